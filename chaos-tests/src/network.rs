@@ -13,10 +13,11 @@ const INSIDE: &str = "FLOTILLA_NETWORK_OF_ITS_OWN";
 
 /// Whether the caller runs in a network of its own, which `commands` for `sh` have set up.
 ///
-/// Outside of one this runs the test `test` (its name, as `--exact` takes it) again in new namespaces, and returns
-/// false when it has passed: nothing is left to do. Where there are no namespaces the test is skipped, which is
-/// printed.
-pub fn is_own(test: &str, commands: &str) -> bool {
+/// Outside of one this runs the calling test again in new namespaces, and returns false when it has passed: nothing is
+/// left to do. Where there are no namespaces the test is skipped, which is printed.
+pub fn is_own(commands: &str) -> bool {
+    let thread = std::thread::current();
+    let test = thread.name().filter(|name| name.contains("::")).expect("the thread of a test has its name");
     if env::var_os(INSIDE).is_some() {
         let built = Command::new("sh").args(["-ec", commands]).stdin(Stdio::null()).status();
         assert!(built.expect("sh runs").success(), "the network of {test}");
@@ -36,7 +37,7 @@ pub fn is_own(test: &str, commands: &str) -> bool {
     let program = env::current_exe().expect("the test is a program");
     let program = program.to_str().expect("its path is text");
     assert!(
-        within(&[program, "--exact", test, "--nocapture"]),
+        within(&[program, "--exact", test, "--include-ignored", "--nocapture"]),
         "{test} has failed in a network of its own: see above"
     );
     false

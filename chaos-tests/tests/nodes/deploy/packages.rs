@@ -1,0 +1,127 @@
+//! What `deploy/package` makes is installed, upgraded and run by the programs it is for.
+
+use std::{
+    fs,
+    net::{Ipv4Addr, SocketAddr},
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use flotilla_chaos_tests::{client::get, network, peers, poll::eventually};
+
+use super::{check, deploy};
+use crate::PROGRAM;
+
+/// An app that needs no target, below port 1024.
+const WEB: &str = r#"
+[[app]]
+name = "web"
+listen = ["http:80"]
+route = [{ name = "all", respond = { status = 204 } }]
+"#;
+
+fn package(kind: &str, into: &Path, version: &str) {
+    check(
+        Command::new(deploy("package"))
+            .args([kind, PROGRAM])
+            .env("PACKAGES", into)
+            .env("DEB_VERSION", version)
+            .stdin(Stdio::null()),
+    );
+}
+
+/// Boots a copy of this machine, which is gone afterwards, with a network of its own, and runs a script there as root.
+const BOOT: &str = r#"
+mkdir "$1/root"
+mount --bind / "$1/root"
+systemd-nspawn --quiet --directory "$1/root" --volatile=overlay --private-network --register=no --keep-unit \
+  --console=pipe --bind "$1:/test" --boot systemd.run=/test/script
+"#;
+
+#[test]
+fn the_debian_package_installs_starts_upgrades_with_its_ports_open_and_purges() {
+    let (Some(_), Some(unshare)) = (peers::program("systemd-nspawn"), peers::program("unshare")) else {
+        return;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    for version in ["1", "2"] {
+        package("deb", folder.path(), version);
+    }
+    fs::write(folder.path().join("web.toml"), WEB).unwrap();
+    let script = folder.path().join("script");
+    fs::write(&script, include_str!("debian.sh")).unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let booted = Command::new(unshare)
+        .args(["--mount", "--propagation", "private", "sh", "-ec", BOOT, "boot"])
+        .arg(folder.path())
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    let said = fs::read_to_string(folder.path().join("said")).unwrap_or_default();
+    let errors = String::from_utf8_lossy(&booted.stderr);
+    let is_done = booted.status.success() && said.trim_end().ends_with("everything was tried");
+    assert!(is_done, "{}\n{errors}\n{said}", booted.status);
+}
+
+/// Removes the container when the test ends, whatever becomes of it.
+struct Container(Vec<String>);
+
+impl Container {
+    fn podman(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new("podman");
+        command.args(&self.0).args(arguments).stdin(Stdio::null());
+        command
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        // It is gone already if all went well.
+        let _gone = self.podman(&["rm", "--force", "--time", "0", "--volumes", "node"]).output();
+    }
+}
+
+#[tokio::test]
+async fn the_container_image_runs_a_node_that_serves_below_port_1024() {
+    let (Some(_), Some(_)) = (peers::program("podman"), peers::program("runc")) else { return };
+    if !network::is_own("ip link set lo up") {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let place = |name: &str| format!("--{name}={}", folder.path().join(name).display());
+    let container = Container(vec![
+        place("root"),
+        place("runroot"),
+        "--storage-driver=vfs".to_owned(),
+        "--runtime=runc".to_owned(),
+        // There may be neither systemd nor a journal.
+        "--cgroup-manager=cgroupfs".to_owned(),
+        "--events-backend=file".to_owned(),
+    ]);
+    check(
+        Command::new(deploy("package"))
+            .args(["image", PROGRAM])
+            .env("ENGINE", format!("podman {}", container.0.join(" ")))
+            .stdin(Stdio::null()),
+    );
+    // Where limits cannot be raised they have to be asked for.
+    let limits = ["--ulimit=nofile=1000:1000", "--ulimit=nproc=1000:1000"];
+    let settings = ["--env=FLOTILLA_NODE_NAME=n1", "--env=FLOTILLA_CLUSTER_LISTEN=127.0.0.1:7400"];
+    let run = ["run", "--detach", "--name=node", "--network=host", "--cap-add=NET_BIND_SERVICE"];
+    let node = [&run[..], &limits, &settings, &["flotilla", "node", "run"]].concat();
+    check(&mut container.podman(&node));
+    let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    eventually("the node lives", Duration::from_secs(10), async || get(at(7401), "/livez").await).await;
+
+    let web = folder.path().join("web.toml");
+    fs::write(&web, WEB).unwrap();
+    check(&mut container.podman(&["exec", "node", "/flotilla", "cluster", "init", "--name", "image"]));
+    let apply = ["exec", "--interactive", "node", "/flotilla", "app", "apply", "-f", "-"];
+    check(container.podman(&apply).stdin(fs::File::open(&web).unwrap()));
+    assert_eq!(get(at(80), "/").await.unwrap().0, 204);
+    check(&mut container.podman(&["stop", "--time=60", "node"]));
+    let ended = container.podman(&["inspect", "--format={{.State.ExitCode}}", "node"]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&ended.stdout).trim(), "0");
+}

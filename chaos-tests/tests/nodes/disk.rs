@@ -1,0 +1,107 @@
+//! Data directories that are not what their node left: never served from in silence.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use flotilla_chaos_tests::{
+    client::whoami,
+    origin,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+    spec,
+};
+
+use crate::PROGRAM;
+
+fn truncate(file: &Path) {
+    let length = fs::metadata(file).unwrap().len();
+    fs::OpenOptions::new().write(true).open(file).unwrap().set_len(length / 2).unwrap();
+}
+
+fn snapshots(data_dir: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(data_dir.join("snapshots")) else { return Vec::new() };
+    let mut found: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    found.retain(|path| path.extension().is_some_and(|extension| extension == "snap"));
+    found.sort();
+    found
+}
+
+#[tokio::test]
+async fn a_log_that_came_back_shorter_is_lost_and_its_node_serves_on_and_comes_back_as_a_new_member() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let echo = origin::Echo::start("echo");
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.exits(0);
+    let id = async |fleet: &TestFleet| {
+        let status = fleet.node(0).status().await.unwrap();
+        status.nodes.into_iter().find(|node| node.name == "n3").map(|node| node.id)
+    };
+    let before = id(&fleet).await;
+    let node = fleet.node_mut(2);
+    assert!(node.stop().await.success());
+    truncate(&node.data_dir().join("log/db"));
+    node.start().await;
+    let serves = async |fleet: &TestFleet| whoami(fleet.node(2).port(9000)).await.map(drop);
+    eventually("it serves what it served last", SOON, async || serves(&fleet).await).await;
+    eventually("it is another member", SOON, async || match id(&fleet).await {
+        None => Err("it is none".to_owned()),
+        same if same == before => Err(format!("{same:?}")),
+        Some(_) => Ok(()),
+    })
+    .await;
+    fleet.settled().await;
+    assert!(fleet.node(2).log().contains("the store is lost"), "{}", fleet.node(2).log());
+    eventually("the new member serves", SOON, async || serves(&fleet).await).await;
+}
+
+#[tokio::test]
+async fn a_data_directory_belongs_to_one_process() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    let data_dir = Some(fleet.node(0).data_dir());
+    let second = fleet.prepare(NodeSettings { data_dir, ..NodeSettings::default() });
+    let pid = fleet.node(0).pid();
+    let node = fleet.node_mut(second);
+    let status = node.start_and_fail().await;
+    assert_eq!(status.code(), Some(1), "{}", node.log());
+    assert!(node.log().contains(&format!("in use by process {pid}")), "{}", node.log());
+    fleet.cli_at(0, ["cluster", "status"]).await.exits(0);
+}
+
+#[tokio::test]
+async fn a_truncated_snapshot_is_noticed_and_nothing_is_forgotten() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let echo = origin::Echo::start("echo");
+    // A snapshot is taken after 32 MiB of log. The description makes each change nearly as large as may be.
+    let padding = "x".repeat(900_000);
+    let change = |round: usize| {
+        spec::app("web", "9000", &[echo.address()], &format!("description = \"{round} {padding}\""))
+    };
+    for round in 0..40 {
+        let file = fleet.file("web.toml", &change(round));
+        fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    }
+    for node in fleet.nodes() {
+        let data_dir = node.data_dir();
+        eventually("a snapshot is taken", SOON, async || snapshots(&data_dir).pop().ok_or("there is none"))
+            .await;
+    }
+    let before = described(&fleet, 0).await;
+
+    let data_dir = fleet.node(2).data_dir();
+    fleet.node_mut(2).kill();
+    truncate(&snapshots(&data_dir).pop().unwrap());
+    fleet.node_mut(2).start().await;
+    eventually("it is noticed", SOON, async || {
+        fleet.node(2).log().contains("snapshot damaged").then_some(()).ok_or("nothing is said")
+    })
+    .await;
+    fleet.settled().await;
+    assert_eq!(described(&fleet, 2).await, before);
+}
+
+/// Version and digest of the app, as one node knows them.
+async fn described(fleet: &TestFleet, node: usize) -> (serde_json::Value, serde_json::Value) {
+    let described = fleet.cli_at(node, ["app", "describe", "web", "-o", "json"]).await.exits(0).json();
+    (described["app"]["version"].clone(), described["digest"].clone())
+}

@@ -1,0 +1,172 @@
+//! Who leads, and how long nobody does.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use flotilla_api::v1::{SetNodeRequest, fleet_client::FleetClient, set_node_request::Action};
+use flotilla_chaos_tests::{
+    poll::eventually,
+    process::{SOON, TestFleet},
+};
+use tokio::{task::JoinSet, time::Instant};
+
+use crate::PROGRAM;
+
+/// Changes something all the time, at whichever node answers, and remembers the longest wait for one.
+struct Writer {
+    stop: Arc<AtomicBool>,
+    longest: Arc<Mutex<Duration>>,
+    written: Arc<AtomicU64>,
+    task: JoinSet<()>,
+}
+
+impl Writer {
+    fn start(fleet: &TestFleet) -> Self {
+        let addresses: Vec<String> =
+            fleet.nodes().iter().map(|node| format!("http://{}", node.cluster_address())).collect();
+        let (stop, longest) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Duration::ZERO)));
+        let written = Arc::new(AtomicU64::new(0));
+        let (stopped, seen, count) = (stop.clone(), longest.clone(), written.clone());
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            let mut last = Instant::now();
+            for address in addresses.iter().cycle() {
+                if stopped.load(Ordering::Relaxed) {
+                    break;
+                }
+                let action =
+                    if count.load(Ordering::Relaxed) % 2 == 0 { Action::Cordon } else { Action::Uncordon };
+                if write(address, action).await {
+                    count.fetch_add(1, Ordering::Relaxed);
+                    let mut longest = seen.lock().unwrap();
+                    *longest = last.elapsed().max(*longest);
+                    last = Instant::now();
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        });
+        Self { stop, longest, written, task }
+    }
+
+    /// Waits for some more changes.
+    async fn goes_on(&self) {
+        let before = self.written.load(Ordering::Relaxed);
+        eventually("changes are taken", SOON, async || match self.written.load(Ordering::Relaxed) {
+            written if written > before + 5 => Ok(()),
+            written => Err(written - before),
+        })
+        .await;
+    }
+
+    /// How many there were, and the longest time without one.
+    async fn end(mut self) -> (u64, Duration) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.task.join_next().await.unwrap().unwrap();
+        (self.written.load(Ordering::Relaxed), *self.longest.lock().unwrap())
+    }
+}
+
+async fn write(address: &str, action: Action) -> bool {
+    let attempt = async {
+        let endpoint = tonic::transport::Endpoint::from_shared(address.to_owned()).ok()?;
+        let mut client = FleetClient::new(endpoint.connect().await.ok()?);
+        let request =
+            SetNodeRequest { node: "n1".to_owned(), action: action.into(), ..SetNodeRequest::default() };
+        client.set_node(request).await.ok()
+    };
+    tokio::time::timeout(Duration::from_secs(1), attempt).await.is_ok_and(|answer| answer.is_some())
+}
+
+/// By a stop, a kill and a standstill that is longer than any patience with a leader, in turns.
+#[tokio::test]
+async fn of_twenty_nodes_that_come_back_none_topples_the_leader() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let leader = fleet.leader().await;
+    let followers: Vec<usize> = (0..3).filter(|&index| index != leader).collect();
+    let before = fleet.node(leader).status().await.unwrap().term;
+    for turn in 0..20 {
+        let node = followers[turn % 2];
+        match turn % 3 {
+            0 => assert!(fleet.node_mut(node).stop().await.success()),
+            1 => fleet.node_mut(node).kill(),
+            _ => {
+                fleet.node(node).pause();
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                fleet.node(node).resume();
+            }
+        }
+        if !fleet.node(node).is_running() {
+            fleet.node_mut(node).start().await;
+        }
+        fleet.settled().await;
+    }
+    let after = fleet.node(leader).status().await.unwrap();
+    eprintln!("20 returns, {} elections", after.term - before);
+    assert_eq!((fleet.leader().await, after.term), (leader, before));
+}
+
+#[tokio::test]
+async fn a_leader_that_stops_hands_over_and_one_that_is_killed_is_replaced() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    for how in ["stopped", "killed"] {
+        let leader = fleet.leader().await;
+        let before = fleet.node(leader).status().await.unwrap().term;
+        let writer = Writer::start(&fleet);
+        writer.goes_on().await;
+        match how {
+            "stopped" => assert!(fleet.node_mut(leader).stop().await.success()),
+            _ => fleet.node_mut(leader).kill(),
+        }
+        let next = fleet.leader().await;
+        assert_ne!(next, leader);
+        writer.goes_on().await;
+        let (written, longest) = writer.end().await;
+        let term = fleet.node(next).status().await.unwrap().term;
+        eprintln!(
+            "leader {how}: {written} changes, the longest wait {longest:?}, {} elections",
+            term - before
+        );
+        assert!(written > 0 && longest < Duration::from_secs(10), "{written} {longest:?}");
+        if how == "stopped" {
+            assert!(
+                fleet.node(leader).log().contains("leadership handed over"),
+                "{}",
+                fleet.node(leader).log()
+            );
+        }
+        fleet.node_mut(leader).start().await;
+        fleet.settled().await;
+    }
+}
+
+/// Its disk has room for what others decide, and for no changes of its own.
+#[tokio::test]
+async fn a_leader_without_room_lets_one_lead_that_has_it() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let leader = fleet.leader().await;
+    // As good as a full disk.
+    let full = "[limits]\nfree_space_min_bytes = 9000000000000000000";
+    for index in (0..3).filter(|&index| index != leader) {
+        assert!(fleet.node_mut(index).stop().await.success());
+        full.clone_into(&mut fleet.node_mut(index).settings_mut().more);
+        fleet.node_mut(index).start().await;
+        fleet.settled().await;
+    }
+    // Nobody else may take over now, so one without room has to.
+    fleet.node_mut(leader).kill();
+    assert_ne!(fleet.leader().await, leader);
+    fleet.node_mut(leader).start().await;
+    eventually("the node with room leads", SOON, async || {
+        let status = fleet.node(leader).status().await.map_err(|err| err.message().to_owned())?;
+        (status.leader_name == fleet.node(leader).name()).then_some(()).ok_or(status.leader_name)
+    })
+    .await;
+    for node in 0..3 {
+        fleet.cli_at(node, ["node", "cordon", "n1"]).await.exits(0);
+    }
+}

@@ -1,0 +1,226 @@
+//! Envoy and `flotilla proxy`, each with one filter, the same routes and the same clusters or pools.
+
+use std::{
+    fs::{self, File},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use flotilla_chaos_tests::process::Block;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use regex::{Captures, Regex};
+use serde_json::{Value, json};
+
+use crate::PROGRAM;
+
+const EXTENSIONS: &str = "type.googleapis.com/envoy.extensions";
+
+/// Clusters of Envoy, which are pools here. `default` gets what no route takes away; nobody listens for `gone`.
+const TARGETS: [&str; 6] = ["default", "second", "auth", "words", "calls", "gone"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Program {
+    Envoy,
+    Flotilla,
+}
+
+/// Addresses and files of one scene.
+pub(crate) struct Place {
+    block: Block,
+    directory: tempfile::TempDir,
+}
+
+impl Place {
+    pub(crate) fn new() -> Place {
+        Place { block: Block::reserve(), directory: tempfile::tempdir().unwrap() }
+    }
+
+    /// Where the proxy listens.
+    pub(crate) fn front(&self) -> SocketAddr {
+        (self.block.address(0), 8080).into()
+    }
+
+    pub(crate) fn targets(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
+        TARGETS.iter().enumerate().map(|(index, name)| (*name, (self.block.address(10 + index), 9000).into()))
+    }
+
+    /// The text with names in place of addresses that differ from run to run.
+    pub(crate) fn without_addresses(&self, text: &str) -> String {
+        let address = Regex::new(r"127\.\d+\.\d+\.(\d+)(:\d+)?").unwrap();
+        let name = |found: &Captures<'_>| match &found[1] {
+            "1" if found.get(2).is_some_and(|port| port.as_str() != ":8080") => "CLIENT".to_owned(),
+            last => format!("10.0.0.{last}{}", found.get(2).map_or("", |port| port.as_str())),
+        };
+        address.replace_all(text, name).into_owned()
+    }
+}
+
+pub(crate) struct Proxy {
+    program: Program,
+    child: Child,
+    log: PathBuf,
+}
+
+impl Proxy {
+    pub(crate) fn start(program: Program, place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Proxy {
+        let mut command = match program {
+            Program::Envoy => envoy(place, modules, filters),
+            Program::Flotilla => flotilla(place, modules, filters),
+        };
+        let log = place.directory.path().join("log");
+        let file = File::create(&log).unwrap();
+        command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
+        Proxy { program, child: command.spawn().unwrap(), log }
+    }
+
+    /// Whether the process still runs; else what it has said.
+    pub(crate) fn goes_on(&self) -> Result<(), String> {
+        // Signal 0 only asks, and a child that has ended is there until it is waited for.
+        let state = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap_or_default();
+        match state.contains(") Z ") {
+            true => Err(self.log()),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// What the filter has logged, as `level text`. Its lines begin with `says:`.
+    pub(crate) fn said(&self) -> String {
+        let line = match self.program {
+            Program::Envoy => Regex::new(r"(?m)^\[[^\]]*\]\[\d+\]\[(\w+)\].*says: (.*)$"),
+            Program::Flotilla => Regex::new(r"(?m)^\S+ +(\w+).*?says: (.*?)(?: app=.*)?$"),
+        };
+        let log = self.log();
+        let line = line.unwrap();
+        // Not everybody has a level above errors, or the same word for warnings.
+        let level = |found: &str| match found.to_lowercase().as_str() {
+            "warning" => "warn".to_owned(),
+            "critical" => "error".to_owned(),
+            level => level.to_owned(),
+        };
+        let said = line.captures_iter(&log).map(|said| format!("{} {}\n", level(&said[1]), &said[2]));
+        said.collect()
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        let _gone = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGKILL);
+        drop(self.child.wait());
+        if std::thread::panicking() {
+            eprintln!("---- {:?} said\n{}", self.program, self.log());
+        }
+    }
+}
+
+/// A filter's name: two of them may be the same module.
+fn name(module: &str, index: usize) -> String {
+    format!("{module}-{}", index + 1)
+}
+
+fn envoy(place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Command {
+    let socket = |address: SocketAddr| json!({ "socket_address": { "address": address.ip(), "port_value": address.port() } });
+    let typed = |kind: &str, mut value: Value| {
+        value["@type"] = format!("{EXTENSIONS}.{kind}").into();
+        value
+    };
+    let cluster = |(name, address): (&str, SocketAddr)| {
+        let endpoint = json!({ "endpoint": { "address": socket(address) } });
+        let protocol = if name == "calls" { "http2_protocol_options" } else { "http_protocol_options" };
+        let options = typed(
+            "upstreams.http.v3.HttpProtocolOptions",
+            json!({ "explicit_http_config": { protocol: {} } }),
+        );
+        json!({
+            "name": name,
+            "connect_timeout": "1s",
+            "typed_extension_protocol_options": { "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": options },
+            "load_assignment": { "cluster_name": name, "endpoints": [{ "lb_endpoints": [endpoint] }] },
+        })
+    };
+    let route = |prefix: &str, cluster: &str| json!({ "match": { "prefix": prefix }, "route": { "cluster": cluster } });
+    let routes = [route("/new/second/", "second"), route("/test.", "calls"), route("/", "default")];
+    let filter = |(index, (module, settings)): (usize, &(&str, &str))| {
+        let name = name(module, index);
+        let config = json!({ "@type": "type.googleapis.com/google.protobuf.StringValue", "value": settings });
+        let code = json!({ "local": { "filename": modules.join(module).with_extension("wasm") } });
+        let vm = json!({ "runtime": "envoy.wasm.runtime.v8", "code": code });
+        let config = json!({ "name": name, "configuration": config, "vm_config": vm });
+        json!({ "name": name, "typed_config": typed("filters.http.wasm.v3.Wasm", json!({ "config": config })) })
+    };
+    let router =
+        json!({ "name": "router", "typed_config": typed("filters.http.router.v3.Router", json!({})) });
+    let filters: Vec<_> = filters.iter().enumerate().map(filter).chain([router]).collect();
+    let http = typed(
+        "filters.network.http_connection_manager.v3.HttpConnectionManager",
+        json!({
+            "stat_prefix": "web",
+            "route_config": { "virtual_hosts": [{ "name": "all", "domains": ["*"], "routes": routes }] },
+            "http_filters": filters,
+        }),
+    );
+    let listener = json!({
+        "name": "web",
+        "address": socket(place.front()),
+        "filter_chains": [{ "filters": [{ "name": "http", "typed_config": http }] }],
+    });
+    let clusters: Vec<_> = place.targets().map(cluster).collect();
+    let file = place.directory.path().join("envoy.json");
+    let config = json!({ "static_resources": { "listeners": [listener], "clusters": clusters } });
+    fs::write(&file, config.to_string()).unwrap();
+    let mut command = Command::new("envoy");
+    let options = "--concurrency 1 --disable-hot-restart -l warning --component-log-level wasm:trace -c";
+    command.args(options.split(' ')).arg(file);
+    command
+}
+
+fn flotilla(place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Command {
+    let directory = place.directory.path();
+    let address = |wanted: &str| place.targets().find(|(name, _)| *name == wanted).unwrap().1;
+    let pools = TARGETS.iter().filter(|name| **name != "default");
+    let pools = pools.map(|name| format!("[app.pool.{name}]\ntargets = [\"{}\"]\n", address(name)));
+    let filter = |(index, (module, settings)): (usize, &(&str, &str))| {
+        let name = name(module, index);
+        fs::copy(modules.join(module).with_extension("wasm"), directory.join(&name)).unwrap();
+        format!("[[app.filter]]\nname = {name:?}\nwasm = {name:?}\nconfig = {settings:?}\n\n")
+    };
+    let filters: String = filters.iter().enumerate().map(filter).collect();
+    let spec = format!(
+        r#"
+[[app]]
+name = "web"
+listen = ["http:{}"]
+targets = ["{}"]
+check = "none"
+
+{filters}{}
+[[app.route]]
+name = "second"
+pool = "second"
+[app.route.match]
+path_prefix = "/new/second"
+
+[[app.route]]
+name = "calls"
+pool = "calls"
+[app.route.match]
+path_prefix = "/test.Echo"
+"#,
+        place.front(),
+        address("default"),
+        pools.collect::<String>(),
+    );
+    let file = directory.join("web.toml");
+    fs::write(&file, spec).unwrap();
+    let mut command = Command::new(PROGRAM);
+    command.args(["proxy", "--workers", "1", "--log-level", "info,flotilla_filter=trace", "-f"]).arg(file);
+    command.env("FLOTILLA_UNDER_TEST", "1").env("NO_COLOR", "1");
+    command
+}

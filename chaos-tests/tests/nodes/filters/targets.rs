@@ -1,0 +1,120 @@
+//! Targets that write down what they receive.
+
+use std::{
+    convert::Infallible,
+    fmt::Write as _,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full, combinators::BoxBody};
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
+
+use super::calls;
+
+/// Fields of requests that every proxy adds in its own way.
+const OF_PROXIES: &[&str] =
+    &["x-forwarded-", "x-envoy-", "x-request-id", "x-real-ip", "forwarded", "via", "date", "server"];
+
+/// What targets have received, request by request, in the order of their ends.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Seen(Arc<Mutex<String>>);
+
+impl Seen {
+    pub(crate) fn note(&self, text: &str) {
+        self.0.lock().unwrap().push_str(text);
+    }
+
+    pub(crate) fn take(&self) -> String {
+        std::mem::take(&mut self.0.lock().unwrap())
+    }
+}
+
+/// Fields as lines, sorted, without those that tell the proxies apart.
+pub(crate) fn lines(fields: &HeaderMap) -> String {
+    let lines =
+        fields.iter().map(|(name, value)| format!("{name}: {}\n", String::from_utf8_lossy(value.as_bytes())));
+    let mut lines: Vec<_> =
+        lines.filter(|line| !OF_PROXIES.iter().any(|own| line.starts_with(own))).collect();
+    // The values of one field keep their order.
+    lines.sort_by(|one, other| one.split(':').next().cmp(&other.split(':').next()));
+    lines.concat()
+}
+
+/// Serves at an address until the set is dropped.
+pub(crate) async fn serve(tasks: &mut JoinSet<()>, name: &'static str, address: SocketAddr, seen: Seen) {
+    let listener = TcpListener::bind(address).await.unwrap();
+    tasks.spawn(async move {
+        let mut sessions = JoinSet::new();
+        while let Ok((stream, _)) = listener.accept().await {
+            let seen = seen.clone();
+            sessions.spawn(async move {
+                match name {
+                    "calls" => calls::answer(stream, seen).await,
+                    _ => session(name, stream, seen).await,
+                }
+            });
+        }
+    });
+}
+
+async fn session(name: &str, stream: TcpStream, seen: Seen) {
+    let service = service_fn(async |request| answer(name, request, &seen).await);
+    // A client that goes away is what some of the tests are about.
+    let _ended = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+}
+
+async fn answer(
+    name: &str,
+    request: Request<Incoming>,
+    seen: &Seen,
+) -> hyper::Result<Response<BoxBody<Bytes, Infallible>>> {
+    let (head, body) = request.into_parts();
+    let body = body.collect().await?.to_bytes();
+    let body = String::from_utf8_lossy(&body);
+    let path = head.uri.path();
+    if name != "words" {
+        let mut text = format!("{name}: {} {}\n{}", head.method, head.uri, lines(&head.headers));
+        if !body.is_empty() {
+            writeln!(text, "\n{body}").unwrap();
+        }
+        seen.note(&text);
+    }
+    let mut response = Response::builder().header("x-answer", "yes");
+    let said = match (name, path) {
+        ("auth", _) => match head.headers.get("x-key").map(|key| key.as_bytes()) {
+            Some(b"good") => {
+                response = response.header("x-user", "ann");
+                "welcome".to_owned()
+            }
+            Some(b"slow") => {
+                tokio::time::sleep(Duration::from_secs(60)).await;
+                "too late".to_owned()
+            }
+            _ => {
+                response = response.status(StatusCode::UNAUTHORIZED);
+                "nobody knows you".to_owned()
+            }
+        },
+        ("words", _) => "plenty".to_owned(),
+        (_, "/large") => "0123456789".repeat(20_000),
+        (_, path) => {
+            if let Some(status) = path.strip_prefix("/status/") {
+                response = response.status(status);
+            }
+            if let Some(how) = path.strip_prefix("/fail-later/") {
+                response = response.header("x-fail", format!("/{how}"));
+            }
+            format!("{name} got {} bytes", body.len())
+        }
+    };
+    Ok(response.body(Full::from(said).boxed()).unwrap())
+}

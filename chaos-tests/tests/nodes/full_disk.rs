@@ -1,0 +1,164 @@
+//! Disks that are full, read-only or fail: they end changes on their node, and not its traffic.
+
+use std::{fs, path::PathBuf, process::Command};
+
+use flotilla_chaos_tests::{
+    client::{get, whoami},
+    network, origin,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+    spec,
+};
+
+use crate::PROGRAM;
+
+/// A small file system of the test's own.
+const DISK: &str = "/mnt/disk";
+const MOUNT: &str = "ip link set lo up; mount -t tmpfs none /mnt; mkdir /mnt/disk; mount -t tmpfs -o size=160m none /mnt/disk";
+
+/// Three nodes, the last of them on the small disk, and an app that says `one`.
+async fn fleet(more: &str, one: &origin::Echo) -> TestFleet {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    for number in 1..=3 {
+        let on_disk = number == 3;
+        let settings = NodeSettings {
+            zone: format!("z{number}"),
+            data_dir: on_disk.then(|| PathBuf::from(DISK).join("data")),
+            more: if on_disk { more.to_owned() } else { String::new() },
+            ..NodeSettings::default()
+        };
+        fleet.add(settings).await;
+    }
+    fleet.init(0).await;
+    fleet.join(1, 0).await;
+    fleet.join(2, 0).await;
+    fleet.settled().await;
+    fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.exits(0);
+    fleet
+}
+
+/// Leaves nothing free.
+fn fill() {
+    let junk = format!("cat /dev/zero >{DISK}/junk");
+    assert!(
+        !Command::new("sh").args(["-c", &junk]).status().unwrap().success(),
+        "it ends when nothing is left"
+    );
+}
+
+async fn serves(fleet: &TestFleet, node: usize, name: &str) {
+    eventually(&format!("n{} says `{name}`", node + 1), SOON, async || {
+        match whoami(fleet.node(node).port(9000)).await {
+            Ok(said) if said == name => Ok(()),
+            said => Err(format!("{said:?}")),
+        }
+    })
+    .await;
+}
+
+/// What the fleet and the node itself say of its disk.
+async fn is_named(fleet: &TestFleet) {
+    eventually("the status names the disk", SOON, async || {
+        let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
+        (status.contains("node n3:") && status.contains("takes no changes")).then_some(()).ok_or(status)
+    })
+    .await;
+    let (status, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await.unwrap();
+    assert_eq!(status, 200, "{text}");
+    assert!(text.contains("disk: "), "{text}");
+    let (_, metrics) = get(fleet.node(2).admin_address(), "/metrics").await.unwrap();
+    assert!(metrics.contains("flotilla_store_takes_changes 0"), "{metrics}");
+}
+
+#[tokio::test]
+async fn a_node_on_a_full_disk_serves_on_also_after_a_restart_and_catches_up_when_there_is_room() {
+    if !network::is_own(MOUNT) {
+        return;
+    }
+    let (one, two) = (origin::Echo::start("one"), origin::Echo::start("two"));
+    let mut fleet = fleet("", &one).await;
+    fill();
+    // Nobody waits for the node that cannot follow.
+    fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.exits(0);
+    serves(&fleet, 0, "two").await;
+    serves(&fleet, 2, "one").await;
+    is_named(&fleet).await;
+    for stops in [true, false] {
+        match stops {
+            true => assert!(fleet.node_mut(2).stop().await.success()),
+            false => fleet.node_mut(2).kill(),
+        }
+        fleet.node_mut(2).start().await;
+        serves(&fleet, 2, "one").await;
+        is_named(&fleet).await;
+    }
+    fs::remove_file(format!("{DISK}/junk")).unwrap();
+    serves(&fleet, 2, "two").await;
+    fleet.settled().await;
+}
+
+/// Without a watermark the log is written to until the disk refuses, in the middle of an append.
+#[tokio::test]
+async fn a_store_that_failed_is_opened_anew_and_nothing_acknowledged_is_missing() {
+    if !network::is_own(MOUNT) {
+        return;
+    }
+    let one = origin::Echo::start("one");
+    let fleet = fleet("[limits]\nfree_space_min_bytes = 0", &one).await;
+    fill();
+    let padding = "x".repeat(900_000);
+    let change = |round: usize| {
+        spec::app("web", "9000", &[one.address()], &format!("description = \"{round} {padding}\""))
+    };
+    let failed = || fleet.node(2).log().contains("store failed");
+    for round in 0..40 {
+        let file = fleet.file("web.toml", &change(round));
+        fleet.cli_at(0, ["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+        if failed() {
+            break;
+        }
+    }
+    eventually("the store fails", SOON, async || failed().then_some(()).ok_or("it takes everything")).await;
+    serves(&fleet, 2, "one").await;
+    is_named(&fleet).await;
+    let process = fleet.node(2).pid();
+    fs::remove_file(format!("{DISK}/junk")).unwrap();
+    let version = async |node: usize| {
+        let described = fleet.cli_at(node, ["app", "describe", "web", "-o", "json"]).await.exits(0).json();
+        described["app"]["version"].clone()
+    };
+    fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.exits(0);
+    fleet.settled().await;
+    let wanted = version(0).await;
+    eventually("it has caught up", SOON, async || {
+        let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
+        (!status.contains("node n3:")).then_some(()).ok_or(status)?;
+        let known = version(2).await;
+        (known == wanted).then_some(()).ok_or(format!("version {known}"))
+    })
+    .await;
+    assert_eq!(fleet.node(2).pid(), process, "the process has gone on all the while");
+}
+
+#[tokio::test]
+async fn a_node_starts_on_a_read_only_disk_and_serves() {
+    if !network::is_own(MOUNT) {
+        return;
+    }
+    let remount = |how: &str| {
+        let options = format!("remount,{how}");
+        assert!(Command::new("mount").args(["-o", &options, DISK]).status().unwrap().success(), "{options}");
+    };
+    let one = origin::Echo::start("one");
+    let mut fleet = fleet("", &one).await;
+    assert!(fleet.node_mut(2).stop().await.success());
+    remount("ro");
+    fleet.node_mut(2).start().await;
+    serves(&fleet, 2, "one").await;
+    is_named(&fleet).await;
+    remount("rw");
+    fleet.settled().await;
+    let two = origin::Echo::start("two");
+    fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.exits(0);
+    serves(&fleet, 2, "two").await;
+}

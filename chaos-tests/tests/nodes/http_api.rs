@@ -1,0 +1,349 @@
+//! Programs use a fleet over HTTP, with curl as anybody's client.
+
+use std::{
+    net::SocketAddr,
+    process::{Command, Output, Stdio},
+};
+
+use flotilla_chaos_tests::{
+    origin, peers,
+    poll::eventually,
+    process::{SOON, TestFleet},
+};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader, Lines},
+    process::{Child, ChildStdout},
+    time::timeout,
+};
+use tonic::{Request, transport::Endpoint};
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tonic_reflection::pb::{v1, v1alpha};
+
+use crate::PROGRAM;
+
+const JSON: &str = "content-type: application/json";
+
+fn curl(at: SocketAddr, verb: &str, path: &str, headers: &[&str], body: Option<&Value>) -> Command {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--show-error", "--max-time", "20", "--request", verb]);
+    curl.args(headers.iter().flat_map(|header| ["--header", header]));
+    curl.args(body.iter().flat_map(|body| ["--data".to_owned(), body.to_string()]));
+    curl.arg(format!("http://{at}{path}"));
+    curl
+}
+
+/// Status and document of the answer.
+fn ask(at: SocketAddr, verb: &str, path: &str, headers: &[&str], body: Option<&Value>) -> (u16, Value) {
+    let mut curl = curl(at, verb, path, headers, body);
+    let Output { stdout, stderr, .. } = curl.args(["--write-out", "\n%{http_code}"]).output().unwrap();
+    let said = String::from_utf8(stdout).unwrap();
+    let (document, status) = said.rsplit_once('\n').unwrap();
+    assert_ne!(status, "000", "{}", String::from_utf8_lossy(&stderr));
+    (status.parse().unwrap(), serde_json::from_str(document).unwrap_or_else(|_| document.into()))
+}
+
+fn get(at: SocketAddr, path: &str) -> Value {
+    let (status, document) = ask(at, "GET", path, &[], None);
+    assert_eq!(status, 200, "{path}: {document}");
+    document
+}
+
+fn change(at: SocketAddr, verb: &str, path: &str, body: &Value) -> Value {
+    let (status, document) = ask(at, verb, path, &[JSON], Some(body));
+    assert_eq!(status, 200, "{verb} {path}: {document}");
+    document
+}
+
+/// A stream of events, which ends when this is dropped.
+struct Stream {
+    _curl: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+/// The lines of an event, up to the empty one.
+#[derive(Debug, Default)]
+struct Event {
+    kind: String,
+    id: String,
+    data: Value,
+}
+
+impl Stream {
+    fn open(at: SocketAddr, path: &str, last: Option<&str>) -> Self {
+        let last = last.map(|id| format!("last-event-id: {id}"));
+        let headers: Vec<_> = ["accept: text/event-stream"].into_iter().chain(last.as_deref()).collect();
+        let mut curl = curl(at, "GET", path, &headers, None);
+        curl.args(["--no-buffer", "--max-time", "60"]).stdout(Stdio::piped());
+        let mut curl = tokio::process::Command::from(curl).kill_on_drop(true).spawn().unwrap();
+        let lines = BufReader::new(curl.stdout.take().unwrap()).lines();
+        Self { _curl: curl, lines }
+    }
+
+    /// `None`: the stream is over.
+    async fn next(&mut self) -> Option<Event> {
+        let mut event = Event::default();
+        loop {
+            let line = timeout(SOON, self.lines.next_line()).await.expect("an event comes").unwrap()?;
+            match line.split_once(": ").unwrap_or((&line, "")) {
+                ("event", kind) => kind.clone_into(&mut event.kind),
+                ("id", id) => id.clone_into(&mut event.id),
+                ("data", data) => event.data = serde_json::from_str(data).unwrap(),
+                ("", _) if !event.data.is_null() => return Some(event),
+                _ => {}
+            }
+        }
+    }
+
+    async fn until(&mut self, what: &str, is_it: impl Fn(&Event) -> bool) -> Event {
+        loop {
+            let event = self.next().await.unwrap_or_else(|| panic!("the stream ended before {what}"));
+            if is_it(&event) {
+                return event;
+            }
+        }
+    }
+}
+
+fn says(event: &Event, text: &str) -> bool {
+    let mut events = event.data["events"].as_array().into_iter().flatten();
+    events.any(|event| event["app"] == "web" && event["message"].as_str().unwrap().contains(text))
+}
+
+fn spec(name: &str, target: SocketAddr) -> Value {
+    json!({ "name": name, "listen": ["http:8080"], "targets": [target.to_string()] })
+}
+
+#[tokio::test]
+async fn programs_change_and_watch_a_fleet_through_any_node() {
+    let Some(_) = peers::program("curl") else { return };
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let web = origin::Http::start("web");
+    let follower = (fleet.leader().await + 1) % 3;
+    let at = fleet.node(follower).admin_address();
+
+    // As short as in a file, and planned before it is done.
+    let apps = json!({ "apps": [{ "spec": spec("web", web.address()), "ifVersion": 0 }] });
+    assert_eq!(change(at, "POST", "/v1/plan", &apps)["apps"][0]["outcome"], "created");
+    assert_eq!(get(at, "/v1/apps")["apps"], json!([]));
+    assert_eq!(change(at, "PUT", "/v1/apps", &apps)["apps"][0]["outcome"], "created");
+
+    // The stream of a rollout ends with it, and who comes back is told so.
+    let mut rollout = Stream::open(at, "/v1/rollouts/web", None);
+    rollout.until("the rollout is done", |event| event.data["state"] == "completed").await;
+    let end = rollout.next().await.unwrap();
+    assert_eq!((end.kind.as_str(), end.id.as_str()), ("end", "end"));
+    assert!(rollout.next().await.is_none());
+    assert_eq!(
+        ask(at, "GET", "/v1/rollouts/web", &["accept: text/event-stream", "last-event-id: end"], None).0,
+        204
+    );
+    assert_eq!(get(at, "/v1/rollouts/web")["state"], "completed");
+
+    let described = get(at, "/v1/apps/web");
+    assert_eq!(described["spec"]["name"], "web");
+    assert_eq!(described["app"]["state"], "serving");
+    // What a stream of apps has seen changes by itself.
+    let mut apps_now = Stream::open(at, "/v1/apps", None);
+    apps_now.until("the app is there", |event| event.data["apps"][0]["version"] == 1).await;
+
+    // Events go on at another node where they stopped at this one, although the leader dies meanwhile.
+    let mut events = Stream::open(at, "/v1/events", None);
+    let seen = events.until("the app serves", |event| says(event, "serves")).await;
+    drop(events);
+    let leader = fleet.leader().await;
+    fleet.node_mut(leader).kill();
+    let other = (0..3).find(|node| *node != leader && *node != follower).unwrap_or(follower);
+    fleet.leader().await;
+    let scaled = change(at, "PUT", "/v1/apps/web/scale", &json!({ "replicas": 1 }));
+    assert_eq!(scaled["outcome"], "changed");
+    let other = fleet.node(other).admin_address();
+    let mut events = Stream::open(other, "/v1/events", Some(&seen.id));
+    let first = events.next().await.unwrap();
+    let last: u64 = seen.id.parse().unwrap();
+    let new = first.data["events"].as_array().unwrap();
+    assert!(new.iter().all(|event| event["index"].as_u64().unwrap() > last), "{new:?} after {last}");
+
+    // Refusals have the codes of gRPC.
+    for (verb, path, body, status, code) in [
+        ("GET", "/v1/apps/none", None, 404, "E0301"),
+        ("DELETE", "/v1/apps/web?ifVersion=77", None, 409, "E0302"),
+        ("PUT", "/v1/apps", Some(json!({ "apps": [{ "spec": { "name": "Web" } }] })), 400, "E0702"),
+        ("POST", "/v1/nodes/n9", Some(json!({ "action": "drain" })), 404, "E0304"),
+        ("GET", "/v1/nothing", None, 404, "E0701"),
+        ("POST", "/v1/apps", Some(json!({})), 405, "E0701"),
+        ("GET", "/v1/events?after=soon", None, 400, "E0702"),
+    ] {
+        let (found, problem) = ask(at, verb, path, &[JSON], body.as_ref());
+        assert_eq!((found, problem["code"].as_str()), (status, Some(code)), "{verb} {path}: {problem}");
+        assert!(!problem["help"].as_str().unwrap().is_empty(), "{problem}");
+    }
+    let (status, deleted) = ask(at, "DELETE", "/v1/apps/web", &[], None);
+    assert_eq!((status, &deleted["outcome"]), (200, &json!("deleted")));
+}
+
+#[tokio::test]
+async fn programs_name_the_authority_and_renew_certificates() {
+    let Some(_) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let web = origin::Http::start("web");
+    let at = fleet.node(0).admin_address();
+    let acme = json!({ "settings": { "directory": "https://127.0.0.9:1/dir", "terms_agreed": true } });
+    change(at, "PUT", "/v1/acme", &acme);
+    let (status, problem) =
+        ask(at, "PUT", "/v1/acme", &[JSON], Some(&json!({ "settings": { "key": "p1" } })));
+    assert!(status == 400 && problem.to_string().contains("p256"), "{status}: {problem}");
+
+    let app = json!({
+        "name": "web",
+        "listen": ["https:8443"],
+        "hosts": ["web.internal"],
+        "tls": { "internal": true },
+        "targets": [web.address().to_string()],
+    });
+    change(at, "PUT", "/v1/apps", &json!({ "apps": [{ "spec": app }] }));
+    let (_, serial) = eventually("the certificate is there", SOON, async || {
+        let all = get(at, "/v1/certificates");
+        let one = all["certificates"].as_array().and_then(|all| all.first()).cloned().unwrap_or_default();
+        let serial = one["serial"].as_str().unwrap_or_default().to_owned();
+        if serial.is_empty() { Err(all.to_string()) } else { Ok((one, serial)) }
+    })
+    .await;
+    let root = get(at, "/v1/authority");
+    assert!(root["certificate"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----"), "{root}");
+    change(at, "POST", "/v1/certificates/web.internal/renew", &json!({}));
+    eventually("there is a new one", SOON, async || {
+        let all = get(at, "/v1/certificates");
+        let now = all["certificates"][0]["serial"].as_str().unwrap_or_default();
+        if now.is_empty() || now == serial { Err(all.to_string()) } else { Ok(()) }
+    })
+    .await;
+    let (status, problem) = ask(at, "POST", "/v1/certificates/none/renew", &[JSON], Some(&json!({})));
+    assert_eq!(status, 404, "{problem}");
+}
+
+#[tokio::test]
+async fn requests_are_in_the_log_once_however_often_a_client_comes_back() {
+    let Some(_) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 2).await;
+    let web = origin::Http::start("web");
+    let spec = format!(
+        "[[app]]\nname = \"web\"\nlisten = [\"http:8080\"]\ntargets = [\"{}\"]\n[app.log]\noutput = \"none\"\n",
+        web.address()
+    );
+    fleet.apply(&spec).await.exits(0);
+    let (mut last, mut paths) = (None::<String>, Vec::new());
+    for round in 0..3 {
+        for node in 0..2 {
+            let path = format!("/round-{round}-{node}");
+            eventually("the app answers", SOON, async || {
+                flotilla_chaos_tests::client::get(fleet.node(node).port(8080), &path).await
+            })
+            .await;
+        }
+        let mut logs =
+            Stream::open(fleet.node(round % 2).admin_address(), "/v1/logs?app=web", last.as_deref());
+        while paths.len() < 2 * (round + 1) {
+            let event = logs.next().await.unwrap();
+            let records = event.data["records"].as_array().unwrap();
+            let requests = records.iter().filter(|record| record["kind"] == "request");
+            paths.extend(requests.map(|record| record["path"].as_str().unwrap().to_owned()));
+            last = (!event.id.is_empty()).then_some(event.id).or(last);
+        }
+    }
+    paths.sort();
+    let expected: Vec<_> =
+        (0..3).flat_map(|round| (0..2).map(move |node| format!("/round-{round}-{node}"))).collect();
+    assert_eq!(paths, expected);
+}
+
+#[tokio::test]
+async fn no_other_website_can_use_the_rights_of_who_looks_at_it() {
+    let Some(_) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let at = fleet.node(0).admin_address();
+    let cordon = json!({ "action": "cordon" });
+    for (headers, status, code) in [
+        (&[JSON, "origin: https://evil.example"][..], 403, "E0703"),
+        (&[JSON, "sec-fetch-site: cross-site"], 403, "E0703"),
+        // Its name was bound to the address of the node.
+        (&[JSON, "host: evil.example", "origin: http://evil.example"], 401, "E0704"),
+        (&[JSON, "x-forwarded-for: 192.0.2.1"], 401, "E0704"),
+        // A form.
+        (&["content-type: text/plain"], 415, "E0702"),
+        (&[JSON, "authorization: Bearer flotilla-guess"], 403, "E0610"),
+    ] {
+        let (found, problem) = ask(at, "POST", "/v1/nodes/n1", headers, Some(&cordon));
+        assert_eq!((found, problem["code"].as_str()), (status, Some(code)), "{headers:?}: {problem}");
+    }
+    // A browser asks first whether it may send what is no form.
+    let asked = ["origin: https://evil.example", "access-control-request-method: PUT"];
+    let mut preflight = curl(at, "OPTIONS", "/v1/apps", &asked, None);
+    let head = preflight.arg("--include").output().unwrap().stdout;
+    assert!(!String::from_utf8_lossy(&head).to_lowercase().contains("access-control-allow"));
+    assert_eq!(get(at, "/v1/nodes")["nodes"][0]["state"], "ready");
+    assert_eq!(change(at, "POST", "/v1/nodes/n1", &cordon)["state"], "cordoned");
+}
+
+#[tokio::test]
+async fn the_description_of_the_api_is_valid() {
+    let Some(_) = peers::program("curl") else { return };
+    let Some(validate) = peers::program("openapi-spec-validator") else { return };
+    // A node describes it before it belongs to a cluster.
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(flotilla_chaos_tests::process::NodeSettings::default()).await;
+    let document = get(fleet.node(0).admin_address(), "/v1/openapi.json");
+    let file = fleet.file("openapi.json", &document.to_string());
+    let validated = Command::new(validate).arg(file).output().unwrap();
+    assert!(validated.status.success(), "{}", String::from_utf8_lossy(&validated.stdout));
+    let (status, problem) = ask(fleet.node(0).admin_address(), "GET", "/v1/apps", &[], None);
+    assert_eq!((status, problem["code"].as_str()), (409, Some("E0502")), "{problem}");
+}
+
+#[tokio::test]
+async fn grpc_clients_find_out_what_there_is_and_whether_it_is_well() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let web = origin::Http::start("web");
+    fleet
+        .apply(&flotilla_chaos_tests::spec::app("web", "\"http:8080\"", &[web.address()], ""))
+        .await
+        .exits(0);
+    let address = format!("http://{}", fleet.node(0).cluster_address());
+    let channel = Endpoint::from_shared(address).unwrap().connect().await.unwrap();
+
+    let mut health = HealthClient::new(channel.clone());
+    for service in ["", "flotilla.v1.Fleet", "web"] {
+        let asked = HealthCheckRequest { service: service.to_owned() };
+        eventually(&format!("`{service}` serves"), SOON, async || {
+            match health.clone().check(asked.clone()).await {
+                Ok(reply) if reply.get_ref().status == 1 => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await;
+    }
+    let unknown = HealthCheckRequest { service: "none".to_owned() };
+    assert_eq!(health.check(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
+
+    let mut reflection = v1::server_reflection_client::ServerReflectionClient::new(channel.clone());
+    let asked = v1::ServerReflectionRequest {
+        host: String::new(),
+        message_request: Some(v1::server_reflection_request::MessageRequest::ListServices(String::new())),
+    };
+    let asked = Request::new(futures_util::stream::iter([asked]));
+    let reply = reflection.server_reflection_info(asked).await.unwrap().into_inner().message().await.unwrap();
+    let said = format!("{reply:?}");
+    assert!(said.contains("flotilla.v1.Fleet") && said.contains("grpc.health.v1.Health"), "{said}");
+
+    let mut reflection = v1alpha::server_reflection_client::ServerReflectionClient::new(channel);
+    let symbol = "flotilla.v1.Fleet.ListApps".to_owned();
+    let asked = v1alpha::ServerReflectionRequest {
+        host: String::new(),
+        message_request: Some(v1alpha::server_reflection_request::MessageRequest::FileContainingSymbol(
+            symbol,
+        )),
+    };
+    let asked = Request::new(futures_util::stream::iter([asked]));
+    let reply = reflection.server_reflection_info(asked).await.unwrap().into_inner().message().await.unwrap();
+    assert!(format!("{reply:?}").contains("FileDescriptorResponse"), "{reply:?}");
+}

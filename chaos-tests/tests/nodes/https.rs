@@ -1,0 +1,9 @@
+//! Certificates that the fleet orders by itself, from an authority for tests: Debian's `pebble`. It refuses nonces and takes
+//! its time, as it does for everybody. No test here speaks to another authority.
+
+mod authority;
+mod http3;
+mod internal;
+mod orders;
+mod page;
+mod renewals;

@@ -1,0 +1,159 @@
+//! A name in a spec is enough, whatever happens to the nodes and to the authority meanwhile.
+
+use std::{path::Path, process::Command, time::Duration};
+
+use flotilla_chaos_tests::{
+    origin,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+};
+
+use super::authority::{Authority, HTTP_PORT, TLS_PORT};
+use crate::PROGRAM;
+
+/// How long a certificate may take: proofs that the authority looks at late, answers that it refuses for no reason.
+pub(crate) const ISSUED: Duration = Duration::from_secs(120);
+
+pub(crate) fn app(name: &str, listen: &str, hosts: &str, target: &str) -> String {
+    format!(
+        "[[app]]\nname = \"{name}\"\nlisten = [{listen}]\nhosts = [{hosts}]\ntls = {{ acme = true }}\ntargets = [\"{target}\"]\n\
+         check = \"none\"\n"
+    )
+}
+
+/// Whether `curl` gets an answer for `host` on each node, with a certificate that leads to `root`.
+pub(crate) async fn all_serve(fleet: &TestFleet, port: u16, host: &str, root: &Path, within: Duration) {
+    for address in fleet.port(port) {
+        eventually(&format!("{address} serves {host}"), within, async || {
+            let run = Command::new("curl")
+                .args(["-sSf", "--max-time", "5", "--cacert", root.to_str().unwrap()])
+                .args(["--resolve", &format!("{host}:{port}:{}", address.ip())])
+                .arg(format!("https://{host}:{port}/"))
+                .output()
+                .unwrap();
+            if run.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&run.stderr).into_owned()) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn one_apply_makes_https_on_all_nodes() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    let Some(authority) = Authority::start(&fleet, 1).await else { return };
+    authority.is_believed(&fleet).await;
+    let echo = origin::Http::start("in");
+    let target = echo.address().to_string();
+    let web = app("web", "\"https:9443\"", "\"shop.example\"", &target);
+    fleet.apply(&web).await.exits(1).says("terms_agreed = true");
+    fleet.apply(&(authority.settings("") + &web)).await.exits(0);
+    let root = authority.root();
+    all_serve(&fleet, 9443, "shop.example", &root, SOON).await;
+    fleet
+        .cli(["cert", "list"])
+        .await
+        .exits(0)
+        .says("shop.example")
+        .says("Pebble")
+        .says("ordered")
+        .says("web");
+
+    // A second app has the port where the authority asks, and sends everybody else to https.
+    let listen =
+        format!("{{ port = {HTTP_PORT}, protocol = \"http\", redirect_https = true }}, \"https:9444\"");
+    fleet.apply(&app("two", &listen, "\"two.example\"", &target)).await.exits(0);
+    all_serve(&fleet, 9444, "two.example", &root, SOON).await;
+    // A name more needs a certificate; meanwhile the app serves as before.
+    let hosts = "\"two.example\", \"three.example\"";
+    fleet.apply(&app("two", &listen, hosts, &target)).await.exits(0);
+    all_serve(&fleet, 9444, "three.example", &root, SOON).await;
+    let before = serial(&fleet).await;
+    fleet.cli(["cert", "renew", "shop.example"]).await.exits(0);
+    eventually("another certificate comes", ISSUED, async || match serial(&fleet).await {
+        serial if serial == before => Err(serial),
+        _ => Ok(()),
+    })
+    .await;
+}
+
+pub(crate) async fn serial(fleet: &TestFleet) -> String {
+    let known = fleet.cli(["-o", "json", "cert", "inspect", "shop.example"]).await.exits(0).json();
+    known["serial"].as_str().unwrap_or_default().to_owned()
+}
+
+#[tokio::test]
+async fn certificates_are_proven_by_tls_and_by_the_dns() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    // The program is written once the addresses are known.
+    let command = fleet.directory().join("authority/dns");
+    let more = format!("[certificates]\ndns_command = {command:?}");
+    for _ in 0..3 {
+        fleet.add(NodeSettings { more: more.clone(), ..NodeSettings::default() }).await;
+    }
+    fleet.init(0).await;
+    fleet.join(1, 0).await;
+    fleet.join(2, 0).await;
+    fleet.settled().await;
+    let Some(authority) = Authority::start(&fleet, 2).await else { return };
+    assert_eq!(authority.dns_command(), command);
+    authority.is_believed(&fleet).await;
+    let echo = origin::Http::start("in");
+    let target = echo.address().to_string();
+    let settings = authority.settings("challenges = [\"tls-alpn-01\", \"dns-01\"]");
+    let one = app("one", "\"https:9443\"", "\"shop.example\"", &target);
+    let two = app("two", &format!("\"https:{TLS_PORT}\""), "\"*.two.example\", \"a.two.example\"", &target);
+    fleet.apply(&(settings + &one + &two)).await.exits(0);
+    let root = authority.root();
+    all_serve(&fleet, 9443, "shop.example", &root, SOON).await;
+    all_serve(&fleet, TLS_PORT, "a.two.example", &root, SOON).await;
+    all_serve(&fleet, TLS_PORT, "b.two.example", &root, SOON).await;
+}
+
+#[tokio::test]
+async fn another_leader_goes_on_with_many_orders_and_the_authority_may_be_away() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let leader = fleet.leader().await;
+    let Some(mut authority) = Authority::start(&fleet, (leader + 1) % 3).await else { return };
+    authority.is_believed(&fleet).await;
+    let echo = origin::Http::start("in");
+    let target = echo.address().to_string();
+    authority.go_away();
+    // `HOSTS=500` needs some minutes.
+    let count: usize = std::env::var("HOSTS").map_or(30, |count| count.parse().unwrap());
+    let hosts: Vec<String> = (0..count).map(|number| format!("\"h{number}.example\"")).collect();
+    let spec = authority.settings("") + &app("web", "\"https:9443\"", &hosts.join(", "), &target);
+    let file = fleet.file("many.toml", &spec);
+    fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.exits(0);
+    eventually("it is said what is waited for", SOON, async || {
+        let said = fleet.cli(["rollout", "status", "web"]).await;
+        let text = said.stdout.clone() + &said.stderr;
+        if text.contains("waits for a certificate for h") && text.contains("refused") {
+            Ok(())
+        } else {
+            Err(text)
+        }
+    })
+    .await;
+    authority.come_back().await;
+    eventually("orders are open", ISSUED, async || {
+        let events = fleet.cli(["cert", "list"]).await.stdout;
+        let there = events.lines().filter(|line| line.contains("Pebble")).count();
+        if there >= 3 { Ok(()) } else { Err(events) }
+    })
+    .await;
+    fleet.node_mut(leader).kill();
+    let patience = ISSUED * u32::try_from(count.div_ceil(30)).unwrap();
+    eventually("the app serves", patience, async || {
+        let said = fleet.cli(["rollout", "status", "web"]).await;
+        let text = said.stdout.clone() + &said.stderr;
+        if text.contains("completed") { Ok(()) } else { Err(text) }
+    })
+    .await;
+    let root = authority.root();
+    for host in ["h0.example".to_owned(), format!("h{}.example", count - 1)] {
+        all_serve(&fleet, 9443, &host, &root, SOON).await;
+    }
+    // One that comes back has all certificates before it serves.
+    fleet.node_mut(leader).start().await;
+    all_serve(&fleet, 9443, "h17.example", &root, SOON).await;
+}

@@ -1,0 +1,129 @@
+//! An authority says when it would like to renew its certificates (RFC 9773), for example because it has to revoke them.
+
+use std::{
+    process::Command,
+    sync::{Arc, Mutex},
+};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use flotilla_chaos_tests::{origin, poll::eventually, process::TestFleet};
+use rustls::{
+    ServerConfig,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+};
+use tokio_rustls::TlsAcceptor;
+
+use super::{
+    authority::Authority,
+    orders::{ISSUED, app, serial},
+};
+use crate::PROGRAM;
+
+const PORT: u16 = 14_001;
+
+/// The part that Debian's `pebble` does not have: a directory that names the resource, and the resource. The window of the
+/// first certificate has passed, and that of all others is far away.
+struct Renewals {
+    /// The certificates that were asked about, as the standard names them.
+    asked: Arc<Mutex<Vec<String>>>,
+    _tasks: JoinSet<()>,
+}
+
+impl Renewals {
+    async fn start(authority: &Authority) -> Self {
+        let (address, files) = (authority.address(), authority.directory());
+        let directory = Command::new("curl")
+            .args(["-sSf", "--cacert", files.join("ca.pem").to_str().unwrap()])
+            .arg(format!("https://{address}:14000/dir"))
+            .output()
+            .unwrap();
+        let mut directory: Value = serde_json::from_slice(&directory.stdout).unwrap();
+        directory["renewalInfo"] = format!("https://{address}:{PORT}/renewal").into();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let certificate = CertificateDer::from_pem_file(files.join("cert.pem")).unwrap();
+        let key = PrivateKeyDer::from_pem_file(files.join("key.pem")).unwrap();
+        let tls = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], key)
+            .unwrap();
+        let tls = TlsAcceptor::from(Arc::new(tls));
+        let listener = TcpListener::bind((address, PORT)).await.unwrap();
+        let asked = Arc::new(Mutex::new(Vec::new()));
+        let (known, mut tasks) = (Arc::clone(&asked), JoinSet::new());
+        tasks.spawn(async move {
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                // Whoever breaks off asks again.
+                let _gone = answer(&tls, stream, &directory, &known).await;
+            }
+        });
+        Self { asked, _tasks: tasks }
+    }
+}
+
+async fn answer(
+    tls: &TlsAcceptor,
+    stream: TcpStream,
+    directory: &Value,
+    asked: &Mutex<Vec<String>>,
+) -> std::io::Result<()> {
+    let mut stream = tls.accept(stream).await?;
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await?);
+    }
+    let head = String::from_utf8(head).unwrap();
+    let path = head.split(' ').nth(1).unwrap();
+    let answer = match path.strip_prefix("/renewal/") {
+        None => directory.clone(),
+        Some(certificate) => {
+            let mut asked = asked.lock().unwrap();
+            if !asked.iter().any(|known| known == certificate) {
+                asked.push(certificate.to_owned());
+            }
+            let year = if asked[0] == certificate { 2020 } else { 2120 };
+            json!({ "suggestedWindow": {
+                "start": format!("{year}-01-02T04:00:00Z"), "end": format!("{year}-01-03T04:00:00Z"),
+            } })
+        }
+    }
+    .to_string();
+    let length = answer.len();
+    let head = format!(
+        "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nRetry-After: 21600\r\nConnection: close\r\n\r\n"
+    );
+    stream.write_all((head + &answer).as_bytes()).await?;
+    stream.shutdown().await
+}
+
+#[tokio::test]
+async fn a_certificate_is_renewed_at_once_when_its_authority_asks_for_it() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let Some(authority) = Authority::start(&fleet, 0).await else { return };
+    authority.is_believed(&fleet).await;
+    let renewals = Renewals::start(&authority).await;
+    let settings = authority.settings("").replace(":14000/", &format!(":{PORT}/"));
+    let echo = origin::Http::start("in");
+    let web = app("web", "\"https:9443\"", "\"shop.example\"", &echo.address().to_string());
+    fleet.apply(&(settings + &web)).await.exits(0);
+    let next = eventually("the next certificate has come", ISSUED, async || {
+        match &renewals.asked.lock().unwrap()[..] {
+            [_, next] => Ok(next.clone()),
+            asked => Err(format!("{asked:?}")),
+        }
+    })
+    .await;
+    // The second part names the serial number (RFC 9773 §4.1).
+    let number = URL_SAFE_NO_PAD.decode(next.split_once('.').unwrap().1).unwrap();
+    let number: String = number.iter().map(|byte| format!("{byte:02x}")).collect();
+    let plain = |number: &str| number.replace(':', "").trim_start_matches('0').to_lowercase();
+    assert_eq!(plain(&serial(&fleet).await), plain(&number), "it is the one that serves");
+}

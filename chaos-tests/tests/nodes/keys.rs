@@ -1,0 +1,428 @@
+//! Certificates, keys and passwords as people have them, made by `openssl`: what is taken, what is said of the rest, and
+//! that no byte of a secret gets into a log, an answer, a metric or what the cluster keeps.
+
+use std::{
+    collections::HashSet,
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use flotilla_chaos_tests::{
+    client::get,
+    origin, peers,
+    poll::eventually,
+    process::{NodeSettings, TestFleet},
+    spec,
+};
+use jsonwebtoken::{EncodingKey, Header, encode};
+use tokio::net::TcpStream;
+
+use crate::PROGRAM;
+
+const SOON: Duration = Duration::from_secs(20);
+/// So many letters in a row are no coincidence.
+const TELLING: usize = 20;
+
+/// An authority `ca`, `shop.test` with an RSA key issued by it, and keys in the forms that openssl has.
+const MAKE: &str = r#"
+set -e
+new() { openssl req -newkey "$@" 2>/dev/null; }
+new ec -pkeyopt ec_paramgen_curve:prime256v1 -x509 -nodes -keyout ca.key -out ca.pem -subj /CN=authority -days 2
+new rsa:2048 -nodes -keyout shop.key -out shop.csr -subj /CN=shop.test
+echo subjectAltName=DNS:shop.test > names
+openssl x509 -req -in shop.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile names -out shop.pem 2>/dev/null
+openssl ecparam -name prime256v1 -genkey -out curve.key
+openssl req -new -x509 -key curve.key -subj /CN=shop.test -addext subjectAltName=DNS:shop.test -days 2 -out curve.pem
+openssl req -new -x509 -key curve.key -subj /CN=other.test -days 2 -out other.pem
+cat shop.pem ca.pem > chain.pem
+"#;
+
+/// Files in a directory, and an address for a proxy.
+struct Place {
+    // For its block of addresses, and what removes it all.
+    fleet: TestFleet,
+}
+
+impl Place {
+    fn new() -> Place {
+        let place = Place { fleet: TestFleet::empty(PROGRAM) };
+        place.run(MAKE);
+        place
+    }
+
+    fn path(&self, file: &str) -> PathBuf {
+        self.fleet.directory().join(file)
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.path(file)).unwrap()
+    }
+
+    /// What a script says.
+    fn run(&self, script: &str) -> String {
+        let command =
+            Command::new("sh").args(["-c", script]).current_dir(self.fleet.directory()).output().unwrap();
+        assert!(command.status.success(), "{script}: {}", String::from_utf8_lossy(&command.stderr));
+        String::from_utf8_lossy(&command.stdout).into_owned()
+    }
+
+    fn address(&self) -> SocketAddr {
+        (self.fleet.spare_address(0), 8443).into()
+    }
+
+    /// Starts `flotilla proxy`, which says all it can, and waits until it listens. `Err`: what it said when it ended.
+    async fn proxy(&self, arguments: &[&str]) -> Result<Proxy, String> {
+        let log = self.path("log");
+        let process = Command::new(PROGRAM)
+            .args(["-vv", "proxy", "--workers", "1"])
+            .args(arguments)
+            .current_dir(self.fleet.directory())
+            .env("FLOTILLA_UNDER_TEST", "1")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log).unwrap())
+            .spawn()
+            .unwrap();
+        let mut proxy = Proxy { process, log };
+        let is_up =
+            eventually("the proxy listens or ends", SOON, async || match proxy.process.try_wait().unwrap() {
+                Some(_) => Ok(false),
+                None => TcpStream::connect(self.address()).await.map(|_| true),
+            });
+        if is_up.await { Ok(proxy) } else { Err(proxy.said()) }
+    }
+
+    /// With one certificate, in front of nobody.
+    async fn https(&self, certificate: &str, key: &str) -> Result<Proxy, String> {
+        let listen = format!("https:{}", self.address());
+        self.proxy(&["--listen", &listen, "--cert", certificate, "--key", key, "--to", "127.0.0.1:1"]).await
+    }
+
+    /// What `openssl s_client` says of a handshake.
+    fn handshake(&self, more: &str) -> String {
+        let address = self.address();
+        self.run(&format!(
+            "openssl s_client -connect {address} -CAfile ca.pem {more} </dev/null 2>&1 || true"
+        ))
+    }
+}
+
+struct Proxy {
+    process: Child,
+    log: PathBuf,
+}
+
+impl Proxy {
+    fn said(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        let _ended = self.process.kill();
+        let _status = self.process.wait();
+    }
+}
+
+/// What nobody may see.
+#[derive(Default)]
+struct Secrets(HashSet<[u8; TELLING]>);
+
+impl Secrets {
+    /// Every piece of it, so that a part gives it away, too.
+    fn add(&mut self, secret: &[u8]) {
+        self.0.extend(secret.windows(TELLING).map(|piece| <[u8; TELLING]>::try_from(piece).unwrap()));
+    }
+
+    /// A key in PEM: in the text of its lines, and as it is in them.
+    fn add_key(&mut self, pem: &str) {
+        let lines = pem.lines().skip_while(|line| !line.contains("PRIVATE KEY")).skip(1);
+        let text: String = lines.take_while(|line| !line.starts_with('-')).collect();
+        let der = STANDARD.decode(&text).unwrap();
+        // What all keys of a kind have in common is no secret.
+        let begin = text.len() / 4;
+        self.add(&text.as_bytes()[begin..]);
+        self.add(&der[der.len() / 4..]);
+    }
+
+    /// Also where bytes are written as numbers, as `{:?}` has them.
+    fn assert_not_in(&self, what: &str, bytes: &[u8]) {
+        let found = |bytes: &[u8]| {
+            bytes
+                .windows(TELLING)
+                .position(|piece| self.0.contains(<&[u8; TELLING]>::try_from(piece).unwrap()))
+        };
+        let numbers: Vec<u8> = bytes
+            .split(|byte| !byte.is_ascii_digit())
+            .filter_map(|number| std::str::from_utf8(number).ok()?.parse().ok())
+            .collect();
+        let at = found(bytes);
+        let around = at.map(|at| String::from_utf8_lossy(&bytes[at.saturating_sub(200)..at]).into_owned());
+        assert_eq!(around, None, "{what}: a secret is behind this");
+        assert_eq!(found(&numbers), None, "{what}: a secret is in there in numbers");
+    }
+}
+
+#[tokio::test]
+async fn certificates_and_keys_are_taken_as_people_save_them() {
+    if peers::program("openssl").is_none() {
+        return;
+    }
+    let place = Place::new();
+    for (what, script) in [
+        ("as they are", "cp chain.pem c; cp shop.key k"),
+        ("the issuer first", "cat ca.pem shop.pem > c; cp shop.key k"),
+        ("in one file, the key in the middle", "cat ca.pem shop.key shop.pem > c; cp c k"),
+        (
+            "a byte-order mark",
+            r"{ printf '\357\273\277'; cat chain.pem; } > c; { printf '\357\273\277'; cat shop.key; } > k",
+        ),
+        (
+            "no line end between two files",
+            r#"{ printf %s "$(cat shop.pem)"; cat ca.pem; } > c; cp shop.key k"#,
+        ),
+        ("one line", r"tr '\n' ' ' < chain.pem > c; tr '\n' ' ' < shop.key > k"),
+        ("of Windows", r"sed 's/$/\r/' chain.pem > c; sed 's/$/\r/' shop.key > k"),
+        (
+            "described",
+            "{ openssl x509 -text -in shop.pem; openssl x509 -text -in ca.pem; } > c; cp shop.key k",
+        ),
+        (
+            "trusted",
+            "{ openssl x509 -trustout -addtrust serverAuth -in shop.pem; cat ca.pem; } > c; cp shop.key k",
+        ),
+        ("PKCS #1", "cp chain.pem c; openssl rsa -traditional -in shop.key -out k 2>/dev/null"),
+        ("DER", "cp chain.pem c; openssl pkey -in shop.key -outform der -out k"),
+    ] {
+        place.run(script);
+        let _proxy = place.https("c", "k").await.unwrap_or_else(|said| panic!("{what}: {said}"));
+        let said = place.handshake("-servername shop.test -showcerts");
+        let shown = said.matches("BEGIN CERTIFICATE").count();
+        // Once more where the server's own is shown.
+        assert!(shown == 3 || shown == 2, "{what}: {said}");
+        assert!(said.contains("Verify return code: 0 (ok)"), "{what}: {said}");
+        assert!(said.contains(" 1 s:"), "{what}: both are sent: {said}");
+    }
+    // SEC 1, behind its parameters.
+    let _proxy = place.https("curve.pem", "curve.key").await.unwrap_or_else(|said| panic!("{said}"));
+}
+
+#[tokio::test]
+async fn what_cannot_be_used_is_named_and_no_key_is_in_what_is_said() {
+    if peers::program("openssl").is_none() {
+        return;
+    }
+    let place = Place::new();
+    let mut secrets = Secrets::default();
+    place.run("openssl rsa -traditional -in shop.key -out old.key 2>/dev/null");
+    ["shop.key", "curve.key", "old.key"].iter().for_each(|file| secrets.add_key(&place.read(file)));
+    for (script, expected) in [
+        (
+            "cp shop.key c; cp shop.pem k",
+            "c: a private key is in there, and no certificate: are the two files exchanged?",
+        ),
+        ("cp shop.pem c; cp shop.pem k", "k: a certificate is in there, and no private key"),
+        ("cp shop.pem c; cp curve.key k", "k is not the key of c"),
+        ("cp shop.csr c; cp shop.key k", "c: this is the request for a certificate"),
+        (
+            "cp shop.pem c; openssl pkcs8 -topk8 -in shop.key -passout pass:x -out k",
+            "k: the private key is encrypted",
+        ),
+        (
+            "cp shop.pem c; openssl rsa -aes128 -traditional -in shop.key -passout pass:x -out k 2>/dev/null",
+            "`openssl pkey -in k -out FILE`",
+        ),
+        (
+            "cp shop.pem c; openssl pkcs12 -export -in shop.pem -inkey shop.key -passout pass: -out k",
+            "pkcs12 -nodes -in k",
+        ),
+        ("openssl crl2pkcs7 -nocrl -certfile chain.pem -out c; cp shop.key k", "pkcs7 -print_certs -in c"),
+        ("cp shop.pem c; head -c 900 shop.key > k", "k: line 1: what begins here has no END line"),
+        ("cp shop.pem c; sed 5d shop.key > k", "k: line 1: some of what begins here is missing"),
+        ("cp shop.pem c; sed 1d shop.key > k", "k: line 27: an END line without its BEGIN line"),
+        ("cp shop.pem c; sed 's/-----BEGIN/----BEGIN/' shop.key > k", "k: line 1: this line is damaged"),
+        (
+            "cp shop.pem c; sed '3s/^./?/' shop.key > k",
+            "k: line 3: there is something in it that is not base64",
+        ),
+        ("cp shop.pem c; sed 's/PRIVATE KEY/SECRET/' shop.key > k", "k: no private key in there"),
+        ("cp shop.pem c; sed '/-----/d' shop.key > k", "k: line 1: this is no PEM"),
+        ("cp shop.pem c; sed 's/-----.*-----//; 3s/^./-----BEGIN /' shop.key > k", "k: line 3: "),
+        ("cat shop.pem shop.key > c; head -c 500 ca.pem >> c; cp c k", "c: line "),
+    ] {
+        place.run(script);
+        let said = place.https("c", "k").await.map(|_| ()).expect_err(script);
+        assert!(said.contains(expected), "{script}: {said}");
+        secrets.assert_not_in(script, said.as_bytes());
+    }
+    // The content in place of a path.
+    for key in ["shop.key", "curve.key", "old.key"] {
+        let (key, bare) =
+            (place.read(key), place.read(key).lines().filter(|line| !line.contains('-')).collect::<String>());
+        for key in [key.as_str(), &bare] {
+            for (certificate, key) in [("shop.pem", key), (key, "shop.key"), (key, key)] {
+                let said = place.https(certificate, key).await.map(|_| ()).unwrap_err();
+                assert!(said.contains("private key"), "{said}");
+                secrets.assert_not_in("the command line", said.as_bytes());
+            }
+        }
+    }
+    // An expired one is served, and it is said that it has expired.
+    place.run(
+        "openssl x509 -req -in shop.csr -CA ca.pem -CAkey ca.key -days -1 -out late.pem 2>/dev/null || true",
+    );
+    if fs::metadata(place.path("late.pem")).is_ok_and(|about| about.len() > 0) {
+        let proxy = place.https("late.pem", "shop.key").await.unwrap_or_else(|said| panic!("{said}"));
+        assert!(proxy.said().contains("a certificate has expired"), "{}", proxy.said());
+    }
+}
+
+#[tokio::test]
+async fn a_client_gets_the_certificate_that_it_can_use_the_most_exact_first() {
+    if peers::program("openssl").is_none() {
+        return;
+    }
+    let place = Place::new();
+    place.run(
+        "mkdir certificates; cp curve.pem certificates/exact.pem; cp curve.key certificates/exact.key
+        openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=wide -addext 'subjectAltName=DNS:*.test' -days 2 \
+        -keyout certificates/wide.key -out certificates/wide.crt 2>/dev/null",
+    );
+    let address = place.address();
+    let listen = format!(
+        r#"{{ port = {}, address = "{}", protocol = "http", tls = {{ certificate = ["exact.pem", "wide"] }} }}"#,
+        address.port(),
+        address.ip()
+    );
+    fs::write(place.path("web.toml"), spec::app("web", &listen, &["127.0.0.1:1"], "")).unwrap();
+    let _proxy = place.proxy(&["-f", "web.toml"]).await.unwrap_or_else(|said| panic!("{said}"));
+    const RSA_ONLY: &str = "-tls1_2 -cipher ECDHE-RSA-AES128-GCM-SHA256";
+    for (asked, subject) in [
+        ("-servername shop.test".to_owned(), "CN = shop.test"),
+        ("-servername SHOP.test".to_owned(), "CN = shop.test"),
+        (format!("-servername shop.test {RSA_ONLY}"), "CN = wide"),
+        ("-servername shop.test -sigalgs RSA-PSS+SHA256".to_owned(), "CN = wide"),
+        ("-servername blog.test".to_owned(), "CN = wide"),
+        ("-noservername".to_owned(), "CN = shop.test"),
+        (format!("-noservername {RSA_ONLY}"), "CN = wide"),
+    ] {
+        let said = place.handshake(&asked);
+        assert!(said.contains(&format!("subject={subject}")), "{asked}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn a_fleet_keeps_and_tells_no_secret() {
+    if peers::program("openssl").is_none() {
+        return;
+    }
+    let place = Place::new();
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings { log_level: "trace".to_owned(), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    fleet.settled().await;
+    let origin = origin::Http::start("web");
+    let target = [origin.address()];
+
+    let mut secrets = Secrets::default();
+    let hash = bcrypt::hash("a password that nobody else has", 4).unwrap();
+    let symmetric = b"a key that only the issuer of tokens and we have";
+    let claims = serde_json::json!({ "exp": jsonwebtoken::get_current_timestamp() + 600 });
+    let token = encode(&Header::default(), &claims, &EncodingKey::from_secret(symmetric)).unwrap();
+    let basic = STANDARD.encode("ann:a password that nobody else has");
+    let encoded = URL_SAFE_NO_PAD.encode(symmetric);
+    for secret in [&hash[7..], "a password that nobody else has", &encoded, &token, &basic] {
+        secrets.add(secret.as_bytes());
+    }
+    secrets.add(symmetric);
+    ["shop.key", "curve.key"].iter().for_each(|file| secrets.add_key(&place.read(file)));
+
+    let path = |file: &str| place.path(file).to_str().unwrap().to_owned();
+    let write = |file: &str, content: &str| fs::write(place.path(file), content).unwrap();
+    write("users", &format!("ann:{hash}\n"));
+    write("broken-users", &format!("{hash}\n"));
+    write("plain-users", "ann:a password that nobody else has\n");
+    let private = format!(r#"{{"kty":"oct","k":"{encoded}"}}"#);
+    write("keys", &format!(r#"{{"keys":[{private},{{"kty":"RSA","d":"{encoded}","n":"{encoded}"}}]}}"#));
+    write("broken-keys", &format!(r#"{{"keys":"{encoded}"}}"#));
+    write("cut-keys", &format!(r#"{{"keys":[{{"kty":"oct","k":"{encoded}"#));
+    let one_line = place.read("shop.key").replace('\n', " ");
+    write("cut.key", &one_line[..900]);
+
+    let mut said = String::new();
+    let mut apply = async |listen: &str, more: &str, code: i32| {
+        let output = fleet.apply(&spec::app("web", listen, &target, more)).await;
+        said += &output.to_string();
+        output.exits(code);
+    };
+    let guards = |users: &str, keys: &str| {
+        let (users, keys) = (path(users), path(keys));
+        format!(
+            "[app.access]\nbasic = {{ file = {users:?} }}\njwt = {{ jwks = {keys:?}, header = \"x-token\", algorithms = [\"hs256\"] }}"
+        )
+    };
+    apply("\"http:9000\"", &guards("users", "keys"), 0).await;
+    for (users, keys) in [
+        ("broken-users", "keys"),
+        ("plain-users", "keys"),
+        ("users", "broken-keys"),
+        ("users", "cut-keys"),
+        ("users", "shop.key"),
+        ("shop.key", "keys"),
+        ("users", "none"),
+    ] {
+        apply("\"http:9000\"", &guards(users, keys), 1).await;
+    }
+    let https = |certificate: &str, key: &str| {
+        format!(
+            "{{ port = 9001, protocol = \"http\", tls = {{ certificate = {{ cert = {certificate:?}, key = {key:?} }} }} }}"
+        )
+    };
+    for (certificate, key) in [("shop.pem", "cut.key"), ("shop.key", "shop.pem"), ("shop.pem", "curve.key")] {
+        apply(&https(&path(certificate), &path(key)), "", 1).await;
+    }
+    // The key itself in place of its name.
+    for key in [place.read("shop.key"), one_line] {
+        apply(&https(&path("shop.pem"), &key), "", 2).await;
+        apply("9001", &format!("description = {key:?}"), 2).await;
+        apply("9001", &format!("upstream = {{ tls = {{ ca = {key:?} }} }}"), 2).await;
+    }
+
+    let address = fleet.node(0).port(9000);
+    let ask = |fields: &str| {
+        place.run(&format!("curl -s -o /dev/null -w '%{{http_code}}' {fields} http://{address}/"))
+    };
+    let known = format!("-H 'Authorization: Basic {basic}'");
+    assert_eq!(ask(&format!("{known} -H 'X-Token: {token}'")), "200");
+    assert_eq!(ask(&format!("{known} -H 'X-Token: {token}x'")), "401");
+    assert_eq!(ask(&format!("-H 'X-Token: {token}'")), "401");
+    for verb in
+        [&["events"][..], &["app", "describe", "web"], &["app", "history", "web"], &["rollout", "list"]]
+    {
+        said += &fleet.cli(verb.iter().copied()).await.to_string();
+    }
+    said += &get(fleet.node(0).admin_address(), "/metrics").await.unwrap().1;
+    secrets.assert_not_in("what is answered", said.as_bytes());
+    fleet.node_mut(0).stop().await;
+    let mut looked_at = 0;
+    let found = files(&fleet.node(0).data_dir()).into_iter().chain(files(&fleet.directory().join("n1")));
+    // A socket has nothing in it.
+    for file in found.filter(|file| file.is_file()) {
+        secrets.assert_not_in(&file.display().to_string(), &fs::read(&file).unwrap());
+        looked_at += 1;
+    }
+    assert!(looked_at > 5, "the log and the store are in there");
+}
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}

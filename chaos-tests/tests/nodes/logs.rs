@@ -1,0 +1,153 @@
+//! `flotilla logs`: what clients asked of all nodes, in order of time.
+
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use flotilla_chaos_tests::{
+    client::get,
+    network,
+    origin::Http,
+    peers,
+    poll::eventually,
+    process::{SOON, TestFleet},
+    spec,
+};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use crate::PROGRAM;
+
+/// The records that a node tells, asked with these arguments.
+async fn told(fleet: &TestFleet, node: usize, arguments: &[&str]) -> Vec<Value> {
+    let command = ["logs", "-o", "json"].into_iter().chain(arguments.iter().copied());
+    let output = fleet.cli_at(node, command).await.exits(0);
+    output.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+fn is_accepted(record: &Value) -> bool {
+    record["event"].as_str().is_some_and(|event| event.starts_with("version 1 accepted"))
+}
+
+fn paths(records: &[Value]) -> Vec<&str> {
+    records.iter().filter_map(|record| record["path"].as_str()).collect()
+}
+
+#[tokio::test]
+async fn requests_at_all_nodes_are_told_by_each_in_order_with_what_happened_to_the_app() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    let origin = Http::start("origin");
+    let file = "log = { output = \"file:web.log\" }";
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], file)).await.exits(0);
+    for (node, path) in [(2, "/a"), (0, "/b/1"), (1, "/c")] {
+        assert_eq!(get(fleet.node(node).port(8080), path).await.unwrap().0, 200);
+    }
+    for node in 0..3 {
+        eventually("every node tells all of them", SOON, async || {
+            let records = told(&fleet, node, &["web"]).await;
+            let times: Vec<_> = records.iter().map(|record| record["time"].as_str().unwrap()).collect();
+            assert!(times.is_sorted(), "{records:#?}");
+            let has_events = records.iter().any(is_accepted);
+            if paths(&records) == ["/a", "/b/1", "/c"] && has_events {
+                Ok(())
+            } else {
+                Err(format!("{records:#?}"))
+            }
+        })
+        .await;
+    }
+    assert_eq!(paths(&told(&fleet, 0, &["web", "--path", "/b"]).await), ["/b/1"]);
+    assert_eq!(paths(&told(&fleet, 0, &["--node", fleet.node(1).name(), "--status", "2xx"]).await), ["/c"]);
+    assert_eq!(paths(&told(&fleet, 0, &["web", "--status", "5xx"]).await), [""; 0]);
+    let file = fleet.node(1).data_dir().join("logs/web.log");
+    eventually("the line is in the node's file", SOON, async || {
+        let text = fs::read_to_string(&file).unwrap_or_default();
+        if text.lines().count() == 1 && text.contains("\"path\":\"/c\"") { Ok(()) } else { Err(text) }
+    })
+    .await;
+    fleet.cli(["logs", "wbe"]).await.exits(6).says("did you mean `web`?");
+}
+
+/// Mounts a `/run` of its own, in which a journal can run beside that of the machine.
+const RUN: &str = "
+    ip link set lo up
+    mount -t tmpfs none /run
+    mkdir -p /run/systemd/journal /run/log/journal";
+
+#[tokio::test]
+async fn the_journal_has_a_line_for_each_request_once_it_is_there() {
+    if !network::is_own(RUN) {
+        return;
+    }
+    let Some(journalctl) = peers::program("journalctl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let origin = Http::start("origin");
+    let journal = "log = { output = \"journal\" }";
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], journal)).await.exits(0);
+    let node = fleet.node(0);
+    assert_eq!(get(node.port(8080), "/before").await.unwrap().0, 200);
+    eventually("the line without a journal is counted", SOON, async || {
+        let (_, page) = get(node.admin_address(), "/metrics").await?;
+        let lost = "flotilla_log_lines_lost_total{reason=\"receiver\"} 1\n";
+        if page.contains(lost) { Ok(()) } else { Err(page) }
+    })
+    .await;
+    let mut journald = Command::new("/lib/systemd/systemd-journald")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let lines = || {
+        let selected = ["-t", "flotilla", "FLOTILLA_APP=web", "-o", "cat", "--no-pager"];
+        let output = Command::new(&journalctl).args(selected).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect::<Vec<Value>>()
+    };
+    eventually("lines go to the journal again", SOON, async || {
+        assert_eq!(get(node.port(8080), "/again").await.unwrap().0, 200);
+        if lines().is_empty() { Err("none") } else { Ok(()) }
+    })
+    .await;
+    for path in ["/a?b=1", "/c"] {
+        assert_eq!(get(node.port(8080), path).await.unwrap().0, 200);
+    }
+    eventually("each request has its line", SOON, async || {
+        let lines = lines();
+        let has = |path: &str| lines.iter().any(|line| line["path"] == path && line["status"] == 200);
+        if has("/a?b=1") && has("/c") && !has("/before") { Ok(()) } else { Err(format!("{lines:?}")) }
+    })
+    .await;
+    // Should the test fail before this, it ends with the namespaces.
+    journald.kill().unwrap();
+    journald.wait().unwrap();
+}
+
+#[tokio::test]
+async fn an_app_without_a_log_is_recorded_while_somebody_follows_it() {
+    let fleet = TestFleet::start(PROGRAM, 2).await;
+    let origin = Http::start("origin");
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.exits(0);
+    let cli = fleet.cli_of(Path::new(PROGRAM), &[0]);
+    let (_process, mut lines) = cli.follow(&["logs", "web", "-f", "-o", "json"]);
+    // The events that are told first say that all nodes listen.
+    let mut seen = Vec::new();
+    for wanted in ["", "/0", "/1"] {
+        if let Some(node) = wanted.strip_prefix('/') {
+            let node = fleet.node(node.parse().unwrap());
+            assert_eq!(get(node.port(8080), wanted).await.unwrap().0, 200);
+        }
+        loop {
+            let line =
+                timeout(SOON, lines.next_line()).await.unwrap_or_else(|_| panic!("no {wanted}: {seen:#?}"));
+            let record: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
+            let is_it = record["path"] == wanted || wanted.is_empty() && is_accepted(&record);
+            seen.push(record);
+            if is_it {
+                break;
+            }
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! What `deploy/runbook.md` says to do when something is lost, done word for word, and the files that it is done with.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    net::Ipv4Addr,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use flotilla_chaos_tests::{
+    client::whoami,
+    load::Load,
+    network, origin,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+    spec,
+};
+
+use crate::PROGRAM;
+
+/// The machines of the runbook, which are all this one.
+const NETWORK: &str = "
+    ip link set lo up
+    for address in 10.0.0.11 10.0.0.12 10.0.0.13; do ip address add $address/32 dev lo; done
+    mkdir -p /var/backups
+    mount -t tmpfs none /var/backups";
+
+/// The runbook, by its headings, and who follows it: a person with a shell.
+struct Runbook {
+    /// The commands of each section, in their order.
+    sections: Vec<(String, Vec<String>)>,
+    /// Where the last one that was followed stands.
+    at: usize,
+    exported: BTreeMap<String, String>,
+}
+
+impl Runbook {
+    fn open() -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/runbook.md");
+        let text = fs::read_to_string(path).unwrap();
+        let (mut sections, mut is_code) = (vec![(String::new(), Vec::new())], false);
+        for line in text.lines() {
+            if let Some(heading) = line.strip_prefix("## ") {
+                sections.push((heading.to_owned(), Vec::new()));
+            } else if line.starts_with("```") {
+                is_code = line == "```sh";
+            } else if is_code && !line.trim().is_empty() {
+                sections.last_mut().unwrap().1.push(line.to_owned());
+            }
+        }
+        let mut book = Self { sections, at: 0, exported: BTreeMap::new() };
+        // Before the first heading stands where the fleet is found.
+        for line in std::mem::take(&mut book.sections[0].1) {
+            let (name, value) = line.strip_prefix("export ").unwrap().split_once('=').unwrap();
+            book.exported.insert(name.to_owned(), value.to_owned());
+        }
+        book
+    }
+
+    /// Does what a section says, which must come after the one before.
+    async fn follow(&mut self, heading: &str, fleet: &mut TestFleet) {
+        let at = self.sections.iter().position(|(title, _)| title == heading);
+        let at = at.unwrap_or_else(|| panic!("the runbook has no section `{heading}`"));
+        assert!(at > self.at, "`{heading}` comes earlier in the runbook");
+        self.at = at;
+        let commands = self.sections[at].1.clone();
+        assert!(!commands.is_empty(), "`{heading}` says nothing to do");
+        for command in commands {
+            eprintln!("$ {command}");
+            match command.strip_prefix("ssh ") {
+                Some(there) => on_machine(fleet, there).await,
+                None => self.in_shell(fleet, &command),
+            }
+        }
+    }
+
+    fn in_shell(&self, fleet: &TestFleet, command: &str) {
+        let bin = fleet.directory().join("bin");
+        if !bin.exists() {
+            fs::create_dir(&bin).unwrap();
+            std::os::unix::fs::symlink(PROGRAM, bin.join("flotilla")).unwrap();
+        }
+        let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
+        let ended = Command::new("sh")
+            .args(["-c", command])
+            .current_dir(fleet.directory())
+            .envs(&self.exported)
+            .env("PATH", path)
+            .env("FLOTILLA_UNDER_TEST", "1")
+            .stdin(Stdio::null())
+            .output()
+            .unwrap();
+        let said = String::from_utf8_lossy(&ended.stdout) + String::from_utf8_lossy(&ended.stderr);
+        eprintln!("{said}");
+        assert!(ended.status.success(), "`{command}` ended with {}: {said}", ended.status);
+    }
+}
+
+/// `10.0.0.12 systemctl start flotilla`
+async fn on_machine(fleet: &mut TestFleet, command: &str) {
+    let words: Vec<&str> = command.split('#').next().unwrap().split_whitespace().collect();
+    let [address, "systemctl", verb, "flotilla"] = words[..] else { panic!("what is `{command}`?") };
+    let address: Ipv4Addr = address.parse().unwrap();
+    let node = (0..3).find(|&node| fleet.node(node).cluster_address().ip() == address).unwrap();
+    match verb {
+        "start" => fleet.node_mut(node).start().await,
+        "stop" => assert!(fleet.node_mut(node).stop().await.success()),
+        _ => panic!("what is `{command}`?"),
+    }
+}
+
+async fn fleet() -> TestFleet {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    for number in 11..=13 {
+        let others = (11..=13).filter(|other| *other != number);
+        let join = others.map(|other| (Ipv4Addr::new(10, 0, 0, other), 7400).into()).collect();
+        let settings = NodeSettings { zone: format!("z{number}"), join, ..NodeSettings::default() };
+        let node = fleet.prepare(settings);
+        fleet.node_mut(node).move_to(Ipv4Addr::new(10, 0, 0, number));
+        fleet.node_mut(node).start().await;
+    }
+    fleet.init(0).await;
+    fleet.settled().await;
+    fleet
+}
+
+async fn serves(fleet: &TestFleet, port: u16, name: &str) {
+    for address in fleet.port(port) {
+        eventually(&format!("{address} is served by {name}"), SOON, async || match whoami(address).await {
+            Ok(found) if found == name => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn the_runbook_leads_back_from_each_loss() {
+    if !network::is_own(NETWORK) {
+        return;
+    }
+    let mut fleet = fleet().await;
+    let [web, wrong, mail] = ["web", "wrong", "mail"].map(origin::Echo::start);
+    let app = |name: &str, port: &str, origin: &origin::Echo| spec::app(name, port, &[origin.address()], "");
+    fleet.apply(&app("web", "9000", &wrong)).await.exits(0);
+    fleet.apply(&app("web", "9000", &web)).await.exits(0);
+    fleet.apply(&app("mail", "9001", &mail)).await.exits(0);
+    let mut book = Runbook::open();
+    book.follow("Back up what was agreed on", &mut fleet).await;
+
+    // Somebody has had a bad day.
+    fleet.apply(&app("web", "9000", &wrong)).await.exits(0);
+    fleet.cli(["app", "delete", "mail", "--yes"]).await.exits(0);
+    let load = Load::tcp(fleet.port(9000)).per_second(100).start();
+    book.follow("Go back to a backup", &mut fleet).await;
+    load.stop().await.assert_clean();
+    serves(&fleet, 9000, "web").await;
+    serves(&fleet, 9001, "mail").await;
+
+    // Two machines burn. One of the disks is found again.
+    fleet.node_mut(0).kill();
+    fleet.node_mut(0).wipe();
+    fleet.node_mut(1).kill();
+    let load = Load::tcp([fleet.node(2).port(9000)]).per_second(100).start();
+    eventually("nobody leads", SOON, async || {
+        let status = fleet.node(2).status().await.map_err(|err| err.to_string())?;
+        if status.leader == 0 { Ok(()) } else { Err(status.leader_name) }
+    })
+    .await;
+    book.follow("When most voters are lost for good", &mut fleet).await;
+    load.stop().await.assert_clean();
+    fleet.settled().await;
+    let lost = fs::read_dir(fleet.node(1).data_dir()).unwrap();
+    let lost = lost.filter(|entry| entry.as_ref().unwrap().file_name() == "lost-1").count();
+    assert_eq!(lost, 1, "the disk that was found again has joined as a new one");
+    serves(&fleet, 9000, "web").await;
+    fleet.apply(&app("web", "9000", &wrong)).await.exits(0);
+    serves(&fleet, 9000, "wrong").await;
+
+    for node in 0..3 {
+        fleet.node_mut(node).kill();
+        fleet.node_mut(node).wipe();
+    }
+    book.follow("When every node is lost", &mut fleet).await;
+    fleet.settled().await;
+    serves(&fleet, 9000, "web").await;
+    serves(&fleet, 9001, "mail").await;
+    // With its versions: what was wrong before it was right can be gone back to.
+    fleet.cli(["app", "rollback", "web", "--to", "1"]).await.exits(0);
+    serves(&fleet, 9000, "wrong").await;
+}
+
+#[tokio::test]
+async fn of_two_of_five_one_founds_the_cluster_anew_and_the_other_follows_and_no_client_notices() {
+    let mut fleet = TestFleet::start(PROGRAM, 5).await;
+    let [old, new] = ["old", "new"].map(origin::Echo::start);
+    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.exits(0);
+    // The one that led has the most to let go of.
+    let leader = fleet.leader().await;
+    let left = [leader, (leader + 1) % 5];
+    for node in (0..5).filter(|node| !left.contains(node)) {
+        fleet.node_mut(node).kill();
+    }
+    let load = Load::tcp(fleet.port(9000)).per_second(50).start();
+    eventually("the one that knows most may do it", SOON, async || {
+        let mut refusals = Vec::new();
+        for node in left {
+            let said = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
+            if said.code == Some(0) {
+                return Ok(());
+            }
+            refusals.push(said.stderr);
+        }
+        Err(refusals.concat())
+    })
+    .await;
+    fleet.settled().await;
+    fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.exits(0);
+    serves(&fleet, 9000, "new").await;
+    load.stop().await.assert_clean();
+    // A majority that is there is nothing to recover.
+    fleet.cli_at(left[0], ["cluster", "recover", "--yes"]).await.exits(1).says("E0521");
+}
+
+#[tokio::test]
+async fn a_folder_is_the_whole_truth_when_it_is_said_to_be() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let echo = origin::Echo::start("echo");
+    let app = |name: &str, port: &str| spec::app(name, port, &[echo.address()], "");
+    for (name, port) in [("web", "9000"), ("mail", "9001"), ("old", "9002")] {
+        fleet.apply(&app(name, port)).await.exits(0);
+    }
+    // What there is, in each form, is what apply takes, and changes nothing.
+    for format in ["toml", "yaml", "json"] {
+        let all = fleet.cli(["app", "get", "--all", "-o", format]).await.exits(0);
+        let file = fleet.file(&format!("all.{format}"), &all.stdout);
+        fleet
+            .cli(["app", "apply", "-f", &file, "--dry-run"])
+            .await
+            .exits(0)
+            .says("0 apps change, 3 unchanged");
+    }
+
+    let folder = fleet.directory().join("apps");
+    let apply = async |more: &[&str]| {
+        let arguments = ["app", "apply", "-f", folder.to_str().unwrap(), "--prune"];
+        fleet.cli(arguments.into_iter().chain(more.iter().copied())).await
+    };
+    let names = async || {
+        let listed = fleet.cli(["app", "list", "-o", "json"]).await.exits(0).json();
+        let apps = listed["items"].as_array().unwrap().iter();
+        let apps = apps.filter(|app| app["state"] != "deleting");
+        apps.map(|app| app["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    fs::create_dir(&folder).unwrap();
+    apply(&["--yes"]).await.exits(2).says("there is no *.toml");
+    fs::write(folder.join("web.toml"), app("web", "9000")).unwrap();
+    fs::write(folder.join("mail.toml"), "[[app]\n").unwrap();
+    apply(&["--yes"]).await.exits(2);
+    assert_eq!(names().await, ["mail", "old", "web"], "an empty folder, or a broken file, deletes nothing");
+
+    fs::write(folder.join("mail.toml"), app("mail", "9001")).unwrap();
+    apply(&["--dry-run"]).await.exits(0).says("- old   deleted   version 1");
+    apply(&[]).await.exits(2).says("nobody can be asked");
+    assert_eq!(names().await, ["mail", "old", "web"]);
+    apply(&["--yes"]).await.exits(0);
+    assert_eq!(names().await, ["mail", "web"]);
+}
+
+#[tokio::test]
+async fn a_backup_goes_through_pipes_and_a_bad_one_changes_nothing() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let echo = origin::Echo::start("echo");
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.exits(0);
+    let path = |name: &str| fleet.directory().join(name).to_str().unwrap().to_owned();
+    let good = path("good");
+    fleet.cli(["cluster", "backup", &good]).await.exits(0).says("1 app");
+    let file = fs::read(&good).unwrap();
+    let mut altered = file.clone();
+    altered[file.len() / 2] ^= 1;
+    for (name, bytes, why) in [
+        ("empty", &[][..], "is empty"),
+        ("cut", &file[..file.len() - 1], "is cut off"),
+        ("altered", &altered, "was altered or damaged"),
+        ("spec", b"[[app]]", "is no backup"),
+        ("newer", &[b"flotback\x09", &file[9..]].concat(), "was written by a newer version"),
+    ] {
+        fs::write(path(name), bytes).unwrap();
+        for verb in [&["verify"][..], &["restore", "--yes"]] {
+            let said =
+                fleet.cli(["cluster"].into_iter().chain(verb.iter().copied()).chain([&*path(name)])).await;
+            let said = said.exits(2).says(why);
+            assert_eq!(said.stderr.matches("error").count(), 1, "{said}");
+        }
+    }
+    fleet.cli(["cluster", "restore", &good, "--yes"]).await.exits(0).says("has all of it already");
+    fleet.cli(["cluster", "restore", &path("none"), "--yes"]).await.exits(2);
+
+    let address = fleet.node(0).cluster_address().to_string();
+    let pipe = format!("{PROGRAM} cluster backup - | {PROGRAM} cluster verify - -o json");
+    let piped = Command::new("sh").args(["-c", &pipe]).env("FLOTILLA_ADDR", address).output().unwrap();
+    let piped: serde_json::Value = serde_json::from_slice(&piped.stdout).unwrap();
+    assert_eq!((&piped["clusterName"], &piped["apps"][0]["name"]), (&"test".into(), &"web".into()));
+}
+
+/// The whole fleet loses its power while it takes a new version.
+#[tokio::test]
+async fn a_power_cut_is_not_held_against_what_was_new_then() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let [old, new] = ["old", "new"].map(origin::Echo::start);
+    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.exits(0);
+    let next = spec::app("web", "9000", &[new.address()], "")
+        .replace("min_healthy = \"100ms\"", "min_healthy = \"3s\"")
+        .replace("progress_deadline = \"20s\"", "progress_deadline = \"2m\"")
+        .replace("healthy_deadline = \"10s\"", "healthy_deadline = \"1m\"");
+    let file = fleet.file("next.toml", &next);
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    let journal = |fleet: &TestFleet, node: usize| fleet.node(node).data_dir().join("trials");
+    eventually("a node takes it", SOON, async || {
+        let trials =
+            (0..3).map(|node| fs::read_to_string(journal(&fleet, node)).unwrap()).collect::<String>();
+        if trials.contains("activating") { Ok(()) } else { Err(trials) }
+    })
+    .await;
+    for node in 0..3 {
+        fleet.node_mut(node).kill();
+        // The kernel has started anew since.
+        let trials = fs::read_to_string(journal(&fleet, node)).unwrap();
+        let boot = trials.lines().find(|line| line.starts_with("boot ")).unwrap();
+        fs::write(journal(&fleet, node), trials.replace(boot, "boot before-the-power-went")).unwrap();
+    }
+    for node in 0..3 {
+        fleet.node_mut(node).start().await;
+    }
+    eventually("the rollout completes", SOON * 3, async || {
+        let said = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
+        assert!(!said.stdout.contains("rolled back") && !said.stdout.contains("rolling back"), "{said}");
+        if said.stdout.contains("\"completed\"") { Ok(()) } else { Err(said) }
+    })
+    .await;
+    serves(&fleet, 9000, "new").await;
+}

@@ -1,0 +1,23 @@
+//! What was released stays: the data that older versions have stored, and everything that programs and people outside
+//! can hold on to.
+
+mod data;
+mod log;
+mod mixed;
+mod surface;
+mod upgrade;
+mod wire;
+
+/// A file of `testdata/released`.
+fn file(name: &str) -> std::path::PathBuf {
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/released").join(name)
+}
+
+fn text(name: &str) -> String {
+    std::fs::read_to_string(file(name)).unwrap()
+}
+
+fn from_hex(digits: &str) -> Vec<u8> {
+    let pairs = digits.as_bytes().chunks(2);
+    pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
+}

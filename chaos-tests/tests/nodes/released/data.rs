@@ -1,0 +1,122 @@
+//! Nodes of today on the data of then: what they say of it, and what they serve.
+//!
+//! The data names the addresses of its nodes, so the test has a network of its own.
+
+use std::{net::Ipv4Addr, path::Path, process::Command};
+
+use flotilla_chaos_tests::{
+    client::{get, get_of},
+    network,
+    origin::Http,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+};
+use serde_json::Value;
+
+use super::{file, text};
+use crate::PROGRAM;
+
+/// Unpacks a file of `testdata/released`.
+pub(super) fn unpack(name: &str, into: &Path) {
+    let unpacked = Command::new("tar").arg("xzf").arg(file(name)).arg("-C").arg(into).status();
+    assert!(unpacked.unwrap().success());
+}
+
+/// Three nodes on the data of a version, which are not started yet.
+pub(super) fn prepare(version: &str) -> TestFleet {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    let stored = fleet.directory().join("stored");
+    std::fs::create_dir(&stored).unwrap();
+    unpack(&format!("{version}/data.tar.gz"), &stored);
+    let address = |number| Ipv4Addr::new(127, 0, 0, number);
+    for number in 1..=3 {
+        let node = fleet.prepare(NodeSettings {
+            region: "fra".to_owned(),
+            zone: format!("fra-{number}"),
+            data_dir: Some(stored.join(format!("n{number}"))),
+            join: [1, 2, 3].map(|other| (address(other), 7400).into()).to_vec(),
+            ..NodeSettings::default()
+        });
+        fleet.node_mut(node).move_to(address(number));
+    }
+    fleet
+}
+
+/// Whether everything that was said then is said now; more may be.
+pub(super) fn keeps(then: &Value, now: &Value, path: &str) -> Result<(), String> {
+    match (then, now) {
+        (Value::Object(then), Value::Object(now)) => then.iter().try_for_each(|(key, then)| {
+            let path = format!("{path}.{key}");
+            if is_of_the_moment(&path) {
+                return Ok(());
+            }
+            keeps(then, now.get(key).ok_or_else(|| format!("{path} is gone"))?, &path)
+        }),
+        (Value::Array(then), Value::Array(now)) if then.len() <= now.len() => then
+            .iter()
+            .zip(now)
+            .enumerate()
+            .try_for_each(|(at, (then, now))| keeps(then, now, &format!("{path}[{at}]"))),
+        _ if then == now => Ok(()),
+        _ => Err(format!("{path} was {then} and is {now}")),
+    }
+}
+
+/// What says how a node does, and not what was stored.
+fn is_of_the_moment(path: &str) -> bool {
+    let soft = [".applied", ".storeBytes", ".connections", ".cpuPercent", ".role", "AgeMs"];
+    // The index of the whole answer, not those of the events in it; the version of a binary, not that of an app.
+    soft.iter().any(|key| path.ends_with(key))
+        || path.ends_with("list.index")
+        || path.ends_with("events.index")
+        || (path.starts_with("node list") && path.ends_with(".version"))
+}
+
+#[tokio::test]
+async fn the_data_of_version_0_1_opens_whole() {
+    if !network::is_own("ip link set lo up") {
+        return;
+    }
+    let _targets =
+        [3001, 3002].map(|port| Http::start_at(&format!("t{port}"), ([127, 0, 0, 1], port).into()).unwrap());
+    let mut fleet = prepare("0.1");
+    for node in 0..3 {
+        fleet.node_mut(node).start().await;
+    }
+    fleet.settled().await;
+    for (command, said) in [
+        ("app list", "app-list"),
+        ("app history web", "web-history"),
+        ("app history mail", "mail-history"),
+        ("app history auto", "auto-history"),
+        ("balancer list", "balancers"),
+        ("node list", "nodes"),
+        ("events", "events"),
+    ] {
+        let then: Value = serde_json::from_str(&text(&format!("0.1/{said}.json"))).unwrap();
+        eventually(&format!("`{command}` says what it said"), SOON, async || {
+            let now = fleet.cli(command.split(' ').chain(["-o", "json"])).await.exits(0).json();
+            keeps(&then, &now, command)
+        })
+        .await;
+    }
+    for number in 1..=3 {
+        let port = |port| (Ipv4Addr::new(127, 0, 0, number), port).into();
+        eventually(&format!("n{number} serves what it served"), SOON, async || {
+            let tea = get(port(8080), "/tea").await?;
+            let shop = get_of(port(8081), "shop.example", "/v1/").await?;
+            let mail = get(port(2525), "/").await?;
+            match (tea.0.as_u16(), shop.0.as_u16(), mail.0.as_u16()) {
+                (418, 200, 200) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await;
+    }
+    // The same files again change nothing: specs have the digests that they had.
+    for spec in ["web.toml", "mail.yaml", "auto.json"] {
+        let path = file(&format!("0.1/{spec}"));
+        fleet.cli(["app", "apply", "-f", path.to_str().unwrap()]).await.exits(0).says("unchanged");
+    }
+    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.exits(0);
+}

@@ -1,0 +1,131 @@
+//! Nodes that come back after a while, and what they or the others have forgotten meanwhile.
+
+use std::{fs, path::Path};
+
+use flotilla_chaos_tests::{
+    client::whoami,
+    origin,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+    spec,
+};
+
+use crate::PROGRAM;
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let (path, to) = {
+            let entry = entry.unwrap();
+            (entry.path(), to.join(entry.file_name()))
+        };
+        if path.is_dir() {
+            copy(&path, &to);
+        } else if path.is_file() {
+            fs::copy(&path, &to).unwrap();
+        }
+    }
+}
+
+/// How many apps each running node knows.
+async fn apps(fleet: &TestFleet) -> Vec<usize> {
+    let mut known = Vec::new();
+    for index in 0..fleet.nodes().len() {
+        let listed = fleet.cli_at(index, ["--no-headers", "app", "list"]).await;
+        known.push(listed.exits(0).stdout.lines().count());
+    }
+    known
+}
+
+/// A backup is put back on the node that led, which is the worst one to forget something.
+#[tokio::test]
+async fn a_restored_older_copy_of_a_data_directory_costs_nothing_that_was_acknowledged() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let echo = origin::Echo::start("echo");
+    let app = |number: usize| {
+        spec::app(&format!("a{number}"), &format!("{}", 9000 + number), &[echo.address()], "")
+    };
+    fleet.apply(&app(0)).await.exits(0);
+    let leader = fleet.leader().await;
+    let (data, backup) = (fleet.node(leader).data_dir(), fleet.directory().join("backup"));
+    fleet.node_mut(leader).kill();
+    copy(&data, &backup);
+    fleet.node_mut(leader).start().await;
+    fleet.settled().await;
+    for number in 1..5 {
+        fleet.apply(&app(number)).await.exits(0);
+    }
+
+    fleet.node_mut(leader).kill();
+    fs::remove_dir_all(&data).unwrap();
+    copy(&backup, &data);
+    fleet.node_mut(leader).start().await;
+    fleet.settled().await;
+    assert_eq!(apps(&fleet).await, [5, 5, 5]);
+    eventually("it serves what it had forgotten", SOON, async || {
+        whoami(fleet.node(leader).port(9004)).await.map(drop)
+    })
+    .await;
+    // Writes go on, and no log has gone another way than the others.
+    fleet.apply(&app(5)).await.exits(0);
+    assert_eq!(apps(&fleet).await, [6, 6, 6]);
+}
+
+#[tokio::test]
+async fn a_node_that_was_removed_while_it_was_away_ends_when_it_comes_back() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let gone = (0..3).find(|&index| index != 0).unwrap();
+    fleet.node_mut(gone).kill();
+    let name = fleet.node(gone).name().to_owned();
+    fleet.cli(["node", "remove", &name, "--force", "--yes"]).await.exits(0);
+    let status = fleet.node_mut(gone).start_and_fail().await;
+    assert!(status.success(), "{}", fleet.node(gone).log());
+    assert!(fleet.node(gone).log().contains("removed from the cluster"), "{}", fleet.node(gone).log());
+}
+
+#[tokio::test]
+async fn a_node_with_the_name_of_another_does_not_fill_the_log() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let taken = fleet.node(1).name().to_owned();
+    let node = fleet.node_mut(2);
+    node.kill();
+    node.rename(&taken);
+    node.start().await;
+    fleet.settled().await;
+    let commit = async || fleet.node(0).status().await.unwrap().commit;
+    let before = commit().await;
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let grown = commit().await - before;
+    assert!(grown < 10, "{grown} entries in two seconds in which nobody changed anything");
+}
+
+#[tokio::test]
+async fn of_two_machines_with_one_identity_the_second_ends() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let (data, clone) = (fleet.node(2).data_dir(), fleet.directory().join("clone"));
+    fleet.node_mut(2).kill();
+    copy(&data, &clone);
+    fleet.node_mut(2).start().await;
+    fleet.settled().await;
+    let join = vec![fleet.node(0).cluster_address()];
+    let second = fleet.prepare(NodeSettings { data_dir: Some(clone), join, ..NodeSettings::default() });
+    let status = fleet.node_mut(second).start_and_fail().await;
+    let log = fleet.node(second).log();
+    assert_eq!(status.code(), Some(1), "{log}");
+    assert!(log.contains("another process runs as node"), "{log}");
+    fleet.settled().await;
+}
+
+#[tokio::test]
+async fn a_leader_that_has_lost_its_majority_says_so() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let leader = fleet.leader().await;
+    for index in (0..3).filter(|&index| index != leader) {
+        fleet.node_mut(index).kill();
+    }
+    eventually("it says that there is no quorum", SOON, async || {
+        let status = fleet.cli_at(leader, ["cluster", "status"]).await;
+        (status.code == Some(4)).then_some(()).ok_or(status.stdout)
+    })
+    .await;
+}

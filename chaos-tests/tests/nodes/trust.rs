@@ -1,0 +1,13 @@
+//! Who may speak to a closed cluster, with every node on a machine of its own: a network namespace.
+
+mod authority;
+mod certificates;
+mod closing;
+mod cost;
+mod http;
+mod joining;
+mod machines;
+mod people;
+mod secrets;
+mod strangers;
+mod time;

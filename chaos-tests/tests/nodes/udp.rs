@@ -1,0 +1,140 @@
+//! UDP through a fleet: real name servers, which `dnsperf` asks while changes and upgrades go on.
+
+use std::{
+    net::{SocketAddr, TcpListener, UdpSocket},
+    path::Path,
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use flotilla_chaos_tests::{
+    peers,
+    poll::eventually,
+    process::{SOON, TestFleet},
+    spec,
+};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+use crate::PROGRAM;
+
+const PORT: u16 = 5300;
+/// A query for the address of `a.test`.
+const QUERY: &[u8] = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x04test\x00\x00\x01\x00\x01";
+
+/// A dnsmasq that knows an address for every name below `test`.
+struct NameServer {
+    process: Child,
+    address: SocketAddr,
+}
+
+impl NameServer {
+    fn start(dnsmasq: &Path) -> Self {
+        let free = loop {
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+            if let Ok(listener) = TcpListener::bind(socket.local_addr().unwrap()) {
+                break listener.local_addr().unwrap();
+            }
+        };
+        let process = Command::new(dnsmasq)
+            .args([
+                "--keep-in-foreground",
+                "--conf-file=/dev/null",
+                "--no-resolv",
+                "--no-hosts",
+                "--pid-file",
+            ])
+            .args(["--user=root", "--bind-interfaces", "--listen-address=127.0.0.1"])
+            .args([&format!("--port={}", free.port()), "--address=/test/192.0.2.1"])
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        Self { process, address: free }
+    }
+}
+
+impl Drop for NameServer {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+/// Asks for the address of a name until there is an answer.
+async fn answers(at: SocketAddr) {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    eventually(&format!("{at} answers"), SOON, async || {
+        socket.send_to(QUERY, at).map_err(|err| err.to_string())?;
+        let mut answer = [0; 512];
+        let length = socket.recv(&mut answer).map_err(|err| err.to_string())?;
+        if answer[..length].ends_with(&[192, 0, 2, 1]) {
+            Ok(())
+        } else {
+            Err(format!("{:?}", &answer[..length]))
+        }
+    })
+    .await;
+}
+
+/// Starts to ask for names, until it is told to stop. The buffers of all sockets hold what comes in a second, so that a busy
+/// machine loses nothing.
+fn ask(dnsperf: &Path, names: &str, at: SocketAddr) -> Child {
+    Command::new(dnsperf)
+        .args(["-s", &at.ip().to_string(), "-p", &at.port().to_string(), "-d", names])
+        .args(["-c", "20", "-Q", "100", "-l", "600"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap()
+}
+
+/// Stops asking, and returns how many queries were completed and how many were lost.
+fn stop(dnsperf: Child) -> (u64, u64) {
+    kill(Pid::from_raw(dnsperf.id().try_into().unwrap()), Signal::SIGINT).unwrap();
+    let said = String::from_utf8(dnsperf.wait_with_output().unwrap().stdout).unwrap();
+    let number = |what: &str| -> u64 {
+        let line = said.lines().find_map(|line| line.trim().strip_prefix(what));
+        line.unwrap_or_else(|| panic!("{what} {said}")).split_whitespace().next().unwrap().parse().unwrap()
+    };
+    (number("Queries completed:"), number("Queries lost:"))
+}
+
+fn dns(servers: &[&NameServer], more: &str) -> String {
+    let targets: Vec<_> = servers.iter().map(|server| server.address).collect();
+    let listen = format!("{{ port = {PORT}, protocol = \"udp\", answers = 1 }}");
+    spec::app("dns", &listen, &targets, more)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_query_is_lost_while_an_app_changes_and_a_node_is_upgraded() {
+    let programs = [peers::program("dnsmasq"), peers::program("dnsperf")];
+    let [Some(dnsmasq), Some(dnsperf)] = programs else { return };
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    let (one, other) = (NameServer::start(&dnsmasq), NameServer::start(&dnsmasq));
+    fleet.apply(&dns(&[&one], "")).await.exits(0);
+    // The same number over TCP belongs to another app.
+    let tcp = format!("[[app]]\nname = \"tcp\"\nlisten = [{PORT}]\ntargets = [\"{}\"]\n", one.address);
+    fleet.apply(&tcp).await.exits(0);
+    fleet.cli(["app", "ports"]).await.exits(0).says("udp");
+    for at in fleet.port(PORT) {
+        answers(at).await;
+    }
+    let names = fleet.file("names", "a.test A\nb.test A\nc.test A\n");
+    let asked: Vec<Child> = fleet.port(PORT).into_iter().map(|at| ask(&dnsperf, &names, at)).collect();
+    for round in 0..4 {
+        let servers = if round % 2 == 0 { [&other] } else { [&one] };
+        fleet.apply(&dns(&servers, &format!("description = \"{round}\""))).await.exits(0);
+        if round < 2 {
+            let file = fleet.directory().join(fleet.node(round).name()).join("node.toml");
+            let upgrade = ["node", "upgrade", "-f", file.to_str().unwrap()];
+            fleet.cli_at(round, upgrade).await.exits(0).says("runs 0.");
+        }
+    }
+    for dnsperf in asked {
+        let (completed, lost) = stop(dnsperf);
+        assert!(completed > 100 && lost == 0, "{completed} completed, {lost} lost");
+    }
+}
