@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::{
     accept::{
         admission::{Gate, Sources},
-        edge::{Edge, Visitors},
+        edge::{Edge, EntryRules},
         quic::Post,
         rate::Rates,
     },
@@ -305,7 +305,7 @@ impl State {
         for tls in edges.iter().flatten().filter_map(|edge| edge.tls.as_ref()) {
             self.tls.push(Arc::downgrade(tls));
         }
-        let visitors = Visitors::compile(config, &mut app.sources);
+        let entry_rules = EntryRules::compile(config, &mut app.sources);
         let around = Around {
             app: &config.app,
             signers: compiler.signers,
@@ -322,7 +322,7 @@ impl State {
             room: Room::is_bounded(limits).then(|| Arc::clone(app.room.get_or_insert_default())),
             rates: app.rates(limits),
             guards,
-            visitors,
+            entry_rules,
             edges,
             weights: self.weights.get(&config.app).cloned().unwrap_or_default(),
         };

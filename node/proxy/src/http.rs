@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 
 use self::link::Wire;
 use crate::{
-    accept::{admission::Place, edge},
+    accept::{admission::Ticket, edge},
     port::At,
     serving::{
         generation::LocalServing,
@@ -100,7 +100,7 @@ pub(crate) async fn serve_shared(
     stream: TcpStream,
     seen: Seen,
     client: SocketAddr,
-    place: Place,
+    ticket: Ticket,
 ) {
     let mut connection = Connection::new(Socket::from(stream), Rc::clone(&worker), at, &serving, seen);
     drop(serving);
@@ -121,7 +121,7 @@ pub(crate) async fn serve_shared(
             return;
         }
     };
-    match edge::enter(&connection.at.home, &serving, place, client) {
+    match edge::enter(&connection.at.home, &serving, ticket, client) {
         Ok(admitted) if first.is_none() => {
             drop(serving);
             let mut admitted = admitted;

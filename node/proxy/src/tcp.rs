@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     accept::{
         address::Address,
-        edge::Client,
+        edge::Visitor,
         proxy_protocol::{self, ProxyVersion},
     },
     http::route::Request,
@@ -73,7 +73,7 @@ const TURN_BYTES: u64 = 1024 * 1024;
 /// The facts about a session that had to be learned before it began.
 pub(crate) struct Before {
     pub(crate) timer: Timer,
-    pub(crate) client: Client,
+    pub(crate) client: Visitor,
     /// Server name that the client asked for in its TLS hello.
     pub(crate) name: Option<String>,
     /// Bytes of the client that were read already.
@@ -302,7 +302,7 @@ pub(crate) fn proxy_header(
     worker: &Worker,
     version: ProxyVersion,
     stream: &TcpStream,
-    client: Option<&Client>,
+    client: Option<&Visitor>,
 ) -> Bytes {
     let peer = client.map(|client| client.peer).or_else(|| stream.peer_addr().ok());
     let local = client.and_then(|client| client.local).or_else(|| stream.local_addr().ok());
@@ -392,8 +392,8 @@ async fn carry(
     let mut ending = Ending::default();
     let end = poll_fn(|cx| {
         let before = up.moved + down.moved;
-        let one = up.poll(cx, worker, client, upstream, down.phase);
-        let other = down.poll(cx, worker, upstream, client, up.phase);
+        let one = up.poll(cx, worker, client, upstream, down.progress);
+        let other = down.poll(cx, worker, upstream, client, up.progress);
         if let Some(end) = ending.after(one, other) {
             return Poll::Ready(end);
         }
@@ -490,7 +490,7 @@ struct Half<'a> {
     /// Whether the kernel still holds back small writes while data is unacknowledged (Nagle's algorithm, RFC 1122
     /// §4.2.3.4). This does not affect the first write, and many sessions have no other.
     is_delayed: bool,
-    phase: Phase,
+    progress: Progress,
     moved: u64,
     received: &'a Count,
     sent: &'a Count,
@@ -498,7 +498,7 @@ struct Half<'a> {
 
 /// The state of one direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum Progress {
     Open,
     /// Everything was read, but not everything was written.
     Draining,
@@ -514,7 +514,7 @@ impl<'a> Half<'a> {
             pipe: None,
             is_bulk: false,
             is_delayed: false,
-            phase: Phase::Open,
+            progress: Progress::Open,
             moved: 0,
             received,
             sent,
@@ -528,26 +528,26 @@ impl<'a> Half<'a> {
         worker: &Worker,
         from: &TcpStream,
         to: &TcpStream,
-        opposite: Phase,
+        opposite: Progress,
     ) -> Poll<Result<(), Broke>> {
         let turn = self.moved + TURN_BYTES;
         loop {
-            if self.phase == Phase::Done {
+            if self.progress == Progress::Done {
                 return Poll::Ready(Ok(()));
             }
             if ready!(self.write(cx, to)).is_err() {
                 // The other direction then ends with a reset, and nothing that looks like a regular end may precede it.
-                self.phase = Phase::Done;
+                self.progress = Progress::Done;
                 return Poll::Ready(Err(Broke::Sink));
             }
-            if self.phase == Phase::Draining {
+            if self.progress == Progress::Draining {
                 self.free(worker);
                 // The last direction to end leaves this to the close. Nothing is left to be read there, so the close
                 // sends a FIN as well.
-                if opposite != Phase::Done {
+                if opposite != Progress::Done {
                     SockRef::from(to).shutdown(Shutdown::Write).map_err(|_| Broke::Sink)?;
                 }
-                self.phase = Phase::Done;
+                self.progress = Progress::Done;
                 continue;
             }
             let others_wait = self.moved >= turn;
@@ -569,7 +569,7 @@ impl<'a> Half<'a> {
         }
         let buffer = self.buffer.get_or_insert_with(|| worker.buffers.take());
         match from.try_read(buffer) {
-            Ok(0) => self.phase = Phase::Draining,
+            Ok(0) => self.progress = Progress::Draining,
             Ok(n) => {
                 self.filled = 0..n;
                 self.received.add(n as u64);

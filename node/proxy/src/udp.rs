@@ -311,8 +311,8 @@ impl Relay {
 
     fn admit(&self, tenant: &LocalTenant, serving: &LocalServing, client: SocketAddr) -> Option<Admitted> {
         let worker = &self.worker;
-        let place = edge::place(worker, serving, client.ip());
-        match place.and_then(|place| edge::enter(tenant, serving, place, client)) {
+        let ticket = edge::ticket(worker, serving, client.ip());
+        match ticket.and_then(|ticket| edge::enter(tenant, serving, ticket, client)) {
             Ok(admitted) => Some(admitted),
             Err(refused) => {
                 edge::refuse(worker, serving, client, refused);

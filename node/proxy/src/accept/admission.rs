@@ -35,10 +35,10 @@ pub(crate) struct Admission {
     warned: AtomicU64,
 }
 
-/// The place of one admitted connection. Dropping it frees the place.
-pub(crate) struct Place {
+/// The ticket of one admitted connection. Dropping it makes room for another.
+pub(crate) struct Ticket {
     admission: Arc<Admission>,
-    source: Option<SourcePlace>,
+    source: Option<SourceTicket>,
 }
 
 /// The limit that a connection has met.
@@ -92,23 +92,23 @@ impl Admission {
         self.open.load(Relaxed)
     }
 
-    pub(crate) fn admit(self: &Arc<Self>, source: IpAddr) -> Result<Place, Full> {
-        let mut place = self.enter()?;
-        place.attribute(source)?;
-        Ok(place)
+    pub(crate) fn admit(self: &Arc<Self>, source: IpAddr) -> Result<Ticket, Full> {
+        let mut ticket = self.enter()?;
+        ticket.attribute(source)?;
+        Ok(ticket)
     }
 
     /// Admits a connection whose client is not known yet.
-    pub(crate) fn enter(self: &Arc<Self>) -> Result<Place, Full> {
+    pub(crate) fn enter(self: &Arc<Self>) -> Result<Ticket, Full> {
         if take(&self.open, self.max) {
-            Ok(Place { admission: Arc::clone(self), source: None })
+            Ok(Ticket { admission: Arc::clone(self), source: None })
         } else {
             Err(Full::Node)
         }
     }
 }
 
-impl Place {
+impl Ticket {
     /// Counts the connection for its client, once that is known.
     pub(crate) fn attribute(&mut self, source: IpAddr) -> Result<(), Full> {
         let max = self.admission.max_of(source);
@@ -121,7 +121,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Ticket {
     fn drop(&mut self) {
         self.admission.open.fetch_sub(1, Relaxed);
     }
@@ -133,8 +133,8 @@ pub(crate) struct Sources {
     shards: Vec<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-/// One connection of a source. Dropping it frees the place.
-pub(crate) struct SourcePlace {
+/// One connection of a source. Dropping it makes room for another.
+pub(crate) struct SourceTicket {
     sources: Arc<Sources>,
     source: IpAddr,
 }
@@ -147,7 +147,7 @@ impl Default for Sources {
 
 impl Sources {
     /// Counts a connection; `None` if the source has `max` connections already. 0 = no limit.
-    pub(crate) fn take(self: &Arc<Self>, source: IpAddr, max: usize) -> Option<SourcePlace> {
+    pub(crate) fn take(self: &Arc<Self>, source: IpAddr, max: usize) -> Option<SourceTicket> {
         // A client that reaches a dual-stack socket over IPv4 is the same source as on an IPv4 socket.
         let source = source.to_canonical();
         let has_room = self.with(source, |count| {
@@ -155,7 +155,7 @@ impl Sources {
             *count += usize::from(room);
             room
         });
-        has_room.then(|| SourcePlace { sources: Arc::clone(self), source })
+        has_room.then(|| SourceTicket { sources: Arc::clone(self), source })
     }
 
     fn with<T>(&self, source: IpAddr, change: impl FnOnce(&mut usize) -> T) -> T {
@@ -171,7 +171,7 @@ impl Sources {
     }
 }
 
-impl Drop for SourcePlace {
+impl Drop for SourceTicket {
     fn drop(&mut self) {
         self.sources.with(self.source, |count| *count -= 1);
     }
@@ -191,7 +191,7 @@ fn take(count: &AtomicUsize, max: usize) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Gate(AtomicUsize);
 
-/// The place of one connection that has passed a [`Gate`]. Dropping it frees the place.
+/// The ticket of one connection that has passed a [`Gate`]. Dropping it makes room for another.
 pub(crate) struct Passed(Arc<Gate>);
 
 impl Gate {
@@ -254,7 +254,7 @@ mod tests {
     fn one_address_is_bound_once_half_of_the_places_are_taken_and_a_balancer_never() {
         let admission = Arc::new(Admission::new(10, 2, 5));
         let [a, b]: [IpAddr; 2] = ["10.0.0.1".parse().unwrap(), "::ffff:10.0.0.2".parse().unwrap()];
-        let mut open: Vec<Place> = (0..5).map(|_| admission.admit(a).unwrap()).collect();
+        let mut open: Vec<Ticket> = (0..5).map(|_| admission.admit(a).unwrap()).collect();
         assert_eq!(admission.admit(a).err(), Some(Full::Source));
         open.extend([admission.admit(b).unwrap(), admission.admit(b).unwrap()]);
         assert_eq!(admission.admit(b).err(), Some(Full::Source));

@@ -1,7 +1,7 @@
 //! The steps between accept and the protocol: who may come in, who the client really is, and TLS.
 //!
 //! A listener that needs none of these steps pays one comparison per connection. Every wait here has a deadline, and a
-//! connection that waits keeps its place like every other one.
+//! connection that waits keeps its ticket like every other one.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ use tokio_rustls::StartHandshake;
 use crate::{
     accept::{
         access::{Access, Networks},
-        admission::{Full, Place, Sources},
+        admission::{Full, Sources, Ticket},
         client_hello::{self, Peeked},
         proxy_protocol,
     },
@@ -80,26 +80,26 @@ impl Edge {
 }
 
 /// Rules of an app for its clients: allowed addresses, and connections per client.
-pub(crate) struct Visitors {
+pub(crate) struct EntryRules {
     access: Option<Access>,
     /// Open connections by client, over all generations of the app, and the largest number for each.
     sources: Option<(Arc<Sources>, usize)>,
 }
 
-impl Visitors {
+impl EntryRules {
     /// Compiles the rules; `None` if the app has none. `sources` is created by the first generation that limits
     /// connections per client.
-    pub(crate) fn compile(app: &AppConfig, sources: &mut Option<Arc<Sources>>) -> Option<Arc<Visitors>> {
+    pub(crate) fn compile(app: &AppConfig, sources: &mut Option<Arc<Sources>>) -> Option<Arc<EntryRules>> {
         let access = Access::new(&app.access.allow, &app.access.deny);
         let max = app.limits.max_connections_per_source;
         let sources = (max > 0).then(|| (Arc::clone(sources.get_or_insert_default()), max));
-        (access.is_some() || sources.is_some()).then(|| Arc::new(Visitors { access, sources }))
+        (access.is_some() || sources.is_some()).then(|| Arc::new(EntryRules { access, sources }))
     }
 }
 
 /// Facts about a client before the protocol begins.
 #[derive(Clone, Debug)]
-pub(crate) struct Client {
+pub(crate) struct Visitor {
     /// Address of the client, as a trusted proxy named it if there is one.
     pub(crate) peer: SocketAddr,
     /// Address that the client connected to, as a trusted proxy named it.
@@ -118,9 +118,9 @@ pub(crate) struct TlsSession {
     pub(crate) name: Option<String>,
 }
 
-impl Client {
-    pub(crate) fn new(peer: SocketAddr) -> Client {
-        Client { peer, local: None, tlvs: Bytes::new(), tls: None }
+impl Visitor {
+    pub(crate) fn new(peer: SocketAddr) -> Visitor {
+        Visitor { peer, local: None, tlvs: Bytes::new(), tls: None }
     }
 
     fn asker(&self, worker: &Worker, serving: &LocalServing) -> Asker {
@@ -176,8 +176,8 @@ pub(crate) fn admit(
     stream: &impl AsFd,
     peer: SocketAddr,
 ) -> Option<Admitted> {
-    let place = place(worker, serving, peer.ip());
-    match place.and_then(|place| enter(tenant, serving, place, peer)) {
+    let ticket = ticket(worker, serving, peer.ip());
+    match ticket.and_then(|ticket| enter(tenant, serving, ticket, peer)) {
         Ok(admitted) => Some(admitted),
         Err(refused) => {
             turn_away(worker, serving, stream, peer, refused);
@@ -186,41 +186,41 @@ pub(crate) fn admit(
     }
 }
 
-/// Takes a place in the node for a connection without a PROXY header.
-pub(crate) fn place(worker: &Worker, serving: &LocalServing, client: IpAddr) -> Result<Place, Refused> {
+/// Takes a ticket in the node for a connection without a PROXY header.
+pub(crate) fn ticket(worker: &Worker, serving: &LocalServing, client: IpAddr) -> Result<Ticket, Refused> {
     if worker.shared.overload.is_on() {
         return Err(Refused::Overload);
     }
     let admission = &worker.shared.admission;
     // The connection is not counted for the address of a proxy, which has many clients.
-    let place = if serving.serving.trusts(client) { admission.enter() } else { admission.admit(client) };
-    Ok(place?)
+    let ticket = if serving.serving.trusts(client) { admission.enter() } else { admission.admit(client) };
+    Ok(ticket?)
 }
 
-/// Takes the places of a connection in an app.
+/// Takes the tickets of a connection in an app.
 pub(crate) fn enter(
     tenant: &LocalTenant,
     serving: &LocalServing,
-    place: Place,
+    ticket: Ticket,
     client: SocketAddr,
 ) -> Result<Admitted, Refused> {
     let generation = &serving.serving.generation;
     let mut source = None;
-    if let Some(visitors) = &serving.serving.visitors {
+    if let Some(entry_rules) = &serving.serving.entry_rules {
         let ip = client.ip();
         if !serving.serving.admits(ip) {
             return Err(Refused::Access);
         }
-        if let Some((sources, max)) = &visitors.sources
+        if let Some((sources, max)) = &entry_rules.sources
             && !serving.serving.trusts(ip)
-            && !place.is_of_balancer(ip)
+            && !ticket.is_of_balancer(ip)
         {
             source = Some(sources.take(ip, *max).ok_or(Refused::SourceOfApp)?);
         }
     }
     let app = generation.gate.pass(generation.config.limits.max_connections).ok_or(Refused::App)?;
     let on_port = tenant.tenant.gate.pass(serving.serving.max_connections).ok_or(Refused::App)?;
-    Ok(Admitted::new(serving, (place, app, on_port, source)))
+    Ok(Admitted::new(serving, (ticket, app, on_port, source)))
 }
 
 /// Counts a refused connection, and logs it if somebody may have to change a setting.
@@ -316,7 +316,7 @@ impl Refused {
     }
 }
 
-impl Visitors {
+impl EntryRules {
     pub(crate) fn admits(&self, client: IpAddr) -> bool {
         self.access.as_ref().is_none_or(|access| access.admits(client))
     }
@@ -362,11 +362,11 @@ async fn begin(
     peer: SocketAddr,
 ) -> Option<Session> {
     let timer = worker.clock.timer();
-    let mut client = Client::new(peer);
+    let mut client = Visitor::new(peer);
     let identified = identify(&worker, &timer, &serving, &stream, &mut client).await;
     if port.alone().is_none() {
         return match identified {
-            Ok(place) => begin_shared(worker, port, tenant, serving, timer, stream, client, place).await,
+            Ok(ticket) => begin_shared(worker, port, tenant, serving, timer, stream, client, ticket).await,
             Err(refused) => {
                 turn_away(&worker, &serving, &stream, client.peer, refused);
                 None
@@ -376,7 +376,7 @@ async fn begin(
     let serving =
         if client.peer.ip() == peer.ip() { serving } else { known(&worker, &tenant, serving, &client) };
     let admitted = match identified {
-        Ok(place) => enter(&tenant, &serving, place, client.peer),
+        Ok(ticket) => enter(&tenant, &serving, ticket, client.peer),
         Err(refused) => Err(refused),
     };
     let mut admitted = match admitted {
@@ -409,7 +409,7 @@ async fn begin(
 
 /// Does the same as [`begin`] on a port that several apps share, where the name that a client asks for tells the app.
 /// `serving` is that of any of the apps.
-#[allow(clippy::too_many_arguments, reason = "what serve has, and the place")]
+#[allow(clippy::too_many_arguments, reason = "what serve has, and the ticket")]
 async fn begin_shared(
     worker: Rc<Worker>,
     port: Rc<LocalPort>,
@@ -417,17 +417,17 @@ async fn begin_shared(
     serving: Rc<LocalServing>,
     timer: Timer,
     stream: TcpStream,
-    client: Client,
-    place: Place,
+    client: Visitor,
+    ticket: Ticket,
 ) -> Option<Session> {
     if serving.serving.edge.as_ref().is_some_and(|edge| edge.tls.is_some()) {
-        return begin_tls(worker, port, serving, timer, stream, client, Entry::Place(place)).await;
+        return begin_tls(worker, port, serving, timer, stream, client, Entry::Ticket(ticket)).await;
     }
     match serving.serving.protocol {
         Protocol::Http | Protocol::Http3 => {
             let seen = client.seen(&worker, &serving, port.slot.port);
             let at = At { port, home: tenant };
-            Some(Box::pin(http::serve_shared(worker, at, serving, stream, seen, client.peer, place)))
+            Some(Box::pin(http::serve_shared(worker, at, serving, stream, seen, client.peer, ticket)))
         }
         Protocol::Tcp | Protocol::Udp => {
             let (name, read) = match look_for_name(&worker, &timer, &stream).await {
@@ -448,7 +448,7 @@ async fn begin_shared(
                 return None;
             };
             let serving = tenant.choose(&worker, client.asker(&worker, &serving));
-            match enter(&tenant, &serving, place, client.peer) {
+            match enter(&tenant, &serving, ticket, client.peer) {
                 Ok(admitted) => {
                     let routes = serving.serving.edge.as_ref().is_some_and(|edge| edge.routes_by_name);
                     let before = Before { timer, client, name: name.filter(|_| routes), read };
@@ -469,7 +469,7 @@ async fn begin_tls(
     first: Rc<LocalServing>,
     timer: Timer,
     stream: TcpStream,
-    mut client: Client,
+    mut client: Visitor,
     entry: Entry,
 ) -> Option<Session> {
     // The hello chooses the generation: it may be a later one than at accept.
@@ -486,7 +486,7 @@ fn known(
     worker: &Worker,
     tenant: &LocalTenant,
     before: Rc<LocalServing>,
-    client: &Client,
+    client: &Visitor,
 ) -> Rc<LocalServing> {
     let known = tenant.choose(worker, client.asker(worker, &before));
     if known.serving.edge.is_some() { known } else { before }
@@ -498,7 +498,7 @@ fn session(
     serving: Rc<LocalServing>,
     timer: Timer,
     stream: Stream,
-    client: Client,
+    client: Visitor,
     mut admitted: Admitted,
 ) -> Session {
     match serving.serving.protocol {
@@ -593,7 +593,7 @@ struct Agreed {
 pub(crate) enum Entry {
     Admitted(Admitted),
     /// A connection to a shared port: its server name will tell the app.
-    Place(Place),
+    Ticket(Ticket),
 }
 
 /// Does the TLS handshake. `first` is what the port serves, or any one of the apps that share it. `None`: the handshake
@@ -603,7 +603,7 @@ async fn shake_hands(
     timer: &Timer,
     port: &Rc<LocalPort>,
     first: &LocalServing,
-    client: &Client,
+    client: &Visitor,
     stream: TcpStream,
     entry: Entry,
 ) -> Option<Agreed> {
@@ -649,7 +649,7 @@ async fn agree(
     worker: &Worker,
     port: &Rc<LocalPort>,
     first: &LocalServing,
-    client: &Client,
+    client: &Visitor,
     stream: TcpStream,
     entry: &mut Option<Entry>,
 ) -> io::Result<Shaken> {
@@ -670,7 +670,7 @@ async fn agree(
         return Err(io::Error::other("the port no longer ends TLS"));
     };
     *entry = match entry.take() {
-        Some(Entry::Place(place)) => match enter(&tenant, &serving, place, client.peer) {
+        Some(Entry::Ticket(ticket)) => match enter(&tenant, &serving, ticket, client.peer) {
             Ok(admitted) => Some(Entry::Admitted(admitted)),
             Err(refused) => {
                 turn_away(worker, &serving, &hello.io, client.peer, refused);

@@ -25,7 +25,7 @@ use tokio::{sync::Notify, task::spawn_local, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    accept::edge::{self, Client, Entry, TlsSession},
+    accept::edge::{self, Entry, TlsSession, Visitor},
     config::{Http2Limits, TlsVersion},
     control::PortKey,
     http::h3::{self, code},
@@ -292,9 +292,9 @@ fn start(worker: &Rc<Worker>, port: &Rc<LocalPort>, incoming: Incoming, guests: 
         return;
     }
     let serving = tenant.choose(worker, edge::peer(worker, peer));
-    let entry = edge::place(worker, &serving, peer.ip()).and_then(|place| match port.alone() {
-        Some(_) => edge::enter(&tenant, &serving, place, peer).map(Entry::Admitted),
-        None => Ok(Entry::Place(place)),
+    let entry = edge::ticket(worker, &serving, peer.ip()).and_then(|ticket| match port.alone() {
+        Some(_) => edge::enter(&tenant, &serving, ticket, peer).map(Entry::Admitted),
+        None => Ok(Entry::Ticket(ticket)),
     });
     match entry {
         Ok(entry) => {
@@ -374,7 +374,7 @@ async fn begin(
     }
     let admitted = match entry {
         Entry::Admitted(admitted) => admitted,
-        Entry::Place(place) => match edge::enter(&tenant, &serving, place, peer) {
+        Entry::Ticket(ticket) => match edge::enter(&tenant, &serving, ticket, peer) {
             Ok(admitted) => admitted,
             Err(refused) => {
                 edge::refuse(&worker, &serving, peer, refused);
@@ -384,7 +384,7 @@ async fn begin(
         },
     };
     let tls = TlsSession { alpn: None, version: Some(TlsVersion::V13), name };
-    let client = Client { tls: Some(tls), ..Client::new(peer) };
+    let client = Visitor { tls: Some(tls), ..Visitor::new(peer) };
     let seen = client.seen(&worker, &serving, port.slot.port);
     let at = At { port, home: tenant };
     Some(Box::pin(async move {
@@ -426,6 +426,6 @@ fn fail(worker: &Worker, first: &LocalServing, error: &ConnectionError) {
 fn end(entry: Entry, end: End) {
     match entry {
         Entry::Admitted(mut admitted) => admitted.end(end),
-        Entry::Place(_) => {}
+        Entry::Ticket(_) => {}
     }
 }

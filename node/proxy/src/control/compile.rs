@@ -20,7 +20,7 @@ use crate::{
     accept::{
         address::is_file,
         admission::Gate,
-        edge::{Edge, Visitors},
+        edge::{Edge, EntryRules},
         rate::Rates,
     },
     config::{AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, UpstreamProtocol},
@@ -105,7 +105,7 @@ pub(crate) struct OfApp {
     pub(crate) room: Option<Arc<Room>>,
     pub(crate) rates: Option<Arc<Rates>>,
     pub(crate) guards: Option<Arc<Guards>>,
-    pub(crate) visitors: Option<Arc<Visitors>>,
+    pub(crate) entry_rules: Option<Arc<EntryRules>>,
     pub(crate) edges: Vec<Option<Arc<Edge>>>,
     pub(crate) weights: Arc<Weights>,
 }
@@ -273,7 +273,7 @@ pub(crate) fn compile(
     compiler: &Compiler<'_>,
 ) -> Result<(Arc<Generation>, Vec<Arc<Running>>), String> {
     let Compiled { config, router, claims, filters, digest } = compiled;
-    let OfApp { gate, room, rates, guards, visitors, edges, weights } = of_app;
+    let OfApp { gate, room, rates, guards, entry_rules, edges, weights } = of_app;
     let running: Vec<Arc<Running>> = config
         .pools
         .iter()
@@ -315,7 +315,7 @@ pub(crate) fn compile(
         rates,
         guards,
         guard_pools: GuardPools::of(&config.access, config.pools.keys()),
-        visitors,
+        entry_rules,
         edges,
         claims: Arc::clone(claims),
         filters: Arc::clone(filters),

@@ -77,7 +77,7 @@ impl State {
             max_connections: 0,
             // Connections through a door are unencrypted and come from this node, so none of these checks apply.
             edge: None,
-            visitors: None,
+            entry_rules: None,
             redirect: None,
             closing: false,
             split: None,

@@ -17,7 +17,7 @@ use std::{
 
 use super::{
     body::{BodyError, Outgoing, Source},
-    deadline::{Deadline, Phase},
+    deadline::{Awaited, Deadline},
     h2::link::Carrier,
     head::Head,
     hedge::Met,
@@ -197,7 +197,7 @@ impl<'a> Course<'a> {
     ) -> Result<Self, Refusal> {
         let local = &serving.local;
         let config = &local.generation.config;
-        deadline.enter(&worker.clock, Phase::Upstream, config.timeouts.connect);
+        deadline.enter(&worker.clock, Awaited::Upstream, config.timeouts.connect);
         let pool = &local.pools[question.pool];
         let mut attempts = Attempts::new(worker, pool, question.key, deadline.timer.deadline());
         attempts.trail = question.trail;
@@ -279,7 +279,7 @@ impl<'a> Course<'a> {
 
     fn enter(&self, deadline: &mut Deadline) -> u64 {
         let connect = self.serving.local.generation.config.timeouts.connect;
-        deadline.enter(&self.worker.clock, Phase::Upstream, connect);
+        deadline.enter(&self.worker.clock, Awaited::Upstream, connect);
         deadline.timer.deadline()
     }
 
@@ -419,7 +419,7 @@ impl Retries<'_> {
     /// Waits before the next attempt, for longer with each one.
     async fn pause(&self, worker: &Worker, deadline: &mut Deadline, attempts: u32) -> Result<(), Refusal> {
         let pause = retry::backoff(self.config, attempts, worker.random());
-        deadline.enter(&worker.clock, Phase::Upstream, Duration::ZERO);
+        deadline.enter(&worker.clock, Awaited::Upstream, Duration::ZERO);
         let until = deadline.timer.deadline();
         match worker.clock.within(&deadline.timer, until, tokio::time::sleep(pause)).await {
             Ok(()) => Ok(()),

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::{
     FORBIDDEN,
     body::Medium,
-    deadline::{Deadline, Phase},
+    deadline::{Awaited, Deadline},
     forward::{Parts, Then, exchange},
     head::{Head, Malformed, may_be_whole, partial},
     headers::{self, Seen},
@@ -195,7 +195,7 @@ impl<C: Client> Connection<C> {
         let mut connection = Connection::on(io, Deadline::new(&worker.clock), worker, at, serving, seen);
         // A client that connects ahead of time and then says nothing is closed without an answer.
         connection.deadline.bound(connection.worker.clock.after(connection.header));
-        connection.deadline.enter(&connection.worker.clock, Phase::Idle, connection.header);
+        connection.deadline.enter(&connection.worker.clock, Awaited::NextRequest, connection.header);
         connection
     }
 
@@ -282,7 +282,7 @@ impl<C: Client> Connection<C> {
             return Err(Close::Answer(Bytes::from_static(answer)));
         };
         let serving = tenant.choose_for(&self.worker, &mut self.seen, request);
-        if serving.serving.visitors.as_ref().is_some_and(|visitors| !visitors.admits(self.seen.ip)) {
+        if serving.serving.entry_rules.as_ref().is_some_and(|entry_rules| !entry_rules.admits(self.seen.ip)) {
             serving.local.cells.rejected_access.one();
             serving.tally.iter().for_each(|tally| tally.rejected());
             return Err(Close::Answer(Bytes::from_static(FORBIDDEN)));
@@ -329,7 +329,11 @@ impl<C: Client> Connection<C> {
         let idle = if self.hurries { self.worker.idle_while_going() } else { self.idle };
         self.deadline.bound(self.worker.clock.after(idle));
         let may_park = !self.hurries && self.io.is_plain() && (idle.is_zero() || idle > parking::AFTER);
-        self.deadline.enter(&self.worker.clock, Phase::Idle, if may_park { parking::AFTER } else { idle });
+        self.deadline.enter(
+            &self.worker.clock,
+            Awaited::NextRequest,
+            if may_park { parking::AFTER } else { idle },
+        );
     }
 
     /// Restores the state of a connection that was parked. `idle_until`: when it has been idle for too long, in
@@ -337,19 +341,22 @@ impl<C: Client> Connection<C> {
     pub(super) fn resume(&mut self, requests: u32, lot: u16, idle_until: u64) {
         (self.requests, self.lot) = (requests, lot);
         self.deadline.bound(idle_until);
-        self.deadline.enter(&self.worker.clock, Phase::Idle, parking::AFTER);
+        self.deadline.enter(&self.worker.clock, Awaited::NextRequest, parking::AFTER);
     }
 
     fn enter_head(&mut self) {
         // Bound and window are the same, so a head that trickles in does not get more time for each byte.
         self.deadline.bound(self.worker.clock.after(self.header));
-        self.deadline.enter(&self.worker.clock, Phase::Head, self.header);
+        self.deadline.enter(&self.worker.clock, Awaited::Head, self.header);
     }
 
     /// Reads until the head of a request is whole.
     pub(super) fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<Box<Parts>, Close>> {
         // The node is stopping, and this idle connection still has its usual idle timeout: shorten it.
-        if self.deadline.phase() == Phase::Idle && self.worker.asks_to_go(self.lot) && !self.hurries {
+        if self.deadline.awaited() == Awaited::NextRequest
+            && self.worker.asks_to_go(self.lot)
+            && !self.hurries
+        {
             self.enter_idle();
         }
         loop {
@@ -359,7 +366,7 @@ impl<C: Client> Connection<C> {
                     Ok(None) => {}
                     Err(malformed) => return Poll::Ready(Err(self.refuse(malformed))),
                 }
-                if self.deadline.phase() == Phase::Idle {
+                if self.deadline.awaited() == Awaited::NextRequest {
                     self.enter_head();
                 }
             }
@@ -402,18 +409,18 @@ impl<C: Client> Connection<C> {
         Ok(None)
     }
 
-    /// Decides what a passed deadline means, from the phase that the connection is in.
+    /// Decides what a passed deadline means, from what the connection waits for.
     fn expire(&self, expired: Expired) -> Close {
-        match (expired, self.deadline.phase()) {
+        match (expired, self.deadline.awaited()) {
             (Expired::Cut, _) => Close::Reset(End::Cut),
-            (Expired::Deadline, Phase::Idle) if self.worker.clock.now() < self.deadline.latest() => {
+            (Expired::Deadline, Awaited::NextRequest) if self.worker.clock.now() < self.deadline.latest() => {
                 Close::Park
             }
-            (Expired::Deadline, Phase::Idle) => {
+            (Expired::Deadline, Awaited::NextRequest) => {
                 self.worker.limits.keep_alive_idle.one();
                 Close::Idle
             }
-            (Expired::Deadline, Phase::Head | Phase::Upstream | Phase::Body) => self.too_late(),
+            (Expired::Deadline, Awaited::Head | Awaited::Upstream | Awaited::Body) => self.too_late(),
         }
     }
 

@@ -9,9 +9,9 @@ use crate::worker::clock::{Clock, Expired, NEVER, Timer, millis};
 
 /// The event that a connection waits for. It decides what happens when the deadline passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum Awaited {
     /// Waiting for the next request; no byte of it has come.
-    Idle,
+    NextRequest,
     /// Waiting for the rest of a request's head.
     Head,
     /// Waiting for the endpoint. If the deadline passes, the client is answered with 504.
@@ -23,35 +23,35 @@ pub(crate) enum Phase {
 /// The deadline of one connection or request.
 pub(crate) struct Deadline {
     pub(crate) timer: Timer,
-    phase: Phase,
-    /// How long the phase may go without a byte, in milliseconds. Each byte moves the deadline, but never beyond
+    awaited: Awaited,
+    /// How long the wait may go without a byte, in milliseconds. Each byte moves the deadline, but never beyond
     /// `latest`.
     window: u64,
-    /// When every phase ends, in milliseconds of the worker's clock.
+    /// When every wait ends, in milliseconds of the worker's clock.
     latest: u64,
 }
 
 impl Deadline {
     pub(crate) fn new(clock: &Clock) -> Deadline {
-        Deadline { timer: clock.timer(), phase: Phase::Idle, window: NEVER, latest: NEVER }
+        Deadline { timer: clock.timer(), awaited: Awaited::NextRequest, window: NEVER, latest: NEVER }
     }
 
-    pub(crate) fn phase(&self) -> Phase {
-        self.phase
+    pub(crate) fn awaited(&self) -> Awaited {
+        self.awaited
     }
 
     pub(crate) fn latest(&self) -> u64 {
         self.latest
     }
 
-    /// Sets the moment that no phase may outlast, in milliseconds of the worker's clock.
+    /// Sets the moment that no wait may outlast, in milliseconds of the worker's clock.
     pub(crate) fn bound(&mut self, latest: u64) {
         self.latest = latest;
     }
 
-    /// Enters a phase that may go without a byte for at most `window`; zero = no limit.
-    pub(crate) fn enter(&mut self, clock: &Clock, phase: Phase, window: Duration) {
-        self.phase = phase;
+    /// Begins a wait that may go without a byte for at most `window`; zero = no limit.
+    pub(crate) fn enter(&mut self, clock: &Clock, awaited: Awaited, window: Duration) {
+        self.awaited = awaited;
         self.window = if window.is_zero() { NEVER } else { millis(window) };
         self.extend(clock);
     }
@@ -65,7 +65,7 @@ impl Deadline {
     /// Resets the deadline so that another request can use it. False if it was cut: then it must not be used again.
     pub(crate) fn clear(&mut self) -> bool {
         self.timer.uses(0);
-        (self.phase, self.window, self.latest) = (Phase::Idle, NEVER, NEVER);
+        (self.awaited, self.window, self.latest) = (Awaited::NextRequest, NEVER, NEVER);
         self.timer.clear()
     }
 

@@ -13,7 +13,7 @@ use super::{
     body::{Arriving, BodyError, Encode, Framing, Incoming, Medium as _, Outgoing, Source},
     compress::{self, Coding, Packer},
     connection::{Client, Close, Connection, Tunnel},
-    deadline::Phase,
+    deadline::Awaited,
     error_page,
     filter::{Facts, Filtered, Way},
     guard::Fields,
@@ -38,7 +38,7 @@ use crate::{
         generation::{LocalServing, Pin},
         session::End,
     },
-    upstream::{key, room::Place},
+    upstream::{key, room::Berth},
     worker::Worker,
 };
 
@@ -85,8 +85,8 @@ struct Exchange {
     serving: Rc<LocalServing>,
     /// Keeps the generation that serves the request alive.
     pin: Option<Pin>,
-    /// The place of the request among those the app may have in flight; `None` where the app sets no limit.
-    place: Option<Place>,
+    /// The berth of the request among those the app may have in flight; `None` where the app sets no limit.
+    berth: Option<Berth>,
     start: Instant,
     /// Time from the start to the head of the response; `None` before that.
     first_byte: Option<Duration>,
@@ -131,7 +131,7 @@ impl Exchange {
         }
         Exchange {
             pin: Some(pin),
-            place: None,
+            berth: None,
             start: Instant::now(),
             first_byte: None,
             whole: None,
@@ -184,13 +184,13 @@ impl Drop for Exchange {
 
 /// The destination of a request once its guards let it pass.
 enum Goal {
-    Endpoint(Admitted),
+    Endpoint(Routed),
     /// The app answers the request itself, without an endpoint.
     Answer(Refusal),
 }
 
 /// A request that was checked and routed, and goes to an endpoint.
-struct Admitted {
+struct Routed {
     /// The index of the pool that takes the request.
     pool: usize,
     /// The hash by which a pool or endpoint is chosen; `None` where nothing is hashed.
@@ -244,8 +244,8 @@ fn go_on<C: Client>(
             }
             passed?;
         }
-        let admitted = match goal {
-            Goal::Endpoint(admitted) => admitted,
+        let routed = match goal {
+            Goal::Endpoint(routed) => routed,
             Goal::Answer(answer) => return Err(answer),
         };
         if let Some(answer) = headers::hops::count(&mut parts.request) {
@@ -255,8 +255,8 @@ fn go_on<C: Client>(
             connection.worker.warn_of_circle(&serving.local.generation.config.app);
             return Err(Refusal::Circle);
         }
-        ready(connection, exchange, &mut parts.request, &admitted);
-        forward(connection, exchange, parts, admitted).await
+        ready(connection, exchange, &mut parts.request, &routed);
+        forward(connection, exchange, parts, routed).await
     }
 }
 
@@ -286,7 +286,7 @@ fn admit<C: Client>(
         limits.body_bytes.one();
         return Err(Refusal::TooLarge);
     }
-    if generation.visitors.as_ref().is_some_and(|visitors| !visitors.admits(connection.seen.ip)) {
+    if generation.entry_rules.as_ref().is_some_and(|entry_rules| !entry_rules.admits(connection.seen.ip)) {
         exchange.cells().rejected_access.one();
         return Err(Refusal::Denied);
     }
@@ -331,7 +331,7 @@ fn admit<C: Client>(
     let expects = has_body && !request.is_http10() && headers::expects_continue(request);
     let is_idempotent = is_idempotent(&method);
     let may_repeat = !has_body && is_idempotent;
-    Ok(Goal::Endpoint(Admitted { pool, key, body, may_repeat, is_idempotent, expects }))
+    Ok(Goal::Endpoint(Routed { pool, key, body, may_repeat, is_idempotent, expects }))
 }
 
 /// Checks the head of a request. Returns where its body ends, and whether it is a CONNECT that a route may take.
@@ -363,17 +363,12 @@ fn answer(answer: Option<Arc<Answer>>) -> Refusal {
 }
 
 /// Makes the head of a request ready for the endpoint.
-fn ready<C: Client>(
-    connection: &Connection<C>,
-    exchange: &Exchange,
-    request: &mut Head,
-    admitted: &Admitted,
-) {
+fn ready<C: Client>(connection: &Connection<C>, exchange: &Exchange, request: &mut Head, routed: &Routed) {
     let target = match request.has(Tag::Host) {
         true => "",
-        false => exchange.serving.local.pools[admitted.pool].host(),
+        false => exchange.serving.local.pools[routed.pool].host(),
     };
-    let onward = Onward { upgrade: exchange.upgrade, body: admitted.body, target };
+    let onward = Onward { upgrade: exchange.upgrade, body: routed.body, target };
     headers::sanitize_request(request, &connection.seen, onward);
     if let Some(draft) = &exchange.draft {
         draft.name(&connection.worker, request);
@@ -448,32 +443,32 @@ fn forward<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
-    mut admitted: Admitted,
+    mut routed: Routed,
 ) -> impl Future<Output = Result<Then, Refusal>> {
     async move {
         let serving = Rc::clone(&exchange.serving);
         let worker = Rc::clone(&connection.worker);
         if !serving.local.filters.is_empty() {
             // On the heap, as all that few apps have.
-            let filtered = Box::pin(filter(connection, exchange, &mut parts.request, &mut admitted)).await?;
+            let filtered = Box::pin(filter(connection, exchange, &mut parts.request, &mut routed)).await?;
             exchange.filtered = Some(Box::new(filtered));
         }
         let Connection { io, held, deadline, seen, .. } = connection;
         let Parts { request, response, upload, up, down, .. } = parts;
-        let has_body = admitted.body != Framing::Length(0);
+        let has_body = routed.body != Framing::Length(0);
         let layered = match &serving.local.layers {
             None => None,
             Some(stack) => {
                 let patience = serving.local.generation.config.timeouts.response_header;
-                deadline.enter(&worker.clock, Phase::Upstream, patience);
+                deadline.enter(&worker.clock, Awaited::Upstream, patience);
                 Some(Box::pin(Layered::begin(stack, request, seen, deadline, &worker.clock)).await?)
             }
         };
         if let Some(guards) = &serving.local.generation.guards {
             guards.sign(seen, request)?;
         }
-        write_request(request, up, admitted.body);
-        let mut copy = copy_of(exchange, &worker, request, admitted.body);
+        write_request(request, up, routed.body);
+        let mut copy = copy_of(exchange, &worker, request, routed.body);
         let mut front = Asking {
             body: Arriving {
                 from: io,
@@ -492,18 +487,18 @@ fn forward<C: Client>(
             draft.trail.choose();
         }
         if let Some(room) = &serving.local.generation.room {
-            exchange.place = turn::in_app(&worker, &serving, room, deadline, &mut front).await?;
+            exchange.berth = turn::in_app(&worker, &serving, room, deadline, &mut front).await?;
         }
         let question = Question {
-            pool: admitted.pool,
-            key: admitted.key,
+            pool: routed.pool,
+            key: routed.key,
             request,
             up,
             response,
             has_body,
-            may_repeat: admitted.may_repeat,
-            is_idempotent: admitted.is_idempotent,
-            expects: admitted.expects,
+            may_repeat: routed.may_repeat,
+            is_idempotent: routed.is_idempotent,
+            expects: routed.expects,
             met: None,
             trail: exchange.draft.as_deref().map(|draft| &draft.trail),
         };
@@ -529,11 +524,11 @@ async fn filter<C: Client>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
     request: &mut Head,
-    admitted: &mut Admitted,
+    routed: &mut Routed,
 ) -> Result<Filtered, Refusal> {
     let Connection { worker, deadline, seen, at, .. } = connection;
     let local = &exchange.serving.local;
-    deadline.enter(&worker.clock, Phase::Upstream, local.generation.config.timeouts.response_header);
+    deadline.enter(&worker.clock, Awaited::Upstream, local.generation.config.timeouts.response_header);
     let facts = Facts {
         source: seen.asker().address,
         destination_port: at.port.slot.port,
@@ -546,13 +541,13 @@ async fn filter<C: Client>(
         },
         start: exchange.start,
         route: exchange.route.map(|route| local.generation.router.name(route).to_owned()),
-        pool: local.generation.pools[admitted.pool].name.to_string(),
+        pool: local.generation.pools[routed.pool].name.to_string(),
     };
     let filtered =
-        Filtered::begin(worker, &exchange.serving, request, facts, &mut admitted.body, deadline).await?;
+        Filtered::begin(worker, &exchange.serving, request, facts, &mut routed.body, deadline).await?;
     // A filter may have changed the method, and with it what can be done twice.
-    admitted.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
-    admitted.may_repeat &= admitted.is_idempotent;
+    routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
+    routed.may_repeat &= routed.is_idempotent;
     Ok(filtered)
 }
 
@@ -720,7 +715,7 @@ fn stream<C: Client>(
         let (local, cells) = (&serving.local, &serving.local.cells);
         let Connection { io, held, worker, deadline, .. } = connection;
         let Parts { upload, up, download, down, .. } = parts;
-        deadline.enter(&worker.clock, Phase::Body, local.generation.config.timeouts.stream_idle);
+        deadline.enter(&worker.clock, Awaited::Body, local.generation.config.timeouts.stream_idle);
         let uploaded = upload.bytes();
         let coding = local.generation.config.compression.as_ref().zip(reused.squeezed);
         let packer = coding.map(|(config, coding)| Box::new(Packer::new(coding, config).in_turns()));
@@ -842,7 +837,7 @@ async fn write_out<C: Client>(
     if C::IS_FRAMED {
         return io.answer(down.text()).err().map(|_gone| End::Reset);
     }
-    deadline.enter(&worker.clock, Phase::Body, serving.local.generation.config.timeouts.stream_idle);
+    deadline.enter(&worker.clock, Awaited::Body, serving.local.generation.config.timeouts.stream_idle);
     poll_fn(|cx| match down.poll_head(cx, io, &serving.local.cells.sent_client) {
         Poll::Ready(Ok(())) => Poll::Ready(None),
         Poll::Ready(Err(_)) => Poll::Ready(Some(End::Reset)),

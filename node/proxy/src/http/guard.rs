@@ -10,7 +10,7 @@ use tokio_util::{sync::CancellationToken, sync::DropGuard, task::TaskTracker};
 
 use super::{
     connection::{Client, Connection},
-    deadline::Phase,
+    deadline::Awaited,
     forward::Parts,
     head::Head,
     headers::Seen,
@@ -330,7 +330,7 @@ async fn within<C: Client, F: Future>(
 ) -> Result<Option<F::Output>, Refusal> {
     let before = narrow(connection, timeout);
     let Connection { deadline, worker, .. } = &mut *connection;
-    deadline.enter(&worker.clock, Phase::Upstream, timeout);
+    deadline.enter(&worker.clock, Awaited::Upstream, timeout);
     let until = deadline.timer.deadline();
     let looked = worker.clock.within(&deadline.timer, until, guard).await;
     deadline.bound(before);

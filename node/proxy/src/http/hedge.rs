@@ -9,7 +9,7 @@ use std::{cell::RefCell, future::poll_fn, pin::Pin, task::Poll, time::Duration};
 use super::{
     ask::{Answered, Front, Question, ask},
     body::{Encode, Outgoing},
-    deadline::{Deadline, Phase},
+    deadline::{Awaited, Deadline},
     head::Head,
     own::Own,
     refusal::Refusal,
@@ -48,7 +48,7 @@ pub(super) async fn hedged<F: Front>(
     let mut pause = Box::pin(tokio::time::sleep(config.after));
     let mut extra = 0;
     // Every leg has deadlines of its own; this one covers the request as a whole.
-    deadline.enter(&worker.clock, Phase::Upstream, Duration::ZERO);
+    deadline.enter(&worker.clock, Awaited::Upstream, Duration::ZERO);
     let (result, response) = poll_fn(|cx| {
         loop {
             let mut at = 0;

@@ -35,19 +35,19 @@ pub(crate) struct Mirror {
 pub(crate) struct Copies(Rc<Cell<u32>>);
 
 /// One copy among those that a worker may have; dropping it makes room for another.
-struct Place(Rc<Cell<u32>>);
+struct Permit(Rc<Cell<u32>>);
 
 impl Copies {
-    fn begin(&self) -> Option<Place> {
+    fn begin(&self) -> Option<Permit> {
         let now = self.0.get();
         (now < COPIES_MAX).then(|| {
             self.0.set(now + 1);
-            Place(Rc::clone(&self.0))
+            Permit(Rc::clone(&self.0))
         })
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -64,7 +64,7 @@ pub(crate) struct Copy {
     is_too_large: bool,
     worker: Rc<Worker>,
     serving: Rc<LocalServing>,
-    place: Place,
+    permit: Permit,
 }
 
 impl Copy {
@@ -84,7 +84,7 @@ impl Copy {
             cells.mirrored_too_large.one();
             return None;
         }
-        let Some(place) = worker.copies.begin() else {
+        let Some(permit) = worker.copies.begin() else {
             cells.mirrored_over_limit.one();
             return None;
         };
@@ -103,7 +103,7 @@ impl Copy {
             is_too_large: false,
             worker: Rc::clone(worker),
             serving: Rc::clone(serving),
-            place,
+            permit,
         })
     }
 
@@ -139,7 +139,7 @@ async fn deliver(copy: Copy) {
 
 /// Sends a copy and reads its answer. `None`: no endpoint took it, or the answer was no proper response.
 async fn exchange(copy: Copy) -> Option<()> {
-    let Copy { head, up, body, pool, has_body, worker, serving, place: _place, .. } = copy;
+    let Copy { head, up, body, pool, has_body, worker, serving, permit: _permit, .. } = copy;
     let errand = Errand {
         pool,
         request: &head,

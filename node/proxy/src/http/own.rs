@@ -9,7 +9,7 @@ use std::{
 use super::{
     ask::{Front, Question, ask},
     body::{Arriving, BodyError, Framing, Incoming, Outgoing, Source},
-    deadline::{Deadline, Phase},
+    deadline::{Awaited, Deadline},
     head::Head,
     headers,
     refusal::Refusal,
@@ -127,7 +127,7 @@ impl Errand<'_> {
         let Some(framing) = framing.filter(|_| response.status() != 101) else { return Ok(None) };
         let mut download = Incoming::default();
         download.begin(framing, answer_bytes_max);
-        deadline.enter(&worker.clock, Phase::Body, serving.local.generation.config.timeouts.stream_idle);
+        deadline.enter(&worker.clock, Awaited::Body, serving.local.generation.config.timeouts.stream_idle);
         let mut arriving = Arriving {
             from: &mut answered.link.stream,
             held: &mut answered.link.held,

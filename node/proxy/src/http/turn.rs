@@ -7,26 +7,26 @@ use std::task::{Context, Poll};
 
 use super::{
     ask::Front,
-    deadline::{Deadline, Phase},
+    deadline::{Awaited, Deadline},
     refusal::Refusal,
 };
 use crate::{
     serving::generation::LocalServing,
     upstream::{
         connect::{Attempts, Chosen, NoRoom, Waiting},
-        room::{self, Place, Room},
+        room::{self, Berth, Room},
     },
     worker::{Worker, clock::Expired},
 };
 
-/// Waits for a place among the requests of the app. `None`: the app sets no limit.
+/// Waits for a berth among the requests of the app. `None`: the app sets no limit.
 pub(super) async fn in_app<F: Front>(
     worker: &Worker,
     serving: &LocalServing,
     room: &Room,
     deadline: &mut Deadline,
     front: &mut F,
-) -> Result<Option<Place>, Refusal> {
+) -> Result<Option<Berth>, Refusal> {
     let limits = &serving.local.generation.config.limits;
     if limits.max_in_flight == 0 {
         return Ok(None);
@@ -34,13 +34,13 @@ pub(super) async fn in_app<F: Front>(
     let take = || room.requests.take(limits.max_in_flight);
     let line = &room.requests.line;
     if line.is_empty()
-        && let Some(place) = take()
+        && let Some(berth) = take()
     {
-        return Ok(Some(place));
+        return Ok(Some(berth));
     }
     worker.limits.in_flight.one();
     let Some(_waiting) = Waiting::begin(worker, serving) else { return Err(Refusal::Busy) };
-    deadline.enter(&worker.clock, Phase::Upstream, limits.pending_timeout);
+    deadline.enter(&worker.clock, Awaited::Upstream, limits.pending_timeout);
     room::wait(line, take, |cx| give_up(worker, deadline, front, cx)).await.map(Some)
 }
 
@@ -53,9 +53,9 @@ pub(super) async fn for_target<F: Front>(
     front: &mut F,
 ) -> Result<Chosen, Refusal> {
     let config = &serving.local.generation.config;
-    deadline.enter(&worker.clock, Phase::Upstream, config.limits.pending_timeout);
+    deadline.enter(&worker.clock, Awaited::Upstream, config.limits.pending_timeout);
     let waited = attempts.wait(worker, serving, |cx| give_up(worker, deadline, front, cx)).await;
-    deadline.enter(&worker.clock, Phase::Upstream, config.timeouts.connect);
+    deadline.enter(&worker.clock, Awaited::Upstream, config.timeouts.connect);
     attempts.until(deadline.timer.deadline());
     waited.map_err(|no_room| match no_room {
         NoRoom::TooMany => Refusal::Busy,

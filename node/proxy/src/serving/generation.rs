@@ -19,7 +19,7 @@ use metrics::Counter;
 use crate::{
     accept::{
         admission::Gate,
-        edge::{Edge, Visitors},
+        edge::{Edge, EntryRules},
         rate::Rates,
     },
     config::{AppConfig, CheckKind, HashOn, MetricsDetail, PoolConfig, PortConfig, Protocol},
@@ -46,7 +46,7 @@ use crate::{
         balance::{Balance, Candidates},
         pool::LocalEndpoint,
         retry,
-        room::{Count, Line, Place, PoolRoom, Room, spill},
+        room::{Berth, Count, Line, PoolRoom, Room, spill},
     },
     worker::Worker,
 };
@@ -70,7 +70,7 @@ pub(crate) struct Generation {
     /// Open connections of the app, over all its generations.
     pub(crate) gate: Arc<Gate>,
     /// Rules for client addresses; `None`: everybody may connect.
-    pub(crate) visitors: Option<Arc<Visitors>>,
+    pub(crate) entry_rules: Option<Arc<EntryRules>>,
     /// Requests and sessions in progress, if they are limited.
     pub(crate) room: Option<Arc<Room>>,
     /// Checks that requests must pass besides that of their address; `None` = none.
@@ -314,20 +314,20 @@ impl LocalPool {
         self.bounds.as_ref().map(|bounds| &bounds.room.line)
     }
 
-    /// Chooses an endpoint that was not tried yet. Takes a place there if places are counted.
+    /// Chooses an endpoint that was not tried yet. Takes a berth there if berths are counted.
     pub(crate) fn pick(
         &self,
         worker: &Worker,
         view: &View,
         key: Option<u64>,
         tried: &[u32],
-    ) -> Result<(u32, Option<Place>), Unchosen> {
+    ) -> Result<(u32, Option<Berth>), Unchosen> {
         let random = worker.random();
         let chosen = self.strategy_pick(worker, view, key, tried, random).ok_or(Unchosen::Nobody)?;
         let Some(&Bounds { soft, hard, .. }) = self.bounds.as_ref() else { return Ok((chosen, None)) };
         let take = |endpoint: u32, max| {
-            let place = view.counts[endpoint as usize].take(max)?;
-            Some((endpoint, Some(place)))
+            let berth = view.counts[endpoint as usize].take(max)?;
+            Some((endpoint, Some(berth)))
         };
         let now = |endpoint: u32| view.counts[endpoint as usize].now();
         let least = if soft == 0 || hard != 0 && soft > hard { hard } else { soft };
@@ -337,7 +337,7 @@ impl LocalPool {
             }
             let start = key.unwrap_or(random);
             while let Some(other) = spill(&view.set.available, now, max, tried, start) {
-                // Another worker may have taken the place in the meantime.
+                // Another worker may have taken the berth in the meantime.
                 if let Some(taken) = take(other, max) {
                     return Ok(taken);
                 }
@@ -347,8 +347,8 @@ impl LocalPool {
         reserve.copied().find_map(|endpoint| take(endpoint, hard)).ok_or(Unchosen::Full)
     }
 
-    /// Takes a place at this endpoint, if places are counted.
-    pub(crate) fn place(&self, view: &View, endpoint: u32) -> Result<Option<Place>, Unchosen> {
+    /// Takes a berth at this endpoint, if berths are counted.
+    pub(crate) fn berth(&self, view: &View, endpoint: u32) -> Result<Option<Berth>, Unchosen> {
         let Some(bounds) = &self.bounds else { return Ok(None) };
         view.counts[endpoint as usize].take(bounds.hard).map(Some).ok_or(Unchosen::Full)
     }
@@ -385,7 +385,7 @@ pub(crate) struct Serving {
     /// Work to do before the protocol begins; `None` for most ports.
     pub(crate) edge: Option<Arc<Edge>>,
     /// Rules for client addresses; `None`: everybody may connect.
-    pub(crate) visitors: Option<Arc<Visitors>>,
+    pub(crate) entry_rules: Option<Arc<EntryRules>>,
     /// Redirect that all requests get instead of being served.
     pub(crate) redirect: Option<Arc<Redirect>>,
     /// Whether the port is closing. It still takes everything, and asks HTTP clients to reconnect elsewhere.
@@ -423,7 +423,7 @@ impl Serving {
     /// always is: there the client is judged.
     pub(crate) fn admits(&self, sender: IpAddr) -> bool {
         let names_clients = || self.protocol.is_http() && self.trusts(sender);
-        self.visitors.as_ref().is_none_or(|visitors| visitors.admits(sender) || names_clients())
+        self.entry_rules.as_ref().is_none_or(|entry_rules| entry_rules.admits(sender) || names_clients())
     }
 
     /// Learns from a request who its client is, if its sender is trusted to say so.
@@ -458,7 +458,7 @@ impl Serving {
             protocol: port.protocol,
             max_connections: port.max_connections,
             edge: generation.edges[at].clone(),
-            visitors: generation.visitors.clone(),
+            entry_rules: generation.entry_rules.clone(),
             redirect: port.redirect_https.map(|port| Arc::new(Redirect::to_https(port))),
             closing: false,
             split: None,

@@ -1,4 +1,4 @@
-//! Things that TCP sessions and HTTP connections have in common: the places they take, their metrics, and how they end.
+//! Things that TCP sessions and HTTP connections have in common: the tickets they take, their metrics, and how they end.
 
 use std::{os::fd::AsFd, rc::Rc, time::Duration};
 
@@ -6,13 +6,13 @@ use socket2::SockRef;
 use tokio::time::Instant;
 
 use crate::{
-    accept::admission::{Passed, Place, SourcePlace},
+    accept::admission::{Passed, SourceTicket, Ticket},
     metrics::{AppCells, PortCells},
     serving::{generation::LocalServing, tally::LocalTally},
     worker::clock::Expired,
 };
 
-/// An accepted connection. It is counted, and keeps its places, until it is dropped.
+/// An accepted connection. It is counted, and keeps its tickets, until it is dropped.
 pub(crate) struct Admitted {
     cells: Rc<AppCells>,
     port: Rc<PortCells>,
@@ -20,12 +20,12 @@ pub(crate) struct Admitted {
     tally: Option<Rc<LocalTally>>,
     since: Instant,
     end: End,
-    _places: Places,
+    _tickets: Tickets,
 }
 
-/// The places that a connection takes: in the node, in the app, on the port and, if the app limits connections per
+/// The tickets that a connection takes: in the node, in the app, on the port and, if the app limits connections per
 /// client, in the client's share.
-pub(crate) type Places = (Place, Passed, Passed, Option<SourcePlace>);
+pub(crate) type Tickets = (Ticket, Passed, Passed, Option<SourceTicket>);
 
 /// The reason why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl From<Expired> for End {
 }
 
 impl Admitted {
-    pub(crate) fn new(serving: &LocalServing, places: Places) -> Admitted {
+    pub(crate) fn new(serving: &LocalServing, tickets: Tickets) -> Admitted {
         serving.cells.opened.one();
         serving.cells.active.up();
         Admitted {
@@ -60,7 +60,7 @@ impl Admitted {
             tally: serving.tally.clone().filter(|_| !serving.serving.protocol.is_http()),
             since: Instant::now(),
             end: End::Broken,
-            _places: places,
+            _tickets: tickets,
         }
     }
 

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::{
     metrics::{AppCells, Count},
     serving::session::{End, reset_on_close},
-    tcp::{self, Broke, Carried, Ending, Phase, Streams, delivery, stream::Stream},
+    tcp::{self, Broke, Carried, Ending, Progress, Streams, delivery, stream::Stream},
     worker::{Worker, clock::Timer},
 };
 
@@ -120,7 +120,7 @@ struct Half<'a> {
     /// Buffer for bytes that were read; held only while there are any.
     buffer: Option<Box<[u8]>>,
     filled: std::ops::Range<usize>,
-    phase: Phase,
+    progress: Progress,
     /// Whether something was written since the last flush, so that TLS may still hold it back.
     is_unflushed: bool,
     /// Whether the source may end without the closing message of TLS.
@@ -138,7 +138,7 @@ impl<'a> Half<'a> {
             first,
             buffer: None,
             filled: 0..0,
-            phase: Phase::Open,
+            progress: Progress::Open,
             is_unflushed: false,
             may_end_silently: false,
             has_broken: false,
@@ -158,21 +158,21 @@ impl<'a> Half<'a> {
         is_broken: bool,
     ) -> Poll<Result<(), Broke>> {
         for _ in 0..TURN_READS {
-            if self.phase == Phase::Done {
+            if self.progress == Progress::Done {
                 return Poll::Ready(Ok(()));
             }
             if ready!(self.write(cx, to)).is_err() {
-                (self.phase, self.has_broken) = (Phase::Done, true);
+                (self.progress, self.has_broken) = (Progress::Done, true);
                 return Poll::Ready(Err(Broke::Sink));
             }
-            if self.phase == Phase::Draining {
+            if self.progress == Progress::Draining {
                 self.free(worker);
                 // If the other direction has broken, a reset follows, and nothing that looks like a regular end may
                 // precede it.
                 if !is_broken {
                     ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(|_| Broke::Sink)?;
                 }
-                self.phase = Phase::Done;
+                self.progress = Progress::Done;
                 continue;
             }
             let read = self.read(cx, worker, from);
@@ -201,7 +201,7 @@ impl<'a> Half<'a> {
         }
         let n = read.filled().len();
         if n == 0 {
-            self.phase = Phase::Draining;
+            self.progress = Progress::Draining;
         }
         self.filled = 0..n;
         self.received.add(n as u64);

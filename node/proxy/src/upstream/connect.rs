@@ -48,7 +48,7 @@ use crate::{
         Endpoint,
         pool::{InFlight, LocalEndpoint},
         record::Record,
-        room::{self, Place},
+        room::{self, Berth},
         scale_to,
     },
     worker::{
@@ -117,7 +117,7 @@ enum Options {
 /// A request that waits for room at an endpoint; counted while it waits.
 pub(crate) struct Waiting(
     Rc<AppCells>,
-    #[expect(dead_code, reason = "it is given back when this is dropped")] Place,
+    #[expect(dead_code, reason = "it is given back when this is dropped")] Berth,
 );
 
 /// The reason why a wait for room has ended without an endpoint.
@@ -134,13 +134,13 @@ impl Waiting {
     pub(crate) fn begin(worker: &Worker, serving: &LocalServing) -> Option<Waiting> {
         let generation = &serving.local.generation;
         let limits = &generation.config.limits;
-        let place = generation.room.as_ref().filter(|_| !limits.pending_timeout.is_zero());
-        let Some(place) = place.and_then(|room| room.wait(limits.max_pending)) else {
+        let berth = generation.room.as_ref().filter(|_| !limits.pending_timeout.is_zero());
+        let Some(berth) = berth.and_then(|room| room.wait(limits.max_pending)) else {
             worker.limits.pending.one();
             return None;
         };
         serving.local.cells.pending.up();
-        Some(Waiting(Rc::clone(&serving.local.cells), place))
+        Some(Waiting(Rc::clone(&serving.local.cells), berth))
     }
 }
 
@@ -169,8 +169,8 @@ impl Drop for Patience<'_> {
     }
 }
 
-/// The index of an endpoint, and the place taken there.
-type Picked = (u32, Option<Place>);
+/// The index of an endpoint, and the berth taken there.
+type Picked = (u32, Option<Berth>);
 
 /// An endpoint that was chosen for a session or request.
 pub(crate) struct Chosen {
@@ -180,7 +180,7 @@ pub(crate) struct Chosen {
     at: Option<Instant>,
 }
 
-/// What a session keeps of its attempts: its place at the endpoint, and how to report the outcome there.
+/// What a session keeps of its attempts: its berth at the endpoint, and how to report the outcome there.
 pub(crate) struct Held {
     in_flight: InFlight,
     record: Option<Arc<Record>>,
@@ -287,8 +287,8 @@ impl<'a> Attempts<'a> {
         Ok(self.chosen(picked))
     }
 
-    fn chosen(&self, (index, place): Picked) -> Chosen {
-        let in_flight = InFlight::new(&self.view.endpoints[index as usize], place);
+    fn chosen(&self, (index, berth): Picked) -> Chosen {
+        let in_flight = InFlight::new(&self.view.endpoints[index as usize], berth);
         if let Some(trail) = self.trail {
             trail.add(&in_flight.0.address);
         }
@@ -520,7 +520,7 @@ impl<'a> Attempts<'a> {
         };
         let rivals = || set.available.iter().chain(&set.reserve).copied().filter(is_rival);
         let index = rivals().nth(scale_to(worker.random(), rivals().count()))?;
-        Some((index, self.pool.place(&self.view, index).ok()?))
+        Some((index, self.pool.berth(&self.view, index).ok()?))
     }
 
     /// Marks an endpoint as tried and chooses another one.

@@ -19,7 +19,7 @@ use crate::{
     metrics::{AppCells, AskedCells, TargetCells},
     tcp::stream::Stream,
     tls::upstream::Transport,
-    upstream::{ewma::Latency, room::Place},
+    upstream::{ewma::Latency, room::Berth},
     worker::{Worker, clock::millis},
 };
 
@@ -365,17 +365,17 @@ impl LocalEndpoint {
     }
 }
 
-/// One request or session in progress at an endpoint, with its place there if places are counted.
+/// One request or session in progress at an endpoint, with its berth there if berths are counted.
 pub(crate) struct InFlight(
     pub(crate) Rc<LocalEndpoint>,
-    #[expect(dead_code, reason = "it is given back when this is dropped")] Option<Place>,
+    #[expect(dead_code, reason = "it is given back when this is dropped")] Option<Berth>,
 );
 
 impl InFlight {
-    pub(crate) fn new(endpoint: &Rc<LocalEndpoint>, place: Option<Place>) -> InFlight {
+    pub(crate) fn new(endpoint: &Rc<LocalEndpoint>, berth: Option<Berth>) -> InFlight {
         endpoint.pending.set(endpoint.pending.get() + 1);
         endpoint.load.load.up();
-        InFlight(Rc::clone(endpoint), place)
+        InFlight(Rc::clone(endpoint), berth)
     }
 }
 

@@ -42,8 +42,8 @@ pub(crate) struct Count {
     pub(crate) line: Arc<Line>,
 }
 
-/// One place of a [`Count`]. Dropping it frees the place and wakes the first one in the queue.
-pub(crate) struct Place(Arc<Count>);
+/// One berth of a [`Count`]. Dropping it frees the berth and wakes the first one in the queue.
+pub(crate) struct Berth(Arc<Count>);
 
 /// A queue for room, the longest wait first. Only the first one may take what becomes free.
 #[derive(Default)]
@@ -60,7 +60,7 @@ struct Seats {
     waiting: VecDeque<(u64, Waker)>,
 }
 
-/// The place of one request or session in a queue. Dropping it leaves the queue.
+/// The position of one request or session in a queue. Dropping it leaves the queue.
 struct Seat {
     line: Arc<Line>,
     number: u64,
@@ -83,8 +83,8 @@ impl Room {
         fresh
     }
 
-    /// Takes a place among those that may wait; `None` if `max` wait already.
-    pub(crate) fn wait(&self, max: usize) -> Option<Place> {
+    /// Takes a berth among those that may wait; `None` if `max` wait already.
+    pub(crate) fn wait(&self, max: usize) -> Option<Berth> {
         self.waiting.take(max)
     }
 }
@@ -103,14 +103,14 @@ impl PoolRoom {
 }
 
 impl Count {
-    /// Takes a place; `None` if `max` are taken. 0 = no limit.
+    /// Takes a berth; `None` if `max` are taken. 0 = no limit.
     ///
     /// The count never exceeds `max`, not even for a moment: a request that found it too high because of another one's
     /// failed attempt would wait for somebody to leave who was never there.
-    pub(crate) fn take(self: &Arc<Self>, max: usize) -> Option<Place> {
+    pub(crate) fn take(self: &Arc<Self>, max: usize) -> Option<Berth> {
         let more = |now: usize| (max == 0 || now < max).then_some(now + 1);
         self.now.fetch_update(SeqCst, SeqCst, more).ok()?;
-        Some(Place(Arc::clone(self)))
+        Some(Berth(Arc::clone(self)))
     }
 
     pub(crate) fn now(&self) -> usize {
@@ -118,7 +118,7 @@ impl Count {
     }
 }
 
-impl Drop for Place {
+impl Drop for Berth {
     fn drop(&mut self) {
         self.0.now.fetch_sub(1, SeqCst);
         self.0.line.call();

@@ -5,10 +5,10 @@ use std::{cell::Cell, io, time::Duration};
 use bytes::BytesMut;
 use tokio::{io::Interest, net::TcpStream};
 
-use super::{Client, Refused};
+use super::{Refused, Visitor};
 use crate::{
     accept::{
-        admission::Place,
+        admission::Ticket,
         proxy_protocol::{self, Header, Malformed, Parsed},
     },
     config::ProxyProtocol,
@@ -24,14 +24,14 @@ const MARK_BYTES: usize = 12;
 /// Pause before looking again at fewer bytes than that. Only somebody who types sends so few at once.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Takes a place for the connection, and reads the PROXY header if there may be one.
+/// Takes a ticket for the connection, and reads the PROXY header if there may be one.
 pub(super) async fn identify(
     worker: &Worker,
     timer: &Timer,
     serving: &LocalServing,
     stream: &TcpStream,
-    client: &mut Client,
-) -> Result<Place, Refused> {
+    client: &mut Visitor,
+) -> Result<Ticket, Refused> {
     if worker.shared.overload.is_on() {
         return Err(Refused::Overload);
     }
@@ -44,9 +44,9 @@ pub(super) async fn identify(
         };
     }
     // The connection is not counted for the address of the proxy, which has many clients.
-    let mut place = admission.enter()?;
+    let mut ticket = admission.enter()?;
     let is_optional = match proxy {
-        ProxyProtocol::Off => return Ok(place),
+        ProxyProtocol::Off => return Ok(ticket),
         ProxyProtocol::Accept => true,
         ProxyProtocol::Require => false,
     };
@@ -54,14 +54,14 @@ pub(super) async fn identify(
     let has_spoken = Cell::new(false);
     let header = match worker.clock.within(timer, until, read(stream, is_optional, &has_spoken)).await {
         Ok(Ok(Some(header))) => header,
-        Ok(Ok(None)) => return Ok(place),
+        Ok(Ok(None)) => return Ok(ticket),
         Ok(Err(error)) => {
             tracing::debug!(peer = %client.peer, %error, "PROXY header");
             let is_wrong = error.kind() == io::ErrorKind::InvalidData;
             return Err(if is_wrong { Refused::ProxyHeader } else { Refused::Gone });
         }
         // The client waits for the server to speak first, so there is no header.
-        Err(Expired::Deadline) if is_optional && !has_spoken.get() => return Ok(place),
+        Err(Expired::Deadline) if is_optional && !has_spoken.get() => return Ok(ticket),
         Err(Expired::Deadline) => {
             worker.limits.proxy_header_timeout.one();
             return Err(Refused::ProxyHeader);
@@ -74,9 +74,9 @@ pub(super) async fn identify(
     }
     client.tlvs = header.tlvs;
     if !serving.serving.trusts(client.peer.ip()) {
-        place.attribute(client.peer.ip())?;
+        ticket.attribute(client.peer.ip())?;
     }
-    Ok(place)
+    Ok(ticket)
 }
 
 /// Takes the header off the stream, and not a byte more: the rest is read elsewhere or by the kernel. `None`: there is

@@ -52,7 +52,7 @@ pub(crate) struct Post {
 
 /// Where a datagram belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Destination {
     /// This worker, or any one: the datagram begins a connection, or nobody knows it.
     Here,
     Worker(usize),
@@ -93,27 +93,27 @@ impl Post {
     }
 
     /// Finds out where a datagram belongs that `worker` has received.
-    fn place(&self, worker: usize, datagram: &[u8]) -> Place {
+    fn destination(&self, worker: usize, datagram: &[u8]) -> Destination {
         /// Packets of a handshake that has gone further than its beginning (RFC 9000 §17.2).
         const HANDSHAKE: u8 = 0xe0;
         let owner = self.key.owner(datagram).filter(|owner| owner.process == self.process);
         match owner.map(|owner| usize::from(owner.worker)) {
-            Some(owner) if owner == worker => Place::Here,
-            Some(owner) if owner < self.letters.len() => Place::Worker(owner),
+            Some(owner) if owner == worker => Destination::Here,
+            Some(owner) if owner < self.letters.len() => Destination::Worker(owner),
             Some(_) | None => {
                 let is_known = |first: &u8| first & 0x80 == 0 || first & 0xf0 == HANDSHAKE;
                 let is_old = self.before.is_some() && datagram.first().is_some_and(is_known);
-                if is_old { Place::Before } else { Place::Here }
+                if is_old { Destination::Before } else { Destination::Here }
             }
         }
     }
 
     /// Hands a datagram on unless it belongs to `worker`. Returns whether it does.
     fn keeps(&self, worker: usize, about: &RecvMeta, datagram: &[u8]) -> bool {
-        match self.place(worker, datagram) {
-            Place::Here => return true,
-            Place::Worker(other) => self.send(other, about, datagram),
-            Place::Before => {
+        match self.destination(worker, datagram) {
+            Destination::Here => return true,
+            Destination::Worker(other) => self.send(other, about, datagram),
+            Destination::Before => {
                 let passed = self.before.as_ref().map(|before| before.pass(about, datagram));
                 return passed != Some(Passed::On);
             }

@@ -11,7 +11,7 @@ use crate::{
     config::UpstreamProtocol,
     http::{
         body::{Medium as _, MoveError, Outgoing},
-        deadline::{Deadline, Phase},
+        deadline::{Awaited, Deadline},
         head::Head,
         link::{HeadError, Link},
         splice,
@@ -109,7 +109,7 @@ impl<F: Front> Sending<'_, F> {
             (true, _) => self.idle,
             (false, _) => self.answer,
         };
-        self.deadline.enter(&self.worker.clock, Phase::Upstream, patience);
+        self.deadline.enter(&self.worker.clock, Awaited::Upstream, patience);
         self.up.let_splice(self.has_body && self.link.stream.is_plain());
         self.link.begin();
         Ok(())
@@ -160,7 +160,7 @@ impl<F: Front> Sending<'_, F> {
             match self.upload {
                 Upload::Done | Upload::Broken => {
                     self.has_body = false;
-                    self.deadline.enter(&self.worker.clock, Phase::Upstream, self.answer);
+                    self.deadline.enter(&self.worker.clock, Awaited::Upstream, self.answer);
                 }
                 Upload::Going if self.up.moved() != before => self.deadline.extend(&self.worker.clock),
                 Upload::Going | Upload::Waiting => {}
@@ -198,7 +198,7 @@ impl<F: Front> Sending<'_, F> {
     fn go_on(&mut self) {
         self.upload = Upload::Going;
         self.front.go_on();
-        self.deadline.enter(&self.worker.clock, Phase::Upstream, self.idle);
+        self.deadline.enter(&self.worker.clock, Awaited::Upstream, self.idle);
     }
 
     fn expire(&mut self, expired: Expired) -> Result<(), Failure> {

@@ -17,7 +17,7 @@ impl Wake for Woken {
 
 /// A request that waits for a place.
 struct Waiter<'a> {
-    future: Pin<Box<dyn Future<Output = Result<Place, ()>> + 'a>>,
+    future: Pin<Box<dyn Future<Output = Result<Berth, ()>> + 'a>>,
     woken: Arc<Woken>,
 }
 
@@ -29,7 +29,7 @@ impl<'a> Waiter<'a> {
         waiter
     }
 
-    fn poll(&mut self) -> Option<Place> {
+    fn poll(&mut self) -> Option<Berth> {
         let waker = Waker::from(Arc::clone(&self.woken));
         match self.future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(place) => Some(place.unwrap()),
@@ -95,7 +95,7 @@ fn nobody_is_lost_among_many_threads() {
                 let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
                 runtime.block_on(async {
                     for _ in 0..TIMES {
-                        let waited: Result<Place, ()> =
+                        let waited: Result<Berth, ()> =
                             wait(&count.line, || count.take(2), |_| Poll::Pending).await;
                         highest.fetch_max(count.now(), Ordering::SeqCst);
                         tokio::task::yield_now().await;
