@@ -3,44 +3,44 @@
 //! The task of the connection drives both directions. Nothing is allocated for a request: the worker lends what is
 //! needed as [`Parts`].
 
-use std::{future::poll_fn, rc::Rc, sync::Arc, task::Poll, time::Duration};
+use std::{rc::Rc, time::Duration};
 
 use http::Method;
 use tokio::time::Instant;
 
+use self::{
+    admit::{Goal, Routed, admit, is_idempotent, ready},
+    asking::Asking,
+    respond::{hand_over, refuse},
+};
 use super::{
-    ask::{Answered, Front, Question, Upload, ask},
-    body::{Arriving, BodyError, Encode, Framing, Incoming, Medium as _, Outgoing, Source},
-    compress::{self, Coding, Packer},
-    connection::{Client, Close, Connection, Tunnel},
+    ask::{Question, ask},
+    body::{Arriving, Encode, Framing, Incoming, Outgoing},
+    connection::{Client, Close, Connection},
     deadline::Awaited,
-    error_page,
     filter::{Facts, Filtered, Way},
     guard::Fields,
-    head::{Field, Head, Tag},
-    headers::{self, Onward, Outward, Seen},
+    head::Head,
+    headers,
     hedge::hedged,
     layered::Layered,
     mirror::Copy,
     refusal::Refusal,
-    reply::{Answer, is_bodiless},
-    route::{Request, To, Treatment},
-    splice::Rest,
-    transfer::{self, Transfer},
+    route::Treatment,
     turn,
 };
 use crate::{
-    accept::rate::{self, Rates},
-    config::{ContentCoding, HashOn, RateKey},
-    log::{Draft, Reason},
-    metrics::{AppCells, Count},
-    serving::{
-        generation::{LocalServing, Pin},
-        session::End,
-    },
-    upstream::{key, room::Berth},
+    config::ContentCoding,
+    log::Draft,
+    metrics::AppCells,
+    serving::generation::{LocalServing, Pin},
+    upstream::room::Berth,
     worker::Worker,
 };
+
+mod admit;
+mod asking;
+mod respond;
 
 /// How many bytes an unusually large message may leave allocated for the next one.
 const KEPT_BYTES_MAX: usize = 16 * 1024;
@@ -182,27 +182,6 @@ impl Drop for Exchange {
     }
 }
 
-/// The destination of a request once its guards let it pass.
-enum Goal {
-    Endpoint(Routed),
-    /// The app answers the request itself, without an endpoint.
-    Answer(Refusal),
-}
-
-/// A request that was checked and routed, and goes to an endpoint.
-struct Routed {
-    /// The index of the pool that takes the request.
-    pool: usize,
-    /// The hash by which a pool or endpoint is chosen; `None` where nothing is hashed.
-    key: Option<u64>,
-    body: Framing,
-    /// Whether the request has no body and may be sent twice, see [`is_idempotent`].
-    may_repeat: bool,
-    is_idempotent: bool,
-    /// Whether the client waits for `100 Continue` before it sends the body.
-    expects: bool,
-}
-
 /// Answers the request whose head is in `parts`, by forwarding it or with an answer of our own.
 pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &mut Parts) -> Then {
     let serving = match connection.choose(&parts.request) {
@@ -258,183 +237,6 @@ fn go_on<C: Client>(
         ready(connection, exchange, &mut parts.request, &routed);
         forward(connection, exchange, parts, routed).await
     }
-}
-
-/// Checks a request and finds out where it goes.
-fn admit<C: Client>(
-    connection: &mut Connection<C>,
-    exchange: &mut Exchange,
-    parts: &mut Parts,
-) -> Result<Goal, Refusal> {
-    let Parts { request, upload, .. } = parts;
-    let limits = &connection.worker.limits;
-    let generation = &exchange.serving.local.generation;
-    let max = generation.config.limits.max_body_bytes;
-    let method = Method::from_bytes(request.method()).ok();
-    exchange.is_head = method == Some(Method::HEAD);
-    exchange.is_last = headers::is_last(request);
-    let (body, connect) = check::<C>(&exchange.serving, request, method.as_ref()).map_err(|why| {
-        // Whether the request has a body is unknown; the connection ends anyway.
-        upload.begin(Framing::Length(0), 0);
-        limits.framing.one();
-        Refusal::Bad(why)
-    })?;
-    exchange.connect = connect;
-    exchange.http3 = exchange.serving.serving.has_http3.then(|| headers::https_port_of(request));
-    upload.begin(body, max);
-    if max != 0 && matches!(body, Framing::Length(length) if length > max) {
-        limits.body_bytes.one();
-        return Err(Refusal::TooLarge);
-    }
-    if generation.entry_rules.as_ref().is_some_and(|entry_rules| !entry_rules.admits(connection.seen.ip)) {
-        exchange.cells().rejected_access.one();
-        return Err(Refusal::Denied);
-    }
-    let method = method.unwrap_or_default();
-    // Redirect before any guard asks for a password or a token, which must not travel unencrypted. A client that came
-    // by https to a proxy in front is not redirected: it would be sent in circles.
-    if let Some(redirect) =
-        exchange.serving.serving.redirect.as_ref().filter(|_| !connection.seen.is_secure())
-    {
-        return Err(answer(redirect.answer(request, &connection.seen).map(Arc::new)));
-    }
-    let rules_failed = &exchange.serving.local.cells.rules_failed;
-    let route = generation.router.route(&Request::new(request, &method, &connection.seen, rules_failed));
-    if route.is_none() && exchange.connect {
-        limits.framing.one();
-        return Err(Refusal::Bad(headers::BadRequest::Connect));
-    }
-    exchange.route = route.and_then(|route| route.index);
-    if let Some(rates) = &generation.rates {
-        limit_rate(connection, exchange, rates, request)?;
-    }
-    let Some(route) = route else { return Ok(Goal::Answer(Refusal::NoRoute)) };
-    let pool = match route.to {
-        To::Pool(pool) => pool,
-        To::Split(split) => {
-            let key = split.sticky.as_ref().and_then(|on| key_of(on, &connection.seen, request));
-            split.choose(key, connection.worker.random())
-        }
-        To::Reply(reply) => return Ok(Goal::Answer(answer(reply.answer(request, &connection.seen)))),
-    };
-    if let Some(timeout) = route.treatment.and_then(|treatment| treatment.timeout) {
-        connection.deadline.bound(connection.worker.clock.after(timeout));
-    }
-    exchange.upgrade = !exchange.connect && headers::is_upgrade(request);
-    exchange.wanted = match &generation.config.compression {
-        Some(config) if !exchange.connect => compress::preferred(request, &config.codings),
-        Some(_) | None => None,
-    };
-    let hash_on = exchange.serving.local.pools[pool].hash_on();
-    let key = hash_on.and_then(|on| key_of(on, &connection.seen, request));
-    let has_body = body != Framing::Length(0);
-    let expects = has_body && !request.is_http10() && headers::expects_continue(request);
-    let is_idempotent = is_idempotent(&method);
-    let may_repeat = !has_body && is_idempotent;
-    Ok(Goal::Endpoint(Routed { pool, key, body, may_repeat, is_idempotent, expects }))
-}
-
-/// Checks the head of a request. Returns where its body ends, and whether it is a CONNECT that a route may take.
-fn check<C: Client>(
-    serving: &LocalServing,
-    request: &mut Head,
-    method: Option<&Method>,
-) -> Result<(Framing, bool), headers::BadRequest> {
-    let checked = match method {
-        Some(method) => headers::check_request(request, method),
-        None => Err(headers::BadRequest::Method),
-    };
-    let is_redirected = serving.serving.redirect.is_some();
-    match checked {
-        Err(headers::BadRequest::Connect)
-            if !C::IS_FRAMED && !is_redirected && serving.local.generation.router.takes_connect() =>
-        {
-            headers::check_connect(request)?;
-            request.take_authority_form();
-            Ok((Framing::Length(0), true))
-        }
-        checked => checked.map(|body| (body, false)),
-    }
-}
-
-/// The answer that a route gives. `None`: the answer needs a host, and the request names none.
-fn answer(answer: Option<Arc<Answer>>) -> Refusal {
-    answer.map_or(Refusal::Bad(headers::BadRequest::NoHost), Refusal::Answer)
-}
-
-/// Makes the head of a request ready for the endpoint.
-fn ready<C: Client>(connection: &Connection<C>, exchange: &Exchange, request: &mut Head, routed: &Routed) {
-    let target = match request.has(Tag::Host) {
-        true => "",
-        false => exchange.serving.local.pools[routed.pool].host(),
-    };
-    let onward = Onward { upgrade: exchange.upgrade, body: routed.body, target };
-    headers::sanitize_request(request, &connection.seen, onward);
-    if let Some(draft) = &exchange.draft {
-        draft.name(&connection.worker, request);
-    }
-    if let Some(treatment) = exchange.treatment() {
-        treatment.request.apply_to_request(request, &connection.seen);
-        // The target of a CONNECT is a host, not a path.
-        if !exchange.connect {
-            treatment.rewrite.apply(request);
-        }
-    }
-}
-
-/// Refuses a request if its client, or its route, asks more often than the app allows.
-fn limit_rate<C: Client>(
-    connection: &Connection<C>,
-    exchange: &Exchange,
-    rates: &Rates,
-    request: &Head,
-) -> Result<(), Refusal> {
-    let client = rate::Key::Client(connection.seen.ip);
-    let is_client = connection.seen.client_address().is_some();
-    let router = &exchange.serving.local.generation.router;
-    let key = match &rates.config.key {
-        RateKey::ClientIp => client,
-        RateKey::Header(name) => fields(request, name).next().map_or(client, rate::Key::Field),
-        RateKey::Route => rate::Key::Route(exchange.route.map_or("", |route| router.name(route))),
-    };
-    if key == client && !is_client {
-        // A balancer that does not say for whom it asks: all of its clients would share one rate.
-        return Ok(());
-    }
-    match rates.take(key, exchange.start) {
-        Ok(false) => Ok(()),
-        Ok(true) => {
-            connection.worker.limits.rate_keys.one();
-            Ok(())
-        }
-        Err(too_often) => {
-            exchange.cells().rate_limited.one();
-            Err(Refusal::TooOften(too_often))
-        }
-    }
-}
-
-/// The hash of what a request is known by, for choices that must be the same each time.
-fn key_of(on: &HashOn, seen: &Seen, request: &Head) -> Option<u64> {
-    match on {
-        HashOn::ClientIp => seen.client_address().map(key::of_client),
-        HashOn::Header(name) => fields(request, name).next().map(key::hash),
-        HashOn::Cookie(name) => key::cookie(fields(request, "cookie"), name).map(key::hash),
-        HashOn::Path => Some(key::hash(request.path().as_bytes())),
-    }
-}
-
-fn fields<'a>(head: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
-    let named = head.iter().filter(|field: &Field<'_>| field.name.eq_ignore_ascii_case(name.as_bytes()));
-    named.map(|field| field.value)
-}
-
-/// Whether repeating a request does no more than sending it once (RFC 9110 §9.2.2).
-fn is_idempotent(method: &Method) -> bool {
-    matches!(
-        *method,
-        Method::GET | Method::HEAD | Method::OPTIONS | Method::PUT | Method::DELETE | Method::TRACE
-    )
 }
 
 /// Sends a request to an endpoint and its response to the client.
@@ -551,49 +353,6 @@ async fn filter<C: Client>(
     Ok(filtered)
 }
 
-/// Sends the response of an endpoint to the client, or lets the two talk as they like.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-fn hand_over<C: Client>(
-    connection: &mut Connection<C>,
-    exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: Answered,
-    layered: Option<Layered>,
-) -> impl Future<Output = Result<Then, Refusal>> {
-    async move {
-        let serving = Rc::clone(&exchange.serving);
-        let Parts { request, response, download, .. } = parts;
-        if let Some(draft) = &exchange.draft {
-            draft.trail.reached(&answered.in_flight.0.address);
-        }
-        let is_tunnel = exchange.connect && matches!(response.status(), 200..300);
-        if is_tunnel || response.status() == 101 {
-            return switch(connection, exchange, parts, answered).await;
-        }
-        if let Some(layered) = layered {
-            Box::pin(layered.end(response, &connection.deadline, &connection.worker.clock)).await?;
-        }
-        if let Some(filtered) = &mut exchange.filtered {
-            let bodiless = exchange.is_head || is_bodiless(response.status());
-            let body = headers::check_response(response, bodiless).map_err(Refusal::Upstream)?;
-            let endpoint = answered.in_flight.0.address.to_string();
-            let Connection { deadline, .. } = &*connection;
-            exchange.is_resized = Box::pin(filtered.respond(response, body, endpoint, deadline)).await?;
-        }
-        let pages = &serving.local.generation.config.error_pages;
-        if let Some(page) = error_page::instead_of(pages, request, response) {
-            let (is_head, cells) = (exchange.is_head, &serving.local.cells);
-            error_page::skip(answered, response, download, is_head, &connection.worker, cells);
-            return Err(Refusal::answer_with(page));
-        }
-        let reused = write_head(connection, exchange, parts, &answered)?;
-        if C::IS_FRAMED && connection.io.send_head(&parts.response, reused.is_whole).is_err() {
-            return Err(Refusal::Gone);
-        }
-        Ok(stream(connection, exchange, parts, answered, reused).await)
-    }
-}
-
 fn write_request(request: &Head, up: &mut Outgoing, body: Framing) {
     up.reset();
     let has_length = matches!(body, Framing::Length(_));
@@ -613,379 +372,4 @@ fn copy_of(exchange: &Exchange, worker: &Rc<Worker>, request: &Head, body: Frami
         return None;
     }
     Some(copy)
-}
-
-/// Which connections can be used again after a response, and how its body goes out.
-#[derive(Clone, Copy, Debug)]
-struct Reused {
-    /// Whether the connection to the endpoint can carry another request, as far as the response says.
-    link: bool,
-    /// Whether the connection to the client can carry another request.
-    client: bool,
-    /// How the body is compressed on its way to the client; `None`: it is not.
-    squeezed: Option<ContentCoding>,
-    /// Whether the response has no body.
-    is_whole: bool,
-}
-
-/// Makes the head of a response ready for the client, and decides what becomes of both connections afterwards.
-fn write_head<C: Client>(
-    connection: &Connection<C>,
-    exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: &Answered,
-) -> Result<Reused, Refusal> {
-    let Parts { request, response, download, down, granted, .. } = parts;
-    let bodiless = exchange.is_head || matches!(response.status(), 204 | 304);
-    let framing = headers::check_response(response, bodiless).map_err(Refusal::Upstream)?;
-    let is_http10 = request.is_http10();
-    let coding = match &exchange.serving.local.generation.config.compression {
-        // A route that sets `Content-Encoding` itself knows better.
-        Some(config) if !is_http10 && !exchange.sets_coding() => {
-            // RFC 9110 §9.3.2: the answer to a HEAD has the fields that the answer to a GET would have, so the body of
-            // that one decides.
-            let body = if exchange.is_head { headers::check_response(response, false) } else { Ok(framing) };
-            compress::choose(config, response, body.unwrap_or(framing), exchange.wanted)
-        }
-        Some(_) | None => Coding::AsItIs,
-    };
-    let squeezed = match coding {
-        Coding::Is(coding) if !exchange.is_head => Some(coding),
-        Coding::Is(_) | Coding::Varies | Coding::AsItIs => None,
-    };
-    let has_length = matches!(framing, Framing::Length(_)) && squeezed.is_none() && !exchange.is_resized;
-    // Decided only now, because it may have changed while the endpoint took its time. If the client was never asked for
-    // its body, it is unknown where its next request begins.
-    let closes = C::IS_FRAMED
-        || exchange.is_over
-        || exchange.is_last
-        || connection.is_unwanted()
-        || answered.upload == Upload::Waiting
-        || exchange.connect && !connection.held.is_empty()
-        || is_http10 && !has_length;
-    let chunked = !has_length && !is_http10 && !C::IS_FRAMED;
-    let link = !headers::is_last(response) && framing != Framing::UntilClose;
-    let date = connection.worker.date.at(connection.worker.clock.now());
-    let outward = Outward {
-        upgrade: false,
-        chunked,
-        connection: match (closes, is_http10) {
-            (true, _) if C::IS_FRAMED => None,
-            (true, _) => Some("close"),
-            (false, true) => Some("keep-alive"),
-            (false, false) => None,
-        },
-        date: &date,
-    };
-    headers::sanitize_response(response, &outward);
-    if let Some(port) = exchange.http3 {
-        headers::announce_http3(response, port);
-    }
-    if let Some(treatment) = exchange.treatment() {
-        treatment.response.apply(response);
-    }
-    granted.apply(response);
-    compress::announce(coding, response);
-    let out = down.begin(if chunked { Encode::Chunked } else { Encode::Plain });
-    if !C::IS_FRAMED {
-        response.write_status_line(out);
-        response.write_fields(out);
-        out.extend_from_slice(b"\r\n");
-    }
-    download.begin(framing, 0);
-    exchange.status = response.status();
-    let first_byte = exchange.start.elapsed();
-    exchange.cells().first_byte.record(first_byte);
-    exchange.first_byte = Some(first_byte);
-    let is_whole = framing == Framing::Length(0);
-    Ok(Reused { link, client: !closes, squeezed, is_whole })
-}
-
-/// Carries the response to the client, and what is left of the request to the endpoint.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-fn stream<C: Client>(
-    connection: &mut Connection<C>,
-    exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: Answered,
-    reused: Reused,
-) -> impl Future<Output = Then> {
-    async move {
-        let serving = Rc::clone(&exchange.serving);
-        let (local, cells) = (&serving.local, &serving.local.cells);
-        let Connection { io, held, worker, deadline, .. } = connection;
-        let Parts { upload, up, download, down, .. } = parts;
-        deadline.enter(&worker.clock, Awaited::Body, local.generation.config.timeouts.stream_idle);
-        let uploaded = upload.bytes();
-        let coding = local.generation.config.compression.as_ref().zip(reused.squeezed);
-        let packer = coding.map(|(config, coding)| Box::new(Packer::new(coding, config).in_turns()));
-        let filters = exchange.filtered.as_ref().is_some_and(|filtered| filtered.reads(Way::Response));
-        let is_bare = packer.is_none() && !filters;
-        down.let_splice(is_bare && io.is_plain() && answered.link.stream.is_plain());
-        let mut transfer = Transfer {
-            io,
-            held,
-            worker,
-            deadline,
-            cells,
-            answered,
-            upload,
-            up,
-            download,
-            down,
-            packer,
-            filtered: exchange.filtered.as_deref_mut(),
-            state: transfer::State::default(),
-        };
-        let broken = poll_fn(|cx| transfer.poll(cx)).await;
-        let Transfer { packer, state, held, answered, upload, download, down, .. } = transfer;
-        if let (true, Some(tally)) = (state.has_broken_off, &serving.tally) {
-            tally.reset();
-        }
-        cells.request_bytes.add(upload.bytes() - uploaded);
-        cells.response_bytes.add(download.bytes());
-        if packer.is_some() {
-            cells.compressed.one();
-            cells.compressed_bytes.add(download.bytes());
-        }
-        if !state.has_waited {
-            exchange.whole = exchange.first_byte;
-        }
-        if let Some(draft) = &mut exchange.draft {
-            // What compression leaves is known only together with the head.
-            draft.moved(upload.bytes(), if packer.is_some() { down.moved() } else { download.bytes() });
-            draft.end_with(why(broken.as_ref()));
-        }
-        if let Some(close) = broken {
-            return Then::Close(close);
-        }
-        let sent = answered.upload;
-        let has_heard_all = (sent == Upload::Done || sent != Upload::Waiting && upload.skip(held))
-        // After a CONNECT that was refused, bytes meant for the tunnel are no request.
-        && (!exchange.connect || held.is_empty());
-        answered.release(worker, reused.link);
-        match (reused.client && has_heard_all, exchange.is_last && has_heard_all) {
-            (true, _) => Then::Next,
-            (false, true) => Then::Close(Close::Done),
-            (false, false) => Then::Close(Close::Politely),
-        }
-    }
-}
-
-/// Why the log says that a response ended. `broken`: what became of the connection because it is not complete.
-fn why(broken: Option<&Close>) -> Reason {
-    match broken {
-        None => Reason::Done,
-        Some(Close::BrokeOff) => Reason::TargetBroke,
-        Some(Close::Reset(end)) => (*end).into(),
-        Some(_) => Reason::ClientGone,
-    }
-}
-
-/// Passes on the 101, or the 2xx to a CONNECT, and turns both connections into a tunnel.
-async fn switch<C: Client>(
-    connection: &mut Connection<C>,
-    exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: Answered,
-) -> Result<Then, Refusal> {
-    if !exchange.upgrade && parts.response.status() == 101 {
-        return Err(Refusal::Upstream("the endpoint changed the protocol unasked\n"));
-    }
-    let serving = Rc::clone(&exchange.serving);
-    let Parts { response, download, down, granted, .. } = parts;
-    let date = connection.worker.date.at(connection.worker.clock.now());
-    if exchange.connect {
-        // RFC 9110 §9.3.6: neither a length nor a transfer encoding means anything here. `sanitize_response` removes
-        // the encoding.
-        response.retain(|field| field.tag != Tag::ContentLength);
-    }
-    let outward = Outward { upgrade: exchange.upgrade, chunked: false, connection: None, date: &date };
-    headers::sanitize_response(response, &outward);
-    granted.apply(response);
-    let out = down.begin(Encode::Plain);
-    response.write_status_line(out);
-    response.write_fields(out);
-    out.extend_from_slice(b"\r\n");
-    download.begin(Framing::Length(0), 0);
-    exchange.status = response.status();
-    let first_byte = exchange.start.elapsed();
-    exchange.cells().first_byte.record(first_byte);
-    if let Some(end) = write_out(connection, &serving, down).await {
-        return Ok(Then::Close(Close::Reset(end)));
-    }
-    let Some((upstream, early, active)) = answered.link.into_stream(&connection.worker.buffers) else {
-        return Ok(Then::Close(Close::Reset(End::Reset)));
-    };
-    let idle = serving.local.generation.config.timeouts.tunnel;
-    let pin = exchange.pin.take().expect("a request is pinned until it is answered");
-    let mut draft = exchange.draft.take();
-    if let Some(draft) = &mut draft {
-        draft.become_tunnel(exchange.status, exchange.route, first_byte, exchange.start);
-    }
-    let tunnel = Tunnel { upstream, early, idle, pin, in_flight: answered.in_flight, active, draft };
-    Ok(Then::Close(Close::Tunnel(Box::new(tunnel))))
-}
-
-/// Writes all of a message without a body. Returns why it could not, or `None`.
-async fn write_out<C: Client>(
-    connection: &mut Connection<C>,
-    serving: &LocalServing,
-    down: &mut Outgoing,
-) -> Option<End> {
-    let Connection { io, worker, deadline, .. } = connection;
-    if C::IS_FRAMED {
-        return io.answer(down.text()).err().map(|_gone| End::Reset);
-    }
-    deadline.enter(&worker.clock, Awaited::Body, serving.local.generation.config.timeouts.stream_idle);
-    poll_fn(|cx| match down.poll_head(cx, io, &serving.local.cells.sent_client) {
-        Poll::Ready(Ok(())) => Poll::Ready(None),
-        Poll::Ready(Err(_)) => Poll::Ready(Some(End::Reset)),
-        Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expired| Some(expired.into())),
-    })
-    .await
-}
-
-/// Answers a request without an endpoint.
-async fn refuse<C: Client>(
-    connection: &mut Connection<C>,
-    exchange: &mut Exchange,
-    parts: &mut Parts,
-    refusal: &Refusal,
-) -> Then {
-    if let Some(draft) = &mut exchange.draft {
-        draft.refuse(refusal.reason());
-    }
-    match refusal {
-        Refusal::Gone => return Then::Close(Close::Reset(End::Reset)),
-        Refusal::Cut => return Then::Close(Close::Reset(End::Cut)),
-        _ => {}
-    }
-    let serving = Rc::clone(&exchange.serving);
-    let Parts { request, upload, down, .. } = parts;
-    // Bytes behind a CONNECT may be meant for the tunnel, so none of them are read as a request.
-    let has_heard_all = !refusal.ends_connection() && !exchange.connect && upload.skip(&mut connection.held);
-    let goes_on = has_heard_all && !exchange.is_over && !exchange.is_last && !connection.is_unwanted();
-    let out = down.begin(Encode::Plain);
-    let again = refusal.retry_after();
-    let page = error_page::of_refusal(&serving.local.generation.config.error_pages, refusal, request);
-    let given = match refusal {
-        Refusal::Answer(answer) => Some(&**answer),
-        _ => None,
-    };
-    let (status, head) = match page.as_ref().or(given) {
-        Some(answer) => {
-            let date = connection.worker.date.at(connection.worker.clock.now());
-            let says = Refusal::connection(request.is_http10(), goes_on);
-            (answer.status, answer.write(&date, says, out))
-        }
-        None => {
-            let (status, text) = refusal.answer();
-            (status, Refusal::write(status, request.is_http10(), goes_on, again, &text, out))
-        }
-    };
-    out.truncate(if exchange.is_head { head } else { out.len() });
-    if let Some(draft) = &mut exchange.draft {
-        draft.moved(upload.bytes(), (out.len() - head) as u64);
-    }
-    exchange.status = status;
-    if let Some(end) = write_out(connection, &serving, down).await {
-        return Then::Close(Close::Reset(end));
-    }
-    if goes_on { Then::Next } else { Then::Close(Close::Politely) }
-}
-
-/// The client of a request that is being sent to an endpoint: the source of its body, and the one to be told of interim
-/// responses.
-struct Asking<'a, C> {
-    body: Arriving<'a, C>,
-    down: &'a mut Outgoing,
-    sent: &'a Count,
-    is_http10: bool,
-    /// The copy of the request for a mirror, if there is one.
-    copy: Option<&'a mut Copy>,
-    /// The filters that the body goes through; `None`: it goes on as it is.
-    filtered: Option<&'a mut Filtered>,
-}
-
-impl<C: Client> Source for Asking<'_, C> {
-    fn poll_bytes(&mut self, cx: &mut std::task::Context<'_>) -> Poll<Result<(), BodyError>> {
-        match &mut self.filtered {
-            Some(filtered) => filtered.poll(Way::Request, cx, &mut self.body),
-            None => self.body.poll_bytes(cx),
-        }
-    }
-
-    fn bytes(&self) -> &[u8] {
-        self.filtered.as_ref().map_or_else(|| self.body.bytes(), |filtered| filtered.bytes(Way::Request))
-    }
-
-    fn consume(&mut self, n: usize) {
-        if let Some(copy) = &mut self.copy {
-            let bytes = match &self.filtered {
-                Some(filtered) => filtered.bytes(Way::Request),
-                None => self.body.bytes(),
-            };
-            copy.take(&bytes[..n]);
-        }
-        match &mut self.filtered {
-            Some(filtered) => filtered.consume(Way::Request, n),
-            None => self.body.consume(n),
-        }
-    }
-
-    fn is_end(&self) -> bool {
-        self.filtered.as_ref().map_or_else(|| self.body.is_end(), |filtered| filtered.is_end(Way::Request))
-    }
-
-    fn is_long(&self) -> bool {
-        // Filters and mirrors see every byte.
-        self.filtered.is_none() && self.copy.is_none() && self.body.is_long()
-    }
-
-    fn rest(&mut self) -> Option<Rest<'_>> {
-        self.body.rest()
-    }
-
-    fn trailers(&self) -> &[u8] {
-        self.filtered
-            .as_ref()
-            .map_or_else(|| self.body.trailers(), |filtered| filtered.trailers(Way::Request))
-    }
-}
-
-impl<C: Client> Front for Asking<'_, C> {
-    fn poll_gone(&mut self, cx: &mut std::task::Context<'_>) -> Poll<()> {
-        self.body.poll_gone(cx)
-    }
-
-    fn inform(&mut self, response: &mut Head) {
-        // RFC 9110 §15.2: HTTP/1.0 has no interim responses.
-        if !self.is_http10 {
-            let outward = Outward { upgrade: false, chunked: false, connection: None, date: &[] };
-            headers::sanitize_response(response, &outward);
-            if C::IS_FRAMED {
-                // If this fails, reading from the client will tell.
-                let _unheard = self.body.from.send_head(response, false);
-                return;
-            }
-            let out = self.down.begin(Encode::Plain);
-            response.write_status_line(out);
-            response.write_fields(out);
-            out.extend_from_slice(b"\r\n");
-        }
-    }
-
-    fn go_on(&mut self) {
-        if C::IS_FRAMED {
-            let _unheard = self.body.from.send_continue();
-            return;
-        }
-        self.down.begin(Encode::Plain).extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
-    }
-
-    fn poll_informed(&mut self, cx: &mut std::task::Context<'_>) -> Poll<()> {
-        // If this fails, reading from the client will tell.
-        self.down.poll_head(cx, self.body.from, self.sent).map(drop)
-    }
 }

@@ -1,0 +1,208 @@
+//! The TLS handshake with a client, and the look at a hello that is passed on.
+
+use std::{io, rc::Rc};
+
+use bytes::{Bytes, BytesMut};
+use rustls::ProtocolVersion;
+use tokio::net::TcpStream;
+use tokio_rustls::StartHandshake;
+
+use super::{
+    TlsSession, Visitor,
+    entry::{enter, turn_away},
+    hello,
+};
+use crate::{
+    accept::{
+        admission::Ticket,
+        client_hello::{self, Peeked},
+    },
+    config::{Protocol, TlsVersion},
+    metrics::TlsCells,
+    port::{LocalPort, LocalTenant},
+    serving::{
+        generation::LocalServing,
+        session::{Admitted, End},
+    },
+    tcp::stream::Stream,
+    worker::{
+        Worker,
+        clock::{Expired, Timer},
+    },
+};
+
+/// The TLS hello of a client whose session is passed on.
+pub(super) struct Hello {
+    pub(super) name: Option<String>,
+    /// All bytes that were read so far.
+    pub(super) read: Bytes,
+}
+
+/// The reason why there is no hello.
+pub(super) struct NoHello {
+    pub(super) end: End,
+    pub(super) read: Bytes,
+    /// Whether the client is still connected, and has sent something else or nothing.
+    pub(super) is_open: bool,
+}
+
+pub(super) async fn look_for_name(
+    worker: &Worker,
+    timer: &Timer,
+    stream: &TcpStream,
+) -> Result<Hello, NoHello> {
+    let mut read = BytesMut::zeroed(client_hello::HELLO_BYTES_MAX);
+    let mut length = 0;
+    let look = async {
+        loop {
+            stream.readable().await?;
+            match stream.try_read(&mut read[length..]) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(n) => length += n,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+                Err(error) => return Err(error),
+            }
+            match client_hello::peek(&read[..length]) {
+                Ok(Peeked::Incomplete) => {}
+                Ok(Peeked::Name(name)) => return Ok(name),
+                Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+            }
+        }
+    };
+    let until = worker.clock.after(worker.shared.early.hello_timeout);
+    let found = worker.clock.within(timer, until, Box::pin(look)).await;
+    let read = Bytes::copy_from_slice(&read[..length]);
+    match found {
+        Ok(Ok(name)) => Ok(Hello { name, read }),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "client hello");
+            Err(NoHello { end: End::Reset, read, is_open: error.kind() == io::ErrorKind::InvalidData })
+        }
+        Err(expired) => {
+            if expired == Expired::Deadline {
+                worker.limits.tls_handshake_timeout.one();
+            }
+            Err(NoHello { end: expired.into(), read, is_open: expired == Expired::Deadline })
+        }
+    }
+}
+
+/// The result of a successful handshake.
+pub(super) struct Agreed {
+    pub(super) tenant: Rc<LocalTenant>,
+    pub(super) serving: Rc<LocalServing>,
+    pub(super) stream: Stream,
+    pub(super) tls: TlsSession,
+    pub(super) admitted: Admitted,
+}
+
+/// A connection before its handshake.
+pub(crate) enum Entry {
+    Admitted(Admitted),
+    /// A connection to a shared port: its server name will tell the app.
+    Ticket(Ticket),
+}
+
+/// Does the TLS handshake. `first` is what the port serves, or any one of the apps that share it. `None`: the handshake
+/// failed, which is counted.
+pub(super) async fn shake_hands(
+    worker: &Worker,
+    timer: &Timer,
+    port: &Rc<LocalPort>,
+    first: &LocalServing,
+    client: &Visitor,
+    stream: TcpStream,
+    entry: Entry,
+) -> Option<Agreed> {
+    let until = worker.clock.after(first.local.generation.config.timeouts.tls_handshake);
+    let cells: &TlsCells = first.tls.as_ref().expect("made with the edge");
+    let mut entry = Some(entry);
+    // The future is boxed, so that nothing of the handshake stays in the task of a session that lives for days.
+    let agree = Box::pin(agree(worker, port, first, client, stream, &mut entry));
+    let end = match worker.clock.within(timer, until, agree).await {
+        Ok(Ok((tenant, serving, stream, tls, version))) => {
+            let cells = serving.tls.as_deref().unwrap_or(cells);
+            match version {
+                Some(ProtocolVersion::TLSv1_3) => cells.ok_v13.one(),
+                Some(_) | None => cells.ok_v12.one(),
+            }
+            let Some(Entry::Admitted(admitted)) = entry else { return None };
+            return Some(Agreed { tenant, serving, stream, tls, admitted });
+        }
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "TLS handshake");
+            cells.failed.one();
+            // A client that only checks whether the port is open sends nothing that could be wrong.
+            if let (io::ErrorKind::InvalidData, Some(tally)) = (error.kind(), &first.tally) {
+                tally.rejected();
+            }
+            End::Reset
+        }
+        Err(expired) => {
+            cells.timeout.one();
+            worker.limits.tls_handshake_timeout.one();
+            expired.into()
+        }
+    };
+    if let Some(Entry::Admitted(mut admitted)) = entry {
+        admitted.end(end);
+    }
+    None
+}
+
+type Shaken = (Rc<LocalTenant>, Rc<LocalServing>, Stream, TlsSession, Option<ProtocolVersion>);
+
+async fn agree(
+    worker: &Worker,
+    port: &Rc<LocalPort>,
+    first: &LocalServing,
+    client: &Visitor,
+    stream: TcpStream,
+    entry: &mut Option<Entry>,
+) -> io::Result<Shaken> {
+    let accepted = hello::read(&stream, first.serving.protocol == Protocol::Http).await?;
+    let hello = StartHandshake::from_parts(accepted, stream);
+    if let Some(settings) = worker.shared.proofs.settings(&hello.client_hello()) {
+        // The certificate is the answer, and nothing follows it (RFC 8737 §3).
+        hello.into_stream(settings).await?;
+        return Err(io::Error::other("an authority has its proof"));
+    }
+    let Some(tenant) = port.tenant(hello.client_hello().server_name()) else {
+        worker.limits.unclaimed.one();
+        deny_name(&hello.io);
+        return Err(io::Error::other("no app has the name"));
+    };
+    let serving = tenant.choose(worker, client.asker(worker, first));
+    let Some(tls) = serving.serving.edge.as_ref().and_then(|edge| edge.tls.as_ref()) else {
+        return Err(io::Error::other("the port no longer ends TLS"));
+    };
+    *entry = match entry.take() {
+        Some(Entry::Ticket(ticket)) => match enter(&tenant, &serving, ticket, client.peer) {
+            Ok(admitted) => Some(Entry::Admitted(admitted)),
+            Err(refused) => {
+                turn_away(worker, &serving, &hello.io, client.peer, refused);
+                return Err(io::Error::other("turned away"));
+            }
+        },
+        admitted => admitted,
+    };
+    let stream = hello.into_stream(tls.current()).await?;
+    let (_, session) = stream.get_ref();
+    let version = session.protocol_version();
+    let about = TlsSession {
+        alpn: session.alpn_protocol().map(<[u8]>::to_vec),
+        version: version.map(|version| match version {
+            ProtocolVersion::TLSv1_3 => TlsVersion::V13,
+            _ => TlsVersion::V12,
+        }),
+        name: session.server_name().map(str::to_owned),
+    };
+    Ok((tenant, serving, Stream::Tls(Box::new(stream.into())), about, version))
+}
+
+/// Tells the client that no app here has the name it asked for, with the fatal alert 112 (RFC 6066 §3). Best effort: a
+/// few bytes in an empty send buffer.
+pub(super) fn deny_name(stream: &TcpStream) {
+    const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+    let _unheard = stream.try_write(&UNRECOGNIZED_NAME);
+}

@@ -1,0 +1,145 @@
+//! Bounds of an app: how long, how many and how often.
+
+use std::time::Duration;
+
+/// Timeouts of an app. `Duration::ZERO` turns a timeout off.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Timeouts {
+    /// How long one session or request may take to reach an endpoint, over all its attempts.
+    pub connect: Duration,
+    /// How long a client may take to send a request head, from its first byte to its last.
+    pub request_header: Duration,
+    /// How long an endpoint may take to send its response head after it got the request. The default is an hour, so
+    /// that no long poll and no slow report ends with a 504. An app that always answers at once should set less, so
+    /// that a target that hangs is noticed as quickly.
+    pub response_header: Duration,
+    /// How long a TLS handshake with a client may take, counted from accept. A handshake with an endpoint counts as
+    /// part of `connect`.
+    pub tls_handshake: Duration,
+    /// How long a client may pause while it sends a request body. Streams (gRPC, upgrades, and every body once the
+    /// response has begun) have `stream_idle` instead.
+    pub request_body: Duration,
+    /// How long a whole request may take, from its head to the last byte of its response.
+    pub request: Duration,
+    /// How long a keep-alive connection may wait for its next request.
+    pub idle: Duration,
+    /// How long a response may pause once it has begun: server-sent events, gRPC streams, long downloads.
+    pub stream_idle: Duration,
+    /// How long a TCP session may stay open while no data moves in either direction.
+    pub tcp_idle: Duration,
+    /// How long a UDP session may stay open while no datagram comes in either direction; and how long a target may take
+    /// to answer, if answers are expected.
+    pub udp_idle: Duration,
+    /// How long an upgraded connection (WebSocket) may stay open while no data moves in either direction.
+    pub tunnel: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            connect: Duration::from_secs(2),
+            tls_handshake: Duration::from_secs(5),
+            request_header: Duration::from_secs(10),
+            request_body: Duration::from_secs(30),
+            response_header: Duration::from_secs(3600),
+            request: Duration::ZERO,
+            idle: Duration::from_secs(60),
+            stream_idle: Duration::from_secs(3600),
+            tcp_idle: Duration::from_secs(600),
+            udp_idle: Duration::from_secs(60),
+            tunnel: Duration::from_secs(3600),
+        }
+    }
+}
+
+/// Limits of an app on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Largest number of open connections of the app; 0 = no limit.
+    pub max_connections: usize,
+    /// Largest number of open connections of the app from one client address; 0 = no limit.
+    pub max_connections_per_source: usize,
+    /// Largest size of a request head, in bytes: request line and header fields together.
+    pub max_header_bytes: usize,
+    /// Largest size of a request line, in bytes; 16 KiB at most.
+    pub max_request_line_bytes: u16,
+    /// Largest number of header fields in a request; 100 at most.
+    pub max_header_fields: u8,
+    /// Number of HTTP/1.1 requests after which a connection is closed; 0 = no limit.
+    pub max_requests_per_connection: u32,
+    /// Largest size of a request body, in bytes; 0 = no limit.
+    pub max_body_bytes: u64,
+    /// Largest number of HTTP requests of the app in progress, over all workers; 0 = no limit. Further requests wait.
+    pub max_in_flight: usize,
+    /// Number of requests and sessions in progress at one address of a target, over all workers, from which on other
+    /// endpoints of the pool are preferred; 0 = off.
+    pub target_soft: usize,
+    /// Largest number of requests and sessions in progress at one address of a target, over all workers; 0 = no
+    /// limit. When every endpoint of the pool has as many, further ones wait.
+    pub target_hard: usize,
+    /// Largest number of requests and sessions of the app that may wait; 0 = no limit.
+    pub max_pending: usize,
+    /// How long a request or session may wait; zero = not at all.
+    pub pending_timeout: Duration,
+    /// Rate limit per client; `None` = off.
+    pub rate: Option<RateConfig>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            max_connections: 0,
+            max_connections_per_source: 0,
+            max_header_bytes: 64 * 1024,
+            max_request_line_bytes: 16 * 1024,
+            max_header_fields: 100,
+            max_requests_per_connection: 10_000,
+            max_body_bytes: 0,
+            max_in_flight: 0,
+            target_soft: 0,
+            target_hard: 0,
+            max_pending: 1000,
+            pending_timeout: Duration::from_secs(2),
+            rate: None,
+        }
+    }
+}
+
+/// How often a client may send requests to this node. Requests beyond the limit are answered with 429.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RateConfig {
+    /// Property that tells clients apart.
+    pub key: RateKey,
+    /// Number of requests that each client may send in the time `per`.
+    pub per_second: u32,
+    /// A second, unless it is said otherwise.
+    pub per: Duration,
+    /// Number of requests that a client may send at once after a pause.
+    pub burst: u32,
+    /// Largest number of clients that are remembered. A new one then replaces the one that has been silent for
+    /// longest.
+    pub max_keys: usize,
+}
+
+impl Default for RateConfig {
+    fn default() -> Self {
+        Self {
+            key: RateKey::ClientIp,
+            per_second: 100,
+            per: Duration::from_secs(1),
+            burst: 100,
+            max_keys: 65_536,
+        }
+    }
+}
+
+/// Property that tells clients apart for a rate limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RateKey {
+    /// Address of the client; an IPv6 address counts by its first 64 bits.
+    ClientIp,
+    /// Value of the header field with this name, in lower case. Requests without it count by their address.
+    Header(String),
+    /// Name of the route, so that all its clients share one limit.
+    Route,
+}

@@ -1,0 +1,301 @@
+//! Settings of a pool: its targets, and how they are found, checked and chosen.
+
+use std::{path::PathBuf, time::Duration};
+
+use super::{CertificateSource, ProxyVersion, TcpKeepalive};
+
+/// A group of targets, and how traffic is spread over them.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PoolConfig {
+    pub targets: Vec<TargetConfig>,
+    pub resolve: ResolveConfig,
+    pub balance: BalanceConfig,
+    pub outlier: OutlierConfig,
+    /// Circuit breaker for endpoints; `None` = off.
+    pub breaker: Option<BreakerConfig>,
+    pub check: CheckConfig,
+    /// Largest number of idle connections to keep open, per worker and endpoint.
+    pub max_idle: usize,
+    /// Number of connections to open in advance, TLS handshake included, per worker and endpoint; 0 = none. They are
+    /// replaced as they are used or closed, count towards `max_idle`, and are only for HTTP ports. With HTTP/2 there
+    /// is one, which all requests share.
+    pub warm: usize,
+    /// How long an upstream connection may sit idle before it is closed.
+    pub idle_timeout: Duration,
+    pub tcp_keepalive: TcpKeepalive,
+    /// Version of the PROXY header that names the client at the start of each upstream connection; `None` = no
+    /// header.
+    pub send_proxy: Option<ProxyVersion>,
+    /// Version of HTTP for requests to endpoints.
+    pub protocol: UpstreamProtocol,
+    /// TLS for upstream connections; `None` = unencrypted.
+    pub tls: Option<UpstreamTls>,
+    /// Whether `tls` believes any certificate. The connections are encrypted then, but nobody knows with whom.
+    pub accepts_any_certificate: bool,
+    /// Whether TCP sessions end when the checks take their endpoint out.
+    pub closes_sessions: bool,
+}
+
+impl PoolConfig {
+    /// Returns a pool of these targets, all with the same weight.
+    pub fn new<T: Into<String>>(targets: impl IntoIterator<Item = T>) -> Self {
+        let targets = targets.into_iter().map(|address| TargetConfig::new(address, 100));
+        Self { targets: targets.collect(), ..Self::default() }
+    }
+
+    /// Whether the outcome of sessions and requests is watched, to eject endpoints that fail.
+    pub(crate) fn is_watched(&self) -> bool {
+        self.check.kind != CheckKind::None && self.outlier.consecutive_failures > 0
+    }
+}
+
+impl Default for PoolConfig {
+    fn default() -> Self {
+        Self {
+            targets: Vec::new(),
+            resolve: ResolveConfig::default(),
+            balance: BalanceConfig::default(),
+            outlier: OutlierConfig::default(),
+            breaker: None,
+            check: CheckConfig::default(),
+            max_idle: 64,
+            warm: 0,
+            idle_timeout: Duration::from_secs(30),
+            tcp_keepalive: TcpKeepalive::default(),
+            send_proxy: None,
+            protocol: UpstreamProtocol::Auto,
+            tls: None,
+            accepts_any_certificate: false,
+            closes_sessions: false,
+        }
+    }
+}
+
+/// Version of HTTP for requests to endpoints.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum UpstreamProtocol {
+    /// With TLS, the version that is negotiated. Without it, HTTP/2 for gRPC and HTTP/1.1 for everything else.
+    /// Protocol upgrades (WebSockets) always use HTTP/1.1.
+    #[default]
+    Auto,
+    Http1,
+    Http2,
+}
+
+/// Settings for TLS between the proxy and endpoints.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UpstreamTls {
+    /// Server name to ask for and to expect in the endpoint's certificate. `None`: the host of the target as written.
+    pub server_name: Option<String>,
+    /// PEM file of the certificate authorities that are trusted; empty = those that the machine trusts.
+    pub ca: PathBuf,
+    /// Client certificate for endpoints that ask for one.
+    pub identity: Option<CertificateSource>,
+}
+
+/// One target of a pool. A host name may stand for several endpoints.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TargetConfig {
+    /// Address in one of the forms `host:port`, `1.2.3.4:port`, `[::1]:port`, `srv:_service._proto.name`,
+    /// `unix:/path`.
+    pub address: String,
+    /// Share of the pool's traffic, relative to the other targets; 0 = none.
+    pub weight: u32,
+    /// Zone of the target, compared with [`ProxyConfig::zone`].
+    pub zone: Option<String>,
+    /// Whether the target takes traffic only while too few of the others are available.
+    pub backup: bool,
+}
+
+impl TargetConfig {
+    /// Returns a target with this address and weight, and defaults for everything else.
+    pub fn new(address: impl Into<String>, weight: u32) -> Self {
+        Self { address: address.into(), weight, zone: None, backup: false }
+    }
+}
+
+/// How sessions and requests are spread over the endpoints of a pool.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BalanceConfig {
+    /// Name of the strategy: one of [`crate::Strategies`], including those that the embedding program registered.
+    pub strategy: String,
+    /// Property of the client or request that strategies with hashing use.
+    pub hash_on: HashOn,
+    /// How long a new endpoint, or one that is available again, takes to reach its full share; zero = at once.
+    pub slow_start: Duration,
+    /// Whether targets in the zone of this proxy are preferred as long as they can carry the traffic.
+    pub zone_aware: bool,
+    /// Percentage of the targets, by weight, that must be available; 0 = none. If fewer are, and there are no
+    /// backups, all endpoints are used, available or not: checks that fail everywhere say more about the checks.
+    pub panic_threshold: u32,
+}
+
+impl Default for BalanceConfig {
+    fn default() -> Self {
+        Self {
+            strategy: "p2c".to_owned(),
+            hash_on: HashOn::ClientIp,
+            slow_start: Duration::ZERO,
+            zone_aware: false,
+            panic_threshold: 30,
+        }
+    }
+}
+
+/// Rules for ejecting endpoints that fail real sessions and requests: the endpoint is not reached, does not answer,
+/// breaks off, or answers with 502, 503 or 504. Does not apply to pools whose check is [`CheckKind::None`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OutlierConfig {
+    /// Number of failures in a row, over all workers, that eject an endpoint; 0 = off.
+    pub consecutive_failures: u32,
+    /// How long the first ejection lasts. Each further ejection in a row lasts longer, up to five minutes.
+    pub ejection: Duration,
+    /// Largest percentage of the endpoints that may be ejected at the same time. There is always one left.
+    pub max_ejected: u32,
+}
+
+impl Default for OutlierConfig {
+    fn default() -> Self {
+        Self { consecutive_failures: 5, ejection: Duration::from_secs(30), max_ejected: 50 }
+    }
+}
+
+/// Circuit breaker: an endpoint gets no traffic for a while after too many errors. Errors are the failures of
+/// [`OutlierConfig`] and every 5xx.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BreakerConfig {
+    /// Percentage of errors from which on the endpoint gets no more traffic.
+    pub error_percent: u32,
+    /// Time over which errors are counted, in ten buckets.
+    pub window: Duration,
+    /// Smallest number of requests in the window from which anything is concluded.
+    pub min_requests: u32,
+    /// How long the endpoint gets no traffic before a few requests may try it again.
+    pub open_for: Duration,
+}
+
+impl Default for BreakerConfig {
+    fn default() -> Self {
+        Self {
+            error_percent: 50,
+            window: Duration::from_secs(10),
+            min_requests: 20,
+            open_for: Duration::from_secs(5),
+        }
+    }
+}
+
+/// Property that tells requests apart for hashing. TCP sessions are always hashed by client address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HashOn {
+    ClientIp,
+    /// Value of the header field with this name, in lower case. Requests without it are spread at random.
+    Header(String),
+    /// Value of the cookie with this name. Requests without it are spread at random.
+    Cookie(String),
+    /// Path of the request, without the query.
+    Path,
+}
+
+/// How the host names of targets are resolved.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResolveConfig {
+    pub mode: ResolveMode,
+    pub family: Family,
+    /// Shortest time for which an answer is used, even if the name server allows less.
+    pub min_ttl: Duration,
+    /// Longest time for which an answer is used, even if the name server allows more.
+    pub max_ttl: Duration,
+    /// How long the last good answer stays in use while the name cannot be resolved.
+    pub stale: Duration,
+}
+
+impl Default for ResolveConfig {
+    fn default() -> Self {
+        Self {
+            mode: ResolveMode::All,
+            family: Family::Any,
+            min_ttl: Duration::from_secs(1),
+            max_ttl: Duration::from_secs(60),
+            stale: Duration::from_secs(600),
+        }
+    }
+}
+
+/// Choice of the addresses of a host name that are used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResolveMode {
+    /// Every address is an endpoint of its own.
+    All,
+    /// The name stands for one host, reached by one address of each family.
+    First,
+}
+
+/// Address families that are resolved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Family {
+    Any,
+    V4,
+    V6,
+}
+
+/// Health checks of endpoints.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckConfig {
+    pub kind: CheckKind,
+    /// Port to check; `None` = the target's own port.
+    pub port: Option<u16>,
+    /// Time between two checks, varied at random by ±10 %.
+    pub interval: Duration,
+    /// How long a check may take.
+    pub timeout: Duration,
+    /// Number of checks in a row that must pass before an endpoint is available again. The very first check decides
+    /// alone.
+    pub rise: u32,
+    /// Number of checks in a row that must fail before an endpoint is taken out.
+    pub fall: u32,
+}
+
+/// A TCP connection every 5 s.
+impl Default for CheckConfig {
+    fn default() -> Self {
+        Self {
+            kind: CheckKind::Tcp,
+            port: None,
+            interval: Duration::from_secs(5),
+            timeout: Duration::from_secs(2),
+            rise: 2,
+            fall: 3,
+        }
+    }
+}
+
+/// Kind of a health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckKind {
+    /// No checks; the endpoint is always available.
+    None,
+    /// Opens a connection.
+    Tcp,
+    /// Sends a datagram.
+    Udp {
+        /// Content of the datagram.
+        send: String,
+        /// Text that the answer must contain. Empty: the check passes unless the endpoint says that nothing listens
+        /// there, whether it answers or not.
+        expect: String,
+    },
+    /// Sends a GET request.
+    Http {
+        path: String,
+        /// Host header of the check; `None` = the target's host as written.
+        host: Option<String>,
+        /// Status codes that pass, as inclusive ranges.
+        expect: Vec<(u16, u16)>,
+    },
+    /// Asks the endpoint for its health with `grpc.health.v1`, over HTTP/2.
+    Grpc {
+        /// Name of the service to ask about; empty = the server as a whole.
+        service: String,
+    },
+}

@@ -1,0 +1,225 @@
+//! Settings of a port: its protocol, its socket options and TLS.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
+
+use ipnet::IpNet;
+
+/// Protocol that clients speak on a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Protocol {
+    Tcp,
+    Http,
+    /// HTTP/3, which goes over UDP and always has TLS; see [`PortConfig::http3`].
+    Http3,
+    Udp,
+}
+
+impl Protocol {
+    /// Returns what carries the protocol.
+    pub fn carrier(self) -> Carrier {
+        match self {
+            Protocol::Tcp | Protocol::Http => Carrier::Tcp,
+            Protocol::Http3 | Protocol::Udp => Carrier::Udp,
+        }
+    }
+
+    /// Whether clients send requests.
+    pub fn is_http(self) -> bool {
+        match self {
+            Protocol::Tcp | Protocol::Udp => false,
+            Protocol::Http | Protocol::Http3 => true,
+        }
+    }
+}
+
+/// What carries the data of a port. A TCP and a UDP port with the same number are two ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Carrier {
+    Tcp,
+    Udp,
+}
+
+/// A port that an app listens on.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PortConfig {
+    /// Address to listen on. `::` takes IPv4 and IPv6 (only IPv4 where the kernel has no IPv6).
+    pub address: IpAddr,
+    pub port: u16,
+    pub protocol: Protocol,
+    /// Largest number of open connections on this port; 0 = no limit of its own.
+    pub max_connections: usize,
+    /// TLS that this port terminates; `None`: connections are not decrypted.
+    pub tls: Option<TlsConfig>,
+    /// Whether connections to this port begin with a PROXY header.
+    pub proxy_protocol: ProxyProtocol,
+    /// Load balancers that are trusted to name their clients in a PROXY header, `X-Forwarded-…` or `Forwarded`. What
+    /// other senders say there is ignored or replaced.
+    pub trusted_proxies: Vec<IpNet>,
+    /// Host names that this app serves on the port, written as in [`RouteConfig::hosts`]: the host of an HTTP request
+    /// or the server name of a TLS connection. Other apps may share the port under other names. Empty: the hosts of
+    /// the routes, if every route has some and there is no pool `default`; otherwise every name that no other app
+    /// claims.
+    pub hosts: Vec<String>,
+    /// HTTPS port that every request is redirected to, with status 308 and otherwise the same address. `None` =
+    /// requests are served.
+    pub redirect_https: Option<u16>,
+    /// Number of datagrams with which a target answers each datagram of a client, for UDP. Each datagram is then a
+    /// request of its own, and ends with its last answer. 0 = not known: all datagrams of a client belong to one
+    /// session, until [`Timeouts::udp_idle`].
+    pub answers: u32,
+    /// Options of the listening sockets.
+    pub socket: SocketOptions,
+}
+
+impl PortConfig {
+    /// Returns a port with this address and protocol, and defaults for everything else.
+    pub fn new(listen: SocketAddr, protocol: Protocol) -> Self {
+        Self {
+            address: listen.ip(),
+            port: listen.port(),
+            protocol,
+            max_connections: 0,
+            tls: None,
+            proxy_protocol: ProxyProtocol::Off,
+            trusted_proxies: Vec::new(),
+            hosts: Vec::new(),
+            answers: 0,
+            socket: SocketOptions::default(),
+            redirect_https: None,
+        }
+    }
+
+    /// Returns the port for HTTP/3 beside this one, with the same number and settings. An app that has both tells its
+    /// clients on this port about the other one (`Alt-Svc`). This port must end TLS.
+    pub fn http3(&self) -> Self {
+        let tls = self.tls.as_ref().map(|tls| TlsConfig {
+            min_version: TlsVersion::V13,
+            alpn: vec!["h3".to_owned()],
+            ..tls.clone()
+        });
+        Self {
+            protocol: Protocol::Http3,
+            tls,
+            proxy_protocol: ProxyProtocol::Off,
+            redirect_https: None,
+            ..self.clone()
+        }
+    }
+}
+
+/// Options of the listening sockets of a port. Accepted connections inherit them. When another generation serves,
+/// they change in place and apply to connections accepted from then on.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SocketOptions {
+    /// Length of the queue of connections waiting to be accepted, per socket; the kernel caps it at
+    /// `net.core.somaxconn`.
+    pub backlog: u32,
+    /// Whether small writes are sent at once (`TCP_NODELAY`).
+    pub nodelay: bool,
+    /// TCP keepalive probes; `None` = off.
+    pub keepalive: Option<TcpKeepalive>,
+    /// How long sent data may stay unacknowledged before the connection is closed; zero = the kernel's default.
+    pub user_timeout: Duration,
+    /// Size of the receive buffer, in bytes; 0 = the kernel's default, and for UDP up to 4 MiB.
+    pub receive_buffer: usize,
+    /// Size of the send buffer, in bytes; 0 = the kernel's default, and for UDP up to 4 MiB.
+    pub send_buffer: usize,
+}
+
+impl Default for SocketOptions {
+    fn default() -> Self {
+        Self {
+            backlog: 4096,
+            nodelay: true,
+            keepalive: None,
+            user_timeout: Duration::ZERO,
+            receive_buffer: 0,
+            send_buffer: 0,
+        }
+    }
+}
+
+/// Whether connections to a port begin with a PROXY header.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ProxyProtocol {
+    /// No connection does.
+    #[default]
+    Off,
+    /// Connections from trusted proxies may begin with one, so that a proxy can start to send headers while clients
+    /// keep coming. Headers from anybody else are not read.
+    Accept,
+    /// Every connection must begin with one, and only trusted proxies may connect.
+    Require,
+}
+
+/// Settings for TLS that the proxy terminates.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TlsConfig {
+    /// Certificates to choose from by server name. The first one is for clients that ask for none of the names.
+    pub certificates: Vec<CertificateSource>,
+    /// Oldest version of TLS that clients may use.
+    pub min_version: TlsVersion,
+    /// Application protocols (ALPN) offered to clients, the preferred one first; empty: none is negotiated.
+    pub alpn: Vec<String>,
+    /// PEM file of certificate authorities. Clients must show a certificate that one of them issued; `None` = none is
+    /// asked for.
+    pub client_ca: Option<PathBuf>,
+}
+
+/// Location of certificates and their keys. The files are read again when they change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum CertificateSource {
+    /// Two PEM files: the certificate with its chain, and its key.
+    Files { chain: PathBuf, key: PathBuf },
+    /// `NAME.pem` or `NAME.crt` in a directory, and `NAME.key` unless the first file contains the key.
+    Named { directory: PathBuf, name: String },
+    /// All certificates in a directory, ordered by file name. It may be missing if there are other sources.
+    Directory(PathBuf),
+    /// The first of these sources that has a certificate.
+    FirstOf(Vec<CertificateSource>),
+}
+
+/// A version of TLS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum TlsVersion {
+    #[default]
+    V12,
+    V13,
+}
+
+/// TCP keepalive probes; an `idle` of zero turns them off.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TcpKeepalive {
+    /// How long a connection must be idle before the first probe.
+    pub idle: Duration,
+    /// Time between two probes; zero = the kernel's default.
+    pub interval: Duration,
+    /// Number of unanswered probes after which the connection is closed; 0 = the kernel's default.
+    pub count: u32,
+}
+
+impl TcpKeepalive {
+    /// Converts the settings for a socket; `None` = off. The kernel refuses zeroes, so a value of zero keeps its
+    /// default.
+    pub(crate) fn of_socket(&self) -> Option<socket2::TcpKeepalive> {
+        let TcpKeepalive { idle, interval, count } = *self;
+        if idle.is_zero() {
+            return None;
+        }
+        let mut keepalive = socket2::TcpKeepalive::new().with_time(idle);
+        if !interval.is_zero() {
+            keepalive = keepalive.with_interval(interval);
+        }
+        Some(if count == 0 { keepalive } else { keepalive.with_retries(count) })
+    }
+}
+
+impl Default for TcpKeepalive {
+    fn default() -> Self {
+        Self { idle: Duration::from_secs(10), interval: Duration::from_secs(75), count: 9 }
+    }
+}
