@@ -27,7 +27,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Of an open store.
+    /// Describes the disk of an open store.
     pub(crate) fn of(store: &StoreStatus) -> Self {
         let free = || store.free_bytes().map_or("nobody knows how much".to_owned(), megabytes);
         let dir = store.dir().display();
@@ -45,7 +45,7 @@ impl Disk {
         Self::default()
     }
 
-    /// Of a store that is not open.
+    /// Describes the disk of a store that is not open.
     pub(crate) fn failed(why: &str) -> Self {
         let trouble = format!("the store is closed, the node serves on, and takes no changes: {why}");
         Self { trouble, is_stuck: true, is_short: true }

@@ -56,7 +56,7 @@ pub(crate) struct Office {
     begun: Instant,
     /// `None`: not since the start.
     heard: Mutex<Option<Instant>>,
-    /// Whom this node voted for last, itself included.
+    /// The candidate that this node voted for last, which may be itself, and when.
     voted: Mutex<Option<(NodeId, Instant)>>,
     /// Nothing is proposed meanwhile: the successor must have all there is.
     is_moving: AtomicBool,

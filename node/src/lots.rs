@@ -45,12 +45,12 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// For the cluster of another node to be there and to let this one in. After that it joins by itself.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Of a node that wants to make a cluster.
+/// The lot of a node that wants to make a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lot {
     /// Random; the lowest one makes the cluster.
     pub(crate) number: u64,
-    /// Of its cluster port, as others reach it.
+    /// The address of the node's cluster port, as others reach it.
     pub(crate) address: String,
 }
 

@@ -164,7 +164,7 @@ pub(crate) struct Shared {
     pub(crate) serving: watch::Receiver<Option<Serving>>,
     /// Set once the node has been asked to stop: it is no longer ready.
     pub(crate) stopping: CancellationToken,
-    /// Who makes a cluster, while nobody has.
+    /// The lots that decide which node makes the cluster, while there is none.
     pub(crate) lots: Arc<Lots>,
     /// It belonged to a cluster before it started: until it has its replica it is on its way back there.
     pub(crate) returns: Arc<AtomicBool>,

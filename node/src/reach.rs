@@ -67,7 +67,7 @@ impl Replica {
     }
 }
 
-/// Who may remember this node.
+/// A member that may remember how far this node was.
 pub(crate) struct Witness {
     pub(crate) node: NodeId,
     pub(crate) address: String,

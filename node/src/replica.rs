@@ -60,7 +60,7 @@ pub(crate) struct Replica {
     pub(crate) reports: Reports,
     /// Random per start of the process.
     pub(crate) incarnation: u64,
-    /// Who reports under whose identity, to a leader.
+    /// The processes that report to this leader, by the identity that each one claims.
     pub(crate) doubles: Doubles,
     /// How far the voters were seen to be, to tell them when they start again.
     pub(crate) reach: Reach,
@@ -89,7 +89,7 @@ pub(crate) struct Replica {
     pub(crate) envoys: Hub,
     /// How apps are on this node, for balancers that ask.
     pub(crate) standings: watch::Sender<Arc<Standings>>,
-    /// Who asks.
+    /// The agents that ask.
     pub(crate) agents: Agents,
     /// In this node's metrics.
     pub(crate) rollouts_shown: metrics::Shown,
@@ -296,7 +296,7 @@ impl Replica {
         }
     }
 
-    /// Of the last entry that this node has, committed or not.
+    /// Returns the index of the last entry that this node has, committed or not.
     pub(crate) fn last_index(&self) -> u64 {
         self.raft.metrics().borrow().last_log_index.unwrap_or(0)
     }

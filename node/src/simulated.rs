@@ -40,7 +40,7 @@ use hands::Hands;
 pub struct Member {
     replica: Arc<Replica>,
     hands: Mutex<Hands>,
-    /// Of the last report.
+    /// The number of the last report.
     sequence: AtomicU64,
     _tasks: JoinSet<anyhow::Result<()>>,
 }

@@ -99,7 +99,7 @@ impl LogStore {
 pub struct LogEnd(Arc<dyn Fn() -> Option<LogId> + Send + Sync>);
 
 impl LogEnd {
-    /// Of a log that tells its end by this function.
+    /// Wraps a function that returns the id of the last entry of a log.
     pub fn new(last: impl Fn() -> Option<LogId> + Send + Sync + 'static) -> Self {
         Self(Arc::new(last))
     }

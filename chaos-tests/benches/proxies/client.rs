@@ -53,7 +53,7 @@ pub(crate) struct Result {
     pub(crate) failed: u64,
     pub(crate) failure: Option<String>,
     pub(crate) seconds: f64,
-    /// Of every operation, ascending.
+    /// The latency of every operation, ascending.
     pub(crate) micros: Vec<u32>,
 }
 

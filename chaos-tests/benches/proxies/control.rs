@@ -37,7 +37,7 @@ const CLIENTS: usize = 64;
 const APPS: usize = 9_999;
 /// Where a node is slower than this with them, the table says how far it came.
 const APPLY_MAX: Duration = Duration::from_secs(240);
-/// Of the load among the threads of the nodes: nearly the least nice.
+/// The priority of the load among the threads of the nodes: nearly the least nice.
 const FIRST: i32 = -15;
 const ELECTIONS: usize = 5;
 const CHANGES: usize = 30;

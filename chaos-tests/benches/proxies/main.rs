@@ -57,7 +57,7 @@ struct Args {
     rows: Vec<String>,
     #[arg(long, default_value_t = 7)]
     rounds: usize,
-    /// Of each measurement
+    /// How long each measurement takes
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
     /// Only these

@@ -23,7 +23,7 @@ impl Others {
     }
 }
 
-/// Of all CPUs: user, nice, system, irq, softirq.
+/// Seconds that all CPUs were busy: user, nice, system, irq, softirq.
 fn busy_seconds() -> f64 {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);

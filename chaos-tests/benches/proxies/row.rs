@@ -14,7 +14,7 @@ use crate::{
 };
 
 const WARM_UP: Duration = Duration::from_millis(300);
-/// Of what everybody can do: the load at which tails are compared.
+/// The load at which tails are compared, as a share of what every proxy can do.
 const TAIL_LOAD: f64 = 0.6;
 /// Clients that ask once a second, each longer after its last answer than Flotilla keeps a task for it.
 const SLOW: usize = 2_000;

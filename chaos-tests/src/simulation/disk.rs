@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 use super::{history::History, random::Random};
 
-/// Of one machine. Clones are the same disk.
+/// The disk of one machine. Clones are the same disk.
 #[derive(Clone, Debug)]
 pub struct Disk {
     random: Random,

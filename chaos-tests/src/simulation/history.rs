@@ -8,14 +8,14 @@ use std::{
 use flotilla_raft_store::{Fleet, NodeId, types::LogId};
 use tokio::time::Instant;
 
-/// Of a run in which nothing went wrong.
+/// The counts of a run in which nothing went wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// After each of them everything was checked.
     pub steps: u64,
     /// Writes that were acknowledged.
     pub writes: u64,
-    /// Of all that was told: the same for every run of a seed.
+    /// A checksum of all that was told: the same for every run of a seed.
     pub trace: u32,
 }
 
@@ -29,7 +29,7 @@ struct Record {
     told: bool,
     /// What was applied at each log index, wherever it was first.
     entries: BTreeMap<u64, (LogId, u32)>,
-    /// Who acted as the leader of a term.
+    /// The node that acted as the leader of each term.
     leaders: BTreeMap<u64, NodeId>,
     /// The last write of each client that was answered, and an index that a fleet with it has reached.
     acknowledged: BTreeMap<String, (u64, u64)>,
@@ -37,7 +37,7 @@ struct Record {
     steps: u64,
     /// The log index up to which the fleet was sound.
     checked: u64,
-    /// Of all that was told.
+    /// A checksum of all that was told.
     trace: crc32fast::Hasher,
     fault: Option<String>,
 }

@@ -37,7 +37,7 @@ pub(super) struct Ground {
 }
 
 pub(super) struct Machine {
-    /// Of the node: one that lost its disk comes back under another.
+    /// The name of the node: one that lost its disk comes back under another.
     pub(super) name: String,
     pub(super) zone: String,
     pub(super) node: NodeId,

@@ -40,7 +40,7 @@ struct World {
     troubled: Instant,
     /// Apps that somebody served after the last step.
     served: BTreeSet<AppName>,
-    /// Of writes that the world makes itself.
+    /// The number of the last write that the world made itself.
     sequence: u64,
 }
 

@@ -15,7 +15,7 @@ fn zone(number: usize) -> NodeSettings {
     NodeSettings { zone: format!("z{number}"), ..NodeSettings::default() }
 }
 
-/// Of each node, as the cluster's status says.
+/// The role of each node, as the cluster's status says.
 async fn roles(fleet: &TestFleet) -> BTreeMap<String, String> {
     let status = fleet.cli(["cluster", "status", "-o", "json"]).await.exits(0).json();
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();

@@ -34,7 +34,7 @@ const PORT: u16 = 9000;
 /// of 198.18.0.0/15, which is for such tests (RFC 2544).
 struct Network {
     ip: PathBuf,
-    /// Of this process: tests of other processes have others.
+    /// A number for this process: tests of other processes have others.
     number: u8,
 }
 

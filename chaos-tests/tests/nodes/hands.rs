@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// Who answers at an address, asked as often as it takes to hear from all of two targets.
+/// The targets that answer at an address, asked as often as it takes to hear from all of two targets.
 async fn answering(address: SocketAddr) -> Result<BTreeSet<String>, String> {
     let mut names = BTreeSet::new();
     for _ in 0..12 {

@@ -44,7 +44,7 @@ pub(crate) struct AddArgs {
     name: String,
     #[arg(long, value_enum)]
     role: Role,
-    /// Of a deployer: only these apps, by name with `*`, or by a label as KEY=VALUE; may be repeated
+    /// An app that a deployer may change, by name with `*`, or by a label as KEY=VALUE; may be repeated
     #[arg(long = "app", value_name = "APP")]
     apps: Vec<String>,
     /// How long the token holds

@@ -18,7 +18,7 @@ const DIGEST: usize = 32;
 /// More than ten thousand apps with ten long versions each.
 pub const BYTES_MAX: u64 = 512 << 20;
 
-/// Of one message that carries a piece of a file.
+/// Largest piece of a file that one message carries, in bytes.
 pub const PART_BYTES: usize = 1 << 20;
 
 /// A file that is whole.

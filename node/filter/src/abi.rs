@@ -52,7 +52,7 @@ pub enum Map {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fields {
     Exchange(Map),
-    /// Of the answer to a call that the filter has made.
+    /// The header fields of the answer to a call that the filter has made.
     CallHeaders,
     CallTrailers,
 }

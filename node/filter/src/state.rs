@@ -135,7 +135,7 @@ pub(crate) struct OfContext<S> {
     pub(crate) is_closed: bool,
     /// Whether the exchange is over, and the filter has asked for more time with it.
     pub(crate) is_over: bool,
-    /// Who waits for the filter to decide.
+    /// The task that waits for the filter to decide.
     pub(crate) waker: Option<Waker>,
 }
 

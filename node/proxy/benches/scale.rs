@@ -25,7 +25,7 @@ use tokio::time::Instant;
 const APPS: usize = 10_000;
 const ROUTES_PER_APP: usize = 10;
 const CHANGES: u32 = 100;
-/// Of one connection, which may not ask for more than 10,000.
+/// Requests on one connection, which may not ask for more than 10,000.
 const REQUESTS: u32 = 8_000;
 
 /// As in the real program: what is kept per app depends on it.

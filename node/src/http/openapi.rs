@@ -91,7 +91,7 @@ fn refused() -> Value {
 #[derive(Default)]
 struct Document {
     schemas: BTreeMap<String, Value>,
-    /// Of each file, by the way to what they are about.
+    /// The comments of each protobuf file, by the path of the item that they describe.
     comments: HashMap<String, HashMap<Vec<i32>, String>>,
 }
 

@@ -131,7 +131,7 @@ impl Node {
         self.come_back_as_another(rejoin).await
     }
 
-    /// Who this node is, as far as it knows without its store.
+    /// Returns the identity of this node, as far as it knows without its store.
     pub(super) fn identity(&self) -> Option<Identity> {
         self.serving.borrow().as_ref().map(|serving| serving.asked.borrow().identity.clone())
     }

@@ -160,7 +160,7 @@ impl Cluster for Service {
         restore::restore(replica, file, dry_run).await.map(Response::new)
     }
 
-    /// Of this very node, so nothing is passed on.
+    /// Recovers the cluster from this very node, so the call is never passed on.
     async fn recover(
         &self,
         request: Request<v1::RecoverRequest>,
@@ -329,7 +329,7 @@ impl Service {
     }
 }
 
-/// Who changed what and, if it is followed, who changes what.
+/// A stream of audit events: the past ones and, if it is followed, those to come.
 struct Audits {
     fleet: watch::Receiver<Arc<Fleet>>,
     request: v1::WatchAuditRequest,

@@ -15,7 +15,7 @@ pub(super) enum Leader {
     Other(Channel),
 }
 
-/// Who leads, as far as this node knows.
+/// Returns the leader, as far as this node knows.
 pub(super) fn leader<T>(replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
     match replica.leader() {
         Some(node) if node == replica.me() && replica.has_quorum() => Ok(Leader::Me),

@@ -31,7 +31,7 @@ pub(crate) struct Signer {
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// Whom a certificate is for.
+/// The node or user that a certificate is for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Holder<'a> {
     Node(&'a str),

@@ -39,7 +39,7 @@ pub(super) enum Shown {
     Nothing { owner: Option<u32> },
 }
 
-/// Who asks for something, whichever node he asked. It travels with requests that nodes pass on.
+/// The sender of a request, whichever node was asked. This travels with requests that nodes pass on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Who {
     pub(crate) caller: Caller,

@@ -22,7 +22,7 @@ const FOUNDING_FILE: &str = "founding.json";
 /// The user that a cluster begins with.
 const FIRST_USER: &str = "admin";
 
-/// Who makes a closed cluster, and how long those may join that its first node is told of.
+/// The user who makes a closed cluster, and how long the nodes that its first node names may join.
 pub(crate) struct Founder {
     /// SubjectPublicKeyInfo of the one who asked; `None`: it needs no certificate, for it is on this machine.
     pub(crate) key: Option<Vec<u8>>,
@@ -34,7 +34,7 @@ pub(crate) struct Founder {
 pub(crate) struct Founded {
     pub(crate) authority: Vec<u8>,
     pub(crate) certificate: Vec<u8>,
-    /// Who may join without being asked.
+    /// The addresses that may join without a token.
     pub(crate) invited: Vec<String>,
 }
 

@@ -29,7 +29,7 @@ use crate::{
     server::error::{Refusal, status},
 };
 
-/// Who asked first, in calls that a node passes on.
+/// The metadata key that names the first caller, in calls that a node passes on.
 const CALLER: &str = "flotilla-caller";
 /// Calls of one address per second that strangers may make: to be let in, or to get a certificate.
 static CALLS: Rate = Rate::new(20);
@@ -102,7 +102,7 @@ impl Gate {
         }
     }
 
-    /// Who is there, by the fleet that this node has now.
+    /// Identifies the other end of a connection, by the fleet that this node has now.
     fn judge(&self, connection: &Connection) -> Caller {
         let fleet = self.shared.fleet();
         judge(connection, self.shared.is_closed(), fleet.as_deref(), self.now())

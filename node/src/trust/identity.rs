@@ -38,7 +38,7 @@ pub(crate) struct NodeSecret {
 pub(crate) struct Certificates {
     /// X.509, DER, as all of them.
     pub(crate) own: Blob,
-    /// Who signs for nodes and users of the cluster.
+    /// The certificates of the authorities that sign for nodes and users of the cluster.
     pub(crate) authorities: Vec<Blob>,
     /// The newest of them, as the one before it has signed it; empty: there is none before it.
     #[serde(default)]

@@ -28,7 +28,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 /// For callers.
 #[derive(Debug)]
 pub(super) struct Anybody {
-    /// Who signs certificates that are of use here: so a client that has several takes the right one.
+    /// The authorities that count here, so that a client with several certificates takes the right one.
     hints: Vec<DistinguishedName>,
     provider: Arc<CryptoProvider>,
 }

@@ -100,7 +100,7 @@ pub enum OpenError {
 pub enum Store {}
 
 impl Store {
-    /// Who lives in `dir`, without opening or locking it. `None` when nobody does.
+    /// Reads the identity of the node in `dir`, without opening or locking it. `None`: there is no node.
     pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
         match Slots::<NodeRecord>::read(dir, NODE, NODE_FORMAT) {
             Ok(record) => Ok(Some(record.identity())),

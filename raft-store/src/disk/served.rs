@@ -27,7 +27,7 @@ const MAGIC: &[u8; 8] = b"flotserv";
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 8 + 8;
 const DIGEST_BYTES: usize = 32;
-/// Of a file, at least.
+/// Least room that is reserved for a file, in bytes.
 const RESERVED_BYTES_MIN: usize = 64 << 10;
 
 /// What is in the file.

@@ -58,7 +58,7 @@ impl StoreStatus {
         Self { shared: Arc::new(shared), closed }
     }
 
-    /// Of a store that is not open.
+    /// Returns the status of a store that is not open.
     pub fn absent(dir: &Path, options: &StoreOptions) -> Self {
         let (_, closed) = watch::channel(());
         Self::new(dir, options, closed)

@@ -50,7 +50,7 @@ pub enum Availability {
     Left,
 }
 
-/// Who decides whether a member votes.
+/// The rule that decides whether a member votes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ballot {
     /// The fleet: it spreads votes over zones.

@@ -18,7 +18,7 @@ pub struct Scale {
     pub short: u32,
 }
 
-/// Who set the number of replicas.
+/// The party that set the number of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScaledBy {
     /// A user, by `app scale`; the number stays until the user takes it back.

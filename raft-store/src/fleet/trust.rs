@@ -97,7 +97,7 @@ fn is_zero(number: &usize) -> bool {
 #[serde(deny_unknown_fields)]
 pub struct User {
     pub role: Role,
-    /// Of a deployer: only these apps, by name with `*`, or by a label as `key=value`. Empty: all.
+    /// The apps that a deployer may change, by name with `*`, or by a label as `key=value`. Empty: all.
     pub apps: Vec<String>,
     /// Digests of the user's keys, one for each place from which the user works.
     pub keys: Vec<KeyDigest>,

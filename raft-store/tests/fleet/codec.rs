@@ -194,7 +194,7 @@ fn a_fleet_is_encoded_as_ever() {
     assert_eq!(decode_fleet(&check_golden("fleet.hex", &encode_fleet(&fleet))), Ok(fleet));
 }
 
-/// Of commit 2eaca63, whose fleets had no time of their own.
+/// The first release is commit 2eaca63, whose fleets had no time of their own.
 #[test]
 fn a_fleet_of_the_first_release_goes_on_from_its_newest_stamp() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/fleet-2eaca63.hex");

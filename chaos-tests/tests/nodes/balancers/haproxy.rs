@@ -85,7 +85,7 @@ pub(crate) async fn ask(runtime: SocketAddr, command: &str) -> std::io::Result<S
     Ok(answer)
 }
 
-/// Of the worker that answers.
+/// The process id of the worker that answers.
 pub(crate) async fn pid(runtime: SocketAddr) -> std::io::Result<String> {
     let info = ask(runtime, "show info").await?;
     let pid = info.lines().find_map(|line| line.strip_prefix("Pid: ").map(str::to_owned));
