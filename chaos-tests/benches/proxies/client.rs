@@ -11,11 +11,15 @@ use std::{
 use mio::{Interest, Registry, Token, event::Event, net::TcpStream};
 use socket2::SockRef;
 
+use crate::world::HUGE;
+
 /// Handshakes at once while connections are opened to be kept: fewer than any backlog.
 const OPENING_MAX: usize = 200;
 /// As in recv(2): the bytes are dropped inside the kernel, which costs this side next to nothing.
 const MSG_TRUNC: i32 = 0x20;
 const DISCARD: usize = 1 << 20;
+const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 const PING: [u8; 64] = *b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// What to send, to whom, how fast.
@@ -37,6 +41,10 @@ pub(crate) enum Exchange {
     Get(&'static str),
     /// A GET on a new connection, which the server closes.
     GetOnce,
+    /// A PUT of 1 MiB on a connection that is kept.
+    Put,
+    /// The handshake of a WebSocket.
+    WebSocket,
     /// 64 bytes there and back.
     Ping,
     /// Connect, 64 bytes there and back, close.
@@ -87,6 +95,8 @@ struct Client {
     stream: Option<TcpStream>,
     state: State,
     due: Option<Instant>,
+    /// Bytes of the request that are still to be sent.
+    unsent: usize,
     head: Vec<u8>,
     /// Bytes that are still to come; `None` until the head of a response has told.
     left: Option<usize>,
@@ -108,6 +118,11 @@ impl Clients {
         let request = match load.exchange {
             Exchange::Get(path) => format!("GET {path} HTTP/1.1\r\n{host}\r\n").into_bytes(),
             Exchange::GetOnce => format!("GET / HTTP/1.1\r\n{host}Connection: close\r\n\r\n").into_bytes(),
+            Exchange::Put => {
+                format!("PUT / HTTP/1.1\r\n{host}Content-Length: {HUGE}\r\n\r\n{}", "z".repeat(HUGE))
+                    .into_bytes()
+            }
+            Exchange::WebSocket => format!("GET /ws HTTP/1.1\r\n{host}{UPGRADE}\r\n").into_bytes(),
             Exchange::Ping | Exchange::Connect => PING.to_vec(),
             Exchange::Bulk => Vec::new(),
         };
@@ -175,7 +190,7 @@ impl Clients {
         let ended = if self.all[id].state == State::Connecting {
             if event.is_writable() { self.send(id).map(|()| false) } else { Ok(false) }
         } else {
-            self.receive(id)
+            self.send_rest(id).and_then(|()| self.receive(id))
         };
         match ended {
             Ok(false) => {}
@@ -218,15 +233,26 @@ impl Clients {
         }
         client.state = State::Waiting;
         client.left = match self.load.exchange {
-            Exchange::Get(_) | Exchange::GetOnce => None,
+            Exchange::Get(_) | Exchange::GetOnce | Exchange::Put | Exchange::WebSocket => None,
             Exchange::Ping | Exchange::Connect => Some(PING.len()),
             Exchange::Bulk => Some(usize::MAX),
         };
-        if self.request.is_empty() {
-            return Ok(());
+        client.unsent = self.request.len();
+        self.send_rest(id)
+    }
+
+    fn send_rest(&mut self, id: usize) -> io::Result<()> {
+        let client = &mut self.all[id];
+        let stream = client.stream.as_mut().expect("it is connected");
+        while client.unsent > 0 {
+            let sent = match stream.write(&self.request[self.request.len() - client.unsent..]) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                sent => sent?,
+            };
+            client.unsent -= sent;
+            self.result.bytes += sent as u64;
         }
-        let sent = stream.write(&self.request)?;
-        if sent < self.request.len() { Err(io::Error::other("a request did not fit")) } else { Ok(()) }
+        Ok(())
     }
 
     /// Whether the operation has ended.
@@ -326,6 +352,10 @@ fn parse(known: &mut Vec<u8>, left: &mut Option<usize>, piece: &[u8]) -> io::Res
     known.extend_from_slice(piece);
     let Some(end) = known.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
     let head = std::str::from_utf8(&known[..end]).map_err(io::Error::other)?;
+    if head.get(9..12) == Some("101") {
+        *left = Some(0);
+        return Ok(Some(0));
+    }
     if head.get(9..12) != Some("200") {
         return Err(io::Error::other(head.lines().next().unwrap_or_default()));
     }

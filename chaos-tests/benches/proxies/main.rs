@@ -5,7 +5,7 @@
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --peers flotilla,logging h1-64   # what access logs cost
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # keep the ratios
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fails where one got worse by 5 %
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|http3|dns|filters
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|http3|dns|filters|grpc|compression
 //!
 //! Every proxy gets one worker on CPU 0; this program, which is targets and clients in one thread, has CPU 1. The
 //! proxies take turns, and what is compared is the median over the rounds of ours divided by theirs: a machine that
@@ -24,15 +24,18 @@ use std::{
 use clap::Parser as _;
 
 mod client;
+mod compression;
 mod control;
 mod dns;
 mod filters;
+mod grpc;
 mod http3;
 mod others;
 mod outside;
 mod peer;
 mod ratio;
 mod row;
+mod site;
 mod thesis;
 mod workers;
 mod world;
@@ -53,7 +56,8 @@ const FRESH_ROUNDS: usize = 3;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
-    /// Rows to measure, by name, or one of the experiments thesis, workers, control, http3, dns, filters; none: all rows
+    /// Rows to measure, by name, or one of the experiments thesis, workers, control, http3, dns, filters, grpc,
+    /// compression; none: all rows
     rows: Vec<String>,
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -94,6 +98,8 @@ fn main() -> ExitCode {
     match &args.rows[..] {
         [row] if row == "thesis" => return thesis::run(args.rounds),
         [row] if row == "http3" => return http3::run(args.rounds, args.seconds),
+        [row] if row == "grpc" => return grpc::run(args.rounds, args.seconds),
+        [row] if row == "compression" => return compression::run(args.rounds, args.seconds),
         [row] if row == "filters" => return filters::run(args.rounds, args.seconds),
         _ => {}
     }
@@ -144,7 +150,9 @@ fn main() -> ExitCode {
             for name in &worse {
                 println!("WORSE {name}: {:.3}, was {:.3}", figures.ratio(name).unwrap(), baseline[name]);
             }
-            return if worse.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+            if !worse.is_empty() {
+                return ExitCode::FAILURE;
+            }
         }
         (None, None) => {}
     }

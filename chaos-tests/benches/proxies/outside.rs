@@ -48,11 +48,11 @@ fn micros(typed: &str) -> Option<u32> {
     Some((number.parse::<f64>().ok()? * factor) as u32)
 }
 
-/// `h2load`, 8 connections with 32 streams each.
-pub(crate) fn h2load(world: &mut World, port: u16, run: Duration) -> Result {
+/// `h2load`, with these options.
+pub(crate) fn h2load(world: &mut World, url: &str, options: &[&str], run: Duration) -> Result {
     let mut command = Command::new("h2load");
     let seconds = run.as_secs().max(1).to_string();
-    command.args(["-t1", "-c8", "-m32", "-D", &seconds, &format!("http://127.0.0.1:{port}/")]);
+    command.args(options).args(["-t1", "-D", &seconds, url]);
     let (said, elapsed) = finish(world, &mut command);
     let line = said.lines().find(|line| line.starts_with("requests:")).unwrap_or_else(|| panic!("{said}"));
     let count = |what: &str| {
@@ -60,11 +60,27 @@ pub(crate) fn h2load(world: &mut World, port: u16, run: Duration) -> Result {
         before.split_whitespace().next_back().and_then(|number| number.parse().ok()).unwrap_or(0)
     };
     let failed = count(" failed");
+    let bodies = said.split_once(") data").and_then(|(before, _)| before.rsplit('(').next()?.parse().ok());
     Result {
         operations: count(" succeeded"),
+        bytes: bodies.unwrap_or_else(|| panic!("h2load said {said}")),
         failed,
         failure: (failed > 0).then(|| line.to_owned()),
         seconds: elapsed,
+        ..Result::default()
+    }
+}
+
+/// `openssl s_time`: one connection after the other, each with a full handshake and one request.
+pub(crate) fn handshakes(world: &mut World, port: u16, run: Duration) -> Result {
+    let mut command = Command::new("openssl");
+    let (address, seconds) = (format!("127.0.0.1:{port}"), run.as_secs().max(1).to_string());
+    command.args(["s_time", "-new", "-www", "/", "-connect", &address, "-time", &seconds]);
+    let (said, seconds) = finish(world, &mut command);
+    let count = said.lines().find_map(|line| line.split_once(" connections in ")?.0.parse().ok());
+    Result {
+        operations: count.unwrap_or_else(|| panic!("openssl said {said}")),
+        seconds,
         ..Result::default()
     }
 }

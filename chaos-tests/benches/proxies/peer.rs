@@ -16,6 +16,13 @@ use tempfile::TempDir;
 use crate::world::World;
 
 pub(crate) const FLOTILLA: &str = env!("CARGO_BIN_EXE_flotilla-under-test");
+/// Another build to compare with, found on the `PATH`.
+const BEFORE: &str = "flotilla-before";
+/// How nginx passes a request on: on a connection that is kept, and without files for bodies.
+pub(crate) const NGINX_PASS: &str =
+    "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";
+    proxy_buffer_size 8k; proxy_buffers 8 32k; proxy_busy_buffers_size 128k; proxy_max_temp_file_size 0;
+    proxy_request_buffering off; client_body_buffer_size 128k; client_max_body_size 0;";
 
 /// Where the targets of each kind are.
 pub(crate) struct Targets {
@@ -61,8 +68,9 @@ pub(crate) struct Peer {
 }
 
 /// We are the first.
-pub(crate) const PEERS: [Peer; 4] = [
+pub(crate) const PEERS: [Peer; 5] = [
     Peer { name: "flotilla", version: &[FLOTILLA, "--version"], is_usual: true, start: flotilla },
+    Peer { name: "before", version: &[BEFORE, "--version"], is_usual: false, start: before },
     // Ours, which writes a line of JSON for each request and session to a file.
     Peer { name: "logging", version: &[FLOTILLA, "--version"], is_usual: false, start: logging },
     Peer { name: "nginx", version: &["nginx", "-v"], is_usual: true, start: nginx },
@@ -272,6 +280,12 @@ fn flotilla(setting: &Setting<'_>) -> Command {
     command
 }
 
+fn before(setting: &Setting<'_>) -> Command {
+    let mut command = Command::new(BEFORE);
+    command.args(flotilla(setting).get_args());
+    command
+}
+
 /// What [`flotilla`] serves, from a file that asks for access logs as well.
 fn logging(setting: &Setting<'_>) -> Command {
     let Setting { directory, targets, ports, workers, can } = setting;
@@ -304,13 +318,7 @@ fn logging(setting: &Setting<'_>) -> Command {
 fn nginx(setting: &Setting<'_>) -> Command {
     let Setting { directory, targets, ports, workers, can } = setting;
     let at = directory.display();
-    let temporary =
-        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {at};"));
-    let servers = |to: &[SocketAddr]| to.iter().map(|to| format!("server {to}; ")).collect::<String>();
-    let [http, echo, source] = [&targets.http, &targets.echo, &targets.source].map(|to| servers(to));
-    // Debian builds the stream module apart.
-    let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
-    let module = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
+    let [echo, source] = [&targets.echo, &targets.source].map(|to| nginx_servers(to));
     let mut also = String::new();
     if can.h2c {
         also += &format!("listen 127.0.0.1:{} http2 reuseport backlog=4096;", ports.h2c);
@@ -322,6 +330,49 @@ fn nginx(setting: &Setting<'_>) -> Command {
             ports.tls
         );
     }
+    let server = format!(
+        "listen 127.0.0.1:{} reuseport backlog=4096; {also}
+        location / {{ {NGINX_PASS} }}
+        location /ws {{
+          proxy_pass http://app; proxy_http_version 1.1;
+          proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;
+        }}",
+        ports.http
+    );
+    let stream = format!(
+        "stream {{
+          access_log off;
+          upstream echo {{ random two least_conn; {echo} }}
+          upstream source {{ random two least_conn; {source} }}
+          server {{
+            listen 127.0.0.1:{} reuseport backlog=4096; proxy_pass echo; tcp_nodelay on; proxy_buffer_size 16k;
+          }}
+          server {{ listen 127.0.0.1:{} reuseport backlog=4096; proxy_pass source; proxy_buffer_size 64k; }}
+        }}\n",
+        ports.echo,
+        ports.source,
+    );
+    nginx_with(directory, *workers, &targets.http, &server, &stream)
+}
+
+fn nginx_servers(targets: &[SocketAddr]) -> String {
+    targets.iter().map(|target| format!("server {target}; ")).collect()
+}
+
+/// nginx with one HTTP `server`, to which `targets` are known as `app`, and the sections in `more`.
+pub(crate) fn nginx_with(
+    directory: &Path,
+    workers: usize,
+    targets: &[SocketAddr],
+    server: &str,
+    more: &str,
+) -> Command {
+    let (at, http) = (directory.display(), nginx_servers(targets));
+    let temporary =
+        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {at};"));
+    // Debian builds the stream module apart.
+    let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
+    let module = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
     let config = format!(
         "daemon off; user root; pid {at}/pid; error_log {at}/error.log error; {module}
         worker_processes {workers}; worker_rlimit_nofile 20000;
@@ -333,27 +384,10 @@ fn nginx(setting: &Setting<'_>) -> Command {
             random two least_conn; {http}
             keepalive 512; keepalive_requests 1000000000; keepalive_timeout 300s;
           }}
-          server {{
-            listen 127.0.0.1:{} reuseport backlog=4096; {also}
-            location / {{
-              proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";
-              proxy_buffer_size 8k; proxy_buffers 8 32k; proxy_busy_buffers_size 128k; proxy_max_temp_file_size 0;
-            }}
-          }}
+          server {{ {server} }}
         }}
-        stream {{
-          access_log off;
-          upstream echo {{ random two least_conn; {echo} }}
-          upstream source {{ random two least_conn; {source} }}
-          server {{
-            listen 127.0.0.1:{} reuseport backlog=4096; proxy_pass echo; tcp_nodelay on; proxy_buffer_size 16k;
-          }}
-          server {{ listen 127.0.0.1:{} reuseport backlog=4096; proxy_pass source; proxy_buffer_size 64k; }}
-        }}\n",
+        {more}",
         temporary.concat(),
-        ports.http,
-        ports.echo,
-        ports.source,
     );
     let file = directory.join("nginx.conf");
     fs::write(&file, config).unwrap();
@@ -364,10 +398,6 @@ fn nginx(setting: &Setting<'_>) -> Command {
 
 fn haproxy(setting: &Setting<'_>) -> Command {
     let Setting { directory, targets, ports, workers, can } = setting;
-    let servers = |to: &[SocketAddr]| {
-        let line = |(n, to): (usize, &SocketAddr)| format!(" server s{n} {to}\n");
-        to.iter().enumerate().map(line).collect::<String>()
-    };
     let mut also = String::new();
     if can.h2c {
         also += &format!(" bind 127.0.0.1:{} proto h2 backlog 4096\n", ports.h2c);
@@ -381,18 +411,30 @@ fn haproxy(setting: &Setting<'_>) -> Command {
         format!(
             "listen {name}\n mode tcp\n option splice-request\n option splice-response\n \
              bind 127.0.0.1:{port} backlog 4096\n{}",
-            servers(to)
+            haproxy_servers(to)
         )
     };
+    let apps = format!(
+        "listen app\n bind 127.0.0.1:{} backlog 4096\n{also} option http-no-delay\n{}{}{}",
+        ports.http,
+        haproxy_servers(&targets.http),
+        tcp("echo", ports.echo, &targets.echo),
+        tcp("source", ports.source, &targets.source),
+    );
+    haproxy_with(directory, *workers, &apps)
+}
+
+pub(crate) fn haproxy_servers(targets: &[SocketAddr]) -> String {
+    targets.iter().enumerate().map(|(n, target)| format!(" server s{n} {target}\n")).collect()
+}
+
+/// HAProxy with the sections in `apps`.
+pub(crate) fn haproxy_with(directory: &Path, workers: usize, apps: &str) -> Command {
     let config = format!(
         "global\n nbthread {workers}\n maxconn 9700\n maxpipes 64\n ssl-default-bind-options ssl-min-ver TLSv1.3\n\
          defaults\n mode http\n http-reuse always\n balance random(2)\n timeout connect 5s\n timeout client 300s\n \
          timeout server 300s\n timeout http-keep-alive 300s\n timeout http-request 300s\n\
-         listen app\n bind 127.0.0.1:{} backlog 4096\n{also} option http-no-delay\n{}{}{}",
-        ports.http,
-        servers(&targets.http),
-        tcp("echo", ports.echo, &targets.echo),
-        tcp("source", ports.source, &targets.source),
+         {apps}"
     );
     let file = directory.join("haproxy.cfg");
     fs::write(&file, config).unwrap();

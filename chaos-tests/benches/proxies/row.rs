@@ -42,14 +42,16 @@ enum How {
     Bytes(Exchange, usize),
     /// The same as [`How::Operations`], by a program of others.
     Tls,
-    H2c,
+    Handshakes,
+    /// The same, with these options of `h2load`.
+    H2c([&'static str; 2]),
     /// Microseconds from when a request was due, at 60 % of what everybody can do.
     Tail(Exchange, usize),
     /// KiB per idle connection.
     Idle(Exchange),
 }
 
-pub(crate) const ROWS: [Row; 16] = [
+pub(crate) const ROWS: [Row; 20] = [
     row(
         "h1-64",
         "HTTP/1.1 keep-alive, 11 B, 64 connections, per 100,000",
@@ -68,8 +70,11 @@ pub(crate) const ROWS: [Row; 16] = [
     ),
     row("h1-64k", "HTTP/1.1, 64 KiB bodies, per GiB", How::Bytes(Exchange::Get("/64k"), 32)),
     row("h1-1m", "HTTP/1.1, 1 MiB bodies, per GiB", How::Bytes(Exchange::Get("/1m"), 16)),
+    row("h1-put", "HTTP/1.1, 1 MiB uploads, per GiB", How::Bytes(Exchange::Put, 8)),
+    row("tls-new", "TLS 1.3, a full handshake per request, per 100,000", How::Handshakes),
     row("tls-64", "TLS 1.3, HTTP/1.1 keep-alive, 64 connections, per 100,000", How::Tls),
-    row("h2c", "HTTP/2 clear, 8 connections of 32 streams, per 100,000", How::H2c),
+    row("h2c", "HTTP/2 clear, 8 connections of 32 streams, per 100,000", How::H2c(["-c8", "-m32"])),
+    row("h2c-100", "the same, 100 connections of one stream", How::H2c(["-c100", "-m1"])),
     row(
         "l4-ping",
         "TCP, 64 B back and forth, 64 connections, per 100,000",
@@ -81,6 +86,7 @@ pub(crate) const ROWS: [Row; 16] = [
     row("h1-tail", "HTTP/1.1 at 60 % of capacity", How::Tail(Exchange::Get("/"), 64)),
     row("l4-tail", "TCP 64 B at 60 % of capacity", How::Tail(Exchange::Ping, 64)),
     row("h1-idle", "memory of an idle HTTP connection, KiB", How::Idle(Exchange::Get("/"))),
+    row("ws-idle", "memory of an idle WebSocket, KiB", How::Idle(Exchange::WebSocket)),
     row("l4-idle", "memory of an idle TCP session, KiB", How::Idle(Exchange::Ping)),
 ];
 
@@ -110,8 +116,8 @@ pub(crate) struct Measured {
 impl Row {
     pub(crate) fn is_possible(&self, can: Can) -> bool {
         match self.how {
-            How::Tls => can.tls,
-            How::H2c => can.h2c,
+            How::Tls | How::Handshakes => can.tls,
+            How::H2c(_) => can.h2c,
             How::Operations(..) | How::Slow(_) | How::Bytes(..) | How::Tail(..) | How::Idle(_) => true,
         }
     }
@@ -151,7 +157,13 @@ impl Row {
                 Measured::new(vec![("", figure)], cpu, result)
             }
             How::Tls => outside(world, running, |world| outside::wrk_tls(world, running.ports.tls, run)),
-            How::H2c => outside(world, running, |world| outside::h2load(world, running.ports.h2c, run)),
+            How::Handshakes => {
+                outside(world, running, |world| outside::handshakes(world, running.ports.tls, run))
+            }
+            How::H2c(options) => {
+                let url = format!("http://127.0.0.1:{}/", running.ports.h2c);
+                outside(world, running, |world| outside::h2load(world, &url, &options, run))
+            }
             How::Tail(exchange, clients) => {
                 let capacity = capacity.expect("it was measured before the first round");
                 let rate = if exchange == Exchange::Ping { capacity.echo } else { capacity.http } * TAIL_LOAD;
@@ -177,7 +189,7 @@ impl Capacity {
 
 pub(crate) fn load(running: &Running, exchange: Exchange, clients: usize, per_second: Option<f64>) -> Load {
     let port = match exchange {
-        Exchange::Get(_) | Exchange::GetOnce => running.ports.http,
+        Exchange::Get(_) | Exchange::GetOnce | Exchange::Put | Exchange::WebSocket => running.ports.http,
         Exchange::Ping | Exchange::Connect => running.ports.echo,
         Exchange::Bulk => running.ports.source,
     };
@@ -223,8 +235,9 @@ fn idle(world: &mut World, running: &Running, exchange: Exchange) -> Measured {
     world.serve_for(WARM_UP);
     let before = running.memory_kib();
     let clients = world.open(&load(running, exchange, IDLE, None));
+    let others = if exchange == Exchange::WebSocket { Exchange::Get("/") } else { exchange };
     for _ in 0..TIMES {
-        world.drive(&load(running, exchange, OTHERS, None), WARM_UP);
+        world.drive(&load(running, others, OTHERS, None), WARM_UP);
         world.serve_for(Duration::from_secs(1));
     }
     #[allow(clippy::cast_precision_loss)]

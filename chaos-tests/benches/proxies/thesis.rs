@@ -29,7 +29,11 @@ pub(crate) fn run(rounds: usize) -> ExitCode {
     let runs = rounds.max(RUNS_MIN);
     let mut world = World::new();
     let targets = targets(&mut world);
-    let peers: Vec<_> = PEERS[..2].iter().filter(|peer| is_installed(peer.version)).collect();
+    let peers: Vec<_> = PEERS
+        .iter()
+        .filter(|peer| ["flotilla", "nginx"].contains(&peer.name))
+        .filter(|peer| is_installed(peer.version))
+        .collect();
     let mut failed = 0;
     println!("| by | proxy | requests/s | p99, ms | CPU-s per 100,000 | failed |\n|{}", "---|".repeat(6));
     for (tool, load) in TOOLS {

@@ -31,7 +31,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     let run = Duration::from_secs_f64(seconds);
     let mut world = World::new();
     let targets = targets(&mut world);
-    let peers: Vec<&Peer> = PEERS.iter().filter(|peer| is_installed(peer.version)).collect();
+    let peers: Vec<&Peer> = PEERS.iter().filter(|peer| peer.is_usual && is_installed(peer.version)).collect();
     println!(
         "| work | proxy | CPU-s per 100,000, one worker | two workers | two are worth |\n|---|---|---|---|---|"
     );

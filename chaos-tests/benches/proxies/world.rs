@@ -27,11 +27,13 @@ const TURN_BYTES: usize = 1 << 20;
 const NAP: Duration = Duration::from_micros(30);
 pub(crate) const LARGE: usize = 64 * 1024;
 pub(crate) const HUGE: usize = 1024 * 1024;
+const SWITCHING: &[u8] = b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
+    Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
 
 /// What a target does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
-    /// `/` = 11 bytes, `/64k`, `/1m`. Requests have no body.
+    /// `/` = 11 bytes, `/64k`, `/1m`, `/page` = a text, `/ws` = a WebSocket. A PUT has a body of [`HUGE`] bytes.
     Http,
     /// Sends back what it gets.
     Echo,
@@ -58,6 +60,8 @@ struct Bodies {
     small: Rc<[u8]>,
     large: Rc<[u8]>,
     huge: Rc<[u8]>,
+    page: Rc<[u8]>,
+    switching: Rc<[u8]>,
     endless: Rc<[u8]>,
 }
 
@@ -66,6 +70,8 @@ struct Connection {
     stream: TcpStream,
     target: Target,
     head: Vec<u8>,
+    /// Bytes of an upload that are still to come.
+    left: usize,
     /// What is being sent, and how much of it is.
     sending: Option<(Rc<[u8]>, usize)>,
 }
@@ -89,7 +95,14 @@ impl World {
             slots: BTreeMap::new(),
             last: 0,
             again: Vec::new(),
-            bodies: Bodies { small: answer(11), large: answer(LARGE), huge: answer(HUGE), endless },
+            bodies: Bodies {
+                small: answer(11),
+                large: answer(LARGE),
+                huge: answer(HUGE),
+                page: page(),
+                switching: SWITCHING.into(),
+                endless,
+            },
             scratch: vec![0; 64 * 1024],
         }
     }
@@ -210,7 +223,7 @@ impl World {
             let token = self.token();
             let interest = Interest::READABLE | Interest::WRITABLE;
             self.poll.registry().register(&mut stream, token, interest).unwrap();
-            let connection = Connection { stream, target, head: Vec::new(), sending: None };
+            let connection = Connection { stream, target, head: Vec::new(), left: 0, sending: None };
             self.slots.insert(token.0, Slot::Connection(connection));
         }
     }
@@ -246,20 +259,43 @@ impl Connection {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Turn::Waits),
                 Err(error) => return Err(error),
             };
-            if self.target == Target::Echo {
-                self.sending = Some((scratch[..n].into(), 0));
-            } else {
-                self.head.extend_from_slice(&scratch[..n]);
-                if self.head.ends_with(b"\r\n\r\n") {
-                    let body = match self.head.get(4..8) {
-                        Some(b"/64k") => &bodies.large,
-                        Some(b"/1m ") => &bodies.huge,
-                        _ => &bodies.small,
-                    };
-                    self.sending = Some((Rc::clone(body), 0));
-                    self.head.clear();
-                }
-            }
+            let answer = match self.target {
+                Target::Echo => Some(scratch[..n].into()),
+                Target::Http | Target::Source => self.hear(&scratch[..n], bodies).cloned(),
+            };
+            self.sending = answer.map(|answer| (answer, 0));
         }
     }
+
+    /// Takes in a piece of a request, and returns the answer once the request is whole.
+    fn hear<'a>(&mut self, piece: &[u8], bodies: &'a Bodies) -> Option<&'a Rc<[u8]>> {
+        if self.left > 0 {
+            self.left -= piece.len();
+            return (self.left == 0).then_some(&bodies.small);
+        }
+        self.head.extend_from_slice(piece);
+        if self.head.starts_with(b"PUT") {
+            let end = self.head.windows(4).position(|four| four == b"\r\n\r\n")? + 4;
+            self.left = HUGE - (self.head.len() - end);
+        } else if !self.head.ends_with(b"\r\n\r\n") {
+            return None;
+        }
+        let answer = match self.head.get(4..8) {
+            Some(b"/64k") => &bodies.large,
+            Some(b"/1m ") => &bodies.huge,
+            Some(b"/pag") => &bodies.page,
+            Some(b"/ws ") => &bodies.switching,
+            _ => &bodies.small,
+        };
+        self.head.clear();
+        (self.left == 0).then_some(answer)
+    }
+}
+
+/// A response with [`LARGE`] bytes of real text: the beginning of the project's own manual.
+fn page() -> Rc<[u8]> {
+    let read = |name| std::fs::read(format!("{}/../docs/{name}.md", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let text = ["app-spec", "cli", "metrics", "security", "migrate"].map(read).concat();
+    let head = format!("HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: {LARGE}\r\n\r\n");
+    [head.as_bytes(), &text[..LARGE]].concat().into()
 }
