@@ -25,6 +25,9 @@ tests:
       - { series: 'flotilla_rollout_last_progress_timestamp_seconds{instance="n1",region="fra",app="web"}', values: 0x400 }
       - { series: 'flotilla_listener_drain_forced_total{instance="n1",region="fra",app="web"}', values: 3x400 }
       - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: 2000000x400 }
+      # Two of six days are left.
+      - { series: 'flotilla_tls_certificate_not_before_timestamp_seconds{instance="n1",region="fra",certificate="short"}', values: -345600x400 }
+      - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="short"}', values: 172800x400 }
       - { series: 'process_open_fds{job="flotilla",instance="n1",region="fra"}', values: 500x400 }
       - { series: 'process_max_fds{job="flotilla",instance="n1",region="fra"}', values: 1000x400 }
       - { series: 'flotilla_overloaded{instance="n1",region="fra"}', values: 0x400 }
@@ -171,6 +174,7 @@ tests:
     interval: 1m
     input_series:
       - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: 608400x150 }
+      - { series: 'flotilla_tls_certificate_not_before_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: -7000000x150 }
       - { series: 'process_open_fds{job="flotilla",instance="n1",region="fra"}', values: 900x150 }
       - { series: 'process_max_fds{job="flotilla",instance="n1",region="fra"}', values: 1000x150 }
       - { series: 'flotilla_overloaded{instance="n1",region="fra"}', values: 1x150 }

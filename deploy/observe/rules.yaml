@@ -102,7 +102,11 @@ groups:
           summary: "{{ $labels.app }}: sessions were cut because they outlasted `rollout.drain`"
           runbook: runbook.md#change-what-the-fleet-carries
       - alert: FlotillaCertificateExpiry
-        expr: flotilla_tls_certificate_not_after_timestamp_seconds - time() < 14 * 86400
+        # Certificates with a short life are renewed when a third of it is left.
+        expr: |
+          flotilla_tls_certificate_not_after_timestamp_seconds - time() < 14 * 86400
+          unless flotilla_tls_certificate_not_after_timestamp_seconds - time()
+            > (flotilla_tls_certificate_not_after_timestamp_seconds - flotilla_tls_certificate_not_before_timestamp_seconds) / 4
         for: 1h
         labels: { severity: warning }
         annotations:

@@ -1,6 +1,6 @@
 //! What this node says about itself when somebody looks at the whole fleet: its traffic, and what is wrong.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_api::v1;
 use flotilla_proxy::metrics::LATENCY_BUCKETS;
@@ -23,6 +23,7 @@ const TRAFFIC: [&str; 4] = [
     "flotilla_target_load",
     "flotilla_target_requests_total",
 ];
+const VALID_FROM: &str = "flotilla_tls_certificate_not_before_timestamp_seconds";
 const EXPIRY: &str = "flotilla_tls_certificate_not_after_timestamp_seconds";
 
 /// Something that is not as it should be.
@@ -79,9 +80,14 @@ fn add_health(shared: &Shared, fleet: &Fleet, me: Option<NodeId>, survey: &mut v
     let now = clock::now();
     let facts = Facts::read(&shared.config.data_dir, shared.config.free_space_min_bytes);
     let mut findings = machine::judge(&facts);
-    for Reading { key, value } in shared.exporter.read(&[EXPIRY]) {
-        let name = key.labels().next().map(|label| label.value().to_owned()).unwrap_or_default();
-        findings.extend(machine::judge_expiry(&name, value, now));
+    let by_name = |metric| -> BTreeMap<String, f64> {
+        let named = |Reading { key, value }| Some((key.labels().next()?.value().to_owned(), value));
+        shared.exporter.read(&[metric]).into_iter().filter_map(named).collect()
+    };
+    let valid_from = by_name(VALID_FROM);
+    for (name, until) in by_name(EXPIRY) {
+        let from = valid_from.get(&name).copied().unwrap_or_default();
+        findings.extend(machine::judge_expiry(&name, from..until, now));
     }
     if let Some(me) = me {
         let asked = fleet.assignments.get(&me).into_iter().flat_map(|asked| asked.keys());

@@ -634,9 +634,11 @@ pub(crate) fn listener(app: &Arc<str>, port: u16, serving: bool, draining: bool)
     }
 }
 
-/// Control side: sets when a certificate that clients get from now on expires, in seconds since 1970.
-pub(crate) fn certificate(name: &str, not_after: i64) {
-    #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; seconds stay far below 2^53")]
+/// Control side: sets the life of a certificate that clients get from now on, in seconds since 1970.
+#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; seconds stay far below 2^53")]
+pub(crate) fn certificate(name: &str, not_before: i64, not_after: i64) {
+    gauge!("flotilla_tls_certificate_not_before_timestamp_seconds", "certificate" => name.to_owned())
+        .set(not_before as f64);
     gauge!("flotilla_tls_certificate_not_after_timestamp_seconds", "certificate" => name.to_owned())
         .set(not_after as f64);
 }

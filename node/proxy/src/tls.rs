@@ -97,7 +97,7 @@ fn load(config: &TlsConfig, before: Option<&Loaded>) -> Result<(ServerConfig, Lo
     let provider = provider();
     let certificates = certificates::load(config, &provider)?;
     for certificate in &certificates {
-        metrics::certificate(&certificate.name, certificate.not_after);
+        metrics::certificate(&certificate.name, certificate.not_before, certificate.not_after);
     }
     let ca_path = config.client_ca.as_deref().map(files::authorities);
     let client_ca = ca_path.as_deref().map(file::read).transpose()?;

@@ -1,6 +1,6 @@
 //! What the machine of a node allows, and what of that will not do. [`judge`] is pure; [`Facts::read`] looks.
 
-use std::{fs, path::Path};
+use std::{fs, ops::Range, path::Path};
 
 use flotilla_raft_store::Timestamp;
 use nix::sys::{
@@ -134,20 +134,23 @@ pub fn judge(facts: &Facts) -> Vec<Finding> {
     found
 }
 
-/// What is to be said about a certificate that holds until `not_after`, in seconds since 1970.
-pub(super) fn judge_expiry(name: &str, not_after: f64, now: Timestamp) -> Option<Finding> {
+/// Judges a certificate that is `valid` between two times, in seconds since 1970. One with a short life is renewed when
+/// a third of it is left, so it is late only in its last quarter.
+pub(super) fn judge_expiry(name: &str, valid: Range<f64>, now: Timestamp) -> Option<Finding> {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         reason = "it is a time, in whole seconds"
     )]
-    let left = (not_after as u64).saturating_mul(1000).checked_sub(now.0).map(|left| left / DAY_MS);
+    let [from, until] = [valid.start, valid.end].map(|seconds| (seconds as u64).saturating_mul(1000));
+    let (life, left) = (until.saturating_sub(from), until.checked_sub(now.0));
     let message = match left {
         None => format!("certificate {name} has expired"),
-        Some(days) if days < EXPIRES_SOON => format!("certificate {name} expires in {days} days"),
-        Some(_) => return None,
+        Some(left) if left >= (EXPIRES_SOON * DAY_MS).min(life / 4) => return None,
+        Some(left) if left < 2 * DAY_MS => format!("certificate {name} expires in {} h", left * 24 / DAY_MS),
+        Some(left) => format!("certificate {name} expires in {} days", left / DAY_MS),
     };
-    let is_problem = left.is_none_or(|days| days < EXPIRES_NOW);
+    let is_problem = left.is_none_or(|left| left < (EXPIRES_NOW * DAY_MS).min(life / 8));
     let help = "put a new one in its place; the node reads it by itself".to_owned();
     Some(Finding { is_problem, code: "W0706", message, help })
 }
@@ -190,8 +193,17 @@ mod tests {
         let now = Timestamp(100 * DAY_MS);
         for (day, expected) in [(99.0, Some(true)), (102.0, Some(true)), (110.0, Some(false)), (120.0, None)]
         {
-            let finding = judge_expiry("shop", day * 86_400.0, now);
+            let finding = judge_expiry("shop", 0.0..day * 86_400.0, now);
             assert_eq!(finding.map(|finding| finding.is_problem), expected, "day {day}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_of_six_days_is_told_of_only_when_its_renewal_is_late() {
+        for (hours_left, expected) in [(144, None), (48, None), (30, Some(false)), (12, Some(true))] {
+            let finding =
+                judge_expiry("shop", 0.0..6.0 * 86_400.0, Timestamp((144 - hours_left) * DAY_MS / 24));
+            assert_eq!(finding.map(|finding| finding.is_problem), expected, "{hours_left} h");
         }
     }
 }

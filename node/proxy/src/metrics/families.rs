@@ -124,6 +124,11 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
                 "TLS handshakes with clients; one that failed has no version",
             ),
             gauge(
+                "flotilla_tls_certificate_not_before_timestamp_seconds",
+                &[("certificate", ANY)],
+                "When a certificate that is served became valid, in seconds since 1970",
+            ),
+            gauge(
                 "flotilla_tls_certificate_not_after_timestamp_seconds",
                 &[("certificate", ANY)],
                 "When a certificate that is served expires, in seconds since 1970",

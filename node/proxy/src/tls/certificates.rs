@@ -26,6 +26,8 @@ pub(super) struct Certificate {
     pub(super) name: String,
     /// The DNS names in lower case; the `*` in `*.example.com` stands for one label.
     pub(super) names: Vec<String>,
+    /// When the certificate became valid, in seconds since 1970.
+    pub(super) not_before: i64,
     /// When the certificate expires, in seconds since 1970.
     pub(super) not_after: i64,
     /// The chain and the private key.
@@ -43,10 +45,10 @@ fn load_one(found: &Found, provider: &CryptoProvider) -> Result<Certificate, Str
     let key = key.as_deref().map(Pem::read).transpose()?;
     let Whole { own, others, key, .. } = assemble(&chain, key.as_ref().unwrap_or(&chain), provider)?;
     own.warn_of_time(name);
-    let Link { names, not_after, .. } = &own;
-    let (names, not_after) = (names.clone(), not_after.timestamp());
+    let Link { names, not_before, not_after, .. } = &own;
+    let (names, not_before, not_after) = (names.clone(), not_before.timestamp(), not_after.timestamp());
     let key = Arc::new(CertifiedKey::new(in_order(own, others), key));
-    Ok(Certificate { name: name.clone(), names, not_after, key })
+    Ok(Certificate { name: name.clone(), names, not_before, not_after, key })
 }
 
 /// A certificate, the rest of its file, and its key.
