@@ -21,6 +21,7 @@ use crate::{agent::translate::Here, logging::log_filter, trust};
 mod metrics;
 mod otlp;
 
+pub use crate::remote::{Remote, Roots};
 pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
 

@@ -38,6 +38,7 @@ mod otlp;
 mod peer;
 mod reach;
 mod rejoin;
+mod remote;
 mod replica;
 mod reports;
 mod rollout;

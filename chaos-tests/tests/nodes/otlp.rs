@@ -249,3 +249,20 @@ async fn a_receiver_that_is_absent_or_silent_costs_its_traces_and_delays_no_requ
         }
     }
 }
+
+#[tokio::test]
+async fn without_an_authority_in_the_settings_those_of_the_machine_count() {
+    let receiver = Receiver::start(Way::Https).await;
+    let port = receiver.address().port();
+    let more = format!(
+        "[otlp]\nendpoint = \"https://localhost:{port}/otlp\"\nprotocol = \"http\"\nmetrics_every = \"1s\""
+    );
+    let environment = vec![("SSL_CERT_FILE".to_owned(), receiver.authority().display().to_string())];
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings { more, environment, ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    eventually("metrics come", SOON, async || {
+        receiver.metric("flotilla_raft_leader_changes_total").ok_or("none")
+    })
+    .await;
+}

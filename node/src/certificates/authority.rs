@@ -11,9 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use http::{Request, Response, Uri, header};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
@@ -67,16 +65,5 @@ async fn ask(
     request.headers_mut().insert(header::HOST, authority.as_str().parse()?);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse::<Uri>()?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let read = async {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?.to_bytes();
-        Ok::<_, Failure>(Response::from_parts(head, body))
-    };
-    // The connection moves only while it is polled, and may end before its last bytes are read.
-    let mut read = std::pin::pin!(read);
-    tokio::select! {
-        read = &mut read => read,
-        _ended = connection => read.await,
-    }
+    Ok(crate::remote::exchange(stream, request, ANSWER_BYTES_MAX).await?)
 }

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use anyhow::{Context as _, bail, ensure};
-use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use anyhow::{Context as _, ensure};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 
-use super::duration;
+use super::{Remote, duration};
 
 /// How often metrics are sent, where nobody says another time: what collectors expect.
 const METRICS_EVERY: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ pub struct OtlpSection {
     pub protocol: Option<OtlpProtocol>,
     /// Header fields of every message, such as a token.
     pub headers: BTreeMap<String, String>,
-    /// PEM file with the authorities that the receiver's certificate may come from.
+    /// PEM file with the authorities that the receiver's certificate may come from. Default: those of the machine.
     pub ca: Option<PathBuf>,
     /// Time between two reports of metrics; zero = none. Default: 1 minute.
     #[serde(with = "duration")]
@@ -40,14 +40,9 @@ pub enum OtlpProtocol {
 /// The receiver of traces and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OtlpConfig {
-    pub host: String,
-    pub port: u16,
-    /// What stands before `/v1/traces`; empty, or begins with `/`.
-    pub path: String,
+    pub receiver: Remote,
     pub protocol: OtlpProtocol,
     pub headers: HeaderMap,
-    /// Authorities for the receiver's certificate; `None`: no TLS.
-    pub ca: Option<PathBuf>,
     /// Time between two reports of metrics; zero = none.
     pub metrics_every: Duration,
 }
@@ -61,29 +56,16 @@ impl OtlpSection {
             ensure!(is_empty, "[otlp] has no endpoint: write one, such as \"http://collector:4317\"");
             return Ok(None);
         };
-        let wrong =
-            || format!("[otlp] endpoint = \"{endpoint}\" is not http://HOST:PORT or https://HOST:PORT");
-        let uri: Uri = endpoint.parse().with_context(wrong)?;
         let protocol = protocol.unwrap_or_default();
-        let host = uri.host().with_context(wrong)?.trim_matches(['[', ']']).to_owned();
-        let path = uri.path().trim_end_matches('/').to_owned();
-        match (uri.scheme_str(), &ca) {
-            (Some("http"), None) | (Some("https"), Some(_)) => {}
-            (Some("https"), None) => bail!(
-                "[otlp] an https endpoint needs the authorities that vouch for it: write `ca`, such as \
-                 \"/etc/ssl/certs/ca-certificates.crt\""
-            ),
-            (Some("http"), Some(_)) => bail!("[otlp] ca is for an https endpoint, and this one is http"),
-            (_, _) => bail!(wrong()),
-        }
-        ensure!(
-            protocol == OtlpProtocol::Http || path.is_empty(),
-            "[otlp] endpoint = \"{endpoint}\": only protocol = \"http\" has a path"
-        );
-        let usual = match protocol {
+        let usual_port = match protocol {
             OtlpProtocol::Grpc => 4317,
             OtlpProtocol::Http => 4318,
         };
+        let receiver = Remote::parse(&endpoint, ca, Some(usual_port)).context("[otlp] endpoint")?;
+        ensure!(
+            protocol == OtlpProtocol::Http || receiver.path.is_empty(),
+            "[otlp] endpoint = \"{endpoint}\": only protocol = \"http\" has a path"
+        );
         let headers = headers.into_iter().map(|(name, value)| {
             let wrong = || format!("[otlp] headers: `{name}` cannot be sent with this value");
             let mut value = HeaderValue::from_str(&value).with_context(wrong)?;
@@ -92,12 +74,9 @@ impl OtlpSection {
             anyhow::Ok((HeaderName::from_bytes(name.as_bytes()).with_context(wrong)?, value))
         });
         Ok(Some(OtlpConfig {
-            host,
-            port: uri.port_u16().unwrap_or(usual),
-            path,
+            receiver,
             protocol,
             headers: headers.collect::<anyhow::Result<_>>()?,
-            ca,
             metrics_every: metrics_every.unwrap_or(METRICS_EVERY),
         }))
     }
@@ -119,7 +98,7 @@ mod tests {
             ("endpoint = \"http://[::1]:9/otlp/\"\nprotocol = \"http\"", "::1", 9, "/otlp"),
             ("endpoint = \"https://c.example\"\nprotocol = \"http\"\nca = \"a.pem\"", "c.example", 4318, ""),
         ] {
-            let config = resolve(text).unwrap().unwrap();
+            let config = resolve(text).unwrap().unwrap().receiver;
             assert_eq!(
                 (config.host.as_str(), config.port, config.path.as_str()),
                 (host, port, path),
@@ -139,7 +118,6 @@ mod tests {
             ("protocol = \"http\"", "[otlp] has no endpoint"),
             ("endpoint = \"collector:4317\"", "is not http://HOST:PORT"),
             ("endpoint = \"ftp://collector\"", "is not http://HOST:PORT"),
-            ("endpoint = \"https://collector\"", "write `ca`"),
             ("endpoint = \"http://collector\"\nca = \"a.pem\"", "this one is http"),
             ("endpoint = \"http://collector/otlp\"", "only protocol = \"http\" has a path"),
             ("endpoint = \"http://collector\"\nheaders = { \"a b\" = \"c\" }", "`a b` cannot be sent"),

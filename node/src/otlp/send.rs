@@ -1,11 +1,9 @@
 //! The way to a receiver of OTLP: gRPC, or HTTP/1.1 with protobuf, with TLS or without.
 
-use std::{io, path::Path, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use opentelemetry_proto::tonic::collector::{
     metrics::v1::{
@@ -17,13 +15,6 @@ use opentelemetry_proto::tonic::collector::{
     },
 };
 use prost::Message as _;
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
-};
-use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, client::TlsStream};
-use tokio_util::either::Either;
 use tonic::{
     Code, Status,
     metadata::MetadataMap,
@@ -63,18 +54,16 @@ pub(super) struct Receiver {
     channel: Channel,
 }
 
-type Connected = Either<TcpStream, Box<TlsStream<TcpStream>>>;
-
 impl Receiver {
     pub(super) fn new(config: OtlpConfig) -> Self {
         let config = Arc::new(config);
         let to = Arc::clone(&config);
         let connect = tower::service_fn(move |_: Uri| {
             let to = Arc::clone(&to);
-            async move { connect(&to, b"h2").await.map(TokioIo::new) }
+            async move { to.receiver.connect(b"h2").await.map(TokioIo::new) }
         });
         // What the endpoint is called matters only for the field `:authority`.
-        let endpoint = Endpoint::from_shared(format!("http://{}", authority(&config)));
+        let endpoint = Endpoint::from_shared(format!("http://{}", config.receiver.authority()));
         let endpoint = endpoint.unwrap_or_else(|_| Endpoint::from_static("http://receiver"));
         Self { channel: endpoint.connect_with_connector_lazy(connect), config }
     }
@@ -133,60 +122,13 @@ impl Receiver {
 
     /// Sends a request over a connection of its own: there is one every few seconds.
     async fn exchange(&self, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Bytes)> {
-        let stream = connect(&self.config, b"http/1.1").await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let mut request =
-            Request::post(format!("{}/{path}", self.config.path)).body(Full::<Bytes>::from(body))?;
+        let mut request = Request::post(format!("/{path}")).body(body.into())?;
         let fields = request.headers_mut();
         fields.extend(self.config.headers.clone());
-        fields.insert(header::HOST, HeaderValue::from_str(&authority(&self.config))?);
         fields.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
-        let answer = async {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            let body =
-                Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(|err| anyhow::anyhow!(err))?;
-            anyhow::Ok((head.status, body.to_bytes()))
-        };
-        // The connection moves the bytes. If it ends first, the answer says why there is none.
-        tokio::pin!(answer);
-        tokio::select! {
-            answer = &mut answer => answer,
-            _ended = connection => answer.await,
-        }
+        let answer = self.config.receiver.ask(request, ANSWER_BYTES_MAX).await?;
+        Ok((answer.status(), answer.into_body()))
     }
-}
-
-fn authority(config: &OtlpConfig) -> String {
-    match config.host.contains(':') {
-        true => format!("[{}]:{}", config.host, config.port),
-        false => format!("{}:{}", config.host, config.port),
-    }
-}
-
-async fn connect(config: &OtlpConfig, protocol: &[u8]) -> io::Result<Connected> {
-    let stream = flotilla_proxy::upstream::connect(&config.host, config.port).await?;
-    stream.set_nodelay(true)?;
-    let Some(ca) = &config.ca else { return Ok(Either::Left(stream)) };
-    let name = ServerName::try_from(config.host.clone()).map_err(io::Error::other)?;
-    let tls = TlsConnector::from(Arc::new(tls(ca, protocol).map_err(io::Error::other)?));
-    tls.connect(name, stream).await.map(|stream| Either::Right(Box::new(stream)))
-}
-
-/// Read for each connection, so a file that has changed counts from the next one on.
-fn tls(ca: &Path, protocol: &[u8]) -> anyhow::Result<ClientConfig> {
-    let named = |err: rustls::pki_types::pem::Error| anyhow::anyhow!("read {}: {err}", ca.display());
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(ca).map_err(named)? {
-        roots.add(certificate.map_err(named)?)?;
-    }
-    anyhow::ensure!(!roots.is_empty(), "{} has no certificate", ca.display());
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![protocol.to_vec()];
-    Ok(config)
 }
 
 /// By the codes that OTLP lets clients send again.
