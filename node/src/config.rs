@@ -20,10 +20,12 @@ use crate::{agent::translate::Here, logging::log_filter, trust};
 
 mod metrics;
 mod otlp;
+mod regions;
 
 pub use crate::remote::{Remote, Roots};
 pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
+pub use regions::{OtherRegion, RegionSection};
 
 /// Port of a node for other nodes and the command line, where nobody says another one.
 const CLUSTER_PORT: u16 = 7400;
@@ -54,6 +56,7 @@ pub struct ConfigFile {
     pub log: LogSection,
     pub metrics: MetricsSection,
     pub otlp: OtlpSection,
+    pub regions: BTreeMap<String, RegionSection>,
 }
 
 /// `[cluster]`: the port for people and other nodes.
@@ -273,6 +276,8 @@ pub struct Config {
     pub series_max: usize,
     /// Receiver of traces and metrics; `None` = none.
     pub otlp: Option<OtlpConfig>,
+    /// Other regions that the dashboard shows.
+    pub regions: Vec<OtherRegion>,
 }
 
 impl ConfigFile {
@@ -382,6 +387,10 @@ impl ConfigFile {
             log_format: self.log.format.unwrap_or_default(),
             series_max: self.metrics.series_max(),
             otlp: problems.or(self.otlp.resolve(), None),
+            regions: problems.or(
+                self.regions.into_iter().map(|(name, region)| region.resolve(name)).collect(),
+                Vec::new(),
+            ),
         }
     }
 }

@@ -32,6 +32,7 @@ mod json;
 mod openapi;
 mod page;
 mod problem;
+mod regions;
 mod routes;
 mod stream;
 
@@ -84,6 +85,7 @@ pub(crate) fn router(shared: &Shared, stop: CancellationToken) -> Router {
     Router::new()
         .route("/v1/openapi.json", get(async || Json(&*DOCUMENT)))
         .route("/v1/me", get(me))
+        .route("/v1/regions", get(regions))
         .route("/v1/watch", get(watch))
         .route("/v1/{*rest}", any(answer))
         .with_state(api)
@@ -101,6 +103,19 @@ async fn me(
     let Judged(who) = api.recognise(ends, &headers).await?;
     let role = who.caller.role().map_or_else(|| "none".to_owned(), |role| role.to_string());
     Ok(Json(json!({ "who": who.to_string(), "role": role })))
+}
+
+/// Other regions, for everybody who may see this one.
+async fn regions(
+    AxumState(api): AxumState<Api>,
+    ConnectInfo(ends): ConnectInfo<Ends>,
+    headers: HeaderMap,
+) -> Result<Json<Value>, Problem> {
+    let who = api.recognise(ends, &headers).await?;
+    api.gate.admit(&who, find("GET", "/v1/apps")?.method)?;
+    // The answer holds connections to others, as a stream does.
+    let _counted = api.streams.try_acquire().map_err(|_| Problem::too_many_streams())?;
+    Ok(Json(regions::survey(&api.gate.shared.config.regions).await))
 }
 
 /// Several streams as one: `/v1/watch?of=/v1/cluster&of=/v1/events`. What follows a `#` is the client's, to tell two of the same

@@ -228,3 +228,40 @@ async fn strangers_show_a_token_and_other_websites_get_nothing() {
     assert!(listed.stdout.contains("ready") && !listed.stdout.contains("cordoned"), "{listed}");
     fleet.node_mut(0).stop().await;
 }
+
+#[tokio::test]
+async fn regions_stand_side_by_side_whether_they_are_well_silent_or_no_fleet_at_all() {
+    let Some(mut browser) = Browser::start("").await else { return };
+    let (ams, web, stranger) =
+        (TestFleet::start(PROGRAM, 1).await, origin::Http::start("web"), origin::Http::start("other"));
+    ams.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.exits(0);
+    let token =
+        ams.cli(["cluster", "user", "add", "fra", "--role", "viewer", "--ttl", "30d"]).await.exits(0).stdout;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let more = format!(
+        "[regions]\nams = {{ url = {:?}, token_file = {:?} }}\nsin.url = \"http://{}\"\nsyd.url = \"http://{}\"",
+        address(&ams, 0),
+        ams.file("ams.token", &token),
+        silent.local_addr().unwrap(),
+        stranger.address(),
+    );
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings { more, ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    let says = |region: &str, text: &str| {
+        format!("document.querySelector('[data-region={region}]')?.innerText.includes({text:?})")
+    };
+    browser.look(1280, 800, "light").await;
+    browser.open(&address(&fleet, 0)).await;
+    for (region, text) in
+        [("test", "All is well"), ("ams", "carries 1 app"), ("sin", "no answer"), ("syd", "no dashboard")]
+    {
+        browser.until(text, &says(region, text)).await;
+    }
+    picture(&mut browser, "regions").await;
+    drop(web);
+    browser.until("the trouble of another region is named", &says("ams", "web serves nowhere")).await;
+    ams.cli(["cluster", "user", "remove", "fra"]).await.exits(0);
+    browser.until("the token is of no use any more", &says("ams", "Nothing is known")).await;
+    assert_eq!(browser.complaints, Vec::<String>::new());
+}

@@ -22,6 +22,7 @@ pub(super) fn document() -> Value {
         path[route.verb.name().to_ascii_lowercase()] = operation;
     }
     paths.insert("/v1/me".to_owned(), me());
+    paths.insert("/v1/regions".to_owned(), regions());
     document.schemas.insert("Problem".to_owned(), problem());
     json!({
         "openapi": "3.1.0",
@@ -74,6 +75,27 @@ fn me() -> Value {
     json!({ "get": {
         "operationId": "Me",
         "summary": "Tells the caller who he is, and what he may do.",
+        "tags": ["Cluster"],
+        "responses": { "200": answer(schema, "application/json"), "default": refused() },
+    } })
+}
+
+fn regions() -> Value {
+    let mut fields = json!({
+        "name": { "type": "string" },
+        "url": { "type": "string" },
+        "problem": { "type": "string", "description": "Why the region has told nothing." },
+    });
+    for part in super::regions::PARTS {
+        fields[part] =
+            json!({ "type": "object", "description": format!("The answer to `/v1/{part}` there.") });
+    }
+    let region = json!({ "type": "object", "required": ["name", "url"], "properties": fields });
+    let schema =
+        json!({ "type": "object", "properties": { "regions": { "type": "array", "items": region } } });
+    json!({ "get": {
+        "operationId": "Regions",
+        "summary": "Asks the other regions that the node's settings name.",
         "tags": ["Cluster"],
         "responses": { "200": answer(schema, "application/json"), "default": refused() },
     } })

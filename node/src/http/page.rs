@@ -9,7 +9,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, kind and content.
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 13] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/dashboard/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
     ("/dashboard/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -21,6 +21,7 @@ const FILES: [(&str, &str, &str); 12] = [
     ("/dashboard/model.js", SCRIPT, include_str!("page/model.js")),
     ("/dashboard/parts.js", SCRIPT, include_str!("page/parts.js")),
     ("/dashboard/reach.js", SCRIPT, include_str!("page/reach.js")),
+    ("/dashboard/regions.js", SCRIPT, include_str!("page/regions.js")),
     ("/dashboard/sheet.js", SCRIPT, include_str!("page/sheet.js")),
 ];
 

@@ -7,6 +7,7 @@ import { startFeed } from "./feed.js";
 import { Traffic, isGoing, plural, sorted, verdict } from "./model.js";
 import { appPart, nodePart, rolloutPart } from "./parts.js";
 import { startReach } from "./reach.js";
+import { drawRegions, hasRegions, startRegions } from "./regions.js";
 import { openApp, startSheet } from "./sheet.js";
 
 const APPS_SHOWN = 50;
@@ -73,9 +74,10 @@ function drawVerdict() {
   document.body.classList.toggle("stale", level === "lost");
   const name = heard.cluster?.name ?? "Flotilla";
   document.title = level === "calm" ? name : `${headline} · ${name}`;
-  say(at("headline"), headline);
+  say(at("headline"), hasRegions() ? `${name}: ${headline}` : headline);
   say(at("summary"), summary);
   keyed(at("reasons"), reasons, (reason) => reason.text, reasonPart);
+  drawRegions({ name, traffic: heard.traffic, ...said });
 }
 
 function judge() {
@@ -135,6 +137,7 @@ async function begin() {
   whenLost(lose);
   for (const path of Object.keys(TAKES)) follow(path, null, (value) => take(path, value));
   startReach();
+  startRegions(draw);
   startSheet();
 }
 
