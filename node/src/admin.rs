@@ -50,7 +50,7 @@ pub(crate) struct ReadyQuery {
     /// With `ok`, a node that drains is still ready. This is for balancers that reset the sessions of a target whose
     /// check fails; all others should see a drain as early as they can.
     pub(crate) draining: Option<String>,
-    /// Whether the answer lists the apps too.
+    /// Whether the answer tells of the leader, the disk and the apps too.
     pub(crate) verbose: Option<String>,
 }
 
@@ -96,6 +96,9 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
         None => ready(),
     };
     if query.verbose.is_some() {
+        if let Some(replica) = &replica {
+            text += &format!("cluster: {}\n", replica.lead().describe(&replica.fleet()));
+        }
         let trouble =
             replica.map_or_else(|| "the store is being opened".to_owned(), |replica| replica.disk().trouble);
         if !trouble.is_empty() {

@@ -26,6 +26,7 @@ mod fronts;
 pub mod fuzz;
 mod http;
 mod join;
+mod lead;
 mod load;
 mod logging;
 mod lots;

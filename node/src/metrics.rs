@@ -8,7 +8,6 @@ use flotilla_proxy::metrics::families::Family;
 use flotilla_raft_store::{DrainPhase, Fleet, NodeId};
 use flotilla_spec::Replicas;
 use metrics::{counter, gauge, histogram};
-use openraft::ServerState;
 use tonic::Code;
 
 use crate::{balancer::status::Health, node::Shared, replica::Replica};
@@ -115,8 +114,10 @@ fn observe(replica: &Replica) {
     let flag = |set: bool| if set { 1.0 } else { 0.0 };
     let metrics = replica.raft.metrics().borrow().clone();
     let membership = metrics.membership_config.membership();
-    gauge!("flotilla_raft_has_leader").set(flag(replica.leader().is_some()));
-    gauge!("flotilla_raft_is_leader").set(flag(metrics.state == ServerState::Leader && replica.has_quorum()));
+    let lead = replica.lead();
+    gauge!("flotilla_raft_has_leader").set(flag(lead.leader.is_some()));
+    gauge!("flotilla_raft_leader_unchanged_seconds").set(lead.since.elapsed().as_secs_f64());
+    gauge!("flotilla_raft_is_leader").set(flag(lead.leader == Some(replica.me())));
     gauge!("flotilla_raft_voter").set(flag(membership.voter_ids().any(|node| node == metrics.id)));
     gauge!("flotilla_raft_voters").set(membership.voter_ids().count() as f64);
     gauge!("flotilla_raft_term").set(metrics.current_term as f64);

@@ -40,7 +40,7 @@ use crate::{
     },
     certificates,
     config::Config,
-    data_dir, disk, elections, extensions, fronts, join, logging,
+    data_dir, disk, elections, extensions, fronts, join, lead, logging,
     lots::Lots,
     membership, memory,
     metrics::{self, Exporter},
@@ -587,6 +587,7 @@ impl Node {
         let voter = replica.clone();
         let ask = move |node, last| elections::ask(voter.clone(), node, last);
         tasks.spawn("elections", elections::run(replica.clone(), ask));
+        tasks.spawn("lead", lead::watch(replica.clone()));
         tasks.spawn("fitness", elections::leave_to_the_fit(replica.clone()));
         tasks.spawn("report", agent::report(replica.clone(), running, proxy, self.shared.stopping.clone()));
         tasks.spawn("announce", announce::run(replica.clone(), self.shared.config.join.clone()));

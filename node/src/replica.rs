@@ -26,6 +26,7 @@ use crate::{
     disk::Disk,
     doubles::Doubles,
     elections::Office,
+    lead::Lead,
     metrics,
     peer::{Network, Peers},
     reach::Reach,
@@ -66,6 +67,8 @@ pub(crate) struct Replica {
     pub(crate) reach: Reach,
     /// When the leader last took a report of this node. A learner goes on naming one that is gone.
     heard: Mutex<Option<Instant>>,
+    /// The last answer to whether this node is led.
+    pub(crate) lead: Mutex<Lead>,
     /// The highest log index in the store when it was opened.
     pub(crate) reached_at_start: u64,
     /// Whether this node led when its store was last written.
@@ -200,6 +203,7 @@ impl Replica {
             doubles: Doubles::new(config.raft.heartbeat * 6),
             reach: Reach::default(),
             heard: Mutex::default(),
+            lead: Mutex::new(Lead::begin(None)),
             reached_at_start: reached,
             has_led,
             log_end,

@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use flotilla_chaos_tests::{
+    client::get,
     client::whoami,
     origin,
     poll::eventually,
@@ -126,6 +127,21 @@ async fn a_leader_that_has_lost_its_majority_says_so() {
     eventually("it says that there is no quorum", SOON, async || {
         let status = fleet.cli_at(leader, ["cluster", "status"]).await;
         (status.code == Some(4)).then_some(()).ok_or(status.stdout)
+    })
+    .await;
+    fleet.cli_at(leader, ["cluster", "status"]).await.says("not led for");
+    let page = async |path| get(fleet.node(leader).admin_address(), path).await.unwrap().1;
+    let (ready, metrics) = (page("/readyz?verbose").await, page("/metrics").await);
+    assert!(ready.starts_with("ready\ncluster: not led for"), "{ready}");
+    for gauge in ["\nflotilla_raft_has_leader 0", "\nflotilla_raft_is_leader 0"] {
+        assert!(metrics.contains(gauge), "{metrics}");
+    }
+    assert!(fleet.node(leader).log().contains("this node is not led"));
+
+    fleet.node_mut((leader + 1) % 3).start().await;
+    eventually("it is led again", SOON, async || {
+        let (_, ready) = get(fleet.node(leader).admin_address(), "/readyz?verbose").await?;
+        ready.contains("cluster: led by n").then_some(()).ok_or(ready)
     })
     .await;
 }

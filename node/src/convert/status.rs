@@ -146,6 +146,12 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
         Some(_) if live < voters.len() => "degraded",
         Some(_) => "healthy",
     };
+    let mut troubles =
+        replica.reports.heard().map(|seen| standing::troubles(&fleet, &seen)).unwrap_or_default();
+    let lead = replica.lead();
+    if lead.leader.is_none() {
+        troubles.insert(0, format!("node {}: {}", fleet.node_name(replica.me()), lead.describe(&fleet)));
+    }
     v1::ClusterStatusReply {
         id: replica.identity.cluster.0.clone(),
         name: fleet.cluster.name.clone(),
@@ -161,7 +167,7 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
         answered_by: fleet.node_name(replica.me()),
         now_ms: fleet.day(replica.now()).0,
         voters_max: count(membership::VOTERS_MAX),
-        troubles: replica.reports.heard().map(|seen| standing::troubles(&fleet, &seen)).unwrap_or_default(),
+        troubles,
         trust: match &fleet.trust {
             None => "open",
             Some(trust) if trust.is_open => "securing",

@@ -25,7 +25,12 @@ const FAMILIES: &[(&str, &[Family])] = &[
                  `deploy/package` does",
             ),
             gauge("flotilla_apps", &[], "Apps in the fleet"),
-            gauge("flotilla_raft_has_leader", &[], "1 while this node knows a leader"),
+            gauge("flotilla_raft_has_leader", &[], "1 while this node hears a leader that has a majority"),
+            gauge(
+                "flotilla_raft_leader_unchanged_seconds",
+                &[],
+                "For how long this node has had the same leader, or none",
+            ),
             gauge("flotilla_raft_is_leader", &[], "1 while this node leads"),
             gauge("flotilla_raft_voter", &[], "1 while this node votes"),
             gauge("flotilla_raft_voters", &[], "Voters in the membership this node knows"),

@@ -209,7 +209,7 @@ impl Peer for Service {
             applied: replica.reach.of(from).max(reported),
             dismissed: replica.has_left(from),
             reached: replica.last_index(),
-            leader: replica.leader().filter(|_| replica.is_led()).map_or(0, |leader| leader.0),
+            leader: replica.lead().leader.map_or(0, |leader| leader.0),
             successor: None,
             lives: replica.leads().is_some() && replica.reports.is_live(from),
         }))

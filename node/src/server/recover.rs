@@ -29,7 +29,7 @@ struct Other {
 
 pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::RecoverReply, Status> {
     let fleet = replica.fleet();
-    if let Some(leader) = replica.leader().filter(|_| replica.is_led()) {
+    if let Some(leader) = replica.lead().leader {
         let why = format!("node {} leads, and answers", fleet.node_name(leader));
         return Err(Refusal::NothingToRecover(why).into());
     }
