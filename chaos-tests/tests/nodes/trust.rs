@@ -6,7 +6,6 @@ mod closing;
 mod cost;
 mod http;
 mod joining;
-mod machines;
 mod people;
 mod secrets;
 mod strangers;

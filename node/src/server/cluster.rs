@@ -131,7 +131,9 @@ impl Cluster for Service {
         let leader = forward::leader(&replica, &request);
         let is_led = matches!(leader, Ok(Leader::Me));
         if let Ok(Leader::Other(channel)) = leader {
-            let asked = ClusterClient::new(channel).backup(forward::mark(request)).await;
+            let asked =
+                forward::while_it_leads(&replica, ClusterClient::new(channel).backup(forward::mark(request)))
+                    .await;
             if let Ok(file) = asked {
                 return Ok(Response::new(Box::pin(file.into_inner())));
             }
@@ -155,7 +157,11 @@ impl Cluster for Service {
         if let Leader::Other(channel) = leader {
             let mut parts = Request::new(futures_util::stream::iter(backup::parts(&file, dry_run)));
             who.map(|who| parts.extensions_mut().insert(who));
-            return ClusterClient::new(channel).restore(forward::mark(parts)).await;
+            return forward::while_it_leads(
+                &replica,
+                ClusterClient::new(channel).restore(forward::mark(parts)),
+            )
+            .await;
         }
         restore::restore(replica, file, dry_run).await.map(Response::new)
     }

@@ -54,14 +54,16 @@ macro_rules! on_leader_or_here {
         let replica = $self.shared.replica()?;
         replica.until_it_may_know_its_leader().await;
         match forward::leader(&replica, &$request) {
-            Ok(Leader::Other(channel)) => match client(channel).$method(forward::mark(copy(&$request))).await
-            {
-                // The leader died a moment ago: say what is known here.
-                Err(status) if unreachable(&status) => {
-                    (Asked::new(replica, &$request), $request.into_inner())
+            Ok(Leader::Other(channel)) => {
+                let request = forward::mark(copy(&$request));
+                match forward::while_it_leads(&replica, client(channel).$method(request)).await {
+                    // The leader died a moment ago: say what is known here.
+                    Err(status) if unreachable(&status) => {
+                        (Asked::new(replica, &$request), $request.into_inner())
+                    }
+                    answer => return answer,
                 }
-                answer => return answer,
-            },
+            }
             Ok(Leader::Me) | Err(_) => (Asked::new(replica, &$request), $request.into_inner()),
         }
     }};
@@ -260,7 +262,10 @@ impl fleet_server::Fleet for Service {
     ) -> Result<Response<Self::WatchRolloutStream>, Status> {
         let replica = self.shared.replica()?;
         if let Leader::Other(channel) = forward::leader(&replica, &request)? {
-            let stream = client(channel).watch_rollout(forward::mark(request)).await?.into_inner();
+            let stream =
+                forward::while_it_leads(&replica, client(channel).watch_rollout(forward::mark(request)))
+                    .await?
+                    .into_inner();
             return Ok(Response::new(Box::pin(stream)));
         }
         let v1::WatchRolloutRequest { app, generation } = request.into_inner();
@@ -279,7 +284,12 @@ impl fleet_server::Fleet for Service {
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         let replica = self.shared.replica()?;
         if let Ok(Leader::Other(channel)) = forward::leader(&replica, &request) {
-            match client(channel).watch_events(forward::mark(copy(&request))).await {
+            match forward::while_it_leads(
+                &replica,
+                client(channel).watch_events(forward::mark(copy(&request))),
+            )
+            .await
+            {
                 // The leader died a moment ago.
                 Err(status) if unreachable(&status) => {}
                 stream => return Ok(Response::new(Box::pin(stream?.into_inner()))),
@@ -387,7 +397,9 @@ impl fleet_server::Fleet for Service {
     ) -> Result<Response<Self::ExportStream>, Status> {
         let replica = self.shared.replica()?;
         if let Leader::Other(channel) = forward::leader(&replica, &request)? {
-            let stream = client(channel).export(forward::mark(request)).await?.into_inner();
+            let stream = forward::while_it_leads(&replica, client(channel).export(forward::mark(request)))
+                .await?
+                .into_inner();
             return Ok(Response::new(Box::pin(stream)));
         }
         let request = request.into_inner();

@@ -1,5 +1,7 @@
 //! Any node answers for the fleet: what only the leader can do is passed on to it, once.
 
+use std::time::Duration;
+
 use flotilla_raft_store::NodeId;
 use tonic::{Request, Status, transport::Channel};
 
@@ -9,6 +11,10 @@ use crate::{replica::Replica, trust};
 /// Marks a request that a node passed on. Two nodes that disagree about the leader must not send it
 /// back and forth.
 const FORWARDED: &str = "flotilla-forwarded";
+/// How long a former leader may still take to answer: the call itself may have asked it to hand over.
+const LAST_ANSWER: Duration = Duration::from_millis(500);
+/// How often a call that was passed on looks who leads.
+const LEADER_LOOK: Duration = Duration::from_millis(50);
 
 pub(super) enum Leader {
     Me,
@@ -26,6 +32,29 @@ pub(super) fn leader<T>(replica: &Replica, request: &Request<T>) -> Result<Leade
         }
         Some(_) | None => Err(Refusal::NoLeader.into()),
     }
+}
+
+/// Waits for the leader's answer until another node leads, or none. The connection to a leader that is cut off would
+/// break only ten seconds later. The error is that of a broken connection: the fate of the call is unknown.
+pub(super) async fn while_it_leads<T>(
+    replica: &Replica,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    // Whichever is not ready is given up.
+    tokio::select! {
+        biased;
+        answer = call => answer,
+        gone = replaced(replica) => Err(gone),
+    }
+}
+
+async fn replaced(replica: &Replica) -> Status {
+    let asked = replica.leader();
+    while replica.leader() == asked {
+        tokio::time::sleep(LEADER_LOOK).await;
+    }
+    tokio::time::sleep(LAST_ANSWER).await;
+    Status::unavailable("the leader was lost before it answered")
 }
 
 fn channel(replica: &Replica, node: NodeId) -> Result<Channel, Status> {
@@ -52,7 +81,8 @@ macro_rules! on_leader {
         replica.until_it_may_know_its_leader().await;
         match forward::leader(&replica, &$request)? {
             forward::Leader::Other(channel) => {
-                return $client(channel).$method(forward::mark($request)).await;
+                return forward::while_it_leads(&replica, $client(channel).$method(forward::mark($request)))
+                    .await;
             }
             forward::Leader::Me => (Asked::new(replica, &$request), $request.into_inner()),
         }

@@ -2,7 +2,7 @@
 
 use flotilla_chaos_tests::process::NodeSettings;
 
-use super::machines::{add, as_user, changed, check, machines, members, nodes, traffic};
+use crate::machines::{add, as_user, changed, check, machines, members, nodes, traffic};
 
 #[tokio::test]
 async fn the_authority_is_replaced_under_load_and_nothing_is_lost() {

@@ -7,7 +7,7 @@ use flotilla_chaos_tests::{
 };
 use tonic::Code;
 
-use super::machines::{changed, machines, members, nodes, traffic};
+use crate::machines::{changed, machines, members, nodes, traffic};
 
 /// What `cluster status` says, whether or not a leader is there at this moment.
 async fn says(fleet: &TestFleet, text: &str) {

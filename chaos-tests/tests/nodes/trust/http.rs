@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::machines::{address, machines, members, nodes};
+use crate::machines::{address, machines, members, nodes};
 
 /// Status of the answer, and its document.
 fn ask(verb: &str, path: &str, token: &str, body: &str) -> (String, Value) {

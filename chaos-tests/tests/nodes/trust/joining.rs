@@ -9,8 +9,10 @@ use flotilla_chaos_tests::{
 };
 use tonic::Code;
 
-use super::machines::{add, address, changed, machines, members, members_at, nodes, on_machine};
-use crate::PROGRAM;
+use crate::{
+    PROGRAM,
+    machines::{add, address, changed, machines, members, members_at, nodes, on_machine},
+};
 
 #[tokio::test]
 async fn one_command_makes_a_closed_cluster_of_three_machines() {

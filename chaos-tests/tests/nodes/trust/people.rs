@@ -4,7 +4,7 @@ use std::path::Path;
 
 use flotilla_chaos_tests::{poll::eventually, process::SOON};
 
-use super::machines::{as_user, check, machines, members, nodes, with};
+use crate::machines::{as_user, check, machines, members, nodes, with};
 
 #[tokio::test]
 async fn each_user_may_what_his_role_says_and_nothing_once_he_is_removed() {

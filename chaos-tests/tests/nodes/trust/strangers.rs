@@ -10,7 +10,7 @@ use flotilla_chaos_tests::{
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 use tonic::{Code, transport::Endpoint};
 
-use super::machines::{add, address, as_user, check, machines, members, nodes};
+use crate::machines::{add, address, as_user, check, machines, members, nodes};
 
 /// Connections that a node keeps for strangers at one address: half of them while they have said nothing.
 const KEPT_MAX: usize = 64;

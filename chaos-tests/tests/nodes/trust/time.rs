@@ -7,8 +7,10 @@ use flotilla_chaos_tests::{
     process::{NodeSettings, TestFleet, WrongClock},
 };
 
-use super::machines::{add, address, as_user, check, machines, members, with};
-use crate::PROGRAM;
+use crate::{
+    PROGRAM,
+    machines::{add, address, as_user, check, machines, members, with},
+};
 
 const DAY: i64 = 24 * 3600;
 /// Within this a node looks at its certificate.
