@@ -94,7 +94,9 @@ async fn send(shell: &Shell, client: &Client, parts: Vec<RestoreRequest>) -> Res
 }
 
 fn changes_anything(plan: &RestoreReply) -> bool {
-    !plan.balancers.is_empty() || plan.apps.iter().any(|app| app.outcome() != Outcome::Unchanged)
+    !plan.balancers.is_empty()
+        || !plan.keys.is_empty()
+        || plan.apps.iter().any(|app| app.outcome() != Outcome::Unchanged)
 }
 
 fn into(plan: &RestoreReply) -> String {
@@ -122,6 +124,7 @@ fn plan_text(plan: &RestoreReply, style: Style) -> String {
     line(style.yellow("~"), "apps that change, by a rollout", of(Outcome::Changed));
     line(style.yellow("~"), "balancers that are told again", plan.balancers.clone());
     line("=".to_owned(), "apps that serve this already", of(Outcome::Unchanged));
+    line(style.green("+"), "keys that come back", plan.keys.clone());
     line("=".to_owned(), "apps that the file does not have, and that stay", plan.kept.clone());
     line("=".to_owned(), "nodes", vec!["all stay, with their ids".to_owned()]);
     for missing in &plan.missing {
@@ -167,6 +170,7 @@ fn as_json(reply: &RestoreReply) -> Value {
         "clusterName": reply.cluster_name,
         "apps": json::list(&reply.apps, |app: &AppChanged| json::changed(app)),
         "balancers": reply.balancers,
+        "keys": reply.keys,
         "kept": reply.kept,
         "missing": json::list(&reply.missing, |missing| json!({ "what": missing.what, "why": missing.why })),
         "pastVersions": !reply.without_past,

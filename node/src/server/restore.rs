@@ -13,7 +13,7 @@ use tracing::info;
 
 use self::plan::{Missing, Plan};
 use super::{error::Refusal, fleet::Placing, modules};
-use crate::{clock, convert, replica::Replica};
+use crate::{clock, convert, replica::Replica, trust};
 
 mod plan;
 
@@ -68,7 +68,7 @@ pub(super) async fn restore(
     let planned = tokio::task::spawn_blocking(move || planned(&looking, &saved, dry_run));
     let plan = planned.await.map_err(|err| Status::internal(err.to_string()))?;
     let fleet = replica.fleet();
-    let Plan { changes, apps, balancers, mut missing, kept } = plan;
+    let Plan { changes, apps, balancers, keys, mut missing, kept } = plan;
     let mut apps: BTreeMap<_, _> = apps.into_iter().map(|app| (app.app.clone(), app)).collect();
     if !dry_run {
         info!(cluster = head.cluster_name, index = head.index, changes = changes.len(), "restore a backup");
@@ -92,6 +92,7 @@ pub(super) async fn restore(
         cluster_name: fleet.cluster.name.clone(),
         apps: apps.values().map(convert::app_changed_to_pb).collect(),
         balancers,
+        keys,
         missing: missing.into_iter().map(|Missing { what, why }| v1::NotRestored { what, why }).collect(),
         kept: kept.iter().map(ToString::to_string).collect(),
         without_past: !plan::can_read_the_past(&fleet),
@@ -115,5 +116,5 @@ fn planned(replica: &Replica, saved: &Fleet, dry_run: bool) -> Plan {
     }
     let mut placing = Placing::new(replica, &fleet);
     let place = |spec: &_| placing.place(spec).map_err(|status| status.message().to_owned());
-    plan::plan(&fleet, saved, replica.now(), place)
+    plan::plan(&fleet, saved, replica.now(), place, |sealed| trust::unseal(&fleet, sealed).is_ok())
 }

@@ -88,6 +88,17 @@ impl Authority {
         pebble.wait().unwrap();
     }
 
+    /// Starts the authority anew for one customer, who knows `key` (RFC 8555 §7.3.4).
+    pub(crate) async fn serve_only(&mut self, customer: &str, key: &str) {
+        let file = self.directory.join("config.json");
+        let mut config: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        config["pebble"]["externalAccountBindingRequired"] = true.into();
+        config["pebble"]["externalAccountMACKeys"][customer] = key.into();
+        fs::write(file, config.to_string()).unwrap();
+        self.go_away();
+        self.come_back().await;
+    }
+
     /// Starts the authority.
     pub(crate) async fn come_back(&mut self) {
         let mut command = Command::new(&self.pebble);

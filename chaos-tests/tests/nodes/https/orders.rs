@@ -157,3 +157,34 @@ async fn another_leader_goes_on_with_many_orders_and_the_authority_may_be_away()
     fleet.node_mut(leader).start().await;
     all_serve(&fleet, 9443, "h17.example", &root, SOON).await;
 }
+
+#[tokio::test]
+async fn a_backup_leads_back_to_https_with_an_authority_that_knows_its_customers() {
+    let (old, new) = (TestFleet::start(PROGRAM, 1).await, TestFleet::start(PROGRAM, 1).await);
+    let Some(mut authority) = Authority::start(&new, 0).await else { return };
+    let key = "c2hhcmVkLXdpdGgtdGhlLWF1dGhvcml0eS1hbG9uZS0wMTIz";
+    authority.serve_only("shop", key).await;
+    let put_secrets = async |fleet: &TestFleet| {
+        authority.is_believed(fleet).await;
+        fleet.cli(["secret", "put", "eab", "-f", &fleet.file("eab", &format!("{key}\n"))]).await.exits(0);
+    };
+    put_secrets(&old).await;
+    old.cli(["secret", "put", "spare", "-f", &old.file("spare", "x")]).await.exits(0);
+    let backup = old.directory().join("backup").display().to_string();
+    old.cli(["cluster", "backup", &backup]).await.exits(0);
+    old.cli(["secret", "remove", "spare"]).await.exits(0);
+    old.cli(["cluster", "restore", &backup, "--yes"]).await.exits(0).says("secret spare");
+    old.cli(["secret", "remove", "spare"]).await.exits(0);
+
+    let target = origin::Http::start("in");
+    let settings = authority.settings("external_account = { id = \"shop\", key = \"secret:eab\" }");
+    let web = app("web", "\"https:9443\"", "\"shop.example\"", &target.address().to_string());
+    old.cli(["app", "apply", "--no-wait", "-f", &old.file("web.toml", &(settings + &web))]).await.exits(0);
+    let backup = new.directory().join("backup").display().to_string();
+    old.cli(["cluster", "backup", &backup]).await.exits(0);
+    drop(old);
+    new.cli(["cluster", "restore", &backup, "--dry-run"]).await.exits(1).says("flotilla secret put eab");
+    put_secrets(&new).await;
+    new.cli(["cluster", "restore", &backup, "--yes"]).await.exits(0).says("[acme]");
+    all_serve(&new, 9443, "shop.example", &authority.root(), ISSUED).await;
+}

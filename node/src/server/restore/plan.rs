@@ -7,10 +7,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_raft_store::{
-    App, AppChanged, ApplyApp, Balancer, BalancerKind, Change, Command, Fleet, GenerationId, HistoryEntry,
-    Level, NodeId, Outcome, Reply, RestoreApp, RolloutState, Scale, ScaledBy, TargetOrder, Timestamp,
+    App, AppChanged, ApplyApp, Balancer, BalancerKind, Blob, Change, Command, Fleet, GenerationId,
+    HistoryEntry, Level, NodeId, Outcome, Reply, RestoreApp, RolloutState, Scale, ScaledBy, TargetOrder,
+    Timestamp,
 };
 use flotilla_spec::{AppName, AppSpec};
+
+mod keys;
 
 /// Approximate size of a change in bytes, so that it fits into one log entry.
 const CHANGE_BYTES: usize = 512 << 10;
@@ -21,6 +24,8 @@ pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
     pub(super) apps: Vec<AppChanged>,
     pub(super) balancers: Vec<String>,
+    /// The secrets, certificates and settings of authorities that come back, in words.
+    pub(super) keys: Vec<String>,
     pub(super) missing: Vec<Missing>,
     /// Apps that only the fleet has, which are left alone.
     pub(super) kept: Vec<AppName>,
@@ -58,16 +63,19 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> Version<'a> {
     }
 }
 
-/// Plans the restoration at `time`. `place` chooses the nodes for an app, or says why there are none.
+/// Plans the restoration at `time`. `place` chooses the nodes for an app, or says why there are none. `opens` says
+/// whether this cluster can open what is sealed.
 pub(super) fn plan(
     fleet: &Fleet,
     backup: &Fleet,
     time: Timestamp,
     place: impl FnMut(&AppSpec) -> Result<Vec<NodeId>, String>,
+    opens: impl Fn(&Blob) -> bool,
 ) -> Plan {
     let with_past = can_read_the_past(fleet);
     let mut trial = Trial { fleet: fleet.clone(), time, with_past, plan: Plan::default() };
     trial.plan.kept = living(fleet).filter(|app| is_gone(backup, &app.spec.name)).map(name).collect();
+    trial.restore_keys(backup, opens);
     let wanted = trial.wanted(backup, place);
     trial.restore(wanted);
     trial.scale(backup);

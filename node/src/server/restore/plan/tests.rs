@@ -40,7 +40,7 @@ impl Site {
     }
 
     fn plan(&self, backup: &Fleet) -> Plan {
-        plan(&self.0.fleet, backup, self.0.now, |_| Ok(vec![ME]))
+        plan(&self.0.fleet, backup, self.0.now, |_| Ok(vec![ME]), |_| false)
     }
 
     /// Makes a plan and carries it out.
@@ -155,7 +155,7 @@ fn what_needs_a_node_that_is_not_there_yet_is_named() {
 
     let mut new = Site::new();
     let no_node = |_: &AppSpec| Err("no active node matches its regions and labels".to_owned());
-    let plan = plan(&new.0.fleet, &old.0.fleet, new.0.now, no_node);
+    let plan = plan(&new.0.fleet, &old.0.fleet, new.0.now, no_node, |_| false);
     let missing: Vec<_> = plan.missing.iter().map(|missing| missing.what.as_str()).collect();
     assert_eq!(missing, ["app web", "balancer edge"]);
 
