@@ -147,6 +147,9 @@ async fn the_runbook_leads_back_from_each_loss() {
     fleet.apply(&app("web", "9000", &web)).await.exits(0);
     fleet.apply(&app("mail", "9001", &mail)).await.exits(0);
     let mut book = Runbook::open();
+    fleet.file("web.toml", &app("web", "9000", &wrong));
+    book.follow("Change what the fleet carries", &mut fleet).await;
+    serves(&fleet, 9000, "web").await;
     book.follow("Back up what was agreed on", &mut fleet).await;
 
     // Somebody has had a bad day.
@@ -154,6 +157,8 @@ async fn the_runbook_leads_back_from_each_loss() {
     fleet.cli(["app", "delete", "mail", "--yes"]).await.exits(0);
     let load = Load::tcp(fleet.port(9000)).per_second(100).start();
     book.follow("Go back to a backup", &mut fleet).await;
+    book.follow("Choose who votes and who leads", &mut fleet).await;
+    fleet.settled().await;
     load.stop().await.assert_clean();
     serves(&fleet, 9000, "web").await;
     serves(&fleet, 9001, "mail").await;

@@ -82,3 +82,22 @@ async fn each_user_may_what_his_role_says_and_nothing_once_he_is_removed() {
     check(program("ci-2"), 0, "shop-web");
     check(program("ci-3"), 1, "and with the token: the token has expired, was used or was revoked");
 }
+
+#[tokio::test]
+async fn a_context_goes_to_another_machine_and_is_forgotten_there() {
+    if !machines() {
+        return;
+    }
+    let fleet = nodes(1).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
+    let file = fleet.file("fra.toml", &fleet.cli(["context", "export", "fra"]).await.exits(0).stdout);
+    let laptop = |arguments: &str| as_user(&fleet, "laptop", arguments);
+    check(laptop(&format!("context add work -f {file}")), 0, "kept as work");
+    check(laptop("context use work"), 0, "");
+    let (_, listed) = laptop("context list");
+    assert!(listed.lines().any(|line| line.contains('*') && line.contains("work")), "{listed}");
+    check(with(&fleet, "laptop", [("FLOTILLA_CONTEXT", "work".as_ref())], "cluster status"), 0, "fra");
+    check(laptop("context remove work"), 0, "work is forgotten");
+    assert!(laptop("context use work").1.contains("there is no context `work`"));
+    assert_ne!(laptop("app list").0, Some(0));
+}

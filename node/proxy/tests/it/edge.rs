@@ -433,3 +433,17 @@ async fn a_port_that_reads_headers_of_nobody_is_refused() {
     let error = proxy().prepare(app).await.unwrap_err();
     assert!(error.to_string().contains("from nobody"), "{error}");
 }
+
+#[tokio::test]
+async fn a_client_that_offers_a_post_quantum_key_exchange_gets_it() {
+    let authority = Authority::new();
+    authority.issue("web", &["web.test"]);
+    let (origin, proxy) = (Origin::echo().await, proxy());
+    let (app, listen) = app(Protocol::Tcp, &[origin.address]);
+    serve(&proxy, &with_tls(app, authority.tls(&["web"]))).await;
+    let (_directory, root) = authority.root_file();
+    let client = flotilla_proxy::certificate::client(Some(std::fs::read(root).unwrap())).unwrap();
+    let stream = tls(&client.into(), listen, "web.test").await.unwrap();
+    let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
+}
