@@ -1,6 +1,6 @@
 //! Tokens: what lets somebody into a closed cluster who has no certificate yet.
 //!
-//! A token says by which authority its cluster is known. So its holder finds out whom he talks to before he tells the secret.
+//! A token names the authority of its cluster, so its holder can check the other side before sending the secret.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
@@ -42,7 +42,7 @@ impl Token {
         self.secret.to_vec()
     }
 
-    /// For connections to nodes of its cluster, and to nobody else.
+    /// TLS settings that accept only nodes of the token's cluster.
     pub fn client_config(&self) -> Result<ClientConfig, Error> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let verifier = Known { authority: self.authority, provider: provider.clone() };
@@ -72,7 +72,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// Without its secret: it may get into a log.
+/// Shows a token without its secret, because the text may get into a log.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a token")
