@@ -15,7 +15,7 @@ use crate::{
     view::{moment, rfc3339},
 };
 
-/// Before a watch that broke off is begun again.
+/// How long to wait before a watch that broke off is begun again.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Show who changed what, from where, and whether it was done

@@ -22,12 +22,12 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     Import(ImportArgs),
-    /// Show them, with their hosts, when they expire, and which apps use them
+    /// List the certificates, with their hosts, when they expire, and which apps use them
     #[command(after_help = "Examples:
   flotilla cert list
   flotilla cert list -o json")]
     List,
-    /// Show one with all that it says of itself
+    /// Show one certificate in detail
     #[command(after_help = "Examples:
   flotilla cert inspect shop.example
   flotilla cert inspect shop.example --pem | openssl x509 -text")]
@@ -50,13 +50,13 @@ pub(crate) enum Verb {
         /// Name of the certificate, as `cert list` shows it
         name: String,
     },
-    /// Forget one that no app uses
+    /// Remove a certificate that no app uses
     #[command(after_help = "Examples:
   flotilla cert remove shop.example")]
     Remove {
         /// Name of the certificate, as `cert list` shows it
         name: String,
-        /// Remove it although apps use it: they go on with it until their node starts again
+        /// Remove the certificate although apps use it: they go on with it until their node starts again
         #[arg(long)]
         force: bool,
     },

@@ -111,12 +111,12 @@ impl Client {
         Self::with(addresses, Dialer::new(Contexts::load()))
     }
 
-    /// For a node that is told which cluster to belong to, and may belong to it by now.
+    /// A client for a node that is told which cluster to belong to, and may belong to it by now.
     pub(crate) fn to_newcomer(addresses: &[String]) -> Self {
         Self::with(addresses, Dialer::to_newcomer(Contexts::load()))
     }
 
-    /// For who has a token and no certificate: asks nodes of its cluster, and nobody else.
+    /// A client for a user who has a token and no certificate. It asks only nodes of the token's cluster.
     pub(crate) fn with_token(addresses: &[String], token: &Token) -> Result<Self, Failure> {
         let dialer = Dialer::with_token(token).map_err(Failure::usage)?;
         Ok(Self::with(addresses, dialer))

@@ -28,25 +28,25 @@ const TOKEN_FILE: &str = "FLOTILLA_TOKEN_FILE";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// List them
+    /// List your contexts
     #[command(after_help = "Examples:
   flotilla context list")]
     List,
-    /// Ask the nodes of this one from now on, when neither --addr nor --context is given
+    /// Use a context from now on, when neither --addr nor --context is given
     #[command(after_help = "Examples:
   flotilla context use fra
   flotilla context use")]
     Use {
-        /// As `context list` shows it; left out: the node on this machine again
+        /// Name of the context, as `context list` shows it; left out: ask the node on this machine again
         name: Option<String>,
     },
-    /// Print one, with its key, for another machine
+    /// Print a context, with its key, for another machine
     #[command(after_help = "Examples:
   flotilla context export fra | ssh laptop flotilla context add fra
 
 Who has it can do what you can: send it over nothing that others read.")]
     Export {
-        /// As `context list` shows it
+        /// Name of the context, as `context list` shows it
         name: String,
     },
     /// Get a certificate by a token of `cluster user add`, or keep a context that `context export` has printed
@@ -55,20 +55,20 @@ Who has it can do what you can: send it over nothing that others read.")]
   flotilla context add fra -f fra.toml
   ssh n1 flotilla context export fra | flotilla context add fra")]
     Add {
-        /// What to call it here
+        /// Name that the context gets on this machine
         name: String,
-        /// Where the token is; the key is made here, and a node of --addr gives the certificate
+        /// File with the token; the key is made here, and a node of --addr gives the certificate
         #[arg(long, env = TOKEN_FILE, value_name = "FILE", conflicts_with = "file")]
         token_file: Option<String>,
-        /// Where the context is; - is the standard input
+        /// File with the exported context; - is the standard input
         #[arg(short, long, default_value = "-")]
         file: String,
     },
-    /// Forget one, and the key in it
+    /// Remove a context, and the key in it
     #[command(after_help = "Examples:
   flotilla context remove fra")]
     Remove {
-        /// As `context list` shows it
+        /// Name of the context, as `context list` shows it
         name: String,
     },
 }

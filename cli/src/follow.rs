@@ -47,9 +47,9 @@ pub(crate) struct Followed {
 /// How far to follow a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
-    /// Until every live node has the generation ready.
+    /// The rollout is followed until every live node has the generation ready.
     Ready,
-    /// Until the rollout has finished, whichever way it ended.
+    /// The rollout is followed until it has finished, whichever way it ended.
     Finished,
 }
 

@@ -72,7 +72,7 @@ pub(crate) struct RunArgs {
     /// Failure domain inside the region
     #[arg(long, env = "FLOTILLA_ZONE")]
     zone: Option<String>,
-    /// For `placement.require`; may be repeated
+    /// Label of the node, which `placement.require` can ask for; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
     /// Where the node keeps what the cluster agreed on [default: /var/lib/flotilla]

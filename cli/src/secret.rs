@@ -14,22 +14,22 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Keep one, or replace it: apps that use it take the new one by themselves
+    /// Add or replace a secret; apps that use it take the new one by themselves
     #[command(after_help = "Examples:
   flotilla secret put shop -f shop.pem
   htpasswd -nB ann | flotilla secret put users")]
     Put {
         /// Name of the secret; specs use it as secret:NAME
         name: String,
-        /// Where it is, never the secret itself; - is the standard input
+        /// File with the secret, never the secret itself; - is the standard input
         #[arg(short, long, default_value = "-")]
         file: String,
     },
-    /// Show their names; nobody is told what is in them
+    /// List the names of the secrets, never their content
     #[command(after_help = "Examples:
   flotilla secret list")]
     List,
-    /// Forget one that no app uses
+    /// Remove a secret that no app uses
     #[command(after_help = "Examples:
   flotilla secret remove shop")]
     Remove {

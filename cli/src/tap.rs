@@ -31,7 +31,7 @@ pub(crate) struct Args {
     /// Show only what this node serves
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// Most that are shown in a second
+    /// Most requests and sessions that are shown in a second
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     max_rps: u32,
 }

@@ -37,7 +37,7 @@ const LINES_AROUND: usize = 3;
   flotilla top --once --window 10s              one table of the next ten seconds
   flotilla top nodes --once -o json | jq '.items[].requestsPerSecond'")]
 pub(crate) struct Args {
-    /// What has a line
+    /// What the rows of the table show
     #[arg(value_enum, default_value = "apps")]
     what: What,
     /// Print one table and end

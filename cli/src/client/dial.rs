@@ -36,9 +36,9 @@ pub(super) struct Dialer {
     contexts: Arc<Contexts>,
     /// TLS with the certificates of the user; `None` if there are none.
     tls: Option<TlsConnector>,
-    /// Never in clear text.
+    /// Whether connections must use TLS, and never fall back to clear text.
     must_be_closed: bool,
-    /// In clear text if need be, also where this user knows of a node of a closed cluster: it may not have joined yet.
+    /// Whether clear text will do even for an address of a known closed cluster: the node may not have joined yet.
     may_be_new: bool,
 }
 
@@ -48,7 +48,7 @@ impl Dialer {
         Self { contexts: Arc::new(contexts), tls, must_be_closed: false, may_be_new: false }
     }
 
-    /// For a node that is told which cluster to belong to.
+    /// A dialer for a node that is told which cluster to belong to, and may have no certificate yet.
     pub(super) fn to_newcomer(contexts: Contexts) -> Self {
         Self { may_be_new: true, ..Self::new(contexts) }
     }
@@ -59,7 +59,7 @@ impl Dialer {
         Ok(Self { contexts: Arc::default(), tls, must_be_closed: true, may_be_new: false })
     }
 
-    /// With the certificates that the user has by now, if there is one for this address.
+    /// A dialer with the certificates that the user has by now; `None` if none is for `address`, or a token is used.
     pub(super) fn with_certificate_for(&self, address: &str) -> Option<Self> {
         let now = Contexts::load();
         (!self.must_be_closed && now.names(address)).then(|| Self::new(now))

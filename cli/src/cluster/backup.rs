@@ -22,7 +22,7 @@ use crate::{
   flotilla cluster backup - | ssh vault 'cat > fra.flotilla'
   flotilla cluster verify /var/backups/fra.flotilla")]
 pub(crate) struct Args {
-    /// Where to, or - for stdout
+    /// File to write the backup to, or - for stdout
     #[arg(value_name = "FILE|-")]
     file: String,
 }

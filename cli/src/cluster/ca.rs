@@ -21,7 +21,7 @@ pub(crate) enum Verb {
   flotilla cluster ca rotate
   flotilla cluster ca rotate --finish       when everybody has used it since")]
     Rotate {
-        /// Believe only the new one from now on
+        /// Trust only the new authority from now on
         #[arg(long)]
         finish: bool,
     },

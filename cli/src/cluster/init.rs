@@ -28,7 +28,7 @@ pub(crate) struct Args {
     /// What people call the cluster, usually its region
     #[arg(long, default_value = "flotilla")]
     name: String,
-    /// Ask nobody who he is
+    /// Make an open cluster: whoever reaches its nodes may do everything
     #[arg(long)]
     open: bool,
     /// How long the nodes may join that are in `[join]` addresses of the first one; 0s: they are asked, too
@@ -93,7 +93,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// It ran on several nodes at once.
+/// Reports that the node has joined the cluster of another, because `cluster init` ran on several nodes at once.
 fn joined(reply: &InitReply, shell: &Shell) -> Result<Exit, Failure> {
     let InitReply { cluster_id, cluster_name, node, .. } = reply;
     shell.output.emit(

@@ -11,7 +11,7 @@ use crate::{
     exit::{Exit, Failure},
 };
 
-/// As long as a node may take that was told to join.
+/// How long the invitation is valid for a node that is told to join.
 const INVITED_FOR: Duration = Duration::from_secs(60);
 
 /// Bring the node at --addr into the cluster of other nodes

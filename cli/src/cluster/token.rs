@@ -21,11 +21,11 @@ pub(crate) enum Verb {
     #[command(after_help = "Examples:
   flotilla cluster token list")]
     List,
-    /// End one before its time
+    /// End an invitation before it expires
     #[command(after_help = "Examples:
   flotilla cluster token revoke token-1f3a9c07")]
     Revoke {
-        /// As `token list` shows it
+        /// Id of the invitation, as `token list` shows it
         id: String,
     },
 }
@@ -38,10 +38,10 @@ pub(crate) enum Verb {
   flotilla cluster token create > join.token
   flotilla cluster token create --uses 20 --ttl 12h")]
 pub(crate) struct CreateArgs {
-    /// How long it holds
+    /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// How many nodes may come by it
+    /// How many nodes may join with the token
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     uses: u32,
 }

@@ -17,7 +17,7 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     Add(AddArgs),
-    /// List them, with what they may do
+    /// List the users, with what they may do
     #[command(after_help = "Examples:
   flotilla cluster user list")]
     List,

@@ -14,7 +14,7 @@ use crate::{
 
 const RENEW_WITHIN: Duration = Duration::from_secs(2);
 
-/// It never leaves this machine; clusters see its public half.
+/// The key of a user. It is made on this machine, and clusters see only its public half.
 pub(crate) struct UserKey(KeyPair);
 
 /// What a cluster answers to somebody who gets access.
@@ -23,10 +23,10 @@ pub(crate) struct Granted<'a> {
     /// What people call the cluster.
     pub(crate) name: &'a str,
     pub(crate) user: &'a str,
-    /// It is not closed yet.
+    /// Whether the cluster is still open, because its closing is not finished.
     pub(crate) is_open: bool,
     pub(crate) addresses: Vec<String>,
-    /// X.509, DER.
+    /// The certificate of the cluster's authority (X.509, DER).
     pub(crate) authority: &'a [u8],
     pub(crate) certificate: &'a [u8],
 }

@@ -18,24 +18,24 @@ use crate::exit::Failure;
 pub(crate) struct Context {
     pub(crate) cluster: String,
     pub(crate) user: String,
-    /// It is not closed yet, so clear text will do.
+    /// Whether the cluster is not closed yet, so that clear text will do.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_open: bool,
-    /// Where its nodes were seen; others are known by their certificates.
+    /// Addresses at which nodes of the cluster were seen; other nodes are known by their certificates.
     pub(crate) addresses: Vec<String>,
-    /// PEM, as the two that follow.
+    /// The certificate of the cluster's authority. It is in PEM, like `certificate` and `key`.
     pub(crate) authority: String,
     pub(crate) certificate: String,
     pub(crate) key: String,
 }
 
-/// All of them, by their names.
+/// All contexts of the user, with their names.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Contexts {
     pub(crate) all: Vec<(String, Context)>,
 }
 
-/// Has the name of the one that is used by default.
+/// File with the name of the context that is used by default.
 const CURRENT: &str = "current";
 
 /// `None`: this user has no home, as services have none.
@@ -139,7 +139,7 @@ impl Contexts {
     }
 }
 
-/// It is the name of a file.
+/// Whether `name` is valid for a context. It has to be safe as the name of a file.
 pub(crate) fn is_name(name: &str) -> bool {
     let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !name.is_empty() && name.len() <= 64 && !name.starts_with('.') && name.bytes().all(is_fit)

@@ -119,7 +119,7 @@ fn targets(before: &Sample, now: &Sample) -> Vec<Row> {
     now.targets.iter().map(row).collect()
 }
 
-/// From `SUCCESS` to `OUT`.
+/// The traffic columns of a row, from `SUCCESS` to `OUT`.
 fn traffic(flow: &Flow) -> [Field; 8] {
     let latency = |share| flow.quantile(share).map_or("-".to_owned(), duration);
     [
