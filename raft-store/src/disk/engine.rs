@@ -252,8 +252,9 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// After a sync that failed the kernel may go on showing what it could not write, also to the next process. Counted as part
-/// of the log that would be acknowledged, and gone after a power cut. So what is read next comes from the disk.
+/// Syncs the files in `dir` and drops them from the page cache, so that what is read next comes from the disk. After a
+/// failed sync the kernel may go on showing what it could not write, also to the next process. That data would count as
+/// part of the log, be acknowledged, and be gone after a power cut.
 fn forget_unsynced(dir: &Path) -> io::Result<()> {
     for entry in entries(dir)? {
         let entry = entry?;

@@ -45,11 +45,11 @@ const SLED_LOCK_WAIT: Duration = Duration::from_secs(2);
 pub struct StoreOptions {
     /// The directory must belong to this cluster, if given.
     pub cluster: Option<ClusterId>,
-    /// After this long the store counts as lost.
+    /// How long opening or creating the store may take before it counts as lost.
     pub open_deadline: Duration,
-    /// Below this, `StoreStatus::has_room` is false.
+    /// Free space on the disk, in bytes, below which `StoreStatus::has_room` is false.
     pub free_space_min_bytes: u64,
-    /// So many bytes of log after a snapshot, `StoreStatus::wants_snapshot` is true.
+    /// Growth of the log since the last snapshot, in bytes, at which `StoreStatus::wants_snapshot` becomes true.
     pub snapshot_every_bytes: u64,
     pub on_fsync: Option<FsyncObserver>,
 }
@@ -112,7 +112,7 @@ impl Store {
         }
     }
 
-    /// Before anything that the node of `dir` does is done a second time.
+    /// Fails if another process has the store in `dir` open. Call it first, so that a node is not started twice.
     pub fn refuse_locked(dir: &Path) -> Result<(), OpenError> {
         lock::refuse_locked(dir)
     }

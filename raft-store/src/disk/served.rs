@@ -34,16 +34,16 @@ const RESERVED_BYTES_MIN: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Served {
     pub identity: Identity,
-    /// As [`Fleet::seen_by`] has it.
+    /// The part of the fleet that concerns this node, as [`Fleet::seen_by`] returns it.
     pub fleet: Arc<Fleet>,
 }
 
-/// The only one that writes it.
+/// The only writer of the file that remembers what the node serves.
 #[derive(Debug)]
 pub struct ServedFile {
     paths: [PathBuf; 2],
     sequence: u64,
-    /// The one that is written next.
+    /// Index in `paths` of the file that is written next.
     turn: usize,
     modules: ModuleFiles,
 }

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 
 use super::StoreOptions;
 
-/// With less free space a member takes no log entries and makes no snapshots: what fails in the middle of a write costs
-/// the store, and what waits costs nothing.
+/// Free space, in bytes, below which a member takes no log entries and makes no snapshots: a write that fails in the
+/// middle costs the store, and one that waits costs nothing.
 const WRITE_SPACE_MIN_BYTES: u64 = 8 << 20;
 
 /// Function that the writer thread calls with the time that each log sync took. It must not block.
@@ -85,14 +85,15 @@ impl StoreStatus {
         self.free_bytes().is_ok_and(|free| free >= self.shared.free_space_min_bytes)
     }
 
-    /// Asked before this node writes what others have decided, `bytes` of it beside the log's own needs. When nobody can
-    /// tell, the write itself will.
+    /// Whether the disk has room for `bytes` that others have decided, beside the log's own needs. True if the free
+    /// space is unknown: the write itself will tell.
     pub fn takes(&self, bytes: u64) -> bool {
         let needed = WRITE_SPACE_MIN_BYTES.min(self.shared.free_space_min_bytes).saturating_add(bytes);
         self.free_bytes().map_or(true, |free| free >= needed)
     }
 
-    /// Before the store is dropped: a snapshot that waits for room would keep it open.
+    /// Marks the store as closing. Call it before the store is dropped, or a snapshot that waits for room keeps it
+    /// open.
     pub fn close(&self) {
         self.shared.closing.store(true, Ordering::Relaxed);
     }

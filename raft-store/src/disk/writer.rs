@@ -380,7 +380,7 @@ impl Thread {
         Ok(())
     }
 
-    /// After the acknowledgements: what the mark needs does not make anybody wait.
+    /// Updates the mark, and syncs it when that is due. This runs after the acknowledgements, so nobody waits for it.
     fn keep_mark(&mut self) -> Result<(), WriteError> {
         let committed = self.state.view().committed;
         let before = self.parts.mark_record.committed.clone();

@@ -32,7 +32,7 @@ impl Fleet {
         self.audit.push_back(Arc::new(Audit { index: at.index, time: at.day, who, what, refusal }));
     }
 
-    /// With no value of a spec: there are secrets among them.
+    /// Describes a change for the audit. Values of specs are left out, because there are secrets among them.
     fn describe(&self, change: &Change) -> String {
         match change {
             Change::InitCluster { name, .. } | Change::FoundCluster { name, .. } => {

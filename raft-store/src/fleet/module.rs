@@ -169,7 +169,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// For a plan: counts a module as there that will be brought before the plan is carried out.
+    /// Lets a plan count a module as present that will be brought before the plan is carried out.
     pub fn expect_module(&mut self, digest: ModuleDigest, size: u64) -> Result<(), Rejection> {
         let at = At { index: self.index, time: self.time, day: self.day(self.time) };
         if !self.modules.contains_key(&digest) {

@@ -16,12 +16,12 @@ use crate::{Rejection, Reply};
 
 /// Most invitations of a cluster: all of them are searched for every guest.
 pub const INVITATIONS_MAX: usize = 256;
-/// All of them are in the memory of every node.
+/// Most secrets of a cluster: all of them are in the memory of every node. Further ones are refused.
 pub const SECRETS_MAX: usize = 1_024;
-/// One that goes, and one that comes.
+/// Most authorities of a cluster: the old one and the new one of a rotation.
 const AUTHORITIES_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
-/// Places from which one user works; the oldest is forgotten for a new one.
+/// Most keys of one user, one for each place of work. A further key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
 
 /// Keys, users and invitations that the nodes of a closed cluster agree on.
@@ -41,7 +41,7 @@ pub struct Trust {
     pub nodes: BTreeMap<NodeId, NodeKey>,
     pub users: BTreeMap<String, User>,
     pub invitations: BTreeMap<String, Invitation>,
-    /// Sealed with a data key of the cluster.
+    /// Secrets by name, each sealed with a data key of the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Blob>,
     /// Data keys that the cluster had before, the oldest first, each sealed with the one after it. What was sealed with
@@ -58,7 +58,8 @@ pub struct Authority {
     pub certificate: Blob,
     /// Private key, sealed with the data key of the cluster.
     pub key: Blob,
-    /// The same, signed by the authority before it: who knows that one alone believes this one, too.
+    /// Certificate of this authority as the previous one signed it, so that whoever knows only the previous one trusts
+    /// this one, too; empty = there was no previous one.
     #[serde(default, skip_serializing_if = "Blob::is_empty")]
     pub cross: Blob,
 }
@@ -72,7 +73,7 @@ pub struct NodeKey {
     pub exchange: Blob,
     /// Data key of the cluster, wrapped for the node; empty once the node has left.
     pub data_key: Blob,
-    /// How many data keys the cluster had before this one.
+    /// How many data keys the cluster had before the one in `data_key`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub data_key_number: usize,
 }
@@ -81,9 +82,9 @@ pub struct NodeKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewDataKey {
-    /// The key, wrapped for each member.
+    /// The new data key, wrapped for each member.
     pub wrapped: BTreeMap<NodeId, Blob>,
-    /// The key before it, sealed with it.
+    /// The previous data key, sealed with the new one.
     pub before: Blob,
 }
 
@@ -107,13 +108,13 @@ pub struct User {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// See everything.
+    /// A viewer may look at the fleet, and change nothing.
     Viewer,
-    /// Change apps.
+    /// A deployer may change apps.
     Deployer,
-    /// Change nodes and balancers, and let nodes in.
+    /// An operator may change nodes, balancers, certificates and secrets.
     Operator,
-    /// Change who may do what.
+    /// An admin may let nodes in, and change who may do what.
     Admin,
 }
 
@@ -129,7 +130,7 @@ pub struct Invitation {
     pub by: String,
 }
 
-/// How an invited node is recognised.
+/// How an invited node or user is recognised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Guest {
@@ -137,9 +138,9 @@ pub enum Guest {
     Hosts(Vec<String>),
     /// The node has this key: it was a member and comes back as a new one.
     Key(KeyDigest),
-    /// It tells a secret with this SHA-256.
+    /// The node shows a secret with this SHA-256.
     Secret(KeyDigest),
-    /// A user who tells such a secret gets a certificate.
+    /// The user `name` shows a secret whose SHA-256 is `secret`, and gets a certificate.
     User { name: String, secret: KeyDigest },
 }
 
@@ -161,7 +162,7 @@ pub enum TrustChange {
         role: Role,
         apps: Vec<String>,
     },
-    /// At once: his certificates are of no use any more.
+    /// Removes a user, whose certificates and tokens stop working at once.
     RemoveUser {
         name: String,
     },
@@ -172,10 +173,10 @@ pub enum TrustChange {
     RemoveSecret {
         name: String,
     },
-    /// Signs from now on. The ones before it are believed until they are dropped.
+    /// Adds the authority that signs from now on. Earlier authorities are trusted until they are dropped.
     AddAuthority {
         authority: Authority,
-        /// Seals from now on.
+        /// The data key that seals from now on; `None` = the current one stays.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         data_key: Option<NewDataKey>,
     },
@@ -184,11 +185,11 @@ pub enum TrustChange {
     Secure {
         trust: Box<Trust>,
     },
-    /// The second one: see [`Trust::is_certified`].
+    /// The second step of closing an open cluster: see [`Trust::is_certified`].
     Certified,
-    /// The last one.
+    /// The last step of closing an open cluster: callers have to be known from now on.
     Close,
-    /// It is called off.
+    /// Calls the closing of an open cluster off. This is refused once the cluster is closed.
     Reopen,
     /// A user who was invited has made a key.
     AddKey {
@@ -244,7 +245,7 @@ impl Trust {
         Ok(())
     }
 
-    /// Removes a user, with the invitations that would bring him back.
+    /// Removes a user, with the invitations that would bring that user back.
     fn remove_user(&mut self, name: &str) -> Result<(), Rejection> {
         if self.users.remove(name).is_none() {
             return Err(untrusted(&format!("there is no user {name}")));
@@ -254,7 +255,7 @@ impl Trust {
         Ok(())
     }
 
-    /// Adds the key of a user who was invited. It takes the place of his oldest one if he has too many.
+    /// Adds the key of a user who was invited. It replaces the user's oldest key if there are too many.
     fn add_key(
         &mut self,
         user: &str,
