@@ -47,8 +47,8 @@ pub(crate) async fn serve(
 pub(crate) struct ReadyQuery {
     /// Name of an app; the node is ready only if it serves this app.
     pub(crate) app: Option<String>,
-    /// With `ok`, a node that drains is still ready. This is for balancers that reset the sessions of a target whose
-    /// check fails; all others should see a drain as early as they can.
+    /// The value `ok` lets a node that drains still count as ready. This is for balancers that reset the sessions of a
+    /// target whose check fails; all others should see a drain as early as they can.
     pub(crate) draining: Option<String>,
     /// Whether the answer tells of the leader, the disk and the apps too.
     pub(crate) verbose: Option<String>,

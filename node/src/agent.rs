@@ -204,7 +204,7 @@ impl Agent {
         )
     }
 
-    /// Until the node closes its ports: what was opened after that would keep it from ending.
+    /// Acts on what the fleet decides until the node closes its ports: a port opened later would keep it from ending.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
         // Cancel-safe: the proxy finishes what it was told, and nothing follows from it any more.
         tokio::select! {

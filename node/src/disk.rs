@@ -18,11 +18,11 @@ const LOOK: Duration = Duration::from_secs(1);
 /// What a node says of its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Disk {
-    /// For people; empty: nothing is wrong.
+    /// What is wrong with the disk, in words for people; empty = nothing.
     pub(crate) trouble: String,
-    /// It takes no changes, and serves on what it has.
+    /// Whether the node takes no changes because of its disk. It goes on serving what it has.
     pub(crate) is_stuck: bool,
-    /// It should not lead.
+    /// Whether the disk is nearly full or has failed, so that the node should not lead.
     pub(crate) is_short: bool,
 }
 

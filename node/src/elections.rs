@@ -40,7 +40,7 @@ use tracing::{debug, info, warn};
 
 use crate::{convert, replica::Replica};
 
-/// How often a voter looks whether it still hears the leader, by heartbeat.
+/// How many times per heartbeat a voter checks whether it still hears the leader.
 const LOOKS_PER_HEARTBEAT: u32 = 5;
 /// Elections in a row after which the wait for the next one grows no more.
 const LOST_MAX: u32 = 5;
@@ -54,11 +54,11 @@ const LEADER_LOOK: Duration = Duration::from_millis(5);
 pub(crate) struct Office {
     timings: Timings,
     begun: Instant,
-    /// `None`: not since the start.
+    /// When this node last heard a leader; `None` = not since it started.
     heard: Mutex<Option<Instant>>,
     /// The candidate that this node voted for last, which may be itself, and when.
     voted: Mutex<Option<(NodeId, Instant)>>,
-    /// Nothing is proposed meanwhile: the successor must have all there is.
+    /// Whether leadership is being handed over. Nothing is proposed meanwhile: the successor must have the whole log.
     is_moving: AtomicBool,
 }
 
@@ -81,7 +81,7 @@ impl Office {
         *self.voted.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, Instant::now()));
     }
 
-    /// Another one may just be winning.
+    /// Whether this node has just voted for another node than `candidate`, which may be about to win.
     fn waits_for_another(&self, candidate: NodeId) -> bool {
         let voted = self.voted.lock().unwrap_or_else(PoisonError::into_inner);
         voted.is_some_and(|(other, at)| other != candidate && at.elapsed() < self.timings.election_min / 2)
@@ -91,18 +91,19 @@ impl Office {
         self.is_moving.load(Ordering::Relaxed)
     }
 
-    /// Whether there is a leader as far as others are told. After this time a new one would have been elected.
+    /// Whether this node has heard a leader recently enough to name it to others. After a longer silence a new leader
+    /// would have been elected.
     pub(crate) fn hears(&self) -> bool {
         self.silent_for().is_some_and(|silent| silent < 2 * self.timings.election_max)
     }
 
-    /// Whether a leader that is only silent may still come back to it.
+    /// Whether this node still waits for a leader that is silent, but may only be busy.
     fn is_patient(&self) -> bool {
         self.silent_for().is_some_and(|silent| silent < self.timings.election_max)
     }
 
-    /// A leader that was silent for so long is not waited for by others that ask. Less than `election_min`, because all
-    /// heard it at the same time, more or less.
+    /// How long the leader may be silent before this node would vote for another. This is less than `election_min`,
+    /// because the voters last heard the leader only roughly at the same time.
     fn silence_max(&self) -> Duration {
         self.timings.election_min.saturating_sub(self.timings.heartbeat / 2)
     }
@@ -118,14 +119,15 @@ impl Replica {
         }
     }
 
-    /// A message of a leader has come, whatever becomes of it.
+    /// Notes that a message has come from a leader, unless this node knows a newer vote. The message itself may still
+    /// be refused.
     pub(crate) fn heard(&self, leader: &Vote) {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
             *self.office.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         }
     }
 
-    /// A majority has answered it for as long as others would wait for it in any case.
+    /// Whether this node leads and a majority has answered it within `election_max`, which others wait in any case.
     pub(crate) fn leads_a_majority(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -141,7 +143,7 @@ impl Replica {
         (led && hears) || self.leads_a_majority()
     }
 
-    /// The answer to a node that would like to lead.
+    /// Whether this node would vote for `candidate`, whose log ends at `last`.
     fn would_vote(&self, candidate: NodeId, last: Option<LogId>) -> bool {
         !self.has_leader()
             && !self.office.waits_for_another(candidate)
@@ -155,12 +157,13 @@ impl Replica {
         v1::CanvassReply { would_vote, leads: self.leads_a_majority() }
     }
 
-    /// A node that has left must not disturb those who stayed with its candidacy.
+    /// Whether `node` has left the fleet. Its candidacy must not disturb the nodes that stayed.
     pub(crate) fn has_left(&self, node: NodeId) -> bool {
         self.fleet().members.get(&node).is_some_and(|member| member.availability == Availability::Left)
     }
 
-    /// A member asks for the vote of this one. `handed_over`: the term whose leader wants it elected, or 0.
+    /// Answers a member's request for this node's vote. `handed_over` is the term whose leader wants the candidate
+    /// elected; 0 = none.
     pub(crate) async fn vote(
         &self,
         candidate: NodeId,
@@ -175,7 +178,8 @@ impl Replica {
         Ok(answer)
     }
 
-    /// Before openraft judges a request for votes. `handed_over`: the term whose leader wants the candidate elected.
+    /// Ends the lease of a leader that is silent or hands over, so that openraft does not refuse the candidate because
+    /// of it. `handed_over` is the term whose leader wants the candidate elected; 0 = none.
     async fn end_lease(&self, candidate: &Vote, handed_over: u64) {
         let mine = self.raft.metrics().borrow().vote;
         let (term, new) = (mine.leader_id.term, candidate.leader_id.term);
@@ -196,8 +200,8 @@ impl Replica {
     }
 }
 
-/// Runs on every member; acts while it votes and hears no leader. `ask`: canvasses another one for a node whose log ends
-/// there. `None`: no process takes the connection.
+/// Starts elections while this node votes and hears no leader; every member runs this. `ask` canvasses another voter
+/// with the end of this node's log, and returns `None` if no process takes the connection.
 pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
     replica: Arc<Replica>,
     ask: impl Fn(NodeId, Option<LogId>) -> F,
@@ -291,13 +295,13 @@ fn has_majorities(voters: &[BTreeSet<NodeId>], yes: &BTreeSet<NodeId>) -> bool {
 /// What became of a question to another voter.
 enum Answer {
     Says(v1::CanvassReply),
-    /// No answer in time.
+    /// The voter did not answer in time.
     Silent,
     /// No process takes the connection.
     Gone,
 }
 
-/// Over the network, for [`run`].
+/// Canvasses `node` over the network, for [`run`]; `None` = the call failed.
 pub(crate) async fn ask(
     replica: Arc<Replica>,
     node: NodeId,
@@ -318,7 +322,7 @@ pub(crate) async fn ask(
     }
 }
 
-/// Gives the office of this leader to another voter, which has everything then. Returns when it leads.
+/// Hands leadership to the voter `to` once that has the whole log. Returns when `to` leads.
 pub(crate) async fn hand_over(replica: &Replica, to: NodeId) -> anyhow::Result<()> {
     let term = replica.leads().context("this node does not lead")?;
     let fleet = replica.fleet();
@@ -354,7 +358,7 @@ pub(crate) fn votes(replica: &Replica, node: NodeId) -> bool {
     replica.raft.metrics().borrow().membership_config.membership().voter_ids().any(|voter| voter == node)
 }
 
-/// The first version cannot be asked for it.
+/// Whether `member` can be asked to take leadership over; nodes of version 0.1 cannot.
 fn takes_over(member: &Member) -> bool {
     Level::of(&member.binary_version) >= Level::V0_2
 }

@@ -15,7 +15,7 @@ const DOCKER: &str = "docker";
 
 static OWN: OnceLock<Extensions> = OnceLock::new();
 
-/// Their names, in the words of [`needs`].
+/// The names of the extensions of this process, in the words of [`needs`].
 static NAMES: LazyLock<Arc<BTreeSet<String>>> = LazyLock::new(|| Arc::new(names_of(&own())));
 
 /// Gives all nodes of this process code that specs can name. To be called before the first of them starts; only the first

@@ -94,7 +94,7 @@ pub(crate) fn router(shared: &Shared, stop: CancellationToken) -> Router {
 
 static DOCUMENT: LazyLock<Value> = LazyLock::new(openapi::document);
 
-/// What a caller may see of himself: what a dashboard offers him follows from it.
+/// Tells callers who they are and what they may do. The dashboard decides from it what to offer.
 async fn me(
     AxumState(api): AxumState<Api>,
     ConnectInfo(ends): ConnectInfo<Ends>,

@@ -27,28 +27,30 @@ use crate::{
     trust::{Founded, Founder},
 };
 
-/// For the answer of one node.
+/// How long one node may take to answer before it counts as silent.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Answers of a round that took longer decide nothing: the process may have stood still.
+/// Longest round whose answers let this node make the cluster. In a longer one the process may have stood still.
 const ROUND_MAX: Duration = Duration::from_secs(3);
-/// A node that said so recently may be about to make a cluster, or have made one, though it does not answer now.
+/// How long a lot counts after its node last asked. That node may be about to make a cluster, or have made one, even if
+/// it does not answer now.
 const FRESH: Duration = Duration::from_secs(12);
-/// For the store of a new cluster to be there, after its maker has decided and the client has gone.
+/// How long a node goes on answering that it makes the cluster, counted from its decision, if its client has gone. The
+/// store of the new cluster is created in this time.
 const MAKING: Duration = Duration::from_secs(10);
-/// `cluster init` that comes so much later than that of another node is answered as if both had come together.
+/// How much later than on another node `cluster init` may come and still be answered as if both had come together.
 const TOGETHER: Duration = Duration::from_secs(60);
-/// Most nodes that are remembered to have asked. More than would make one cluster by name; who asks beyond that is answered,
-/// and forgotten.
+/// Most nodes whose lots are remembered. Further nodes are answered, and forgotten.
 const HEARD_MAX: usize = 256;
-/// Between two rounds of a node that waits.
+/// Time between two rounds of a node that waits.
 const PAUSE: Duration = Duration::from_millis(200);
-/// For the cluster of another node to be there and to let this one in. After that it joins by itself.
+/// How long `cluster init` waits for the cluster of another node to exist and to let this node in. After that the
+/// command fails, and the node joins by itself when it can.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The lot of a node that wants to make a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lot {
-    /// Random; the lowest one makes the cluster.
+    /// Random number that the node drew. The node with the lowest one makes the cluster.
     pub(crate) number: u64,
     /// The address of the node's cluster port, as others reach it.
     pub(crate) address: String,
@@ -57,32 +59,32 @@ pub(crate) struct Lot {
 /// What a node says when it is asked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Answer {
-    /// It belongs to a cluster: to one of the name that was asked for?
+    /// Whether the node's cluster has the name that was asked for; `None` = the node belongs to no cluster.
     pub(crate) is_namesake: Option<bool>,
-    /// It makes one now, whatever numbers others have.
+    /// Whether the node is making a cluster now, whatever numbers others have drawn.
     pub(crate) decided: bool,
-    /// All of whom it knows that they want to, itself included.
+    /// Lots of all nodes that want to make a cluster as far as the answering node knows, its own included.
     pub(crate) lots: Vec<Lot>,
 }
 
-/// By the address that was asked; `None`: silence.
+/// The answers of one round, by the address that was asked; `None` = no answer came.
 type Answers = BTreeMap<String, Option<Answer>>;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     /// Nobody else makes a cluster.
     Make,
-    /// At this address there is one.
+    /// The node at `address` has a cluster already.
     Join {
         address: String,
         is_namesake: bool,
     },
-    /// These want to make one as well, and have not been asked.
+    /// The nodes at these addresses want to make a cluster as well, and have not been asked yet.
     Ask(BTreeSet<String>),
     Wait,
 }
 
-/// `heard`: who has asked this node recently.
+/// Decides what this node does after a round. `heard` has the lots of the nodes that have asked it recently.
 fn next(me: &Lot, answers: &Answers, heard: &[Lot]) -> Next {
     let given = || answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref()?)));
     let joins = given().find_map(|(address, answer)| Some((address.clone(), answer.is_namesake?)));
@@ -115,7 +117,7 @@ struct Book {
     mine: Option<Lot>,
     /// When it was certain that this node makes the cluster.
     decided: Option<Instant>,
-    /// By their addresses, and when they last asked.
+    /// Lots of the nodes that have asked, by address, each with the time when its node last asked.
     heard: BTreeMap<String, (Lot, Instant)>,
 }
 
@@ -127,7 +129,7 @@ impl Book {
 }
 
 impl Lots {
-    /// `from` wants to make a cluster.
+    /// Answers a node that wants to make a cluster, and remembers its lot `from`.
     pub(crate) fn answer(&self, from: Lot) -> Answer {
         let mut book = self.book();
         if book.mine.as_ref().is_some_and(|mine| mine.number == from.number) {
@@ -143,7 +145,8 @@ impl Lots {
         Answer { is_namesake: None, decided, lots }
     }
 
-    /// Another node has asked lately, and this one has made no cluster: it is in that of the other, which it was to make.
+    /// Whether another node has asked lately and this node has made no cluster. If it is a member, it has then joined
+    /// the cluster that it was to make.
     fn was_asked(&self) -> bool {
         let book = self.book();
         book.decided.is_none() && !book.heard_within(TOGETHER).is_empty()
@@ -155,7 +158,8 @@ impl Lots {
         Standing(self)
     }
 
-    /// With the answers of a round that began then, and with what was heard meanwhile.
+    /// Decides the next step from the answers of the round that started at `began` and from the lots heard meanwhile,
+    /// and records a decision to make the cluster.
     fn next(&self, me: &Lot, began: Instant, answers: &Answers) -> Next {
         let mut book = self.book();
         match next(me, answers, &book.heard_within(FRESH)) {
@@ -173,7 +177,7 @@ impl Lots {
     }
 }
 
-/// Others take this node for a lot until it is dropped, also by a client that goes away.
+/// Guard that keeps this node's lot in the draw until it is dropped, which also happens when the client goes away.
 struct Standing<'a>(&'a Lots);
 
 impl Drop for Standing<'_> {
@@ -184,7 +188,7 @@ impl Drop for Standing<'_> {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Settled {
-    /// This node makes the cluster. These did not answer.
+    /// This node makes the cluster. `silent` has the addresses that did not answer.
     Here {
         silent: Vec<String>,
     },
@@ -194,7 +198,7 @@ enum Settled {
     },
 }
 
-/// Asks, all of them at the same time, until it is certain who makes the cluster.
+/// Asks all known nodes at once, round after round, until it is certain which node makes the cluster.
 async fn settle<F: Future<Output = Option<Answer>>>(
     lots: &Lots,
     me: &Lot,
@@ -223,7 +227,7 @@ async fn settle<F: Future<Output = Option<Answer>>>(
 pub(crate) enum Outcome {
     /// This node has made the cluster. These addresses of `[join]` did not answer.
     Made { identity: Identity, founded: Founded, silent: Vec<String> },
-    /// Another one has, and this one has joined it.
+    /// Another node has made the cluster, and this node has joined it.
     Joined(Identity),
 }
 

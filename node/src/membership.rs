@@ -33,9 +33,9 @@ pub(crate) enum MembershipChange {
         address: String,
     },
     SetVoters(BTreeSet<NodeId>),
-    /// Its drain is over and it has no vote: it leaves the fleet, and hears of it.
+    /// Takes a node out of the fleet whose drain is over and that has no vote. The node still hears of it.
     Dismiss(NodeId),
-    /// It has left and is silent: nobody replicates to it any more.
+    /// Stops replicating to a node that has left and is silent.
     Forget(NodeId),
 }
 
@@ -44,15 +44,15 @@ pub(crate) enum MembershipChange {
 pub(crate) struct Candidate {
     pub(crate) zone: String,
     pub(crate) address: String,
-    /// It reports to the leader.
+    /// Whether the member reports to the leader.
     pub(crate) live: bool,
-    /// Live, and it has nearly all of the leader's log.
+    /// Whether the member is live and has nearly all of the leader's log.
     pub(crate) fit: bool,
-    /// Down for so long that its vote goes to another.
+    /// Whether the member has been down for so long that its vote goes to another.
     pub(crate) lost: bool,
-    /// Its drain is over, and it shall leave the cluster.
+    /// Whether the member's drain is over and it shall leave the cluster.
     pub(crate) leaves: bool,
-    /// Whether people want it to vote.
+    /// Whether people want the member to vote.
     pub(crate) ballot: Ballot,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Current {
     pub(crate) leader: NodeId,
     pub(crate) voters: BTreeSet<NodeId>,
     pub(crate) learners: BTreeSet<NodeId>,
-    /// Those of them that have left the fleet and do not report any more.
+    /// Members of Raft that have left the fleet and do not report any more.
     pub(crate) gone: BTreeSet<NodeId>,
     /// A change of voters was begun and not finished.
     pub(crate) joint: bool,

@@ -228,7 +228,7 @@ pub(crate) fn called(method: Method, code: Code) {
     counter!("flotilla_admin_requests_total", "method" => method, "code" => format!("{code:?}")).increment(1);
 }
 
-/// Somebody who reads the requests of this node, counted until he is dropped.
+/// A reader of the requests of this node, counted until this value is dropped.
 pub(crate) struct Reader(());
 
 impl Reader {

@@ -160,13 +160,13 @@ pub(crate) struct Shared {
     /// `None` until the node belongs to a cluster.
     pub(crate) replica: watch::Receiver<Option<Arc<Replica>>>,
     pub(crate) requests: mpsc::Sender<Enter>,
-    /// `None` until there is something that this node may have to serve.
+    /// What the node is asked to serve and what runs; `None` until there is something that it may have to serve.
     pub(crate) serving: watch::Receiver<Option<Serving>>,
     /// Set once the node has been asked to stop: it is no longer ready.
     pub(crate) stopping: CancellationToken,
     /// The lots that decide which node makes the cluster, while there is none.
     pub(crate) lots: Arc<Lots>,
-    /// It belonged to a cluster before it started: until it has its replica it is on its way back there.
+    /// Whether the node belonged to a cluster before it started. Until it has its replica, it is on its way back there.
     pub(crate) returns: Arc<AtomicBool>,
     /// What the apps had to do here in the last minutes.
     pub(crate) traffic: Arc<Traffic>,
@@ -487,7 +487,7 @@ impl Node {
         Ok(())
     }
 
-    /// From here on the agent serves, whatever becomes of the store.
+    /// Starts the agent on `served`, unless it runs already. From here on it serves, whatever becomes of the store.
     fn serve_on(&mut self, served: Served) -> Serving {
         if let Some(serving) = self.serving.borrow().clone() {
             return serving;
@@ -621,7 +621,7 @@ impl Node {
         Ok(())
     }
 
-    /// For a task that runs as long as the node, and may be dropped wherever it waits.
+    /// Spawns a task that runs as long as the node. The task may be dropped wherever it waits.
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
         self.tasks.spawn(until(self.stop.clone(), name, task));
     }
@@ -641,7 +641,7 @@ impl Node {
 }
 
 impl Membership {
-    /// For a task that may be dropped wherever it waits: what it did is in the log.
+    /// Spawns a task that runs as long as the membership. It may be dropped wherever it waits: its work is in the log.
     fn spawn(&mut self, name: &'static str, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
         self.tasks.spawn(until(self.stop.clone(), name, task));
     }

@@ -65,7 +65,8 @@ pub(crate) struct Peers {
 struct Book {
     /// Addresses that members announced and the fleet does not know yet.
     announced: BTreeMap<NodeId, String>,
-    /// With the address, and how the node was to be called: a cluster that is closed calls anew.
+    /// The channel to each node, with the address and the way that it was made for. It is made anew when they change,
+    /// as when the cluster is closed.
     channels: BTreeMap<NodeId, (String, Way, Channel)>,
 }
 
@@ -147,7 +148,8 @@ pub(crate) fn channel_over(
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |to| connect(to, tls.clone()))))
 }
 
-/// By a name that is looked up as those of targets are; in a closed cluster over TLS, and to members alone.
+/// Connects to a node, whose name is looked up like those of targets. In a closed cluster the connection uses TLS, and
+/// only members are accepted.
 async fn connect(to: Uri, tls: Option<Arc<ClientConfig>>) -> io::Result<TokioIo<Connected>> {
     let stream = reach(&to).await?;
     // Looked up each time: a node that is let into a closed cluster goes on over TLS.
@@ -199,7 +201,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct Connection {
     peers: Arc<Peers>,
     target: NodeId,
-    /// From openraft's membership: enough until this node has applied its first commands.
+    /// The peer's address in openraft's membership, which is used until this node has applied its first commands.
     address: String,
     retry: Duration,
 }

@@ -95,15 +95,15 @@ pub(crate) fn witnesses(replica: &Replica, config: &Config) -> Vec<Witness> {
 /// What others say of a node that comes back.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Memory {
-    /// Nobody knows better than its own store.
+    /// No other member knows more of the node than its own store does.
     Same,
-    /// It had applied the log up to this index, which its store does not reach.
+    /// The node had applied the log up to this index, which its store does not reach.
     Further(u64),
-    /// The fleet has removed it meanwhile.
+    /// The fleet has removed the node meanwhile.
     Dismissed,
-    /// Its cluster has been founded anew without it.
+    /// The node's cluster has been founded anew without it.
     Succeeded(v1::Successor),
-    /// Its store is old because another process has gone on under its identity, and does so now.
+    /// The node's store is old because another process has gone on under its identity, and still runs.
     Double,
 }
 

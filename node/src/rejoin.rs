@@ -71,7 +71,7 @@ impl Rejoin {
         Ok(rejoin)
     }
 
-    /// For a member of a cluster that goes on as another one.
+    /// Records on disk that this node is to join `successor`, the cluster that was founded anew from its own.
     pub(crate) fn follow(
         data_dir: &Path,
         identity: &Identity,

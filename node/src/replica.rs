@@ -94,7 +94,7 @@ pub(crate) struct Replica {
     pub(crate) standings: watch::Sender<Arc<Standings>>,
     /// The agents that ask.
     pub(crate) agents: Agents,
-    /// In this node's metrics.
+    /// What this node's metrics show of rollouts.
     pub(crate) rollouts_shown: metrics::Shown,
     /// This node stops, and the leader has seen that no balancer sends it anything new.
     pub(crate) let_go: watch::Sender<bool>,
@@ -144,7 +144,7 @@ impl Replica {
         Ok(Self::new(raft, of_store, config))
     }
 
-    /// For a node whose store cannot be opened: everything but Raft works on what it served last.
+    /// Starts a replica for a node whose store cannot be opened: everything but Raft works on what it served last.
     pub(crate) async fn without_store(
         served: Served,
         why: String,
@@ -239,8 +239,8 @@ impl Replica {
         tokio::time::timeout(CLOSE_TIMEOUT, store.closed()).await.context("close the store")
     }
 
-    /// For a node that stops: whether no balancer sends it new sessions of what it serves. Only a leader
-    /// knows, and no balancer that cannot be seen is counted.
+    /// Whether no balancer sends `node`, which is stopping, new sessions of what it serves. Only a leader knows, and no
+    /// balancer that cannot be seen is counted.
     pub(crate) fn is_let_go(&self, node: NodeId) -> bool {
         let balancers = self.board.observed(&self.fleet());
         let is_let_go = |app: &AppName| match observed::drained(&balancers, node, app) {
@@ -263,7 +263,7 @@ impl Replica {
         self.fleet.borrow().clone()
     }
 
-    /// By the fleet's clock: what every duration is measured with.
+    /// The current time on the fleet's clock, with which every duration is measured.
     pub(crate) fn now(&self) -> Timestamp {
         self.clock.follow(self.fleet.borrow().time);
         self.clock.now()

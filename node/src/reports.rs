@@ -155,13 +155,13 @@ impl Reports {
         latest.get(&node).is_some_and(|heard| heard.at.elapsed() <= self.silence_max)
     }
 
-    /// As it last said, its disk takes no changes.
+    /// Whether the last report of `node` said that its disk takes no changes.
     pub(crate) fn is_stuck(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         latest.get(&node).is_some_and(|heard| heard.report.disk.is_stuck)
     }
 
-    /// It is there, and takes what is decided.
+    /// Whether `node` is live and its disk takes changes.
     pub(crate) fn follows(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let follows = |heard: &Heard| heard.at.elapsed() <= self.silence_max && !heard.report.disk.is_stuck;

@@ -116,7 +116,7 @@ struct Leading {
     demands: autoscale::Demands,
     windows: Windows,
     attention: Attention,
-    /// Since when there are commands that only tidy up.
+    /// Since when commands that only tidy up have been held back; `None` = none are.
     untidy: Option<Instant>,
     /// When a part of all apps was last looked at.
     walked: Instant,

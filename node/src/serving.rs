@@ -13,12 +13,13 @@ use tracing::{info, warn};
 
 use crate::{agent::Running, replica::Replica};
 
-/// Between two writes of the file, at least.
+/// Shortest pause between two writes of the file that remembers what the node serves.
 const PAUSE: Duration = Duration::from_millis(250);
-/// And so many times what the last one took, so that thousands of apps that change all the time do not keep the disk busy.
+/// The pause after a write is at least this many times as long as the write took, so that thousands of apps that change
+/// all the time do not keep the disk busy.
 const PAUSE_FACTOR: u32 = 20;
 
-/// Cheap to clone.
+/// What the node is asked to serve, and what runs on it. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Serving {
     pub(crate) asked: watch::Sender<Served>,
@@ -26,7 +27,7 @@ pub(crate) struct Serving {
 }
 
 impl Serving {
-    /// All that was remembered has been acted on.
+    /// Whether the agent has acted on all that the node remembered at its start.
     pub(crate) fn has_begun(&self) -> bool {
         self.running.borrow().applied > 0
     }

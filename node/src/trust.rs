@@ -66,7 +66,7 @@ use crate::{
     server::error::{Refusal, status},
 };
 
-/// Between two looks at whether the certificate has to be renewed.
+/// Time between two checks of whether this node's certificate has to be renewed.
 const RENEWAL_LOOK: Duration = Duration::from_secs(60);
 
 /// Identity of this process. Like metrics and logs it belongs to the process, and a process is one node; so code that
@@ -147,14 +147,15 @@ pub(crate) fn request(config: &Config) -> anyhow::Result<v1::NodePublicKey> {
     Ok(v1::NodePublicKey { public_key: secret.public(), exchange: exchange(&secret).0 })
 }
 
-/// What `[join] token_file` has; `None`: nothing is set.
+/// Reads the token in `[join] token_file`; `None` = no file is set.
 pub(crate) fn join_token(config: &Config) -> anyhow::Result<Option<Token>> {
     let Some(path) = &config.join_token_file else { return Ok(None) };
     let read = || anyhow::Ok(std::fs::read_to_string(path)?.parse::<Token>()?);
     read().map(Some).with_context(|| format!("read the token in {}", path.display()))
 }
 
-/// The cluster has let this node in: it is closed from here on, if that is.
+/// Stores the certificate with which a closed cluster has let this node in, so that the node is closed from here on.
+/// Does nothing if the cluster is open.
 pub(crate) fn enter(config: &Config, reply: &v1::AdmitReply) -> anyhow::Result<()> {
     if reply.certificate.is_empty() {
         return Ok(());
@@ -171,7 +172,7 @@ pub(crate) fn enter(config: &Config, reply: &v1::AdmitReply) -> anyhow::Result<(
     Ok(())
 }
 
-/// Seals something that only nodes may read. `what`: what an open cluster does not keep.
+/// Seals something that only nodes may read. `what` names it in the error that an open cluster answers with.
 pub(crate) fn seal(fleet: &Fleet, content: &[u8], what: &str) -> Result<Blob, Status> {
     if fleet.trust.as_ref().is_none_or(|trust| trust.is_open) {
         return Err(status(
@@ -195,7 +196,7 @@ pub(crate) fn unseal(fleet: &Fleet, sealed: &Blob) -> anyhow::Result<Vec<u8>> {
     Ok(data_key(fleet, &identity)?.open(sealed)?)
 }
 
-/// Opens what the fleet has sealed.
+/// Unwraps the data key of the cluster, which opens what the fleet has sealed.
 fn data_key(fleet: &Fleet, identity: &Identity) -> anyhow::Result<DataKey> {
     data_key_of(fleet, &identity.secret)
 }
@@ -208,16 +209,16 @@ fn data_key_of(fleet: &Fleet, secret: &NodeSecret) -> anyhow::Result<DataKey> {
 
 /// How this node calls others.
 pub(crate) struct Calling {
-    /// `None`: in clear text.
+    /// TLS settings for calls to other nodes; `None` = calls are in clear text.
     pub(crate) tls: Option<Arc<ClientConfig>>,
-    /// The cluster is not closed yet: one that has no certificate so far is called in clear text.
+    /// Whether a node that has no certificate yet is called in clear text, because the cluster is still being closed.
     pub(crate) or_clear: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
     Clear,
-    /// Over TLS if it can be.
+    /// Calls use TLS if the other node can, and clear text otherwise.
     Either,
     Tls,
 }
@@ -241,7 +242,8 @@ pub(crate) fn calling() -> Calling {
     Calling { tls, or_clear: fleet.as_ref().is_some_and(is_open) }
 }
 
-/// Knows others by this fleet from now on, and has a certificate that holds before it speaks to them.
+/// Makes this node recognise others by the fleet of `replica`, and renews its certificate, if due, before it calls
+/// them.
 pub(crate) fn follow(replica: &Replica, config: &Config) {
     *FLEET.write().unwrap_or_else(PoisonError::into_inner) = Some(replica.fleet.clone());
     renew_if_due(&replica.fleet(), config);
@@ -271,8 +273,8 @@ pub(crate) async fn keep_fresh(replica: Arc<Replica>, config: Arc<Config>) -> an
     }
 }
 
-/// Every member can sign, so this needs neither a leader nor a connection. One that cannot now goes on with what it has:
-/// the others know it by its key.
+/// Renews this node's certificate if it is due or the authorities have changed. Every member can sign, so this needs
+/// neither a leader nor a connection. If it fails, the node goes on with what it has: the others know it by its key.
 fn renew_if_due(fleet: &Fleet, config: &Config) {
     let known = identity();
     let Some(trust) = &fleet.trust else {
@@ -322,14 +324,14 @@ fn become_nobody(config: &Config) {
     }
 }
 
-/// At two thirds of its life, so that a third is left to find out why not.
+/// Whether a certificate is due for renewal. It is at two thirds of its life, which leaves a third to mend a failure.
 fn is_due(certificate: &Blob, now: Timestamp) -> bool {
     let until = X509Certificate::from_der(&certificate.0).map_or(0, |(_, read)| seconds_until(&read));
     let left = Duration::from_secs(until.saturating_sub(now.0 / 1000));
     left < ca::NODE_LIFE / 3
 }
 
-/// When it ends, since the epoch.
+/// Time when the certificate expires, in seconds since 1970.
 fn seconds_until(certificate: &X509Certificate<'_>) -> u64 {
     u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0)
 }

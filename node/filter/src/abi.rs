@@ -40,10 +40,10 @@ impl Way {
 /// The fields of an exchange that a filter can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Map {
-    /// With `:method`, `:scheme`, `:authority` and `:path`.
+    /// The header fields of the request, with `:method`, `:scheme`, `:authority` and `:path`.
     RequestHeaders,
     RequestTrailers,
-    /// With `:status`.
+    /// The header fields of the response, with `:status`.
     ResponseHeaders,
     ResponseTrailers,
 }

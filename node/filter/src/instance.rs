@@ -44,7 +44,7 @@ struct Exports {
     tick: Export<i32, ()>,
     queue: Export<(i32, i32), ()>,
     answer: Export<(i32, i32, i32, i32, i32), ()>,
-    /// By [`Way`], as the following.
+    /// The filter's callbacks for header fields, indexed by [`Way`] like `body` and `trailers`.
     headers: [Export<(i32, i32, i32), i32>; 2],
     body: [Export<(i32, i32, i32), i32>; 2],
     trailers: [Export<(i32, i32), i32>; 2],

@@ -55,11 +55,11 @@ pub struct Setup {
 /// What becomes of the part of an exchange that a filter was told of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It goes on.
+    /// The part that the filter was told of is passed on.
     Go,
-    /// It waits until the filter says otherwise.
+    /// The part that the filter was told of is held until the filter says otherwise.
     Wait,
-    /// The client gets this instead.
+    /// The client gets this reply of the filter instead of the target's.
     Reply(Reply),
     /// The exchange is broken off.
     Close,
@@ -80,7 +80,7 @@ pub struct Reply {
 pub struct Call {
     pub id: u32,
     pub pool: String,
-    /// With `:method`, `:authority` and `:path`.
+    /// The header fields of the request, with `:method`, `:authority` and `:path`.
     pub fields: Pairs,
     pub body: Vec<u8>,
     pub timeout: Duration,
@@ -89,7 +89,7 @@ pub struct Call {
 /// What another service has answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// With `:status`. Empty: there was no answer in time.
+    /// The header fields of the answer, with `:status`; empty = there was no answer in time.
     pub fields: Pairs,
     pub body: Vec<u8>,
     pub trailers: Pairs,

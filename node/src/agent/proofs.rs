@@ -51,7 +51,8 @@ enum Kind {
 }
 
 impl Proofs {
-    /// Before the node acts on anything else that the fleet has decided: whoever hears that it has, may ask it.
+    /// Serves the proofs of the fleet's certificate orders, and opens their ports. This comes before the node acts on
+    /// anything else, because an authority may ask as soon as the node reports that it has acted.
     pub(super) async fn follow(&mut self, fleet: &Fleet, me: NodeId, proxy: &Proxy, here: &Here) {
         if !self.orders.ptr_eq(&fleet.orders) {
             self.orders = fleet.orders.clone();

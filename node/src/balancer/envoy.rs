@@ -107,7 +107,7 @@ pub(super) async fn look(settings: &Balancer, subscribers: &[Subscriber], servic
     }
 }
 
-/// For each endpoint that somebody subscribes to, what the stream has that is furthest behind.
+/// The state of each endpoint that somebody subscribes to, as the stream that is furthest behind has it.
 fn servers(subscribers: &[Subscriber], services: &[Service]) -> Vec<Server> {
     let mut servers = Vec::new();
     for service in services {

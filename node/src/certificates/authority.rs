@@ -25,7 +25,7 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Asks an authority. Every request has a connection of its own: there are ten for a certificate.
 pub(super) struct Http {
     pub(super) tls: Arc<ClientConfig>,
-    /// For how many seconds the authority wants to hear nothing more, as it said last.
+    /// How many seconds the authority last asked to be left alone (`Retry-After`); 0 = it named no time.
     pub(super) silence_seconds: Arc<AtomicU64>,
 }
 

@@ -79,7 +79,7 @@ struct Office {
     seen: (OrdMap<AppName, Arc<App>>, OrdMap<String, Arc<Certificate>>),
     wanted: BTreeMap<String, Origin>,
     lives: BTreeMap<String, Life>,
-    /// For each of `lives`: the certificate, and when its authority is asked about it.
+    /// The certificate behind each entry of `lives`, and when its authority is next asked about renewing it.
     looked: BTreeMap<String, (Arc<Certificate>, Instant)>,
 }
 

@@ -12,10 +12,10 @@ use tracing::info;
 use super::pursue::{Trouble, propose};
 use crate::{clock, replica::Replica, trust};
 
-/// Certificates hold from so long before they are made: clocks differ.
+/// How far the start of a certificate's validity is dated back, because clocks differ.
 const EARLIER: Duration = Duration::from_secs(24 * 3600);
 const ROOT_LIFE: Duration = Duration::from_secs(3650 * 24 * 3600);
-/// They are renewed without anybody noticing, so a short life costs nothing.
+/// How long the certificate of an internal host is valid. Nobody notices a renewal, so a short life costs nothing.
 const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Signs a certificate for `host`, and keeps it in the fleet.

@@ -9,13 +9,13 @@ use serde_json::Value;
 /// Apps by what they ask of certificates, so that ten thousand certificates and as many apps are matched in one pass.
 #[derive(Default)]
 pub(crate) struct Usage<'a> {
-    /// By the name of a certificate.
+    /// Apps that name a certificate, by that name.
     named: HashMap<String, Vec<&'a str>>,
-    /// By a host that is served with whatever certificate there is for it.
+    /// Apps that serve a host with whatever certificate there is for it, by that host.
     hosts: HashMap<String, Vec<&'a str>>,
-    /// By what is behind the first label of such a host.
+    /// The apps of `hosts`, by what follows the first label of the host, to match wildcard certificates.
     above: HashMap<String, Vec<&'a str>>,
-    /// For apps that serve all hosts.
+    /// Apps that serve all hosts with whatever certificates there are.
     all: Vec<&'a str>,
 }
 

@@ -18,7 +18,7 @@ pub(super) enum Source<'a> {
     Token(&'a str),
     /// Whoever has the other end of the connection.
     Direct,
-    /// Somebody who may have been made to send it, or whose request was passed on: he is nobody.
+    /// The sender may have been made to send the request, or it was passed on: the connection identifies nobody.
     Indirect,
     /// Another website.
     OtherSite,

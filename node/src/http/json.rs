@@ -146,7 +146,7 @@ fn read_message(
     Ok(message)
 }
 
-/// By its name in JSON, or in the protocol.
+/// Finds a field of a message by its name in JSON or in the protocol.
 fn field(descriptor: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
     descriptor.get_field_by_json_name(name).or_else(|| descriptor.get_field_by_name(name))
 }

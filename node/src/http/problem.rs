@@ -16,7 +16,7 @@ use crate::server::error::help_of;
 pub(super) struct Problem {
     #[serde(skip)]
     pub(super) status: u16,
-    /// As `flotilla explain` knows it; empty: it has none.
+    /// The error code for `flotilla explain`; empty = the problem has none.
     code: String,
     message: String,
     help: String,

@@ -33,7 +33,7 @@ const RETRY: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_secs(1);
 /// Programs on the way close connections on which nothing is said.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// Longest life of a stream. Its client comes back at once, and it is asked again whether he may.
+/// Longest life of a stream. Its client comes back at once, and the client's rights are checked again.
 const LIFE: Duration = Duration::from_secs(600);
 
 /// One thing to follow.

@@ -31,7 +31,7 @@ const LET_GO_TIMEOUT: Duration = Duration::from_secs(5);
 /// What became of an attempt to open the store.
 pub(super) enum StoreFound {
     Open(Box<Opened>),
-    /// It has forgotten something, and members at these addresses take the node back as a new one.
+    /// The store has forgotten something, and members at these addresses take the node back as a new one.
     Expected(OpenError, Vec<String>),
     Closed(OpenError),
 }
@@ -170,7 +170,8 @@ impl Node {
         self.take_part(replica, proposer).await
     }
 
-    /// After a task that works on the replica has ended: if the store is the reason, traffic goes on without it.
+    /// Handles the end of a task that works on the replica. If the store has failed, traffic goes on without it; any
+    /// other error is returned.
     pub(super) async fn go_on_without(&mut self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
         let Err(err) = ended else { return Ok(()) };
         let replica = self.replica.borrow().clone();

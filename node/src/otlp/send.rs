@@ -42,9 +42,9 @@ pub(super) struct Refused {
 /// Why a message was not taken.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// It may be taken later.
+    /// The receiver may take the message if it is sent again later.
     Later(String),
-    /// It never will.
+    /// The receiver will never take the message.
     Never(String),
 }
 
@@ -131,7 +131,7 @@ impl Receiver {
     }
 }
 
-/// By the codes that OTLP lets clients send again.
+/// Turns a gRPC status into a failure, by whether OTLP lets clients send again after its code.
 fn failure(status: Status) -> Failure {
     let why = format!("{:?}: {}", status.code(), status.message());
     match status.code() {

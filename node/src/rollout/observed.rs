@@ -31,7 +31,7 @@ pub(crate) struct Observed {
     pub(crate) silence_max: Duration,
     /// How long a node may be silent before it is lost, so that other nodes stand in for it. `None`: never.
     pub(crate) lost_after: Option<Duration>,
-    /// For nodes that bake: what both generations did since the node's step began.
+    /// What both generations of an app did since a node's step began, for each node that bakes.
     pub(crate) windows: BTreeMap<(AppName, NodeId), Window>,
     /// The load balancers outside the fleet, as they were last seen.
     pub(crate) balancers: Arc<Vec<ObservedBalancer>>,

@@ -1,4 +1,4 @@
-//! A request that the leader carries out for somebody: what he may change of it, and who he was, for the audit.
+//! A request that the leader carries out for a caller: what the caller may change, and who it was, for the audit.
 
 use std::{ops::Deref, sync::Arc};
 
@@ -30,12 +30,12 @@ impl Asked {
         Self { replica, who: request.extensions().get::<Who>().cloned() }
     }
 
-    /// For what is too early or too late for the audit.
+    /// The replica itself, to propose changes without naming the caller: those too early or too late for the audit.
     pub(super) fn replica(&self) -> &Replica {
         &self.replica
     }
 
-    /// As [`Replica::propose`], and it is remembered who asked for it.
+    /// Proposes a change like [`Replica::propose`]; in a closed cluster the audit records who asked for it.
     pub(super) async fn propose(
         &self,
         request: Option<RequestId>,

@@ -48,7 +48,7 @@ const LEADER_WITHIN: Duration = Duration::from_secs(1);
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// As `on_leader`, and this node answers when no leader does.
+/// Passes a call on to the leader like `on_leader`, but lets this node answer when no leader does.
 macro_rules! on_leader_or_here {
     ($self:ident, $request:ident, $method:ident) => {{
         let replica = $self.shared.replica()?;

@@ -64,7 +64,7 @@ pub(super) async fn lead(replica: &Replica, wanted: &str) -> Result<NodeId, Stat
     Ok(to)
 }
 
-/// By name, by id, or by the beginning of a name that no other node has.
+/// Finds a member by name, by id, or by the beginning of a name that no other node has.
 fn find<'a>(fleet: &'a Fleet, wanted: &str) -> Result<(NodeId, &'a Member), Status> {
     let present = || {
         let members = fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));

@@ -23,7 +23,7 @@ use crate::{
 struct Other {
     name: String,
     is_voter: bool,
-    /// Its last log index and the leader that it knows; `None`: it does not answer.
+    /// The member's last log index and the leader that it knows; `None` = the member does not answer.
     says: Option<(u64, Option<NodeId>)>,
 }
 

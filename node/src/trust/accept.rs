@@ -35,16 +35,16 @@ use super::{
 
 /// A handshake in TLS begins with this record (RFC 8446 §5.1); HTTP/2 in clear text with the `P` of its preface.
 const HANDSHAKE: u8 = 22;
-/// From accept to the end of the handshake.
+/// How long a connection may take from accept to the end of the handshake before it is closed.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that have not said yet who they are. More of them wait until they are accepted.
+/// Most connections whose callers are not identified yet. Further ones wait to be accepted.
 const BEGINNING_MAX: usize = 1_024;
 
-/// A connection whose beginning is over.
+/// A connection that is ready for calls: its handshake, if any, is over.
 pub(crate) struct Begun {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     connection: Connection,
-    /// `None`: it is known who calls.
+    /// The limited stay of a stranger; `None` = the caller is known.
     visit: Option<Visit>,
 }
 
@@ -54,7 +54,7 @@ struct Visit {
     end: Pin<Box<Sleep>>,
 }
 
-/// Connections as they get through their beginnings; one that is slow holds up no other.
+/// Accepts connections and yields each once its handshake is over; one that is slow holds up no other.
 pub(crate) fn incoming(listener: TcpListener, gate: Gate) -> impl Stream<Item = io::Result<Begun>> {
     futures_util::stream::unfold(Door { listener, gate, beginning: FuturesUnordered::new() }, Door::next)
 }

@@ -14,7 +14,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::seal::DataKey;
 
-/// Certificates hold from so long before they are made: clocks differ.
+/// How far the start of a certificate's validity is dated back, because clocks differ.
 const EARLIER: Duration = Duration::from_secs(2 * 24 * 3600);
 const AUTHORITY_LIFE: Duration = Duration::from_secs(3650 * 24 * 3600);
 pub(crate) const NODE_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -43,7 +43,7 @@ pub(crate) enum Holder<'a> {
 pub(crate) struct PublicKey(Vec<u8>);
 
 impl PublicKey {
-    /// From SubjectPublicKeyInfo.
+    /// Reads a key from SubjectPublicKeyInfo in DER; `None` unless it is an uncompressed P-256 key.
     pub(crate) fn parse(der: &[u8]) -> Option<Self> {
         let point = der.strip_prefix(&P256)?;
         (point.len() == POINT_BYTES && point[0] == 4).then(|| Self(point.to_vec()))
@@ -73,7 +73,7 @@ pub(crate) fn found(cluster: &ClusterId, data_key: &DataKey, now: Timestamp) -> 
     })
 }
 
-/// Makes the one that follows: `before` says that it is right.
+/// Makes the next authority of a cluster, cross-signed by the previous authority `before`.
 pub(crate) fn succeed(
     cluster: &ClusterId,
     data_key: &DataKey,
@@ -90,7 +90,7 @@ pub(crate) fn succeed(
 }
 
 impl Signer {
-    /// The one that signs now.
+    /// Opens the newest authority of the cluster, which is the one that signs.
     pub(crate) fn of(trust: &Trust, data_key: &DataKey) -> anyhow::Result<Self> {
         let newest = trust.authorities.last().context("the cluster has no authority")?;
         let key = data_key.open(&newest.key).context("open the key of the authority")?;
@@ -102,7 +102,7 @@ impl Signer {
         Ok(Self { issuer: Issuer::new(authority(name.context("the authority has no name")?), key) })
     }
 
-    /// X.509, DER.
+    /// Signs a certificate for the key of `holder`, and returns it as X.509 in DER.
     pub(crate) fn sign(
         &self,
         holder: Holder<'_>,

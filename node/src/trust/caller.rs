@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Standing, standing_in};
 
-/// How somebody reached the cluster port, and what he showed.
+/// Where a connection to the cluster port comes from, and what the caller showed.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(super) remote: SocketAddr,
@@ -28,14 +28,14 @@ impl Connection {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shown {
-    /// That the key is his is proven.
+    /// The caller showed a certificate, and has proven to own its key.
     Certificate {
         key: KeyDigest,
-        /// An authority of the cluster has signed it for a node, and it has not expired.
+        /// Whether an authority of the cluster has signed the certificate for a node, and it has not expired.
         is_node: bool,
         until: Timestamp,
     },
-    /// No certificate. `owner`: the user of this machine who has the other end, where it is on this machine.
+    /// The caller showed no certificate. `owner` is the caller's uid, if the call comes from this machine.
     Nothing { owner: Option<u32> },
 }
 
@@ -44,12 +44,12 @@ pub(super) enum Shown {
 pub(crate) struct Who {
     pub(crate) caller: Caller,
     pub(crate) from: IpAddr,
-    /// He calls from the machine of the node.
+    /// Whether the call comes from the machine of the node.
     pub(crate) is_here: bool,
     pub(crate) key: Option<KeyDigest>,
 }
 
-/// For people who look back.
+/// Names the caller for the audit and for logs: `ann from 10.0.0.9`.
 impl fmt::Display for Who {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.caller {
@@ -69,11 +69,11 @@ impl fmt::Display for Who {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Caller {
-    /// The cluster is open, or there is none yet: nobody is asked who he is.
+    /// Any caller while the cluster is open or there is none yet: callers are not identified.
     Anyone,
-    /// Root or the user of the node, on the node's own machine: who could read its key as well.
+    /// Root or the user of the node, by uid, on the node's own machine. Both could read the node's key anyway.
     Machine(u32),
-    /// `None`: a member that this node has not heard of yet.
+    /// A member of the cluster; `None` = one that this node has not heard of yet.
     Node(Option<NodeId>),
     User {
         name: String,
@@ -83,12 +83,12 @@ pub(crate) enum Caller {
     Returning(NodeId),
     /// A node that was taken out.
     Left(NodeId),
-    /// Somebody else, and what he lacks.
+    /// A caller who is not recognised, with the reason.
     Nobody(Lack),
 }
 
 impl Caller {
-    /// The role whose calls he may make; `None`: of no user's.
+    /// The role whose calls the caller may make; `None` = the caller has no role.
     pub(crate) fn role(&self) -> Option<Role> {
         match self {
             Self::Anyone | Self::Machine(_) | Self::Node(_) => Some(Role::Admin),
@@ -101,30 +101,30 @@ impl Caller {
 /// What keeps somebody out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Lack {
-    /// He showed no certificate.
+    /// The caller showed no certificate.
     Certificate,
-    /// He showed none, and is another user of this machine.
+    /// The caller showed no certificate, and is the local user with this uid: neither root nor the node's user.
     Ownership(u32),
-    /// The cluster does not know his key: it is of another one, or was taken away.
+    /// The cluster does not know the caller's key: it belongs to another cluster, or was removed.
     KnownKey,
-    /// His certificate has expired.
+    /// The caller's certificate has expired.
     Time,
-    /// Nothing, perhaps: this node is about to learn whom the cluster knows.
+    /// This node has yet to learn whom the cluster knows; the caller may lack nothing.
     Fleet,
-    /// He came over HTTP, without a token.
+    /// The caller came over HTTP without a token.
     Token,
-    /// He came over HTTP from another machine to an open cluster, which has no users.
+    /// The caller came over HTTP from another machine to an open cluster, which has no users.
     Presence,
 }
 
-/// Certificates end by the time of day, and invitations by the fleet's clock.
+/// The current time on both clocks: certificates end by the time of day, and invitations by the fleet's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Now {
     pub(super) day: Timestamp,
     pub(super) fleet: Timestamp,
 }
 
-/// PURE. `fleet`: `None` while this node has none.
+/// Decides who is at the other end of a connection. `fleet` is `None` while this node has none. PURE.
 pub(super) fn judge(connection: &Connection, is_closed: bool, fleet: Option<&Fleet>, now: Now) -> Caller {
     let own_user = rustix::process::geteuid().as_raw();
     if !is_closed {

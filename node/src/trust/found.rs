@@ -17,14 +17,15 @@ use super::{
 };
 use crate::{clock, config::Config, replica::FIRST_NODE};
 
-/// What the first node of a closed cluster will write as its first command: it may end before it has.
+/// File with what the first node of a closed cluster will write as its first command, in case it ends before that.
 const FOUNDING_FILE: &str = "founding.json";
 /// The user that a cluster begins with.
 const FIRST_USER: &str = "admin";
 
 /// The user who makes a closed cluster, and how long the nodes that its first node names may join.
 pub(crate) struct Founder {
-    /// SubjectPublicKeyInfo of the one who asked; `None`: it needs no certificate, for it is on this machine.
+    /// Public key of the founder (SubjectPublicKeyInfo); `None` = the founder is on this machine and needs no
+    /// certificate.
     pub(crate) key: Option<Vec<u8>>,
     pub(crate) join_window: Duration,
 }
@@ -93,7 +94,7 @@ pub(crate) fn found(config: &Config, cluster: &ClusterId, founder: &Founder) -> 
     Ok(founded)
 }
 
-/// What the first command of the cluster has to say; `None`: it is open.
+/// Reads the keys, users and invitations for the first command of the cluster; `None` = the cluster is open.
 pub(crate) fn founding(config: &Config) -> anyhow::Result<Option<Trust>> {
     let text = identity::read(&config.data_dir, FOUNDING_FILE)?;
     text.map(|text| serde_json::from_slice(&text).context("read what the cluster begins with")).transpose()

@@ -1,4 +1,4 @@
-//! Where it is decided whether a call may go on: in front of all services, by who calls and what he calls.
+//! Decides in front of all services whether a call may go on, by who calls and what is called.
 
 use std::{
     net::IpAddr,
@@ -33,7 +33,7 @@ use crate::{
 const CALLER: &str = "flotilla-caller";
 /// Calls of one address per second that strangers may make: to be let in, or to get a certificate.
 static CALLS: Rate = Rate::new(20);
-/// Size of such a call, in bytes. A node with a hundred labels has a few KiB.
+/// Largest call of a stranger, in bytes. That of a node with a hundred labels has a few KiB.
 const CALL_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone)]
@@ -90,7 +90,7 @@ fn note<E>(method: Option<Method>) -> Note<E> {
 }
 
 impl Gate {
-    /// Whether somebody is there who may do more than ask to be let in.
+    /// Whether the caller on this connection may do more than ask to be let in.
     pub(super) fn knows(&self, connection: &Connection) -> bool {
         match self.judge(connection) {
             Caller::Anyone
@@ -113,7 +113,7 @@ impl Gate {
         Now { day: clock::now(), fleet }
     }
 
-    /// Leaves who it is in the request.
+    /// Refuses a call that its caller may not make; otherwise stores the caller in the extensions of the request.
     fn check(&self, request: &mut Request<Body>) -> Result<(), Box<Status>> {
         let who = match request.extensions_mut().remove::<Judged>() {
             Some(Judged(who)) => who,
@@ -129,7 +129,7 @@ impl Gate {
         Ok(())
     }
 
-    /// By the connection, and by what another node says of who asked first.
+    /// Identifies the caller by the connection or, if another node passes the call on, by whom that node names.
     fn identify(&self, request: &mut Request<Body>) -> Result<Who, Box<Status>> {
         let connection = request.extensions().get::<Connection>().cloned();
         let connection =
@@ -160,7 +160,7 @@ impl Gate {
     }
 }
 
-/// Strangers may call, but not much.
+/// Limits the rate and the size of a stranger's calls.
 fn bound(request: &mut Request<Body>, from: IpAddr) -> Result<(), Box<Status>> {
     if CALLS.is_used_up(from) {
         return Err(Box::new(status(
@@ -185,13 +185,13 @@ fn read(told: &HeaderValue) -> Option<Who> {
     serde_json::from_slice(told.as_bytes()).ok()
 }
 
-/// What another node may say of who asked first.
+/// Parses the metadata in which another node names the first caller, and drops the result; for fuzzing.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn read_caller(bytes: &[u8]) {
     drop(HeaderValue::from_bytes(bytes).map(|told| read(&told)));
 }
 
-/// Tells the node that this request goes to for whom it is.
+/// Names the first caller in the metadata of a request that is passed on to another node.
 pub(crate) fn pass_on<T>(request: &mut tonic::Request<T>) {
     let told = request.extensions().get::<Who>().and_then(|who| serde_json::to_string(who).ok());
     if let Some(told) = told.and_then(|told| AsciiMetadataValue::try_from(told).ok()) {
@@ -199,7 +199,7 @@ pub(crate) fn pass_on<T>(request: &mut tonic::Request<T>) {
     }
 }
 
-/// The whole of it in one sentence, because most programs show nothing else: what is missing, and who can give it.
+/// Words a refusal: what is missing, and who can give it. All is in one sentence, as most programs show nothing else.
 fn refuse(cluster: &str, denied: Denied) -> Status {
     use tonic::Code::{PermissionDenied, Unauthenticated};
     const KNOWN: &str = "`flotilla cluster user add` gives a token, and `flotilla context add` gets the certificate for it; on \

@@ -25,7 +25,7 @@ use crate::{
 
 /// How long a node may take to come back as another one.
 const RETURN_WITHIN: Duration = Duration::from_secs(24 * 3600);
-/// A name that is not answered for invites nobody.
+/// How long the lookup of an invited host name may take. A name that is not resolved in time invites nobody.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a node comes in.
@@ -34,7 +34,7 @@ pub(crate) struct Admission {
     key: Option<PublicKey>,
 }
 
-/// The change that makes `member` one, in an open cluster or a closed one. `who`: the node that asks.
+/// Prepares the change that adds `member` to an open or a closed cluster. `who` is the node that asks.
 pub(crate) async fn admission(
     replica: &Replica,
     member: Member,
@@ -75,7 +75,7 @@ pub(crate) async fn admission(
     Ok(Admission { change: Change::AdmitMember { member, key, invitation }, key: Some(public) })
 }
 
-/// By which invitation somebody comes; `None`: he needs none.
+/// Finds the name of the invitation that lets a node in; `None` = the caller needs none. Fails if none fits.
 async fn invitation(
     replica: &Replica,
     fleet: &Fleet,
@@ -157,7 +157,7 @@ impl Admission {
     }
 }
 
-/// A node takes itself out to come back as another one: it keeps its key, and by that it is let in again.
+/// Invites the key of a node that removes itself, so that it can come back as a new member.
 pub(crate) async fn come_back(replica: &Replica, who: Option<&Who>, removed: NodeId) -> Result<(), Status> {
     let Some(Who { caller: Caller::Node(Some(node)), key: Some(key), .. }) = who else { return Ok(()) };
     if *node != removed {

@@ -36,27 +36,27 @@ pub(crate) struct NodeSecret {
 /// What the cluster gave this node for its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Certificates {
-    /// X.509, DER, as all of them.
+    /// The certificate of this node (X.509, DER).
     pub(crate) own: Blob,
-    /// The certificates of the authorities that sign for nodes and users of the cluster.
+    /// The certificates of the authorities that sign for nodes and users of the cluster (X.509, DER).
     pub(crate) authorities: Vec<Blob>,
-    /// The newest of them, as the one before it has signed it; empty: there is none before it.
+    /// The certificate of the newest authority as the previous one signed it (X.509, DER); empty = there was none.
     #[serde(default)]
     pub(crate) cross: Blob,
 }
 
-/// All of it, ready for connections.
+/// The key and the certificates of this node, with the TLS settings that are made from them.
 pub(crate) struct Identity {
     pub(crate) secret: Arc<NodeSecret>,
     pub(crate) certificates: Certificates,
-    /// Whoever calls is let in as far as the gate, which says what he lacks.
+    /// TLS settings of the cluster port. They let every caller in as far as the gate, which says what is missing.
     pub(crate) server: Arc<ServerConfig>,
-    /// Connects to members alone.
+    /// TLS settings for calls to other nodes. They accept only members.
     pub(crate) client: Arc<ClientConfig>,
 }
 
 impl NodeSecret {
-    /// Made when it is first asked for, and the same ever after.
+    /// Reads the key of this node from its data directory, or makes and stores it on first use.
     pub(crate) fn of(data_dir: &Path) -> anyhow::Result<Self> {
         if let Some(secret) = Self::read(data_dir)? {
             return Ok(secret);
@@ -74,7 +74,7 @@ impl NodeSecret {
         Ok(Some(Self { key }))
     }
 
-    /// SubjectPublicKeyInfo.
+    /// The public half of this node's key, as SubjectPublicKeyInfo in DER.
     pub(crate) fn public(&self) -> Vec<u8> {
         self.key.subject_public_key_info()
     }
@@ -83,12 +83,12 @@ impl NodeSecret {
         digest(&self.public())
     }
 
-    /// What is wrapped for this node is opened with this. It follows from the key, so there is one file to guard.
+    /// The key that opens what is wrapped for this node. It is derived from the node's key: there is one file to guard.
     pub(crate) fn exchange(&self) -> SecretKey {
         SecretKey::from_bytes(self.derived(b"flotilla exchange key\0"))
     }
 
-    /// A secret for one purpose.
+    /// Derives a secret for one purpose from the key of this node.
     pub(super) fn derived(&self, purpose: &[u8]) -> [u8; 32] {
         let mut hash = Sha256::new();
         hash.update(purpose);
@@ -128,7 +128,7 @@ impl Identity {
         Ok(Self { secret, certificates, server: Arc::new(server), client: Arc::new(client) })
     }
 
-    /// `None`: this node has none yet, so it belongs to no closed cluster.
+    /// Reads this node's identity; `None` = it has no certificate, so it belongs to no closed cluster.
     pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(text) = read(data_dir, CERTIFICATES_FILE)? else { return Ok(None) };
         let certificates = serde_json::from_slice(&text).with_context(|| {
@@ -140,7 +140,7 @@ impl Identity {
         Self::new(Arc::new(secret), certificates).map(Some)
     }
 
-    /// The key stays: it is the node's, whatever cluster it is in.
+    /// Removes the certificates of this node. The key stays: it is the node's, whatever cluster the node is in.
     pub(crate) fn forget(data_dir: &Path) -> anyhow::Result<()> {
         let path = path(data_dir, CERTIFICATES_FILE);
         match fs::remove_file(&path) {
@@ -169,7 +169,7 @@ pub(super) fn read(data_dir: &Path, file: &str) -> anyhow::Result<Option<Vec<u8>
     }
 }
 
-/// Whole or not at all, for this user alone.
+/// Writes a file in the trust directory, whole or not at all, that only the node's user can read.
 pub(super) fn write(data_dir: &Path, file: &str, bytes: &[u8]) -> anyhow::Result<()> {
     let path = path(data_dir, file);
     let new = path.with_extension("new");

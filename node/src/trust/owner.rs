@@ -33,7 +33,7 @@ pub(super) async fn owner(local: SocketAddr, remote: SocketAddr) -> Option<u32> 
     tokio::task::spawn_blocking(move || look_up(remote, local)).await.ok().flatten()
 }
 
-/// An IPv4 connection to a socket of both families is one of IPv4.
+/// Turns an IPv4-mapped address, as a socket of both families reports it, into an IPv4 address.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -53,7 +53,7 @@ fn ask(own: SocketAddr, other: SocketAddr) -> io::Result<Option<u32>> {
     read_answer(&answer[..length])
 }
 
-/// PURE.
+/// Builds the netlink request for the socket at `own` that is connected to `other`. PURE.
 fn question(own: SocketAddr, other: SocketAddr) -> Vec<u8> {
     let family = if own.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let mut question = Vec::with_capacity(QUESTION);
@@ -107,8 +107,8 @@ fn look_up(own: SocketAddr, other: SocketAddr) -> Option<u32> {
     })
 }
 
-/// From a line of `/proc/net/tcp` (proc(5)): the owner of the socket at `own` that is connected to `other`. One that has been
-/// closed belongs to nobody any more, though the table says 0.
+/// Reads the uid from a line of `/proc/net/tcp` (proc(5)), if the line is about the socket at `own` that is connected
+/// to `other`. A socket that has been closed belongs to nobody any more, though the table says 0.
 fn owner_in(line: &str, own: SocketAddr, other: SocketAddr) -> Option<u32> {
     const ESTABLISHED: &str = "01";
     let mut fields = line.split_ascii_whitespace().skip(1);
@@ -121,7 +121,7 @@ fn owner_in(line: &str, own: SocketAddr, other: SocketAddr) -> Option<u32> {
     (inode != "0").then_some(owner)
 }
 
-/// `0100007F:1CE8`: the address in words of the machine's byte order, the port in hexadecimal.
+/// Parses `0100007F:1CE8`: the address in words of the machine's byte order, the port in hexadecimal.
 fn read_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;

@@ -16,7 +16,7 @@ use crate::{replica::Replica, server::error::Refusal};
 /// Notes per second about the callers of one address: each of them costs a log entry.
 static NOTES: Rate = Rate::new(2);
 
-/// Tells the leader, and returns before it knows.
+/// Reports a refused change to the leader for the audit, without waiting for the answer.
 #[allow(clippy::disallowed_methods, reason = "the task is one call with a deadline, and nobody waits for it")]
 pub(crate) fn note_refusal(replica: &Arc<Replica>, who: &Who, what: String, why: String) {
     if replica.fleet().trust.is_none() || NOTES.is_used_up(who.from) {
@@ -43,7 +43,7 @@ async fn tell(replica: &Replica, who: String, what: String, why: String) -> Resu
     }
 }
 
-/// On the leader.
+/// Writes a refused change to the log, for the audit. Only the leader can do this.
 pub(crate) async fn write(replica: &Replica, who: String, what: String, why: String) -> Result<(), Refusal> {
     let change = Box::new(Change::Trust(TrustChange::Refused { what, why }));
     // Its answer is the refusal.

@@ -7,17 +7,18 @@ use super::caller::{Caller, Lack};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Need {
-    /// Its service looks itself at who comes.
+    /// Anybody may make the call; its service checks the caller where that is needed.
     Nothing,
-    /// A user's role, at least.
+    /// The caller must have at least this role.
     Role(Role),
-    /// What members say to each other.
+    /// The call is one that members make to each other.
     Member,
-    /// A member, or one that is to hear that it is none any more.
+    /// The call is for members, and for former members, which have to hear that they were removed.
     Acquaintance,
 }
 
-/// Health is for load balancers, which have no certificate, and what the protocol looks like for whoever may use it.
+/// What the call at `path` needs. Health checks need nothing, because load balancers have no certificate; reflection is
+/// for whoever may use the protocol.
 pub(super) fn need_at(path: &str) -> Need {
     let service = path.rsplit_once('/').map(|(service, _)| service);
     match (Method::at(path), service) {
@@ -109,7 +110,7 @@ pub(super) fn need(method: Method) -> Need {
     }
 }
 
-/// Why somebody may not.
+/// Why a caller may not make a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Denied {
     Unknown(Lack),
@@ -117,7 +118,7 @@ pub(super) enum Denied {
     Removed,
 }
 
-/// PURE.
+/// Checks that `caller` has what a call needs. PURE.
 pub(super) fn check(caller: &Caller, need: Need) -> Result<(), Denied> {
     match (caller, need) {
         (_, Need::Nothing) | (Caller::Anyone | Caller::Machine(_) | Caller::Node(_), _) => Ok(()),

@@ -12,12 +12,12 @@ use flotilla_raft_store::Blob;
 
 const NONCE_BYTES: usize = 24;
 
-/// Opens what is sealed in a cluster.
+/// The key that seals and opens the secrets of a cluster, with the keys before it.
 #[derive(Clone)]
 pub(crate) struct DataKey {
-    /// Seals.
+    /// The current key, which seals everything new.
     newest: [u8; 32],
-    /// Those before it, the newest first. What they sealed is still there.
+    /// Earlier keys, the newest first. They are kept to open what they sealed.
     former: Vec<[u8; 32]>,
 }
 
@@ -30,12 +30,12 @@ impl DataKey {
         Self { newest: rand::random(), former: Vec::new() }
     }
 
-    /// How many the cluster had before it.
+    /// How many data keys the cluster had before this one.
     pub(crate) fn number(&self) -> usize {
         self.former.len()
     }
 
-    /// Makes the one that follows, and returns with it what the cluster keeps of this one.
+    /// Makes the next data key, and returns it together with this key sealed by it, which the cluster keeps.
     pub(crate) fn succeed(&self) -> (Self, Blob) {
         let former = std::iter::once(&self.newest).chain(&self.former).copied().collect();
         let next = Self { newest: rand::random(), former };
@@ -43,13 +43,14 @@ impl DataKey {
         (next, before)
     }
 
-    /// For the node that has the secret half of `exchange`.
+    /// Encrypts the current key for the node that has the secret half of `exchange`.
     pub(crate) fn wrap(&self, exchange: &Blob) -> Result<Blob, NotOurs> {
         let to = PublicKey::from_slice(&exchange.0).map_err(|_| NotOurs)?;
         to.seal(&mut OsRng, &self.newest).map(Blob).map_err(|_| NotOurs)
     }
 
-    /// `before`: the keys that the cluster had before, the oldest first, each sealed with the one after it.
+    /// Decrypts a data key that was wrapped for `secret`. `before` has the earlier keys of the cluster, the oldest
+    /// first, each sealed with the one after it.
     pub(crate) fn unwrap(wrapped: &Blob, before: &[Blob], secret: &SecretKey) -> Result<Self, NotOurs> {
         let read = |bytes: Vec<u8>| <[u8; 32]>::try_from(bytes).map_err(|_| NotOurs);
         let newest = read(secret.unseal(&wrapped.0).map_err(|_| NotOurs)?)?;

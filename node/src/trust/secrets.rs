@@ -25,17 +25,17 @@ use crate::{
 };
 
 const DIRECTORY: &str = "secrets";
-/// No secret has a name with an `@`.
+/// Subdirectory for certificates. It cannot clash with a secret, whose name never has an `@`.
 const CERTIFICATES: &str = "@certificates";
-/// How specs name one.
+/// Prefix with which specs name a secret.
 pub(crate) const PREFIX: &str = "secret:";
-/// A chain with its key has a few KiB, a list of passwords rarely more.
+/// Largest secret, in bytes. A chain with its key has a few KiB, a list of passwords rarely more.
 const SECRET_BYTES_MAX: usize = 256 << 10;
 
 /// What has been opened, and what it was opened from.
 #[derive(Default)]
 struct Opened {
-    /// What ended processes have left is gone.
+    /// Whether the directories that ended processes left behind have been removed.
     is_tidy: bool,
     trust: Option<Arc<Trust>>,
     certificates: OrdMap<String, Arc<Certificate>>,
@@ -57,7 +57,7 @@ pub(crate) fn certificates_in(secrets: &Path) -> PathBuf {
     secrets.join(CERTIFICATES)
 }
 
-/// What ended processes have left leads nowhere.
+/// Removes the directories that ended processes left behind, whose links lead nowhere.
 fn tidy(directory: &Path) {
     let all = directory.parent().and_then(|all| fs::read_dir(all).ok());
     for other in all.into_iter().flatten().flatten() {
@@ -67,7 +67,8 @@ fn tidy(directory: &Path) {
     }
 }
 
-/// Before a node acts on what the fleet has decided: the secrets and certificates that this speaks of are there.
+/// Makes the secrets and certificates of the fleet readable in `directory`. A node calls this before it acts on what
+/// the fleet has decided, which may name them.
 pub(crate) fn open_secrets(fleet: &Fleet, directory: &Path) {
     let Some(trust) = &fleet.trust else { return };
     let mut guard = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -164,7 +165,7 @@ pub(crate) fn put_secret(replica: &Replica, request: v1::PutSecretRequest) -> Re
     Ok(Change::Trust(TrustChange::PutSecret { name, sealed }))
 }
 
-/// One that an app uses stays: its nodes could not start again without it.
+/// Prepares the removal of a secret. Fails if an app uses it: the app's nodes could not start again without it.
 pub(crate) fn remove_secret(replica: &Replica, name: String) -> Result<Change, Status> {
     let fleet = replica.fleet();
     closed(fleet.trust.as_deref())?;
@@ -190,7 +191,7 @@ fn invalid(why: &str) -> Status {
     status(tonic::Code::InvalidArgument, why, "E0612", "see `flotilla secret put --help`")
 }
 
-/// Secrets that a spec names and nobody has put. `json`: its canonical form.
+/// Fails if a spec names a secret that the fleet does not have. `json` is the canonical form of the spec.
 pub(crate) fn check_secrets(fleet: &Fleet, json: &[u8]) -> Result<(), Status> {
     let none = BTreeMap::new();
     let known = fleet.trust.as_ref().map_or(&none, |trust| &trust.secrets);

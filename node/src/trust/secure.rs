@@ -1,8 +1,9 @@
 //! How an open cluster is closed while it serves.
 //!
-//! First the fleet gets an authority, and each node makes itself a certificate; from then on nodes call each other over TLS
-//! where they can, and still ask nobody who he is. Once all of them are reached so, they do it always. Once all of them know
-//! that, no connection in clear text is left between them, and the cluster is closed. Until then it can be called off.
+//! First the fleet gets an authority, and each node makes itself a certificate; from then on nodes call each other over
+//! TLS where they can, and still refuse no caller. Once all of them are reached over TLS, they always use it. Once all
+//! of them know that, no connection in clear text is left between them, and the cluster is closed. Until then the
+//! closing can be called off.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -120,7 +121,7 @@ pub(crate) async fn unreached(replica: &Replica) -> Result<Vec<String>, Status> 
     Ok(join_all(tried).await.into_iter().flatten().collect())
 }
 
-/// Members that do not know yet what this one knows, after a while.
+/// Waits a while for all members to apply the log as far as this node, and returns a line for each that has not.
 pub(crate) async fn untold(replica: &Replica) -> Vec<String> {
     let known = replica.fleet().index;
     let deadline = Instant::now() + ANSWER_WITHIN;
@@ -137,7 +138,7 @@ pub(crate) async fn untold(replica: &Replica) -> Vec<String> {
     }
 }
 
-/// Calls it off.
+/// Prepares the change that calls the closing of the cluster off. Fails unless the cluster is being closed.
 pub(crate) fn reopen(replica: &Replica) -> Result<Change, Status> {
     match &replica.fleet().trust {
         Some(trust) if trust.is_open => Ok(Change::Trust(TrustChange::Reopen)),

@@ -9,16 +9,16 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Connections of one address that have not said yet who is there. The newest of more are closed: whoever opens many keeps nobody
-/// else out.
+/// Most connections of one address whose callers are not identified yet. Further ones are closed, so whoever opens many
+/// keeps nobody else out.
 const BEGINNING_MAX: usize = 32;
-/// Connections of one address whose callers have said so, and are not known. The newest of more are closed.
+/// Most connections of one address whose callers have turned out to be strangers. Further ones are closed.
 const STAYING_MAX: usize = 32;
-/// The same of all addresses. Members and users find room nevertheless.
+/// Most connections of strangers from all addresses together. Members and users do not count against it.
 const STRANGERS_MAX: usize = 1_024;
 /// How long a connection of a stranger lasts: long enough to be let in.
 pub(super) const STAY: Duration = Duration::from_secs(60);
-/// Addresses that are told apart within one second. The others share one count.
+/// Most addresses that are counted apart within one second. The others share one count.
 const SOURCES_MAX: usize = 4_096;
 
 /// Number of connections at one stage.
@@ -39,12 +39,12 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// `None`: the address has too many connections.
+    /// Takes a place for a new connection; `None` = its address has too many connections.
     pub(super) fn to_begin(from: IpAddr) -> Option<Self> {
         Self::take(source(from), &BEGINNING, (BEGINNING_MAX, usize::MAX))
     }
 
-    /// For a caller who is not known. `None`: there are too many of them.
+    /// Takes a place for a caller who has turned out to be a stranger; `None` = there are too many strangers.
     pub(super) fn to_stay(&self) -> Option<Self> {
         Self::take(self.source, &STAYING, (STAYING_MAX, STRANGERS_MAX))
     }
@@ -113,7 +113,7 @@ impl Rate {
     }
 }
 
-/// Whoever has one IPv6 address has all of its /64 (RFC 4291 §2.5.4).
+/// The address under which a caller is counted. Whoever has one IPv6 address has all of its /64 (RFC 4291 §2.5.4).
 fn source(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),

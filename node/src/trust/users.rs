@@ -24,18 +24,18 @@ use crate::{
     server::error::{Refusal, status},
 };
 
-/// No token holds for longer.
+/// Longest life of a token. A longer one that is asked for is cut to this.
 const TOKEN_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Wrong tokens of one address that a node hears before it listens to none from there for the rest of the second.
 static WRONG: Rate = Rate::new(10);
 
-/// The secret and the invitation that knows it.
+/// A new token, and the change that adds its invitation to the fleet.
 pub(crate) struct Issued {
     pub(crate) token: String,
     pub(crate) change: Change,
 }
 
-/// `user`: for one that gets a certificate; else for nodes.
+/// Makes a token with which `user` gets a certificate or, if that is `None`, with which nodes join.
 pub(crate) fn issue(
     replica: &Replica,
     user: Option<&str>,
@@ -125,7 +125,8 @@ pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Stat
     Ok(open.map(one).collect())
 }
 
-/// By which invitation somebody comes who tells this secret. Guesses are slowed down: there are more of them than tokens.
+/// Finds the name of the open invitation that a secret belongs to. Wrong secrets are limited per address, to slow
+/// guessing down.
 pub(super) fn invitation_of(
     trust: &Trust,
     (secret, from): (&[u8], IpAddr),
@@ -157,7 +158,7 @@ pub(super) fn invitation_of(
 pub(crate) struct Enrolment {
     user: String,
     key: PublicKey,
-    /// `None`: the fleet knows the key already.
+    /// The change that adds the user's key; `None` = the fleet knows the key already.
     pub(crate) change: Option<Change>,
 }
 

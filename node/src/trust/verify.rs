@@ -1,7 +1,7 @@
-//! Whom this node believes to be who he says.
+//! How this node checks the certificates of others in a TLS handshake.
 //!
-//! A caller may show any certificate, or none: that the key is his is proven here, and what it is good for is judged
-//! per request, where the answer can say what is missing. A member that is called must be one.
+//! A caller may show any certificate, or none. The handshake proves that the caller owns the key; what the key is good
+//! for is judged per request, where the answer can say what is missing. A node that is called must be a member.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// For callers.
+/// Verifier for callers of this node: it accepts any readable certificate, or none.
 #[derive(Debug)]
 pub(super) struct Anybody {
     /// The authorities that count here, so that a client with several certificates takes the right one.
@@ -87,7 +87,7 @@ impl ClientCertVerifier for Anybody {
     }
 }
 
-/// For members that are called.
+/// Verifier for the nodes that this node calls: it accepts only members of the cluster.
 #[derive(Debug)]
 pub(super) struct Members {
     signed: Arc<WebPkiServerVerifier>,
@@ -116,8 +116,8 @@ impl Members {
 }
 
 impl ServerCertVerifier for Members {
-    /// By its key, whatever its certificate says: a cluster that was off for a month finds itself again. One that the
-    /// fleet has not heard of yet must be signed for.
+    /// Accepts a member by its key, whatever its certificate says, so that a cluster that was off for a month finds
+    /// itself again. A node that the fleet has not heard of yet needs a valid certificate of the cluster.
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -1,7 +1,7 @@
 //! Who sends a request of the HTTP API.
 //!
-//! A caller shows the token of a user, or calls from the machine of the node: then the kernel says who he is. An open cluster
-//! has no users, so nobody can be known from elsewhere, and whoever reaches this port may not do what port 7400 lets him.
+//! A caller shows the token of a user, or calls from the machine of the node, where the kernel says who calls. An open
+//! cluster has no users, so nobody can be known from elsewhere, and this port does not allow what port 7400 does.
 
 use std::net::SocketAddr;
 
@@ -17,7 +17,7 @@ use super::{
     users::{closed, invitation_of},
 };
 
-/// Name in the audit of who is shown things because `[admin] public` says so.
+/// Name in the audit for callers who may look only because `[admin] public` says so.
 const ANYBODY: &str = "anybody";
 
 /// A request that has come over HTTP.
@@ -25,14 +25,14 @@ pub(crate) struct Visit<'a> {
     /// Address of the node that the request reached.
     pub(crate) local: SocketAddr,
     pub(crate) remote: SocketAddr,
-    /// What `Authorization: Bearer` has.
+    /// The token in `Authorization: Bearer`; `None` = the request has none.
     pub(crate) token: Option<&'a str>,
     /// No other program has passed the request on, and no other website can have caused it: who has the other end of the
     /// connection means it.
     pub(crate) is_direct: bool,
 }
 
-/// It is known who makes this call. Only this node itself can put it into a request.
+/// The caller of a request, already identified. Only this node itself can put this into a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Judged(pub(crate) Who);
 
@@ -61,7 +61,7 @@ impl Gate {
     }
 }
 
-/// PURE. `owner`: the user of this machine who calls.
+/// Decides who a caller without a token is. `owner` is the caller's uid on this machine, if known. PURE.
 fn caller(is_closed: bool, owner: Option<u32>, is_here: bool, is_public: bool) -> Caller {
     let is_own = |user: &u32| *user == 0 || *user == rustix::process::geteuid().as_raw();
     match owner.filter(is_own) {

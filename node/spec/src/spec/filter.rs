@@ -27,9 +27,9 @@ pub struct Filter {
 /// Where the code of a filter is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wasm {
-    /// In a file beside the spec. Only files have that: a parsed spec names the module by its digest.
+    /// The code is in a file beside the spec. Only spec files say this: a parsed spec names the module by its digest.
     File(String),
-    /// With the fleet, which keeps modules by their digests.
+    /// The code is a module that the fleet keeps under this digest.
     Module(ModuleDigest),
 }
 
@@ -37,10 +37,10 @@ pub enum Wasm {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FilterFailure {
-    /// They are answered with 500.
+    /// Requests whose filter fails are answered with 500.
     #[default]
     Closed,
-    /// They go on without the filter.
+    /// Requests whose filter fails go on without it.
     Open,
 }
 

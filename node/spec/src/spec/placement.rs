@@ -21,7 +21,8 @@ pub struct Placement {
     pub autoscale: Option<Autoscale>,
 }
 
-/// As many replicas as the load needs. If several targets are set, the one that needs the most replicas decides.
+/// Settings that let the number of replicas follow the load. If several targets are set, the one that needs the most
+/// replicas decides.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Autoscale {

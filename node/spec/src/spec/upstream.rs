@@ -30,8 +30,8 @@ pub struct UpstreamOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpstreamProtocol {
-    /// With TLS, the version that is negotiated. Without it, HTTP/2 for gRPC and HTTP/1.1 for everything else. Protocol
-    /// upgrades (WebSockets) always use HTTP/1.1.
+    /// The version of HTTP is negotiated if there is TLS. Without TLS it is HTTP/2 for gRPC and HTTP/1.1 for everything
+    /// else. Protocol upgrades (WebSockets) always use HTTP/1.1.
     #[default]
     Auto,
     Http1,

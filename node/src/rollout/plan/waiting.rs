@@ -29,7 +29,7 @@ pub(crate) enum Why {
     OtherSpec,
     /// All nodes must be ready before the first one shifts.
     OthersNotReady,
-    /// As many nodes as may shift at a time do already.
+    /// The node waits for its turn: the limit of nodes that shift at a time is reached.
     Turn,
     /// The canaries are not done yet.
     Canaries,
@@ -37,7 +37,7 @@ pub(crate) enum Why {
     Others,
     /// A user has to say that the rollout goes on.
     Promotion,
-    /// As many apps as may shift at a time do already.
+    /// The app waits for its turn: the limit of apps that shift at a time is reached.
     Budget,
     /// Another app must take a host over first; otherwise nobody would serve it in between.
     HostMoves {
