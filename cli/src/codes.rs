@@ -345,7 +345,7 @@ pub(crate) const CODES: &[Explained] = &[
     explained(
         "E0608",
         "the cluster is open",
-        "An open cluster asks nobody who he is: whoever reaches port 7400 of its nodes can change everything. So it has no users, \
+        "An open cluster asks nobody who they are: whoever reaches port 7400 of its nodes can change everything. So it has no users, \
          and tokens would keep nobody out.",
     ),
     explained(

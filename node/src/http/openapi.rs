@@ -74,7 +74,7 @@ fn me() -> Value {
     });
     json!({ "get": {
         "operationId": "Me",
-        "summary": "Tells the caller who he is, and what he may do.",
+        "summary": "Tells callers who they are, and what they may do.",
         "tags": ["Cluster"],
         "responses": { "200": answer(schema, "application/json"), "default": refused() },
     } })

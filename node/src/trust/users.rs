@@ -63,7 +63,7 @@ pub(super) fn closed(trust: Option<&Trust>) -> Result<&Trust, Status> {
     trust.filter(|trust| !trust.is_open).ok_or_else(|| {
         status(
             tonic::Code::FailedPrecondition,
-            "this cluster is open: it asks nobody who he is, so nobody needs to be let in",
+            "this cluster is open: it asks nobody who they are, so nobody needs to be let in",
             "E0608",
             "`flotilla cluster status` says whether a cluster is open",
         )
