@@ -184,16 +184,21 @@ impl<'a> Bench<'a> {
         if rows.iter().any(|row| row.needs_capacity()) && self.capacity.is_none() {
             self.capacity = Some(self.capacity());
         }
-        for round in 0..rounds {
-            for turn in 0..self.peers.len() {
-                let peer = (turn + round) % self.peers.len();
-                let mut running = self.start(peer);
-                for row in rows.iter().filter(|row| !row.needs_fresh_proxy() || round < FRESH_ROUNDS) {
-                    if row.needs_fresh_proxy() {
-                        running = self.start(peer);
-                    }
-                    let capacity = self.capacity.as_ref();
-                    let measured = row.measure(&mut self.world, &running, self.run, capacity);
+        for row in rows {
+            let rounds = if row.needs_fresh_proxy() { rounds.min(FRESH_ROUNDS) } else { rounds };
+            let bursts = row.bursts();
+            let running: Vec<_> = (0..self.peers.len()).map(|peer| self.start(peer)).collect();
+            for round in 0..rounds * usize::from(bursts) {
+                for turn in 0..self.peers.len() {
+                    let peer = (turn + round) % self.peers.len();
+                    let fresh = row.needs_fresh_proxy().then(|| self.start(peer));
+                    let running = fresh.as_ref().unwrap_or(&running[peer]);
+                    let measured = row.measure(
+                        &mut self.world,
+                        running,
+                        self.run / u32::from(bursts),
+                        self.capacity.as_ref(),
+                    );
                     if self.verbose {
                         println!("{round} {} {} {measured}", self.peers[peer].name, row.name);
                     }

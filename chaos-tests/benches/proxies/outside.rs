@@ -51,8 +51,8 @@ fn micros(typed: &str) -> Option<u32> {
 /// `h2load`, with these options.
 pub(crate) fn h2load(world: &mut World, url: &str, options: &[&str], run: Duration) -> Result {
     let mut command = Command::new("h2load");
-    let seconds = run.as_secs().max(1).to_string();
-    command.args(options).args(["-t1", "-D", &seconds, url]);
+    let duration = format!("{}ms", run.as_millis());
+    command.args(options).args(["-t1", "-D", &duration, url]);
     let (said, elapsed) = finish(world, &mut command);
     let line = said.lines().find(|line| line.starts_with("requests:")).unwrap_or_else(|| panic!("{said}"));
     let count = |what: &str| {

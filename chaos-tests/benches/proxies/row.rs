@@ -131,6 +131,15 @@ impl Row {
         matches!(self.how, How::Idle(_))
     }
 
+    /// Into how many bursts a round is cut. The speed of a virtual machine changes within seconds, so peers take turns as
+    /// often as the load allows.
+    pub(crate) fn bursts(&self) -> u8 {
+        match self.how {
+            How::Operations(..) | How::Bytes(..) | How::H2c(_) => 4,
+            How::Slow(_) | How::Tls | How::Handshakes | How::Tail(..) | How::Idle(_) => 1,
+        }
+    }
+
     /// Digits behind the point that say something.
     pub(crate) fn digits(&self) -> usize {
         if self.needs_capacity() { 0 } else { 2 }
@@ -198,7 +207,7 @@ pub(crate) fn load(running: &Running, exchange: Exchange, clients: usize, per_se
 
 /// After a warm-up. With it, the CPU seconds the proxy took.
 pub(crate) fn drive(world: &mut World, running: &Running, load: &Load, run: Duration) -> (Result, f64) {
-    world.drive(load, WARM_UP);
+    world.drive(load, WARM_UP.min(run / 4));
     let before = running.cpu_seconds();
     let result = world.drive(load, run);
     (result, running.cpu_seconds() - before)
