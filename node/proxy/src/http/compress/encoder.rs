@@ -10,6 +10,8 @@ use crate::config::ContentCoding;
 /// Logarithm of how many bytes zstd and Brotli look back. More would compress large texts a little better, and cost
 /// every response in progress more memory than gzip does.
 const WINDOW_LOG: u32 = 17;
+/// Lowest level that zlib-rs gets. Its level 1 has fixed codes, and leaves a quarter more than that of gzip.
+const GZIP_LEVEL_MIN: u32 = 2;
 /// How many bytes Brotli gathers before they go to the vector.
 const BROTLI_BUFFER_BYTES: usize = 4096;
 
@@ -23,11 +25,13 @@ pub(super) enum Encoder {
 }
 
 impl Encoder {
-    /// `level` is one of gzip, from 1 to 9. The others get the level that costs no more than that.
+    /// `level` is one of gzip, from 1 to 9. The others get a level of about the same cost.
     pub(super) fn new(coding: ContentCoding, level: u32) -> Encoder {
         let out = Vec::new();
         match coding {
-            ContentCoding::Gzip => Encoder::Gzip(GzEncoder::new(out, Compression::new(level))),
+            ContentCoding::Gzip => {
+                Encoder::Gzip(GzEncoder::new(out, Compression::new(level.max(GZIP_LEVEL_MIN))))
+            }
             ContentCoding::Zstd => {
                 let encoder =
                     zstd::stream::write::Encoder::new(out, zstd_level(level)).and_then(|mut encoder| {
@@ -93,8 +97,7 @@ impl Encoder {
     }
 }
 
-/// The level of zstd that takes at most as long as this one of gzip. Measured on pages of 8 and 64 KiB: gzip 1 packs
-/// 200 MB/s, 2 120, 6 65 and 9 40; zstd 1 250, 2 200, 4 130 and 6 60.
+/// The level of zstd for one of gzip. Measured on pages of 8 and 64 KiB: zstd 1 packs 250 MB/s, 2 200, 4 130 and 6 60.
 fn zstd_level(gzip: u32) -> i32 {
     match gzip {
         0 | 1 => 1,
