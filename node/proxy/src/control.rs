@@ -425,6 +425,12 @@ impl State {
         let options =
             tenancy::at(&serving.generation, key).map(|config| config.socket.clone()).unwrap_or_default();
         port.set_options(&options);
+        // Over TCP the server may speak first, and the other generation of a split may be such a one.
+        if serving.protocol == Protocol::Http && serving.split.is_none() && port.stage != Stage::Last {
+            port.sockets.allow_deferring();
+        } else {
+            port.sockets.forbid_deferring();
+        }
         let apps = &self.apps;
         let lets_go =
             |other: &str, claim: &Claim| apps.get(other).is_some_and(|other| other.lets_go(key, claim));
@@ -626,12 +632,11 @@ impl State {
         }
     }
 
-    /// Makes the port drop new handshakes. This is the last step before it closes.
-    pub(crate) fn turn_away(&self, key: PortKey) {
-        // A port that was passed on is left alone: its clients would be turned away from the other process, too.
-        if let Some(port) = self.ports.get(&key).filter(|_| !self.passed_on.contains(&key)) {
-            port.sockets.turn_away();
-        }
+    /// Returns the sockets of a port that closes. `None`: the port was passed on and must be left alone, or its clients
+    /// would be turned away from the other process, too.
+    pub(crate) fn own_sockets(&self, key: PortKey) -> Option<Arc<PortSockets>> {
+        let port = self.ports.get(&key).filter(|_| !self.passed_on.contains(&key))?;
+        Some(Arc::clone(&port.sockets))
     }
 
     /// Removes a port after the workers have released it.

@@ -138,6 +138,8 @@ pub(crate) struct LocalPort {
     /// The tenants that this worker has served on the port, by id.
     met: RefCell<HashMap<u64, Rc<LocalTenant>>>,
     all_met: Rc<Met>,
+    /// Connections whose first request was their last, since the accept loop last acted on this number.
+    pub(crate) brief: Cell<u16>,
     /// For tests: makes the accept task panic.
     pub(crate) fails: Cell<bool>,
 }
@@ -169,6 +171,7 @@ impl LocalPort {
             alone: RefCell::default(),
             met: RefCell::default(),
             all_met,
+            brief: Cell::new(0),
             fails: Cell::new(false),
         }
     }

@@ -623,7 +623,7 @@ impl Inner {
                     let inner = Arc::clone(self);
                     self.tasks.spawn_on(
                         async move {
-                            inner.state().turn_away(key);
+                            inner.turn_away(key).await;
                             tokio::time::sleep(LAST_HANDSHAKES).await;
                             inner.close(slot).await;
                             let mut state = inner.state();
@@ -635,6 +635,15 @@ impl Inner {
                 }
             }
         }
+    }
+
+    /// Makes a port drop new handshakes, once the kernel keeps no client back. This is the last step before it closes.
+    async fn turn_away(&self, key: PortKey) {
+        let Some(sockets) = self.state().own_sockets(key) else { return };
+        if let Some(settled_at) = sockets.forbid_deferring() {
+            tokio::time::sleep_until(settled_at).await;
+        }
+        sockets.turn_away();
     }
 
     /// Tells every worker to close a slot, and waits until all have done so.

@@ -11,7 +11,10 @@ use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
     os::fd::OwnedFd,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -23,10 +26,14 @@ use crate::{
     control::PortKey,
 };
 
+mod defer;
+#[cfg(target_os = "linux")]
+mod option;
 pub(crate) mod owner;
 #[cfg(target_os = "linux")]
 mod syns;
 
+use defer::Deferral;
 #[cfg(target_os = "linux")]
 use syns::drop_syns;
 
@@ -42,6 +49,7 @@ pub(crate) struct PortSockets {
     before: Option<Socket>,
     /// Whether another process has the same sockets, and takes what arrives there once this one closes the port.
     is_passed_on: AtomicBool,
+    deferral: Mutex<Deferral>,
 }
 
 impl PortSockets {
@@ -69,7 +77,12 @@ impl PortSockets {
     }
 
     fn of(sockets: Vec<Socket>) -> PortSockets {
-        PortSockets { sockets, before: None, is_passed_on: AtomicBool::new(false) }
+        PortSockets {
+            sockets,
+            before: None,
+            is_passed_on: AtomicBool::new(false),
+            deferral: Mutex::default(),
+        }
     }
 
     pub(crate) fn pass_on(&self, is_passed_on: bool) {
@@ -183,7 +196,8 @@ impl From<Vec<OwnedFd>> for PortSockets {
         let is_line = |socket: &Socket| socket.local_addr().is_ok_and(|address| address.is_unix());
         let (mut lines, sockets): (Vec<Socket>, Vec<Socket>) =
             sockets.into_iter().map(Socket::from).partition(is_line);
-        PortSockets { before: lines.pop(), ..PortSockets::of(sockets) }
+        let deferral = Deferral::inherited(&sockets).into();
+        PortSockets { before: lines.pop(), deferral, ..PortSockets::of(sockets) }
     }
 }
 

@@ -37,6 +37,8 @@ use crate::{
 
 /// Number of connections accepted in one go before other tasks get their turn.
 const BATCH: usize = 64;
+/// Number of connections with a single request after which a port has the kernel wait for requests.
+const BRIEF_TO_DEFER: u16 = 1000;
 /// Pause after an accept that failed for lack of descriptors or memory: trying again at once would spin.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -53,7 +55,7 @@ pub(crate) struct Listeners {
 
 struct Listening {
     port: Rc<LocalPort>,
-    /// Only used to make the next duplicate; the control side decides how long the sockets live.
+    /// The sockets of all workers; the control side decides how long they live.
     sockets: Arc<PortSockets>,
     close: CancellationToken,
     /// Asks the sessions of a closing UDP port to end.
@@ -158,10 +160,11 @@ impl Listeners {
         let close = listening.close.clone();
         let task = match port.slot.carrier {
             Carrier::Tcp => {
-                let socket = listening.sockets.accept_on(worker.index).and_then(listen);
+                let sockets = Arc::clone(&listening.sockets);
+                let socket = sockets.accept_on(worker.index).and_then(listen);
                 self.tasks.spawn_local(async move {
                     match socket {
-                        Ok(socket) => accept(worker, port, socket, close).await,
+                        Ok(socket) => accept(worker, port, &sockets, socket, close).await,
                         Err(error) => no_socket(&port, &error).await,
                     }
                 })
@@ -221,7 +224,13 @@ fn listen(socket: std::net::TcpListener) -> io::Result<Listener> {
     Ok(registered?)
 }
 
-async fn accept(worker: Rc<Worker>, port: Rc<LocalPort>, listener: Listener, close: CancellationToken) {
+async fn accept(
+    worker: Rc<Worker>,
+    port: Rc<LocalPort>,
+    sockets: &PortSockets,
+    listener: Listener,
+    close: CancellationToken,
+) {
     loop {
         // Both are cancel-safe: a connection is handed on inside the poll that accepted it.
         tokio::select! {
@@ -230,7 +239,7 @@ async fn accept(worker: Rc<Worker>, port: Rc<LocalPort>, listener: Listener, clo
                 assert!(!port.fails.take(), "asked to fail");
                 return finish(&worker, &port, listener);
             }
-            error = accept_some(&worker, &port, &listener) => {
+            error = accept_some(&worker, &port, sockets, &listener) => {
                 if is_about_one_connection(&error) {
                     continue;
                 }
@@ -242,8 +251,17 @@ async fn accept(worker: Rc<Worker>, port: Rc<LocalPort>, listener: Listener, clo
 }
 
 /// Accepts connections in batches, until an accept fails.
-async fn accept_some(worker: &Rc<Worker>, port: &Rc<LocalPort>, listener: &Listener) -> io::Error {
+async fn accept_some(
+    worker: &Rc<Worker>,
+    port: &Rc<LocalPort>,
+    sockets: &PortSockets,
+    listener: &Listener,
+) -> io::Error {
     poll_fn(|cx| {
+        if port.brief.get() >= BRIEF_TO_DEFER {
+            port.brief.set(0);
+            sockets.defer();
+        }
         for _ in 0..BATCH {
             let mut acceptable = match ready!(listener.poll_read_ready(cx)) {
                 Ok(acceptable) => acceptable,

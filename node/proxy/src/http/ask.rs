@@ -99,9 +99,9 @@ impl Answered {
     /// response was read to its end and does not end the connection.
     pub(crate) fn release(self, worker: &Worker, goes_on: bool) {
         let Answered { mut link, in_flight, upload } = self;
+        link.held.release(&worker.buffers);
         // Bytes behind the response belong to no request, so such a connection is closed.
         if goes_on && upload == Upload::Done && link.held.is_empty() {
-            link.held.release(&worker.buffers);
             in_flight.0.put(link, worker.clock.now());
         }
     }

@@ -56,6 +56,10 @@ pub(crate) trait Medium: AsyncRead + AsyncWrite + Unpin {
     ) -> Poll<io::Result<usize>> {
         Pin::new(self).poll_write(cx, bytes)
     }
+    /// Writes some of the last bytes that the connection will ever carry, and returns how many.
+    fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(self).poll_write(cx, bytes)
+    }
     /// Writes the trailers of a body that came in frames, as field lines.
     fn take_trailers(&mut self, _: &mut Vec<u8>) {}
     /// Ready once the other end of a framed stream waits for nothing more.
@@ -81,6 +85,14 @@ pub(crate) trait Medium: AsyncRead + AsyncWrite + Unpin {
 }
 
 impl Medium for Socket {
+    #[cfg(target_os = "linux")]
+    fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match self.send_with_end(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Pin::new(self).poll_write(cx, bytes),
+            sent => Poll::Ready(sent),
+        }
+    }
+
     fn is_plain(&self) -> bool {
         true
     }
@@ -321,6 +333,15 @@ pub(crate) struct Arriving<'a, R> {
     pub(crate) received: &'a Count,
 }
 
+impl<R> Arriving<'_, R> {
+    /// Gives the buffer back if nothing in it is still wanted.
+    pub(super) fn release(&mut self) {
+        if self.body.ready.is_empty() {
+            self.held.release(self.buffers);
+        }
+    }
+}
+
 impl<R: Medium> Source for Arriving<'_, R> {
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         loop {
@@ -458,6 +479,8 @@ pub(crate) struct Outgoing {
     is_fresh: bool,
     /// Whether the end of the message has been laid out or sent.
     is_complete: bool,
+    /// Whether the connection ends with this message.
+    pub(super) is_last: bool,
     /// Whether `splice` may move long stretches of the body.
     may_splice: bool,
     /// Whether to stop before such a stretch.
@@ -496,6 +519,7 @@ impl Outgoing {
         self.encode = encode;
         self.is_fresh = true;
         self.is_complete = false;
+        self.is_last = false;
         self.let_splice(false);
         &mut self.front
     }
@@ -661,7 +685,7 @@ impl Outgoing {
         }
     }
 
-    fn poll_write<W: AsyncWrite + Unpin>(
+    fn poll_write<W: Medium>(
         &self,
         cx: &mut Context<'_>,
         body: &[u8],
@@ -671,6 +695,9 @@ impl Outgoing {
         let (body, back) = (&body[..self.body], &self.back[self.back_sent..]);
         let to = Pin::new(to);
         match (front.is_empty(), body.is_empty(), back.is_empty()) {
+            (false, true, true) if self.is_last && self.is_complete => {
+                to.get_mut().poll_write_last(cx, front)
+            }
             (false, true, true) => to.poll_write(cx, front),
             (true, false, true) => to.poll_write(cx, body),
             (true, true, _) => to.poll_write(cx, back),

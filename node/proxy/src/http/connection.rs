@@ -250,7 +250,12 @@ impl<C: Client> Connection<C> {
             self.worker.exchanges.give(parts);
             match then {
                 Then::Next => self.enter_idle(),
-                Then::Close(close) => return close,
+                Then::Close(close) => {
+                    if self.requests == 1 && matches!(close, Close::Done) {
+                        self.at.port.brief.update(|brief| brief.saturating_add(1));
+                    }
+                    return close;
+                }
             }
         }
     }

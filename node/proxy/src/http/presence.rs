@@ -64,6 +64,7 @@ impl Presence {
 impl<R: Medium> Arriving<'_, R> {
     /// Ready once the other side is gone. Bytes that it sends meanwhile are kept, as many as fit.
     pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.release();
         if self.from.is_framed() {
             return self.from.poll_gone(cx);
         }

@@ -4,6 +4,8 @@ use std::io;
 
 use socket2::{SockFilter, Socket};
 
+use super::option::set;
+
 /// Largest number of hops that a packet can have left. The systems of clients start with 64 or 128, even for packets to
 /// themselves.
 const HOPS_MAX: libc::c_int = 255;
@@ -41,16 +43,6 @@ fn by_hops(socket: &Socket) -> io::Result<()> {
         true => set(socket, libc::IPPROTO_IPV6, libc::IPV6_MINHOPCOUNT, HOPS_MAX),
         false => Ok(()),
     }
-}
-
-fn set(socket: &Socket, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    use std::os::fd::AsRawFd as _;
-    let size = libc::socklen_t::try_from(size_of_val(&value)).map_err(io::Error::other)?;
-    // SAFETY: the kernel reads `size` bytes, which is the size of `value`.
-    #[expect(unsafe_code, reason = "a socket option without a binding")]
-    let result =
-        unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), size) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 #[cfg(test)]

@@ -74,6 +74,22 @@ impl Socket {
         Poll::Ready(())
     }
 
+    /// Sends bytes and, if all of them fit, the end of the connection in the same packet.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn send_with_end(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let socket = match (self.fresh.get_mut(), self.known.get()) {
+            (Some(fresh), _) => socket2::SockRef::from(&fresh.stream),
+            (None, Some(known)) => socket2::SockRef::from(known),
+            (None, None) => return Err(ErrorKind::NotConnected.into()),
+        };
+        let sent = socket.send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)?;
+        if sent == bytes.len() {
+            // This is not left to the close, which throws away what is held back if the client has sent more meanwhile.
+            socket.shutdown(Shutdown::Write)?;
+        }
+        Ok(sent)
+    }
+
     fn poll_known(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         self.known()?;
         self.known.get_mut().map(Pin::new).ok_or_else(|| ErrorKind::NotConnected.into())

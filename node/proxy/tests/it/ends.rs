@@ -362,3 +362,27 @@ async fn a_request_that_comes_back_to_its_app_ends_with_an_error() {
         assert!(status == 508 && body.contains("goes in circles"), "{status} {body}");
     }
 }
+
+#[tokio::test]
+async fn the_last_response_arrives_although_its_client_has_sent_more_than_it_said() {
+    let (asked, mut origins) = tokio::sync::mpsc::channel(1);
+    let origin = Origin::new(move |mut stream| {
+        let asked = asked.clone();
+        Box::pin(async move {
+            if head(&mut stream).await.is_ok() {
+                asked.send(stream).await.unwrap();
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let mut client = connect(listen).await;
+    client.set_nodelay(true).unwrap();
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+    let mut upstream = origins.recv().await.unwrap();
+    // Old clients send this behind a request (RFC 9112 §2.2), and the proxy has not read it when it closes.
+    send(&mut client, "\r\n").await;
+    send(&mut upstream, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nlast").await;
+    let (response, end) = all(&mut client).await;
+    assert_eq!((body_of(&response), end.ok()), (&b"last"[..], Some(response.len())));
+}

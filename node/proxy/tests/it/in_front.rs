@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
-    path::PathBuf,
     process::{Child, Command, Stdio},
 };
 
@@ -25,19 +24,6 @@ impl Drop for Balancer {
         let _ended = self.process.kill();
         let _status = self.process.wait();
     }
-}
-
-/// Where the program is. Without it the test is skipped, or fails when `FLOTILLA_REQUIRE=all`.
-#[allow(clippy::print_stderr, reason = "a test that is skipped says so")]
-fn program(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
-    let found = directories.map(|directory| directory.join(name)).find(|program| program.is_file());
-    if found.is_none() {
-        assert!(std::env::var("FLOTILLA_REQUIRE").as_deref() != Ok("all"), "`{name}` is not installed");
-        eprintln!("SKIPPED: `{name}` is not installed");
-    }
-    found
 }
 
 /// Starts the program with a configuration in which `LISTEN` and `DIR` are filled in. `None` if it is not installed.

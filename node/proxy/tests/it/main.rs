@@ -14,6 +14,8 @@ mod access;
 mod audit;
 mod balance;
 mod behind;
+#[cfg(target_os = "linux")]
+mod brief;
 mod bulk;
 mod canary;
 mod connect;

@@ -4,6 +4,7 @@ use std::{
     future::Future,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::PathBuf,
     pin::Pin,
     sync::{
         Arc,
@@ -279,3 +280,16 @@ pub(crate) async fn get(stream: &mut TcpStream, path: &str) -> (u16, String) {
 }
 
 pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// Where the program is. Without it the test is skipped, or fails when `FLOTILLA_REQUIRE=all`.
+#[allow(clippy::print_stderr, reason = "a test that is skipped says so")]
+pub(crate) fn program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
+    let found = directories.map(|directory| directory.join(name)).find(|program| program.is_file());
+    if found.is_none() {
+        assert!(std::env::var("FLOTILLA_REQUIRE").as_deref() != Ok("all"), "`{name}` is not installed");
+        eprintln!("SKIPPED: `{name}` is not installed");
+    }
+    found
+}

@@ -174,6 +174,7 @@ fn stream<C: Client>(
         let filters = exchange.filtered.as_ref().is_some_and(|filtered| filtered.reads(Way::Response));
         let is_bare = packer.is_none() && !filters;
         down.let_splice(is_bare && io.is_plain() && answered.link.stream.is_plain());
+        down.is_last = exchange.is_last;
         let mut transfer = Transfer {
             io,
             held,
