@@ -27,6 +27,7 @@ use crate::{
 };
 
 mod defer;
+pub(crate) mod itself;
 #[cfg(target_os = "linux")]
 mod option;
 pub(crate) mod owner;

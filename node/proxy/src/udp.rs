@@ -40,7 +40,7 @@ use crate::{
         generation::{LocalServing, Unchosen},
         session::{Admitted, End},
     },
-    socket::PortSockets,
+    socket::{PortSockets, itself::refuse_itself},
     upstream::{
         connect::{Attempts, Outcome},
         key,
@@ -327,6 +327,7 @@ impl Relay {
         let socket =
             Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;
         socket.connect(&address.into())?;
+        refuse_itself(&socket, address)?;
         if flow.way.is_none() {
             batch::join_datagrams(socket.as_fd());
         }

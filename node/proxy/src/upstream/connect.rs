@@ -43,6 +43,7 @@ use crate::{
     log::Trail,
     metrics::AppCells,
     serving::generation::{LocalPool, LocalServing, Unchosen, View},
+    socket::itself::refuse_itself,
     tcp::stream::Stream,
     upstream::{
         Endpoint,
@@ -650,6 +651,7 @@ async fn dial_tcp(address: SocketAddr, endpoint: &LocalEndpoint, options: Option
     {
         return Err(error);
     }
+    refuse_itself(&socket, address)?;
     let stream = TcpStream::from_std(socket.into())?;
     let ready = stream.ready(Interest::WRITABLE | Interest::ERROR).await?;
     // A socket that has failed is writable as well, but then always has an error, too. Without that there is no need to

@@ -28,6 +28,7 @@ use crate::{
         proxy_protocol::{self, About, ProxyVersion},
     },
     config::CheckKind,
+    socket::itself::refuse_itself,
     tls::{refusal, upstream::Transport},
     upstream::{connect::dial_file, grpc_health::grpc_health},
 };
@@ -69,7 +70,9 @@ async fn attempt(probe: &Probe) -> Result<(), String> {
         return exchange(address, send.as_bytes(), expect.as_bytes(), probe.timeout).await;
     }
     let stream = match &probe.address {
-        Address::Inet(address) => TcpStream::connect(address).await,
+        Address::Inet(address) => TcpStream::connect(address)
+            .await
+            .and_then(|stream| refuse_itself(&stream, *address).map(|()| stream)),
         Address::Unix(path) => dial_file(path).await,
     };
     let stream = stream.map_err(|err| io_reason(&err))?;
@@ -118,6 +121,7 @@ async fn exchange(address: SocketAddr, send: &[u8], expect: &[u8], longest: Dura
     let talk = async {
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(address).await?;
+        refuse_itself(&socket, address)?;
         socket.send(send).await?;
         let mut answer = vec![0; ANSWER_BYTES_MAX];
         loop {
