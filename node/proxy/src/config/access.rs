@@ -118,7 +118,7 @@ pub enum JwtAlgorithm {
 /// other answer is sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForwardAuthConfig {
-    /// Pool of the service: a key of [`AppConfig::pools`].
+    /// Pool of the service: a key of [`super::AppConfig::pools`].
     pub pool: String,
     /// Path that the service is asked at.
     pub path: String,
@@ -131,7 +131,7 @@ pub struct ForwardAuthConfig {
 /// Authentication by a gRPC service that is asked about each request, with Envoy's `ext_authz` protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcAuthConfig {
-    /// Pool of the service: a key of [`AppConfig::pools`]. It is reached over HTTP/2.
+    /// Pool of the service: a key of [`super::AppConfig::pools`]. It is reached over HTTP/2.
     pub pool: String,
     /// How long the service may take to answer.
     pub timeout: Duration,

@@ -101,7 +101,7 @@ pub struct TargetConfig {
     pub address: String,
     /// Share of the pool's traffic, relative to the other targets; 0 = none.
     pub weight: u32,
-    /// Zone of the target, compared with [`ProxyConfig::zone`].
+    /// Zone of the target, compared with [`super::ProxyConfig::zone`].
     pub zone: Option<String>,
     /// Whether the target takes traffic only while too few of the others are available.
     pub backup: bool,

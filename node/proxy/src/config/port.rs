@@ -59,7 +59,7 @@ pub struct PortConfig {
     /// Load balancers that are trusted to name their clients in a PROXY header, `X-Forwarded-…` or `Forwarded`. What
     /// other senders say there is ignored or replaced.
     pub trusted_proxies: Vec<IpNet>,
-    /// Host names that this app serves on the port, written as in [`RouteConfig::hosts`]: the host of an HTTP request
+    /// Host names that this app serves on the port, written as in [`super::RouteConfig::hosts`]: the host of an HTTP request
     /// or the server name of a TLS connection. Other apps may share the port under other names. Empty: the hosts of
     /// the routes, if every route has some and there is no pool `default`; otherwise every name that no other app
     /// claims.
@@ -69,7 +69,7 @@ pub struct PortConfig {
     pub redirect_https: Option<u16>,
     /// Number of datagrams with which a target answers each datagram of a client, for UDP. Each datagram is then a
     /// request of its own, and ends with its last answer. 0 = not known: all datagrams of a client belong to one
-    /// session, until [`Timeouts::udp_idle`].
+    /// session, until [`super::Timeouts::udp_idle`].
     pub answers: u32,
     /// Options of the listening sockets.
     pub socket: SocketOptions,

@@ -14,7 +14,7 @@ pub struct ProxyConfig {
     /// Largest number of open connections over all ports. A connection beyond it is closed at once and counted.
     pub max_connections: usize,
     /// Largest number of open connections from one client address over all ports. The limit does not apply to load
-    /// balancers: addresses in [`PortConfig::trusted_proxies`] or passed to [`crate::Proxy::know_balancers`].
+    /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::Proxy::know_balancers`].
     pub max_connections_per_source: usize,
     /// Number of open connections from which on `max_connections_per_source` applies; 0 = always. While there is
     /// room, a balancer that nobody has named is then not limited.

@@ -9,7 +9,7 @@ pub struct RetryConfig {
     pub attempts: u32,
     /// Failures that lead to a retry.
     pub on: Vec<RetryOn>,
-    /// How long each attempt may wait for a response head; zero = [`Timeouts::response_header`].
+    /// How long each attempt may wait for a response head; zero = [`super::Timeouts::response_header`].
     pub per_try_timeout: Duration,
     /// Longest pause before the first retry, and before any retry. Each pause is random, and its upper limit doubles
     /// from retry to retry.
