@@ -15,10 +15,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -58,8 +55,8 @@ pub(crate) struct Office {
     heard: Mutex<Option<Instant>>,
     /// The candidate that this node voted for last, which may be itself, and when.
     voted: Mutex<Option<(NodeId, Instant)>>,
-    /// Whether leadership is being handed over. Nothing is proposed meanwhile: the successor must have the whole log.
-    is_moving: AtomicBool,
+    /// Locked while leadership is handed over. Nothing is proposed meanwhile: the successor must have the whole log.
+    moving: tokio::sync::Mutex<()>,
 }
 
 impl Office {
@@ -69,7 +66,7 @@ impl Office {
             begun: Instant::now(),
             heard: Mutex::default(),
             voted: Mutex::default(),
-            is_moving: AtomicBool::new(false),
+            moving: tokio::sync::Mutex::default(),
         }
     }
 
@@ -88,7 +85,7 @@ impl Office {
     }
 
     pub(crate) fn is_moving(&self) -> bool {
-        self.is_moving.load(Ordering::Relaxed)
+        self.moving.try_lock().is_err()
     }
 
     /// Whether this node has heard a leader recently enough to name it to others. After a longer silence a new leader
@@ -324,14 +321,13 @@ pub(crate) async fn ask(
 
 /// Hands leadership to the voter `to` once that has the whole log. Returns when `to` leads.
 pub(crate) async fn hand_over(replica: &Replica, to: NodeId) -> anyhow::Result<()> {
+    let _moving = replica.office.moving.lock().await;
     let term = replica.leads().context("this node does not lead")?;
     let fleet = replica.fleet();
     if let Some(old) = fleet.members.get(&to).filter(|member| !takes_over(member)) {
         bail!("{} runs {}, which cannot be asked to lead: upgrade it first", old.name, old.binary_version);
     }
-    replica.office.is_moving.store(true, Ordering::Relaxed);
     let moved = tokio::time::timeout(HAND_OVER_TIMEOUT, move_office(replica, term, to)).await;
-    replica.office.is_moving.store(false, Ordering::Relaxed);
     moved.with_context(|| format!("node {to} did not take over within {HAND_OVER_TIMEOUT:?}"))??;
     info!(%to, "leadership handed over");
     Ok(())

@@ -59,7 +59,11 @@ pub(super) async fn lead(replica: &Replica, wanted: &str) -> Result<NodeId, Stat
         }
     };
     if to != replica.me() {
-        elections::hand_over(replica, to).await.map_err(|err| refuse(format!("{err:#}")))?;
+        elections::hand_over(replica, to).await.map_err(|err| match replica.leads() {
+            Some(_) => refuse(format!("{err:#}")),
+            // Another hand-over came first, so the caller asks the new leader.
+            None => Refusal::NoLeader,
+        })?;
     }
     Ok(to)
 }
