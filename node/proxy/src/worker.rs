@@ -30,7 +30,7 @@ use crate::{
     accept::{admission::Admission, listener::Listeners, quic},
     config::{Http2Limits, PoolConfig, ProxyConfig},
     control::Running,
-    http::{date::Date, filter::LocalFilter, forward::Parts, mirror::Copies, parking::Parking},
+    http::{date::Date, filter::LocalFilter, forward::Parts, head::Head, mirror::Copies, parking::Parking},
     log::{self, Log},
     metrics::{AppCells, FilterCells, LimitCells, Registry, TargetCells},
     port::{LocalPort, Met, Slot},
@@ -181,13 +181,15 @@ pub(crate) struct Worker {
     pub(crate) index: usize,
     pub(crate) shared: Arc<Shared>,
     pub(crate) clock: Clock,
-    pub(crate) buffers: Buffers,
+    pub(crate) buffers: Rc<Buffers>,
     pub(crate) queues: Rc<Queues>,
     pub(crate) pipes: Pipes,
     /// Room for the datagrams of all UDP ports; made when the first one arrives.
     #[cfg(target_os = "linux")]
     pub(crate) datagrams: Cell<Option<Box<crate::udp::Batch>>>,
     pub(crate) exchanges: Spares<Parts>,
+    /// Heads for responses in HTTP/2, which are read before their requests ask for them.
+    pub(crate) heads: Rc<Spares<Head>>,
     pub(crate) date: Date,
     pub(crate) copies: Copies,
     pub(crate) parking: Parking,
@@ -335,12 +337,13 @@ impl Worker {
             log: Rc::new(log::Local::new(&shared.log)),
             shared,
             clock: Clock::new(),
-            buffers: Buffers::default(),
+            buffers: Rc::default(),
             queues: Rc::default(),
             pipes: Pipes::default(),
             #[cfg(target_os = "linux")]
             datagrams: Cell::default(),
             exchanges: Spares::default(),
+            heads: Rc::default(),
             date: Date::default(),
             copies: Copies::default(),
             parking: Parking::default(),
@@ -499,6 +502,7 @@ impl Worker {
         self.buffers.shrink();
         self.queues.shrink();
         self.exchanges.shrink();
+        self.heads.shrink();
         self.log.shrink();
         self.registry.flush().await;
         self.upkeep.ports.go(|port| port.upgrade().inspect(|port| port.forget_old()).is_some()).await;

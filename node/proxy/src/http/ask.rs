@@ -46,7 +46,7 @@ mod sending;
 
 pub(super) use needs::is_grpc;
 
-use failure::{BROKE_OFF, Failure};
+use failure::Failure;
 use kept::Kept;
 use sending::send;
 
@@ -263,7 +263,7 @@ impl<'a> Course<'a> {
         match self.attempts.connect(worker, &deadline.timer, &mut self.chosen).await {
             Ok(stream) => {
                 cells.pool_new.one();
-                begin(worker, cells, &self.chosen, self.needs, stream, opening).await
+                Ok(begin(worker, cells, &self.chosen, self.needs, stream, opening).await)
             }
             Err(why) => {
                 drop(opening);
@@ -361,18 +361,17 @@ async fn begin(
     needs: UpstreamProtocol,
     stream: Stream,
     opening: Option<Opening>,
-) -> Result<Option<Link>, Refusal> {
+) -> Option<Link> {
     let endpoint = &chosen.in_flight.0;
     if !endpoint.speaks_http2(&stream, endpoint.protocol(needs, worker.clock.now())) {
-        return Ok(Some(Link::new(stream, cells)));
+        return Some(Link::new(stream, cells));
     }
-    let opened = Box::pin(Carrier::open(cells, stream, opening)).await;
-    let carrier = opened.map_err(|_| Refusal::Upstream(BROKE_OFF))?;
+    let carrier = Carrier::open(worker, cells, stream, opening);
     if needs == UpstreamProtocol::Http1 {
         // The first that the endpoint says is whether it takes WebSockets.
         let _is_misunderstood = Box::pin(carrier.is_misunderstood()).await;
     }
-    Ok(Box::pin(endpoint.share(carrier, worker.clock.now())).await)
+    Box::pin(endpoint.share(carrier, worker.clock.now())).await
 }
 
 /// The retry settings of the app, with the budget that retries are taken from.

@@ -3,7 +3,7 @@
 //! Frames, fields and flow control are handled here and not by the `h2` crate, which needs as many instructions for a
 //! request as everything else together. What the streams of a connection share is the [`Mux`]. Each stream chooses its
 //! own generation and is answered by the same code as a request in HTTP/1.1, see [`stream`]. This file holds how a
-//! connection begins, what it may not do, and how it ends politely.
+//! connection begins, what it may not do, and how it ends politely. Connections to endpoints are in [`link`].
 
 use std::{
     cell::RefCell,
@@ -37,6 +37,7 @@ use crate::{
     },
 };
 
+mod follow;
 mod frame;
 mod hpack;
 pub(crate) mod link;
@@ -47,7 +48,7 @@ pub(crate) mod stream;
 
 use frame::{Fault, Frame, PREFACE};
 use meter::{Breach, Counted, Meter};
-use mux::Mux;
+use mux::{Mux, Peer};
 use receive::{Begun, Event, GOODBYE, Receiver};
 use stream::StreamIo;
 
@@ -71,7 +72,7 @@ pub(crate) async fn serve(
         held: Held::default(),
         meter: Meter::new(&limits),
         receiver: Receiver::new(limits),
-        mux: Rc::new(RefCell::new(Mux::new(limits, Rc::clone(&worker.queues)))),
+        mux: Rc::new(RefCell::new(Mux::new(Peer::Client, limits, Rc::clone(&worker.queues)))),
         leaving: Leaving::No,
         ending: None,
         life: Life::new(Rc::clone(&worker), at, seen, Rc::clone(&streams)),
@@ -221,14 +222,7 @@ impl Session {
 
     /// Writes what the streams have laid out.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut mux = self.mux.borrow_mut();
-        while !mux.unsent().is_empty() {
-            match ready!(Pin::new(&mut self.io).poll_write(cx, mux.unsent()))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                n => mux.sent(n),
-            }
-        }
-        Pin::new(&mut self.io).poll_flush(cx)
+        self.mux.borrow_mut().poll_flush(cx, &mut self.io)
     }
 
     /// Takes all frames that have come whole.

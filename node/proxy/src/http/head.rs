@@ -696,8 +696,8 @@ fn is_target(byte: u8) -> bool {
     FITS[usize::from(byte)]
 }
 
-/// Percent-encodes the characters of a target that strict readers refuse: the `http` crate, and with it every endpoint
-/// that is asked in HTTP/2.
+/// Percent-encodes the characters of a target that strict readers refuse: the `http` crate, and many endpoints that
+/// are asked in HTTP/2.
 pub(crate) fn encoded(target: &str) -> Cow<'_, str> {
     let is_strange = |byte: &u8| matches!(byte, b'"' | b'<' | b'>' | b'`');
     if !target.as_bytes().iter().any(is_strange) {

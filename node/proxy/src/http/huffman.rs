@@ -107,12 +107,6 @@ fn long(bits: u32) -> Option<(u8, usize)> {
     })
 }
 
-/// Whether there may be a control character in the string. The codes of all of them begin with ten ones, and so do
-/// those of a few others.
-pub(in crate::http) fn may_hold_controls(coded: &[u8]) -> bool {
-    coded.windows(2).any(|pair| pair[0].trailing_ones() + pair[1].leading_ones() >= 9)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -162,16 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn every_octet_comes_back_and_controls_are_never_missed() {
+    fn every_octet_comes_back() {
         for octet in 0..=u8::MAX {
             for text in [vec![octet], vec![b'a', octet, b'Z'], vec![octet; 9], vec![b'o', b'o', b'o', octet]]
             {
                 let coded = encode(&text);
                 assert_eq!(decode(&coded), Some(text), "{octet}");
-                assert!(!octet.is_ascii_control() || may_hold_controls(&coded), "{octet}");
             }
         }
-        assert!(!may_hold_controls(&encode(b"Thu, 17 Dec 2026 21:18:00 GMT")));
     }
 
     #[test]

@@ -84,14 +84,11 @@ async fn open_one(worker: Rc<Worker>, endpoint: Rc<LocalEndpoint>) {
     let opened = open_ahead(&worker.clock, &timer, worker.clock.after(TIME_MAX), &endpoint).await;
     let now = worker.clock.now();
     let Some(stream) = opened else { return endpoint.opened(false, now) };
+    endpoint.opened(true, now);
     if endpoint.speaks_http2(&stream, endpoint.protocol_ahead()) {
-        let carrier = Carrier::open(&endpoint.cells, stream, None).await;
-        endpoint.opened(carrier.is_ok(), now);
-        if let Ok(carrier) = carrier {
-            let _shared_with_all = endpoint.share(carrier, now).await;
-        }
+        let carrier = Carrier::open(&worker, &endpoint.cells, stream, None);
+        let _shared_with_all = endpoint.share(carrier, now).await;
     } else {
-        endpoint.opened(true, now);
         endpoint.put(Link::new(stream, &endpoint.cells), now);
     }
 }

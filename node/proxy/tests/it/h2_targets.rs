@@ -624,6 +624,43 @@ async fn what_an_endpoint_in_http_2_says_before_its_answer_is_passed_on() {
 }
 
 #[tokio::test]
+async fn trailers_arrive_behind_a_body_whose_length_was_announced() {
+    for body in ["", "hello"] {
+        let origin = Origin::new(move |stream| {
+            Box::pin(async move {
+                let Some(mut peer) = Peer::begin(stream, 100).await else { return };
+                while let Some((stream, _)) = peer.request().await {
+                    let head = list(&[(":status", "200"), ("content-length", &body.len().to_string())]);
+                    peer.send(&frame(HEADERS, END_HEADERS, stream, &head)).await;
+                    peer.send(&frame(DATA, 0, stream, body.as_bytes())).await;
+                    peer.send(&frame(
+                        HEADERS,
+                        END_HEADERS | END_STREAM,
+                        stream,
+                        &list(&[("grpc-status", "5")]),
+                    ))
+                    .await;
+                }
+            })
+        })
+        .await;
+        let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+        let (mut client, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(connection);
+        let (answer, _) =
+            client.send_request(http::Request::get("http://a/").body(()).unwrap(), true).unwrap();
+        let (mut answer, mut got) =
+            (timeout(PATIENCE, answer).await.unwrap().unwrap().into_body(), Vec::new());
+        while let Some(piece) = answer.data().await {
+            got.extend(piece.unwrap());
+        }
+        assert_eq!(got, body.as_bytes());
+        assert_eq!(answer.trailers().await.unwrap().unwrap()["grpc-status"], "5");
+    }
+}
+
+#[tokio::test]
 async fn a_call_may_be_silent_for_longer_than_an_upload() {
     // Answers once the body has ended.
     let origin = Origin::new(|stream| {

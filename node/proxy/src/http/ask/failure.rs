@@ -7,7 +7,7 @@ use crate::upstream::retry::Trouble;
 /// each time.
 const UNSEEN_MAX: u32 = 3;
 
-pub(super) const BROKE_OFF: &str = "the endpoint broke off\n";
+const BROKE_OFF: &str = "the endpoint broke off\n";
 const MALFORMED: &str = "the endpoint sent a malformed response\n";
 
 /// Why a request that was sent has no response.

@@ -144,6 +144,9 @@ fn write_head<C: Client>(
         response.write_fields(out);
         out.extend_from_slice(b"\r\n");
     }
+    // In frames, trailers may follow a body of known length. The status of a gRPC call is one.
+    let may_trail = C::IS_FRAMED && response.facts().is_framed && !bodiless;
+    let framing = if may_trail { Framing::UntilClose } else { framing };
     download.begin(framing, 0);
     exchange.status = response.status();
     let first_byte = exchange.start.elapsed();

@@ -24,10 +24,10 @@ pub(super) const PRIORITIZED: u8 = 0x20;
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Length of a frame header, in bytes.
 pub(super) const HEADER_BYTES: usize = 9;
-/// Longest payload that a client may send, in bytes, because no more was allowed (RFC 9113 §4.2).
+/// Longest payload that the peer may send, in bytes, because no more was allowed (RFC 9113 §4.2).
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 
-/// What a mistake of the client ends.
+/// What a mistake of the peer ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Connection(Reason),
@@ -78,6 +78,18 @@ impl<'a> Frame<'a> {
         let unpadded =
             padded.and_then(|(padding, rest)| rest.get(..rest.len().checked_sub((*padding).into())?));
         unpadded.ok_or(Reason::PROTOCOL_ERROR.into())
+    }
+}
+
+/// Whether a frame of this kind can have a payload of `size` bytes (RFC 9113 §6.3-§6.9).
+pub(super) fn is_sized(kind: u8, flags: u8, size: usize) -> bool {
+    match kind {
+        PRIORITY => size == 5,
+        RST_STREAM | WINDOW_UPDATE => size == 4,
+        PING => size == 8,
+        SETTINGS if flags & ACK == 0 => size.is_multiple_of(6),
+        SETTINGS => size == 0,
+        _ => true,
     }
 }
 

@@ -8,7 +8,7 @@ mod decode;
 mod encode;
 
 pub(super) use decode::{Decoder, Unread};
-pub(super) use encode::Encoder;
+pub(super) use encode::{Encoder, Manner};
 
 /// What an entry of the table costs beside its name and value, in bytes (RFC 7541 §4.1).
 const ENTRY_BYTES: usize = 32;

@@ -5,7 +5,7 @@
 //!
 //! Only frame headers (RFC 9113 §4.1) are looked at. Pure.
 
-use super::frame::{ACK, DATA, HEADER_BYTES, PING, PRIORITY, RST_STREAM, SETTINGS, WINDOW_UPDATE};
+use super::frame::{ACK, DATA, HEADER_BYTES, PING, RST_STREAM, SETTINGS, is_sized};
 use crate::config::Http2Limits;
 
 /// How long frames are counted before the counts begin at zero again, in milliseconds.
@@ -130,16 +130,7 @@ impl Meter {
         if !std::mem::replace(&mut self.has_begun, true) && !is_settings {
             return Err(Breach::NoSettings);
         }
-        let size = self.frames.skip;
-        let fits = match kind {
-            PRIORITY => size == 5,
-            RST_STREAM | WINDOW_UPDATE => size == 4,
-            PING => size == 8,
-            SETTINGS if is_settings => size.is_multiple_of(6),
-            SETTINGS => size == 0,
-            _ => true,
-        };
-        if fits { Ok(()) } else { Err(Breach::FrameSize) }
+        if is_sized(kind, flags, self.frames.skip) { Ok(()) } else { Err(Breach::FrameSize) }
     }
 
     fn count(&mut self, kind: u8, flags: u8, now: u64) -> Result<(), Breach> {
@@ -174,6 +165,7 @@ pub(super) fn pings_for(bytes: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::h2::frame::{PRIORITY, WINDOW_UPDATE};
 
     fn frame(kind: u8, flags: u8, length: usize) -> Vec<u8> {
         let mut bytes = vec![0, 0, u8::try_from(length).unwrap(), kind, flags, 0, 0, 0, 1];

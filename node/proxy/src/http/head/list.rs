@@ -3,7 +3,7 @@
 //! The list is laid out as the lines of HTTP/1.1 would be, because most requests go on in HTTP/1.1. The lines are not
 //! parsed again, and no value can turn into a second field. Pure.
 
-use http::{HeaderMap, header, request, response};
+use http::{HeaderMap, header, request};
 
 use super::{
     super::raw, FIELDS_MAX, Head, Malformed, REQUEST_LINE_MAX, Slot, Span, Tag, is_target, lines::write_line,
@@ -68,20 +68,6 @@ impl Head {
         }
         self.facts.is_framed = !is_whole;
         if self.bytes.len() > max { Err(Malformed::HeaderBytes) } else { Ok(()) }
-    }
-
-    /// Takes over a response. `is_whole`: it has no body; a missing `Content-Length` is then set to 0.
-    pub(crate) fn take_response(&mut self, parts: &response::Parts, is_whole: bool) -> Result<(), Malformed> {
-        self.start(&[], false);
-        self.status = parts.status.as_u16();
-        self.reason = Span::default();
-        for (name, value) in &parts.headers {
-            self.put_field(name.as_str().as_bytes(), value.as_bytes())?;
-        }
-        if is_whole && self.facts.lengths == 0 {
-            self.put_field(b"content-length", b"0")?;
-        }
-        Ok(())
     }
 
     /// The size of the head in bytes, as text.
@@ -169,7 +155,7 @@ pub(super) fn write_trailer(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    use http::{Request, Response};
+    use http::Request;
 
     use super::*;
 
@@ -243,27 +229,6 @@ mod tests {
             assert_eq!(check(request, true).as_deref(), want.as_ref().map(|want| *want), "{shown:.200}");
         }
         assert!(check(Request::post("http://a/"), false).is_ok());
-    }
-
-    #[test]
-    fn a_response_without_a_body_says_so() {
-        for (is_whole, length, want) in
-            [(true, None, "x: y\r\ncontent-length: 0\r\n"), (false, None, "x: y\r\n")].into_iter().chain([(
-                true,
-                Some("7"),
-                "x: y\r\ncontent-length: 7\r\n",
-            )])
-        {
-            let mut response = Response::builder().status(204).header("x", "y");
-            if let Some(length) = length {
-                response = response.header("content-length", length);
-            }
-            let (parts, ()) = response.body(()).unwrap().into_parts();
-            let (mut head, mut out) = (Head::default(), Vec::new());
-            head.take_response(&parts, is_whole).unwrap();
-            head.write_fields(&mut out);
-            assert_eq!((head.status(), String::from_utf8(out).unwrap().as_str()), (204, want));
-        }
     }
 
     #[test]

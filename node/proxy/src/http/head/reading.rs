@@ -3,7 +3,7 @@
 //! A request is laid out at once as the lines of HTTP/1.1 would be, because most requests go on in HTTP/1.1.
 
 use http::{
-    Method,
+    Method, StatusCode,
     uri::{Authority, Scheme},
 };
 
@@ -86,14 +86,7 @@ impl<'a> Reading<'a> {
                 self.cookies.extend_from_slice(value);
                 Ok(())
             }
-            b"content-length" => {
-                let length = number(value).ok_or(Malformed::Syntax)?;
-                let facts = &self.head.facts;
-                if facts.lengths > 0 && facts.length != Some(length) {
-                    return Err(Malformed::Syntax);
-                }
-                self.head.put_field(name, value)
-            }
+            b"content-length" => self.head.put_length(value),
             _ => self.head.put_field(name, value),
         }
     }
@@ -174,6 +167,49 @@ impl<'a> Reading<'a> {
         }
         head.facts.is_framed = !is_whole;
         Ok(())
+    }
+}
+
+impl Head {
+    /// Begins a response whose fields follow one by one. Its status is 0 until one has come.
+    pub(crate) fn begin_response(&mut self) {
+        self.start(&[], false);
+        self.set_status(0);
+    }
+
+    /// Takes the next field of a response. `max`: the largest head, in bytes as text.
+    pub(crate) fn take_response_field(
+        &mut self,
+        name: &[u8],
+        value: &[u8],
+        max: usize,
+    ) -> Result<(), Malformed> {
+        match (self.status, name) {
+            // RFC 9113 §8.3.2: the status comes first, and is the only pseudo field.
+            (0, b":status") => {
+                self.status = StatusCode::from_bytes(value).map_err(|_| Malformed::Syntax)?.as_u16()
+            }
+            (1.., b"content-length") => self.put_length(value)?,
+            (1.., _) if is_field(name, value) => self.put_field(name, value)?,
+            _ => return Err(Malformed::Syntax),
+        }
+        if self.len() > max { Err(Malformed::HeaderBytes) } else { Ok(()) }
+    }
+
+    /// Ends a response of a kind that has a body. `is_whole`: the body is empty, so no other length may be announced (RFC
+    /// 9113 §8.1.1).
+    pub(crate) fn frame_response(&mut self, is_whole: bool) -> Result<(), Malformed> {
+        self.facts.is_framed = !is_whole;
+        if is_whole && self.facts.length != Some(0) { self.put_length(b"0") } else { Ok(()) }
+    }
+
+    /// Adds a `Content-Length`, which must be a number and agree with those before it.
+    fn put_length(&mut self, value: &[u8]) -> Result<(), Malformed> {
+        let length = number(value).ok_or(Malformed::Syntax)?;
+        if self.facts.lengths > 0 && self.facts.length != Some(length) {
+            return Err(Malformed::Syntax);
+        }
+        self.put_field(b"content-length", value)
     }
 }
 

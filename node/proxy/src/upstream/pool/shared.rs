@@ -53,15 +53,8 @@ impl Shared {
     /// Begins a request on the oldest connection with room, so that connections that only a peak has needed fall idle.
     pub(super) fn take(&self) -> Option<LinkIo> {
         let mut carriers = self.carriers.borrow_mut();
-        let mut at = 0;
-        while let Some(carrier) = carriers.get_mut(at) {
-            match carrier.poll_request() {
-                Poll::Ready(Ok(link)) => return Some(link),
-                Poll::Pending => at += 1,
-                Poll::Ready(Err(_)) => drop(carriers.remove(at)),
-            }
-        }
-        None
+        carriers.retain(Carrier::is_open);
+        carriers.iter_mut().find(|carrier| carrier.has_room()).map(Carrier::request)
     }
 
     pub(crate) fn is_opening(&self) -> bool {

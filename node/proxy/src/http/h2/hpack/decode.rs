@@ -11,7 +11,7 @@ pub(in super::super) struct Unread;
 
 pub(in super::super) struct Decoder {
     table: Table,
-    /// The largest table that the client may use, in bytes.
+    /// The largest table that the peer may use, in bytes.
     limit: usize,
     /// Room for strings in Huffman code.
     text: Vec<u8>,
@@ -20,7 +20,7 @@ pub(in super::super) struct Decoder {
 /// Where a string is.
 enum Found<'a> {
     Plain(&'a [u8]),
-    /// It was in Huffman code, and is now in [`Decoder::text`].
+    /// The string was in Huffman code, and is now in [`Decoder::text`].
     Coded(Range<usize>),
 }
 
@@ -37,12 +37,12 @@ impl<'a> Found<'a> {
 }
 
 impl Decoder {
-    /// `limit`: the table that the client is offered. It may use one of the usual size before it has heard of that.
+    /// `limit`: the table that the peer is offered. It may use one of the usual size before it has heard of that.
     pub(in super::super) fn new(limit: usize) -> Decoder {
         Decoder { table: Table::new(), limit: limit.max(TABLE_BYTES), text: Vec::new() }
     }
 
-    /// Sets the largest table that the client may use, because it has heard of it.
+    /// Sets the largest table that the peer may use, because it has heard of it.
     pub(in super::super) fn limit(&mut self, limit: usize) {
         self.limit = limit;
     }

@@ -6,7 +6,7 @@
 use super::{ENTRY_BYTES, Entry, FIXED, TABLE_BYTES, Table};
 use crate::http::{
     head::{
-        Head, Tag,
+        Head, Tag, encoded,
         lines::{fields_in, lower},
     },
     prefixed,
@@ -23,8 +23,15 @@ pub(in super::super) struct Encoder {
     added: u32,
     /// Fields that came lately, each at a place that follows from its hash.
     known: Box<[Known; PLACES]>,
-    /// The smallest table since the client last heard of its size, if that has changed.
+    /// The smallest table since the peer last heard of its size, if that has changed.
     smallest: Option<usize>,
+}
+
+/// What a request says in HTTP/2 beside its head.
+#[derive(Clone, Copy)]
+pub(in super::super) struct Manner {
+    pub(in super::super) is_secure: bool,
+    pub(in super::super) is_websocket: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -42,7 +49,7 @@ impl Encoder {
         Encoder { table: Table::new(), added: 0, known: Box::new([Known::default(); PLACES]), smallest: None }
     }
 
-    /// Sets the largest table that the client keeps, in bytes. A larger one than usual is not used.
+    /// Sets the largest table that the peer keeps, in bytes. A larger one than usual is not used.
     pub(in super::super) fn limit(&mut self, max: usize) {
         let max = max.min(TABLE_BYTES);
         if max != self.table.max {
@@ -59,6 +66,37 @@ impl Encoder {
             let is_lasting =
                 field.tag != Tag::ContentLength && !field.name.eq_ignore_ascii_case(b"set-cookie");
             self.put_field(field.name, field.value, is_lasting, out);
+        }
+    }
+
+    /// Appends the list of fields of a request. A WebSocket is asked for as RFC 8441 §4 says.
+    pub(in super::super) fn put_request(&mut self, head: &Head, manner: Manner, out: &mut Vec<u8>) {
+        self.begin(out);
+        match head.method() {
+            _ if manner.is_websocket => {
+                self.put_field(b":method", b"CONNECT", true, out);
+                self.put_field(b":protocol", b"websocket", true, out);
+            }
+            b"GET" => out.push(0x82),
+            b"POST" => out.push(0x83),
+            method => self.put_field(b":method", method, true, out),
+        }
+        out.push(if manner.is_secure { 0x87 } else { 0x86 });
+        // A request in HTTP/1.0 may have no host.
+        let host = head.get(Tag::Host).filter(|host| !host.is_empty());
+        self.put_field(b":authority", host.unwrap_or(b"localhost"), true, out);
+        // Clients share the table, and must not find out each other's secrets by it (RFC 7541 §7.1).
+        let path = encoded(head.path_and_query());
+        self.put_field(b":path", path.as_bytes(), !path.contains('?'), out);
+        for field in head.iter() {
+            let is = |name: &[u8]| field.name.eq_ignore_ascii_case(name);
+            let is_left_out = field.tag.is_of_http1()
+                || matches!(field.tag, Tag::Host | Tag::Http2Settings | Tag::Expect)
+                || manner.is_websocket && is(b"sec-websocket-key");
+            if !is_left_out {
+                let is_lasting = field.tag != Tag::ContentLength && !is(b"cookie") && !is(b"authorization");
+                self.put_field(field.name, field.value, is_lasting, out);
+            }
         }
     }
 
@@ -89,7 +127,7 @@ impl Encoder {
         }
     }
 
-    /// Tells the client about another size of the table (RFC 7541 §4.2).
+    /// Tells the peer about another size of the table (RFC 7541 §4.2).
     fn begin(&mut self, out: &mut Vec<u8>) {
         if let Some(smallest) = self.smallest.take() {
             if smallest < self.table.max {
@@ -157,13 +195,20 @@ fn mixed(hash: u64, bytes: &[u8]) -> u64 {
     mix(hash, rest.iter().fold(1, |rest, byte| rest << 8 | u64::from(*byte)))
 }
 
-/// The number of a fixed entry with this name, for the names that responses have.
+/// The number of a fixed entry with this name, for the usual names.
 fn fixed(name: &[u8]) -> Option<u8> {
     Some(match name {
+        b":authority" => 1,
+        b":method" => 2,
+        b":path" => 4,
+        b"accept-encoding" => 16,
+        b"accept-language" => 17,
         b"accept-ranges" => 18,
+        b"accept" => 19,
         b"access-control-allow-origin" => 20,
         b"age" => 21,
         b"allow" => 22,
+        b"authorization" => 23,
         b"cache-control" => 24,
         b"content-disposition" => 25,
         b"content-encoding" => 26,
@@ -172,18 +217,24 @@ fn fixed(name: &[u8]) -> Option<u8> {
         b"content-location" => 29,
         b"content-range" => 30,
         b"content-type" => 31,
+        b"cookie" => 32,
         b"date" => 33,
         b"etag" => 34,
         b"expires" => 36,
+        b"if-modified-since" => 40,
+        b"if-none-match" => 41,
         b"last-modified" => 44,
         b"link" => 45,
         b"location" => 46,
         b"proxy-authenticate" => 48,
+        b"range" => 50,
+        b"referer" => 51,
         b"refresh" => 52,
         b"retry-after" => 53,
         b"server" => 54,
         b"set-cookie" => 55,
         b"strict-transport-security" => 56,
+        b"user-agent" => 58,
         b"vary" => 59,
         b"via" => 60,
         b"www-authenticate" => 61,
