@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{AppConfig, GenerationStatus, PrepareError, Proxy};
+use flotilla_proxy::{AppConfig, GenerationStatus, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Served, spec_digest};
 use flotilla_spec::{AppName, AppSpec};
 use tokio::{sync::watch, time::Instant};
@@ -22,6 +22,7 @@ use crate::{
     agent::{
         plan::{Action, Assigned, Compiled},
         probe::Probes,
+        records::{Known, Records, Refused, of_app},
     },
     certificates,
     faults::{self, Moment},
@@ -35,6 +36,7 @@ mod leaving;
 pub(crate) mod plan;
 mod probe;
 mod proofs;
+mod records;
 mod report;
 pub(crate) mod translate;
 mod trial;
@@ -106,18 +108,13 @@ pub(crate) struct Agent {
     to_audit: BTreeSet<AppName>,
     proxy: Proxy,
     here: Here,
-    /// Generations that do not run here although they should.
-    refused: BTreeMap<Key, Refused>,
+    records: Records,
     trials: Trials,
-    /// What is known of the generations that run here.
-    known: BTreeMap<Key, Known>,
     started: Instant,
     probes: Probes,
     /// Apps that ran here before the node was this member, and that the fleet has not asked for yet.
     inherited: BTreeSet<AppName>,
     inherited_at: Instant,
-    /// Generations that wait for a certificate, with the reason.
-    waiting: BTreeMap<Key, String>,
     /// What certificate authorities are shown.
     proofs: proofs::Proofs,
     /// The code of the filters that run here.
@@ -125,46 +122,6 @@ pub(crate) struct Agent {
     /// The last step that was taken for a drain of the node.
     leaving: leaving::Leaving,
     running: watch::Sender<Running>,
-}
-
-/// What the agent knows of a generation that runs here.
-#[derive(Clone, Copy, Debug, Default)]
-struct Known {
-    /// Digests of what it was compiled from and to.
-    compiled: Option<Compiled>,
-    /// When it will have survived; `None`: it is not on trial.
-    baked: Option<Instant>,
-    /// How often it had to be put right.
-    repairs: u64,
-}
-
-/// Why a generation does not run here.
-struct Refused {
-    why: String,
-    /// Whether the generation is not even tried again: it took the node down before, or cannot be compiled.
-    lasts: bool,
-    /// Log index of the assignment. If it has changed since, the generation is tried again at once.
-    index: u64,
-    /// Ports that processes outside the fleet hold.
-    taken_ports: Vec<u16>,
-}
-
-impl From<String> for Refused {
-    fn from(why: String) -> Self {
-        Self { why, lasts: false, index: 0, taken_ports: Vec::new() }
-    }
-}
-
-impl From<PrepareError> for Refused {
-    fn from(error: PrepareError) -> Self {
-        let taken_ports = match &error {
-            PrepareError::Bind { port, source, .. } if source.kind() == std::io::ErrorKind::AddrInUse => {
-                vec![*port]
-            }
-            _ => Vec::new(),
-        };
-        Self { taken_ports, ..Self::from(error.to_string()) }
-    }
 }
 
 impl Agent {
@@ -190,11 +147,9 @@ impl Agent {
                 inherited_at: Instant::now(),
                 proxy,
                 here,
-                refused: BTreeMap::new(),
+                records: Records::default(),
                 trials,
-                known: BTreeMap::new(),
                 started: Instant::now(),
-                waiting: BTreeMap::new(),
                 proofs: proofs::Proofs::default(),
                 modules: Unpacked::default(),
                 leaving: leaving::Leaving::default(),
@@ -256,7 +211,7 @@ impl Agent {
                     self.due.extend(self.closing());
                     self.end_a_stall();
                 }
-                () = next_survivor(&self.known) => self.survive(),
+                () = until(self.records.next_baked()) => self.survive(),
                 _ = audit.tick() => self.audit().await,
                 _ = pace.tick(), if !self.to_audit.is_empty() => {
                     audited = std::iter::from_fn(|| self.to_audit.pop_first()).take(AUDITED_AT_ONCE).collect();
@@ -285,18 +240,17 @@ impl Agent {
             let config = translate::translate(&generation.spec, key.1, &asked.ports, &code, &self.here);
             if let Ok(Ok(compiled)) = self.compile(config, generation.spec.clone()).await {
                 let digests = Compiled { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
-                self.known.entry(key).or_default().compiled = Some(digests);
+                self.records.of(key).known.compiled = Some(digests);
             }
         }
     }
 
     /// Has what could not be prepared tried again.
     fn forgive(&mut self) {
-        let again: Vec<Key> =
-            self.refused.iter().filter(|(_, refused)| !refused.lasts).map(|(key, _)| key.clone()).collect();
-        for key in again {
-            self.refused.remove(&key);
-            self.due.insert(key.0);
+        for ((app, _), record) in self.records.all() {
+            if record.refused.take_if(|refused| !refused.lasts).is_some() {
+                self.due.insert(app.clone());
+            }
         }
     }
 
@@ -308,8 +262,9 @@ impl Agent {
         apps.extend(self.probes.take_changed());
         let before = &self.acted_on;
         let is_same = fleet.certificates.ptr_eq(&before.certificates) && fleet.orders.ptr_eq(&before.orders);
-        if !self.waiting.is_empty() && !is_same {
-            apps.extend(self.waiting.keys().map(|(app, _)| app.clone()));
+        if !is_same {
+            let waiting = self.records.all().filter(|(_, record)| record.waiting.is_some());
+            apps.extend(waiting.map(|((app, _), _)| app.clone()));
         }
         // Suspects are tried again by and by.
         apps.extend(self.trials.suspects().map(|((app, _), _)| app.clone()));
@@ -357,27 +312,27 @@ impl Agent {
     async fn reconcile(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> usize {
         let mut acted = 0;
         self.weigh(fleet, apps);
-        let mut desired = self.desired(fleet, apps);
         self.refuse_suspects(fleet);
         // The plan does not see a generation that took the node down, so the generation before serves on.
-        for (key, _) in self.refused.iter().filter(|(_, refused)| refused.lasts) {
-            desired.remove(key);
-        }
+        let may_try = |key: &Key| self.records.refused(key).is_none_or(|refused| !refused.lasts);
+        let mut desired: Assigned =
+            self.desired(fleet, apps).into_iter().filter(|(key, _)| may_try(key)).collect();
         self.wait_for_certificates(fleet, apps, &mut desired);
         self.adopt(fleet, &desired, apps).await;
         let index = |key: &Key| desired.get(key).map_or(0, |asked| asked.index);
-        self.refused
-            .retain(|key, refused| refused.lasts || !apps.contains(&key.0) || refused.index == index(key));
+        self.records.update(apps, |key, record| {
+            record.refused.take_if(|refused| !refused.lasts && refused.index != index(key));
+        });
         loop {
             let status = self.status(apps);
             let actions: Vec<_> = plan::plan(
                 &desired,
                 &plan::running(&status),
-                |key| self.refused.contains_key(key),
+                |key| self.records.refused(key).is_some(),
                 |key| plan::drain_of(fleet, key),
             )
             .into_iter()
-            .filter(|action| !self.refused.contains_key(action.key()))
+            .filter(|action| self.records.refused(action.key()).is_none())
             .filter(|action| !self.inherited.contains(&action.key().0))
             .collect();
             if actions.is_empty() {
@@ -398,7 +353,7 @@ impl Agent {
                 let key = action.key().clone();
                 // A generation that could not be prepared cannot serve either, and the first reason is the one to
                 // tell.
-                if self.refused.contains_key(&key) {
+                if self.records.refused(&key).is_some() {
                     continue;
                 }
                 debug!(?action, "act");
@@ -411,7 +366,7 @@ impl Agent {
                     let why = &refused.why;
                     warn!(app = %key.0, generation = %key.1, error = %why, "generation rejected");
                     let index = index(&key);
-                    self.refused.insert(key, Refused { index, ..refused });
+                    self.records.of(key).refused = Some(Refused { index, ..refused });
                 }
             }
         }
@@ -428,7 +383,7 @@ impl Agent {
 
     /// Leaves out what cannot be prepared before a certificate comes. The generation before serves on.
     fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assigned) {
-        keep(&mut self.waiting, apps, |_| false);
+        self.records.update(apps, |_, record| record.waiting = None);
         let missing = |key: &Key| certificates::missing(fleet, &fleet.generations.get(key)?.spec);
         let waits: Vec<_> = desired.keys().filter_map(|key| Some((key.clone(), missing(key)?))).collect();
         if waits.is_empty() {
@@ -438,7 +393,7 @@ impl Agent {
         for (key, (host, origin)) in waits.into_iter().filter(|(key, _)| !running.contains_key(key)) {
             desired.remove(&key);
             let why = certificates::why_missing(fleet, &host, origin);
-            self.waiting.insert(key, format!("no certificate for {host} yet: {why}"));
+            self.records.of(key).waiting = Some(format!("no certificate for {host} yet: {why}"));
         }
     }
 
@@ -460,7 +415,7 @@ impl Agent {
                     warn!(app = %key.0, generation = %key.1, error = refused.why, "what runs here is something else");
                     let cut_after = Some(plan::drain_of(fleet, &key));
                     if refused.lasts {
-                        self.refused.insert(key.clone(), refused);
+                        self.records.of(key.clone()).refused = Some(refused);
                     }
                     // The generation comes back as the fleet means it, once this one has gone.
                     let _gone = self.proxy.remove(key.0.as_str(), key.1.0, cut_after);
@@ -523,7 +478,7 @@ impl Agent {
         };
         let digests = Compiled { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
         self.proxy.prepare_compiled(compiled).await?;
-        self.known.entry(key).or_default().compiled = Some(digests);
+        self.records.of(key).known.compiled = Some(digests);
         Ok(())
     }
 
@@ -554,12 +509,14 @@ impl Agent {
         for (key, crashes) in self.trials.suspects() {
             let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
             match trial::refusal(crashes, rollout, up) {
-                Some(why) => drop(self.refused.insert(key.clone(), Refused { lasts: true, ..why.into() })),
+                Some(why) => {
+                    self.records.of(key.clone()).refused = Some(Refused { lasts: true, ..why.into() })
+                }
                 None => freed.push(key.clone()),
             }
         }
         for key in freed {
-            if self.refused.remove(&key).is_some() {
+            if self.records.of(key.clone()).refused.take().is_some() {
                 info!(app = %key.0, generation = %key.1, "tried again after a crash");
             }
         }
@@ -573,7 +530,7 @@ impl Agent {
         });
         if self.trials.is_on_trial(key) {
             let baked = Instant::now() + generation.spec.rollout.min_healthy;
-            self.known.entry(key.clone()).or_default().baked = Some(baked);
+            self.records.of(key.clone()).known.baked = Some(baked);
         }
     }
 
@@ -581,15 +538,15 @@ impl Agent {
         // No trial is passed while a thread stands still.
         if self.proxy.stalled_for() >= STALL_SEEN {
             let later = Instant::now() + RETRY;
-            self.known
-                .values_mut()
-                .filter_map(|known| known.baked.as_mut())
+            self.records
+                .all()
+                .filter_map(|(_, record)| record.known.baked.as_mut())
                 .for_each(|at| *at = (*at).max(later));
             return;
         }
         let now = Instant::now();
-        for (key, known) in &mut self.known {
-            if known.baked.take_if(|at| *at <= now).is_none() {
+        for (key, record) in self.records.all() {
+            if record.known.baked.take_if(|at| *at <= now).is_none() {
                 continue;
             }
             if let Err(error) = self.trials.survived(key) {
@@ -616,7 +573,7 @@ impl Agent {
             warn!(app = %drift.app, generation = drift.generation, %drift, "drift repaired");
             metrics::drift_repaired(&drift.app);
             if let Ok(app) = AppName::parse(&drift.app) {
-                self.known.entry((app, GenerationId(drift.generation))).or_default().repairs += 1;
+                self.records.of((app, GenerationId(drift.generation))).known.repairs += 1;
             }
         }
     }
@@ -628,16 +585,20 @@ impl Agent {
             status.iter().filter_map(|status| Some((plan::key(status)?, status))).collect();
         let assigned = self.desired(fleet, apps);
         let desired = |key: &Key| assigned.get(key).map(|asked| asked.desired);
-        keep(&mut self.known, apps, |key| running.contains_key(key));
-        keep(&mut self.refused, apps, |key| desired(key).is_some());
+        self.records.update(apps, |key, record| {
+            if !running.contains_key(key) {
+                record.known = Known::default();
+            }
+            record.refused.take_if(|_| desired(key).is_none());
+        });
         // At a start the fleet may be older than what was tried last: a generation is named by its place in the log.
         self.trials.keep(apps, |key| desired(key).is_some() || key.1.0 > fleet.index);
         let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
         let spec = |key: &Key| fleet.generations.get(key).map(|generation| &*generation.spec);
         self.probes.keep(apps, plan::probes(&assigned, &phases, spec));
         let said = |key: &Key| {
-            let refused = self.refused.get(key);
-            let known = self.known.get(key).copied().unwrap_or_default();
+            let (record, refused) = (self.records.get(key), self.records.refused(key));
+            let known = record.map(|record| record.known).unwrap_or_default();
             let mut report = plan::report(
                 fleet.generations.get(key)?,
                 desired(key),
@@ -650,7 +611,7 @@ impl Agent {
                     app: fleet.apps.get(&key.0).map(AsRef::as_ref),
                 },
             );
-            if let Some(why) = self.waiting.get(key) {
+            if let Some(why) = record.and_then(|record| record.waiting.as_ref()) {
                 report.detail.clone_from(why);
             }
             report.taken_ports = refused.map_or(Vec::new(), |refused| refused.taken_ports.clone());
@@ -678,24 +639,9 @@ impl Agent {
     }
 }
 
-/// All generations of an app.
-fn of_app(app: &AppName) -> std::ops::RangeInclusive<Key> {
-    (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX))
-}
-
-/// Removes the entries of these apps for which `is_kept` is false.
-fn keep<T>(map: &mut BTreeMap<Key, T>, apps: &BTreeSet<AppName>, is_kept: impl Fn(&Key) -> bool) {
-    for app in apps {
-        let keys = map.range(of_app(app)).map(|(key, _)| key);
-        let gone: Vec<Key> = keys.filter(|key| !is_kept(key)).cloned().collect();
-        for key in gone {
-            map.remove(&key);
-        }
-    }
-}
-
-async fn next_survivor(known: &BTreeMap<Key, Known>) {
-    match known.values().filter_map(|known| known.baked).min() {
+/// Waits until `at`; `None`: for ever.
+async fn until(at: Option<Instant>) {
+    match at {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,
     }

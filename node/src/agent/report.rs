@@ -9,7 +9,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::{Key, Running, keep};
+use super::{Key, Running, records::keep};
 use crate::{
     announce, convert, extensions,
     load::{Meter, per_minute},
@@ -130,7 +130,7 @@ impl Compared {
         let record = fleet.apps.get(app);
         let now: Vec<GenerationId> =
             record.into_iter().flat_map(|record| record.serving.into_iter().chain([record.wanted])).collect();
-        keep(&mut self.known, &[app.clone()].into(), |key| now.contains(&key.1));
+        keep(&mut self.known, &[app.clone()].into(), |key, _| now.contains(&key.1));
         for generation in now {
             self.known.entry((app.clone(), generation)).or_insert_with(Instant::now);
         }

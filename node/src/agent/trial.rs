@@ -158,7 +158,7 @@ impl Trials {
 
     /// Forgets the generations of these apps that nobody asks for any more.
     pub(crate) fn keep(&mut self, apps: &BTreeSet<AppName>, is_asked_for: impl Fn(&Key) -> bool) {
-        super::keep(&mut self.known, apps, is_asked_for);
+        super::records::keep(&mut self.known, apps, |key, _| is_asked_for(key));
     }
 
     fn write(&mut self, lines: &str) -> io::Result<()> {
