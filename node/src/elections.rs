@@ -84,8 +84,9 @@ impl Office {
         voted.is_some_and(|(other, at)| other != candidate && at.elapsed() < self.timings.election_min / 2)
     }
 
-    pub(crate) fn is_moving(&self) -> bool {
-        self.moving.try_lock().is_err()
+    /// Waits while leadership is handed over.
+    pub(crate) async fn until_settled(&self) {
+        drop(self.moving.lock().await);
     }
 
     /// Whether this node has heard a leader recently enough to name it to others. After a longer silence a new leader
@@ -207,7 +208,7 @@ pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
     let mut look = tokio::time::interval(heartbeat / LOOKS_PER_HEARTBEAT);
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let with_a_leader = election_min + up_to(heartbeat);
-    // Who led before everybody stopped is the likeliest to win now.
+    // The node that led before everybody stopped is the likeliest to win now.
     let mut patience = if replica.has_led { Duration::ZERO } else { with_a_leader };
     let mut since = Instant::now();
     let mut lost = 0;

@@ -43,8 +43,6 @@ use crate::{
 const SNAPSHOT_LOOK: Duration = Duration::from_secs(1);
 /// A voter that was silent for so long is not counted on for a decision.
 const QUORUM_SILENCE_HEARTBEATS: u32 = 10;
-/// A change that comes while leadership is handed over waits for that.
-const MOVING_LOOK: Duration = Duration::from_millis(10);
 /// How long the store may take to write out what it has.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -363,9 +361,7 @@ impl Replica {
         if !self.store.has_room() {
             return Err(Refusal::DiskFull { free_bytes: self.store.free_bytes().unwrap_or(0) });
         }
-        while self.office.is_moving() {
-            tokio::time::sleep(MOVING_LOOK).await;
-        }
+        self.office.until_settled().await;
         let (fleet, time) = (self.fleet(), self.now());
         fleet.check_known(&change)?;
         let superseded = metrics::Ending::superseded(&fleet, &change, time);
