@@ -89,6 +89,14 @@ async fn export(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         watch: args.watch,
     };
     let client = shell.client();
+    if !args.watch {
+        let mut answer = client.read(async |channel| fleet(channel).export(request.clone()).await).await?;
+        if let Some(export) = answer.message().await? {
+            export.notes.iter().for_each(|note| shell.output.note(note));
+            put(&args, shell, &export.text).await?;
+        }
+        return Ok(Exit::Done);
+    }
     let mut last = None;
     let mut notes = Vec::new();
     loop {
@@ -116,8 +124,7 @@ async fn export(args: Args, shell: &Shell) -> Result<Exit, Failure> {
             Err(status) => Some(status),
         };
         match broken {
-            Some(status) if !args.watch || !crate::exit::is_transient(&status) => return Err(status.into()),
-            None if !args.watch => return Ok(Exit::Done),
+            Some(status) if !crate::exit::is_transient(&status) => return Err(status.into()),
             Some(_) | None => sleep(RETRY).await,
         }
     }
