@@ -74,8 +74,8 @@ pub(crate) struct BalanceArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla bench simulate 127.0.0.1:9000 -c 50 -n 10000
-  flotilla bench simulate [::1]:9000 --reconnect --size 65536 --identify
-  flotilla bench simulate http://localhost:8080 --rate 500 --duration 30s")]
+  flotilla bench simulate [::1]:9000 -n 200 --reconnect --size 65536 --identify
+  flotilla bench simulate http://localhost:8080 --rate 500 --duration 5s")]
 pub(crate) struct SimulateArgs {
     #[command(flatten)]
     at: At,

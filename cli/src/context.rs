@@ -44,7 +44,7 @@ pub(crate) enum Verb {
     #[command(after_help = "Examples:
   flotilla context export fra | ssh laptop flotilla context add fra
 
-Who has it can do what you can: send it over nothing that others read.")]
+Whoever has it can do what you can: send it over nothing that others read.")]
     Export {
         /// Name of the context, as `context list` shows it
         name: String,

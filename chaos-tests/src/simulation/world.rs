@@ -186,7 +186,7 @@ impl World {
         let node = self.machines[which].node;
         let others = self.machines.iter().filter(|other| other.node != node);
         let others: Vec<Arc<Member>> = others.filter_map(Machine::member).cloned().collect();
-        // Who comes up alone has nobody to ask.
+        // A node that comes up alone has nobody to ask.
         if others.len() * 2 < self.machines.len() {
             return;
         }

@@ -15,6 +15,7 @@ use crate::PROGRAM;
 
 mod packages;
 mod pages;
+mod transcripts;
 
 fn deploy(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy").join(path)
@@ -61,13 +62,13 @@ fn systemd_waits_longer_than_a_node_drains() {
 
 #[test]
 fn the_alerts_pass_their_tests_and_name_chapters_of_the_runbook() {
-    let runbook = fs::read_to_string(deploy("runbook.md")).unwrap();
+    let runbook = fs::read_to_string(deploy("../docs/operations.md")).unwrap();
     let anchor = |title: &str| title.replace(' ', "-").replace([',', '`', '.'], "").to_lowercase();
     let chapters: BTreeSet<_> =
         runbook.lines().filter_map(|line| line.strip_prefix("## ")).map(anchor).collect();
     let rules = fs::read_to_string(deploy("observe/rules.yaml")).unwrap();
     let named: Vec<_> =
-        rules.split("runbook: runbook.md#").skip(1).filter_map(|text| text.lines().next()).collect();
+        rules.split("runbook: docs/operations.md#").skip(1).filter_map(|text| text.lines().next()).collect();
     assert_eq!(named.len(), rules.matches("- alert: ").count(), "each alert names a chapter");
     for chapter in named {
         assert!(chapters.contains(chapter), "{chapter} is none of {chapters:?}");

@@ -170,7 +170,7 @@ async fn a_request_is_a_trace_of_its_choices_and_attempts_and_metrics_come_too()
     let next = next.filter_map(|span| attribute(&span.attributes, "http.request.resend_count"));
     assert_eq!(next.collect::<Vec<_>>(), ["1"]);
 
-    // Who sends a trace has decided whether it is recorded.
+    // The sender of a trace has decided whether it is recorded.
     let [is_sampled, is_not] = ["01", "00"].map(|flags| format!("00-{TRACE}-00f067aa0ba902b7-{flags}"));
     traced(address, "/not", &is_not).await;
     traced(address, "/sampled", &is_sampled).await;

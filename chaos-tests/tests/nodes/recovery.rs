@@ -1,4 +1,4 @@
-//! What `deploy/runbook.md` says to do when something is lost, done word for word, and the files that it is done with.
+//! What `docs/operations.md` says to do when something is lost, done word for word, and the files that it is done with.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,7 @@ struct Runbook {
 
 impl Runbook {
     fn open() -> Self {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/runbook.md");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations.md");
         let text = fs::read_to_string(path).unwrap();
         let (mut sections, mut is_code) = (vec![(String::new(), Vec::new())], false);
         for line in text.lines() {
@@ -87,6 +87,7 @@ impl Runbook {
             .current_dir(fleet.directory())
             .envs(&self.exported)
             .env("PATH", path)
+            .env("HOME", fleet.directory())
             .env("FLOTILLA_UNDER_TEST", "1")
             .stdin(Stdio::null())
             .output()

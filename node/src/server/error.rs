@@ -258,9 +258,11 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
         Rejection::InvalidBalancer { .. } => {
             (Code::InvalidArgument, "E0322", "see `flotilla balancer add --help`")
         }
-        Rejection::Untrusted { .. } => {
-            (Code::FailedPrecondition, "E0607", "`flotilla cluster status` says whether a cluster is open")
-        }
+        Rejection::Untrusted { .. } => (
+            Code::FailedPrecondition,
+            "E0607",
+            "`flotilla cluster user list` and `flotilla cluster token list` show who is known or invited",
+        ),
         Rejection::StaleTerm { .. } | Rejection::Stale { .. } => {
             (Code::Aborted, "E0305", "the fleet changed at the same moment; try again")
         }

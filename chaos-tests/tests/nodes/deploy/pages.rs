@@ -8,7 +8,7 @@ use std::{
 
 use flotilla_node::config::ConfigFile;
 
-use super::check;
+use super::{check, transcripts};
 use crate::PROGRAM;
 
 fn node_settings(text: &str) -> Result<ConfigFile, String> {
@@ -32,8 +32,8 @@ fn root() -> &'static Path {
 }
 
 fn pages() -> Vec<Page> {
-    let mut paths = vec![root().join("README.md"), root().join("deploy/load-balancer/README.md")];
-    for folder in ["docs", "deploy"] {
+    let mut paths = vec![root().join("README.md")];
+    for folder in ["docs", "deploy/load-balancer", "deploy/observe"] {
         let files = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().path());
         paths.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     }
@@ -75,45 +75,36 @@ impl Page {
     }
 }
 
-/// The words of a command up to a comment, a pipe or a redirection, quoted ones whole.
-fn words(line: &str) -> Vec<String> {
-    let (mut words, mut quote, mut is_open) = (vec![String::new()], None, false);
-    for letter in line.chars() {
-        match (quote, letter) {
-            (Some(end), _) if end == letter => quote = None,
-            (None, '\'' | '"') => (quote, is_open) = (Some(letter), true),
-            (None, '#' | '|' | '>' | '&') if !is_open => break,
-            (None, ' ') => {
-                if is_open {
-                    words.push(String::new());
-                }
-                is_open = false;
-            }
-            (Some(_) | None, _) => {
-                words.last_mut().unwrap().push(letter);
-                is_open = true;
-            }
-        }
-    }
-    words.retain(|word| !word.is_empty());
-    words
-}
-
 #[test]
-fn every_command_in_the_pages_exists() {
-    let mut commands = 0;
+fn every_command_in_the_pages_is_run_by_a_transcript() {
+    // The tests `filters::page` and `https::page` run these, with a compiler and a certificate authority.
+    let elsewhere = [
+        "flotilla proxy -f greet.toml",
+        "curl http://localhost:8080/hello",
+        "flotilla app apply -f shop.toml",
+    ];
+    let (run, mut commands, mut missing) = (transcripts::commands(), 0, Vec::new());
     for page in pages() {
-        for line in page.blocks().iter().flat_map(|block| block.text.lines()) {
-            let Some(line) = line.trim_start().strip_prefix("flotilla ") else { continue };
-            let command = words(line);
-            let output = Command::new(PROGRAM).args(&command).arg("--help").output();
-            let output = output.unwrap();
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(output.status.success(), "{}: flotilla {line}\n{said}", page.name());
-            commands += 1;
+        for block in page.blocks().iter().filter(|block| block.language != "text") {
+            for line in block.text.replace("\\\n  ", "").lines() {
+                let command = line.split(" # ").next().unwrap().trim();
+                let is_ours = command.starts_with("flotilla ")
+                    || command.starts_with("curl ")
+                    || command.contains("| flotilla ")
+                    || command.contains(" flotilla --");
+                // A synopsis is no example.
+                if !is_ours || command.contains("[OPTIONS]") {
+                    continue;
+                }
+                commands += 1;
+                if !run.iter().any(|run| run == command) && !elsewhere.contains(&command) {
+                    missing.push(format!("{}: {command}", page.name()));
+                }
+            }
         }
     }
-    assert!(commands >= 60, "only {commands} commands were found");
+    assert!(missing.is_empty(), "no transcript in chaos-tests/testdata/pages has:\n{}", missing.join("\n"));
+    assert!(commands >= 300, "only {commands} commands were found");
 }
 
 #[test]

@@ -1,0 +1,174 @@
+//! Types the commands of the pages into a shell, in a network of its own that has the machines which they name.
+//!
+//! A transcript in `testdata/pages` has the commands word for word, and between them whatever they need:
+//!
+//! | line | means |
+//! |---|---|
+//! | `$ COMMAND` | runs, and must succeed |
+//! | `? COMMAND` | runs again and again until it succeeds |
+//! | `& COMMAND` | goes on until a line `^C` |
+//! | `  TEXT` | the command above prints this |
+//! | `  [exit N]` | the command above ends with this code |
+//! | `  [type TEXT]` | the command above has a terminal, on which this is typed |
+
+use std::{
+    fs,
+    io::Write as _,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+
+use flotilla_chaos_tests::{network, peers, poll::eventually, process::SOON};
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use tempfile::{NamedTempFile, TempDir};
+use tokio::{
+    process::{Child, Command},
+    time::timeout,
+};
+
+use crate::PROGRAM;
+
+/// Makes a test of each transcript.
+macro_rules! transcripts {
+    ($($name:ident),*) => {
+        const ALL: &[&str] = &[$(stringify!($name)),*];
+        $(#[tokio::test]
+        async fn $name() {
+            follow(stringify!($name)).await;
+        })*
+    };
+}
+
+transcripts!(one_machine, apps, nodes, people, balancers, compose);
+
+/// A command, and what it is expected to do.
+#[derive(Default)]
+struct Step {
+    prompt: String,
+    command: String,
+    prints: Vec<String>,
+    exit: i32,
+    typed: Option<String>,
+}
+
+/// A command that was started.
+struct Job {
+    child: Child,
+    output: NamedTempFile,
+}
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/pages").join(name)
+}
+
+fn steps(transcript: &str) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let text = fs::read_to_string(file(transcript).with_extension("txt")).unwrap();
+    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let Some(said) = line.strip_prefix("  ") else {
+            let (prompt, command) = line.split_once(' ').unwrap_or((line, ""));
+            steps.push(Step { prompt: prompt.to_owned(), command: command.to_owned(), ..Step::default() });
+            continue;
+        };
+        let step = steps.last_mut().unwrap();
+        match said.strip_suffix(']').and_then(|said| said.split_once(' ')) {
+            Some(("[exit", code)) => step.exit = code.parse().unwrap(),
+            Some(("[type", text)) => step.typed = Some(text.to_owned()),
+            _ => step.prints.push(said.to_owned()),
+        }
+    }
+    steps
+}
+
+/// All commands that the transcripts run.
+pub(super) fn commands() -> Vec<String> {
+    ALL.iter().flat_map(|transcript| steps(transcript)).map(|step| step.command).collect()
+}
+
+async fn follow(transcript: &str) {
+    let lacks = |program: &&str| peers::program(program).is_none();
+    if ["haproxy", "nginx", "curl", "htpasswd", "jq", "less", "openssl", "script", "socat"].iter().any(lacks)
+        || transcript == "compose" && lacks(&"podman-compose")
+        || !network::is_own(&fs::read_to_string(file("machines.sh")).unwrap())
+    {
+        return;
+    }
+    let (home, mut jobs) = (TempDir::new().unwrap(), Vec::new());
+    fs::create_dir(home.path().join("bin")).unwrap();
+    symlink(PROGRAM, home.path().join("bin/flotilla")).unwrap();
+    for step in steps(transcript) {
+        eprintln!("{} {}", step.prompt, step.command);
+        match step.prompt.as_str() {
+            "$" => step.run(home.path()).await.unwrap_or_else(|wrong| panic!("{}: {wrong}", step.command)),
+            "?" => eventually(&step.command, SOON, async || step.run(home.path()).await).await,
+            "&" => {
+                let job = step.start(home.path());
+                eventually(&step.command, 2 * SOON, async || step.has_printed(&job)).await;
+                jobs.push(job);
+            }
+            "^C" => jobs.pop().unwrap().interrupt().await,
+            other => panic!("a line begins with `{other}`"),
+        }
+    }
+}
+
+impl Step {
+    fn start(&self, home: &Path) -> Job {
+        let [mut input, output] = [(); 2].map(|()| NamedTempFile::new_in(home).unwrap());
+        let mut shell = Command::new(if self.typed.is_some() { "script" } else { "bash" });
+        match &self.typed {
+            Some(typed) => {
+                writeln!(input, "{typed}").unwrap();
+                shell.args(["-qec", &self.command, "/dev/null"]).stdin(input.reopen().unwrap())
+            }
+            None => shell.args(["-c", &self.command]).stdin(Stdio::null()),
+        };
+        let child = shell
+            .current_dir(home)
+            .env_clear()
+            .env("PATH", format!("{}/bin:/usr/sbin:/usr/bin:/sbin:/bin", home.display()))
+            .envs([
+                ("HOME", home),
+                ("TMPDIR", home),
+                ("SHELL", Path::new("/bin/bash")),
+                ("BASH_ENV", &file("shell.sh")),
+            ])
+            .stdout(output.as_file().try_clone().unwrap())
+            .stderr(output.as_file().try_clone().unwrap())
+            .process_group(0)
+            .spawn();
+        Job { child: child.unwrap(), output }
+    }
+
+    async fn run(&self, home: &Path) -> Result<(), String> {
+        let mut job = self.start(home);
+        match timeout(4 * SOON, job.child.wait()).await {
+            Ok(Ok(ended)) if ended.code() == Some(self.exit) => self.has_printed(&job),
+            ended => Err(format!("{ended:?}\n{}", job.printed())),
+        }
+    }
+
+    fn has_printed(&self, job: &Job) -> Result<(), String> {
+        let printed = job.printed();
+        let missing = self.prints.iter().find(|text| !printed.contains(*text));
+        missing.map_or(Ok(()), |text| Err(format!("`{text}` is not in:\n{printed}")))
+    }
+}
+
+impl Job {
+    fn printed(&self) -> String {
+        String::from_utf8_lossy(&fs::read(self.output.path()).unwrap()).into_owned()
+    }
+
+    /// Does what Ctrl-C does. The command must not have failed before.
+    async fn interrupt(mut self) {
+        let group = Pid::from_raw(self.child.id().unwrap().cast_signed());
+        killpg(group, Signal::SIGINT).unwrap();
+        let ended = timeout(2 * SOON, self.child.wait()).await.expect("Ctrl-C ends it").unwrap();
+        assert!(matches!(ended.code(), None | Some(0 | 130)), "{ended}\n{}", self.printed());
+    }
+}
