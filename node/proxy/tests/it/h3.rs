@@ -420,7 +420,17 @@ async fn another_process_takes_the_sockets_and_old_connections_go_on_where_they_
     // Clients of both processes go on, wherever the kernel leads their datagrams, while the old one is ending.
     let mut ended = JoinSet::new();
     ended.spawn(old.shutdown(Duration::from_secs(20)));
-    let new = Client::new(&authority, listen).await;
+    // The old process may still take a client in the moment in which it begins to end.
+    let of_next = async {
+        loop {
+            let new = Client::new(&authority, listen).await;
+            let empty = Request::get("https://web.test/").header("content-length", 0).body(()).unwrap();
+            if new.ask(empty, &[]).await.is_ok_and(|(_, body, _)| body == b"two") {
+                break new;
+            }
+        }
+    };
+    let new = timeout(PATIENCE, of_next).await.expect("the next process takes clients");
     for piece in body[50_000..].chunks(50_000) {
         assert_eq!(new.get("/").await, (200, "two".into()));
         client.endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
