@@ -6,45 +6,50 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "printing is what a command line does")]
 
-mod app;
+// From what was typed to a node.
 mod args;
+mod client;
+mod complete;
+mod regions;
+mod spec_file;
+
+// The commands.
+mod app;
 mod audit;
 mod balancer;
 mod bench;
 mod cert;
 mod check;
-mod client;
 mod cluster;
-mod codes;
-mod complete;
 mod completion;
 mod context;
 mod convert;
 mod debug;
 mod dev;
 mod events;
-mod exit;
 mod explain;
-mod follow;
-mod json;
 mod lb;
 mod logs;
 mod man;
 mod node;
-mod output;
 mod proxy;
-#[cfg(test)]
-mod reference;
-mod regions;
 mod rollout;
 mod secret;
-mod spec_file;
 mod sync;
-mod table;
 mod tap;
 mod target;
 mod top;
 mod version;
+
+// From an answer to the screen.
+mod codes;
+mod exit;
+mod follow;
+mod json;
+mod output;
+#[cfg(test)]
+mod reference;
+mod table;
 mod view;
 mod watch;
 

@@ -324,7 +324,7 @@ impl miette::Diagnostic for Mistake<'_> {
 
     fn labels(&self) -> Option<Box<dyn Iterator<Item = LabeledSpan> + '_>> {
         let span = self.diagnostic.span.clone()?;
-        // Of a table or list that goes over several lines only the first is marked.
+        // Only the first line of a table or list is marked.
         let text = &self.document.text[span.clone()];
         let end = span.start + text.find('\n').unwrap_or(text.len());
         Some(Box::new([LabeledSpan::new_with_span(Some("here".to_owned()), span.start..end)].into_iter()))

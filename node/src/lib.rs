@@ -4,55 +4,72 @@
 //! contract of a node (`flotilla-api`) and the data plane (`flotilla-proxy`). Start with [`run`]; read `node.rs`,
 //! `rollout/plan.rs` and `agent/plan.rs`.
 
-mod admin;
-mod agent;
-mod announce;
-mod balancer;
-mod certificates;
+// A process, from its settings to its parts.
 mod check;
-mod clock;
 pub mod config;
-mod containers;
-mod convert;
-mod data_dir;
-mod disk;
-mod doubles;
-mod elections;
 mod extensions;
-#[doc(hidden)]
-pub mod faults;
-mod fronts;
-#[cfg(any(test, fuzzing))]
-pub mod fuzz;
-mod http;
-mod join;
-mod lead;
-mod load;
-mod logging;
-mod lots;
-mod membership;
-mod memory;
-mod metrics;
-mod modules;
 mod node;
-mod otlp;
-mod peer;
+mod standalone;
+
+// The way into a cluster, and back into it.
+mod announce;
+mod doubles;
+mod join;
+mod lots;
 mod reach;
 mod rejoin;
-mod remote;
+mod trust;
+
+// The Raft member.
+mod elections;
+mod lead;
+mod membership;
+mod peer;
 mod replica;
+
+// What the leader decides.
+mod balancer;
+mod certificates;
 mod reports;
 mod rollout;
-mod server;
+
+// What every node does about it.
+mod agent;
+mod containers;
+mod fronts;
+mod load;
+mod modules;
 mod serving;
+
+// What people and programs ask.
+mod admin;
+mod convert;
+mod http;
+mod server;
+mod survey;
+
+// What a node tells of itself.
+mod logging;
+mod metrics;
+mod otlp;
+mod traffic;
+
+// The machine below all that.
+mod clock;
+mod data_dir;
+mod disk;
+mod memory;
+mod remote;
+mod sockets;
+
+// For tests.
+#[doc(hidden)]
+pub mod faults;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 #[doc(hidden)]
 pub mod simulated;
-mod sockets;
-mod standalone;
-mod survey;
-mod traffic;
-mod trust;
 
 pub use check::{Checked, check};
 pub use extensions::extend;

@@ -4,18 +4,25 @@
 //! `level` says which members know it. `log`, `disk` and `state_machine` are the durable half: openraft's storage
 //! over sled and files. `propose` is the way into the log. Nothing here knows sockets, nodes' clocks or the proxy.
 
-pub mod codec;
+// The replicated value, and what changes it.
 mod command;
-mod disk;
 mod fleet;
-#[cfg(any(test, fuzzing))]
-pub mod fuzz;
-mod idle;
+
+// Their form in the log.
+pub mod codec;
 mod level;
+
+// The way into the log and onto the disk.
+mod disk;
+mod idle;
 mod log;
 mod propose;
 mod state_machine;
 pub mod types;
+
+// For tests.
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 
 pub use command::*;
 pub use disk::{

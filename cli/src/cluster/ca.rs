@@ -30,7 +30,7 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
     let Verb::Rotate { finish } = verb;
     if finish {
-        // Who ends the old one must know the new one.
+        // The user who ends the old authority must know the new one.
         shell.client().read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await?;
         renew().await;
     }

@@ -30,41 +30,52 @@ use crate::{
     worker::Worker,
 };
 
-pub(crate) mod ask;
-pub(crate) mod body;
-mod compress;
+// The connection of a client.
 pub(crate) mod connection;
-pub(crate) mod date;
 pub(crate) mod deadline;
-#[cfg(test)]
-mod differential;
+pub(crate) mod h2;
+pub(crate) mod h3;
+pub(crate) mod parking;
+pub(crate) mod presence;
+mod streams;
+
+// Messages, read and written.
+pub(crate) mod body;
+pub(crate) mod date;
+pub(crate) mod head;
+pub(crate) mod headers;
+pub(crate) mod held;
+mod huffman;
+mod prefixed;
+mod raw;
+
+// The way of a request through its app.
 mod edit;
-pub(crate) mod error_page;
 pub(crate) mod filter;
 pub(crate) mod forward;
 pub(crate) mod guard;
-pub(crate) mod h2;
-pub(crate) mod h3;
-pub(crate) mod head;
-pub(crate) mod headers;
-mod hedge;
-pub(crate) mod held;
-mod huffman;
 mod layered;
+pub mod route;
+mod turn;
+
+// The question to an endpoint.
+pub(crate) mod ask;
+mod hedge;
 pub(crate) mod link;
 pub(crate) mod mirror;
 mod own;
-pub(crate) mod parking;
-mod prefixed;
-pub(crate) mod presence;
-mod raw;
+
+// The answer.
+mod compress;
+pub(crate) mod error_page;
 mod refusal;
 pub(crate) mod reply;
-pub mod route;
 mod splice;
-mod streams;
 mod transfer;
-mod turn;
+
+// For tests.
+#[cfg(test)]
+mod differential;
 
 use connection::{Client, Close, Connection, Tunnel};
 use forward::Parts;

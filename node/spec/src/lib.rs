@@ -6,28 +6,37 @@
 //!
 //! This crate decides nothing about the fleet and opens no socket.
 
-mod advice;
-mod canonical;
-mod decode;
-mod diagnostic;
-mod document;
-mod encoding;
-mod form;
-#[cfg(any(test, fuzzing))]
-pub mod fuzz;
+// What a spec is.
 mod module;
 mod name;
-mod parse;
-mod reference;
-mod secret;
-mod sent;
-mod sharing;
-mod short;
 mod spec;
-mod text;
 mod units;
+
+// From the bytes of a file to a spec.
+mod decode;
+mod document;
+mod encoding;
+mod parse;
+mod sent;
+
+// What is wrong with a spec, and how that is said.
+mod advice;
+mod diagnostic;
+mod secret;
+mod sharing;
 mod validate;
 mod warnings;
+
+// From a spec back to text.
+mod canonical;
+mod form;
+mod reference;
+mod short;
+mod text;
+
+// For tests.
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 
 pub use canonical::Malformed;
 pub use diagnostic::{Diagnostic, explain};

@@ -1,3 +1,5 @@
+//! The names of apps.
+
 use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};

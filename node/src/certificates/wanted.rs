@@ -34,7 +34,7 @@ pub(crate) fn of_fleet(fleet: &Fleet) -> BTreeMap<String, Origin> {
     let mut want = |spec: &AppSpec| {
         for (host, origin) in needs(spec) {
             let known = wanted.entry(host).or_insert(origin);
-            // Who believes the fleet's own authority believes others, too.
+            // A client that believes the fleet's own authority believes others, too.
             if origin == Origin::Ordered {
                 *known = origin;
             }

@@ -155,7 +155,7 @@ pub(crate) enum NotFound {
 }
 
 pub(crate) fn find(verb: &str, path: &str) -> Result<Found, NotFound> {
-    // Who asks for the head of an answer gets that of the whole one.
+    // HEAD gets the head of the answer to GET.
     let verb = if verb == "HEAD" { "GET" } else { verb };
     let mut others = Vec::new();
     for &method in Method::ALL {

@@ -25,9 +25,9 @@ fn the_lowest_lot_makes_the_cluster_unless_another_has_decided() {
     check(&[("n2:1", Some(Answer { decided: true, ..wants(9, "n2:1") }))], &[], Next::Wait);
     let join = Next::Join { address: "n3:1".to_owned(), is_namesake: true };
     check(&[("n2:1", Some(wants(3, "n2:1"))), ("n3:1", Some(has))], &[], join);
-    // Who began after it was asked.
+    // A node that began after it was asked.
     check(&[("n2:1", Some(Answer::default()))], &[lot(3, "n2:1")], Next::Wait);
-    // Who is known only to others, or has only asked.
+    // A node that is known only to others, or has only asked.
     check(&[("n2:1", Some(wants(9, "n3:1")))], &[], Next::Ask(["n3:1".to_owned()].into()));
     check(&[], &[lot(9, "n3:1")], Next::Ask(["n3:1".to_owned()].into()));
     check(&[("n3:1", None)], &[lot(9, "n3:1")], Next::Wait);

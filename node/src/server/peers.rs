@@ -62,7 +62,7 @@ impl Peer for Service {
         let request = convert::append_request(request).map_err(Refusal::from)?;
         replica.heard(&request.vote);
         if let Some(why) = &replica.without_store {
-            // Who leads is all that it may know.
+            // The caller may know the leader, and nothing else.
             let known = AppendEntriesRequest {
                 prev_log_id: None,
                 entries: Vec::new(),

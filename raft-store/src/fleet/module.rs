@@ -137,7 +137,7 @@ impl Fleet {
         if part.size == 0 || part.size > most || size > MODULE_BYTES_MAX as u64 {
             return Err(stale("a part of a module is empty or too large"));
         }
-        // Who has named a wrong size must not keep others from bringing the module.
+        // A sender that has named a wrong size must not keep others from bringing the module.
         let has_begun = |module: &Arc<Module>| module.is_whole || module.size == size;
         if offset == 0 && !self.modules.get(&digest).is_some_and(has_begun) {
             self.begin_module(at, digest, size)?;

@@ -23,10 +23,10 @@ pub struct FilterConfig {
 /// What becomes of requests whose filter fails.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FilterFailure {
-    /// They are answered with 500.
+    /// Requests whose filter fails are answered with 500.
     #[default]
     Closed,
-    /// They go on without the filter.
+    /// Requests go on without the filter that has failed.
     Open,
 }
 

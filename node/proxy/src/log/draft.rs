@@ -65,7 +65,7 @@ pub(crate) struct Draft {
 /// What becomes of a header field that identifies a request.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Given {
-    /// It stays as the client sent it, or is not there.
+    /// The field stays as the client sent it, or is not there.
     #[default]
     Kept,
     Made,

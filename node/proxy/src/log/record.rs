@@ -78,7 +78,7 @@ reasons! {
     /// A layer of the embedding program failed.
     LayerFailed "layer_failed",
     FilterFailed "filter_failed",
-    /// It was still open when its app or node had to end.
+    /// The request or session was still open when its app or node had to end.
     Cut "cut",
 }
 

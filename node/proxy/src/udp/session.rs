@@ -12,7 +12,7 @@ use crate::{
         session::{Admitted, End},
     },
     tcp::Active,
-    upstream::connect::{Held, Outcome},
+    upstream::connect::{Outcome, Reached},
     worker::Worker,
 };
 
@@ -48,7 +48,7 @@ pub(super) struct Life {
     pub(super) idle: Duration,
     pub(super) cells: Rc<AppCells>,
     pub(super) udp: Rc<UdpCells>,
-    held: Held,
+    held: Reached,
     admitted: Admitted,
     draft: Option<Box<Draft>>,
     pin: Pin,
@@ -77,7 +77,7 @@ impl Life {
     pub(super) fn begin(
         worker: &Worker,
         serving: &LocalServing,
-        held: Held,
+        held: Reached,
         admitted: Admitted,
         again: Again,
         client: SocketAddr,

@@ -109,9 +109,9 @@ pub(crate) struct Attempts<'a> {
 /// When a new socket gets its options, each of which costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Options {
-    /// Before it connects, for connections that are used again and again.
+    /// The options are set before the socket connects, for connections that are used again and again.
     Now,
-    /// Later, by the caller (see [`crate::tcp`]): most sessions end before they need the options.
+    /// The caller sets the options later (see [`crate::tcp`]): most sessions end before they need the options.
     Later,
 }
 
@@ -182,7 +182,7 @@ pub(crate) struct Chosen {
 }
 
 /// What a session keeps of its attempts: its berth at the endpoint, and how to report the outcome there.
-pub(crate) struct Held {
+pub(crate) struct Reached {
     in_flight: InFlight,
     record: Option<Arc<Record>>,
     is_on_trial: bool,
@@ -191,7 +191,7 @@ pub(crate) struct Held {
     counted_for: Option<Arc<str>>,
 }
 
-impl Held {
+impl Reached {
     pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
         &self.in_flight.0
     }
@@ -382,9 +382,9 @@ impl<'a> Attempts<'a> {
 
     /// Returns what a session keeps that reports its outcome later.
     #[cfg(target_os = "linux")]
-    pub(crate) fn hold(&self, chosen: Chosen) -> Held {
+    pub(crate) fn hold(&self, chosen: Chosen) -> Reached {
         let Endpoint { record, is_on_trial, .. } = &self.view.set.endpoints[chosen.index as usize];
-        Held {
+        Reached {
             in_flight: chosen.in_flight,
             record: record.clone(),
             is_on_trial: *is_on_trial,

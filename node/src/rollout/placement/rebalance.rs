@@ -39,7 +39,7 @@ pub(crate) fn rebalance(fleet: &Fleet, nodes: Nodes<'_>) -> Vec<Transition> {
             let better = better(fleet, app, current, nodes, &loads)?;
             fleet.choose_ports(better.to, &app.spec).is_ok().then_some((better, place))
         });
-        // Of equal gains the first app's counts, so that the same fleet always moves the same apps.
+        // The first app wins among equal gains, so that the same fleet always moves the same apps.
         let best = gains.max_by_key(|(better, place)| (better.gain, std::cmp::Reverse(*place)));
         let Some((Better { from, to, .. }, place)) = best else { break };
         let (name, app, generation, _) = movable.swap_remove(place);

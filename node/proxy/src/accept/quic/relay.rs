@@ -27,7 +27,7 @@ pub(crate) struct Before(Socket);
 /// What became of a datagram for the process before this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Passed {
-    /// It is there, or the line was full: then it is lost, as in a busy network.
+    /// The datagram was passed on, or the line was full: then it is lost, as in a busy network.
     On,
     /// That process has ended.
     Gone,
