@@ -66,6 +66,10 @@ pub(crate) trait Client: Medium {
     fn answer(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
+    /// Decides where the large future lives that ends with the head of a response: by default inside the task.
+    fn lodge<F: Future>(future: F) -> impl Future<Output = F::Output> {
+        future
+    }
     /// Makes sure that the connection ends with a reset, so that a cut response cannot be taken for a complete one.
     fn reset(&mut self);
     /// Waits until the client has received everything that was sent, so that a reset no longer destroys any of it.

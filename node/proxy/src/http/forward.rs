@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use self::{
     admit::{Goal, Routed, admit, is_idempotent, ready},
     asking::Asking,
-    respond::{hand_over, refuse},
+    respond::{Behind, hand_over, refuse, stream},
 };
 use super::{
     ask::{Question, ask},
@@ -194,14 +194,17 @@ pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &
         Draft::of_request(worker, &exchange.serving, seen, at.port.slot.port, &parts.request, C::VERSION);
     parts.down.reset();
     parts.granted.clear();
-    let refusal = match admit(connection, &mut exchange, parts) {
-        Ok(goal) => match go_on(connection, &mut exchange, parts, goal).await {
-            Ok(then) => return then,
-            Err(refusal) => refusal,
-        },
-        Err(refusal) => refusal,
+    let outcome = match admit(connection, &mut exchange, parts) {
+        Ok(goal) => C::lodge(go_on(connection, &mut exchange, parts, goal)).await,
+        Err(refusal) => Err(refusal),
     };
-    refuse(connection, &mut exchange, parts, &refusal).await
+    match outcome {
+        Ok(Behind::Body(answered, reused)) => {
+            stream(connection, &mut exchange, parts, answered, reused).await
+        }
+        Ok(Behind::Tunnel(then)) => then,
+        Err(refusal) => refuse(connection, &mut exchange, parts, &refusal).await,
+    }
 }
 
 /// Asks the guards about a request, and sends it on. Guards also stand before answers that the app gives itself, and
@@ -212,7 +215,7 @@ fn go_on<C: Client>(
     exchange: &mut Exchange,
     parts: &mut Parts,
     goal: Goal,
-) -> impl Future<Output = Result<Then, Refusal>> {
+) -> impl Future<Output = Result<Behind, Refusal>> {
     async move {
         let serving = Rc::clone(&exchange.serving);
         if let Some(guards) = &serving.local.generation.guards {
@@ -239,14 +242,14 @@ fn go_on<C: Client>(
     }
 }
 
-/// Sends a request to an endpoint and its response to the client.
+/// Sends a request to an endpoint and the head of its response to the client.
 #[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
 fn forward<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
     mut routed: Routed,
-) -> impl Future<Output = Result<Then, Refusal>> {
+) -> impl Future<Output = Result<Behind, Refusal>> {
     async move {
         let serving = Rc::clone(&exchange.serving);
         let worker = Rc::clone(&connection.worker);

@@ -281,8 +281,7 @@ impl Session {
             Ok(()) => {
                 streams.mark(connection.io.number(), worker.clock.now());
                 let open = Open::new(streams);
-                // Boxed, because spawning a task moves its future, and this one is large.
-                tokio::task::spawn_local(Box::pin(answer(connection, parts, open)));
+                tokio::task::spawn_local(answer(connection, parts, open));
             }
             Err(malformed) => {
                 worker.exchanges.give(parts);
@@ -358,6 +357,6 @@ mod tests {
     #[test]
     fn a_request_under_way_is_small() {
         let bytes = bytes(answer);
-        assert!(bytes <= 2560, "{bytes}");
+        assert!(bytes <= 1152, "{bytes}");
     }
 }

@@ -24,7 +24,13 @@ use crate::{
     serving::{generation::LocalServing, session::End},
 };
 
-/// Sends the response of an endpoint to the client, or lets the two talk as they like.
+/// What follows the head of an endpoint's response.
+pub(super) enum Behind {
+    Body(Answered, Reused),
+    Tunnel(Then),
+}
+
+/// Hands the head of an endpoint's response to the client, or lets the two talk as they like.
 #[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
 pub(super) fn hand_over<C: Client>(
     connection: &mut Connection<C>,
@@ -32,7 +38,7 @@ pub(super) fn hand_over<C: Client>(
     parts: &mut Parts,
     answered: Answered,
     layered: Option<Layered>,
-) -> impl Future<Output = Result<Then, Refusal>> {
+) -> impl Future<Output = Result<Behind, Refusal>> {
     async move {
         let serving = Rc::clone(&exchange.serving);
         let Parts { request, response, download, .. } = parts;
@@ -41,7 +47,7 @@ pub(super) fn hand_over<C: Client>(
         }
         let is_tunnel = exchange.connect && matches!(response.status(), 200..300);
         if is_tunnel || response.status() == 101 {
-            return switch(connection, exchange, parts, answered).await;
+            return switch(connection, exchange, parts, answered).await.map(Behind::Tunnel);
         }
         if let Some(layered) = layered {
             Box::pin(layered.end(response, &connection.deadline, &connection.worker.clock)).await?;
@@ -63,13 +69,13 @@ pub(super) fn hand_over<C: Client>(
         if C::IS_FRAMED && connection.io.send_head(&parts.response, reused.is_whole).is_err() {
             return Err(Refusal::Gone);
         }
-        Ok(stream(connection, exchange, parts, answered, reused).await)
+        Ok(Behind::Body(answered, reused))
     }
 }
 
 /// Which connections can be used again after a response, and how its body goes out.
 #[derive(Clone, Copy, Debug)]
-struct Reused {
+pub(super) struct Reused {
     /// Whether the connection to the endpoint can carry another request, as far as the response says.
     link: bool,
     /// Whether the connection to the client can carry another request.
@@ -158,7 +164,7 @@ fn write_head<C: Client>(
 
 /// Carries the response to the client, and what is left of the request to the endpoint.
 #[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-fn stream<C: Client>(
+pub(super) fn stream<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
@@ -169,7 +175,7 @@ fn stream<C: Client>(
         let serving = Rc::clone(&exchange.serving);
         let (local, cells) = (&serving.local, &serving.local.cells);
         let Connection { io, held, worker, deadline, .. } = connection;
-        let Parts { upload, up, download, down, .. } = parts;
+        let Parts { request, response, upload, up, download, down, .. } = parts;
         deadline.enter(&worker.clock, Awaited::Body, local.generation.config.timeouts.stream_idle);
         let uploaded = upload.bytes();
         let coding = local.generation.config.compression.as_ref().zip(reused.squeezed);
@@ -193,7 +199,16 @@ fn stream<C: Client>(
             filtered: exchange.filtered.as_deref_mut(),
             state: transfer::State::default(),
         };
-        let broken = poll_fn(|cx| transfer.poll(cx)).await;
+        let broken = poll_fn(|cx| {
+            let moved = transfer.poll(cx);
+            if C::IS_FRAMED && moved.is_pending() && response.facts().is_framed {
+                // A stream of gRPC may wait for days, and its heads have gone out.
+                (*request, *response) = Default::default();
+                transfer.up.shrink(0);
+            }
+            moved
+        })
+        .await;
         let Transfer { packer, state, held, answered, upload, download, down, .. } = transfer;
         if let (true, Some(tally)) = (state.has_broken_off, &serving.tally) {
             tally.reset();

@@ -69,6 +69,11 @@ impl Client for StreamIo {
     const IS_FRAMED: bool = true;
     const VERSION: Option<&'static str> = Some("HTTP/2.0");
 
+    /// The future lives on the heap, so that a stream whose response goes on for long does not keep its memory.
+    fn lodge<F: Future>(future: F) -> impl Future<Output = F::Output> {
+        Box::pin(future)
+    }
+
     fn reset(&mut self) {
         if self.stage != Stage::Done {
             self.stage = Stage::Done;
