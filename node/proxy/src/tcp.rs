@@ -53,6 +53,7 @@ use crate::{
 };
 
 pub(crate) mod delivery;
+mod direct;
 pub(crate) mod pipe;
 pub(crate) mod relay;
 pub(crate) mod socket;
@@ -490,6 +491,8 @@ struct Half<'a> {
     /// Whether the kernel still holds back small writes while data is unacknowledged (Nagle's algorithm, RFC 1122
     /// §4.2.3.4). This does not affect the first write, and many sessions have no other.
     is_delayed: bool,
+    /// Whether the last write has found the socket full. Until then nobody asks whether it has room.
+    is_blocked: bool,
     progress: Progress,
     moved: u64,
     received: &'a Count,
@@ -514,6 +517,7 @@ impl<'a> Half<'a> {
             pipe: None,
             is_bulk: false,
             is_delayed: false,
+            is_blocked: false,
             progress: Progress::Open,
             moved: 0,
             received,
@@ -568,7 +572,7 @@ impl<'a> Half<'a> {
             return Ok(());
         }
         let buffer = self.buffer.get_or_insert_with(|| worker.buffers.take());
-        match from.try_read(buffer) {
+        match direct::receive(from, buffer) {
             Ok(0) => self.progress = Progress::Draining,
             Ok(n) => {
                 self.filled = 0..n;
@@ -578,7 +582,9 @@ impl<'a> Half<'a> {
                     forget_readiness(from, Interest::READABLE);
                 }
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                forget_readiness(from, Interest::READABLE)
+            }
             Err(error) => return Err(error),
         }
         Ok(())
@@ -605,7 +611,10 @@ impl<'a> Half<'a> {
 
     fn write(&mut self, cx: &mut Context<'_>, to: &TcpStream) -> Poll<io::Result<()>> {
         while self.has_bytes() {
-            ready!(to.poll_write_ready(cx))?;
+            if self.is_blocked {
+                ready!(to.poll_write_ready(cx))?;
+                self.is_blocked = false;
+            }
             if self.is_delayed && self.moved > 0 {
                 to.set_nodelay(true)?;
                 self.is_delayed = false;
@@ -615,11 +624,16 @@ impl<'a> Half<'a> {
                     self.moved += n as u64;
                     self.sent.add(n as u64);
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.block(to),
                 Err(error) => return Poll::Ready(Err(error)),
             }
         }
         Poll::Ready(Ok(()))
+    }
+
+    fn block(&mut self, to: &TcpStream) {
+        self.is_blocked = true;
+        forget_readiness(to, Interest::WRITABLE);
     }
 
     fn has_bytes(&self) -> bool {
@@ -629,21 +643,21 @@ impl<'a> Half<'a> {
 
     fn try_write(&mut self, to: &TcpStream) -> io::Result<usize> {
         if let Some(pipe) = self.pipe.as_mut().filter(|pipe| pipe.held() > 0) {
-            return to.try_io(Interest::WRITABLE, || pipe.drain(to.as_fd()));
+            return pipe.drain(to.as_fd());
         }
         let bytes: &[u8] = match &self.buffer {
             Some(buffer) if self.first.is_empty() => &buffer[self.filled.clone()],
             Some(_) | None => &self.first,
         };
         let all = bytes.len();
-        let n = to.try_write(bytes)?;
+        let n = direct::send(to, bytes)?;
         if self.first.is_empty() {
             self.filled.start += n;
         } else {
             self.first.advance(n);
         }
         if n < all {
-            forget_readiness(to, Interest::WRITABLE);
+            self.block(to);
         }
         Ok(n)
     }
