@@ -59,6 +59,7 @@ pub(crate) mod relay;
 pub(crate) mod socket;
 pub(crate) mod stream;
 
+use direct::forget_readiness;
 use pipe::Pipe;
 use stream::Stream;
 
@@ -672,12 +673,6 @@ impl<'a> Half<'a> {
         }
         self.filled = 0..0;
     }
-}
-
-/// Marks a stream as not ready after a short read or write. The kernel has no more then, so the next attempt would fail
-/// until the next event (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
-fn forget_readiness(stream: &TcpStream, interest: Interest) {
-    let _would_block: io::Result<()> = stream.try_io(interest, || Err(io::ErrorKind::WouldBlock.into()));
 }
 
 #[cfg(test)]

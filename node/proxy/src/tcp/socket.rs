@@ -17,6 +17,7 @@ use tokio::{
     net::TcpStream,
 };
 
+use super::direct;
 use crate::worker::Worker;
 
 /// How often a connection is read that the runtime does not know. Only the runtime makes a task that always finds something to
@@ -128,7 +129,7 @@ impl AsyncRead for Socket {
         });
         match read {
             Some(read) => Poll::Ready(read.map(|n| buffer.advance(n))),
-            None => this.poll_known()?.poll_read(cx, buffer),
+            None => direct::poll_read(this.known()?, cx, buffer),
         }
     }
 }
@@ -138,7 +139,7 @@ impl AsyncWrite for Socket {
         let this = self.get_mut();
         match this.at_once(|fresh| fresh.stream.write(bytes)) {
             Some(written) => Poll::Ready(written),
-            None => this.poll_known()?.poll_write(cx, bytes),
+            None => direct::poll_write(this.known()?, cx, bytes),
         }
     }
 

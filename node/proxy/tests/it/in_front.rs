@@ -107,7 +107,7 @@ async fn a_step_behind_nginx_is_a_share_of_its_requests_or_of_its_clients() {
         proxy.share("web", 2, 50, 1).unwrap();
         // Few connections for all clients, and kept.
         let config = format!(
-            "daemon off; pid DIR/pid; error_log DIR/log; events {{}}\nhttp {{ access_log off; client_body_temp_path DIR/a; \
+            "daemon off; master_process off; pid DIR/pid; error_log DIR/log; events {{}}\nhttp {{ access_log off; client_body_temp_path DIR/a; \
              proxy_temp_path DIR/b; fastcgi_temp_path DIR/c; uwsgi_temp_path DIR/d; scgi_temp_path DIR/e;\n\
              upstream nodes {{ server {listen}; keepalive 4; }}\nserver {{ listen LISTEN; location / {{\n\
              proxy_pass http://nodes; proxy_http_version 1.1; proxy_set_header Connection \"\";\n\
