@@ -1,7 +1,7 @@
 # Three nodes behind HAProxy on one machine. From the top of the repository, with `docker compose` or `podman-compose`:
 #   deploy/package image
 #   docker compose -f deploy/compose/compose.yaml up --detach
-#   docker compose -f deploy/compose/compose.yaml exec n1 /flotilla cluster init --name demo
+#   docker compose -f deploy/compose/compose.yaml exec -T n1 /flotilla cluster init --name demo
 #   docker compose -f deploy/compose/compose.yaml exec -T n1 /flotilla app apply -f - < web.toml
 # An app that listens on port 8080 is then at http://localhost:8080.
 services:

@@ -1,6 +1,6 @@
 //! What work costs, next to nginx and HAProxy where they are installed.
 //!
-//!     cargo bench -p flotilla-chaos-tests --bench proxies                    # every row, seven rounds: eight minutes
+//!     cargo bench -p flotilla-chaos-tests --bench proxies                    # every row, seven rounds
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- l4-ping h1-64   # these rows
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --peers flotilla,logging h1-64   # what access logs cost
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # keep the ratios
