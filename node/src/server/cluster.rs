@@ -32,6 +32,8 @@ use crate::{
 const JOIN_WINDOW: Duration = Duration::from_secs(600);
 /// No invitation by hosts is open for longer.
 const INVITATION_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long the answer to a join waits for the log, so that the node can answer the next command. It has joined in any case.
+const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct Service {
     pub(super) shared: Shared,
@@ -92,6 +94,11 @@ impl Cluster for Service {
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
         let addresses = request.into_inner().addresses;
         let identity = lots::enter(&self.shared, |reply| Enter::Join { addresses, reply }).await?;
+        if let Ok(replica) = self.shared.replica() {
+            let mut fleet = replica.fleet.clone();
+            let known = fleet.wait_for(|fleet| fleet.members.contains_key(&identity.node));
+            drop(tokio::time::timeout(CAUGHT_UP_WITHIN, known).await);
+        }
         Ok(Response::new(v1::JoinReply {
             cluster_id: identity.cluster.0,
             cluster_name: identity.cluster_name,
