@@ -1,7 +1,7 @@
 //! HTTP/2 as RFC 9113 has it: frames over a raw socket, each with what the section asks for.
 //!
 //! Where the RFC leaves the choice between the end of a stream and that of the connection (§5.4.2), the table says
-//! what ours does. Pseudo fields that the h2 crate drops before anybody could refuse them are named where they are.
+//! what ours does. Pseudo fields that are dropped instead of refused are named where they are.
 
 use std::sync::{
     Arc,
@@ -19,16 +19,11 @@ use crate::{
 const NO_ERROR: u32 = 0;
 const PROTOCOL_ERROR: u32 = 1;
 const FLOW_CONTROL_ERROR: u32 = 3;
-const CLOSED: u32 = 5;
+const STREAM_CLOSED: u32 = 5;
 const FRAME_SIZE_ERROR: u32 = 6;
 const REFUSED_STREAM: u32 = 7;
+const COMPRESSION_ERROR: u32 = 9;
 const ENHANCE_YOUR_CALM: u32 = 11;
-
-/// The outcome of violations for which the h2 crate ends the connection as it should, but with another code than the
-/// section asks for. Nothing of what was wrong goes on, so all that is lost is a clue for whoever wrote that client.
-const COMPRESSION_ERROR: Outcome = Connection(PROTOCOL_ERROR);
-const STREAM_CLOSED: Outcome = Connection(PROTOCOL_ERROR);
-const WINDOW_SETTING: Outcome = Connection(PROTOCOL_ERROR);
 
 /// An origin that answers `/` and leaves everything else unanswered, and the number of requests for `/` that it has
 /// seen.
@@ -101,44 +96,48 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
             [frame(HEADERS, END_STREAM, 1, &get), frame(CONTINUATION, END_HEADERS, 1, &big)].concat(),
             Connection(FRAME_SIZE_ERROR),
         ),
-        ("§4.3 an index of nothing", whole(1, &[0x80]), COMPRESSION_ERROR),
-        ("§4.3 an index beyond the table", whole(1, &[0xff, 0xff, 0x01]), COMPRESSION_ERROR),
+        ("§4.3 an index of nothing", whole(1, &[0x80]), Connection(COMPRESSION_ERROR)),
+        ("§4.3 an index beyond the table", whole(1, &[0xff, 0xff, 0x01]), Connection(COMPRESSION_ERROR)),
         (
             "§4.3 a table beyond its limit",
             whole(1, &[&[0x3f, 0xe2, 0xff, 0x03], &get[..]].concat()),
-            COMPRESSION_ERROR,
+            Connection(COMPRESSION_ERROR),
         ),
         // RFC 7541 §4.2, §6.3: a size within the limit, at the beginning of a block and nowhere else.
         ("§4.3 a table of another size", whole(1, &[&[0x3f, 0xe1, 0x0f], &get[..]].concat()), Answer(200)),
         ("§4.3 two sizes in a row", whole(1, &[&[0x20, 0x3f, 0xe1, 0x1f], &get[..]].concat()), Answer(200)),
-        ("§4.3 a size behind a field", whole(1, &[&get[..], &[0x20]].concat()), COMPRESSION_ERROR),
+        (
+            "§4.3 a size behind a field",
+            whole(1, &[&get[..], &[0x20]].concat()),
+            Connection(COMPRESSION_ERROR),
+        ),
         (
             "§4.3 a name by an index of nothing",
             whole(1, &[&get[..], &[0x0f, 0x70, 1, b'x']].concat()),
-            COMPRESSION_ERROR,
+            Connection(COMPRESSION_ERROR),
         ),
         // RFC 7541 §5.1, §5.2: numbers and Huffman codes.
         (
             "§4.3 a number without end",
             whole(1, &[&[0xff], &[0x80; 20][..], &[0]].concat()),
-            COMPRESSION_ERROR,
+            Connection(COMPRESSION_ERROR),
         ),
         (
             "§4.3 a code with padding of zeros",
             whole(1, &[&get[..], &[0, 0x81, 0x00, 0]].concat()),
-            COMPRESSION_ERROR,
+            Connection(COMPRESSION_ERROR),
         ),
         (
             "§4.3 a code with a byte of padding",
             whole(1, &[&get[..], &[0, 0x82, 0xf3, 0xff, 0]].concat()),
-            COMPRESSION_ERROR,
+            Connection(COMPRESSION_ERROR),
         ),
         (
             "§4.3 a code with the end of strings in it",
             whole(1, &[&get[..], &[0, 0x84, 0xff, 0xff, 0xff, 0xff, 0]].concat()),
-            COMPRESSION_ERROR,
+            Connection(COMPRESSION_ERROR),
         ),
-        ("§4.3 a literal that is cut off", whole(1, &[0x00, 0x05, b'x']), COMPRESSION_ERROR),
+        ("§4.3 a literal that is cut off", whole(1, &[0x00, 0x05, b'x']), Connection(COMPRESSION_ERROR)),
         // §5.1: idle streams.
         ("§5.1 DATA on an idle stream", frame(DATA, 0, 1, b"x"), Connection(PROTOCOL_ERROR)),
         ("§5.1 RST_STREAM on an idle stream", frame(RST_STREAM, 0, 1, one), Connection(PROTOCOL_ERROR)),
@@ -152,8 +151,12 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         // Half closed.
         ("§5.1 PRIORITY behind the end", [held(1, true), frame(PRIORITY, 0, 1, &[0; 5])].concat(), Alive),
         ("§5.1 RST_STREAM behind the end", [held(1, true), frame(RST_STREAM, 0, 1, one)].concat(), Alive),
-        ("§5.1 DATA behind the end", [held(1, true), frame(DATA, 0, 1, b"x")].concat(), STREAM_CLOSED),
-        ("§5.1 HEADERS behind the end", [held(1, true), whole(1, &get)].concat(), STREAM_CLOSED),
+        (
+            "§5.1 DATA behind the end",
+            [held(1, true), frame(DATA, 0, 1, b"x")].concat(),
+            Connection(STREAM_CLOSED),
+        ),
+        ("§5.1 HEADERS behind the end", [held(1, true), whole(1, &get)].concat(), Connection(STREAM_CLOSED)),
         (
             "§5.1 WINDOW_UPDATE behind the end",
             [held(1, true), frame(WINDOW_UPDATE, 0, 1, one)].concat(),
@@ -163,12 +166,13 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         (
             "§5.1 HEADERS behind a reset",
             [held(1, false), frame(RST_STREAM, 0, 1, one), whole(1, &get)].concat(),
-            STREAM_CLOSED,
+            // Closed streams are forgotten, so this is a number that was used before (§5.1.1).
+            Connection(PROTOCOL_ERROR),
         ),
         (
             "§5.1 DATA behind a reset",
             [held(1, false), frame(RST_STREAM, 0, 1, one), frame(DATA, 0, 1, b"x")].concat(),
-            Stream(CLOSED),
+            Stream(STREAM_CLOSED),
         ),
         (
             "§5.1 RST_STREAM behind a reset",
@@ -196,7 +200,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
             (0..101).flat_map(|n| held(2 * n + 1, true)).collect(),
             Stream(REFUSED_STREAM),
         ),
-        // RFC 7540 §5.3.1; since RFC 9113 §5.3.2 priorities may be ignored, and the h2 crate has kept this.
+        // RFC 7540 §5.3.1; since RFC 9113 §5.3.2 priorities may be ignored, but this is still refused.
         (
             "§5.3 a priority that depends on itself",
             [held(1, false), frame(PRIORITY, 0, 1, &[0, 0, 0, 1, 15])].concat(),
@@ -276,7 +280,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§6.5 SETTINGS on a stream", frame(SETTINGS, 0, 1, &[]), Connection(PROTOCOL_ERROR)),
         ("§6.5 SETTINGS of five bytes", frame(SETTINGS, 0, 0, &[0; 5]), Connection(FRAME_SIZE_ERROR)),
         ("§6.5.2 ENABLE_PUSH of two", setting(2, 2), Connection(PROTOCOL_ERROR)),
-        ("§6.5.2 a window beyond its end", setting(4, 0x8000_0000), WINDOW_SETTING),
+        ("§6.5.2 a window beyond its end", setting(4, 0x8000_0000), Connection(FLOW_CONTROL_ERROR)),
         ("§6.5.2 a frame size below the least", setting(5, 16_383), Connection(PROTOCOL_ERROR)),
         ("§6.5.2 a frame size beyond the most", setting(5, 0x100_0000), Connection(PROTOCOL_ERROR)),
         ("§6.5.2 ENABLE_PUSH of one", setting(2, 1), Alive),
@@ -397,7 +401,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
             [held(1, false), frame(HEADERS, END_HEADERS, 1, &list(&[("x", "y")]))].concat(),
             Stream(PROTOCOL_ERROR),
         ),
-        // Should be malformed; the h2 crate drops it, and it goes nowhere.
+        // Should be malformed; it is dropped, and goes nowhere.
         (
             "§8.1 a pseudo field among trailers",
             [held(1, false), whole(1, &list(&[(":method", "GET")]))].concat(),
@@ -484,7 +488,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
             whole(1, &list(&[(":method", "GET"), (":scheme", "http"), (":authority", "a")])),
             Stream(PROTOCOL_ERROR),
         ),
-        // Should be malformed; comes out of the h2 crate as `/`.
+        // Should be malformed; it is taken as `/`.
         (
             "§8.3.1 no path, and a Host",
             whole(1, &list(&[(":method", "GET"), (":scheme", "http"), ("host", "a")])),

@@ -59,7 +59,7 @@ pub(super) enum Said<'a> {
 
 impl From<Unread> for Fault {
     fn from(Unread: Unread) -> Fault {
-        Fault::Connection(Reason::PROTOCOL_ERROR)
+        Fault::Connection(Reason::COMPRESSION_ERROR)
     }
 }
 

@@ -431,7 +431,8 @@ impl Mux {
                 }
             }
             (5, 0x4000..0x100_0000) => self.frame_bytes = usize::try_from(value).unwrap_or(usize::MAX),
-            (2 | 8, 2..) | (4 | 5, _) => return Err(Reason::PROTOCOL_ERROR.into()),
+            (4, _) => return Err(Reason::FLOW_CONTROL_ERROR.into()),
+            (2 | 8, 2..) | (5, _) => return Err(Reason::PROTOCOL_ERROR.into()),
             _ => {}
         }
         Ok(())

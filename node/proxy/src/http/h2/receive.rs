@@ -91,7 +91,7 @@ impl Receiver {
         let List { number, is_end, is_circular, .. } = *list;
         if let Some(place) = mux.find(number) {
             if mux.has_ended(place) {
-                return Err(Reason::PROTOCOL_ERROR.into());
+                return Err(Reason::STREAM_CLOSED.into());
             }
             self.follower.trailers(list, place, mux)?;
             return Ok(Event::Nothing);

@@ -46,7 +46,7 @@ impl Mux {
         };
         let stream = &mut self.streams[place];
         if stream.has_ended {
-            return Err(Reason::PROTOCOL_ERROR.into());
+            return Err(Reason::STREAM_CLOSED.into());
         }
         stream.window -= length;
         let left = stream.announced.map(|announced| announced.checked_sub(data.len() as u64));
