@@ -6,11 +6,11 @@
 #![allow(clippy::unwrap_used, reason = "a benchmark that fails stops")]
 #![allow(clippy::disallowed_methods, reason = "it measures real time")]
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, ClusterId, Command, DayOffset, Fleet, GenerationId, Member, NodeId, Step,
-    Timestamp, Transition,
+    ApplyApp, Change, ClusterId, Command, DayOffset, Fleet, GenerationId, Member, NodeId, Step, Timestamp,
+    Transition,
 };
 use flotilla_spec::{AppName, AppSpec};
 
@@ -97,18 +97,8 @@ fn spec(app: usize, port: u16) -> AppSpec {
 
 fn member(name: &str) -> Member {
     Member {
-        name: name.to_owned(),
-        region: "fra".to_owned(),
         zone: name.to_owned(),
-        cluster_address: format!("{name}:7400"),
-        admin_address: format!("{name}:7401"),
-        traffic_address: name.to_owned(),
-        labels: BTreeMap::new(),
         port_pool: (20_000, 39_999),
-        reserved_ports: Vec::new(),
-        availability: Availability::Active,
-        drain: None,
-        weight: 100,
-        binary_version: "0.1.0".to_owned(),
+        ..flotilla_raft_store::testing::member(name, "0.1.0")
     }
 }

@@ -36,8 +36,8 @@ mod rollout;
 mod scale;
 mod seen;
 mod target;
-#[cfg(test)]
-pub(crate) mod testing;
+#[doc(hidden)]
+pub mod testing;
 mod trust;
 
 pub use app::{App, Cause, Generation, GenerationState, HistoryEntry, spec_digest};

@@ -1,8 +1,9 @@
-//! What tests of several modules need.
+//! What tests of several crates need.
 
 use super::{Availability, Member};
 
-pub(crate) fn member(name: &str, version: &str) -> Member {
+/// An active member that is reached by its name and runs this version.
+pub fn member(name: &str, version: &str) -> Member {
     Member {
         name: name.to_owned(),
         region: "fra".to_owned(),

@@ -49,19 +49,13 @@ pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
 
 pub(crate) fn member(name: &str) -> Member {
     Member {
-        name: name.to_owned(),
-        region: "fra".to_owned(),
         zone: "fra-1".to_owned(),
         cluster_address: format!("{name}.example:7400"),
         admin_address: format!("{name}.example:7401"),
         traffic_address: format!("{name}.example"),
-        labels: Default::default(),
         port_pool: (20_000, 20_003),
         reserved_ports: vec![22, 20_001],
-        availability: Availability::Active,
-        drain: None,
-        weight: 100,
-        binary_version: "0.1.0".to_owned(),
+        ..flotilla_raft_store::testing::member(name, "0.1.0")
     }
 }
 

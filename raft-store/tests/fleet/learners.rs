@@ -14,15 +14,14 @@
 )]
 
 use std::{
-    collections::BTreeMap,
     sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Batch, Change, ClusterId, Command, DayOffset, Desired, Fleet, GenerationId,
-    Member, NodeId, Step, Timestamp, Transition,
+    ApplyApp, Batch, Change, ClusterId, Command, DayOffset, Desired, Fleet, GenerationId, Member, NodeId,
+    Step, Timestamp, Transition,
     codec::{decode_batch, decode_fleet, encode_batch, encode_fleet},
 };
 use flotilla_spec::{AppName, AppSpec};
@@ -119,21 +118,7 @@ fn leader(apps: usize) -> Leader {
 
 fn member(number: usize) -> Member {
     let name = format!("n{number}");
-    Member {
-        zone: format!("zone-{}", number % 3),
-        region: "fra".to_owned(),
-        cluster_address: format!("{name}:7400"),
-        admin_address: format!("{name}:7401"),
-        traffic_address: name.clone(),
-        labels: BTreeMap::new(),
-        port_pool: (20_000, 29_999),
-        reserved_ports: Vec::new(),
-        availability: Availability::Active,
-        drain: None,
-        weight: 100,
-        binary_version: "0.1.0".to_owned(),
-        name,
-    }
+    Member { zone: format!("zone-{}", number % 3), ..flotilla_raft_store::testing::member(&name, "0.1.0") }
 }
 
 /// On all processors; the time until the last one is done.

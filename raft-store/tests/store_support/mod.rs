@@ -15,8 +15,8 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    Availability, Batch, Change, ClusterId, Command, Identity, LogStore, Member, NodeId, OpenError, Opened,
-    Store, StoreOptions, Timestamp, Transition,
+    Batch, Change, ClusterId, Command, Identity, LogStore, Member, NodeId, OpenError, Opened, Store,
+    StoreOptions, Timestamp, Transition,
     types::{Entry, LogId, Raft, Snapshot, Timings, TypeConfig, Vote, recommended_config},
 };
 use flotilla_spec::AppName;
@@ -111,19 +111,12 @@ pub(crate) async fn check_log(log: &mut LogStore, acked: Option<u64>) -> LogStat
 
 pub(crate) fn member(name: &str) -> Member {
     Member {
-        name: name.to_owned(),
         region: "eu".to_owned(),
         zone: String::new(),
         cluster_address: "127.0.0.1:7400".to_owned(),
         admin_address: "127.0.0.1:7401".to_owned(),
         traffic_address: "127.0.0.1".to_owned(),
-        labels: Default::default(),
-        port_pool: (20_000, 29_999),
-        reserved_ports: Vec::new(),
-        availability: Availability::Active,
-        drain: None,
-        weight: 100,
-        binary_version: "0.1.0".to_owned(),
+        ..flotilla_raft_store::testing::member(name, "0.1.0")
     }
 }
 

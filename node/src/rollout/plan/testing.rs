@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use flotilla_raft_store::{
-    Answer, Assignment, Availability, Change, ClusterId, Command, DayOffset, Desired, Fleet, GenerationId,
-    Member, NodeId, Timestamp,
+    Answer, Assignment, Change, ClusterId, Command, DayOffset, Desired, Fleet, GenerationId, Member, NodeId,
+    Timestamp,
 };
 use flotilla_spec::{AppName, AppSpec};
 
@@ -47,21 +47,7 @@ impl Log {
 }
 
 pub(crate) fn member(name: &str) -> Member {
-    Member {
-        name: name.to_owned(),
-        region: "fra".to_owned(),
-        zone: format!("zone-of-{name}"),
-        cluster_address: format!("{name}:7400"),
-        admin_address: format!("{name}:7401"),
-        traffic_address: name.to_owned(),
-        labels: Default::default(),
-        port_pool: (20_000, 29_999),
-        reserved_ports: Vec::new(),
-        availability: Availability::Active,
-        drain: None,
-        weight: 100,
-        binary_version: "0.1.0".to_owned(),
-    }
+    Member { zone: format!("zone-of-{name}"), ..flotilla_raft_store::testing::member(name, "0.1.0") }
 }
 
 pub(crate) fn app(name: &str) -> AppName {
