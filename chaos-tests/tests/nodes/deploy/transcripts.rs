@@ -119,13 +119,15 @@ async fn follow(transcript: &str) {
 impl Step {
     fn start(&self, home: &Path) -> Job {
         let [mut input, output] = [(); 2].map(|()| NamedTempFile::new_in(home).unwrap());
-        let mut shell = Command::new(if self.typed.is_some() { "script" } else { "bash" });
+        let mut shell = Command::new("env");
+        // Tests that were started in the background ignore Ctrl-C, and their children would inherit that.
+        shell.arg("--default-signal=INT");
         match &self.typed {
             Some(typed) => {
                 writeln!(input, "{typed}").unwrap();
-                shell.args(["-qec", &self.command, "/dev/null"]).stdin(input.reopen().unwrap())
+                shell.args(["script", "-qec", &self.command, "/dev/null"]).stdin(input.reopen().unwrap())
             }
-            None => shell.args(["-c", &self.command]).stdin(Stdio::null()),
+            None => shell.args(["bash", "-c", &self.command]).stdin(Stdio::null()),
         };
         let child = shell
             .current_dir(home)
