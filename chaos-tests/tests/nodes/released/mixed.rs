@@ -280,15 +280,16 @@ async fn a_node_that_stays_old_gets_nothing_that_it_does_not_know() {
     fleet.apply(&app("web", "description = \"with one upgraded node\"")).await.exits(0);
     restart(&mut fleet, 1, None).await;
 
-    // The old one stays a candidate while the others are away, and leads them when they come back.
-    while fleet.leader().await != 2 {
-        for node in [0, 1] {
-            fleet.node_mut(node).kill();
-        }
-        for node in [0, 1] {
-            fleet.node_mut(node).start().await;
-        }
-    }
+    // The old node is the only one that can be elected once it knows more than the one other node that runs.
+    fleet.node_mut(0).kill();
+    fleet.leader().await;
+    fleet.cli(["node", "cordon", "n2"]).await.exits(0);
+    fleet.cli(["node", "uncordon", "n2"]).await.exits(0);
+    fleet.node_mut(1).kill();
+    fleet.node_mut(0).start().await;
+    assert_eq!(fleet.leader().await, 2);
+    fleet.node_mut(1).start().await;
+    assert_eq!(fleet.leader().await, 2);
     fleet.apply(&app("web", "description = \"led by the old node\"")).await.exits(0);
     fleet.apply(&app("web", "timeouts = { stream_idle = \"5m\" }")).await.exits(2).says("stream_idle");
     all_nodes_agree(&fleet, &old).await;
