@@ -63,6 +63,8 @@ pub(crate) enum HeadError {
     Unseen,
     /// The endpoint says that it has done nothing with the request.
     Refused,
+    /// The endpoint has refused the request on a connection where it has answered others: that one may only be full.
+    Crowded,
     /// The connection ended in the middle of the head.
     BrokeOff,
     Malformed(Malformed),

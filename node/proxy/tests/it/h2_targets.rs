@@ -193,6 +193,29 @@ async fn a_request_that_comes_behind_a_goodbye_goes_over_the_next_connection_wit
     assert_eq!(origin.accepted(), 2);
 }
 
+/// Servers of gRPC refuse streams below the limit of their settings while they clean up after earlier ones.
+#[tokio::test]
+async fn a_request_that_a_full_connection_refuses_goes_over_another_one() {
+    let origin = Origin::new(|stream| {
+        Box::pin(async move {
+            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
+            while let Some((stream, _)) = peer.request().await {
+                match stream {
+                    1 => peer.answer(stream).await,
+                    _ => peer.send(&frame(RST_STREAM, 0, stream, &[0, 0, 0, 7])).await,
+                }
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let mut client = connect(listen).await;
+    for _ in 0..3 {
+        assert_eq!(ask(&mut client, "POST", "body").await, 200);
+    }
+    assert_eq!(origin.accepted(), 3);
+}
+
 #[tokio::test]
 async fn responses_that_last_leave_room_for_more_on_further_connections() {
     const STREAMS: usize = 5;

@@ -3,8 +3,8 @@
 use super::super::{body::BodyError, link::HeadError, refusal::Refusal};
 use crate::upstream::retry::Trouble;
 
-/// How many connections in a row may end before the endpoint looked at the request. The request goes over another one
-/// each time.
+/// How many connections in a row may end, or be full, before the endpoint looked at the request. The request goes over
+/// another one each time.
 const UNSEEN_MAX: u32 = 3;
 
 const BROKE_OFF: &str = "the endpoint broke off\n";
@@ -21,6 +21,8 @@ pub(super) enum Failure {
     Unseen,
     /// The endpoint says that it has done nothing with the request (RFC 9113 §8.7).
     Refused,
+    /// The endpoint has refused the request on a connection that may only be full.
+    Crowded,
     /// The endpoint broke off after the beginning of a response, or sent interim responses without end.
     BrokeOff,
     /// The endpoint answered with something that is no response.
@@ -43,7 +45,7 @@ impl Failure {
         match self {
             // The endpoint closed an idle connection while the request was being written.
             Failure::Stale { is_unsent } => may_be_stale && (*is_unsent || is_idempotent),
-            Failure::Unseen => unseen < UNSEEN_MAX,
+            Failure::Unseen | Failure::Crowded => unseen < UNSEEN_MAX,
             // Another connection may have room for the request.
             Failure::Refused => may_be_stale,
             Failure::BrokeOff
@@ -61,7 +63,7 @@ impl Failure {
         match self {
             // There is no byte of a response, but the endpoint may still have acted on the request.
             Failure::Stale { .. } | Failure::BrokeOff | Failure::Malformed => Some(Trouble::Reset),
-            Failure::Unseen | Failure::Refused => Some(Trouble::Refused),
+            Failure::Unseen | Failure::Refused | Failure::Crowded => Some(Trouble::Refused),
             Failure::ResponseTimeout => Some(Trouble::Timeout),
             Failure::Body(_) | Failure::Gone | Failure::UploadTimeout | Failure::Cut => None,
         }
@@ -76,7 +78,7 @@ impl Failure {
             | Failure::Malformed
             | Failure::ResponseTimeout => true,
             // The endpoint is up, and only says that it has enough to do.
-            Failure::Refused => false,
+            Failure::Refused | Failure::Crowded => false,
             Failure::Body(_) | Failure::Gone | Failure::UploadTimeout | Failure::Cut => false,
         }
     }
@@ -88,6 +90,7 @@ impl From<HeadError> for Failure {
             HeadError::Stale => Failure::Stale { is_unsent: false },
             HeadError::Unseen => Failure::Unseen,
             HeadError::Refused => Failure::Refused,
+            HeadError::Crowded => Failure::Crowded,
             HeadError::BrokeOff => Failure::BrokeOff,
             HeadError::Malformed(_) => Failure::Malformed,
         }
@@ -99,7 +102,7 @@ impl From<Failure> for Refusal {
         match failure {
             Failure::Stale { .. } | Failure::BrokeOff => Refusal::Upstream(BROKE_OFF),
             Failure::Malformed => Refusal::Upstream(MALFORMED),
-            Failure::Unseen | Failure::Refused => Refusal::Refused,
+            Failure::Unseen | Failure::Refused | Failure::Crowded => Refusal::Refused,
             Failure::Body(BodyError::TooLarge) => Refusal::TooLarge,
             Failure::Body(BodyError::Framing) => Refusal::Framing,
             Failure::Body(BodyError::Filter) => Refusal::Filter,
@@ -122,6 +125,7 @@ mod tests {
             (Failure::Stale { is_unsent: true }, true, true),
             (Failure::Unseen, true, true),
             (Failure::Refused, true, true),
+            (Failure::Crowded, true, true),
             (Failure::BrokeOff, false, false),
             (Failure::Malformed, false, false),
             (Failure::ResponseTimeout, false, false),

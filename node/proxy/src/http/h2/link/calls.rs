@@ -47,7 +47,12 @@ pub(super) struct Calls {
     spare_heads: Rc<Spares<Head>>,
     /// The number of the next stream.
     next: u32,
+    /// How many PING and SETTINGS frames have come since the endpoint stopped reading.
     unheard: u32,
+    /// Whether any request has had its answer.
+    has_answered: bool,
+    /// Whether a request has found the connection fuller than its settings say, since this was last reset.
+    pub(super) is_crowded: bool,
     /// Whether the connection takes no further requests.
     pub(super) is_closing: bool,
 }
@@ -92,6 +97,8 @@ impl Calls {
             spare_heads,
             next: 1,
             unheard: 0,
+            has_answered: false,
+            is_crowded: false,
             is_closing: false,
         }
     }
@@ -184,8 +191,13 @@ impl Calls {
                 self.mux.data(frame.number, data, frame.payload.len(), frame.has(END_STREAM))?;
             }
             Said::Reset(reason) => {
-                let is_refused = reason == Reason::REFUSED_STREAM;
-                self.fail(frame.number, if is_refused { HeadError::Refused } else { HeadError::Stale });
+                let error = match reason {
+                    Reason::REFUSED_STREAM if self.has_answered => HeadError::Crowded,
+                    Reason::REFUSED_STREAM => HeadError::Refused,
+                    _ => HeadError::Stale,
+                };
+                self.is_crowded |= error == HeadError::Crowded;
+                self.fail(frame.number, error);
                 self.mux.given_up(frame.number);
             }
             Said::Goodbye { last, .. } => {
@@ -253,6 +265,7 @@ impl Calls {
         }
         self.mux.head(place, is_whole, head.facts().length.filter(|_| has_body));
         call.answer = Answer::Here(head);
+        self.has_answered = true;
         Ok(())
     }
 }

@@ -36,6 +36,9 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(1);
 /// How long an endpoint may take nothing of any body before it gets no more requests on this connection. A shorter
 /// pause may only mean that it is busy.
 const STUCK_AFTER: Duration = Duration::from_millis(250);
+/// How long a connection gets no requests after it has refused one. Servers of gRPC count a stream until their own code has
+/// let go of it, which is later than its last frame.
+const CROWDED_FOR: Duration = Duration::from_millis(50);
 /// How long an endpoint may take to read the last bytes of a connection.
 const CLOSED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -59,6 +62,8 @@ pub(super) struct State {
     waiting: usize,
     /// Since when no waiting body has moved; `None`: one has just moved, or none waits.
     stuck: Option<Instant>,
+    /// When a request last found the connection fuller than its settings say.
+    crowded: Option<Instant>,
     /// Whether the endpoint speaks HTTP/2; `None`: it has not sent anything.
     is_understood: Option<bool>,
     /// The request that waits to know whether the endpoint speaks HTTP/2.
@@ -92,6 +97,7 @@ impl Carrier {
             links: 0,
             waiting: 0,
             stuck: None,
+            crowded: None,
             is_understood: None,
             guessing: None,
         }));
@@ -120,11 +126,12 @@ impl Carrier {
 
     /// Whether the connection is neither full nor stuck. Nobody is woken when that changes.
     pub(crate) fn has_room(&self) -> bool {
-        let State { calls, links, stuck, is_understood, .. } = &*self.state.borrow();
+        let State { calls, links, stuck, crowded, is_understood, .. } = &*self.state.borrow();
         // One request is sent before the endpoint has said how many it takes.
         let max = if is_understood.is_some() { calls.mux.streams_max.min(STREAMS_MAX) } else { 1 };
         // Further bodies would wait together with those that are stuck (RFC 9113 §5.2.2).
-        *links < max && !calls.mux.is_stuck() && stuck.is_none_or(|since| since.elapsed() <= STUCK_AFTER)
+        let is_stuck = calls.mux.is_stuck() || stuck.is_some_and(|since| since.elapsed() > STUCK_AFTER);
+        *links < max && !is_stuck && crowded.is_none_or(|since| since.elapsed() > CROWDED_FOR)
     }
 
     /// Begins a request, even if the connection is full.
@@ -254,6 +261,9 @@ impl Mover {
                 state.settle(true);
             }
             self.held.consume(length);
+        }
+        if std::mem::take(&mut state.calls.is_crowded) {
+            state.crowded = Some(Instant::now());
         }
         Ok(())
     }
