@@ -58,6 +58,8 @@ pub(crate) trait Front: Source {
     fn inform(&mut self, response: &mut Head);
     /// Tells the sender that its body is wanted now.
     fn go_on(&mut self);
+    /// Says that the endpoint takes trailers even behind a body of known length.
+    fn expect_trailers(&mut self) {}
     /// Writes what [`Front::inform`] and [`Front::go_on`] have put down for the sender.
     fn poll_informed(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }

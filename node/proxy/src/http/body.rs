@@ -213,6 +213,13 @@ impl Incoming {
         self.sender = Presence::There;
     }
 
+    /// Reads a body of known length on to the end of its frames, where trailers may follow. The frames check the length.
+    pub(crate) fn end_with_frames(&mut self) {
+        if let Stage::Left(_) = self.stage {
+            self.stage = Stage::UntilClose;
+        }
+    }
+
     /// Closes the descriptor that watches the sender's connection, if there is one.
     pub(crate) fn forget_sender(&mut self) {
         self.sender = Presence::There;

@@ -684,6 +684,42 @@ async fn trailers_arrive_behind_a_body_whose_length_was_announced() {
 }
 
 #[tokio::test]
+async fn trailers_of_a_request_arrive_behind_a_body_whose_length_was_announced() {
+    // Answers with the trailers as its fields.
+    let origin = Origin::new(|stream| {
+        Box::pin(async move {
+            let Ok(mut connection) = h2::server::handshake(stream).await else { return };
+            let mut calls = JoinSet::new();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                calls.spawn(async move {
+                    let (mut body, mut answer) = (request.into_body(), http::Response::new(()));
+                    while body.data().await.is_some() {}
+                    *answer.headers_mut() = body.trailers().await.unwrap().unwrap_or_default();
+                    respond.send_response(answer, true).unwrap();
+                });
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (mut client, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(connection);
+    // The body of a PUT is kept for another try.
+    for (method, length) in [("POST", 5), ("PUT", 5), ("POST", 50_000)] {
+        let request =
+            http::Request::builder().method(method).uri("http://a/").header("content-length", length);
+        let (answer, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+        body.send_data(vec![b'x'; length].into(), false).unwrap();
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert("checksum", 7.into());
+        body.send_trailers(trailers).unwrap();
+        let answer = timeout(PATIENCE, answer).await.unwrap().unwrap();
+        assert_eq!(answer.headers().get("checksum"), Some(&7.into()), "{method} of {length}");
+    }
+}
+
+#[tokio::test]
 async fn a_call_may_be_silent_for_longer_than_an_upload() {
     // Answers once the body has ended.
     let origin = Origin::new(|stream| {

@@ -119,6 +119,10 @@ impl<F: Front> Front for Kept<'_, F> {
         self.front.inform(response);
     }
 
+    fn expect_trailers(&mut self) {
+        self.front.expect_trailers();
+    }
+
     fn go_on(&mut self) {
         self.front.go_on();
     }

@@ -97,6 +97,7 @@ impl<F: Front> Sending<'_, F> {
     fn begin(&mut self, request: &Head) -> Result<(), Failure> {
         if let Some(sent) = self.link.ask(request, &self.cells.sent_upstream) {
             sent.map_err(Failure::from)?;
+            self.front.expect_trailers();
             if self.upload == Upload::Waiting {
                 // In HTTP/2 an unwanted body costs one stream and not the connection, so there is no waiting for a `100
                 // Continue`.

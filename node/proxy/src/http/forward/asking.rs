@@ -97,6 +97,12 @@ impl<C: Client> Front for Asking<'_, C> {
         }
     }
 
+    fn expect_trailers(&mut self) {
+        if C::IS_FRAMED {
+            self.body.body.end_with_frames();
+        }
+    }
+
     fn go_on(&mut self) {
         if C::IS_FRAMED {
             let _unheard = self.body.from.send_continue();
