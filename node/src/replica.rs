@@ -28,7 +28,7 @@ use crate::{
     elections::Office,
     lead::Lead,
     metrics,
-    peer::{Network, Peers},
+    peer::{Peers, network::Network},
     reach::Reach,
     reports::Reports,
     rollout::{

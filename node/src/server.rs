@@ -9,6 +9,7 @@ use flotilla_api::v1::{
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::{
+    Status,
     service::Routes,
     transport::{Server, server::TcpIncoming},
 };
@@ -21,6 +22,7 @@ use crate::{
     trust::{self, Gate},
 };
 
+mod apply;
 mod asked;
 mod certificates;
 mod cluster;
@@ -37,6 +39,7 @@ mod restore;
 mod survey;
 mod targets;
 mod traffic;
+mod watches;
 
 const STREAMS_MAX: u32 = 64;
 /// How long a client may have vanished without a FIN before the server notices.
@@ -98,4 +101,11 @@ pub(crate) async fn serve(
         .serve_with_incoming_shutdown(trust::incoming(listener, gate), stop.cancelled_owned())
         .await?;
     Ok(())
+}
+
+/// Does work that grows with the number of apps on a thread of its own. The control threads also carry heartbeats.
+async fn aside<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    tokio::task::spawn_blocking(work).await.map_err(|panic| Status::internal(panic.to_string()))?
 }

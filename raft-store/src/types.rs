@@ -41,7 +41,7 @@ pub struct Timings {
     pub heartbeat: Duration,
     pub election_min: Duration,
     pub election_max: Duration,
-    /// Time limit for sending and installing a snapshot.
+    /// Time limit for installing a snapshot. A node adds time for sending it, by its size.
     pub install_snapshot: Duration,
 }
 

@@ -29,6 +29,7 @@ mod http_api;
 mod https;
 mod keys;
 mod leader_loss;
+mod links;
 mod logs;
 mod long_run;
 mod machines;

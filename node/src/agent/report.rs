@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use flotilla_proxy::{Proxy, Tally};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
 use flotilla_spec::AppName;
+use prost::Message as _;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -13,6 +14,7 @@ use super::{Key, Running, records::keep};
 use crate::{
     announce, convert, extensions,
     load::{Meter, per_minute},
+    peer::lane::{Lane, transfer_time},
     replica::Replica,
     reports::{Report, Told},
     rollout::observed::{Before, Generations},
@@ -60,7 +62,12 @@ pub(crate) async fn report(
                 generations: known
                     .map_or_else(|| Told::Whole(generations.clone()), |known| known.told(&generations)),
             };
-            let taken = send(&replica, leader, report).await?;
+            let taken = tokio::select! {
+                biased;
+                taken = send(&replica, leader, report) => taken?,
+                // The report is given up: the next leader needs a whole one, and now.
+                changed = leader_changed(&mut metrics, Some(leader)) => changed.map(|()| None)?,
+            };
             told = taken.map(|Taken { takes_changes }| Acknowledged {
                 by: leader,
                 sequence,
@@ -182,9 +189,12 @@ async fn send(replica: &Replica, leader: NodeId, report: Report) -> anyhow::Resu
         replica.let_go.send_replace(stopping && accepted && replica.is_let_go(leader));
         return Ok(accepted.then_some(Taken { takes_changes: true }));
     }
-    let Ok(mut client) = replica.peers.client(leader) else { return Ok(None) };
     let request = convert::report_to_pb(&report, replica.peers.envelope(leader));
-    Ok(match tokio::time::timeout(replica.heartbeat * 2, client.report(request)).await {
+    let bytes = request.encoded_len();
+    let Ok(mut client) = replica.peers.client_on(leader, Lane::for_bytes(bytes)) else { return Ok(None) };
+    // After a report that was given up comes a whole one, which is no smaller.
+    let within = replica.heartbeat * 2 + transfer_time(bytes as u64);
+    Ok(match tokio::time::timeout(within, client.report(request)).await {
         Ok(Ok(reply)) => {
             let reply = reply.into_inner();
             anyhow::ensure!(!reply.is_double, announce::double(replica));

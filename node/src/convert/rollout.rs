@@ -7,6 +7,7 @@ use flotilla_spec::{AppName, RolloutStrategy};
 use super::{Malformed, app::matches, app::readiness_to_text, hex};
 use crate::{reports::Reports, rollout::plan::Waiting};
 
+/// `waiting` is that of a plan, so it is in the order of the apps.
 pub(crate) fn rollout_to_pb(
     fleet: &Fleet,
     app: &AppName,
@@ -35,9 +36,9 @@ pub(crate) fn rollout_to_pb(
         started_ms: began.0,
         progressed_ms: began.0 + progressed,
         steps: steps_to_pb(fleet, rollout, &key, reports),
-        waiting: waiting
+        waiting: waiting[waiting.partition_point(|waiting| waiting.app() < app)..]
             .iter()
-            .filter(|waiting| !finished && *waiting.app() == *app)
+            .take_while(|waiting| !finished && *waiting.app() == *app)
             .map(|waiting| waiting.display(fleet).to_string())
             .collect(),
         from_version: rollout.from.and_then(version).unwrap_or(0),

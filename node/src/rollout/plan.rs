@@ -40,7 +40,7 @@ const APPS_SHIFTING_MAX: usize = 1_024;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Plan {
     pub(crate) commands: Vec<Transition>,
-    /// Why nothing more happens now; shown to the user.
+    /// Why nothing more happens now, in the order of the apps; shown to the user.
     pub(crate) waiting: Vec<Waiting>,
     /// Apps for which more may be planned although nothing about them changes and no node reports anything new.
     pub(crate) active: BTreeSet<AppName>,

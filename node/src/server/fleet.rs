@@ -1,47 +1,28 @@
 //! What people say to the fleet. Writes, and reads that need what nodes report, are answered by the
 //! leader; without one, reads are answered from this node's applied state and say less.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    pin::Pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, fleet_client::FleetClient, fleet_server};
-use flotilla_raft_store::{
-    ApplyApp, Change, Fleet, GenerationId, NodeId, Rejection, Reply, RequestId, Timestamp,
-};
-use flotilla_spec::{AppName, AppSpec, Replicas};
+use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, RequestId};
+use flotilla_spec::{AppName, Replicas};
 use futures_util::{Stream, StreamExt as _};
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::{
+    apply::{self, Placing},
+    aside,
     asked::Asked,
     error::{Refusal, rejected},
     forward::{self, Leader, on_leader},
     logs, modules, nodes, survey, targets, traffic,
+    watches::{self, Events, Exports},
 };
-use crate::{
-    balancer::{
-        desired::{Endpoint, Services, State},
-        export::{self, Export},
-        typed,
-    },
-    certificates, convert, extensions,
-    node::Shared,
-    replica::Replica,
-    rollout::placement::{self, Loads, Nodes},
-    trust,
-};
+use crate::{balancer::typed, convert, node::Shared, trust};
 
 pub(super) struct Service {
     pub(super) shared: Shared,
 }
-
-/// How often a watcher looks although nothing fired: ages in `waiting` change by themselves.
-const WATCH_REFRESH: Duration = Duration::from_secs(1);
 
 /// How long a question that any node can answer, if less well, waits for the leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(1);
@@ -92,12 +73,8 @@ fn unreachable(status: &Status) -> bool {
 impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> Answer<v1::ApplyAppsReply> {
         let (replica, request) = on_leader!(self, request, client, apply_apps);
-        let changes = parse_changes(request.apps)?;
-        changes.iter().try_for_each(|(spec, _)| replica.check_app(&spec.name, Some(spec)))?;
-        let fleet = replica.fleet();
-        changes.iter().try_for_each(|(spec, _)| trust::check_secrets(&fleet, &spec.to_json()))?;
-        changes.iter().try_for_each(|(spec, _)| certificates::check_app(&fleet, spec))?;
-        let apps = placed(&replica, &fleet, changes)?;
+        let (replica, apps) =
+            aside(move || apply::admit(&replica, request.apps).map(|apps| (replica, apps))).await?;
         match replica.propose(request_id(request.request), Change::ApplyApps { apps }).await? {
             Ok(Reply::Apps { apps }) => {
                 let apps = apps.iter().map(convert::app_changed_to_pb).collect();
@@ -112,27 +89,7 @@ impl fleet_server::Fleet for Service {
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> Answer<v1::PlanAppsReply> {
         let (replica, request) = on_leader!(self, request, client, plan_apps);
-        let changes = parse_changes(request.apps)?;
-        let fleet = replica.fleet();
-        let apps = placed(&replica, &fleet, changes)?;
-        // What apply would do is found out by doing it, on a copy.
-        let mut after = (*fleet).clone();
-        for v1::ModuleToCome { module, size } in request.modules {
-            after.expect_module(modules::digest(&module)?, size).map_err(|why| rejected(&why))?;
-        }
-        let command = flotilla_raft_store::Command {
-            request: None,
-            time: replica.now(),
-            change: Change::ApplyApps { apps },
-        };
-        fleet.check_known(&command.change).map_err(Refusal::from)?;
-        match after.apply(fleet.index + 1, &command) {
-            Ok(Reply::Apps { apps }) => Ok(Response::new(convert::plan_to_pb(&fleet, &after, &apps))),
-            Ok(Reply::Done | Reply::Member { .. }) => {
-                Err(Status::internal("apps were planned without an answer"))
-            }
-            Err(rejection) => Err(rejected(&rejection)),
-        }
+        aside(move || apply::plan(&replica, request)).await.map(Response::new)
     }
 
     async fn put_module(&self, request: Request<v1::PutModuleRequest>) -> Answer<v1::PutModuleReply> {
@@ -261,7 +218,7 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::WatchRolloutRequest>,
     ) -> Result<Response<Self::WatchRolloutStream>, Status> {
         let replica = self.shared.replica()?;
-        if let Leader::Other(channel) = forward::leader(&replica, &request)? {
+        if let Leader::Other(channel) = forward::leader_to_watch(&replica, &request)? {
             let stream =
                 forward::while_it_leads(&replica, client(channel).watch_rollout(forward::mark(request)))
                     .await?
@@ -272,7 +229,7 @@ impl fleet_server::Fleet for Service {
         let app = app_name(&app)?;
         let wanted = existing(&replica.fleet(), &app)?.wanted;
         let generation = if generation == 0 { wanted } else { GenerationId(generation) };
-        Ok(Response::new(Box::pin(watch(replica, app, generation))))
+        Ok(Response::new(Box::pin(watches::rollout(replica, app, generation))))
     }
 
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::EventsReply, Status>> + Send>>;
@@ -283,7 +240,7 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         let replica = self.shared.replica()?;
-        if let Ok(Leader::Other(channel)) = forward::leader(&replica, &request) {
+        if let Ok(Leader::Other(channel)) = forward::leader_to_watch(&replica, &request) {
             match forward::while_it_leads(
                 &replica,
                 client(channel).watch_events(forward::mark(copy(&request))),
@@ -396,19 +353,13 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::ExportRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
         let replica = self.shared.replica()?;
-        if let Leader::Other(channel) = forward::leader(&replica, &request)? {
+        if let Leader::Other(channel) = forward::leader_to_watch(&replica, &request)? {
             let stream = forward::while_it_leads(&replica, client(channel).export(forward::mark(request)))
                 .await?
                 .into_inner();
             return Ok(Response::new(Box::pin(stream)));
         }
-        let request = request.into_inner();
-        let apps = request.apps.iter().map(|app| app_name(app)).collect::<Result<BTreeSet<_>, _>>()?;
-        for app in &apps {
-            existing(&replica.fleet(), app)?;
-        }
-        let services = replica.services.subscribe();
-        let exports = Exports { replica, services, apps, request, last: None };
+        let exports = Exports::new(replica, request.into_inner())?;
         Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(exports), Exports::next))))
     }
 
@@ -528,262 +479,11 @@ impl fleet_server::Fleet for Service {
     }
 }
 
-/// What a load balancer shall have, once or after every change.
-struct Exports {
-    replica: Arc<Replica>,
-    services: tokio::sync::watch::Receiver<Arc<Services>>,
-    apps: BTreeSet<AppName>,
-    request: v1::ExportRequest,
-    last: Option<Export>,
-}
-
-impl Exports {
-    async fn next(this: Option<Self>) -> Option<(Result<v1::ExportReply, Status>, Option<Self>)> {
-        let mut this = this?;
-        loop {
-            if this.replica.leads().is_none() {
-                return Some((Err(Refusal::NoLeader.into()), None));
-            }
-            let services = this.services.borrow_and_update().clone();
-            // Index 0: this leader has not looked yet.
-            if services.index > 0
-                && let Some(export) = this.export(&services)
-                && this.last.as_ref() != Some(&export)
-            {
-                let (text, notes) = (export.text.clone(), export.notes.clone());
-                this.last = Some(export);
-                let reply = v1::ExportReply { text, index: services.index, notes };
-                let again = this.request.watch;
-                return Some((Ok(reply), again.then_some(this)));
-            }
-            // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
-            tokio::select! {
-                _ = this.services.changed() => {}
-                () = tokio::time::sleep(WATCH_REFRESH) => {}
-            }
-        }
-    }
-
-    /// `None`: this leader has not heard from all nodes yet.
-    fn export(&self, services: &Services) -> Option<Export> {
-        use v1::export_request::Format;
-        let told = services.of_apps(&self.apps);
-        let unknown = |endpoint: &Endpoint| endpoint.state == State::Unknown;
-        if told.iter().flat_map(|service| &service.endpoints).any(unknown) {
-            return None;
-        }
-        let servers_only = self.request.servers_only;
-        let without_notes = |text| Export { text, notes: Vec::new() };
-        Some(match self.request.format() {
-            Format::Haproxy => without_notes(export::haproxy(&told, servers_only)),
-            Format::Nginx => without_notes(export::nginx(&told, servers_only)),
-            Format::Envoy => Export {
-                text: export::envoy(&told, servers_only),
-                notes: export::without_client_address(&told),
-            },
-            Format::Unspecified | Format::Json => without_notes(export::document(&told, services.index)),
-            Format::PrometheusSd => export::prometheus_sd(&self.replica.fleet()),
-        })
-    }
-}
-
-/// What happened and, if it is followed, what happens.
-pub(super) struct Events {
-    fleet: watch::Receiver<Arc<Fleet>>,
-    asked: convert::EventsAsked,
-    follow: bool,
-    is_first: bool,
-}
-
-impl Events {
-    pub(super) fn new(replica: &Replica, request: v1::WatchEventsRequest) -> Result<Self, Status> {
-        let app = (!request.app.is_empty()).then(|| app_name(&request.app)).transpose()?;
-        let fleet = replica.fleet();
-        if let Some(app) = &app
-            && !fleet.events.iter().any(|event| event.app.as_ref() == Some(app))
-        {
-            existing(&fleet, app)?;
-        }
-        // By the clock that the events are stamped with, whatever this machine's own says.
-        let now = fleet.day(replica.now());
-        let since = request.since_ms.map_or(Timestamp(0), |ms| Timestamp(now.0.saturating_sub(ms)));
-        let asked = convert::EventsAsked { app, after: request.after, since };
-        Ok(Self { fleet: replica.fleet.clone(), asked, follow: request.follow, is_first: true })
-    }
-
-    pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::EventsReply, Status>, Option<Self>)> {
-        let mut this = this?;
-        loop {
-            let fleet = this.fleet.borrow_and_update().clone();
-            let reply = convert::events_to_pb(&fleet, &this.asked);
-            this.asked.after = this.asked.after.max(fleet.index);
-            if std::mem::take(&mut this.is_first) || !reply.events.is_empty() {
-                let again = this.follow;
-                return Some((Ok(reply), again.then_some(this)));
-            }
-            // Closed when the node ends.
-            this.fleet.changed().await.ok()?;
-        }
-    }
-}
-
-/// The rollout after every change of it, until it has finished or this node no longer leads.
-fn watch(
-    replica: Arc<Replica>,
-    app: AppName,
-    generation: GenerationId,
-) -> impl Stream<Item = Result<v1::Rollout, Status>> + Send {
-    struct Watcher {
-        replica: Arc<Replica>,
-        last: Option<v1::Rollout>,
-        done: bool,
-    }
-    let watcher = Watcher { replica, last: None, done: false };
-    futures_util::stream::unfold(watcher, move |mut watcher| {
-        let app = app.clone();
-        async move {
-            if watcher.done {
-                return None;
-            }
-            let replica = watcher.replica.clone();
-            let mut fleet = replica.fleet.clone();
-            let mut reports = replica.reports.changes();
-            let mut waiting = replica.waiting.subscribe();
-            loop {
-                if replica.leads().is_none() {
-                    watcher.done = true;
-                    return Some((Err(Refusal::NoLeader.into()), watcher));
-                }
-                let now = {
-                    let fleet = fleet.borrow_and_update().clone();
-                    convert::rollout_to_pb(
-                        &fleet,
-                        &app,
-                        generation,
-                        &replica.reports,
-                        &waiting.borrow_and_update(),
-                    )
-                };
-                let Some(now) = now else {
-                    watcher.done = true;
-                    let gone = Rejection::NoSuchApp { app };
-                    return Some((Err(rejected(&gone)), watcher));
-                };
-                if watcher.last.as_ref() != Some(&now) {
-                    watcher.done = now.finished;
-                    watcher.last = Some(now.clone());
-                    return Some((Ok(now), watcher));
-                }
-                // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
-                tokio::select! {
-                    _ = fleet.changed() => {}
-                    _ = reports.changed() => {}
-                    _ = waiting.changed() => {}
-                    () = tokio::time::sleep(WATCH_REFRESH) => {}
-                }
-            }
-        }
-    })
-}
-
-fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>, Status> {
-    apps.into_iter()
-        .map(|change| {
-            let spec =
-                AppSpec::from_json(&change.spec).map_err(|err| Refusal::InvalidSpec(err.to_string()))?;
-            let violations = flotilla_spec::validate(&spec);
-            if violations.is_empty() {
-                return Ok((spec, change.if_version));
-            }
-            let all: Vec<_> = violations.iter().map(|v| format!("{}: {}", v.path, v.message)).collect();
-            Err(Refusal::InvalidSpec(format!("app `{}`: {}", spec.name, all.join("; "))).into())
-        })
-        .collect()
-}
-
-fn placed(
-    replica: &Replica,
-    fleet: &Fleet,
-    changes: Vec<(AppSpec, Option<u64>)>,
-) -> Result<Vec<ApplyApp>, Status> {
-    let mut placing = Placing::new(replica, fleet);
-    changes
-        .into_iter()
-        .map(|(spec, if_version)| {
-            let placed = placing.place(&spec)?;
-            check_extensions(replica, fleet, &spec, &placed)?;
-            Ok(ApplyApp { spec, if_version, placed })
-        })
-        .collect()
-}
-
-/// Refuses what a node could only reject later. One that has not reported yet is asked by the rollout.
-fn check_extensions(
-    replica: &Replica,
-    fleet: &Fleet,
-    spec: &AppSpec,
-    placed: &[NodeId],
-) -> Result<(), Refusal> {
-    let needs = extensions::needs(spec);
-    if needs.is_empty() {
-        return Ok(());
-    }
-    for node in placed {
-        let Some((_, report)) = replica.reports.of(*node) else { continue };
-        if let Some(what) = needs.iter().find(|what| !report.extensions.contains(*what)) {
-            let (node, what) = (fleet.node_name(*node), what.clone());
-            return Err(Refusal::NoExtension { app: spec.name.clone(), node, what });
-        }
-    }
-    Ok(())
-}
-
-/// Places several apps, each with an eye on those before it.
-pub(super) struct Placing<'a> {
-    fleet: &'a Fleet,
-    live: BTreeSet<NodeId>,
-    lost: BTreeSet<NodeId>,
-    loads: Loads,
-}
-
-impl<'a> Placing<'a> {
-    pub(super) fn new(replica: &Replica, fleet: &'a Fleet) -> Self {
-        let members = || fleet.members.keys().copied();
-        let lost =
-            |node: &NodeId| replica.reports.silent_for(*node).is_some_and(|for_| for_ >= replica.lost_after);
-        Self {
-            fleet,
-            live: members().filter(|node| replica.reports.follows(*node)).collect(),
-            lost: members().filter(lost).collect(),
-            loads: Loads::of(fleet),
-        }
-    }
-
-    pub(super) fn place(&mut self, spec: &AppSpec) -> Result<Vec<NodeId>, Status> {
-        let current = placement::nodes_of(self.fleet, &spec.name);
-        let nodes = Nodes { live: &self.live, lost: &self.lost };
-        let mut placed = placement::place_among(self.fleet, spec, &current, nodes, &self.loads);
-        if placed.is_empty() {
-            // A lost node is better than none.
-            let nodes = Nodes { live: &self.live, lost: &BTreeSet::new() };
-            placed = placement::place_among(self.fleet, spec, &current, nodes, &self.loads);
-        }
-        if placed.is_empty() {
-            let why = "no active node matches its regions and labels".to_owned();
-            return Err(rejected(&Rejection::NoPlacement { app: spec.name.clone(), why }));
-        }
-        for node in placed.iter().filter(|node| !current.contains(node)) {
-            self.loads.add(*node, spec);
-        }
-        Ok(placed)
-    }
-}
-
-fn app_name(name: &str) -> Result<AppName, Status> {
+pub(super) fn app_name(name: &str) -> Result<AppName, Status> {
     AppName::parse(name).map_err(|err| Refusal::InvalidSpec(err.to_string()).into())
 }
 
-fn existing(fleet: &Fleet, app: &AppName) -> Result<Arc<flotilla_raft_store::App>, Status> {
+pub(super) fn existing(fleet: &Fleet, app: &AppName) -> Result<Arc<flotilla_raft_store::App>, Status> {
     fleet.apps.get(app).cloned().ok_or_else(|| rejected(&Rejection::NoSuchApp { app: app.clone() }))
 }
 

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use flotilla_raft_store::NodeId;
 use tonic::{Request, Status, transport::Channel};
 
 use super::error::Refusal;
-use crate::{replica::Replica, trust};
+use crate::{peer::lane::Lane, replica::Replica, trust};
 
 /// Marks a request that a node passed on. Two nodes that disagree about the leader must not send it
 /// back and forth.
@@ -23,12 +22,21 @@ pub(super) enum Leader {
 
 /// Returns the leader, as far as this node knows.
 pub(super) fn leader<T>(replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
+    leader_on(Lane::Calls, replica, request)
+}
+
+/// Returns the leader for a call that stays open.
+pub(super) fn leader_to_watch<T>(replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
+    leader_on(Lane::for_watch(), replica, request)
+}
+
+fn leader_on<T>(lane: Lane, replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
     match replica.leader() {
         Some(node) if node == replica.me() && replica.has_quorum() => Ok(Leader::Me),
         // Others may have elected another one: who asks tries them next.
         Some(node) if node == replica.me() => Err(Refusal::NoLeader.into()),
         Some(node) if request.metadata().get(FORWARDED).is_none() => {
-            Ok(Leader::Other(channel(replica, node)?))
+            Ok(Leader::Other(replica.peers.channel(node, lane).map_err(|_| Refusal::NoLeader)?))
         }
         Some(_) | None => Err(Refusal::NoLeader.into()),
     }
@@ -55,10 +63,6 @@ async fn replaced(replica: &Replica) -> Status {
     }
     tokio::time::sleep(LAST_ANSWER).await;
     Status::unavailable("the leader was lost before it answered")
-}
-
-fn channel(replica: &Replica, node: NodeId) -> Result<Channel, Status> {
-    replica.peers.channel(node, None).map_err(|_| Refusal::NoLeader.into())
 }
 
 /// Whether another node has passed the request on.

@@ -20,8 +20,8 @@ use tokio::{
 };
 use tonic::{Code, Request, Status};
 
-use super::{fleet, forward};
-use crate::{convert, metrics::Reader, node::Shared, replica::Replica};
+use super::{fleet, forward, watches::Events};
+use crate::{convert, metrics::Reader, node::Shared, peer::lane::Lane, replica::Replica};
 
 /// How long records are held back, so that those of other nodes can take their place between them.
 const WINDOW: Duration = Duration::from_millis(300);
@@ -162,12 +162,12 @@ pub(super) fn merged(
     let mut tasks = JoinSet::new();
     let WatchLogsRequest { app, since_ms, follow, after_us, without_events, per_second_max, .. } =
         asked.clone();
-    let events = fleet::Events::new(replica, WatchEventsRequest { app, after: 0, since_ms, follow })?;
+    let events = Events::new(replica, WatchEventsRequest { app, after: 0, since_ms, follow })?;
     // Without them they are still looked at, but only to say that they are live.
     let is_told = move |reply: &LogsReply| reply.is_live || !without_events;
     let to = out.clone();
     tasks.spawn(async move {
-        let mut events = Box::pin(futures_util::stream::unfold(Some(events), fleet::Events::next));
+        let mut events = Box::pin(futures_util::stream::unfold(Some(events), Events::next));
         let mut is_live = follow;
         while let Some(Ok(reply)) = events.next().await {
             let records = match without_events {
@@ -243,8 +243,10 @@ async fn ask(
     let silent = |why: String| LogsReply { silent: vec![why], is_live: true, ..LogsReply::default() };
     let Member { name, binary_version, .. } = member;
     let asked = async {
-        let channel =
-            replica.peers.channel(node, None).map_err(|err| Status::unavailable(err.to_string()))?;
+        let channel = replica
+            .peers
+            .channel(node, Lane::for_watch())
+            .map_err(|err| Status::unavailable(err.to_string()))?;
         fleet::client(channel).watch_logs(question).await
     };
     let reply = match timeout(PATIENCE, asked).await {

@@ -6,6 +6,7 @@ use std::sync::{Arc, atomic::Ordering};
 use flotilla_api::v1::{self, peer_server::Peer, snapshot_chunk::Part};
 use flotilla_raft_store::{Change, ClusterId, NodeId, codec::raft::decode_snapshot_meta};
 use openraft::{Snapshot, raft::AppendEntriesRequest};
+use prost::Message as _;
 use tokio::{
     io::{AsyncSeekExt as _, AsyncWriteExt as _},
     time::Instant,
@@ -13,11 +14,12 @@ use tokio::{
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, info};
 
-use super::error::Refusal;
+use super::{aside, error::Refusal};
 use crate::{
     balancer::local::{self, Refused},
     convert,
     node::Shared,
+    peer::lane::Lane,
     replica::Replica,
     trust,
 };
@@ -59,7 +61,9 @@ impl Peer for Service {
     ) -> Result<Response<v1::AppendEntriesReply>, Status> {
         let request = request.into_inner();
         let (replica, _) = self.receiver(request.envelope.as_ref())?;
-        let request = convert::append_request(request).map_err(Refusal::from)?;
+        let is_large = Lane::for_bytes(request.encoded_len()) == Lane::Bulk;
+        let read = || Ok(convert::append_request(request).map_err(Refusal::from)?);
+        let request = if is_large { aside(read).await? } else { read()? };
         replica.heard(&request.vote);
         if let Some(why) = &replica.without_store {
             // The caller may know the leader, and nothing else.

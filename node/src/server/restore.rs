@@ -12,7 +12,7 @@ use tonic::Status;
 use tracing::info;
 
 use self::plan::{Missing, Plan};
-use super::{error::Refusal, fleet::Placing, modules};
+use super::{apply::Placing, error::Refusal, modules};
 use crate::{clock, convert, replica::Replica, trust};
 
 mod plan;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
 use super::{error::Refusal, fleet, forward};
-use crate::{clock, node::Shared, replica::Replica, survey};
+use crate::{clock, node::Shared, peer::lane::Lane, replica::Replica, survey};
 
 /// How long another node may take to say how it is, and to send what it has for a bug report.
 const SURVEY_WITHIN: Duration = Duration::from_secs(5);
@@ -133,7 +133,7 @@ async fn ask<A: OfNode>(
     let (asked_ms, begun) = (clock::now().0, Instant::now());
     let answer = async {
         let channel =
-            replica.peers.channel(node, None).map_err(|err| Status::unavailable(err.to_string()))?;
+            replica.peers.channel(node, Lane::Calls).map_err(|err| Status::unavailable(err.to_string()))?;
         A::ask(fleet::client(channel), question).await?.message().await
     };
     let silent = match timeout(A::WITHIN, answer).await {

@@ -12,6 +12,7 @@ use super::{fleet, forward};
 use crate::{
     clock,
     node::Shared,
+    peer::lane::Lane,
     replica::Replica,
     traffic::{STEP_MS, Steps, add, step, write},
 };
@@ -78,7 +79,7 @@ impl Watching {
 
     async fn of(&self, node: NodeId) -> Option<TrafficReply> {
         let asked = async {
-            let channel = self.replica.peers.channel(node, None).ok()?;
+            let channel = self.replica.peers.channel(node, Lane::Calls).ok()?;
             let question = fleet::copy(&self.question);
             fleet::client(channel).watch_traffic(question).await.ok()?.into_inner().message().await.ok()?
         };

@@ -1,0 +1,259 @@
+//! openraft's network, over the connections of [`Peers`].
+//!
+//! openraft 0.9 gives every append the time of one heartbeat, then drops it and sends it again. Entries that take longer
+//! to cross the link or to be read would never arrive, and nothing behind them. So large entries travel as a
+//! [`Delivery`], which outlives the call. Until it is answered, openraft's calls for these entries are heartbeats.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use flotilla_api::v1::{self, peer_client::PeerClient};
+use flotilla_raft_store::{
+    NodeId,
+    codec::raft::{encode_entry, encode_snapshot_meta},
+    types::{LogId, TypeConfig},
+};
+use futures_util::StreamExt as _;
+use openraft::{
+    BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot, Vote,
+    error::{
+        Fatal, NetworkError, PayloadTooLarge, RPCError, RaftError, ReplicationClosed, StreamingError,
+        Unreachable,
+    },
+    network::{Backoff, RPCOption},
+    raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
+};
+use prost::Message as _;
+use tokio::{fs::File, io::AsyncReadExt as _, task::JoinSet, time::Instant};
+use tonic::transport::Channel;
+
+use super::{
+    Peers,
+    lane::{Lane, transfer_time},
+    peer_client,
+};
+use crate::{convert, metrics};
+
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
+
+type Append = AppendEntriesRequest<TypeConfig>;
+type Appended = AppendEntriesResponse<NodeId>;
+
+/// Makes openraft's connections; see [`Peers`] for where they lead.
+#[derive(Clone)]
+pub(crate) struct Network {
+    pub(crate) peers: Arc<Peers>,
+    /// First pause before an unreachable peer is tried again; doubles up to eight times it.
+    pub(crate) retry: Duration,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Connection;
+
+    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Connection {
+        Connection {
+            peers: self.peers.clone(),
+            target,
+            address: node.addr.clone(),
+            retry: self.retry,
+            delivery: None,
+        }
+    }
+}
+
+pub(crate) struct Connection {
+    peers: Arc<Peers>,
+    target: NodeId,
+    /// The peer's address in openraft's membership, which is used until this node has applied its first commands.
+    address: String,
+    retry: Duration,
+    delivery: Option<Delivery>,
+}
+
+/// Entries that are on their way to the peer. Dropping this gives them up.
+struct Delivery {
+    vote: Vote<NodeId>,
+    /// The entry before the first one.
+    after: LogId,
+    last: LogId,
+    task: JoinSet<Result<Appended, Unreachable>>,
+}
+
+type RpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
+
+impl Delivery {
+    /// Whether `rpc` begins with the entries that are on their way. The log may have grown meanwhile.
+    fn begins(&self, rpc: &Append) -> bool {
+        (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.after))
+            && rpc.entries.iter().any(|entry| entry.log_id == self.last)
+    }
+
+    /// Waits for the peer's answer. Returns the last entry if the peer has taken all of them.
+    async fn taken(&mut self) -> Result<Option<LogId>, Unreachable> {
+        let ended = self.task.join_next().await.expect("a delivery is dropped once it has ended");
+        let answer = ended.map_err(|panic| Unreachable::new(&panic))??;
+        Ok(matches!(answer, Appended::Success).then_some(self.last))
+    }
+}
+
+impl Connection {
+    fn client(&self, lane: Lane) -> Result<PeerClient<Channel>, Unreachable> {
+        let channel = self.peers.channel_or(self.target, lane, Some(&self.address));
+        Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
+    }
+
+    /// The request without its entries.
+    fn heartbeat(&self, rpc: &Append) -> v1::AppendEntriesRequest {
+        v1::AppendEntriesRequest {
+            envelope: self.peers.envelope(self.target),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            prev_log_id: rpc.prev_log_id.as_ref().map(convert::log_id_to_pb),
+            entries: Vec::new(),
+            leader_commit: rpc.leader_commit.as_ref().map(convert::log_id_to_pb),
+        }
+    }
+
+    fn send(
+        &self,
+        request: v1::AppendEntriesRequest,
+        within: Duration,
+    ) -> impl Future<Output = Result<Appended, Unreachable>> + use<> {
+        let bytes = request.encoded_len();
+        let (client, target) = (self.client(Lane::for_bytes(bytes)), self.target);
+        async move {
+            let begun = Instant::now();
+            let reply = call(within + transfer_time(bytes as u64), client?.append_entries(request)).await?;
+            metrics::peer_answered(target, begun.elapsed());
+            convert::append_reply(reply).map_err(|err| Unreachable::new(&err))
+        }
+    }
+
+    /// Waits for the delivery during half of the time that the call has, and returns how far the peer's log matches.
+    async fn go_on(&mut self, rpc: &Append, within: Duration) -> Result<Appended, Unreachable> {
+        let (heartbeat, pause) = (self.send(self.heartbeat(rpc), within), tokio::time::sleep(within / 2));
+        let heartbeat = async {
+            match heartbeat.await? {
+                Appended::Success => pause.await,
+                refusal => return Ok(refusal),
+            }
+            Ok(Appended::PartialSuccess(rpc.prev_log_id))
+        };
+        let mut heartbeat = std::pin::pin!(heartbeat);
+        let Some(delivery) = &mut self.delivery else { return heartbeat.await };
+        // Cancel-safe: the delivery is a task, and the heartbeat is pinned outside.
+        let taken = tokio::select! {
+            biased;
+            taken = delivery.taken() => taken,
+            answer = &mut heartbeat => return answer,
+        };
+        self.delivery = None;
+        match taken? {
+            Some(last) => Ok(Appended::PartialSuccess(Some(last))),
+            // The refusal may be old, and openraft would take it for a log that has become shorter.
+            None => heartbeat.await,
+        }
+    }
+}
+
+impl RaftNetwork<TypeConfig> for Connection {
+    async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> Result<Appended, RpcError> {
+        let within = option.hard_ttl();
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return Ok(self.send(self.heartbeat(&rpc), within).await?);
+        };
+        self.delivery.take_if(|delivery| !delivery.begins(&rpc));
+        if self.delivery.is_none() {
+            let entries = rpc.entries.iter().map(encode_entry).collect();
+            let request = v1::AppendEntriesRequest { entries, ..self.heartbeat(&rpc) };
+            let is_large = Lane::for_bytes(request.encoded_len()) == Lane::Bulk;
+            let after = match rpc.prev_log_id {
+                Some(after) if is_large => after,
+                // openraft cannot be told that nothing matches yet, so the first entry of the log goes ahead.
+                None if is_large && rpc.entries.len() > 1 => {
+                    return Err(PayloadTooLarge::new_entries_hint(1).into());
+                }
+                Some(_) | None => return Ok(self.send(request, within).await?),
+            };
+            let mut task = JoinSet::new();
+            task.spawn(self.send(request, within));
+            self.delivery = Some(Delivery { vote: rpc.vote, after, last, task });
+        }
+        Ok(self.go_on(&rpc, within).await?)
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<NodeId>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<NodeId>, RpcError> {
+        let request = v1::VoteRequest {
+            envelope: self.peers.envelope(self.target),
+            vote: Some(convert::vote_to_pb(&rpc.vote)),
+            last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
+            handed_over: self.peers.handed_over.load(Ordering::Relaxed),
+        };
+        let reply = call(option.hard_ttl(), self.client(Lane::Members)?.vote(request)).await?;
+        convert::vote_reply(reply).map_err(|err| RPCError::Network(NetworkError::new(&err)))
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote<NodeId>,
+        snapshot: Snapshot<TypeConfig>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+        let size_bytes = snapshot
+            .snapshot
+            .metadata()
+            .await
+            .map_err(|err| StreamingError::Network(NetworkError::new(&err)))?
+            .len();
+        let head = v1::SnapshotHead {
+            envelope: self.peers.envelope(self.target),
+            vote: Some(convert::vote_to_pb(&vote)),
+            meta: encode_snapshot_meta(&snapshot.meta),
+            size_bytes,
+        };
+        let head = v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Head(head)) };
+        let chunks = futures_util::stream::unfold(*snapshot.snapshot, next_chunk);
+        let mut client = self.client(Lane::Bulk)?;
+        let answer = client.install_snapshot(futures_util::stream::iter([head]).chain(chunks));
+        let reply = tokio::select! {
+            // Nothing is half done when the transfer is dropped: the receiver installs only whole files.
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            reply = call(option.hard_ttl() + transfer_time(size_bytes), answer) => reply?,
+        };
+        let vote =
+            convert::vote(reply.vote).map_err(|err| StreamingError::Network(NetworkError::new(&err)))?;
+        Ok(SnapshotResponse { vote })
+    }
+
+    fn backoff(&self) -> Backoff {
+        let retry = self.retry;
+        Backoff::new((0..).map(move |attempt: u32| retry * 2_u32.pow(attempt.min(3))))
+    }
+}
+
+/// A file that cannot be read ends the stream early; the receiver sees that bytes are missing.
+async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
+    let mut chunk = vec![0; SNAPSHOT_CHUNK_BYTES];
+    let read = file.read(&mut chunk).await.unwrap_or(0);
+    chunk.truncate(read);
+    (read > 0).then_some((v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Data(chunk)) }, file))
+}
+
+/// Waits for an answer. A node that refuses (it is starting, or another one has its address) would do so again at once:
+/// like one that cannot be reached, it is asked again after a pause.
+async fn call<T>(
+    within: Duration,
+    answer: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, Unreachable> {
+    match tokio::time::timeout(within, answer).await {
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) => Err(Unreachable::new(&status)),
+        Err(elapsed) => Err(Unreachable::new(&elapsed)),
+    }
+}

@@ -1,0 +1,144 @@
+//! Turns the specs of an apply into a change: reads them, checks them, and chooses their nodes.
+
+use std::collections::BTreeSet;
+
+use flotilla_api::v1;
+use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, NodeId, Rejection, Reply};
+use flotilla_spec::AppSpec;
+use tonic::Status;
+
+use super::{
+    asked::Asked,
+    error::{Refusal, rejected},
+    modules,
+};
+use crate::{
+    certificates, convert, extensions,
+    replica::Replica,
+    rollout::placement::{self, Loads, Nodes},
+    trust,
+};
+
+/// Returns the apps as they are proposed, if the caller may apply all of them.
+pub(super) fn admit(replica: &Asked, apps: Vec<v1::AppChange>) -> Result<Vec<ApplyApp>, Status> {
+    let changes = parse_changes(apps)?;
+    changes.iter().try_for_each(|(spec, _)| replica.check_app(&spec.name, Some(spec)))?;
+    let fleet = replica.fleet();
+    changes.iter().try_for_each(|(spec, _)| trust::check_secrets(&fleet, &spec.to_json()))?;
+    changes.iter().try_for_each(|(spec, _)| certificates::check_app(&fleet, spec))?;
+    placed(replica, &fleet, changes)
+}
+
+/// Says what an apply would do.
+pub(super) fn plan(replica: &Replica, request: v1::PlanAppsRequest) -> Result<v1::PlanAppsReply, Status> {
+    let changes = parse_changes(request.apps)?;
+    let fleet = replica.fleet();
+    let apps = placed(replica, &fleet, changes)?;
+    // What apply would do is found out by doing it, on a copy.
+    let mut after = (*fleet).clone();
+    for v1::ModuleToCome { module, size } in request.modules {
+        after.expect_module(modules::digest(&module)?, size).map_err(|why| rejected(&why))?;
+    }
+    let command = Command { request: None, time: replica.now(), change: Change::ApplyApps { apps } };
+    fleet.check_known(&command.change).map_err(Refusal::from)?;
+    match after.apply(fleet.index + 1, &command) {
+        Ok(Reply::Apps { apps }) => Ok(convert::plan_to_pb(&fleet, &after, &apps)),
+        Ok(Reply::Done | Reply::Member { .. }) => {
+            Err(Status::internal("apps were planned without an answer"))
+        }
+        Err(rejection) => Err(rejected(&rejection)),
+    }
+}
+
+fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>, Status> {
+    apps.into_iter()
+        .map(|change| {
+            let spec =
+                AppSpec::from_json(&change.spec).map_err(|err| Refusal::InvalidSpec(err.to_string()))?;
+            let violations = flotilla_spec::validate(&spec);
+            if violations.is_empty() {
+                return Ok((spec, change.if_version));
+            }
+            let all: Vec<_> = violations.iter().map(|v| format!("{}: {}", v.path, v.message)).collect();
+            Err(Refusal::InvalidSpec(format!("app `{}`: {}", spec.name, all.join("; "))).into())
+        })
+        .collect()
+}
+
+fn placed(
+    replica: &Replica,
+    fleet: &Fleet,
+    changes: Vec<(AppSpec, Option<u64>)>,
+) -> Result<Vec<ApplyApp>, Status> {
+    let mut placing = Placing::new(replica, fleet);
+    changes
+        .into_iter()
+        .map(|(spec, if_version)| {
+            let placed = placing.place(&spec)?;
+            check_extensions(replica, fleet, &spec, &placed)?;
+            Ok(ApplyApp { spec, if_version, placed })
+        })
+        .collect()
+}
+
+/// Refuses what a node could only reject later. One that has not reported yet is asked by the rollout.
+fn check_extensions(
+    replica: &Replica,
+    fleet: &Fleet,
+    spec: &AppSpec,
+    placed: &[NodeId],
+) -> Result<(), Refusal> {
+    let needs = extensions::needs(spec);
+    if needs.is_empty() {
+        return Ok(());
+    }
+    for node in placed {
+        let Some((_, report)) = replica.reports.of(*node) else { continue };
+        if let Some(what) = needs.iter().find(|what| !report.extensions.contains(*what)) {
+            let (node, what) = (fleet.node_name(*node), what.clone());
+            return Err(Refusal::NoExtension { app: spec.name.clone(), node, what });
+        }
+    }
+    Ok(())
+}
+
+/// Places several apps, each with an eye on those before it.
+pub(super) struct Placing<'a> {
+    fleet: &'a Fleet,
+    live: BTreeSet<NodeId>,
+    lost: BTreeSet<NodeId>,
+    loads: Loads,
+}
+
+impl<'a> Placing<'a> {
+    pub(super) fn new(replica: &Replica, fleet: &'a Fleet) -> Self {
+        let members = || fleet.members.keys().copied();
+        let lost =
+            |node: &NodeId| replica.reports.silent_for(*node).is_some_and(|for_| for_ >= replica.lost_after);
+        Self {
+            fleet,
+            live: members().filter(|node| replica.reports.follows(*node)).collect(),
+            lost: members().filter(lost).collect(),
+            loads: Loads::of(fleet),
+        }
+    }
+
+    pub(super) fn place(&mut self, spec: &AppSpec) -> Result<Vec<NodeId>, Status> {
+        let current = placement::nodes_of(self.fleet, &spec.name);
+        let nodes = Nodes { live: &self.live, lost: &self.lost };
+        let mut placed = placement::place_among(self.fleet, spec, &current, nodes, &self.loads);
+        if placed.is_empty() {
+            // A lost node is better than none.
+            let nodes = Nodes { live: &self.live, lost: &BTreeSet::new() };
+            placed = placement::place_among(self.fleet, spec, &current, nodes, &self.loads);
+        }
+        if placed.is_empty() {
+            let why = "no active node matches its regions and labels".to_owned();
+            return Err(rejected(&Rejection::NoPlacement { app: spec.name.clone(), why }));
+        }
+        for node in placed.iter().filter(|node| !current.contains(node)) {
+            self.loads.add(*node, spec);
+        }
+        Ok(placed)
+    }
+}

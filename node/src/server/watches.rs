@@ -1,0 +1,192 @@
+//! Answers that go on for as long as somebody watches: exports, events and rollouts.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use flotilla_api::v1;
+use flotilla_raft_store::{Fleet, GenerationId, Rejection, Timestamp};
+use flotilla_spec::AppName;
+use futures_util::Stream;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::{
+    error::{Refusal, rejected},
+    fleet::{app_name, existing},
+};
+use crate::{
+    balancer::{
+        desired::{Endpoint, Services, State},
+        export::{self, Export},
+    },
+    convert,
+    replica::Replica,
+};
+
+/// How often a watcher looks although nothing fired: ages in `waiting` change by themselves.
+const WATCH_REFRESH: Duration = Duration::from_secs(1);
+
+/// What a load balancer shall have, once or after every change.
+pub(super) struct Exports {
+    replica: Arc<Replica>,
+    services: watch::Receiver<Arc<Services>>,
+    apps: BTreeSet<AppName>,
+    request: v1::ExportRequest,
+    last: Option<Export>,
+}
+
+impl Exports {
+    pub(super) fn new(replica: Arc<Replica>, request: v1::ExportRequest) -> Result<Self, Status> {
+        let apps = request.apps.iter().map(|app| app_name(app)).collect::<Result<BTreeSet<_>, _>>()?;
+        for app in &apps {
+            existing(&replica.fleet(), app)?;
+        }
+        Ok(Self { services: replica.services.subscribe(), replica, apps, request, last: None })
+    }
+
+    pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::ExportReply, Status>, Option<Self>)> {
+        let mut this = this?;
+        loop {
+            if this.replica.leads().is_none() {
+                return Some((Err(Refusal::NoLeader.into()), None));
+            }
+            let services = this.services.borrow_and_update().clone();
+            // Index 0: this leader has not looked yet.
+            if services.index > 0
+                && let Some(export) = this.export(&services)
+                && this.last.as_ref() != Some(&export)
+            {
+                let (text, notes) = (export.text.clone(), export.notes.clone());
+                this.last = Some(export);
+                let reply = v1::ExportReply { text, index: services.index, notes };
+                let again = this.request.watch;
+                return Some((Ok(reply), again.then_some(this)));
+            }
+            // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
+            tokio::select! {
+                _ = this.services.changed() => {}
+                () = tokio::time::sleep(WATCH_REFRESH) => {}
+            }
+        }
+    }
+
+    /// `None`: this leader has not heard from all nodes yet.
+    fn export(&self, services: &Services) -> Option<Export> {
+        use v1::export_request::Format;
+        let told = services.of_apps(&self.apps);
+        let unknown = |endpoint: &Endpoint| endpoint.state == State::Unknown;
+        if told.iter().flat_map(|service| &service.endpoints).any(unknown) {
+            return None;
+        }
+        let servers_only = self.request.servers_only;
+        let without_notes = |text| Export { text, notes: Vec::new() };
+        Some(match self.request.format() {
+            Format::Haproxy => without_notes(export::haproxy(&told, servers_only)),
+            Format::Nginx => without_notes(export::nginx(&told, servers_only)),
+            Format::Envoy => Export {
+                text: export::envoy(&told, servers_only),
+                notes: export::without_client_address(&told),
+            },
+            Format::Unspecified | Format::Json => without_notes(export::document(&told, services.index)),
+            Format::PrometheusSd => export::prometheus_sd(&self.replica.fleet()),
+        })
+    }
+}
+
+/// What happened and, if it is followed, what happens.
+pub(super) struct Events {
+    fleet: watch::Receiver<Arc<Fleet>>,
+    asked: convert::EventsAsked,
+    follow: bool,
+    is_first: bool,
+}
+
+impl Events {
+    pub(super) fn new(replica: &Replica, request: v1::WatchEventsRequest) -> Result<Self, Status> {
+        let app = (!request.app.is_empty()).then(|| app_name(&request.app)).transpose()?;
+        let fleet = replica.fleet();
+        if let Some(app) = &app
+            && !fleet.events.iter().any(|event| event.app.as_ref() == Some(app))
+        {
+            existing(&fleet, app)?;
+        }
+        // By the clock that the events are stamped with, whatever this machine's own says.
+        let now = fleet.day(replica.now());
+        let since = request.since_ms.map_or(Timestamp(0), |ms| Timestamp(now.0.saturating_sub(ms)));
+        let asked = convert::EventsAsked { app, after: request.after, since };
+        Ok(Self { fleet: replica.fleet.clone(), asked, follow: request.follow, is_first: true })
+    }
+
+    pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::EventsReply, Status>, Option<Self>)> {
+        let mut this = this?;
+        loop {
+            let fleet = this.fleet.borrow_and_update().clone();
+            let reply = convert::events_to_pb(&fleet, &this.asked);
+            this.asked.after = this.asked.after.max(fleet.index);
+            if std::mem::take(&mut this.is_first) || !reply.events.is_empty() {
+                let again = this.follow;
+                return Some((Ok(reply), again.then_some(this)));
+            }
+            // Closed when the node ends.
+            this.fleet.changed().await.ok()?;
+        }
+    }
+}
+
+/// The rollout after every change of it, until it has finished or this node no longer leads.
+pub(super) fn rollout(
+    replica: Arc<Replica>,
+    app: AppName,
+    generation: GenerationId,
+) -> impl Stream<Item = Result<v1::Rollout, Status>> + Send {
+    struct Watcher {
+        replica: Arc<Replica>,
+        last: Option<v1::Rollout>,
+        done: bool,
+    }
+    let watcher = Watcher { replica, last: None, done: false };
+    futures_util::stream::unfold(watcher, move |mut watcher| {
+        let app = app.clone();
+        async move {
+            if watcher.done {
+                return None;
+            }
+            let replica = watcher.replica.clone();
+            let mut fleet = replica.fleet.clone();
+            let mut reports = replica.reports.changes();
+            let mut waiting = replica.waiting.subscribe();
+            loop {
+                if replica.leads().is_none() {
+                    watcher.done = true;
+                    return Some((Err(Refusal::NoLeader.into()), watcher));
+                }
+                let now = {
+                    let fleet = fleet.borrow_and_update().clone();
+                    convert::rollout_to_pb(
+                        &fleet,
+                        &app,
+                        generation,
+                        &replica.reports,
+                        &waiting.borrow_and_update(),
+                    )
+                };
+                let Some(now) = now else {
+                    watcher.done = true;
+                    let gone = Rejection::NoSuchApp { app };
+                    return Some((Err(rejected(&gone)), watcher));
+                };
+                if watcher.last.as_ref() != Some(&now) {
+                    watcher.done = now.finished;
+                    watcher.last = Some(now.clone());
+                    return Some((Ok(now), watcher));
+                }
+                // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
+                tokio::select! {
+                    _ = fleet.changed() => {}
+                    _ = reports.changed() => {}
+                    _ = waiting.changed() => {}
+                    () = tokio::time::sleep(WATCH_REFRESH) => {}
+                }
+            }
+        }
+    })
+}
