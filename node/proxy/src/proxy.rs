@@ -168,6 +168,10 @@ impl Proxy {
     /// Starts the proxy like [`Proxy::start`], with code of the embedding program.
     pub fn start_with(config: ProxyConfig, extensions: Extensions) -> io::Result<Proxy> {
         let Extensions { strategies, layers, signers, sources } = extensions;
+        #[cfg(target_os = "linux")]
+        if let Err(error) = crate::socket::descriptors::reserve() {
+            tracing::debug!(%error, "make room for descriptors");
+        }
         let workers = config.workers.max(1);
         let (log, records) = Log::new(workers);
         let log = Arc::new(log);

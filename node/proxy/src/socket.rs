@@ -27,6 +27,8 @@ use crate::{
 };
 
 mod defer;
+#[cfg(target_os = "linux")]
+pub(crate) mod descriptors;
 pub(crate) mod itself;
 #[cfg(target_os = "linux")]
 mod option;
