@@ -67,6 +67,8 @@ const COMPILE_FILTERS_MAX: Duration = Duration::from_secs(60);
 /// How long apps are left alone that ran here before the node was this member and that the fleet does not ask for: a
 /// node that has just joined a cluster is given its apps one after the other, and may serve them already.
 const INHERITED_FOR: Duration = Duration::from_secs(60);
+/// Shortest time between two looks at trials that end one after the other: each walks all records and syncs the disk.
+const SURVIVALS_APART: Duration = Duration::from_millis(100);
 /// A traffic thread that has not moved for this long may turn out to stand still.
 const STALL_SEEN: Duration = Duration::from_secs(2);
 
@@ -110,6 +112,8 @@ pub(crate) struct Agent {
     here: Here,
     records: Records,
     trials: Trials,
+    /// When trials are looked at next; `None`: no generation bakes.
+    next_baked: Option<Instant>,
     started: Instant,
     probes: Probes,
     /// Apps that ran here before the node was this member, and that the fleet has not asked for yet.
@@ -149,6 +153,7 @@ impl Agent {
                 here,
                 records: Records::default(),
                 trials,
+                next_baked: None,
                 started: Instant::now(),
                 proofs: proofs::Proofs::default(),
                 modules: Unpacked::default(),
@@ -211,12 +216,12 @@ impl Agent {
                     self.due.extend(self.closing());
                     self.end_a_stall();
                 }
-                () = until(self.records.next_baked()) => self.survive(),
+                () = until(self.next_baked) => self.survive(),
                 _ = audit.tick() => self.audit().await,
                 _ = pace.tick(), if !self.to_audit.is_empty() => {
                     audited = std::iter::from_fn(|| self.to_audit.pop_first()).take(AUDITED_AT_ONCE).collect();
                 }
-                () = std::future::ready(()), if self.is_at_work() => {}
+                () = tokio::task::yield_now(), if self.is_at_work() => {}
             }
         }
     }
@@ -531,28 +536,25 @@ impl Agent {
         if self.trials.is_on_trial(key) {
             let baked = Instant::now() + generation.spec.rollout.min_healthy;
             self.records.of(key.clone()).known.baked = Some(baked);
+            self.next_baked = Some(self.next_baked.map_or(baked, |next| next.min(baked)));
         }
     }
 
     fn survive(&mut self) {
+        let now = Instant::now();
         // No trial is passed while a thread stands still.
         if self.proxy.stalled_for() >= STALL_SEEN {
-            let later = Instant::now() + RETRY;
-            self.records
-                .all()
-                .filter_map(|(_, record)| record.known.baked.as_mut())
-                .for_each(|at| *at = (*at).max(later));
+            self.next_baked = Some(now + RETRY);
             return;
         }
-        let now = Instant::now();
-        for (key, record) in self.records.all() {
-            if record.known.baked.take_if(|at| *at <= now).is_none() {
-                continue;
-            }
-            if let Err(error) = self.trials.survived(key) {
-                warn!(app = %key.0, generation = %key.1, %error, "survived without a note of it");
-            }
+        let baked = self
+            .records
+            .all()
+            .filter_map(|(key, record)| record.known.baked.take_if(|at| *at <= now).map(|_| key));
+        if let Err(error) = self.trials.survived(baked) {
+            warn!(%error, "generations have survived without a note of it");
         }
+        self.next_baked = self.records.next_baked().map(|next| next.max(now + SURVIVALS_APART));
     }
 
     fn end_a_stall(&self) {

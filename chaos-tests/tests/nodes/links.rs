@@ -79,7 +79,12 @@ async fn a_new_leader_behind_a_slow_link_hears_of_thousands_of_targets() {
     fleet.apply(&(0..30).map(app).collect::<String>()).await.exits(0);
     (1..3).for_each(|node| throttle(node, "600kbit"));
     assert!(fleet.node_mut(0).stop().await.success());
+    // A rollout goes on only with reports that follow the first one.
+    let echo = origin::Echo::start_at("echo", (HERE, 0).into()).unwrap();
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.exits(0);
     members_at(&fleet, 1, 2).await;
+    serves(&fleet, 1).await;
+    serves(&fleet, 2).await;
 }
 
 #[tokio::test]

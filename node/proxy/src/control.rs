@@ -51,12 +51,12 @@ pub(crate) use door::{DOOR_WORKER, Opened};
 pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, UnknownGeneration};
 use tenancy::{Leading, Lease, Port, Rank, Stage};
 
-/// Tells the ports of the machine apart.
+/// Tells the ports of the machine apart. In their order, those that differ only by address stand together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PortKey {
-    pub(crate) address: IpAddr,
     pub(crate) port: u16,
     pub(crate) carrier: Carrier,
+    pub(crate) address: IpAddr,
 }
 
 impl PortKey {
@@ -827,8 +827,9 @@ impl State {
             return Ok(sockets);
         }
         let PortKey { address, port, carrier } = key;
-        let same = |known: &PortKey| (known.port, known.carrier) == (port, carrier);
-        let is_ours = self.ports.iter().any(|(known, of)| same(known) && !of.sockets.is_empty());
+        let at = |address: IpAddr| PortKey { address, ..key };
+        let mut same = self.ports.range(at([0; 4].into())..=at([u8::MAX; 16].into()));
+        let is_ours = same.any(|(_, of)| !of.sockets.is_empty());
         let bind = if is_ours { PortSockets::bind_beside } else { PortSockets::bind };
         bind(key, workers).map_err(|source| PrepareError::Bind {
             address,

@@ -64,6 +64,8 @@ pub(crate) struct Trials {
     /// The file with all steps; `None` if nothing is kept, as in tests of other things.
     journal: Option<Journal>,
     known: BTreeMap<Key, Trial>,
+    /// The generations that had crashes when the journal was read. No other can become a suspect in this process.
+    blamed: Vec<Key>,
 }
 
 #[derive(Debug)]
@@ -115,7 +117,9 @@ impl Trials {
                 None
             }
         };
-        Self { journal, known }
+        let blamed =
+            known.iter().filter(|(_, trial)| trial.crashes > 0).map(|(key, _)| key.clone()).collect();
+        Self { journal, known, blamed }
     }
 
     /// Puts generations on trial that have not been survived here. When this returns, a crash of the process would be
@@ -132,13 +136,14 @@ impl Trials {
         self.write(&lines)
     }
 
-    pub(crate) fn survived(&mut self, key: &Key) -> io::Result<()> {
-        let Some(trial) = self.known.get_mut(key).filter(|trial| trial.state == State::OnTrial) else {
-            return Ok(());
-        };
-        *trial = Trial { state: State::Survived, ..Trial::default() };
+    pub(crate) fn survived<'a>(&mut self, keys: impl IntoIterator<Item = &'a Key>) -> io::Result<()> {
         let mut lines = String::new();
-        line(&mut lines, key, Step::Survive);
+        for key in keys {
+            if let Some(trial) = self.known.get_mut(key).filter(|trial| trial.state == State::OnTrial) {
+                *trial = Trial { state: State::Survived, ..Trial::default() };
+                line(&mut lines, key, Step::Survive);
+            }
+        }
         self.write(&lines)
     }
 
@@ -153,7 +158,8 @@ impl Trials {
     /// Generations that took the node down and have not been survived since.
     pub(crate) fn suspects(&self) -> impl Iterator<Item = (&Key, u32)> {
         let suspect = |trial: &Trial| trial.crashes > 0 && trial.state == State::Untried;
-        self.known.iter().filter(move |(_, trial)| suspect(trial)).map(|(key, trial)| (key, trial.crashes))
+        let blamed = self.blamed.iter().filter_map(|key| self.known.get_key_value(key));
+        blamed.filter(move |(_, trial)| suspect(trial)).map(|(key, trial)| (key, trial.crashes))
     }
 
     /// Forgets the generations of these apps that nobody asks for any more.
@@ -330,7 +336,7 @@ mod tests {
         let open = || Trials::open(directory.path());
         let mut trials = open();
         trials.begin([&key(6), &key(7)]).unwrap();
-        trials.survived(&key(6)).unwrap();
+        trials.survived([&key(6)]).unwrap();
         assert!(trials.is_on_trial(&key(7)) && !trials.is_on_trial(&key(6)));
         crash(trials);
 
@@ -343,7 +349,7 @@ mod tests {
 
         let mut trials = open();
         trials.begin([&key(7)]).unwrap();
-        trials.survived(&key(7)).unwrap();
+        trials.survived([&key(7)]).unwrap();
         crash(trials);
         assert_eq!(suspects(&open()), []);
     }

@@ -24,6 +24,8 @@ use crate::{
 
 /// How often a watcher looks although nothing fired: ages in `waiting` change by themselves.
 const WATCH_REFRESH: Duration = Duration::from_secs(1);
+/// Shortest time between two looks at a rollout that has not moved. Every step of any other app wakes its watcher.
+const LOOKS_APART: Duration = Duration::from_millis(20);
 
 /// What a load balancer shall have, once or after every change.
 pub(super) struct Exports {
@@ -179,6 +181,7 @@ pub(super) fn rollout(
                     watcher.last = Some(now.clone());
                     return Some((Ok(now), watcher));
                 }
+                tokio::time::sleep(LOOKS_APART).await;
                 // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
                 tokio::select! {
                     _ = fleet.changed() => {}

@@ -193,7 +193,9 @@ async fn no_socket(port: &LocalPort, error: &io::Error) {
 impl Listeners {
     /// Whether datagrams are passed on at the port as they are. An app cannot change that while the port is open.
     fn is_udp(&self, slot: u64) -> bool {
-        let first = self.ports.get(&slot).and_then(|listening| listening.port.first());
+        let port = self.ports.get(&slot).map(|listening| &listening.port);
+        // A look makes this worker's state of the app, which an app on a TCP port gets only with its first client.
+        let first = port.filter(|port| port.slot.carrier == Carrier::Udp).and_then(|port| port.first());
         first.is_some_and(|tenant| tenant.look(&self.worker).serving.protocol == Protocol::Udp)
     }
 

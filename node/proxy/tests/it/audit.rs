@@ -88,6 +88,17 @@ async fn what_comes_in_by_a_door_is_compared_with_nothing_and_begins_nothing() {
 }
 
 #[tokio::test]
+async fn workers_keep_nothing_for_an_app_before_its_first_client() {
+    let origin = Origin::greeter("one").await;
+    let (proxy, listen) = serving(Protocol::Tcp, &[origin.address]).await;
+    // Every worker answers the audit, after it has begun to listen.
+    assert!(proxy.audit().await.is_empty());
+    assert!(proxy.loads().is_empty());
+    let _client = connect(listen).await;
+    eventually("the app is counted", || proxy.loads().len() == 1).await;
+}
+
+#[tokio::test]
 async fn there_is_no_door_into_what_is_not_there() {
     let origin = Origin::greeter("one").await;
     let (proxy, listen) = serving(Protocol::Tcp, &[origin.address]).await;

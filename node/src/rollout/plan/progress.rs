@@ -222,7 +222,7 @@ impl Forward<'_> {
     /// The apps that take hosts over from this one. The rollout waits for them until the new generation has its first
     /// share.
     fn takers(&self) -> Vec<Taker<'_>> {
-        if self.has_begun() {
+        if self.has_begun() || self.view.asked(Desired::Serve).next().is_none() {
             return Vec::new();
         }
         let fleet = self.view.fleet;
