@@ -9,6 +9,7 @@
 
 mod background;
 pub mod client;
+pub mod estimate;
 pub mod filters;
 pub mod load;
 pub mod network;

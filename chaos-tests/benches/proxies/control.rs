@@ -24,7 +24,6 @@ use flotilla_chaos_tests::{
 
 use crate::{
     client::{Exchange, Load},
-    peer::FLOTILLA,
     targets,
     world::World,
 };
@@ -35,10 +34,12 @@ const CLIENTS: usize = 64;
 /// With that of the traffic as many as a region may have. Each on one node only, so that the ports of a third of them are open on each: a port takes a node two
 /// descriptors per worker.
 const APPS: usize = 9_999;
-/// Where a node is slower than this with them, the table says how far it came.
+/// The run fails if they do not all serve after this long.
 const APPLY_MAX: Duration = Duration::from_secs(240);
 /// The priority of the load among the threads of the nodes: nearly the least nice.
 const FIRST: i32 = -15;
+/// The default of a node. A silent leader is replaced after eight of them.
+const HEARTBEAT_MS: u32 = 500;
 const ELECTIONS: usize = 5;
 const CHANGES: usize = 30;
 
@@ -51,7 +52,7 @@ enum Event {
     ManyApps,
 }
 
-pub(crate) fn run(seconds: f64) -> ExitCode {
+pub(crate) fn run(program: &'static str, seconds: f64) -> ExitCode {
     let mut world = World::new();
     let targets = targets(&mut world);
     let (events, inbox) = mpsc::channel::<Event>();
@@ -61,7 +62,7 @@ pub(crate) fn run(seconds: f64) -> ExitCode {
     // Nodes die with the thread that started them, so this one lives as long as they are needed.
     let fleet = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(play(&targets.http, &inbox, &outbox, &done));
+        runtime.block_on(play(program, &targets.http, &inbox, &outbox, &done));
     });
     // Clients and targets would have machines of their own; here they would wait for the nodes, and seem slow.
     if let Err(error) = rustix::process::setpriority_process(None, FIRST) {
@@ -83,10 +84,11 @@ pub(crate) fn run(seconds: f64) -> ExitCode {
         let least = Duration::from_secs_f64(seconds * 5.0);
         is_done.store(false, SeqCst);
         events.send(event).unwrap();
-        let result = world.drive_until(&load, || is_done.load(SeqCst) && start.elapsed() >= least);
+        let result = world
+            .drive_until(&load, || fleet.is_finished() || (is_done.load(SeqCst) && start.elapsed() >= least));
         println!(
             "| {} | {} | {:.0} | {:.0} | {:.0} | {:.0} | {} |",
-            said.recv().unwrap(),
+            said.recv().expect("the fleet has done its part"),
             result.operations,
             result.quantile(0.5),
             result.quantile(0.99),
@@ -109,15 +111,23 @@ fn wait(world: &mut World, is_done: &AtomicBool, said: &mpsc::Receiver<String>) 
 
 /// The fleet's side: starts it, says where the traffic goes, then does what it is asked to.
 async fn play(
+    program: &str,
     targets: &[SocketAddr],
     inbox: &mpsc::Receiver<Event>,
     outbox: &mpsc::Sender<String>,
     done: &AtomicBool,
 ) {
-    let mut fleet = TestFleet::empty(FLOTILLA);
+    let mut fleet = TestFleet::empty(program);
     for number in 1..=3 {
         let zone = format!("z{number}");
-        fleet.add(NodeSettings { zone, log_level: "error".to_owned(), ..NodeSettings::default() }).await;
+        fleet
+            .add(NodeSettings {
+                zone,
+                heartbeat_ms: HEARTBEAT_MS,
+                log_level: "error".to_owned(),
+                ..NodeSettings::default()
+            })
+            .await;
     }
     fleet.init(0).await;
     fleet.join(1, 0).await;
@@ -145,7 +155,7 @@ async fn elections(fleet: &TestFleet) -> String {
         let leader = fleet.leader().await;
         let silent: Vec<usize> = if leader == 0 { vec![1, 2] } else { vec![leader] };
         silent.iter().for_each(|node| fleet.node(*node).pause());
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        tokio::time::sleep(Duration::from_millis((10 * HEARTBEAT_MS).into())).await;
         silent.iter().for_each(|node| fleet.node(*node).resume());
         fleet.settled().await;
     }
@@ -173,13 +183,11 @@ async fn many_apps(fleet: &TestFleet, targets: &[SocketAddr]) -> String {
         .unwrap();
     }
     let file = fleet.file("many.toml", &file);
+    let term = async || fleet.node(0).status().await.unwrap().term;
+    let before = term().await;
     let begin = tokio::time::Instant::now();
     let apply = fleet.cli(["app", "apply", "-f", &file]);
-    match tokio::time::timeout(APPLY_MAX, apply).await {
-        Ok(output) => {
-            output.exits(0);
-            format!("{APPS} apps applied in {:.0?}", begin.elapsed())
-        }
-        Err(_) => format!("{APPS} apps, not all of them serving after {APPLY_MAX:?}"),
-    }
+    tokio::time::timeout(APPLY_MAX, apply).await.expect("all apps serve").exits(0);
+    let (took, elections) = (begin.elapsed(), term().await - before);
+    format!("{APPS} apps applied in {took:.0?}, with {elections} elections")
 }

@@ -4,7 +4,7 @@
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- l4-ping h1-64   # these rows
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --peers flotilla,logging h1-64   # what access logs cost
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # keep the ratios
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fails where one got worse by 5 %
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fails where one surely got worse by 5 %
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|http3|dns|filters|grpc|compression
 //!
 //! Every proxy gets one worker on CPU 0; this program, which is targets and clients in one thread, has CPU 1. The
@@ -53,6 +53,8 @@ const PINNED: &str = "FLOTILLA_BENCH_PINNED";
 
 /// Rounds of rows that need a proxy of their own: memory does not vary as time does.
 const FRESH_ROUNDS: usize = 3;
+/// Turns after which the proxies are started anew, so that no figure is the luck of one process.
+const TURNS_OF_A_PROCESS: usize = 8;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
@@ -84,7 +86,8 @@ fn main() -> ExitCode {
     if let [experiment] = &args.rows[..] {
         match experiment.as_str() {
             "workers" => return workers::run(args.rounds, args.seconds),
-            "control" => return control::run(args.seconds),
+            "control" if args.peers == ["before"] => return control::run(peer::BEFORE, args.seconds),
+            "control" => return control::run(peer::FLOTILLA, args.seconds),
             "dns" => return dns::run(args.rounds, args.seconds),
             _ => {}
         }
@@ -148,7 +151,7 @@ fn main() -> ExitCode {
             }
             let worse = figures.worse_than(&baseline);
             for name in &worse {
-                println!("WORSE {name}: {:.3}, was {:.3}", figures.ratio(name).unwrap(), baseline[name]);
+                println!("WORSE {name}: {}, was {}", figures.ratio(name).unwrap(), baseline[name]);
             }
             if !worse.is_empty() {
                 return ExitCode::FAILURE;
@@ -185,18 +188,17 @@ impl<'a> Bench<'a> {
             self.capacity = Some(self.capacity());
         }
         for row in rows {
-            let rounds = if row.needs_fresh_proxy() { rounds.min(FRESH_ROUNDS) } else { rounds };
-            let bursts = row.bursts();
-            let running: Vec<_> = (0..self.peers.len()).map(|peer| self.start(peer)).collect();
-            for round in 0..rounds * usize::from(bursts) {
+            let mut running = Vec::new();
+            for round in 0..row.turns(rounds) {
+                if row.needs_fresh_proxy() || round % TURNS_OF_A_PROCESS == 0 {
+                    running = (0..self.peers.len()).map(|peer| self.start(peer)).collect();
+                }
                 for turn in 0..self.peers.len() {
                     let peer = (turn + round) % self.peers.len();
-                    let fresh = row.needs_fresh_proxy().then(|| self.start(peer));
-                    let running = fresh.as_ref().unwrap_or(&running[peer]);
                     let measured = row.measure(
                         &mut self.world,
-                        running,
-                        self.run / u32::from(bursts),
+                        &running[peer],
+                        self.run / u32::from(row.bursts()),
                         self.capacity.as_ref(),
                     );
                     if self.verbose {

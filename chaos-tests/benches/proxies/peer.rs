@@ -17,7 +17,7 @@ use crate::world::World;
 
 pub(crate) const FLOTILLA: &str = env!("CARGO_BIN_EXE_flotilla-under-test");
 /// Another build to compare with, found on the `PATH`.
-const BEFORE: &str = "flotilla-before";
+pub(crate) const BEFORE: &str = "flotilla-before";
 /// How nginx passes a request on: on a connection that is kept, and without files for bodies.
 pub(crate) const NGINX_PASS: &str =
     "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";
@@ -176,11 +176,11 @@ impl Running {
         threads
     }
 
-    /// Its share of the memory it maps, which counts what processes share once.
+    /// Its share of the memory that it has written to. Pages of files do not count: the kernel drops them when it likes.
     pub(crate) fn memory_kib(&self) -> f64 {
         let pss = |pid: u32| -> Option<f64> {
             let smaps = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-            let line = smaps.lines().find_map(|line| line.strip_prefix("Pss:"))?;
+            let line = smaps.lines().find_map(|line| line.strip_prefix("Pss_Anon:"))?;
             line.trim().trim_end_matches(" kB").parse().ok()
         };
         self.pids().into_iter().filter_map(pss).sum()

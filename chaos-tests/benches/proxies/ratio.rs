@@ -2,9 +2,11 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
+use flotilla_chaos_tests::estimate::Estimate;
+
 use crate::row::{Measured, Row};
 
-/// By how much a ratio may exceed its baseline. Repeated runs on an idle machine differ by less.
+/// By how much a ratio may exceed its baseline, beyond what chance explains.
 const TOLERANCE: f64 = 1.05;
 
 /// Per row and peer one figure a round; the first peer is us.
@@ -59,25 +61,25 @@ impl Figures {
                 let suffix = name.strip_prefix(row.name).unwrap_or_default();
                 let unit = if suffix.is_empty() { "" } else { ", µs" };
                 let cells = cells.collect::<String>();
-                let ratios = (1..peers.len()).map(|peer| format!(" {:.2} |", self.ratio_to(name, peer)));
+                let ratios = (1..peers.len()).map(|peer| format!(" {} |", self.ratio_to(name, peer)));
                 println!("| {name} | {}{suffix}{unit} |{cells}{}", row.work, ratios.collect::<String>());
             }
         }
     }
 
     /// `row/peer`.
-    pub(crate) fn ratio(&self, name: &str) -> Option<f64> {
+    pub(crate) fn ratio(&self, name: &str) -> Option<Estimate> {
         let (row, peer) = name.split_once('/')?;
         let peer = self.peers.iter().position(|known| *known == peer)?;
         self.by_row.contains_key(row).then(|| self.ratio_to(row, peer))
     }
 
     /// The median over the rounds: what disturbs one round moves both sides of it.
-    fn ratio_to(&self, row: &str, peer: usize) -> f64 {
+    fn ratio_to(&self, row: &str, peer: usize) -> Estimate {
         let figures = &self.by_row[row];
         let ratios: Vec<f64> =
             figures[0].iter().zip(&figures[peer]).map(|(ours, theirs)| ours / theirs).collect();
-        median(&ratios)
+        Estimate::of(ratios)
     }
 
     fn names(&self) -> Vec<String> {
@@ -86,14 +88,17 @@ impl Figures {
     }
 
     pub(crate) fn save(&self, file: &Path) {
-        let line = |name: String| format!("{name}\t{:.3}\n", self.ratio(&name).expect("it has that name"));
+        let line = |name: String| {
+            let Estimate { median, low, high } = self.ratio(&name).expect("it has that name");
+            format!("{name}\t{median:.3}\t{low:.3}\t{high:.3}\n")
+        };
         fs::write(file, self.names().into_iter().map(line).collect::<String>()).unwrap();
     }
 
     /// Which of ours got worse; what the baseline does not have is said and passes.
-    pub(crate) fn worse_than(&self, baseline: &BTreeMap<String, f64>) -> Vec<String> {
+    pub(crate) fn worse_than(&self, baseline: &BTreeMap<String, Estimate>) -> Vec<String> {
         let is_worse = |name: &String| match baseline.get(name) {
-            Some(known) => self.ratio(name).is_some_and(|ratio| ratio > known * TOLERANCE),
+            Some(known) => self.ratio(name).is_some_and(|ratio| ratio.exceeds(*known, TOLERANCE)),
             None => {
                 println!("{name}: not in the baseline");
                 false
@@ -103,10 +108,16 @@ impl Figures {
     }
 }
 
-pub(crate) fn read(file: &Path) -> BTreeMap<String, f64> {
+/// Reads lines of a name, a ratio and its bounds, with tabs between them. A ratio without bounds is taken as exact.
+pub(crate) fn read(file: &Path) -> BTreeMap<String, Estimate> {
     let text = fs::read_to_string(file).unwrap();
     let lines = text.lines().filter_map(|line| line.split_once('\t'));
-    lines.map(|(name, ratio)| (name.to_owned(), ratio.trim().parse().unwrap())).collect()
+    let estimate = |numbers: &str| {
+        let mut numbers = numbers.split_whitespace().map(|number| number.parse().unwrap());
+        let median = numbers.next().expect("a line has a ratio");
+        Estimate { median, low: numbers.next().unwrap_or(median), high: numbers.next().unwrap_or(median) }
+    };
+    lines.map(|(name, numbers)| (name.to_owned(), estimate(numbers))).collect()
 }
 
 pub(crate) fn median(figures: &[f64]) -> f64 {

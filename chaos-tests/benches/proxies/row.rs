@@ -22,7 +22,7 @@ const SLOW: usize = 2_000;
 const IDLE: usize = 4_000;
 /// Their proxy serves others meanwhile, so many at a time, and gives back what it does not need.
 const OTHERS: usize = 50;
-const TIMES: usize = 5;
+const TIMES: usize = 4;
 const GIB: f64 = (1u64 << 30) as f64;
 
 pub(crate) struct Row {
@@ -140,6 +140,17 @@ impl Row {
         }
     }
 
+    /// How many turns each peer gets in so many rounds. Memory hardly varies, and tails vary most.
+    pub(crate) fn turns(&self, rounds: usize) -> usize {
+        match self.how {
+            How::Idle(_) => rounds.min(crate::FRESH_ROUNDS),
+            How::Slow(_) | How::Handshakes => rounds,
+            How::Tls => 2 * rounds,
+            How::Tail(..) => 3 * rounds,
+            How::Operations(..) | How::Bytes(..) | How::H2c(_) => usize::from(self.bursts()) * rounds,
+        }
+    }
+
     /// Digits behind the point that say something.
     pub(crate) fn digits(&self) -> usize {
         if self.needs_capacity() { 0 } else { 2 }
@@ -239,18 +250,20 @@ fn slow(world: &mut World, running: &Running, exchange: Exchange, run: Duration)
 }
 
 fn idle(world: &mut World, running: &Running, exchange: Exchange) -> Measured {
-    // What the first connections make the proxy allocate once is not theirs.
-    drop(world.open(&load(running, exchange, OTHERS, None)));
-    world.serve_for(WARM_UP);
-    let before = running.memory_kib();
-    let clients = world.open(&load(running, exchange, IDLE, None));
     let others = if exchange == Exchange::WebSocket { Exchange::Get("/") } else { exchange };
-    for _ in 0..TIMES {
-        world.drive(&load(running, others, OTHERS, None), WARM_UP);
-        world.serve_for(Duration::from_secs(1));
-    }
+    let settled_kib = |world: &mut World| {
+        for _ in 0..TIMES {
+            world.drive(&load(running, others, OTHERS, None), WARM_UP);
+            world.serve_for(Duration::from_secs(1));
+        }
+        running.memory_kib()
+    };
+    // What the first connections make the proxy allocate once is not theirs, nor what it gives back of its start.
+    drop(world.open(&load(running, exchange, OTHERS, None)));
+    let before = settled_kib(world);
+    let clients = world.open(&load(running, exchange, IDLE, None));
     #[allow(clippy::cast_precision_loss)]
-    let figure = (running.memory_kib() - before) / IDLE as f64;
+    let figure = (settled_kib(world) - before) / IDLE as f64;
     Measured::new(vec![("", figure)], 0.0, clients.finish(Duration::from_secs(1)))
 }
 
