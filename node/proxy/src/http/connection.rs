@@ -76,6 +76,16 @@ pub(crate) trait Client: Medium {
     fn delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()>;
     /// The bare byte stream, for another protocol. `None` where no other protocol can follow.
     fn into_stream(self) -> Option<Stream>;
+    /// The socket of a connection without TLS, which the runtime does not watch any more.
+    fn into_std(self) -> io::Result<std::net::TcpStream>
+    where
+        Self: Sized,
+    {
+        match self.into_stream() {
+            Some(Stream::Plain(stream)) => stream.into_std(),
+            Some(Stream::Tls(_)) | None => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
     /// Whether the end of the connection needs a message of its own. TLS has one, and may also hold back bytes until
     /// then.
     fn says_goodbye(&self) -> bool {
@@ -96,6 +106,10 @@ impl Client for Socket {
 
     fn into_stream(self) -> Option<Stream> {
         self.into_known().ok().map(Stream::Plain)
+    }
+
+    fn into_std(self) -> io::Result<std::net::TcpStream> {
+        self.into_unknown()
     }
 }
 
@@ -253,7 +267,16 @@ impl<C: Client> Connection<C> {
             parts.shrink();
             self.worker.exchanges.give(parts);
             match then {
-                Then::Next => self.enter_idle(),
+                Then::Next => {
+                    self.enter_idle();
+                    if self.requests == 1
+                        && self.held.is_empty()
+                        && self.may_park()
+                        && parking::is_crowded(&self.worker)
+                    {
+                        return Close::Park;
+                    }
+                }
                 Then::Close(close) => {
                     if self.requests == 1 && matches!(close, Close::Done) {
                         self.at.port.brief.update(|brief| brief.saturating_add(1));
@@ -337,12 +360,12 @@ impl<C: Client> Connection<C> {
         self.hurries = self.worker.asks_to_go(self.lot);
         let idle = if self.hurries { self.worker.idle_while_going() } else { self.idle };
         self.deadline.bound(self.worker.clock.after(idle));
-        let may_park = !self.hurries && self.io.is_plain() && (idle.is_zero() || idle > parking::AFTER);
-        self.deadline.enter(
-            &self.worker.clock,
-            Awaited::NextRequest,
-            if may_park { parking::AFTER } else { idle },
-        );
+        let wait = if self.may_park() { parking::AFTER } else { idle };
+        self.deadline.enter(&self.worker.clock, Awaited::NextRequest, wait);
+    }
+
+    fn may_park(&self) -> bool {
+        !self.hurries && self.io.is_plain() && (self.idle.is_zero() || self.idle > parking::AFTER)
     }
 
     /// Restores the state of a connection that was parked. `idle_until`: when it has been idle for too long, in

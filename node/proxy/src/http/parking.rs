@@ -4,6 +4,9 @@
 //! for minutes. A connection that was idle for [`AFTER`] is therefore parked: a socket in a set that the kernel
 //! watches, and a quarter of a KiB here. It gets a task again when its client sends something or hangs up, when it has
 //! been idle for too long, and when it is asked to go.
+//!
+//! In a crowd, a connection is parked right after its first response. Thousands of clients that connect at once, as
+//! after the loss of another node, then never have a task each. One that goes on asking is brought back once.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -30,7 +33,7 @@ use crate::{
     metrics::AppCells,
     port::At,
     serving::session::Admitted,
-    tcp::{socket::Socket, stream::Stream},
+    tcp::socket::Socket,
     worker::{Worker, watched},
 };
 
@@ -38,6 +41,8 @@ use crate::{
 /// longer than the pauses of a client that asks once a second: parking and bringing back cost four system calls, an
 /// allocation and a task.
 pub(crate) const AFTER: Duration = Duration::from_secs(2);
+/// Number of open connections of the node above which new ones are parked without waiting for [`AFTER`].
+const CROWD: usize = 512;
 /// How many connections are brought back before others get their turn.
 const BATCH: usize = 256;
 
@@ -69,13 +74,16 @@ struct Parked {
     admitted: Admitted,
 }
 
+pub(super) fn is_crowded(worker: &Worker) -> bool {
+    worker.shared.admission.open() > CROWD
+}
+
 /// Parks an idle connection that holds no bytes. A connection that cannot be watched goes on with a task.
 pub(super) fn park<C: Client>(connection: Connection<C>, admitted: Admitted) {
     let Connection { io, worker, at, seen, deadline, cells, requests, lot, .. } = connection;
-    let Some(Stream::Plain(stream)) = io.into_stream() else { return };
     let until = deadline.latest();
     drop(deadline);
-    let stream = match stream.into_std() {
+    let stream = match io.into_std() {
         Ok(stream) => mio::net::TcpStream::from_std(stream),
         Err(error) => return tracing::warn!(%error, "park a connection"),
     };

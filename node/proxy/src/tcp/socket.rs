@@ -62,6 +62,13 @@ impl Socket {
         self.known.into_inner().ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
+    pub(crate) fn into_unknown(self) -> io::Result<std::net::TcpStream> {
+        match self.fresh.take() {
+            Some(fresh) => Ok(fresh.stream),
+            None => self.into_known()?.into_std(),
+        }
+    }
+
     /// Ready once the runtime watches the connection. While nobody reads it, that can wait for the next tick of the clock: most
     /// responses are there sooner.
     pub(crate) fn poll_watched(&mut self, cx: &Context<'_>) -> Poll<()> {

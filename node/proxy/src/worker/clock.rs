@@ -85,7 +85,8 @@ impl Clock {
             generation: Cell::new(0),
             waker: RefCell::new(None),
         });
-        self.schedule(&entry);
+        // Many owners are gone by the next tick. Their timers would stay for a whole turn of the wheel.
+        self.put(&entry, self.ticks.get() + 1);
         Timer(entry)
     }
 
@@ -187,7 +188,10 @@ impl Clock {
 
     fn schedule(&self, entry: &Rc<Entry>) {
         let next = self.ticks.get() + 1;
-        let tick = tick_of(entry.deadline.get()).clamp(next, next + SLOTS - 2);
+        self.put(entry, tick_of(entry.deadline.get()).clamp(next, next + SLOTS - 2));
+    }
+
+    fn put(&self, entry: &Rc<Entry>, tick: u64) {
         entry.scheduled.set(tick);
         self.wheel.borrow_mut()[index(tick)].push(Rc::clone(entry));
     }
@@ -291,6 +295,14 @@ mod tests {
         assert_eq!(std::sync::Arc::strong_count(&task), 2, "it is to be woken");
         drop(timer);
         assert_eq!(std::sync::Arc::strong_count(&task), 1, "nobody is left to be woken");
+    }
+
+    #[test]
+    fn the_timer_of_a_short_connection_is_gone_with_the_next_tick() {
+        let clock = Clock::new();
+        clock.set(&clock.timer(), 5_000);
+        clock.tick(clock.start + TICK);
+        assert_eq!(clock.wheel.borrow().iter().flatten().count(), 0);
     }
 
     #[test]
