@@ -8,7 +8,7 @@
 
 use std::{
     fs,
-    io::{Read as _, Write as _},
+    io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{TcpListener, TcpStream},
     path::Path,
     process::{Child, Command, Output, Stdio},
@@ -183,4 +183,31 @@ fn a_folder_that_is_served_takes_what_is_changed_added_and_taken_away() {
     kill(Pid::from_raw(proxy.0.id().try_into().unwrap()), Signal::SIGHUP).unwrap();
     wait(|| log_has("unknown field `nme`") == 2, "and told again");
     assert_eq!(status(first), Some(202));
+}
+
+#[test]
+fn a_proxy_serves_a_crowd_although_its_shell_allows_few_open_files() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    fs::write(dir.path().join("a.toml"), answers("a", port, 204)).unwrap();
+    let mut shell = Command::new("sh");
+    shell.args([
+        "-c",
+        r#"ulimit -Sn 128; exec "$0" -q proxy --workers 1 -f "$1""#,
+        env!("CARGO_BIN_EXE_flotilla"),
+    ]);
+    let _proxy = Proxy(shell.arg(dir.path()).spawn().unwrap());
+    becomes(port, 204);
+    let ask = |mut client: &TcpStream, requests: usize| {
+        client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        client.write_all(&b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(requests)).unwrap();
+        let lines = BufReader::new(client).lines().map(Result::unwrap);
+        assert_eq!(lines.filter(String::is_empty).take(requests).count(), requests);
+    };
+    // The later ones are parked after their first response, unless a second request has come with the first.
+    let crowd = (0..600).map(|number| {
+        let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        ask(&client, 1 + number % 2);
+        client
+    });
+    crowd.collect::<Vec<_>>().iter().for_each(|client| ask(client, 1));
 }

@@ -57,6 +57,7 @@ mod traffic;
 // The machine below all that.
 mod clock;
 mod data_dir;
+mod descriptors;
 mod disk;
 mod memory;
 mod remote;

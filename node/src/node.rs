@@ -20,7 +20,6 @@ use flotilla_raft_store::{
     Balancer, BalancerKind, ClusterId, Fleet, Identity, OpenError, Opened, ProposerTask, Served, ServedFile,
     Store,
 };
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, oneshot, watch},
@@ -40,7 +39,7 @@ use crate::{
     },
     certificates,
     config::Config,
-    data_dir, disk, elections, extensions, fronts, join, lead, logging,
+    data_dir, descriptors, disk, elections, extensions, fronts, join, lead, logging,
     lots::Lots,
     membership, memory,
     metrics::{self, Exporter},
@@ -131,14 +130,7 @@ fn run_after(config: Config, predecessor: Option<Predecessor>) -> anyhow::Result
 /// Takes as many descriptors as the process may have, and keeps some of them from the clients: a node that has none left
 /// answers no health check and no command either.
 fn with_descriptors(mut config: Config) -> Config {
-    let allowed = match getrlimit(Resource::RLIMIT_NOFILE) {
-        Ok((soft, hard)) if soft < hard => match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
-            Ok(()) => hard,
-            Err(_) => soft,
-        },
-        Ok((soft, _)) => soft,
-        Err(_) => return config,
-    };
+    let Some(allowed) = descriptors::raise_limit() else { return config };
     // A client that is served has a connection to a target as well.
     let clients = usize::try_from(allowed.saturating_sub(OWN_DESCRIPTORS) / 2).unwrap_or(usize::MAX).max(1);
     if config.max_connections == 0 || config.max_connections > clients {

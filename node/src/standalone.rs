@@ -10,7 +10,7 @@ use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules};
 
 use crate::{
     agent::translate::{self, Here},
-    extensions, memory,
+    descriptors, extensions, memory,
     modules::Code,
 };
 
@@ -49,8 +49,9 @@ pub enum ApplyError {
 
 impl Standalone {
     /// Starts a proxy that serves nothing yet. `certificates` and `logs` are the directories of the
-    /// certificates and access logs that specs name.
+    /// certificates and access logs that specs name. The process's limit of open files is raised as far as it may be.
     pub fn start(config: ProxyConfig, certificates: PathBuf, logs: PathBuf) -> anyhow::Result<Self> {
+        descriptors::raise_limit();
         let proxy =
             Proxy::start_with(ProxyConfig { give_back: memory::give_back, ..config }, extensions::own())?;
         // There is no fleet that could have any.
