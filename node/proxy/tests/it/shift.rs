@@ -493,10 +493,11 @@ async fn a_shutdown_answers_what_is_in_flight_and_cuts_what_stays() {
 async fn a_port_moves_to_another_address_that_its_old_one_includes_and_back() {
     let origin = Origin::http("one").await;
     let proxy = proxy();
-    let (mut app, listen) = app(Http, &[origin.address]);
-    let elsewhere = SocketAddr::from(([127, 0, 0, 2], listen.port()));
+    let (mut app, mut listen) = app(Http, &[origin.address]);
     let everywhere = "0.0.0.0".parse().unwrap();
-    app.ports[0].address = everywhere;
+    listen.set_port(free_at(everywhere).port());
+    let elsewhere = SocketAddr::from(([127, 0, 0, 2], listen.port()));
+    (app.ports[0].address, app.ports[0].port) = (everywhere, listen.port());
     serve(&proxy, &app).await;
     let mut kept = connect(elsewhere).await;
     assert_eq!(get(&mut kept, "/").await.1, "one");
