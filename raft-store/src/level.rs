@@ -23,18 +23,20 @@ use crate::{Availability, Change, Fleet, Member, Transition, fleet::targets_of};
 pub enum Level {
     V0_1 = 1,
     V0_2 = 2,
+    V0_3 = 3,
 }
 
 impl Level {
     /// Newest level, which this binary knows.
-    pub const NEWEST: Self = Self::V0_2;
+    pub const NEWEST: Self = Self::V0_3;
 
     /// Level that a binary of `version` knows. A version newer than this binary counts as [`Self::NEWEST`].
     pub fn of(version: &str) -> Self {
         let mut numbers = version.split(['.', '-', '+']).map_while(|number| number.parse::<u64>().ok());
         match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
             (0, 0 | 1) => Self::V0_1,
-            _ => Self::V0_2,
+            (0, 2) => Self::V0_2,
+            _ => Self::V0_3,
         }
     }
 }
@@ -149,6 +151,7 @@ impl From<Level> for u32 {
         match level {
             Level::V0_1 => 1,
             Level::V0_2 => 2,
+            Level::V0_3 => 3,
         }
     }
 }
