@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use flotilla_chaos_tests::{
     client::get,
-    origin,
+    origin, peers,
     poll::eventually,
     process::{SOON, TestFleet},
 };
@@ -19,6 +19,7 @@ pub(crate) fn with(directory: &Path, text: &str) -> String {
 
 #[tokio::test]
 async fn a_secret_serves_on_every_node_and_is_on_no_disk() {
+    let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let marked = "marked-4f1c9a";
     let hash = bcrypt::hash(marked, 4).unwrap();
@@ -72,4 +73,32 @@ async fn a_secret_serves_on_every_node_and_is_on_no_disk() {
     // Another one under the name, without a rollout.
     put(format!("other:{hash}\n")).await;
     answers("other", "200").await;
+}
+
+#[tokio::test]
+async fn a_secret_with_a_chain_and_its_key_is_the_certificate_of_a_port() {
+    let Some(curl) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let origin = origin::Http::start("in");
+    let spec = format!(
+        "[[app]]\nname = \"shop\"\nlisten = [\"https:8443\"]\ntls = {{ certificate = \"secret:shop\" }}\ntargets = [\"{}\"]",
+        origin.address()
+    );
+    fleet.apply(&spec).await.exits(1).says("there is no secret `shop`");
+    fleet.apply(&spec.replace("secret:shop", "secret:../shop")).await.says("is not a certificate's name");
+    let address = fleet.node(0).port(8443);
+    // The second certificate replaces the first without a rollout.
+    for _ in 0..2 {
+        let issued = rcgen::generate_simple_self_signed([address.ip().to_string()]).unwrap();
+        let ca = fleet.file("ca.pem", &issued.cert.pem());
+        let both = fleet.file("shop.pem", &(issued.cert.pem() + &issued.signing_key.serialize_pem()));
+        fleet.cli(["secret", "put", "shop", "-f", &both]).await.exits(0);
+        fleet.apply(&spec).await.exits(0);
+        eventually("the port presents the certificate of the secret", SOON, async || {
+            let url = format!("https://{address}/");
+            let run = Command::new(&curl).args(["-sSf", "--cacert", &ca, &url]).output().unwrap();
+            if run.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&run.stderr).into_owned()) }
+        })
+        .await;
+    }
 }

@@ -155,9 +155,9 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
     }
     for one in certificate {
         match one {
-            Certificate::Named(name) if !is_file_name(name) => findings
+            Certificate::Named(name) if !is_file_name(name.strip_prefix("secret:").unwrap_or(name)) => findings
                 .add(&format!("{path}.certificate"), WRONG_VALUE, format!("`{name}` is not a certificate's name"))
-                .help("write the name of a file in the node's directory without `.pem`, or `{ cert = \"/…\", key = \"/…\" }`"),
+                .help("write the name of a file in the node's directory without `.pem`, `secret:NAME`, or `{ cert = \"/…\", key = \"/…\" }`"),
             Certificate::Named(_) => {}
             Certificate::Files(files) if files.cert.is_empty() || files.key.is_empty() => findings
                 .add(&format!("{path}.certificate"), WRONG_VALUE, "a certificate is in a file, and so is its key")
