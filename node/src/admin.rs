@@ -80,6 +80,9 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
         let standing = AppName::parse(app).ok().and_then(|app| standings.get(&app).copied());
         return match standing {
             Some(Standing::Ready) => ready(),
+            Some(Standing::Challenge) => {
+                (true, format!("ready for ACME challenges: app `{app}` waits for a certificate\n"))
+            }
             Some(Standing::Drain) if drain_is_ok => ready(),
             Some(Standing::Drain) => not_ready(&format!("app `{app}` drains here")),
             Some(Standing::Down) => not_ready(&format!("app `{app}` has no available target")),
@@ -107,6 +110,7 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
         for (app, standing) in &*standings {
             let word = match standing {
                 Standing::Ready => "ready",
+                Standing::Challenge => "waits for a certificate",
                 Standing::Drain => "drains",
                 Standing::Down => "has no available target",
             };

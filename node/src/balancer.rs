@@ -384,3 +384,11 @@ pub(crate) fn by(kind: &BalancerKind) -> Option<NodeId> {
         BalancerKind::Envoy { .. } | BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => None,
     }
 }
+
+/// Whether the fleet sets the servers of a balancer, and observes them.
+pub(crate) fn is_driven(kind: &BalancerKind) -> bool {
+    match kind {
+        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } | BalancerKind::Envoy { .. } => true,
+        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => false,
+    }
+}

@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 use crate::{clock, server::error::status, trust};
 
 mod authority;
+pub(crate) mod challenge;
 mod orders;
 mod own;
 mod plan;

@@ -6,4 +6,4 @@ mod envoy;
 mod export;
 mod haproxy;
 mod nginx;
-mod support;
+pub(crate) mod support;

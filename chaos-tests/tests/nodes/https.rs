@@ -2,6 +2,7 @@
 //! its time, as it does for everybody. No test here speaks to another authority.
 
 mod authority;
+mod balancers;
 mod http3;
 mod internal;
 mod orders;

@@ -761,6 +761,12 @@ impl State {
         !self.ports.is_empty()
     }
 
+    pub(crate) fn is_listening(&self, port: u16) -> bool {
+        let at = |address: IpAddr| PortKey { port, carrier: Carrier::Tcp, address };
+        let mut same = self.ports.range(at([0; 4].into())..=at([u8::MAX; 16].into()));
+        same.any(|(_, port)| port.stage == Stage::Listening)
+    }
+
     pub(crate) fn slot_id(&self, key: PortKey) -> Option<u64> {
         self.ports.get(&key).map(|port| port.slot.id)
     }

@@ -435,6 +435,11 @@ impl Proxy {
         self.0.state().status_of(apps, Instant::now())
     }
 
+    /// Whether a TCP port of this number accepts connections, for any app and at any address.
+    pub fn is_listening(&self, port: u16) -> bool {
+        self.0.state().is_listening(port)
+    }
+
     /// Returns the names of all apps.
     pub fn apps(&self) -> Vec<Arc<str>> {
         self.0.state().apps().cloned().collect()

@@ -146,7 +146,7 @@ fn https_port(app: &spec::AppSpec, ports: &[u16]) -> Option<u16> {
     app.listen.iter().zip(ports).find(|(listen, _)| is_https(listen)).map(|(_, &real)| real)
 }
 
-fn port(listen: &spec::Listen, real: u16, https: Option<u16>, here: &Here) -> proxy::PortConfig {
+pub(super) fn port(listen: &spec::Listen, real: u16, https: Option<u16>, here: &Here) -> proxy::PortConfig {
     let address = match here.traffic_address {
         Some(address) if listen.address.is_unspecified() => address,
         Some(_) | None => listen.address,

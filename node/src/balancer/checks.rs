@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use super::{
     envoy,
-    standing::{Standing, Standings, standings},
+    standing::{Standing, Standings, awaiting_challenges, standings},
 };
 use crate::{config::Config, replica::Replica, sockets};
 
@@ -62,10 +62,13 @@ pub(crate) async fn run(
     let mut looked_at_all = Instant::now();
     let mut ports = Ports::default();
     let mut stopped = false;
+    let mut awaiting = BTreeSet::new();
     loop {
         let now = fleet.borrow_and_update().clone();
         let mut apps = now.apps_changed_since(&before);
         apps.extend(running.take().iter().filter_map(|app| AppName::parse(app).ok()));
+        // Their ports belong to no app, so no change of their own says when these open or close.
+        apps.append(&mut awaiting);
         let all = stopping.is_cancelled()
             || now.members != before.members
             || looked_at_all.elapsed() >= LOOK_AT_ALL_EVERY;
@@ -88,6 +91,11 @@ pub(crate) async fn run(
             // The ports of a stopping node close one by one; what served still drains until the process ends.
             for app in replica.standings.borrow().keys() {
                 standings.entry(app.clone()).or_insert(Standing::Drain);
+            }
+        } else {
+            awaiting = awaiting_challenges(&now, replica.me(), |port| proxy.is_listening(port));
+            for app in &awaiting {
+                standings.entry(app.clone()).or_insert(Standing::Challenge);
             }
         }
         replica.standings.send_if_modified(|before| {
@@ -200,7 +208,7 @@ async fn open_while_green(
 
 fn is_green(standing: Option<Standing>, closes_on_drain: bool) -> bool {
     match standing {
-        Some(Standing::Ready) => true,
+        Some(Standing::Ready | Standing::Challenge) => true,
         Some(Standing::Drain) => !closes_on_drain,
         Some(Standing::Down) | None => false,
     }
@@ -281,7 +289,7 @@ const NO_SUCH_APP: &str = "down #no such app\n";
 /// a blank or a comma and nowhere else, so there is one before the `#` of a reason (configuration.txt, agent-check).
 fn answer(standing: Option<Standing>, weight: u32) -> String {
     match standing {
-        Some(Standing::Ready) => format!("ready up {weight}%\n"),
+        Some(Standing::Ready | Standing::Challenge) => format!("ready up {weight}%\n"),
         Some(Standing::Drain) => "up drain\n".to_owned(),
         Some(Standing::Down) => "ready down #no target answers\n".to_owned(),
         None => "maint\n".to_owned(),
@@ -373,6 +381,7 @@ mod tests {
     fn agents_are_answered_in_haproxys_words() {
         for (standing, expected) in [
             (Some(Standing::Ready), "ready up 75%\n"),
+            (Some(Standing::Challenge), "ready up 75%\n"),
             (Some(Standing::Drain), "up drain\n"),
             (Some(Standing::Down), "ready down #no target answers\n"),
             (None, "maint\n"),
@@ -399,6 +408,7 @@ mod tests {
     fn a_check_port_is_open_while_the_app_serves_and_on_drain_as_configured() {
         for (standing, lenient, strict) in [
             (Some(Standing::Ready), true, true),
+            (Some(Standing::Challenge), true, true),
             (Some(Standing::Drain), true, false),
             (Some(Standing::Down), false, false),
             (None, false, false),

@@ -2,17 +2,21 @@
 //!
 //! A service is one entry of an app's `listen`. It has an endpoint on each node where the app's traffic may go now,
 //! or went a moment ago. Readiness is taken from what nodes report, never from what they were asked: an endpoint
-//! appears when its node reports that it serves.
+//! appears when its node reports that it serves. The exception is a service on an ACME challenge port that no node
+//! serves yet: it leads to the nodes while its app waits for a certificate, which could not be issued otherwise.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
 use flotilla_raft_store::{Assignment, Availability, Desired, Fleet, GenerationId, Member, NodeId};
 use flotilla_spec::{AppName, Listen, Protocol, ProxyMode};
 
-use crate::rollout::observed::{Observed, ObservedNode, Readiness};
+use crate::{
+    certificates::challenge,
+    rollout::observed::{Observed, ObservedNode, Readiness},
+};
 
 /// Largest weight of an endpoint, which is HAProxy's limit.
 const WEIGHT_MAX: u32 = 256;
@@ -94,6 +98,7 @@ impl Services {
 pub(crate) fn desired(fleet: &Fleet, observed: &Observed) -> Services {
     let mut wanted = Services { index: fleet.index, ..Services::default() };
     let nodes: Vec<Node<'_>> = present(fleet, &mut wanted.problems);
+    let mut for_challenges = challenge_endpoints(fleet, observed, &nodes);
     for (name, app) in &fleet.apps {
         let on_nodes: Vec<OnNode<'_>> =
             nodes.iter().filter_map(|node| on_node(fleet, observed, node, name)).collect();
@@ -101,6 +106,9 @@ pub(crate) fn desired(fleet: &Fleet, observed: &Observed) -> Services {
         for (entry, listen) in app.spec.listen.iter().enumerate() {
             let endpoints = on_nodes.iter().filter_map(|on_node| on_node.endpoint(fleet, name, entry));
             let mut endpoints: Vec<Endpoint> = endpoints.collect();
+            if endpoints.is_empty() {
+                endpoints = for_challenges.remove(&(name, entry)).unwrap_or_default();
+            }
             let modes = on_nodes.iter().filter_map(|on_node| on_node.listen(fleet, name, entry));
             never_none(&mut endpoints);
             wanted.services.push(Service {
@@ -116,6 +124,30 @@ pub(crate) fn desired(fleet: &Fleet, observed: &Observed) -> Services {
     }
     wanted.services.sort_by(|a, b| a.name.cmp(&b.name));
     wanted
+}
+
+/// Endpoints that answer ACME challenges for apps which wait for a certificate, by app and entry of `listen`.
+fn challenge_endpoints<'a>(
+    fleet: &'a Fleet,
+    observed: &Observed,
+    nodes: &[Node<'_>],
+) -> BTreeMap<(&'a AppName, usize), Vec<Endpoint>> {
+    let mut endpoints: BTreeMap<_, Vec<Endpoint>> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| node.member.availability != Availability::Draining) {
+        for waiting in challenge::waiting_listeners(fleet, node.id) {
+            let state = match observed.live(node.id) {
+                // A node opens its challenge ports before it reports that it has acted on an assignment.
+                Some(report) if !report.stopping && report.applied >= waiting.assignment.index => {
+                    State::Ready
+                }
+                None if !observed.may_blame() => State::Unknown,
+                Some(_) | None => continue,
+            };
+            let endpoint = node.endpoint(waiting.listen, waiting.listen.port, state, waiting.generation);
+            endpoints.entry((waiting.app, waiting.entry)).or_default().push(endpoint);
+        }
+    }
+    endpoints
 }
 
 /// Name of the service for an entry of `listen`. The first entry has the name of the app whether or not there are
@@ -137,6 +169,20 @@ struct Node<'a> {
     member: &'a Member,
     address: IpAddr,
     weight: u32,
+}
+
+impl Node<'_> {
+    fn endpoint(&self, listen: &Listen, port: u16, state: State, generation: GenerationId) -> Endpoint {
+        let address = if listen.address.is_unspecified() { self.address } else { listen.address };
+        Endpoint {
+            node: self.id,
+            node_name: self.member.name.clone(),
+            address: (address, port).into(),
+            weight: self.weight,
+            state,
+            generation,
+        }
+    }
 }
 
 fn present<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node<'a>> {
@@ -269,18 +315,7 @@ impl OnNode<'_> {
 
     fn endpoint(&self, fleet: &Fleet, app: &AppName, entry: usize) -> Option<Endpoint> {
         let (listen, port) = self.listen(fleet, app, entry)?;
-        let address = match listen.address.is_unspecified() {
-            true => self.node.address,
-            false => listen.address,
-        };
-        Some(Endpoint {
-            node: self.node.id,
-            node_name: self.node.member.name.clone(),
-            address: (address, port).into(),
-            weight: self.node.weight,
-            state: self.state,
-            generation: self.generation,
-        })
+        Some(self.node.endpoint(listen, port, self.state, self.generation))
     }
 }
 

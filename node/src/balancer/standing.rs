@@ -3,16 +3,22 @@
 //! The answer follows from what runs here and what the fleet has agreed on, so it needs neither a leader nor a
 //! quorum.
 
+use std::collections::BTreeSet;
+
 use flotilla_proxy::{GenerationStatus, Phase};
 use flotilla_raft_store::{Availability, Fleet, NodeId};
 use flotilla_spec::AppName;
 use imbl::OrdMap;
+
+use crate::certificates::challenge;
 
 /// How an app is doing on this node, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Standing {
     /// The app serves, and takes new sessions.
     Ready,
+    /// The app waits for its first certificate, and needs traffic so that ACME challenges arrive.
+    Challenge,
     /// The app still serves, but should be sent nothing new.
     Drain,
     /// The app serves, but none of its targets is available.
@@ -44,6 +50,22 @@ pub(crate) fn standings(
         *best = standing.min(*best);
     }
     standings
+}
+
+/// Returns the apps that are in [`Standing::Challenge`] on this node, unless they serve here. An app that serves on
+/// other nodes is not among them: challenges arrive there, and its clients would fail here.
+pub(crate) fn awaiting_challenges(
+    fleet: &Fleet,
+    me: NodeId,
+    is_listening: impl Fn(u16) -> bool,
+) -> BTreeSet<AppName> {
+    if is_leaving(fleet, me) {
+        return BTreeSet::new();
+    }
+    let serves = |app| fleet.assignments.keys().any(|node| fleet.takes_traffic(*node, app).is_some());
+    let waiting = challenge::waiting_listeners(fleet, me).into_iter();
+    let waiting = waiting.filter(|waiting| !serves(waiting.app) && is_listening(waiting.listen.port));
+    waiting.map(|waiting| waiting.app.clone()).collect()
 }
 
 fn is_leaving(fleet: &Fleet, node: NodeId) -> bool {

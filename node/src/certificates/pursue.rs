@@ -17,7 +17,7 @@ use flotilla_raft_store::{
     Availability, Blob, Certificate, CertificateChange, Change, Fleet, Issuer, OpenOrder, OrderChange,
     Origin, Proof, Timestamp,
 };
-use flotilla_spec::{Acme, ChallengeKind, KeyKind};
+use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
 use instant_acme::{
     Account, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error,
     ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
@@ -25,11 +25,11 @@ use instant_acme::{
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 use tracing::info;
 
-use super::{authority::Http, plan};
-use crate::{config::Config, replica::Replica, trust};
+use super::{authority::Http, challenge, plan};
+use crate::{balancer::status::Seen, config::Config, replica::Replica, trust};
 
 /// How often the authority is asked how far it is, and for how long.
 const POLLS: RetryPolicy = RetryPolicy::new()
@@ -38,6 +38,8 @@ const POLLS: RetryPolicy = RetryPolicy::new()
     .timeout(Duration::from_secs(120));
 /// How long to wait for nodes that do not show the proof yet. The authority may ask one that does.
 const SHOW_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often balancers are checked while an order waits for them.
+const BALANCER_POLL: Duration = Duration::from_millis(200);
 /// How long the operator's program may take until the DNS tells the whole world what it was given.
 const DNS_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause after the authority was not reached, or something here went wrong. The order stays.
@@ -112,7 +114,7 @@ impl Work {
         };
         let mut order = account.order(open.url.clone()).await.map_err(|error| self.judged(error))?;
         if order.state().status == OrderStatus::Pending {
-            let proven = self.prove(&mut order, &open, host).await;
+            let proven = self.prove(&mut order, &open, settings, host).await;
             if let Some(proof) = open.proof.as_ref().filter(|proof| proof.kind == ChallengeKind::Dns) {
                 // What stays there does no harm.
                 let _stays = self.tell_dns("unset", host, proof).await;
@@ -246,7 +248,13 @@ impl Work {
         host: &str,
     ) -> Result<Option<Proof>, Trouble> {
         let failures = self.order(host).map_or(0, |order| order.failures);
-        let ways = plan::ways(settings, host, failures, self.config.dns_command.is_some());
+        let challenges = challenge::by_preference(&self.replica.fleet(), settings);
+        let ways = plan::ways(
+            &Acme { challenges, ..settings.clone() },
+            host,
+            failures,
+            self.config.dns_command.is_some(),
+        );
         let mut authorizations = order.authorizations();
         let authorization = authorizations.next().await.ok_or_else(|| away("the order is empty"))?;
         let mut authorization = authorization.map_err(|error| self.judged(error))?;
@@ -270,11 +278,20 @@ impl Work {
     }
 
     /// Shows that the host is ours, and waits for the authority to believe it.
-    async fn prove(&self, order: &mut Order, open: &OpenOrder, host: &str) -> Result<(), Trouble> {
+    async fn prove(
+        &self,
+        order: &mut Order,
+        open: &OpenOrder,
+        settings: &Acme,
+        host: &str,
+    ) -> Result<(), Trouble> {
         if let Some(proof) = &open.proof {
-            match proof.kind {
-                ChallengeKind::Dns => self.tell_dns("set", host, proof).await?,
-                ChallengeKind::Http | ChallengeKind::Tls => self.all_show(self.replica.fleet().index).await,
+            match challenge::port_of(settings, proof.kind) {
+                None => self.tell_dns("set", host, proof).await?,
+                Some(port) => {
+                    self.wait_for_balancers(host, port).await;
+                    self.all_show(self.replica.fleet().index).await;
+                }
             }
             let mut authorizations = order.authorizations();
             let authorization = authorizations.next().await.ok_or_else(|| away("the order is empty"))?;
@@ -291,6 +308,23 @@ impl Work {
             Ok(OrderStatus::Invalid) => Err(Trouble::Refused(why_invalid(order).await)),
             Ok(_) => Ok(()),
             Err(error) => Err(self.judged(error)),
+        }
+    }
+
+    /// Waits until load balancers forward `port` to the apps that wait for the first certificate of `host`. The CA
+    /// validates only once, and a failure delays the next order by a minute or more.
+    async fn wait_for_balancers(&self, host: &str, port: u16) {
+        let apps = challenge::apps_to_route(&self.replica.fleet(), host, port);
+        let is_routed = |app: &AppName| {
+            challenge::is_routed(&self.replica.fleet(), app, self.replica.now(), |balancer| {
+                let servers = self.replica.board.of(balancer).unwrap_or_default().servers;
+                let mut ready = servers.iter().filter(|server| server.seen == Seen::Ready);
+                ready.any(|server| server.app == *app && server.address.port() == port)
+            })
+        };
+        let deadline = Instant::now() + challenge::BALANCER_TIMEOUT;
+        while !apps.iter().all(is_routed) && Instant::now() < deadline {
+            tokio::time::sleep(BALANCER_POLL).await;
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
@@ -29,6 +29,12 @@ pub(crate) struct Authority {
 impl Authority {
     /// Starts the DNS, in which every host is the node `node`, and the authority. `None`: they are not installed.
     pub(crate) async fn start(fleet: &TestFleet, node: usize) -> Option<Self> {
+        Self::resolving_to(fleet, fleet.node(node).port(0).ip()).await
+    }
+
+    /// Starts them like [`Self::start`], with every host at this address.
+    pub(crate) async fn resolving_to(fleet: &TestFleet, to: IpAddr) -> Option<Self> {
+        peers::program("curl")?;
         let (pebble, dns) = (peers::program("pebble")?, peers::program("pebble-challtestsrv")?);
         let address = fleet.spare_address(9);
         let directory = fleet.directory().join("authority");
@@ -46,7 +52,7 @@ impl Authority {
         }});
         fs::write(directory.join("config.json"), config.to_string()).unwrap();
         let mut authority = Self { address, directory, pebble, processes: Vec::new() };
-        let to = fleet.node(node).port(0).ip().to_string();
+        let to = to.to_string();
         let dns_address = format!("{address}:8053");
         let management = format!("{address}:8055");
         let off = ["-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv6", ""];

@@ -1,6 +1,6 @@
 //! A name in a spec is enough, whatever happens to the nodes and to the authority meanwhile.
 
-use std::{path::Path, process::Command, time::Duration};
+use std::{net::SocketAddr, path::Path, process::Command, time::Duration};
 
 use flotilla_chaos_tests::{
     origin,
@@ -24,17 +24,23 @@ pub(crate) fn app(name: &str, listen: &str, hosts: &str, target: &str) -> String
 /// Whether `curl` gets an answer for `host` on each node, with a certificate that leads to `root`.
 pub(crate) async fn all_serve(fleet: &TestFleet, port: u16, host: &str, root: &Path, within: Duration) {
     for address in fleet.port(port) {
-        eventually(&format!("{address} serves {host}"), within, async || {
-            let run = Command::new("curl")
-                .args(["-sSf", "--max-time", "5", "--cacert", root.to_str().unwrap()])
-                .args(["--resolve", &format!("{host}:{port}:{}", address.ip())])
-                .arg(format!("https://{host}:{port}/"))
-                .output()
-                .unwrap();
-            if run.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&run.stderr).into_owned()) }
-        })
-        .await;
+        serves(address, host, root, within).await;
     }
+}
+
+/// The same at one address.
+pub(crate) async fn serves(address: SocketAddr, host: &str, root: &Path, within: Duration) {
+    let port = address.port();
+    eventually(&format!("{address} serves {host}"), within, async || {
+        let run = Command::new("curl")
+            .args(["-sSf", "--max-time", "5", "--cacert", root.to_str().unwrap()])
+            .args(["--resolve", &format!("{host}:{port}:{}", address.ip())])
+            .arg(format!("https://{host}:{port}/"))
+            .output()
+            .unwrap();
+        if run.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&run.stderr).into_owned()) }
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -1,0 +1,197 @@
+//! Decides where ACME challenges arrive: which ports a node opens for them, and which apps receive challenge traffic from
+//! load balancers before they serve. PURE.
+//!
+//! An app does not serve until it has its certificates, and a balancer sends nothing to an app that does not serve. To
+//! break this cycle, the challenge ports of a waiting app are opened with the app's own settings, and are announced to
+//! balancers for as long as it waits.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
+use flotilla_spec::{Acme, AppName, AppSpec, ChallengeKind, Listen, Protocol, ProxyMode};
+
+use super::wanted;
+
+/// How long a challenge port is open before validation is requested, so that health checks can mark the nodes up.
+/// HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass before the next order.
+const HEALTH_CHECK_DELAY: Duration = Duration::from_secs(5);
+/// Longest wait for balancers. After it, validation is requested anyway: the CA may not come through them.
+pub(super) const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A `listen` entry on a challenge port, of a generation that waits on one node for a certificate from ACME.
+pub(crate) struct WaitingListener<'a> {
+    pub(crate) app: &'a AppName,
+    pub(crate) generation: GenerationId,
+    pub(crate) assignment: &'a Assignment,
+    /// Index of `listen` in the spec.
+    pub(crate) entry: usize,
+    pub(crate) listen: &'a Listen,
+    kind: ChallengeKind,
+}
+
+/// Returns the listeners of all apps that wait on `node` for a challenge to pass.
+pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListener<'_>> {
+    let Some(issuer) = &fleet.issuer else { return Vec::new() };
+    let assignments = fleet.assignments.get(&node).into_iter().flatten();
+    let mut listeners = Vec::new();
+    for (key, assignment) in assignments.filter(|(_, assignment)| assignment.desired == Desired::Prepare) {
+        let (app, generation) = (&key.0, key.1);
+        let Some(record) = fleet.generations.get(key) else { continue };
+        let is_wanted = fleet.apps.get(app).is_some_and(|app| app.wanted == generation && !app.deleted);
+        if !is_wanted || !awaits_challenge(fleet, &record.spec) {
+            continue;
+        }
+        for (entry, listen) in record.spec.listen.iter().enumerate() {
+            let settings = &issuer.settings;
+            let is_here =
+                |kind: &&ChallengeKind| port_of(settings, **kind).is_some_and(|port| is_on(listen, port));
+            if let Some(&kind) = settings.challenges.iter().find(is_here) {
+                listeners.push(WaitingListener { app, generation, assignment, entry, listen, kind });
+            }
+        }
+    }
+    listeners
+}
+
+/// Returns the ports that `node` opens for challenges of one type, with the settings to open them with. That is none if
+/// an app has the port there, because the proxy answers challenges on the ports of all apps.
+pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
+    let Some(port) = fleet.issuer.as_ref().and_then(|issuer| port_of(&issuer.settings, kind)) else {
+        return Vec::new();
+    };
+    let waiting = waiting_listeners(fleet, node).into_iter().filter(|waiting| waiting.kind == kind);
+    // Apps that share a port have the same settings there.
+    let by_address: BTreeMap<_, _> =
+        waiting.map(|waiting| (waiting.listen.address, waiting.listen)).collect();
+    let mut pending = fleet.orders.values().filter_map(|order| order.open.as_ref()?.proof.as_ref());
+    let is_needed = !by_address.is_empty() || pending.any(|proof| proof.kind == kind);
+    if !is_needed || is_taken(fleet, node, port) {
+        return Vec::new();
+    }
+    if by_address.is_empty() {
+        return vec![without_app(fleet, port)];
+    }
+    let settings = |listen: &Listen| Listen {
+        port,
+        address: listen.address,
+        protocol: Protocol::Http,
+        proxy_protocol: listen.proxy_protocol,
+        trusted_proxies: listen.trusted_proxies.clone(),
+        socket: listen.socket.clone(),
+        ..Listen::default()
+    };
+    by_address.into_values().map(settings).collect()
+}
+
+/// Settings of a challenge port that no app listens on. A balancer that sends PROXY headers to the HTTPS port of an app
+/// may send them here as well, so they are accepted from it, and not required.
+fn without_app(fleet: &Fleet, port: u16) -> Listen {
+    let behind_balancers =
+        listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);
+    let trusted: BTreeSet<_> =
+        behind_balancers.flat_map(|listen| listen.trusted_proxies.iter().copied()).collect();
+    Listen {
+        port,
+        protocol: Protocol::Http,
+        proxy_protocol: if trusted.is_empty() { ProxyMode::Off } else { ProxyMode::Accept },
+        trusted_proxies: trusted.into_iter().collect(),
+        ..Listen::default()
+    }
+}
+
+/// Whether an app has the TCP port on this node. One that waits for a certificate has no ports yet.
+fn is_taken(fleet: &Fleet, node: NodeId, port: u16) -> bool {
+    let mut assignments = fleet.assignments.get(&node).into_iter().flatten();
+    assignments.any(|(key, assignment)| match assignment.desired {
+        Desired::Prepare | Desired::Serve => {
+            assignment.ports.contains(&port)
+                && fleet.generations.get(key).is_some_and(|generation| {
+                    let mut ports = generation.spec.listen.iter().zip(&assignment.ports);
+                    ports.any(|(listen, real)| *real == port && listen.protocol != Protocol::Udp)
+                        && wanted::missing(fleet, &generation.spec).is_none()
+                })
+        }
+        Desired::Drain | Desired::Remove => false,
+    })
+}
+
+/// Returns the allowed challenge types in the order in which they are tried. Balancers forward only the ports of apps,
+/// so behind one a type comes last if no app listens on its port.
+pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind> {
+    let mut kinds = settings.challenges.clone();
+    let names_balancer = |listen: &Listen| uses_acme(listen) && !listen.trusted_proxies.is_empty();
+    if !fleet.balancers.is_empty() || listeners(fleet).any(names_balancer) {
+        let is_forwarded = |port| listeners(fleet).any(|listen| is_on(listen, port));
+        kinds.sort_by_cached_key(|kind| port_of(settings, *kind).is_some_and(|port| !is_forwarded(port)));
+    }
+    kinds
+}
+
+/// Returns the apps that wait for the certificate of `host` and do not serve `port` yet. Balancers have to start
+/// forwarding that port to them before the CA can validate.
+pub(super) fn apps_to_route(fleet: &Fleet, host: &str, port: u16) -> Vec<AppName> {
+    if fleet.certificate_for(host).is_some() {
+        return Vec::new();
+    }
+    let has_port = |spec: &AppSpec| spec.listen.iter().any(|listen| is_on(listen, port));
+    let waiting = fleet.apps.iter().filter(|(name, app)| {
+        let serving = || fleet.generations.get(&((*name).clone(), app.serving?));
+        !app.deleted
+            && has_port(&app.spec)
+            && wanted::needs(&app.spec).any(|(needed, _)| needed == host)
+            && !serving().is_some_and(|serving| has_port(&serving.spec))
+    });
+    waiting.map(|(name, _)| name.clone()).collect()
+}
+
+/// Whether balancers can be expected to forward challenges for a waiting app. `is_ready_at` returns whether the named
+/// balancer was observed to have a ready server on the challenge port.
+pub(super) fn is_routed(
+    fleet: &Fleet,
+    app: &AppName,
+    now: Timestamp,
+    is_ready_at: impl Fn(&str) -> bool,
+) -> bool {
+    let Some(wanted) = fleet.apps.get(app).map(|app| app.wanted) else { return true };
+    let assignments = fleet.assignments.keys().filter_map(|node| fleet.assignment(*node, app, wanted));
+    let Some(open_for) = assignments.map(|assignment| now.since(assignment.since)).max() else {
+        return false;
+    };
+    let mut driven = fleet.balancers.iter().filter(|(_, balancer)| {
+        crate::balancer::is_driven(&balancer.kind)
+            && (balancer.apps.is_empty() || balancer.apps.contains(app))
+    });
+    open_for >= BALANCER_TIMEOUT
+        || open_for >= HEALTH_CHECK_DELAY && driven.all(|(name, _)| is_ready_at(name))
+}
+
+/// Returns the port of the nodes on which challenges of this type arrive; `None` if they do not come to the nodes.
+pub(super) fn port_of(settings: &Acme, kind: ChallengeKind) -> Option<u16> {
+    match kind {
+        ChallengeKind::Http => Some(settings.http_port),
+        ChallengeKind::Tls => Some(settings.tls_port),
+        ChallengeKind::Dns => None,
+    }
+}
+
+/// Whether the app lacks a certificate that the CA may validate by connecting. Wildcards are validated in the DNS.
+fn awaits_challenge(fleet: &Fleet, spec: &AppSpec) -> bool {
+    wanted::needs(spec).any(|(host, origin)| {
+        origin == Origin::Ordered && !host.starts_with("*.") && fleet.certificate_for(&host).is_none()
+    })
+}
+
+fn listeners(fleet: &Fleet) -> impl Iterator<Item = &Listen> {
+    fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| &app.spec.listen)
+}
+
+fn uses_acme(listen: &Listen) -> bool {
+    listen.tls.as_ref().is_some_and(|tls| tls.acme)
+}
+
+fn is_on(listen: &Listen, port: u16) -> bool {
+    listen.port == port && listen.protocol != Protocol::Udp
+}
