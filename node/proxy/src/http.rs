@@ -4,15 +4,7 @@
 //! and answers them, and an idle connection holds no buffer. The generation is chosen for each request, so old
 //! connections see new routes without being closed.
 
-use std::{
-    future::poll_fn,
-    net::SocketAddr,
-    os::fd::AsFd,
-    pin::Pin,
-    rc::Rc,
-    task::{Poll, ready},
-    time::Duration,
-};
+use std::{future::poll_fn, net::SocketAddr, os::fd::AsFd, pin::Pin, rc::Rc, task::Poll};
 
 use bytes::Bytes;
 use socket2::SockRef;
@@ -35,6 +27,7 @@ pub(crate) mod connection;
 pub(crate) mod deadline;
 pub(crate) mod h2;
 pub(crate) mod h3;
+mod linger;
 pub(crate) mod parking;
 pub(crate) mod presence;
 mod streams;
@@ -80,13 +73,6 @@ mod differential;
 use connection::{Client, Close, Connection, Tunnel};
 use forward::Parts;
 use headers::Seen;
-
-/// How long a client may pause while the proxy reads what it still sends behind the last answer. Without this reading,
-/// the unread bytes would cause a reset that destroys the answer (RFC 9112 §9.6). Many clients send the whole of a body
-/// before they look at the answer that refuses it.
-const LINGER: Duration = Duration::from_secs(2);
-/// How long the proxy reads behind the last answer in all, however busily the client sends.
-const LINGER_MAX: Duration = Duration::from_secs(30);
 
 /// Serves one accepted connection to its end.
 pub(crate) fn serve<C: Client>(
@@ -193,11 +179,16 @@ const OVER_LIMIT: &[u8] =
 async fn end<C: Client>(connection: &mut Connection<C>, close: Close) -> End {
     match close {
         Close::Done | Close::Tunnel(_) | Close::Http2 | Close::Park => {
-            goodbye(connection).await;
+            let Connection { io, worker, deadline, .. } = connection;
+            linger::close_at_once(io, worker, &deadline.timer).await;
             End::Done
         }
         Close::Idle => {
-            goodbye(connection).await;
+            let Connection { io, held, worker, deadline, .. } = connection;
+            match io.undelivered() {
+                0 => linger::close_at_once(io, worker, &deadline.timer).await,
+                _ => linger::close(io, held, worker, &deadline.timer).await,
+            }
             End::Idle
         }
         Close::Politely => finish(connection).await,
@@ -220,43 +211,10 @@ async fn end<C: Client>(connection: &mut Connection<C>, close: Close) -> End {
     }
 }
 
-/// Ends the TLS session, if there is one, with a closing message.
-async fn goodbye<C: Client>(connection: &mut Connection<C>) {
-    if !connection.io.says_goodbye() {
-        return;
-    }
-    let Connection { io, worker, deadline, .. } = connection;
-    let said = poll_fn(|cx| Pin::new(&mut *io).poll_shutdown(cx));
-    // The client may be gone, or slow to take the message: either way the connection ends now.
-    let _unheard = worker.clock.within(&deadline.timer, worker.clock.after(LINGER), said).await;
-}
-
-/// Closes a connection so that the last answer can arrive: ends the sending side first, then reads until the client
-/// closes too, for at most [`LINGER_MAX`].
+/// Closes a connection so that the last response can arrive although the client may still send.
 async fn finish<C: Client>(connection: &mut Connection<C>) -> End {
     let Connection { io, held, worker, deadline, .. } = connection;
-    let latest = worker.clock.after(LINGER_MAX);
-    let mut is_shut = false;
-    let drained = poll_fn(|cx| {
-        if !is_shut {
-            match ready!(Pin::new(&mut *io).poll_shutdown(cx)) {
-                Ok(()) => is_shut = true,
-                Err(_) => return Poll::Ready(()),
-            }
-        }
-        // Bytes that the client still sends are thrown away until it closes as well.
-        loop {
-            held.consume(held.bytes().len());
-            match ready!(held.poll_fill(cx, &worker.buffers, io)) {
-                Ok(n) if n > 0 => {
-                    worker.clock.set(&deadline.timer, latest.min(worker.clock.after(LINGER)));
-                }
-                _ => return Poll::Ready(()),
-            }
-        }
-    });
-    // A client that goes on sending for longer than this gets the reset.
-    let _expired = worker.clock.within(&deadline.timer, worker.clock.after(LINGER), drained).await;
+    linger::close(io, held, worker, &deadline.timer).await;
     End::Done
 }
 

@@ -59,6 +59,7 @@ pub(crate) mod relay;
 pub(crate) mod socket;
 pub(crate) mod stream;
 
+use delivery::SendQueues;
 use direct::forget_readiness;
 use pipe::Pipe;
 use stream::Stream;
@@ -392,6 +393,7 @@ async fn carry(
     let mut client_broke = pin!(client.ready(Interest::ERROR));
     let mut upstream_broke = pin!(upstream.ready(Interest::ERROR));
     let mut ending = Ending::default();
+    let mut queues = SendQueues::default();
     let end = poll_fn(|cx| {
         let before = up.moved + down.moved;
         let one = up.poll(cx, worker, client, upstream, down.progress);
@@ -413,10 +415,17 @@ async fn carry(
                 has_begun = true;
                 cells.begun.one();
             }
+            queues = SendQueues::default();
             idle_at = worker.clock.after(idle);
             worker.clock.set(timer, idle_at.min(late_at));
         }
         let expired = ready!(worker.clock.poll_expired(timer, cx));
+        if expired == Expired::Deadline
+            && worker.clock.now() >= idle_at
+            && queues.are_draining([client, upstream].map(delivery::undelivered))
+        {
+            idle_at = worker.clock.after(idle);
+        }
         if expired == Expired::Deadline && worker.clock.now() < idle_at {
             late_at = NEVER;
             late.iter().for_each(|late| late.set(upstream));
@@ -432,6 +441,11 @@ async fn carry(
     match end {
         End::Reset => delivery::complete(worker, timer, upstream).await,
         End::Broken => delivery::complete(worker, timer, client).await,
+        // The kernel would deliver the rest by itself, but the process must not exit before that.
+        End::Done if worker.is_stopping() => {
+            delivery::complete(worker, timer, client).await;
+            delivery::complete(worker, timer, upstream).await;
+        }
         End::Done | End::Idle | End::Cut | End::NoTarget => {}
     }
     if end != End::Done {

@@ -74,6 +74,10 @@ pub(crate) trait Client: Medium {
     fn reset(&mut self);
     /// Waits until the client has received everything that was sent, so that a reset no longer destroys any of it.
     fn delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()>;
+    /// Returns the number of bytes that wait in a socket of its own for the client's acknowledgement.
+    fn undelivered(&self) -> u32 {
+        0
+    }
     /// The bare byte stream, for another protocol. `None` where no other protocol can follow.
     fn into_stream(self) -> Option<Stream>;
     /// The socket of a connection without TLS, which the runtime does not watch any more.
@@ -104,6 +108,10 @@ impl Client for Socket {
         }
     }
 
+    fn undelivered(&self) -> u32 {
+        self.known().map_or(0, delivery::undelivered)
+    }
+
     fn into_stream(self) -> Option<Stream> {
         self.into_known().ok().map(Stream::Plain)
     }
@@ -120,6 +128,10 @@ impl Client for Stream {
 
     fn delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()> {
         delivery::complete_stream(worker, timer, self)
+    }
+
+    fn undelivered(&self) -> u32 {
+        delivery::undelivered(self.tcp())
     }
 
     fn into_stream(self) -> Option<Stream> {
@@ -139,7 +151,7 @@ pub(crate) enum Close {
     Done,
     /// Send this answer, then close as with [`Close::Politely`].
     Answer(Bytes),
-    /// Close at once: the connection was idle for too long, and nothing is in flight.
+    /// The connection was idle for too long. Close at once, unless the last response is still on its way.
     Idle,
     /// Do not close: the connection is idle and goes on without a task, see `parking`.
     Park,

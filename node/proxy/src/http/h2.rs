@@ -25,7 +25,8 @@ use super::{
     head::Malformed,
     headers::Seen,
     held::Held,
-    streams::{Life, Open, Streams, conclude},
+    linger::{self, Linger},
+    streams::{GOODBYE as GOAWAY_WAIT, Life, Open, Streams, conclude},
 };
 use crate::{
     port::At,
@@ -49,11 +50,14 @@ pub(crate) mod stream;
 use frame::{Fault, Frame, PREFACE};
 use meter::{Breach, Counted, Meter};
 use mux::{Mux, Peer};
-use receive::{Begun, Event, GOODBYE, Receiver};
+use receive::{Begun, Event, GOODBYE, LAST_PING, Receiver};
 use stream::StreamIo;
 
 /// How long the client may take from accept until its preface has come.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A connection that has sent more bytes than this closes only after the client has acknowledged a last PING. Less fits
+/// into the initial window (RFC 9113 §6.9.2), and is on its way at once.
+const UNCONFIRMED_BYTES_MAX: u64 = 65_535;
 
 /// Serves one HTTP/2 connection to its end. `begun`: bytes that were read of it already.
 pub(crate) async fn serve(
@@ -75,11 +79,19 @@ pub(crate) async fn serve(
         mux: Rc::new(RefCell::new(Mux::new(Peer::Client, limits, Rc::clone(&worker.queues)))),
         leaving: Leaving::No,
         ending: None,
+        is_graceful: true,
+        linger: None,
         life: Life::new(Rc::clone(&worker), at, seen, Rc::clone(&streams)),
     };
     let until = worker.clock.after(HANDSHAKE_TIMEOUT);
     match worker.clock.within(&streams.timer, until, poll_fn(|cx| session.poll_preface(cx))).await {
-        Ok(Ok(())) => poll_fn(|cx| session.poll(cx)).await,
+        Ok(Ok(())) => match poll_fn(|cx| session.poll(cx)).await {
+            Close::Now(end) => end,
+            Close::Lingering(end) => {
+                Box::pin(linger::close(&mut session.io, &mut session.held, &worker, &streams.timer)).await;
+                end
+            }
+        },
         Ok(Err(_)) => End::Reset,
         Err(expired) => {
             worker.limits.header_timeout.one();
@@ -100,7 +112,18 @@ struct Session {
     leaving: Leaving,
     /// How the connection ends once everything is sent. Nothing more is read then.
     ending: Option<End>,
+    /// False after a connection error. Nothing is waited for then but a moment for the GOAWAY.
+    is_graceful: bool,
+    /// Progress of the last responses, once the connection is ending and their requests are done.
+    linger: Option<Linger>,
     life: Life,
+}
+
+/// How the socket of a finished connection is closed.
+enum Close {
+    Now(End),
+    /// All frames were written, but the client may still send some.
+    Lingering(End),
 }
 
 /// What the two sides have said about the end of the connection.
@@ -111,6 +134,10 @@ enum Leaving {
     Told,
     /// No more streams are begun. The connection ends with the last one, in this way.
     Last(End),
+    /// All streams have ended, and the connection ends when the client acknowledges [`LAST_PING`]. An acknowledgement of
+    /// TCP is not enough: it may come from a load balancer, which drops what it has buffered when a WINDOW_UPDATE of the
+    /// client meets a closed socket.
+    Confirming(End),
 }
 
 /// Ends the streams with their connection.
@@ -137,16 +164,19 @@ impl Session {
     }
 
     /// Serves streams until there are no more.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Close> {
         self.mux.borrow_mut().begin_turn(cx);
         loop {
             let (read, flushed) = (self.poll_read(cx), self.poll_flush(cx));
             if matches!(read, Poll::Ready(Err(_))) || matches!(flushed, Poll::Ready(Err(_))) {
-                return Poll::Ready(End::Reset);
+                return Poll::Ready(Close::Now(self.end_after_io_error()));
             }
             if let Some(end) = self.ending {
+                if flushed.is_ready() && self.is_graceful {
+                    return Poll::Ready(Close::Lingering(end));
+                }
                 if flushed.is_ready() && Pin::new(&mut self.io).poll_shutdown(cx).is_ready() {
-                    return Poll::Ready(end);
+                    return Poll::Ready(Close::Now(end));
                 }
             } else if self.life.must_leave() {
                 self.leave();
@@ -154,26 +184,71 @@ impl Session {
             } else if let Leaving::Last(end) = self.leaving
                 && !self.mux.borrow().has_streams()
             {
-                self.end(end, Reason::NO_ERROR);
+                self.after_last_stream(end);
                 continue;
             } else if read.is_ready() && !self.mux.borrow().is_stuck() {
                 // The client listens again, so it is listened to.
                 continue;
             }
-            self.life.watch_idle();
+            if self.life.watch_idle() {
+                self.linger = None;
+            }
             match self.life.worker.clock.poll_expired(&self.life.streams.timer, cx) {
                 Poll::Pending => {
                     self.mux.borrow_mut().end_turn(flushed.is_pending());
                     return Poll::Pending;
                 }
-                Poll::Ready(Expired::Cut) => return Poll::Ready(End::Cut),
-                Poll::Ready(Expired::Deadline) if self.life.is_leaving => return Poll::Ready(End::Idle),
+                Poll::Ready(Expired::Cut) => return Poll::Ready(Close::Now(End::Cut)),
+                Poll::Ready(Expired::Deadline) if self.life.is_leaving => {
+                    if !self.is_graceful || !self.keep_lingering() {
+                        return Poll::Ready(Close::Now(End::Idle));
+                    }
+                }
                 Poll::Ready(Expired::Deadline) => {
                     self.life.worker.limits.keep_alive_idle.one();
                     self.leave();
                 }
             }
         }
+    }
+
+    /// Returns how a connection has ended whose socket failed. A client that has its last response may close without
+    /// reading the frames behind it, which resets the connection and is no error.
+    fn end_after_io_error(&self) -> End {
+        match self.leaving {
+            Leaving::Confirming(end) => end,
+            Leaving::No | Leaving::Told | Leaving::Last(_) => End::Reset,
+        }
+    }
+
+    /// Ends the connection after its last stream, or first waits for the client to read what was sent.
+    fn after_last_stream(&mut self, end: End) {
+        if self.bytes_sent() <= UNCONFIRMED_BYTES_MAX {
+            return self.end(end, Reason::NO_ERROR);
+        }
+        let mut mux = self.mux.borrow_mut();
+        mux.put_end(Reason::NO_ERROR);
+        mux.put_ping(LAST_PING);
+        self.leaving = Leaving::Confirming(end);
+        self.life.leave();
+    }
+
+    /// Sets the next deadline of an ending connection if its client may still be reading. Returns false if it is not.
+    fn keep_lingering(&mut self) -> bool {
+        let read_time = linger::read_time(self.bytes_sent());
+        let queued = self.mux.borrow().unsent().len() as u64 + u64::from(self.io.undelivered());
+        let Life { worker, streams, .. } = &self.life;
+        let now = worker.clock.now();
+        // The first deadline comes when the connection has been without a request for that long.
+        let linger = self.linger.get_or_insert_with(|| Linger::started_before(now, GOAWAY_WAIT));
+        worker.clock.set(&streams.timer, worker.clock.after(linger::CHECK));
+        !linger.is_over(now, queued, read_time.min(linger::read_time_max(worker)))
+    }
+
+    /// Returns the number of bytes that were written or wait to be.
+    fn bytes_sent(&self) -> u64 {
+        let mux = self.mux.borrow();
+        mux.written() + mux.unsent().len() as u64
     }
 
     /// Reads frames as long as there are any. Ready if no more are wanted now.
@@ -193,7 +268,7 @@ impl Session {
 
     /// Reads once, and returns how many bytes came.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let Session { begun, io, held, meter, mux, life, .. } = self;
+        let Session { begun, io, held, meter, mux, linger, life, .. } = self;
         let Life { worker, streams, .. } = life;
         let n = if begun.is_empty() {
             ready!(held.poll_fill(cx, &worker.buffers, io))?
@@ -202,6 +277,9 @@ impl Session {
             begun.advance(n);
             n
         };
+        if let Some(linger) = linger {
+            linger.received(worker.clock.now());
+        }
         meter.earn(Counted::Resets, streams.well_ended.take());
         meter.earn(Counted::Pings, mux.borrow_mut().take_pings());
         let bytes = held.bytes();
@@ -253,7 +331,13 @@ impl Session {
                     mux.borrow_mut().put_end(Reason::NO_ERROR);
                     self.leaving = Leaving::Last(End::Done);
                 }
+                Ok(Event::ReadAll) => {
+                    if let Leaving::Confirming(end) = self.leaving {
+                        self.end(end, Reason::NO_ERROR);
+                    }
+                }
                 Ok(Event::Heard) => {}
+                Ok(Event::Leaves(_)) if matches!(self.leaving, Leaving::Confirming(_)) => {}
                 Ok(Event::Leaves(reason)) => {
                     let end = if reason == Reason::NO_ERROR { End::Done } else { End::Reset };
                     self.leaving = Leaving::Last(end);
@@ -305,6 +389,7 @@ impl Session {
         mux.put_end(reason);
         mux.end();
         self.ending = Some(end);
+        self.is_graceful = reason == Reason::NO_ERROR;
         self.life.leave();
     }
 }

@@ -20,6 +20,7 @@ use super::{
     forward::{Then, exchange},
     head::{Head, Malformed},
     headers::Seen,
+    linger::ReadEstimate,
     streams::{Life, Open, Streams, conclude},
 };
 use crate::{
@@ -57,7 +58,16 @@ pub(crate) async fn serve(worker: Rc<Worker>, at: At, timer: Timer, seen: Seen, 
     let streams = Rc::new(Streams::new(timer));
     let limits = worker.shared.early.http2;
     let cancelled = Rc::new(Cancelled::default());
-    Session { quic, limits, cancelled, next: 0, life: Life::new(worker, at, seen, streams) }.run().await
+    Session {
+        quic,
+        limits,
+        cancelled,
+        unread: Rc::default(),
+        next: 0,
+        life: Life::new(worker, at, seen, streams),
+    }
+    .run()
+    .await
 }
 
 /// One HTTP/3 connection of a client.
@@ -65,6 +75,7 @@ struct Session {
     quic: Quic,
     limits: Http2Limits,
     cancelled: Rc<Cancelled>,
+    unread: Rc<ReadEstimate>,
     /// The number behind that of the last request.
     next: u64,
     life: Life,
@@ -115,7 +126,10 @@ impl Session {
                     is_last = true;
                     go_away(&mut control, self.next);
                     let Life { worker, streams, .. } = &self.life;
-                    worker.clock.set(&streams.timer, worker.clock.after(LAST_CALL));
+                    // Clients discard what they have acknowledged and not read when the connection closes, so one that
+                    // may still be reading gets time to close first (RFC 9114 §5.2).
+                    let wait = self.unread.time_left(worker).max(LAST_CALL);
+                    worker.clock.set(&streams.timer, worker.clock.after(wait));
                 }
                 Event::Expired(expired) => {
                     self.quic.close(code::NO_ERROR, b"");
@@ -180,6 +194,7 @@ impl Session {
         let ending = Ending {
             quic: self.quic.clone(),
             cancelled: Rc::clone(&self.cancelled),
+            unread: Rc::clone(&self.unread),
             max: self.limits.resets,
             open: Open::new(streams),
         };
@@ -218,6 +233,7 @@ impl Cancelled {
 struct Ending {
     quic: Quic,
     cancelled: Rc<Cancelled>,
+    unread: Rc<ReadEstimate>,
     /// How many requests the client may cancel.
     max: u32,
     open: Open,
@@ -255,6 +271,9 @@ fn answer(mut connection: Connection<StreamIo>, ending: Ending) -> impl Future<O
         ending.note(&worker, number, is_answered);
         if is_answered && !io.is_over() {
             Box::pin(io.finish(&worker, &deadline.timer)).await;
+        }
+        if is_answered {
+            ending.unread.add(&worker, io.bytes_sent());
         }
         held.give_back(&worker.buffers);
         ending.open.0.keep(deadline);

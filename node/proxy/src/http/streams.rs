@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long an idle connection stays open after the client was told that it ends.
-const GOODBYE: Duration = Duration::from_secs(2);
+pub(super) const GOODBYE: Duration = Duration::from_secs(2);
 /// How old a request must be, in milliseconds, for the client to give it up without suspicion. This cannot be used for
 /// a flood, because the number of requests at once is limited. A request is surely recognised as old after twice that
 /// time.
@@ -136,11 +136,12 @@ impl Life {
         (self.is_leaving, self.is_idle) = (true, false);
     }
 
-    /// Keeps the deadline of the connection, which runs only while there is no open stream.
-    pub(super) fn watch_idle(&mut self) {
+    /// Keeps the deadline of the connection, which runs only while there is no open stream. Returns whether the
+    /// deadline was set again.
+    pub(super) fn watch_idle(&mut self) -> bool {
         let is_idle = self.streams.open.get() == 0;
         if is_idle == self.is_idle && is_idle {
-            return;
+            return false;
         }
         self.is_idle = is_idle;
         let clock = &self.worker.clock;
@@ -154,6 +155,7 @@ impl Life {
             }
         };
         clock.set(&self.streams.timer, until);
+        true
     }
 }
 

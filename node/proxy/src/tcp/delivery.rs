@@ -1,7 +1,8 @@
-//! Makes a reset arrive after the bytes that were sent before it.
+//! Finds out whether written data has reached the peer, so that closing a socket does not discard it.
 //!
 //! Closing a socket with a reset discards the data that the kernel has not delivered yet. If one side of a session
-//! breaks off, the other side should still get everything that was sent until then, and the reset after that.
+//! breaks off, the other side should still get everything that was sent until then, and the reset after that. The same
+//! data is lost when a process exits and its network goes with it, as in a container.
 
 use std::{future::poll_fn, pin::Pin, time::Duration};
 
@@ -13,21 +14,39 @@ use crate::{
 };
 
 /// How long the other side may accept nothing at all before it gets the reset anyway.
-const STANDSTILL: Duration = Duration::from_secs(30);
+pub(crate) const STANDSTILL: Duration = Duration::from_secs(30);
 /// Shortest and longest pause between two checks; it doubles each time. The kernel does not tell when everything has
 /// arrived.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Returns the number of written bytes that the peer has yet to acknowledge.
+pub(crate) fn undelivered(to: &TcpStream) -> u32 {
+    let left = kernel::undelivered(to);
+    // A connection that was reset has no peer any more. A Unix socket has no address, and loses nothing when it is closed.
+    if left == 0 || to.peer_addr().is_err() { 0 } else { left }
+}
+
+/// The send queues of a session at its last idle timeout. A session that moves no bytes is not idle while a slow peer
+/// still reads what the kernel has queued for it.
+#[derive(Default)]
+pub(crate) struct SendQueues(u32);
+
+impl SendQueues {
+    /// Takes a sample of the queued bytes. Returns whether there are some, and not as many as in the last sample.
+    pub(crate) fn are_draining(&mut self, queued: [u32; 2]) -> bool {
+        let queued = queued[0].saturating_add(queued[1]);
+        std::mem::replace(&mut self.0, queued) != queued && queued > 0
+    }
+}
 
 /// Waits until everything that was written has arrived, as long as any of it does.
 pub(crate) async fn complete(worker: &Worker, timer: &Timer, to: &TcpStream) {
     let (mut least, mut pause) = (u32::MAX, PAUSE_MIN);
     let mut until = worker.clock.after(STANDSTILL);
     loop {
-        let left = kernel::undelivered(to);
-        // A connection that was reset has no peer any more. A socket file has no address, and loses nothing when it is
-        // closed.
-        if left == 0 || to.peer_addr().is_err() {
+        let left = undelivered(to);
+        if left == 0 {
             return;
         }
         if left < least {

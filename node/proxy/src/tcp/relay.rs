@@ -18,8 +18,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::{
     metrics::{AppCells, Count},
     serving::session::{End, reset_on_close},
-    tcp::{self, Broke, Carried, Ending, Progress, Streams, delivery, stream::Stream},
-    worker::{Worker, clock::Timer},
+    tcp::{
+        self, Broke, Carried, Ending, Progress, Streams,
+        delivery::{self, SendQueues},
+        stream::Stream,
+    },
+    worker::{
+        Worker,
+        clock::{Expired, Timer},
+    },
 };
 
 /// Number of reads of one direction before other tasks get their turn: 1 MiB of full buffers.
@@ -48,6 +55,10 @@ pub(crate) async fn join(
 pub(crate) trait Far: AsyncRead + AsyncWrite + Unpin {
     /// Waits until everything that was written has arrived.
     async fn delivered(&mut self, worker: &Worker, timer: &Timer);
+    /// Returns the number of bytes that wait in a socket of its own for the peer's acknowledgement.
+    fn undelivered(&self) -> u32 {
+        0
+    }
     /// Makes the end look like a break.
     fn reset(&self);
 }
@@ -55,6 +66,10 @@ pub(crate) trait Far: AsyncRead + AsyncWrite + Unpin {
 impl Far for Stream {
     async fn delivered(&mut self, worker: &Worker, timer: &Timer) {
         delivery::complete_stream(worker, timer, self).await;
+    }
+
+    fn undelivered(&self) -> u32 {
+        delivery::undelivered(self.tcp())
     }
 
     fn reset(&self) {
@@ -81,6 +96,7 @@ pub(crate) async fn relay<U: Far>(
     // Many clients end their direction without the closing message of TLS, and go on reading.
     up.may_end_silently = true;
     let mut ending = Ending::default();
+    let mut queues = SendQueues::default();
     worker.clock.set(timer, worker.clock.after(idle));
     let end = poll_fn(|cx| {
         let before = up.moved + down.moved;
@@ -94,9 +110,16 @@ pub(crate) async fn relay<U: Far>(
                 has_begun = true;
                 cells.begun.one();
             }
+            queues = SendQueues::default();
             worker.clock.set(timer, worker.clock.after(idle));
         }
-        worker.clock.poll_expired(timer, cx).map(End::from)
+        let expired = ready!(worker.clock.poll_expired(timer, cx));
+        if expired == Expired::Deadline && queues.are_draining([client.undelivered(), upstream.undelivered()])
+        {
+            worker.clock.set(timer, worker.clock.after(idle));
+            return worker.clock.poll_expired(timer, cx).map(End::from);
+        }
+        Poll::Ready(End::from(expired))
     })
     .await;
     up.free(worker);
@@ -105,6 +128,11 @@ pub(crate) async fn relay<U: Far>(
     match end {
         End::Reset => upstream.delivered(worker, timer).await,
         End::Broken => delivery::complete_stream(worker, timer, &mut client).await,
+        // The kernel would deliver the rest by itself, but the process must not exit before that.
+        End::Done if worker.is_stopping() => {
+            client.delivered(worker, timer).await;
+            upstream.delivered(worker, timer).await;
+        }
         End::Done | End::Idle | End::Cut | End::NoTarget => {}
     }
     if end != End::Done {

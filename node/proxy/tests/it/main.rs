@@ -35,6 +35,8 @@ mod http;
 mod in_front;
 mod layers;
 mod limits;
+#[cfg(target_os = "linux")]
+mod linger;
 mod log;
 mod machine_names;
 mod metrics;

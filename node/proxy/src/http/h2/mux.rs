@@ -288,6 +288,10 @@ impl Mux {
         self.put(GOAWAY, 0, 0, payload.as_flattened());
     }
 
+    pub(super) fn put_ping(&mut self, payload: [u8; 8]) {
+        self.put(PING, 0, 0, &payload);
+    }
+
     pub(super) fn put_pong(&mut self, payload: &[u8]) {
         self.put(PING, ACK, 0, payload);
     }

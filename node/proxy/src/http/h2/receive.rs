@@ -18,6 +18,8 @@ use crate::{
 
 /// The PING by which this side finds out that the client has heard that the connection ends.
 pub(super) const GOODBYE: [u8; 8] = *b"flotilla";
+/// The PING that follows the last response. Its acknowledgement proves that the client has read all of it.
+pub(super) const LAST_PING: [u8; 8] = *b"finished";
 /// How many empty frames of data a client may send, beside one for each that is not empty.
 const EMPTY_MAX: u32 = 100;
 
@@ -36,6 +38,8 @@ pub(super) enum Event {
     Refused,
     /// The client has heard that the connection ends.
     Heard,
+    /// The client has acknowledged [`LAST_PING`].
+    ReadAll,
     /// The client will begin no more requests.
     Leaves(Reason),
 }
@@ -67,6 +71,7 @@ impl Receiver {
             Said::List(list) => return self.list(&list, mux, spares),
             Said::Reset(_) => mux.given_up(frame.number),
             Said::Pong if frame.payload == GOODBYE => return Ok(Event::Heard),
+            Said::Pong if frame.payload == LAST_PING => return Ok(Event::ReadAll),
             Said::Goodbye { reason, .. } => return Ok(Event::Leaves(reason)),
             Said::Nothing | Said::Pong => {}
         }

@@ -229,6 +229,11 @@ impl StreamIo {
         has_heard_all && self.output.stage == Writing::Done && self.output.bytes <= SMALL_BYTES
     }
 
+    /// Returns the number of bytes of the response body that were written.
+    pub(super) fn bytes_sent(&self) -> u64 {
+        self.output.bytes
+    }
+
     /// Waits until what is left of the response was sent and, if it is large, until the client has it. An idle
     /// connection may be closed, and that would take away what is still under way. Also waits for the end of a request
     /// that has come whole, because a client that is told to stop there may take that for a failure.

@@ -1,0 +1,172 @@
+//! Closes client connections without losing the end of the last response (RFC 9112 §9.6).
+//!
+//! A socket that is closed while its client still sends is reset, and the reset discards everything that the client has
+//! not read. Clients do send then: the rest of a refused upload, a pipelined request, or a WINDOW_UPDATE for each piece
+//! of a download. So a connection lingers: it discards its input until the client closes too, and for as long as the
+//! client makes progress. It stays counted meanwhile, which makes a shutdown wait for it.
+
+use std::{
+    cell::Cell,
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use super::{connection::Client, held::Held};
+use crate::{
+    tcp::delivery::STANDSTILL,
+    worker::{
+        Worker,
+        clock::{Expired, Timer, millis},
+    },
+};
+
+/// How often the send queue of a lingering connection is checked. The kernel has no event for an empty one.
+pub(super) const CHECK: Duration = Duration::from_millis(500);
+/// How long a client that has received everything may be silent before its connection is closed.
+const QUIET: Duration = Duration::from_secs(2);
+/// How long a client that has received everything may continue to send.
+const SENDING_MAX: Duration = Duration::from_secs(30);
+/// Rate at which a slow client is assumed to read acknowledged data, from its own buffers or those of a load balancer.
+const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
+/// Longest time that a client gets to read acknowledged data.
+const READ_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Decides when a closing connection has lingered long enough. Times are milliseconds of the worker's clock.
+pub(super) struct Linger {
+    /// The smallest send queue so far, in bytes; `None` before the first check.
+    queued_min: Option<u64>,
+    /// When the send queue last became smaller.
+    progress_at: u64,
+    received_at: u64,
+}
+
+impl Linger {
+    pub(super) fn started_before(now: u64, elapsed: Duration) -> Linger {
+        let start = now.saturating_sub(millis(elapsed));
+        Linger { queued_min: None, progress_at: start, received_at: start }
+    }
+
+    /// Records that the client has sent something.
+    pub(super) fn received(&mut self, now: u64) {
+        self.received_at = now;
+    }
+
+    /// Whether the connection may be closed. `queued`: bytes that the client has not acknowledged. `read_time`: how long
+    /// it may take to read the others.
+    pub(super) fn is_over(&mut self, now: u64, queued: u64, read_time: Duration) -> bool {
+        // Only a new minimum is progress, so a client cannot extend the wait by provoking more output.
+        let before = self.queued_min.unwrap_or(queued);
+        if queued < before {
+            self.progress_at = now;
+        }
+        let queued = *self.queued_min.insert(queued.min(before));
+        if queued > 0 {
+            return now >= self.progress_at + millis(STANDSTILL);
+        }
+        let quiet_until = self.progress_at.max(self.received_at) + millis(QUIET);
+        now >= quiet_until.min(self.progress_at + millis(SENDING_MAX)) + millis(read_time)
+    }
+}
+
+/// Returns how long a slow client takes to read this many bytes.
+pub(super) fn read_time(bytes: u64) -> Duration {
+    Duration::from_millis(bytes / SLOW_READ_BYTES_PER_MILLI)
+}
+
+/// Returns the longest wait for a client that shows no sign of reading. During a shutdown it is no longer than for any
+/// other idle connection.
+pub(super) fn read_time_max(worker: &Worker) -> Duration {
+    worker.idle_while_stopping().map_or(READ_TIME_MAX, |idle| idle.min(READ_TIME_MAX))
+}
+
+/// The time at which a slow client has read all responses of its connection, where the protocol cannot confirm that.
+#[derive(Default)]
+pub(super) struct ReadEstimate(Cell<u64>);
+
+impl ReadEstimate {
+    /// Adds a response that has just ended.
+    pub(super) fn add(&self, worker: &Worker, bytes: u64) {
+        let now = worker.clock.now();
+        let done_at = self.0.get().max(now) + bytes / SLOW_READ_BYTES_PER_MILLI;
+        self.0.set(done_at.min(now + millis(READ_TIME_MAX)));
+    }
+
+    pub(super) fn time_left(&self, worker: &Worker) -> Duration {
+        Duration::from_millis(self.0.get().saturating_sub(worker.clock.now())).min(read_time_max(worker))
+    }
+}
+
+/// Ends the sending side, then discards input until the client closes too, or [`Linger`] gives up.
+pub(super) async fn close<C: Client>(io: &mut C, held: &mut Held, worker: &Worker, timer: &Timer) {
+    let mut linger = start(worker, timer);
+    let (mut is_shut, mut is_eof) = (false, false);
+    let is_closed = poll_fn(|cx| {
+        if !is_shut && let Poll::Ready(result) = Pin::new(&mut *io).poll_shutdown(cx) {
+            if result.is_err() {
+                return Poll::Ready(false);
+            }
+            is_shut = true;
+        }
+        while !is_eof {
+            held.consume(held.bytes().len());
+            match held.poll_fill(cx, &worker.buffers, io) {
+                Poll::Ready(Ok(1..)) => linger.received(worker.clock.now()),
+                Poll::Ready(Ok(0) | Err(_)) => is_eof = true,
+                Poll::Pending => break,
+            }
+        }
+        if is_shut && is_eof {
+            return Poll::Ready(true);
+        }
+        poll_over(&mut linger, io, worker, timer, cx).map(|()| false)
+    });
+    if is_closed.await {
+        deliver_before_exit(io, worker, timer).await;
+    }
+}
+
+/// Closes a connection whose client sends nothing more. Only TLS has to wait, for room for its last records and its
+/// close_notify.
+pub(super) async fn close_at_once<C: Client>(io: &mut C, worker: &Worker, timer: &Timer) {
+    if io.says_goodbye() {
+        let mut linger = start(worker, timer);
+        let is_shut = poll_fn(|cx| match Pin::new(&mut *io).poll_shutdown(cx) {
+            Poll::Ready(result) => Poll::Ready(result.is_ok()),
+            Poll::Pending => poll_over(&mut linger, io, worker, timer, cx).map(|()| false),
+        });
+        if !is_shut.await {
+            return;
+        }
+    }
+    deliver_before_exit(io, worker, timer).await;
+}
+
+fn start(worker: &Worker, timer: &Timer) -> Linger {
+    worker.clock.set(timer, worker.clock.after(CHECK));
+    Linger::started_before(worker.clock.now(), Duration::ZERO)
+}
+
+/// Ready once the connection has lingered long enough, or is cut.
+fn poll_over(
+    linger: &mut Linger,
+    io: &impl Client,
+    worker: &Worker,
+    timer: &Timer,
+    cx: &Context<'_>,
+) -> Poll<()> {
+    while ready!(worker.clock.poll_expired(timer, cx)) == Expired::Deadline
+        && !linger.is_over(worker.clock.now(), io.undelivered().into(), Duration::ZERO)
+    {
+        worker.clock.set(timer, worker.clock.after(CHECK));
+    }
+    Poll::Ready(())
+}
+
+/// The kernel delivers the rest of a closed socket by itself, but in a container the network ends with the process.
+async fn deliver_before_exit<C: Client>(io: &mut C, worker: &Worker, timer: &Timer) {
+    if worker.is_stopping() {
+        Box::pin(io.delivered(worker, timer)).await;
+    }
+}

@@ -1,0 +1,242 @@
+//! A download arrives whole when its connection closes gracefully, although the client reads slowly or pauses.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use flotilla_proxy::{AppConfig, config::Protocol};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpSocket, TcpStream},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    frames::*,
+    h3::{Client, request, serving_http3, whole},
+    secure::{Authority, tls_over},
+    support::*,
+};
+
+/// Size of a download. It fits into the send buffer of the proxy, so it has long been written when the client reads it.
+const SIZE: usize = 1 << 20;
+const BYTES_PER_SECOND: u64 = 400_000;
+/// A pause of a client that is longer than any wait for a client that has received everything.
+const PAUSE: Duration = Duration::from_secs(3);
+const DRAIN: Duration = Duration::from_secs(60);
+
+fn response_of(bytes: usize) -> Vec<u8> {
+    [format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n").into_bytes(), vec![b'x'; bytes]].concat()
+}
+
+async fn download() -> Origin {
+    Origin::once(response_of(SIZE), After::Close).await
+}
+
+fn with_send_buffer((mut app, listen): (AppConfig, SocketAddr), bytes: usize) -> (AppConfig, SocketAddr) {
+    app.ports[0].socket.send_buffer = bytes;
+    (app, listen)
+}
+
+/// Connects with a small receive buffer, so that unread data stays with the sender as on a slow link.
+async fn connect_slowly(address: SocketAddr) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(16 << 10).unwrap();
+    socket.connect(address).await.unwrap()
+}
+
+async fn pace(bytes: usize) {
+    sleep(Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_SECOND)).await;
+}
+
+/// Reads to the end of the stream, which must be a clean one, and returns the number of bytes of the download.
+async fn read_slowly(stream: &mut (impl AsyncRead + Unpin)) -> usize {
+    let (mut buffer, mut received) = (vec![0; 16 << 10], Vec::new());
+    loop {
+        let n = timeout(PATIENCE, stream.read(&mut buffer)).await.expect("data in time").unwrap();
+        if n == 0 {
+            return received.iter().rev().take_while(|byte| **byte == b'x').count();
+        }
+        received.extend_from_slice(&buffer[..n]);
+        pace(n).await;
+    }
+}
+
+/// A balancer like nginx: it buffers without limit, and closes both sockets once the proxy has closed.
+async fn buffering_balancer(proxy: SocketAddr) -> Origin {
+    Origin::new(move |client| {
+        Box::pin(async move {
+            socket2::SockRef::from(&client).set_send_buffer_size(4 * SIZE).unwrap();
+            let (mut from_client, mut to_client) = client.into_split();
+            let (mut from_proxy, mut to_proxy) = connect(proxy).await.into_split();
+            let (sender, mut buffered) = tokio::sync::mpsc::unbounded_channel::<Arc<[u8]>>();
+            let receive = async move {
+                let mut buffer = vec![0; 64 << 10];
+                while let Ok(n @ 1..) = from_proxy.read(&mut buffer).await {
+                    let _closed = sender.send(buffer[..n].into());
+                }
+            };
+            let forward = async {
+                while let Some(bytes) = buffered.recv().await {
+                    let _closed = to_client.write_all(&bytes).await;
+                }
+            };
+            // The session ends with whichever side ends first.
+            tokio::select! {
+                _ = async { tokio::join!(receive, forward) } => {}
+                _ = tokio::io::copy(&mut from_client, &mut to_proxy) => {}
+            }
+        })
+    })
+    .await
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Cause {
+    Shutdown,
+    ShutdownBehindBalancer,
+    ClientGoaway,
+    IdleTimeout,
+}
+
+async fn check_http2(cause: Cause) {
+    let origin = download().await;
+    let proxy = proxy();
+    let (mut app, listen) = with_send_buffer(app(Protocol::Http, &[origin.address]), 4 * SIZE);
+    if cause == Cause::IdleTimeout {
+        app.timeouts.idle = Duration::from_millis(500);
+    }
+    serve(&proxy, &app).await;
+    let balancer = buffering_balancer(listen).await;
+    let address = if cause == Cause::ShutdownBehindBalancer { balancer.address } else { listen };
+    let mut client = Raw(connect_slowly(address).await);
+    let more =
+        |stream, bytes: usize| frame(WINDOW_UPDATE, 0, stream, &u32::try_from(bytes).unwrap().to_be_bytes());
+    let get = frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_list("/", &[]));
+    client.send(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &get, &more(0, SIZE), &more(1, SIZE)].concat()).await;
+    let (mut received, mut shutdown) = (0, JoinSet::new());
+    while let Some((kind, flags, _, payload)) = client.frame().await {
+        match kind {
+            SETTINGS if flags & ACK == 0 => client.send(&frame(SETTINGS, ACK, 0, &[])).await,
+            PING => client.send(&frame(PING, ACK, 0, &payload)).await,
+            DATA if !payload.is_empty() => {
+                if received == 0 {
+                    match cause {
+                        Cause::Shutdown | Cause::ShutdownBehindBalancer => {
+                            drop(shutdown.spawn(proxy.clone().shutdown(DRAIN)))
+                        }
+                        Cause::ClientGoaway => client.send(&frame(GOAWAY, 0, 0, &[0; 8])).await,
+                        Cause::IdleTimeout => {}
+                    }
+                    sleep(PAUSE).await;
+                }
+                received += payload.len();
+                client.send(&[more(0, payload.len()), more(1, payload.len())].concat()).await;
+                pace(payload.len()).await;
+            }
+            _ => {}
+        }
+    }
+    assert_eq!(received, SIZE, "{cause:?}");
+    drop(client);
+    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+}
+
+#[tokio::test]
+async fn an_http2_download_survives_every_graceful_close() {
+    let causes = [Cause::Shutdown, Cause::ShutdownBehindBalancer, Cause::ClientGoaway, Cause::IdleTimeout];
+    causes.map(check_http2).into_iter().collect::<JoinSet<_>>().join_all().await;
+}
+
+#[tokio::test]
+async fn an_http3_download_that_was_acknowledged_is_read_before_the_connection_closes() {
+    let origin = download().await;
+    let (proxy, listen, authority) = serving_http3(&origin).await;
+    let client = Client::new(&authority, listen).await;
+    let mut stream = client.begin(request("GET", "/")).await.unwrap();
+    stream.finish().await.unwrap();
+    eventually("the response has arrived", || client.quic.stats().udp_rx.bytes >= SIZE as u64).await;
+    let mut shutdown = JoinSet::new();
+    shutdown.spawn(proxy.shutdown(DRAIN));
+    sleep(PAUSE).await;
+    assert_eq!(client.quic.close_reason(), None);
+    assert_eq!(whole(&mut stream).await.unwrap().1.len(), SIZE);
+    client.quic.close(0x100_u32.into(), b"");
+    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+}
+
+/// A client requests a download in HTTP/1.1, which begins during a shutdown, and pauses. Then it sends `late`.
+async fn check_shutdown_waits(protocol: Protocol, headers: &'static str, late: &'static str) {
+    let (release, released) = tokio::sync::watch::channel(false);
+    let origin = Origin::new(move |mut stream| {
+        let mut released = released.clone();
+        Box::pin(async move {
+            head(&mut stream).await.unwrap();
+            released.wait_for(|is_released| *is_released).await.unwrap();
+            send(&mut stream, response_of(SIZE)).await;
+        })
+    })
+    .await;
+    let proxy = proxy();
+    let (app, listen) = with_send_buffer(app(protocol, &[origin.address]), 4 * SIZE);
+    serve(&proxy, &app).await;
+    let mut client = connect_slowly(listen).await;
+    send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{headers}\r\n")).await;
+    if protocol == Protocol::Tcp {
+        client.shutdown().await.unwrap();
+    }
+    eventually("the request is forwarded", || origin.accepted() == 1).await;
+    let mut shutdown = JoinSet::new();
+    shutdown.spawn(proxy.clone().shutdown(DRAIN));
+    eventually("the shutdown has begun", || !proxy.is_listening(listen.port())).await;
+    release.send_replace(true);
+    sleep(PAUSE).await;
+    assert!(shutdown.try_join_next().is_none(), "{protocol:?} {headers}: exited with data undelivered");
+    send(&mut client, late).await;
+    assert_eq!(read_slowly(&mut client).await, SIZE, "{protocol:?} {headers}");
+    drop(client);
+    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_until_http1_and_tcp_clients_have_their_data() {
+    tokio::join!(
+        check_shutdown_waits(Protocol::Http, "", "GET /pipelined HTTP/1.1\r\nhost: a\r\n\r\n"),
+        check_shutdown_waits(Protocol::Http, "connection: close\r\n", ""),
+        check_shutdown_waits(Protocol::Tcp, "", ""),
+    );
+}
+
+#[tokio::test]
+async fn a_tls_client_that_pauses_gets_the_records_that_were_held_back() {
+    // The response is larger than the buffers of the sockets and ends in the buffer of the TLS session.
+    const SMALL: usize = 80 << 10;
+    let origin = Origin::once(response_of(SMALL), After::Close).await;
+    let authority = Authority::new();
+    authority.issue("web", &["web.test"]);
+    let proxy = proxy();
+    let (mut app, listen) = with_send_buffer(app(Protocol::Http, &[origin.address]), 4 << 10);
+    app.ports[0].tls = Some(authority.tls(&["web"]));
+    serve(&proxy, &app).await;
+    let connector = authority.client().connector();
+    let mut client = tls_over(&connector, connect_slowly(listen).await, "web.test").await.unwrap();
+    client.write_all(b"GET / HTTP/1.1\r\nhost: web.test\r\nconnection: close\r\n\r\n").await.unwrap();
+    sleep(PAUSE).await;
+    assert_eq!(read_slowly(&mut client).await, SMALL);
+}
+
+#[tokio::test]
+async fn a_tcp_session_is_not_idle_while_its_client_reads_what_is_queued() {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            stream.write_all(&vec![b'x'; SIZE]).await.unwrap();
+            stream.shutdown().await.unwrap();
+            hold(stream).await;
+        })
+    })
+    .await;
+    let proxy = proxy();
+    let (mut app, listen) = with_send_buffer(app(Protocol::Tcp, &[origin.address]), 4 * SIZE);
+    app.timeouts.tcp_idle = Duration::from_secs(1);
+    serve(&proxy, &app).await;
+    assert_eq!(read_slowly(&mut connect_slowly(listen).await).await, SIZE);
+}
