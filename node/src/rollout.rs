@@ -17,6 +17,7 @@ mod attention;
 mod autoscale;
 pub(crate) mod change;
 pub(crate) mod observed;
+pub(crate) mod pace;
 pub(crate) mod placement;
 pub(crate) mod plan;
 mod presence;
@@ -328,7 +329,9 @@ fn is_urgent(transition: &Transition) -> bool {
         | Transition::RollBack { .. }
         | Transition::RolledBack { .. }
         | Transition::Pause { .. }
-        | Transition::Place { .. }
+        | Transition::PlaceStable { .. }
+| Transition::JoinRollout { .. }
+| Transition::Place { .. }
         | Transition::Note { .. }
         | Transition::ChoosePorts { .. }
         | Transition::AdvanceDrain { .. }
@@ -381,6 +384,8 @@ fn log(transition: &Transition) {
         Transition::Advance { .. }
         | Transition::Assign { .. }
         | Transition::Forget { .. }
-        | Transition::Place { .. } => debug!(?transition, "transition"),
+        | Transition::PlaceStable { .. }
+| Transition::JoinRollout { .. }
+| Transition::Place { .. } => debug!(?transition, "transition"),
     }
 }

@@ -210,6 +210,10 @@ pub enum Transition {
     Forget { node: NodeId, app: AppName, generation: GenerationId },
     /// Places the serving generation on one more node, or again on a node that is giving it up.
     Place { app: AppName, generation: GenerationId, node: NodeId },
+    /// Like `Place`, while a rollout is unfinished. `generation` is the stable one, from which the rollout started.
+    PlaceStable { app: AppName, generation: GenerationId, node: NodeId },
+    /// Adds a node to the unfinished rollout to `generation`. The node prepares it, and shifts in its turn.
+    JoinRollout { app: AppName, generation: GenerationId, node: NodeId },
     /// Records something that a node reported as an event, and changes nothing else.
     Note { app: AppName, node: NodeId, message: String },
     /// Chooses new ports for entries of `listen` that leave the choice to the cluster, where processes outside the
@@ -235,6 +239,8 @@ impl Transition {
             | Self::Assign { app, .. }
             | Self::Forget { app, .. }
             | Self::Place { app, .. }
+            | Self::PlaceStable { app, .. }
+            | Self::JoinRollout { app, .. }
             | Self::ChoosePorts { app, .. }
             | Self::Note { app, .. }
             | Self::Scale { app, .. } => Some(app),

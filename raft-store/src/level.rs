@@ -13,7 +13,7 @@
 
 use std::fmt;
 
-use flotilla_spec::{AppSpec, HeaderEdits, Protocol};
+use flotilla_spec::{AppSpec, HeaderEdits, MaxParallel, Protocol};
 use serde_json::Value;
 
 use crate::{Availability, Change, Fleet, Member, Transition, fleet::targets_of};
@@ -132,6 +132,16 @@ impl Fleet {
         if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what }) }
     }
 
+    /// Rewrites a spec into the form that every member stores identically, where that has the same effect.
+    ///
+    /// Before 0.3, `max_parallel = 1` was the default and was omitted. The default is still one node at a time while
+    /// such members remain.
+    pub fn normalize_for_members(&self, spec: &mut AppSpec) {
+        if spec.rollout.parallelism() == MaxParallel::Nodes(1) && self.level() < Level::V0_3 {
+            spec.rollout.max_parallel = MaxParallel::Auto.into();
+        }
+    }
+
     /// Raises the fleet's schema version to that of a change: from now on only nodes that know the change can have
     /// the fleet.
     pub(crate) fn contains(&mut self, change: &Change) {
@@ -165,8 +175,11 @@ fn of_change(change: &Change) -> Option<News> {
         Change::SetBallot { .. } => {
             Some(News { since: Level::V0_2, what: "votes that people decide about".to_owned() })
         }
-        Change::RestoreApps { .. } => {
-            Some(News { since: Level::V0_2, what: "versions that come back from a backup".to_owned() })
+        Change::RestoreApps { apps } => {
+            let past = apps.iter().flat_map(|app| &app.past).map(|entry| entry.spec.as_ref());
+            let specs = apps.iter().map(|app| &app.apply.spec).chain(past);
+            let own = News { since: Level::V0_2, what: "versions that come back from a backup".to_owned() };
+            specs.filter_map(of_spec).chain([own]).max_by_key(|news| news.since)
         }
         Change::SetTarget { .. } => {
             Some(News { since: Level::V0_2, what: "targets that are set by hand".to_owned() })
@@ -175,7 +188,11 @@ fn of_change(change: &Change) -> Option<News> {
             Some(News { since: Level::V0_2, what: "events of those who bring specs".to_owned() })
         }
         Change::Coordinate { transition, .. } => of_transition(transition),
-        Change::FoundCluster { .. } | Change::AdmitMember { .. } | Change::Trust(_) | Change::By { .. } => {
+        Change::By { change, .. } => {
+            let own = News { since: Level::V0_2, what: "closed clusters".to_owned() };
+            of_change(change).into_iter().chain([own]).max_by_key(|news| news.since)
+        }
+        Change::FoundCluster { .. } | Change::AdmitMember { .. } | Change::Trust(_) => {
             Some(News { since: Level::V0_2, what: "closed clusters".to_owned() })
         }
         Change::Module { .. } => Some(News { since: Level::V0_2, what: "filters".to_owned() }),
@@ -199,6 +216,9 @@ fn of_change(change: &Change) -> Option<News> {
 
 fn of_transition(transition: &Transition) -> Option<News> {
     match transition {
+        Transition::PlaceStable { .. } | Transition::JoinRollout { .. } => {
+            Some(News { since: Level::V0_3, what: "nodes that join during a rollout".to_owned() })
+        }
         Transition::Advance { .. }
         | Transition::Complete { .. }
         | Transition::RollBack { .. }
@@ -215,8 +235,23 @@ fn of_transition(transition: &Transition) -> Option<News> {
     }
 }
 
-/// The newest field of a spec. The canonical form leaves out default values, so a field that is there was set.
+/// The newest part of a spec.
 fn of_spec(spec: &AppSpec) -> Option<News> {
+    of_fields(spec).into_iter().chain(of_values(spec)).max_by_key(|news| news.since)
+}
+
+/// The newest value of a field that older versions have, too. Newer levels are checked first.
+fn of_values(spec: &AppSpec) -> Option<News> {
+    match spec.rollout.parallelism() {
+        MaxParallel::Percent(_) => {
+            return Some(News { since: Level::V0_3, what: "a percentage in `rollout.max_parallel`".to_owned() });
+        }
+        // Older versions omit this value from the canonical form, so they would compute another digest.
+        MaxParallel::Nodes(1) => {
+            return Some(News { since: Level::V0_3, what: "an explicit `rollout.max_parallel = 1`".to_owned() });
+        }
+        MaxParallel::Auto | MaxParallel::Nodes(_) => {}
+    }
     if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
         return Some(News { since: Level::V0_2, what: "UDP ports".to_owned() });
     }
@@ -228,9 +263,12 @@ fn of_spec(spec: &AppSpec) -> Option<News> {
     }) {
         return Some(News { since: Level::V0_2, what: format!("`{fact}` in a header field") });
     }
-    if let Some(source) = targets_of(spec).find_map(|(_, target)| target.source()) {
-        return Some(News { since: Level::V0_2, what: format!("targets of `{source}:`") });
-    }
+    let source = targets_of(spec).find_map(|(_, target)| target.source())?;
+    Some(News { since: Level::V0_2, what: format!("targets of `{source}:`") })
+}
+
+/// The newest field of a spec. The canonical form leaves out default values, so a field that is there was set.
+fn of_fields(spec: &AppSpec) -> Option<News> {
     let json = spec.to_json();
     let text = String::from_utf8_lossy(&json);
     let is_named = |path: &str| {
@@ -350,6 +388,37 @@ mod tests {
         log.check(&Change::AddMember { member: member("n9", "0.2.0") }, "");
         let read = crate::codec::decode_fleet(&crate::codec::encode_fleet(&log.0)).unwrap();
         assert_eq!(read, log.0, "a snapshot remembers it");
+    }
+
+    #[test]
+    fn new_values_of_max_parallel_wait_for_all_members() {
+        let spec = |value: &str| {
+            let text = format!(
+                "[[app]]\nname = \"dns\"\nlisten = [\"udp:53\"]\ntargets = [\"a:53\"]\nrollout.max_parallel = {value}"
+            );
+            parse(&text, Format::Toml).unwrap().remove(0)
+        };
+        let change = |spec| {
+            let apps = vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }];
+            Change::By { who: "admin".to_owned(), change: Box::new(Change::ApplyApps { apps }) }
+        };
+        let (mixed, mut upgraded) = (Log::new(&["0.3.0", "0.2.0"]), Log::new(&["0.3.0"]));
+        mixed.check(&change(spec("2")), "");
+        mixed.check(
+            &change(spec("\"25%\"")),
+            "n2 runs 0.2.0, which does not know a percentage in `rollout.max_parallel`: upgrade it first",
+        );
+        let mut one = spec("1");
+        assert!(mixed.0.check_known(&change(one.clone())).is_err());
+        upgraded.0.normalize_for_members(&mut one);
+        assert_eq!(one, spec("1"));
+        mixed.0.normalize_for_members(&mut one);
+        assert_eq!(one, spec("\"auto\""));
+        mixed.check(&change(one), "");
+
+        upgraded.write(change(spec("\"25%\"")));
+        let old = Change::AddMember { member: member("n9", "0.2.0") };
+        assert!(upgraded.0.check_known(&old).is_err());
     }
 
     #[test]

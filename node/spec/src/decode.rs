@@ -192,12 +192,10 @@ impl<'de> At<'de> {
         let (Value::Text(text) | Value::Plain(text)) = &self.node.value else {
             return self.deserialize_any(visitor);
         };
-        let number = match text.parse::<u64>() {
-            Ok(number) if is_padded(text) => Err(Misfit::custom(format!(
-                "`{text}` begins with a zero, which makes it another number for some: write {number}"
-            ))),
-            Ok(number) => visitor.visit_u64(number),
-            Err(_) => return self.deserialize_any(visitor),
+        let number = match whole_number(text) {
+            Some(Ok(number)) => visitor.visit_u64(number),
+            Some(Err(message)) => Err(Misfit::custom(message)),
+            None => return self.deserialize_any(visitor),
         };
         number.map_err(|misfit| misfit.at(&self.node.span))
     }
@@ -552,4 +550,13 @@ pub(crate) fn one_of(words: &[&str]) -> String {
 
 pub(crate) fn quoted(words: &[&str]) -> String {
     words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
+}
+
+/// Parses a whole number that was written as text; `None` if the text is something else. A leading zero is an error.
+pub(crate) fn whole_number(text: &str) -> Option<Result<u64, String>> {
+    let number = text.parse().ok()?;
+    Some(match is_padded(text) {
+        true => Err(format!("`{text}` begins with a zero, which makes it another number for some: write {number}")),
+        false => Ok(number),
+    })
 }

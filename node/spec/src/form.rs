@@ -42,6 +42,7 @@ macro_rules! table {
     (@value $field:ident) => { $field };
     (@value $field:ident StatusesText) => { &StatusesText($field) };
     (@value $field:ident OneOrMany) => { &OneOrMany($field) };
+    (@value $field:ident MaxParallel) => { &MaxParallel::from(*$field) };
     (@value $field:ident $wrap:ident) => { &$wrap(*$field) };
 }
 
@@ -57,6 +58,7 @@ macro_rules! always_a_table {
 
 mod listen;
 mod log;
+mod rollout;
 mod route;
 
 /// Reads a type for which numbers are text as well, as in `certificate: 2027`. Only the reader of this crate makes that
@@ -228,7 +230,7 @@ table!(Autoscale {
     cooldown: Self::default_cooldown(),
 });
 table!(Rollout {
-    ; strategy, max_parallel, canary, steps, min_healthy: DurationText, min_healthy_targets,
+    ; strategy, max_parallel: MaxParallel, canary, steps, min_healthy: DurationText, min_healthy_targets,
     healthy_deadline: DurationText, progress_deadline: DurationText, drain: DurationText, auto_promote,
     auto_rollback, abort_on
 } _this => Self::default());

@@ -46,9 +46,7 @@ pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged
         },
         warnings: new.map(|app| flotilla_spec::warnings(&app.spec)).unwrap_or_default(),
         rollout: match changed.outcome {
-            Outcome::Created | Outcome::Changed => {
-                new.map(|app| strategy_to_text(&app.spec.rollout)).unwrap_or_default()
-            }
+            Outcome::Created | Outcome::Changed => strategy_to_text(after, &changed.app, changed.generation),
             Outcome::Unchanged | Outcome::Deleted => String::new(),
         },
     }

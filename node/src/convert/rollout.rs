@@ -4,8 +4,8 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutState, Steer, Step};
 use flotilla_spec::{AppName, RolloutStrategy};
 
-use super::{Malformed, app::matches, app::readiness_to_text, hex};
-use crate::{reports::Reports, rollout::plan::Waiting};
+use super::{Malformed, app::matches, app::readiness_to_text, count, hex};
+use crate::{reports::Reports, rollout::{pace, plan::Waiting}};
 
 /// `waiting` is that of a plan, so it is in the order of the apps.
 pub(crate) fn rollout_to_pb(
@@ -44,11 +44,7 @@ pub(crate) fn rollout_to_pb(
         from_version: rollout.from.and_then(version).unwrap_or(0),
         to_version: version(generation).unwrap_or(0),
         digest: fleet.generations.get(&key).map(|record| hex(&record.digest)).unwrap_or_default(),
-        strategy: fleet
-            .generations
-            .get(&key)
-            .map(|record| strategy_to_text(&record.spec.rollout))
-            .unwrap_or_default(),
+        strategy: strategy_to_text(fleet, app, generation),
     })
 }
 
@@ -86,14 +82,24 @@ pub(super) fn percent_of(fleet: &Fleet, node: NodeId, (app, generation): &(AppNa
     fleet.traffic(node, app).map_or(0, |traffic| traffic.share_of(*generation))
 }
 
-pub(super) fn strategy_to_text(rollout: &flotilla_spec::Rollout) -> String {
+/// Describes how the rollout to a generation proceeds; empty if there is no such generation.
+pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: GenerationId) -> String {
+    let Ok(record) = fleet.generation(app, generation) else { return String::new() };
+    if pace::is_rollback(fleet, app, generation) {
+        return "rollback, gated on readiness only".to_owned();
+    }
+    let rollout = &record.spec.rollout;
     let nodes = |count: u32| if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
+    let placed = fleet.rollouts.get(&(app.clone(), generation)).map_or(0, |rollout| rollout.steps.len());
+    let parallelism = pace::parallelism(fleet, rollout);
+    let wave = |done| nodes(count(pace::wave_size(parallelism, placed, done)));
     let who = match (rollout.strategy, rollout.canaries()) {
         (RolloutStrategy::BlueGreen, _) => "blue_green".to_owned(),
         (RolloutStrategy::AllAtOnce, _) => "all_at_once".to_owned(),
-        (RolloutStrategy::Rolling | RolloutStrategy::Canary, 0) => {
-            format!("rolling, {} at a time", nodes(rollout.max_parallel))
-        }
+        (RolloutStrategy::Rolling | RolloutStrategy::Canary, 0) => match (wave(0), wave(1)) {
+            (first, rest) if first == rest => format!("rolling, {rest} at a time"),
+            (first, rest) => format!("rolling, {first} first, then {rest} at a time"),
+        },
         (RolloutStrategy::Rolling | RolloutStrategy::Canary, count) => format!("canary on {}", nodes(count)),
     };
     let steps: Vec<String> = rollout.steps.iter().map(|percent| format!("{percent} %")).collect();

@@ -86,7 +86,9 @@ impl Ending {
             | Transition::RollBack { .. }
             | Transition::Assign { .. }
             | Transition::Forget { .. }
-            | Transition::Place { .. }
+            | Transition::PlaceStable { .. }
+| Transition::JoinRollout { .. }
+| Transition::Place { .. }
             | Transition::Note { .. }
             | Transition::ChoosePorts { .. }
             | Transition::AdvanceDrain { .. }

@@ -3,8 +3,8 @@
 //!
 //! The plan follows from the fleet alone, so a new leader goes on where the last one stopped, and a command whose
 //! fate is unknown needs no care: the next look at the fleet tells. A plan made twice is the same plan; applied
-//! twice, it is refused the second time. `progress` moves rollouts; `settle` does what comes after them: drains,
-//! removals, and nodes that came or went.
+//! twice, it is refused the second time. `progress` moves rollouts; `join` adds nodes to them; `settle` does what
+//! comes after them: drains, removals, and nodes that came or went.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -26,6 +26,7 @@ use super::{
 
 mod drain;
 mod gate;
+mod join;
 mod progress;
 mod settle;
 mod waiting;
@@ -149,9 +150,11 @@ impl Budget {
 fn plan_app(view: &View<'_>, budget: &mut Budget, plan: &mut Plan) {
     let newest = view.fleet.newest_rollout(view.name);
     let state = newest.map(|(_, rollout)| rollout.state);
+    let joins = newest.map(|(generation, rollout)| join::joins(view, generation, rollout)).unwrap_or_default();
+    joins.iter().for_each(|join| join.add_to(view, plan));
     if let Some((generation, rollout)) = newest {
         match rollout.state {
-            RolloutState::Progressing => progress::progress(view, generation, rollout, budget, plan),
+            RolloutState::Progressing => progress::progress(view, generation, rollout, &joins, budget, plan),
             RolloutState::RollingBack => progress::go_back(view, generation, rollout, plan),
             RolloutState::Paused
             | RolloutState::RolledBack
@@ -160,7 +163,7 @@ fn plan_app(view: &View<'_>, budget: &mut Budget, plan: &mut Plan) {
             | RolloutState::Superseded => {}
         }
     }
-    settle::retire(view, plan);
+    settle::retire(view, &joins, plan);
     settle::choose_other_ports(view, plan);
     if !view.app.deleted {
         settle::rearrange(view, state.is_none_or(RolloutState::is_finished), plan);

@@ -73,7 +73,8 @@ fn placed(
     let mut placing = Placing::new(replica, fleet);
     changes
         .into_iter()
-        .map(|(spec, if_version)| {
+        .map(|(mut spec, if_version)| {
+            fleet.normalize_for_members(&mut spec);
             let placed = placing.place(&spec)?;
             check_extensions(replica, fleet, &spec, &placed)?;
             Ok(ApplyApp { spec, if_version, placed })

@@ -18,7 +18,7 @@ use super::{
     logs, modules, nodes, survey, targets, traffic,
     watches::{self, Events, Exports},
 };
-use crate::{balancer::typed, convert, node::Shared, trust};
+use crate::{balancer::typed, convert, node::Shared, rollout::pace, trust};
 
 pub(super) struct Service {
     pub(super) shared: Shared,
@@ -132,7 +132,16 @@ impl fleet_server::Fleet for Service {
             Change::Rollback { app, to: Some(earlier.version), if_version: request.if_version, placed };
         match replica.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
-                Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),
+                Some(changed) => {
+                    // The earlier spec may be rolling out already, as an ordinary version that waits for a promotion.
+                    if earlier.version < known.version
+                        && let Some(promotion) = pace::expedite(&replica.fleet(), changed)
+                    {
+                        // A rejection means that the rollout has ended in the meantime.
+                        drop(replica.propose(None, promotion).await?);
+                    }
+                    Ok(Response::new(convert::app_changed_to_pb(changed)))
+                }
                 None => Err(Status::internal("an app was rolled back without an answer")),
             },
             Ok(Reply::Done | Reply::Member { .. }) => {

@@ -4,12 +4,13 @@ use flotilla_raft_store::{Fleet, GenerationState, NodeId, Promotion, RolloutStat
 use flotilla_spec::AppName;
 
 use super::hands::Hands;
+use crate::rollout::pace;
 
 /// What does waits for ever, and so does who waits for it.
 fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
     let Some((generation, rollout)) = fleet.newest_rollout(name) else { return false };
     let policy = &fleet.generations[&(name.clone(), generation)].spec.rollout;
-    let asks = !policy.auto_promote && rollout.promotion == Promotion::AsSpecified;
+    let asks = !policy.auto_promote && rollout.promotion == Promotion::AsSpecified && !pace::is_expedited(fleet, name, generation);
     let stands = match rollout.state {
         RolloutState::Progressing => asks,
         RolloutState::Paused => true,

@@ -112,6 +112,30 @@ impl Fleet {
         self.generations.range(range).map(|((_, generation), record)| (*generation, record))
     }
 
+    /// Whether the app's last apply failed: its generation was rolled back, aborted, or never became ready.
+    pub fn has_failed_apply(&self, app: &App) -> bool {
+        let wanted = self.generation(&app.spec.name, app.wanted);
+        !app.deleted && wanted.is_ok_and(|wanted| wanted.state == GenerationState::Failed)
+    }
+
+    /// The generation that describes the app now: the wanted one, or the serving one if the last apply failed.
+    pub fn current_generation(&self, app: &App) -> GenerationId {
+        app.serving.filter(|serving| *serving != app.wanted && self.has_failed_apply(app)).unwrap_or(app.wanted)
+    }
+
+    /// The spec of [`Fleet::current_generation`].
+    pub fn current_spec<'a>(&'a self, app: &'a App) -> &'a Arc<AppSpec> {
+        let current = self.generation(&app.spec.name, self.current_generation(app));
+        current.map_or(&app.spec, |current| &current.spec)
+    }
+
+    /// The specs that nodes may have to start: the wanted one, and the serving one if that is another.
+    pub fn specs_in_use<'a>(&'a self, app: &'a App) -> impl Iterator<Item = &'a Arc<AppSpec>> {
+        let serving = app.serving.filter(|serving| *serving != app.wanted);
+        let serving = serving.and_then(|serving| self.generation(&app.spec.name, serving).ok());
+        std::iter::once(&app.spec).chain(serving.map(|serving| &serving.spec))
+    }
+
     pub(super) fn apply_apps(&mut self, at: At, apps: &[ApplyApp]) -> Answer {
         let proposals = apps.iter().map(|app| {
             Proposal::new(Arc::new(app.spec.clone()), app.if_version, &app.placed, Cause::Applied)

@@ -11,7 +11,7 @@
 //!
 //! One thing goes back: a node that gives up the generation that the app serves, and shall have it again
 //! before its ports have closed, is asked to serve it anew. Nothing was lost until then, so there is nothing to
-//! wait for.
+//! wait for. Likewise, a node that left an unfinished rollout may join it again, and then prepares its generation.
 
 use std::sync::Arc;
 
@@ -187,17 +187,44 @@ impl Fleet {
         generation: GenerationId,
         node: NodeId,
     ) -> Result<(), Rejection> {
+        if self.is_rolling_out_from(app, generation)? {
+            return Err(stale("the app is rolling out"));
+        }
+        self.add_assignment(at, node, app, generation, Desired::Serve)
+    }
+
+    /// Like `place`, for the stable generation of an unfinished rollout.
+    pub(super) fn place_stable(
+        &mut self,
+        at: At,
+        app: &AppName,
+        generation: GenerationId,
+        node: NodeId,
+    ) -> Result<(), Rejection> {
+        if !self.is_rolling_out_from(app, generation)? {
+            return Err(stale("the rollout has finished"));
+        }
+        self.add_assignment(at, node, app, generation, Desired::Serve)
+    }
+
+    /// Whether the app has an unfinished rollout. Fails unless `generation` is the serving one.
+    fn is_rolling_out_from(&self, app: &AppName, generation: GenerationId) -> Result<bool, Rejection> {
         let record = self.apps.get(app).ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })?;
         if record.deleted || record.serving != Some(generation) {
             return Err(stale("the app does not serve that generation"));
         }
-        if self
-            .rollouts
-            .get(&(app.clone(), record.wanted))
-            .is_some_and(|rollout| !rollout.state.is_finished())
-        {
-            return Err(stale("the app is rolling out"));
-        }
+        Ok(self.newest_rollout(app).is_some_and(|(_, rollout)| !rollout.state.is_finished()))
+    }
+
+    /// Assigns an existing generation to one more node. A node that is still draining it keeps its ports.
+    pub(super) fn add_assignment(
+        &mut self,
+        at: At,
+        node: NodeId,
+        app: &AppName,
+        generation: GenerationId,
+        desired: Desired,
+    ) -> Result<(), Rejection> {
         let held = self.assignment(node, app, generation).map(|asked| (asked.desired, asked.ports.clone()));
         let ports = match held {
             Some((Desired::Prepare | Desired::Serve, _)) => {
@@ -208,7 +235,7 @@ impl Fleet {
         };
         let name = self.member(node)?.name.clone();
         self.record(at, Some(app), Some(node), format!("node {name} gets generation {generation}"));
-        self.give(at, node, app, generation, Desired::Serve, ports);
+        self.give(at, node, app, generation, desired, ports);
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_spec::AppName;
 
-use super::{At, Fleet, GenerationId, GenerationState, NodeId, Timestamp, assignment::stale};
+use super::{At, Desired, Fleet, GenerationId, GenerationState, NodeId, Timestamp, assignment::stale};
 use crate::Rejection;
 
 /// The way of an app from one generation to the next, node by node.
@@ -464,6 +464,29 @@ impl Fleet {
                 self.set_generation_state(app, other, GenerationState::Draining);
             }
         }
+    }
+
+    /// Adds a node to a rollout that is progressing, or paused on its way forward.
+    pub(super) fn join_rollout(
+        &mut self,
+        at: At,
+        app: &AppName,
+        generation: GenerationId,
+        node: NodeId,
+    ) -> Result<(), Rejection> {
+        if self.rollout_in(RolloutState::Paused, app, generation).is_err() {
+            self.rollout_in(RolloutState::Progressing, app, generation)?;
+        }
+        if self.generation(app, generation)?.state != GenerationState::Staged {
+            return Err(stale("the generation has been withdrawn"));
+        }
+        self.add_assignment(at, node, app, generation, Desired::Prepare)?;
+        if let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation)) {
+            Arc::make_mut(rollout).steps.insert(node, Step::Preparing { since: at.time });
+        }
+        // The rollout may have waited for a promotion for longer than its progress deadline.
+        self.touch(app, generation, at.time);
+        Ok(())
     }
 
     /// Takes a node out of a rollout, which does not wait for nodes that give the generation back.

@@ -199,7 +199,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
     let steps = vec((arbitrary_node(), arbitrary_step()), 0..4);
     let about =
         (arbitrary_app(), arbitrary_generation(), arbitrary_node(), ".{0,5}", arbitrary_desired(), steps);
-    (0..14_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
+    (0..16_u8, about).prop_map(|(kind, (app, generation, node, reason, desired, steps))| match kind {
         0 => Transition::Advance { app, generation, steps, why: reason },
         1 => Transition::Complete { app, generation },
         2 | 11 | 12 => Transition::RollBack { app, generation, reason },
@@ -208,6 +208,8 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
         5 => Transition::Assign { node, app, generation, desired },
         6 => Transition::Forget { node, app, generation },
         7 => Transition::Place { app, generation, node },
+        14 => Transition::PlaceStable { app, generation, node },
+        15 => Transition::JoinRollout { app, generation, node },
         8 => Transition::ChoosePorts { node, app, generation, taken: vec![20_000, 20_002] },
         9 => {
             let phases = [DrainPhase::Quiet, DrainPhase::Draining, DrainPhase::Empty, DrainPhase::Cut];
@@ -421,6 +423,12 @@ fn fit_transition(fleet: &Fleet, transition: &Transition, second: usize, third: 
         }
         (Transition::Place { node, .. }, _, Some((app, generation)), _) => {
             Transition::Place { app, generation, node }
+        }
+        (Transition::PlaceStable { node, .. }, _, Some((app, generation)), _) => {
+            Transition::PlaceStable { app, generation, node }
+        }
+        (Transition::JoinRollout { node, .. }, Some((app, generation)), _, _) => {
+            Transition::JoinRollout { app, generation, node }
         }
         (Transition::Assign { desired, .. }, _, _, Some((node, app, generation))) => {
             Transition::Assign { node, app, generation, desired }

@@ -54,6 +54,8 @@ fn every_command() -> Batch {
         Transition::Assign { node, app: app.clone(), generation, desired: Desired::Drain },
         Transition::Forget { node, app: app.clone(), generation },
         Transition::Place { app: app.clone(), generation, node },
+        Transition::PlaceStable { app: app.clone(), generation, node },
+        Transition::JoinRollout { app: app.clone(), generation, node },
         Transition::ChoosePorts { node, app: app.clone(), generation, taken: vec![20_000] },
         Transition::AdvanceDrain { node, phase: DrainPhase::Quiet, why: "confirmed".to_owned() },
         Transition::Scale { app: app.clone(), replicas: 3, short: 1, reason: "busy".to_owned() },

@@ -65,7 +65,13 @@ fn step(
         prop_assert_eq!(without_requests(first), without_requests(&before), "a refusal changed something");
     }
     let placed_again = match &command.change {
-        Change::Coordinate { transition: Transition::Place { node, app, generation }, .. } => {
+        Change::Coordinate {
+            transition:
+                Transition::Place { node, app, generation }
+                | Transition::PlaceStable { node, app, generation }
+                | Transition::JoinRollout { node, app, generation },
+            ..
+        } => {
             Some((*node, app.clone(), *generation))
         }
         _ => None,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::units;
 
@@ -11,7 +11,9 @@ use crate::units;
 #[serde(default, deny_unknown_fields)]
 pub struct Rollout {
     pub strategy: RolloutStrategy,
-    /// Number of nodes that shift at the same time.
+    /// How many nodes shift at the same time: a number of nodes, or another [`MaxParallel`] converted with `into()`.
+    /// [`Rollout::parallelism`] decodes it.
+    #[serde(deserialize_with = "max_parallel")]
     pub max_parallel: u32,
     /// Number of nodes that go through `steps` before all others; 0 = the default of the strategy.
     pub canary: u32,
@@ -42,11 +44,56 @@ pub struct Rollout {
     pub abort_on: AbortOn,
 }
 
+/// The value of `max_parallel`.
+///
+/// [`Rollout::max_parallel`] stores it in a `u32`: 0 is `Auto`, the highest 256 values are percentages, and all others
+/// are numbers of nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MaxParallel {
+    /// One node first, then a quarter of the app's nodes at a time.
+    #[default]
+    Auto,
+    Nodes(u32),
+    /// Percentage of the app's nodes, rounded down, but one node at least.
+    Percent(u8),
+}
+
+impl MaxParallel {
+    /// The encoding of `Percent(0)`.
+    pub(crate) const PERCENT_BASE: u32 = u32::MAX - 255;
+}
+
+impl From<u32> for MaxParallel {
+    fn from(encoded: u32) -> Self {
+        match encoded {
+            0 => Self::Auto,
+            1..Self::PERCENT_BASE => Self::Nodes(encoded),
+            Self::PERCENT_BASE.. => Self::Percent(encoded.to_le_bytes()[0]),
+        }
+    }
+}
+
+impl From<MaxParallel> for u32 {
+    fn from(value: MaxParallel) -> Self {
+        match value {
+            MaxParallel::Auto => 0,
+            // Zero nodes must fail validation, not turn into `Auto`.
+            MaxParallel::Nodes(0) => MaxParallel::PERCENT_BASE,
+            MaxParallel::Nodes(nodes) => nodes.min(MaxParallel::PERCENT_BASE - 1),
+            MaxParallel::Percent(percent) => MaxParallel::PERCENT_BASE + Self::from(percent),
+        }
+    }
+}
+
+fn max_parallel<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    MaxParallel::deserialize(deserializer).map(u32::from)
+}
+
 /// Order in which nodes shift to the new generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutStrategy {
-    /// Node by node, `max_parallel` at a time.
+    /// In waves, `max_parallel` at a time.
     #[default]
     Rolling,
     /// Like `rolling`, after a first node, or as many as `canary` says.
@@ -77,7 +124,7 @@ impl Default for Rollout {
     fn default() -> Self {
         Self {
             strategy: RolloutStrategy::Rolling,
-            max_parallel: 1,
+            max_parallel: MaxParallel::Auto.into(),
             canary: 0,
             steps: vec![100],
             min_healthy: Duration::from_secs(10),
@@ -99,6 +146,11 @@ impl Default for AbortOn {
 }
 
 impl Rollout {
+    /// Returns the decoded `max_parallel`.
+    pub fn parallelism(&self) -> MaxParallel {
+        self.max_parallel.into()
+    }
+
     /// Returns the number of nodes that shift before all others.
     pub fn canaries(&self) -> u32 {
         match self.strategy {

@@ -2,7 +2,7 @@
 
 use super::{MAX_DURATION, MIN_DURATION, findings::Findings};
 use crate::{
-    AbortOn, Rollout, RolloutStrategy,
+    AbortOn, MaxParallel, Rollout, RolloutStrategy,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE},
     units::duration_text,
 };
@@ -15,7 +15,7 @@ const MAX_REQUESTS: u32 = 1_000_000;
 pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Findings) {
     let Rollout {
         strategy: _,
-        max_parallel,
+        max_parallel: _,
         canary,
         steps: _,
         min_healthy,
@@ -27,7 +27,7 @@ pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Fi
         auto_rollback: _,
         abort_on: AbortOn { error_percent, p99, min_requests },
     } = rollout;
-    findings.number("rollout.max_parallel", *max_parallel, 1..=10_000);
+    max_parallel(rollout.parallelism(), findings);
     findings.number("rollout.canary", *canary, 0..=10_000);
     findings.duration_or_off("rollout.min_healthy", *min_healthy, MAX_DURATION);
     findings.duration("rollout.healthy_deadline", *healthy_deadline, MIN_DURATION..=MAX_DURATION);
@@ -56,6 +56,19 @@ pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Fi
     }
     steps(&rollout.steps, findings);
     strategy(rollout, findings);
+}
+
+fn max_parallel(value: MaxParallel, findings: &mut Findings) {
+    let path = "rollout.max_parallel";
+    match value {
+        MaxParallel::Auto | MaxParallel::Percent(1..=100) => {}
+        MaxParallel::Nodes(nodes) => findings.number(path, nodes, 1..=10_000),
+        // Zero nodes and zero percent have the same encoding.
+        MaxParallel::Percent(0) => findings.number(path, 0, 1..=10_000),
+        MaxParallel::Percent(percent) => {
+            findings.add(path, OUT_OF_RANGE, format!("`{path}` must be from 1% to 100%, not {percent}%"));
+        }
+    }
 }
 
 fn steps(steps: &[u8], findings: &mut Findings) {

@@ -11,11 +11,12 @@ use flotilla_spec::{AppName, RolloutStrategy};
 use super::{
     Asked, Budget, Plan, Presence, View, Why,
     gate::{self, Verdict},
+    join::Join,
     settle::exchangeable,
 };
 use crate::{
     certificates,
-    rollout::observed::{GenerationReport, ObservedNode, Readiness},
+    rollout::{observed::{GenerationReport, ObservedNode, Readiness}, pace},
 };
 
 /// Shortest time between two beginnings of a bake, so that a target that flaps costs the log little.
@@ -47,6 +48,8 @@ struct Forward<'a> {
     generation: GenerationId,
     record: &'a Generation,
     rollout: &'a Rollout,
+    /// See [`pace::is_expedited`].
+    is_expedited: bool,
 }
 
 /// An app that will serve a host which this app gives up, with its newest rollout.
@@ -61,11 +64,13 @@ pub(super) fn progress(
     view: &View<'_>,
     generation: GenerationId,
     rollout: &Rollout,
+    joins: &[Join],
     budget: &mut Budget,
     plan: &mut Plan,
 ) {
     let Ok(record) = view.fleet.generation(view.name, generation) else { return };
-    let forward = Forward { view, generation, record, rollout };
+    let is_expedited = pace::is_expedited(view.fleet, view.name, generation);
+    let forward = Forward { view, generation, record, rollout, is_expedited };
     let mut moves = Vec::new();
     let mut waits = Vec::new();
     let mut failures = Vec::new();
@@ -100,6 +105,8 @@ pub(super) fn progress(
     if !moves.is_empty() {
         let why = forward.why(&moves, saw);
         plan.commands.push(Transition::Advance { app: view.name.clone(), generation, steps: moves, why });
+    } else if joins.iter().any(Join::is_imminent) {
+        // Ending now would withdraw the stable generation from a node that has no other yet.
     } else if forward.is_complete() {
         plan.commands.push(Transition::Complete { app: view.name.clone(), generation });
     } else if rollout.steps.is_empty() {
@@ -251,8 +258,7 @@ impl Forward<'_> {
 
     /// Whether steps are baked and judged at all.
     fn bakes(&self) -> bool {
-        let vouched = self.rollout.promotion == Promotion::Full;
-        !vouched && self.rollout.from.is_some() && !self.record.spec.rollout.min_healthy.is_zero()
+        !self.is_expedited && self.rollout.from.is_some() && !self.record.spec.rollout.min_healthy.is_zero()
     }
 
     /// The next step of a node that bakes. A bake counts only as far as this leader has watched it: what nobody has
@@ -332,7 +338,7 @@ impl Forward<'_> {
     /// The shares that each node goes through.
     fn percents(&self) -> &[u8] {
         let policy = &self.record.spec.rollout;
-        let in_one_step = self.rollout.promotion == Promotion::Full
+        let in_one_step = self.is_expedited
             || self.rollout.from.is_none()
             || policy.strategy == RolloutStrategy::AllAtOnce;
         if in_one_step { &[100] } else { &policy.steps }
@@ -350,7 +356,7 @@ impl Forward<'_> {
     /// before the first if there is only one.
     fn waits_for_promotion(&self, percent: u8) -> bool {
         let asks = !self.record.spec.rollout.auto_promote && self.rollout.promotion == Promotion::AsSpecified;
-        asks && self.rollout.from.is_some() && percent == 100
+        asks && !self.is_expedited && self.rollout.from.is_some() && percent == 100
     }
 
     /// Records that nodes are ready if they have to wait for longer.
@@ -441,8 +447,7 @@ impl Forward<'_> {
     ) {
         let (policy, steps) = (&self.record.spec.rollout, &self.rollout.steps);
         let since = self.view.now;
-        let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
-        let canaries = count(policy.canaries()).min(steps.len());
+        let canaries = usize::try_from(policy.canaries()).unwrap_or(usize::MAX).min(steps.len());
         // A node that is done now makes room at once: both are one command.
         let finishes = |node: &NodeId| moves.iter().any(|(moving, to)| moving == node && *to == Step::Done);
         let done: BTreeSet<NodeId> = steps
@@ -452,13 +457,14 @@ impl Forward<'_> {
             .collect();
         let mut in_flight =
             steps.iter().filter(|(node, step)| self.in_flight(**node, step) && !done.contains(node)).count();
+        let wave = pace::wave_size(pace::parallelism(self.view.fleet, policy), steps.len(), done.len());
         let mut shifting = Vec::new();
         for &node in may_shift {
             let is_canary = done.len() < canaries;
             let (limit, percent) = match (is_canary, canaries) {
                 (true, _) => (canaries - done.len(), self.percents()[0]),
-                (false, 0) => (count(policy.max_parallel).max(1), self.percents()[0]),
-                (false, _) => (count(policy.max_parallel).max(1), 100),
+                (false, 0) => (wave, self.percents()[0]),
+                (false, _) => (wave, 100),
             };
             let why = if !is_canary && canaries > 0 && self.waits_for_promotion(percent) {
                 Why::Promotion
@@ -478,14 +484,13 @@ impl Forward<'_> {
 
     /// Whether a node counts as being in mid-shift, and so holds its place. A node that went down there may have been
     /// taken down by what it took, so the next one does not follow until it is back and has told how it went. A
-    /// rollout goes on without such a node if nothing served before, because then all nodes shift together, or if a
-    /// user promoted it in full and so vouches for the generation.
+    /// rollout goes on without such a node if nothing served before, because then all nodes shift together, or if it
+    /// is expedited, because then an operator has vouched for the generation.
     fn in_flight(&self, node: NodeId, step: &Step) -> bool {
-        let vouched = self.rollout.promotion == Promotion::Full;
         match step {
             Step::Shifting { .. } | Step::Monitoring { .. } => match self.view.presence(node) {
                 Presence::Live(_) | Presence::Unknown => true,
-                Presence::Down => self.rollout.from.is_some() && !vouched,
+                Presence::Down => self.rollout.from.is_some() && !self.is_expedited,
             },
             Step::Preparing { .. } | Step::Ready | Step::Done | Step::Failed { .. } => false,
         }
@@ -537,7 +542,12 @@ impl Forward<'_> {
         });
         // While a certificate was waited for, nothing could be done here.
         let certified = certificates::since(self.view.fleet, &self.record.spec);
-        let lasted = self.view.now.since(self.rollout.progressed.max(certified));
+        let mut lasted = self.view.now.since(self.rollout.progressed.max(certified));
+        // A canary may have waited for its promotion for longer than the deadline, and must survive a restart of its
+        // node. The time counts from the node's return; `gone` limits how long it may be down.
+        for (node, _) in self.rollout.steps.iter().filter(|(node, step)| self.in_flight(**node, step)) {
+            lasted = lasted.min(self.view.observed.live(*node).map_or(Duration::ZERO, |seen| seen.live_for));
+        }
         !bakes && lasted >= self.record.spec.rollout.progress_deadline && self.view.observed.may_blame()
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use flotilla_raft_store::{Desired, GenerationId, NodeId, Timestamp, Transition};
 use flotilla_spec::Replicas;
 
-use super::{Asked, Plan, View, Why};
+use super::{Asked, Plan, View, Why, join::Join};
 use crate::rollout::{
     observed::Readiness,
     placement::{self, Nodes},
@@ -13,8 +13,12 @@ use crate::rollout::{
 
 /// Takes generations off their nodes: drain, remove, forget, each step when the node has reported the one before as
 /// done.
-pub(super) fn retire(view: &View<'_>, plan: &mut Plan) {
+pub(super) fn retire(view: &View<'_>, joins: &[Join], plan: &mut Plan) {
     for asked in view.assigned {
+        // Two commands about the same assignment are not proposed at once: their order would not be certain.
+        if joins.iter().any(|join| join.assigns(asked.node, asked.generation)) {
+            continue;
+        }
         match asked.assignment.desired {
             Desired::Prepare | Desired::Serve => {}
             Desired::Drain => drain(view, asked, plan),
@@ -72,7 +76,7 @@ fn remove(view: &View<'_>, asked: &Asked<'_>, plan: &mut Plan) {
 }
 
 /// Gives the app to nodes that should have it and takes it from those that should not. During a rollout only nodes
-/// that leave are handled: anything else could undo what the rollout counts on.
+/// that leave are handled here, and `join` adds nodes.
 pub(super) fn rearrange(view: &View<'_>, finished: bool, plan: &mut Plan) {
     // A new leader does not know yet which nodes are alive.
     if !view.observed.may_blame() {
@@ -83,7 +87,12 @@ pub(super) fn rearrange(view: &View<'_>, finished: bool, plan: &mut Plan) {
     if !leaving && serving.is_none_or(|serving| is_settled(view, serving)) {
         return;
     }
-    let wanted = wanted(view, serving.unwrap_or(view.app.wanted));
+    let mut wanted = wanted(view, serving.unwrap_or(view.app.wanted));
+    if !finished {
+        // A replacement node serves the stable generation before it joins the rollout.
+        let serving = view.asked(Desired::Serve).map(|asked| asked.node);
+        wanted.extend(serving.filter(|node| !view.is_leaving(*node) && !view.is_away(*node) && view.serves(*node)));
+    }
     for asked in view.assigned.iter().filter(|asked| is_asked_for(asked) && !view.is_away(asked.node)) {
         let surplus = serving == Some(asked.generation) && !wanted.contains(&asked.node);
         let leaving = view.is_leaving(asked.node);

@@ -13,9 +13,9 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, Fleet, NodeId, Promotion, Reply, RolloutState, Steer, Step, Transition,
+    ApplyApp, Availability, Change, Fleet, NodeId, Reply, RolloutState, Steer, Step, Transition,
 };
-use flotilla_spec::{AppName, RolloutStrategy};
+use flotilla_spec::{AppName, Replicas, RolloutStrategy};
 
 use super::{
     Plan, plan, plan_apps,
@@ -25,7 +25,7 @@ use crate::{
     rollout::{
         attention::Attention,
         observed::{Observed, ObservedNode, Readiness},
-        placement,
+        pace, placement,
         window::Windows,
     },
     simulated::{hands::Hands, rest::unrest},
@@ -103,10 +103,10 @@ struct World {
 }
 
 impl World {
-    fn new(random: Random, told: bool) -> Self {
+    fn new(random: Random, nodes: usize, told: bool) -> Self {
         let mut log = Log::new();
-        for name in ["n2", "n3", "n4"] {
-            log.apply(Change::AddMember { member: member(name) }).unwrap();
+        for number in 2..=nodes {
+            log.apply(Change::AddMember { member: member(&format!("n{number}")) }).unwrap();
         }
         log.take_control(NodeId(1));
         let nodes = log.fleet.members.keys().map(|id| (*id, Node::new())).collect();
@@ -213,7 +213,7 @@ impl World {
         let port = 80 + self.random.below(4);
         let listen = if self.random.chance(30) { "0".to_owned() } else { port.to_string() };
         let replicas = self.random.pick(&["\"all\"", "1", "2", "3"]);
-        let parallel = 1 + self.random.below(3);
+        let parallel = self.random.pick(&["1", "2", "3", "\"auto\"", "\"50%\""]);
         let auto_rollback = self.random.chance(80);
         let strategy = self.random.pick(&[
             r#""strategy":"rolling""#,
@@ -292,7 +292,8 @@ impl World {
             self.tell(|| format!("{transition:?} -> {answer:?}"));
             self.seen.insert(kind(&transition));
             check_replicas(&before, &self.log.fleet, &observed, &transition);
-            check_wave(&self.log.fleet, &transition);
+            check_wave(&before, &self.log.fleet, &transition);
+            check_completion(&before, &observed, &transition);
         }
         self.tell(|| {
             let waiting = made.waiting.iter().map(|waiting| waiting.display(&self.log.fleet).to_string());
@@ -404,7 +405,7 @@ fn check_replicas(before: &Fleet, after: &Fleet, observed: &Observed, transition
 }
 
 /// Checks that no more nodes hold an unproven generation than a wave has, whether they are up or not.
-fn check_wave(after: &Fleet, transition: &Transition) {
+fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);
     let (rollout, policy) = (&after.rollouts[&key], &after.generations[&key].spec.rollout);
@@ -414,9 +415,28 @@ fn check_wave(after: &Fleet, transition: &Transition) {
     };
     let unproven = |step: &&Step| matches!(step, Step::Shifting { .. } | Step::Monitoring { .. });
     let count = rollout.steps.values().filter(unproven).count();
-    let most = policy.max_parallel.max(policy.canaries()).max(1);
-    let is_one = !in_waves || rollout.promotion == Promotion::Full || count <= most as usize;
+    // A wave shrinks when nodes leave, so only one that has just grown is checked.
+    let has_grown = count > before.rollouts[&key].steps.values().filter(unproven).count();
+    let done = rollout.steps.values().filter(|step| **step == Step::Done).count();
+    let wave = pace::wave_size(policy.parallelism(), rollout.steps.len(), done);
+    let most = wave.max(policy.canaries() as usize);
+    let is_one = !in_waves || !has_grown || pace::is_expedited(after, app, *generation) || count <= most;
     assert!(is_one, "{count} nodes at once, and a wave has {most}: {rollout:?}");
+}
+
+/// Checks that a completing rollout does not withdraw an app of all nodes from a node that serves it and could go on.
+fn check_completion(before: &Fleet, observed: &Observed, transition: &Transition) {
+    let Transition::Complete { app, generation } = transition else { return };
+    let key = (app.clone(), *generation);
+    let (rollout, spec) = (&before.rollouts[&key], &before.generations[&key].spec);
+    let Some(stable) = rollout.from.filter(|_| before.replicas(spec) == Replicas::All) else { return };
+    for (node, member) in &before.members {
+        let report = observed.live(*node).and_then(|seen| seen.generations.get(&(app.clone(), stable)));
+        let serves = report.is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
+            && before.takes_traffic(*node, app) == Some(stable);
+        let could = placement::may_have(&spec.placement, member, true) && before.choose_ports(*node, spec).is_ok();
+        assert!(!serves || !could || rollout.steps.contains_key(node), "node {node} loses {app}: {rollout:?}");
+    }
 }
 
 /// Checks that a rollout that a user has paused moves only when a user says so.
@@ -439,6 +459,8 @@ fn kind(transition: &Transition) -> &'static str {
         Transition::Assign { .. } => "assign",
         Transition::Forget { .. } => "forget",
         Transition::Place { .. } => "place",
+        Transition::PlaceStable { .. } => "place stable",
+        Transition::JoinRollout { .. } => "join rollout",
         Transition::Note { .. } => "note",
         Transition::ChoosePorts { .. } => "choose ports",
         Transition::AdvanceDrain { .. } => "drain",
@@ -449,7 +471,7 @@ fn kind(transition: &Transition) -> &'static str {
 
 /// Makes one run, and returns the kinds of transitions that were made.
 fn run(random: Random, told: bool) -> BTreeSet<&'static str> {
-    let mut world = World::new(random, told);
+    let mut world = World::new(random, 4, told);
     for _ in 0..TROUBLED_STEPS {
         world.trouble();
         let time = Duration::from_millis(100 + world.random.below(1500));
@@ -485,5 +507,47 @@ fn rollouts_come_to_rest_after_any_trouble() {
         kinds.into_iter().for_each(|kind| *seen.entry(kind).or_insert(0) += 1);
     }
     // This guards the simulation itself: trouble that never leads to a rollback proves nothing about one.
-    assert_eq!(seen.len(), 10, "the runs came no further than {seen:?}");
+    assert_eq!(seen.len(), 12, "the runs came no further than {seen:?}");
+}
+
+/// Rolls out a second version with default settings on healthy nodes under load. Returns how long that took, and the
+/// largest number of nodes that were in mid-shift together.
+#[cfg(test)]
+fn default_rollout(nodes: usize) -> (Duration, usize) {
+    let mut world = World::new(seeded(1), nodes, false);
+    let web = app("web");
+    let mut outcome = (Duration::ZERO, 0);
+    for listen in ["80", "81"] {
+        // Simulated nodes fail a third of the requests of a generation whose id is divisible by four.
+        if (world.log.fleet.index + 1).is_multiple_of(4) {
+            world.log.take_control(NodeId(1));
+        }
+        let spec = spec("web", listen, "");
+        let placed = world.placed(&web, &spec);
+        world.user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+        let (started, mut widest) = (world.log.now, 0);
+        loop {
+            world.step(Duration::from_millis(500), 0);
+            let (_, rollout) = world.log.fleet.newest_rollout(&web).unwrap();
+            if rollout.state == RolloutState::Completed {
+                break;
+            }
+            assert_eq!(rollout.state, RolloutState::Progressing, "{}", rollout.reason);
+            let shifting = rollout.steps.values().filter(|step| step.share().is_some() && **step != Step::Done);
+            widest = widest.max(shifting.count());
+        }
+        outcome = (world.log.now.since(started), widest);
+    }
+    outcome
+}
+
+#[test]
+fn a_default_rollout_finishes_within_90_seconds_whatever_the_size_of_the_fleet() {
+    for (nodes, waves, widest) in [(3, 3, 1), (7, 7, 1), (8, 5, 2), (45, 5, 11)] {
+        let (took, width) = default_rollout(nodes);
+        assert_eq!(width, widest, "{nodes} nodes");
+        // Each wave bakes for 10 s.
+        assert_eq!(took.as_secs() / 10, waves, "{nodes} nodes took {took:?}");
+        assert!(took <= Duration::from_secs(90), "{nodes} nodes took {took:?}");
+    }
 }

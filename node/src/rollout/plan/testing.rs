@@ -47,7 +47,7 @@ impl Log {
 }
 
 pub(crate) fn member(name: &str) -> Member {
-    Member { zone: format!("zone-of-{name}"), ..flotilla_raft_store::testing::member(name, "0.1.0") }
+    Member { zone: format!("zone-of-{name}"), ..flotilla_raft_store::testing::member(name, env!("CARGO_PKG_VERSION")) }
 }
 
 pub(crate) fn app(name: &str) -> AppName {

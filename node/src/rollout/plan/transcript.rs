@@ -17,6 +17,7 @@
 //! steer APP pause|resume|promote|promote-in-full|abort
 //! down N.. | up N..         stops reporting; reports again
 //! node N AVAILABILITY
+//! version N VERSION         the node now runs this version
 //! drain N deadline=T quiet=T [leaves]   begins a drain of the node
 //! load N connections=N quiet=T          load of the node; quiet grows with time
 //! leader N                  a new leader, which has heard from no node yet
@@ -36,7 +37,7 @@ use std::{
 
 use flotilla_proxy::Tally;
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, GenerationId, NodeId, Reply, Steer, Step, Transition,
+    ApplyApp, Availability, Change, GenerationId, Member, NodeId, Reply, Steer, Step, Transition,
 };
 use flotilla_spec::AppName;
 
@@ -136,6 +137,10 @@ impl Story {
                 };
                 self.change(Change::SetAvailability { node: self.node(name), availability }, out);
             }
+            ["version", name, version] => {
+                let member = Member { binary_version: (*version).to_owned(), ..member(name) };
+                self.change(Change::UpdateMember { node: self.node(name), member }, out);
+            }
             ["drain", name, terms @ ..] => {
                 let node = self.node(name);
                 let time = |key: &str| {
@@ -215,7 +220,7 @@ impl Story {
             let (key, value) = setting.split_once('=').unwrap();
             let is_word =
                 value.starts_with(|c: char| c.is_ascii_lowercase()) && !["true", "false"].contains(&value);
-            let quoted = if is_word || value.ends_with('s') || value.ends_with('m') {
+            let quoted = if is_word || value.ends_with(['s', 'm', '%']) {
                 format!("{value:?}")
             } else {
                 value.into()
@@ -421,6 +426,7 @@ impl Story {
             let term = self.log.fleet.cluster.controller.term;
             for transition in made.commands {
                 let change = Change::Coordinate { term, transition };
+                self.log.fleet.check_known(&change).unwrap();
                 self.log.apply(change.clone()).unwrap();
                 assert!(self.log.apply(change).is_err(), "a command did something twice");
             }
@@ -460,6 +466,8 @@ impl Story {
             }
             Transition::Forget { node, generation, .. } => format!("forget {} {generation}", name(node)),
             Transition::Place { node, generation, .. } => format!("place {generation} on {}", name(node)),
+            Transition::PlaceStable { node, generation, .. } => format!("place stable {generation} on {}", name(node)),
+            Transition::JoinRollout { node, generation, .. } => format!("{} joins the rollout to {generation}", name(node)),
             Transition::Note { node, message, .. } => format!("note of {}: {message}", name(node)),
             Transition::ChoosePorts { node, generation, taken, .. } => {
                 format!("choose other ports for {generation} on {} than {taken:?}", name(node))

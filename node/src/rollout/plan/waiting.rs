@@ -92,6 +92,10 @@ pub(crate) enum Why {
     },
     /// The node gives the app back as soon as another one serves it.
     LastToServe,
+    /// The node joins the rollout once the stable generation is healthy on it.
+    StableFirst,
+    /// Nodes cannot join during a rollout while some member is older than 0.3.
+    OlderMembers,
     NoRoom {
         why: String,
     },
@@ -186,6 +190,13 @@ impl fmt::Display for Text<'_> {
             Why::LastToServe => {
                 write!(f, "gives generation {generation} back once another node serves the app")
             }
+            Why::StableFirst => {
+                write!(f, "prepares generation {generation} once the stable version is healthy on it")
+            }
+            Why::OlderMembers => write!(
+                f,
+                "cannot get generation {generation} during the rollout until all members run 0.3 or later"
+            ),
             Why::NoRoom { why } => write!(f, "no room for generation {generation}: {why}"),
         }
     }

@@ -13,6 +13,8 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec};
 
+use crate::rollout::pace;
+
 mod keys;
 
 /// Approximate size of a change in bytes, so that it fits into one log entry.
@@ -78,6 +80,7 @@ pub(super) fn plan(
     trial.restore_keys(backup, opens);
     let wanted = trial.wanted(backup, place);
     trial.restore(wanted);
+    trial.expedite();
     trial.scale(backup);
     trial.set_targets(backup);
     trial.balance(backup);
@@ -159,6 +162,17 @@ impl Trial {
             self.plan.apps.extend(apps);
         }
         Ok(())
+    }
+
+    /// Makes restored apps roll out like a rollback: gated on readiness, without canary steps or a promotion.
+    fn expedite(&mut self) {
+        for changed in self.plan.apps.clone() {
+            if let Some(promotion) = pace::expedite(&self.fleet, &changed)
+                && let Err(why) = self.attempt(promotion)
+            {
+                self.miss(&format!("the promotion of app {}", changed.app), why);
+            }
+        }
     }
 
     /// Restores the numbers of replicas that users had set.

@@ -82,6 +82,12 @@ pub(super) fn coordinate(term: u64, transition: &Transition) -> wire::Coordinate
         Transition::Place { app, generation, node } => {
             (Some(app), *generation, Wire::Place(wire::Node { node: node.0 }))
         }
+        Transition::PlaceStable { app, generation, node } => {
+            (Some(app), *generation, Wire::PlaceStable(wire::Node { node: node.0 }))
+        }
+        Transition::JoinRollout { app, generation, node } => {
+            (Some(app), *generation, Wire::JoinRollout(wire::Node { node: node.0 }))
+        }
     };
     let app = app.map_or_else(String::new, ToString::to_string);
     wire::Coordinate { term, app, generation: generation.0, transition: Some(transition) }
@@ -108,6 +114,8 @@ pub(super) fn transition(coordinate: wire::Coordinate) -> Result<Transition, Dec
         }
         wire::Transition::Forget(on) => Transition::Forget { node: NodeId(on.node), app: app?, generation },
         wire::Transition::Place(on) => Transition::Place { app: app?, generation, node: NodeId(on.node) },
+        wire::Transition::PlaceStable(on) => Transition::PlaceStable { app: app?, generation, node: NodeId(on.node) },
+        wire::Transition::JoinRollout(on) => Transition::JoinRollout { app: app?, generation, node: NodeId(on.node) },
         wire::Transition::Note(wire::Note { node, message }) => {
             Transition::Note { app: app?, node: NodeId(node), message }
         }

@@ -467,7 +467,7 @@ pub(crate) struct Coordinate {
     pub(crate) app: String,
     #[prost(uint64, tag = "3")]
     pub(crate) generation: u64,
-    #[prost(oneof = "Transition", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
+    #[prost(oneof = "Transition", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 30, 31")]
     pub(crate) transition: Option<Transition>,
 }
 
@@ -499,6 +499,10 @@ pub(crate) enum Transition {
     Note(Note),
     #[prost(message, tag = "16")]
     TellPresence(TellPresence),
+    #[prost(message, tag = "30")]
+    PlaceStable(Node),
+    #[prost(message, tag = "31")]
+    JoinRollout(Node),
 }
 
 #[derive(Clone, PartialEq, Message)]

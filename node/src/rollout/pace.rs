@@ -1,0 +1,82 @@
+//! How fast a rollout moves: the size of its waves, and whether it skips canary steps, bakes and promotion. PURE.
+
+use flotilla_raft_store::{AppChanged, Cause, Change, Fleet, GenerationId, Level, Promotion, Steer};
+use flotilla_spec::{AppName, MaxParallel, Rollout};
+
+/// Percentage of the nodes in each wave after the first, for `max_parallel = "auto"`.
+const AUTO_PERCENT: u8 = 25;
+
+/// The `max_parallel` that applies in this fleet.
+///
+/// `auto` is one node at a time while any member is older than 0.3: such members store `max_parallel = 1` as the
+/// default, and the pace must not depend on which member is the leader.
+pub(crate) fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
+    match policy.parallelism() {
+        MaxParallel::Auto if fleet.level() < Level::V0_3 => MaxParallel::Nodes(1),
+        value @ (MaxParallel::Auto | MaxParallel::Nodes(_) | MaxParallel::Percent(_)) => value,
+    }
+}
+
+/// How many of a rollout's `nodes` may shift at the same time when `done` of them have finished. At least one.
+pub(crate) fn wave_size(parallelism: MaxParallel, nodes: usize, done: usize) -> usize {
+    let size = match parallelism {
+        MaxParallel::Auto if done == 0 => 1,
+        MaxParallel::Auto => nodes * usize::from(AUTO_PERCENT) / 100,
+        MaxParallel::Percent(percent) => nodes * usize::from(percent) / 100,
+        MaxParallel::Nodes(count) => usize::try_from(count).unwrap_or(usize::MAX),
+    };
+    size.max(1)
+}
+
+/// Whether the rollout to `generation` returns to an earlier version: an operator requested a rollback, or applied the
+/// spec of the stable version again.
+pub(crate) fn is_rollback(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    let mut history = fleet.apps.get(app).into_iter().flat_map(|app| app.history.iter().rev());
+    let entry = history.find(|entry| entry.generation == generation);
+    let is_requested = entry.is_some_and(|entry| match entry.cause {
+        Cause::Applied => false,
+        Cause::RolledBackTo { .. } => true,
+    });
+    let digest = |generation| fleet.generation(app, generation).ok().map(|record| record.digest);
+    let from = fleet.rollouts.get(&(app.clone(), generation)).and_then(|rollout| rollout.from);
+    is_requested || from.is_some_and(|from| digest(from) == digest(generation))
+}
+
+/// Whether the rollout to `generation` is gated on readiness only, without canary steps, bakes or a promotion. That
+/// holds for a rollback and after a full promotion.
+pub(crate) fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationId) -> bool {
+    let rollout = fleet.rollouts.get(&(app.clone(), generation));
+    rollout.is_some_and(|rollout| rollout.promotion == Promotion::Full) || is_rollback(fleet, app, generation)
+}
+
+/// The full promotion that makes the rollout of a change as fast as a rollback; `None` if it is that fast already, has
+/// finished, or has no stable version to compare with.
+pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
+    let AppChanged { app, version, generation, outcome: _ } = changed;
+    let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;
+    let is_gated = rollout.from.is_some() && !rollout.state.is_finished() && !is_expedited(fleet, app, *generation);
+    let steer = Steer::Promote { full: true };
+    is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wave_is_rounded_down_and_never_empty() {
+        for (parallelism, nodes, done, size) in [
+            (MaxParallel::Auto, 3, 0, 1),
+            (MaxParallel::Auto, 3, 1, 1),
+            (MaxParallel::Auto, 45, 0, 1),
+            (MaxParallel::Auto, 45, 1, 11),
+            (MaxParallel::Nodes(1), 45, 1, 1),
+            (MaxParallel::Nodes(5), 45, 0, 5),
+            (MaxParallel::Percent(1), 45, 0, 1),
+            (MaxParallel::Percent(50), 45, 0, 22),
+            (MaxParallel::Percent(100), 45, 0, 45),
+        ] {
+            assert_eq!(wave_size(parallelism, nodes, done), size, "{parallelism:?}, {done} of {nodes} done");
+        }
+    }
+}

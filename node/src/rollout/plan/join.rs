@@ -1,0 +1,125 @@
+//! Brings an app to nodes that become eligible while its rollout is unfinished: new members, nodes that were undrained
+//! or uncordoned, and replacements for nodes that are draining or lost.
+//!
+//! Such a node first gets the stable generation. Once that is healthy there, the node joins the rollout like any other,
+//! so it has the new generation ready before the stable one is withdrawn. A node that cannot run the stable generation
+//! stays out of the rollout, and so cannot fail it.
+
+use std::collections::BTreeSet;
+
+use flotilla_raft_store::{Desired, GenerationId, GenerationState, Level, NodeId, Rollout, Transition};
+use flotilla_spec::{AppSpec, Replicas};
+
+use super::{Plan, View, Why};
+use crate::rollout::placement::{self, Nodes};
+
+/// What is next for one generation on a node that should have it and does not.
+pub(super) struct Join {
+    node: NodeId,
+    generation: GenerationId,
+    next: Result<Transition, Why>,
+}
+
+impl Join {
+    /// Whether the rollout must not end in this round, because the node may be about to join it.
+    pub(super) fn is_imminent(&self) -> bool {
+        matches!(self.next, Ok(_) | Err(Why::NotHeard))
+    }
+
+    /// Whether this assigns the generation to the node.
+    pub(super) fn assigns(&self, node: NodeId, generation: GenerationId) -> bool {
+        self.next.is_ok() && (self.node, self.generation) == (node, generation)
+    }
+
+    pub(super) fn add_to(&self, view: &View<'_>, plan: &mut Plan) {
+        match &self.next {
+            Ok(transition) => plan.commands.push(transition.clone()),
+            Err(why) => plan.waiting.push(view.waiting(self.generation, self.node, why.clone())),
+        }
+    }
+}
+
+/// The joins for the rollout to `new`. There are none without a stable generation: a first rollout has no canary, and
+/// other nodes get the app when it completes.
+pub(super) fn joins(view: &View<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
+    let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
+    let record = |generation| view.fleet.generation(view.name, generation);
+    let (Ok(stable_record), Ok(new_record)) = (record(stable), record(new)) else { return Vec::new() };
+
+    let mut joins = Vec::new();
+    let (mut with_stable, with_new) = (nodes_with(view, stable), nodes_with(view, new));
+    for node in missing(view, &stable_record.spec, &with_stable, &with_new) {
+        let next = check(view, node, stable, &stable_record.spec)
+            .map(|()| Transition::PlaceStable { app: view.name.clone(), generation: stable, node });
+        if next.is_ok() {
+            with_stable.insert(node);
+        }
+        joins.push(Join { node, generation: stable, next });
+    }
+    if new_record.state != GenerationState::Staged {
+        return joins;
+    }
+    for node in missing(view, &new_record.spec, &with_new, &with_stable) {
+        // A rollout that all nodes have left needs this one in any case.
+        let starts_stable = with_stable.contains(&node) && !view.serves(node) && !rollout.steps.is_empty();
+        let next = check(view, node, new, &new_record.spec).and_then(|()| match starts_stable {
+            true => Err(Why::StableFirst),
+            false => Ok(Transition::JoinRollout { app: view.name.clone(), generation: new, node }),
+        });
+        joins.push(Join { node, generation: new, next });
+    }
+    joins
+}
+
+fn nodes_with(view: &View<'_>, generation: GenerationId) -> BTreeSet<NodeId> {
+    let assigned = view.assigned.iter().filter(|asked| asked.generation == generation);
+    assigned.filter(|asked| asked.assignment.desired <= Desired::Serve).map(|asked| asked.node).collect()
+}
+
+/// The nodes to add to `current` so that `spec` has all its replicas. Those in `preferred` are chosen first, so that
+/// both generations go to the same replacement node.
+fn missing(
+    view: &View<'_>,
+    spec: &AppSpec,
+    current: &BTreeSet<NodeId>,
+    preferred: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
+    let (mut eligible, mut placed) = (0, 0);
+    for (node, member) in &view.fleet.members {
+        let has_app = current.contains(node) || preferred.contains(node);
+        if placement::may_have(&spec.placement, member, has_app) && !view.observed.is_lost(*node) {
+            eligible += 1;
+            placed += usize::from(current.contains(node));
+        }
+    }
+    let replicas = match view.fleet.replicas(spec) {
+        Replicas::All => eligible,
+        Replicas::Count(count) => usize::try_from(count).unwrap_or(usize::MAX).min(eligible),
+    };
+    if placed >= replicas {
+        return Vec::new();
+    }
+    let around = view.around();
+    let nodes = Nodes { live: &around.live, lost: &around.lost };
+    let mut loads = around.loads.borrow_mut();
+    let chosen = placement::place_among(view.fleet, spec, &(current | preferred), nodes, &loads);
+    let added: Vec<NodeId> =
+        chosen.into_iter().filter(|node| !current.contains(node)).take(replicas - placed).collect();
+    added.iter().for_each(|node| loads.add(*node, spec));
+    added
+}
+
+/// Checks that the generation can be assigned to the node now.
+fn check(view: &View<'_>, node: NodeId, generation: GenerationId, spec: &AppSpec) -> Result<(), Why> {
+    if view.fleet.level() < Level::V0_3 {
+        return Err(Why::OlderMembers);
+    }
+    // A new leader does not know yet which nodes are alive.
+    if !view.observed.may_blame() {
+        return Err(Why::NotHeard);
+    }
+    if view.fleet.assignment(node, view.name, generation).is_none() {
+        view.fleet.choose_ports(node, spec).map_err(|rejection| Why::NoRoom { why: rejection.to_string() })?;
+    }
+    Ok(())
+}
