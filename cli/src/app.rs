@@ -13,7 +13,7 @@ pub(crate) mod prune;
 mod rollback;
 mod scale;
 mod schema;
-mod served;
+pub(crate) mod served;
 mod validate;
 
 use clap::Subcommand;

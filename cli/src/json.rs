@@ -16,6 +16,12 @@ pub(crate) fn app(app: &App) -> Value {
         "version": app.version,
         "wanted": app.wanted,
         "serving": id(app.serving),
+        "servingVersion": id(app.serving_version),
+        "failedApply": app.failed_apply.as_ref().map(|failed| json!({
+            "version": failed.version,
+            "reason": failed.reason,
+            "message": failed.message,
+        })),
         "state": app.state,
         "listen": app.listen,
         "targets": app.targets,

@@ -17,7 +17,7 @@ use tokio::{
 use crate::{
     app::{
         apply::{self, Wait},
-        modules, plan, prune,
+        modules, plan, prune, served,
     },
     args::Shell,
     cert,
@@ -170,6 +170,9 @@ impl Sync<'_> {
             }
             return Ok(Exit::Done);
         }
+        let names: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
+        let synced = listed.apps.iter().filter(|app| names.contains(app.name.as_str()));
+        served::warn_of_failed_applies(&self.shell.output, synced);
         if let Some(acme) = &acme {
             cert::name_issuer(self.shell, client, acme).await?;
             if specs.is_empty() {

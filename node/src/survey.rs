@@ -92,7 +92,7 @@ fn add_health(shared: &Shared, fleet: &Fleet, me: Option<NodeId>, survey: &mut v
     if let Some(me) = me {
         let asked = fleet.assignments.get(&me).into_iter().flat_map(|asked| asked.keys());
         let apps: BTreeSet<&AppName> = asked.map(|(app, _)| app).collect();
-        findings.extend(apps.iter().filter_map(|app| fleet.apps.get(*app)).flat_map(|app| warnings(app)));
+        findings.extend(apps.iter().filter_map(|app| fleet.apps.get(*app)).flat_map(|app| warnings(fleet.current_spec(app))));
         let status = shared.proxy.status_of(apps.into_iter().map(AppName::as_str));
         let open = ports::open(fleet, me, &status);
         survey.ports_open = open.count;
@@ -102,9 +102,9 @@ fn add_health(shared: &Shared, fleet: &Fleet, me: Option<NodeId>, survey: &mut v
 }
 
 /// What the spec of an app asks for although it is dangerous.
-fn warnings(app: &App) -> impl Iterator<Item = Finding> {
-    let name = &app.spec.name;
-    flotilla_spec::warnings(&app.spec).into_iter().map(move |warning| Finding {
+fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
+    let name = &spec.name;
+    flotilla_spec::warnings(spec).into_iter().map(move |warning| Finding {
         is_problem: false,
         code: "W0715",
         message: format!("app {name}: {warning}"),

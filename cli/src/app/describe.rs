@@ -2,7 +2,7 @@
 
 use flotilla_api::v1::{App, AppDescription, NodeGeneration, Rollout};
 
-use super::{describe, history};
+use super::{describe, history, served};
 use crate::{
     args::Shell,
     exit::{Exit, Failure},
@@ -37,7 +37,7 @@ fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone)
     let app = description.app.clone().unwrap_or_default();
     let serving = if app.serving == 0 { "none".to_owned() } else { app.serving.to_string() };
     let facts = vec![
-        vec![text("version"), text(app.version.to_string())],
+        vec![text("version"), text(served::version(&app))],
         vec![text("state"), state(&app.state)],
         vec![text("generation"), text(format!("wanted {}, serving {serving}", app.wanted))],
         vec![text("listen"), text(app.listen.join(", "))],
@@ -51,12 +51,15 @@ fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone)
     if !description.nodes.is_empty() {
         parts.push(nodes(&description.nodes, style));
     }
+    if let Some(failed) = &app.failed_apply {
+        parts.push(format!("{} {}\n", style.yellow("!"), printable(&failed.message)));
+    }
     match &description.rollout {
         Some(rollout) if !rollout.finished => {
             parts.push(format!("{}\n{}\n", follow::head(rollout, style), follow::body(rollout, style)));
         }
         // Says why the newest version is not the one that serves.
-        Some(Rollout { to, state, reason, .. }) if !reason.is_empty() && state != "completed" => {
+        Some(Rollout { to, state, reason, .. }) if !reason.is_empty() && state != "completed" && app.failed_apply.is_none() => {
             parts.push(format!("{} generation {to} {state}: {reason}\n", style.yellow("!")));
         }
         Some(_) | None => {}

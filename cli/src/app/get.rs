@@ -1,7 +1,7 @@
 //! `flotilla app get`: the specs of apps, as they can be applied again.
 
 use anyhow::Context as _;
-use flotilla_api::v1::{AppDescription, ListAppsRequest};
+use flotilla_api::v1::{App, AppDescription, ListAppsRequest};
 use flotilla_spec::{AppSpec, file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -84,8 +84,18 @@ async fn all(shell: &Shell) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// The newest spec; where that went back, the one that serves, with a word about it.
+/// The newest spec, or the serving one with a warning if the last apply failed.
 fn current<'a>(shell: &Shell, description: &'a AppDescription) -> &'a [u8] {
+    if let Some(app) = description.app.as_ref().filter(|app| app.failed_apply.is_some()) {
+        served::warn_of_failed_applies(&shell.output, [app]);
+        if app.serving != 0 {
+            let App { name, version, .. } = app;
+            shell.output.note(format!(
+                "this is the serving spec; for the failed one: flotilla app get {name} --version {version}"
+            ));
+        }
+        return &description.spec;
+    }
     match served::instead(description) {
         Some((entry, note)) => {
             shell.output.note(note);

@@ -3,6 +3,7 @@
 use flotilla_api::v1::{App, ListAppsReply, ListAppsRequest};
 use serde_json::json;
 
+use super::served;
 use crate::{
     args::Shell,
     client::fleet,
@@ -40,21 +41,20 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         .await;
     }
     let client = shell.client();
-    let ask = async || {
-        let reply = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-        Ok(Answer {
-            kind: "AppList",
-            json: json!({ "index": reply.index, "items": json::list(&reply.apps, json::app) }),
-            text: render(&reply, &shell.output),
-        })
+    let list = async || client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
+    let answer = |reply: &ListAppsReply| Answer {
+        kind: "AppList",
+        json: json!({ "index": reply.index, "items": json::list(&reply.apps, json::app) }),
+        text: render(reply, &shell.output),
     };
     if args.watch {
-        return watch(&shell.output, ask).await;
+        return watch(&shell.output, async || Ok(answer(&list().await?))).await;
     }
-    let answer = ask().await?;
-    let empty = answer.json["items"] == json!([]);
-    let unreported = answer.json["items"][0]["reported"] == json!(false);
-    let exit = answer.print(&shell.output)?;
+    let reply = list().await?;
+    let empty = reply.apps.is_empty();
+    let unreported = reply.apps.first().is_some_and(|app| app.unreported);
+    let exit = answer(&reply).print(&shell.output)?;
+    served::warn_of_failed_applies(&shell.output, &reply.apps);
     if unreported {
         shell.output.note("no leader answers, so this is what the nodes are asked for, not what they report");
     }
@@ -76,7 +76,7 @@ fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<
     let row = |app: &App| {
         let mut row = vec![
             text(&app.name),
-            number(app.version.to_string()),
+            number(served::version(app)),
             state(&app.state),
             text(nodes(app)),
             text(app.listen.join(", ")),

@@ -14,7 +14,8 @@ use crate::{
 
 /// Roll an app back to an earlier version
 ///
-/// The earlier spec becomes a new version, rolled out like any other.
+/// The earlier spec becomes a new version. It must be ready on every node first, but it skips canary steps and
+/// bakes, and needs no promotion.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app rollback web             to the last version that completed

@@ -1,11 +1,29 @@
-//! Finds the version of an app that serves, where the version applied last does not.
+//! What is shown of an app whose last apply failed: the version that is serving, and a warning.
 
-use flotilla_api::v1::{AppDescription, HistoryEntry};
+use flotilla_api::v1::{App, AppDescription, HistoryEntry};
+
+use crate::{output::Output, view::printable};
+
+/// The app's version, as `12`, or as `11 (12 failed)` if the last apply failed and version 11 is serving.
+pub(super) fn version(app: &App) -> String {
+    match (&app.failed_apply, app.serving_version) {
+        (None, _) => app.version.to_string(),
+        (Some(failed), 0) => format!("- ({} failed)", failed.version),
+        (Some(failed), serving) => format!("{serving} ({} failed)", failed.version),
+    }
+}
+
+/// Prints a warning for each app whose last apply failed.
+pub(crate) fn warn_of_failed_applies<'a>(output: &Output, apps: impl IntoIterator<Item = &'a App>) {
+    for failed in apps.into_iter().filter_map(|app| app.failed_apply.as_ref()) {
+        output.note(format!("{} {}", output.stderr.yellow("!"), printable(&failed.message)));
+    }
+}
 
 /// The version that serves and a note about it, if the newest version failed or was rolled back. `None` if the newest
 /// version serves or is on its way.
 ///
-/// `app get` prints the spec of this version, because the newest one would only fail again.
+/// This is for nodes older than 0.3, which describe an app by its newest spec even if that failed.
 pub(super) fn instead(description: &AppDescription) -> Option<(&HistoryEntry, String)> {
     let app = description.app.as_ref()?;
     // Versions that came back from a backup have no generation.

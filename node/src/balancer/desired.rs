@@ -102,8 +102,9 @@ pub(crate) fn desired(fleet: &Fleet, observed: &Observed) -> Services {
     for (name, app) in &fleet.apps {
         let on_nodes: Vec<OnNode<'_>> =
             nodes.iter().filter_map(|node| on_node(fleet, observed, node, name)).collect();
-        let entries = app.spec.listen.len();
-        for (entry, listen) in app.spec.listen.iter().enumerate() {
+        let spec = fleet.current_spec(app);
+        let entries = spec.listen.len();
+        for (entry, listen) in spec.listen.iter().enumerate() {
             let endpoints = on_nodes.iter().filter_map(|on_node| on_node.endpoint(fleet, name, entry));
             let mut endpoints: Vec<Endpoint> = endpoints.collect();
             if endpoints.is_empty() {

@@ -22,8 +22,8 @@ pub(crate) struct Usage<'a> {
 impl<'a> Usage<'a> {
     pub(crate) fn of(fleet: &'a Fleet) -> Self {
         let mut usage = Self::default();
-        for (name, app) in fleet.apps.iter().filter(|(_, app)| !app.deleted) {
-            let (spec, name) = (&app.spec, name.as_str());
+        for spec in fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app)) {
+            let name = spec.name.as_str();
             for certificate in serde_json::from_slice(&spec.to_json()).iter().flat_map(names) {
                 usage.named.entry(certificate).or_default().push(name);
             }

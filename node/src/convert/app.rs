@@ -45,15 +45,16 @@ pub(super) fn app_outcome_to_pb(outcome: Outcome) -> v1::app_changed::Outcome {
 pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observed>) -> Option<v1::App> {
     let app = fleet.apps.get(name)?;
     let standing = standing::standing(fleet, observed, name, app);
+    let spec = fleet.current_spec(app);
     Some(v1::App {
         name: name.to_string(),
         version: app.version,
         wanted: app.wanted.0,
         serving: app.serving.map_or(0, |generation| generation.0),
         state: app_state(fleet, name, app, &standing).to_owned(),
-        listen: app.spec.listen.iter().map(Listen::short).collect(),
-        targets: app.spec.targets.iter().map(|target| target.address.clone()).collect(),
-        policy: app.spec.balance.policy.name().to_owned(),
+        listen: spec.listen.iter().map(Listen::short).collect(),
+        targets: spec.targets.iter().map(|target| target.address.clone()).collect(),
+        policy: spec.balance.policy.name().to_owned(),
         nodes_serving: count(standing.serving),
         nodes_placed: count(standing.placed),
         unreported: observed.is_none(),
@@ -61,8 +62,29 @@ pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observe
         scaled_to: scaled_to(app),
         nodes_fit: count(standing::fit(fleet, name, app)),
         target_settings: app.targets.iter().map(target_setting_to_pb).collect(),
-        labels: app.spec.labels.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
+        labels: spec.labels.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
+        serving_version: serving_version(app).unwrap_or(0),
+        failed_apply: failed_apply_to_pb(fleet, app),
     })
+}
+
+fn serving_version(app: &App) -> Option<u64> {
+    app.history.iter().find(|entry| Some(entry.generation) == app.serving).map(|entry| entry.version)
+}
+
+/// Describes the app's last apply if it failed.
+pub(super) fn failed_apply_to_pb(fleet: &Fleet, app: &App) -> Option<v1::FailedApply> {
+    let (name, version) = (&app.spec.name, app.version);
+    let (_, rollout) = fleet.newest_rollout(name).filter(|_| fleet.has_failed_apply(app))?;
+    let rolled_back = if rollout.state.is_finished() { "was rolled back" } else { "is being rolled back" };
+    let outcome = match (app.serving, serving_version(app)) {
+        (None, _) => "has no earlier version to roll back to".to_owned(),
+        (Some(_), Some(serving)) => format!("{rolled_back} to version {serving}"),
+        (Some(serving), None) => format!("{rolled_back} to generation {serving}"),
+    };
+    let reason = rollout.reason.clone();
+    let message = format!("the last apply failed: version {version} of {name} {outcome} ({reason})");
+    Some(v1::FailedApply { version, reason, message })
 }
 
 pub(super) fn app_state(fleet: &Fleet, name: &AppName, app: &App, standing: &Standing) -> &'static str {
@@ -107,7 +129,7 @@ pub(crate) fn description_to_pb(
     waiting: &[Waiting],
 ) -> Option<v1::AppDescription> {
     let app = fleet.apps.get(name)?;
-    let wanted = fleet.generations.get(&(name.clone(), app.wanted))?;
+    let current = fleet.generation(name, fleet.current_generation(app)).ok()?;
     let nodes = fleet.assignments.iter().flat_map(|(&node, assignments)| {
         let ours = assignments.iter().filter(|((app, _), _)| app == name);
         ours.map(move |(key, assignment)| {
@@ -118,8 +140,8 @@ pub(crate) fn description_to_pb(
         fleet.rollouts.keys().filter(|(app, _)| app == name).map(|(_, generation)| *generation).max();
     Some(v1::AppDescription {
         app: app_to_pb(fleet, name, reports.heard().as_ref()),
-        spec: app.spec.to_json(),
-        digest: hex(&wanted.digest),
+        spec: current.spec.to_json(),
+        digest: hex(&current.digest),
         nodes: nodes.collect(),
         history: app.history.iter().map(history_to_pb).collect(),
         rollout: newest.and_then(|generation| rollout_to_pb(fleet, name, generation, reports, waiting)),

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use flotilla_api::v1;
 use flotilla_raft_store::{App, AppChanged, Fleet, Outcome};
 
-use super::{app::app_outcome_to_pb, rollout::strategy_to_text};
+use super::{app::{app_outcome_to_pb, failed_apply_to_pb}, rollout::strategy_to_text};
 use crate::rollout::change::{self, OnNode};
 
 pub(crate) fn plan_to_pb(before: &Fleet, after: &Fleet, changes: &[AppChanged]) -> v1::PlanAppsReply {
@@ -22,13 +22,18 @@ pub(crate) fn plan_to_pb(before: &Fleet, after: &Fleet, changes: &[AppChanged]) 
 pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged) -> v1::AppPlan {
     let old = before.apps.get(&changed.app);
     let new = after.apps.get(&changed.app);
-    let document = |app: Option<&Arc<App>>| {
-        app.and_then(|app| serde_json::from_slice(&app.spec.to_json()).ok())
+    let document = |fleet: &Fleet, app: Option<&Arc<App>>| {
+        app.and_then(|app| serde_json::from_slice(&fleet.current_spec(app).to_json()).ok())
             .unwrap_or(serde_json::Value::Null)
     };
+    let mut warnings = new.map(|app| flotilla_spec::warnings(&app.spec)).unwrap_or_default();
+    if let Some((app, failed)) = old.and_then(|app| Some((app, failed_apply_to_pb(before, app)?))) {
+        let base = if app.serving.is_some() { "; this plan compares with the serving version" } else { "" };
+        warnings.insert(0, format!("{}{base}", failed.message));
+    }
     let mut changes = Vec::new();
     if changed.outcome == Outcome::Changed {
-        field_changes("", &document(old), &document(new), &mut changes);
+        field_changes("", &document(before, old), &document(after, new), &mut changes);
     }
     v1::AppPlan {
         app: changed.app.to_string(),
@@ -44,7 +49,7 @@ pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged
                 .map(|on| node_plan_to_pb(after, on))
                 .collect()
         },
-        warnings: new.map(|app| flotilla_spec::warnings(&app.spec)).unwrap_or_default(),
+        warnings,
         rollout: match changed.outcome {
             Outcome::Created | Outcome::Changed => strategy_to_text(after, &changed.app, changed.generation),
             Outcome::Unchanged | Outcome::Deleted => String::new(),

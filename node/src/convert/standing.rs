@@ -72,7 +72,7 @@ pub(super) fn standing(fleet: &Fleet, observed: Option<&Observed>, name: &AppNam
         troubles.push(format!("{}: {trouble}", fleet.node_name(node)));
     }
     // Where the number of nodes is fixed, one that is down for good has been replaced.
-    let is_enough = match fleet.replicas(&app.spec) {
+    let is_enough = match fleet.replicas(fleet.current_spec(app)) {
         Replicas::Count(count) => standing.serving >= usize::try_from(count).unwrap_or(usize::MAX),
         Replicas::All => false,
     };
@@ -85,7 +85,7 @@ pub(super) fn standing(fleet: &Fleet, observed: Option<&Observed>, name: &AppNam
 pub(super) fn fit(fleet: &Fleet, name: &AppName, app: &App) -> usize {
     let fits = |(node, member): &(&NodeId, &Arc<Member>)| {
         let has = fleet.assignments_of(**node, name).next().is_some();
-        placement::may_have(&app.spec.placement, member, has)
+        placement::may_have(&fleet.current_spec(app).placement, member, has)
     };
     fleet.members.iter().filter(fits).count()
 }

@@ -19,7 +19,7 @@ pub(crate) fn targets_to_pb(fleet: &Fleet, app: &str, observed: Option<&Observed
     let apps = fleet.apps.iter().filter(|(name, of)| !of.deleted && (app.is_empty() || name.as_str() == app));
     apps.flat_map(|(name, app)| {
         let mut seen = BTreeSet::new();
-        let written = targets_of(&app.spec).map(|(_, target)| target.address.as_str());
+        let written = targets_of(fleet.current_spec(app)).map(|(_, target)| target.address.as_str());
         let all = written.chain(app.targets.keys().map(String::as_str));
         let targets: Vec<&str> = all.filter(|target| seen.insert(*target)).collect();
         targets.into_iter().map(move |target| target_to_pb(fleet, (name, app), target, observed))
@@ -33,7 +33,7 @@ fn target_to_pb(
     target: &str,
     observed: Option<&Observed>,
 ) -> v1::Target {
-    let written: Vec<_> = targets_of(&app.spec).filter(|(_, known)| known.address == target).collect();
+    let written: Vec<_> = targets_of(fleet.current_spec(app)).filter(|(_, known)| known.address == target).collect();
     let setting = app.targets.get_key_value(target);
     let set = setting.and_then(|(_, setting)| setting.weight_now());
     let seen = observed.map(|observed| seen(fleet, observed, name, target)).unwrap_or_default();

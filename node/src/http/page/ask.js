@@ -60,7 +60,7 @@ export function steer({ app, fromVersion, toVersion }, word) {
 export function rollBack(app, to) {
   const question = {
     title: `Roll ${app} back to version ${to}?`,
-    text: `A new version with the spec of version ${to} is rolled out as any other.`,
+    text: `A new version with the spec of version ${to} takes over as soon as it is ready, without canary steps or a promotion.`,
     yes: "Roll back",
   };
   return change(question, `/v1/apps/${encodeURIComponent(app)}/rollback`, { to }, `${app} goes back to version ${to}.`);

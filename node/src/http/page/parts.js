@@ -50,7 +50,7 @@ export function appPart({ name }, { open, traffic }) {
     say(ports, app.listen.join("  "));
     put(state, { "data-tone": appTone(app) });
     say(word, app.state);
-    say(why, app.troubles[0]);
+    say(why, app.troubles[0] ?? (app.failedApply ? "the last apply failed" : undefined));
     say(carried, app.nodesServing === app.nodesPlaced ? app.nodesPlaced : `${app.nodesServing} of ${app.nodesPlaced}`);
     const done = traffic.of(name);
     rates.show(done?.rates ?? [], done ? `${number(done.rate)} /s` : "–", done ? "good" : "none");

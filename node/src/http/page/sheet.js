@@ -52,8 +52,9 @@ function fill(dialog, name, signal) {
     const { app, nodes, history } = value;
     put(head, { "data-tone": appTone(app) });
     say(state, app.state);
-    say(about, `${app.listen.join(", ")}  ·  version ${app.version}  ·  on ${plural(app.nodesPlaced, "node")}`);
-    trouble.replaceChildren(...app.troubles.map((text) => h("p", null, text)));
+    say(about, `${app.listen.join(", ")}  ·  ${shownVersion(app)}  ·  on ${plural(app.nodesPlaced, "node")}`);
+    const troubles = app.failedApply ? [app.failedApply.message, ...app.troubles] : app.troubles;
+    trouble.replaceChildren(...troubles.map((text) => h("p", null, text)));
     keyed(rollout, value.rollout && isGoing(value.rollout) ? [value.rollout] : [], (of) => of.to, (of) => rolloutPart(of, null));
     reach.replaceChildren(matrix(app, nodes.filter((node) => node.generation === (app.serving || app.wanted))));
     keyed(past, history, (entry) => entry.version, (entry) => versionPart(name, entry, app));
@@ -61,6 +62,12 @@ function fill(dialog, name, signal) {
   follow(`/v1/apps/${encodeURIComponent(name)}`, signal, heard);
   showLines(lines, none, [], "No request has come in the last five minutes.");
   followLogs({ app: name }, signal, (come) => showLines(lines, none, come, ""));
+}
+
+function shownVersion(app) {
+  if (!app.failedApply) return `version ${app.version}`;
+  const failed = `version ${app.failedApply.version} failed`;
+  return app.servingVersion ? `version ${app.servingVersion} (${failed})` : failed;
 }
 
 function matrix(app, nodes) {

@@ -170,7 +170,7 @@ impl Others<'_> {
         self.fleet.members.iter().any(|(node, member)| {
             *node != self.node
                 && self.observed.live(*node).is_some()
-                && placement::may_have(&record.spec.placement, member, false)
+                && placement::may_have(&self.fleet.current_spec(record).placement, member, false)
         })
     }
 }
