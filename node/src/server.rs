@@ -32,6 +32,7 @@ mod forward;
 mod health;
 mod logs;
 mod modules;
+mod names;
 mod nodes;
 mod peers;
 mod recover;

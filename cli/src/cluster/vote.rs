@@ -16,7 +16,7 @@ use crate::{
 #[command(after_help = "Examples:
   flotilla cluster promote n4")]
 pub(crate) struct Promote {
-    /// Name or id of the node; the beginning of a name is enough if no other node has it
+    /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct Promote {
 #[command(after_help = "Examples:
   flotilla cluster demote n3")]
 pub(crate) struct Demote {
-    /// Name or id of the node; the beginning of a name is enough if no other node has it
+    /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
 }
 

@@ -15,7 +15,7 @@ use crate::{
 #[command(after_help = "Examples:
   flotilla node cordon n3")]
 pub(crate) struct Args {
-    /// Name or id of the node; the beginning of a name is enough if no other node has it
+    /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
 }
 

@@ -30,7 +30,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 Exits with 1 when connections were cut.")]
 pub(crate) struct Args {
-    /// Name or id of the node; the beginning of a name is enough if no other node has it
+    /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
     #[command(flatten)]
     terms: Terms,

@@ -50,6 +50,10 @@ pub(crate) enum Refusal {
     NoExtension { app: AppName, node: String, what: String },
     #[error("there is no node `{0}`")]
     NoSuchNode(String),
+    #[error("there is no node `{0}`: it was removed")]
+    NodeRemoved(String),
+    #[error("there is no node `{prefix}`: the prefix matches {matches}")]
+    AmbiguousNode { prefix: String, matches: String },
     #[error("{0}")]
     WrongAvailability(String),
     #[error("this node is starting, and has not come into its cluster yet")]
@@ -88,7 +92,7 @@ impl Refusal {
             Self::Double(_) => (Code::AlreadyExists, "E0504"),
             Self::NothingCompleted(_) => (Code::NotFound, "E0303"),
             Self::NoExtension { .. } => (Code::FailedPrecondition, "E0206"),
-            Self::NoSuchNode(_) => (Code::NotFound, "E0304"),
+            Self::NoSuchNode(_) | Self::NodeRemoved(_) | Self::AmbiguousNode { .. } => (Code::NotFound, "E0304"),
             Self::WrongAvailability(_) => (Code::FailedPrecondition, "E0309"),
             Self::NoSuchTarget { .. } => (Code::NotFound, "E0311"),
             Self::LastTarget { .. } => (Code::FailedPrecondition, "E0312"),
@@ -139,7 +143,8 @@ impl Refusal {
             Self::NoExtension { .. } => {
                 "run a program there that registers it, or keep the app away from that node with `placement.require`"
             }
-            Self::NoSuchNode(_) => "`flotilla node list` shows who is there",
+            Self::NoSuchNode(_) | Self::NodeRemoved(_) => "`flotilla node list` shows who is there",
+            Self::AmbiguousNode { .. } => "use the full name from `flotilla node list`",
             Self::WrongAvailability(_) => {
                 "`flotilla node list` shows the state; `flotilla node undrain NODE` calls a drain off"
             }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, fleet_client::FleetClient, fleet_server};
-use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, RequestId};
+use flotilla_raft_store::{Change, Fleet, GenerationId, Level, NodeId, Rejection, Reply, RequestId};
 use flotilla_spec::{AppName, Replicas};
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
@@ -15,7 +15,7 @@ use super::{
     asked::Asked,
     error::{Refusal, rejected},
     forward::{self, Leader, on_leader},
-    logs, modules, nodes, survey, targets, traffic,
+    logs, modules, names, nodes, survey, targets, traffic,
     watches::{self, Events, Exports},
 };
 use crate::{balancer::typed, convert, node::Shared, rollout::pace, trust};
@@ -428,6 +428,14 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> Answer<v1::Node> {
+        // A leader older than 0.3 would take the name of a removed node for a prefix.
+        let fleet = self.shared.replica()?.fleet();
+        if fleet.level() < Level::V0_3
+            && let Err(refusal @ (Refusal::NodeRemoved(_) | Refusal::AmbiguousNode { .. })) =
+                names::node(&fleet, &request.get_ref().node)
+        {
+            return Err(refusal.into());
+        }
         let (replica, request) = on_leader!(self, request, client, set_node);
         let shown = |node: NodeId| {
             let shown = convert::nodes_to_pb(&replica).into_iter().find(|shown| shown.id == node.0);

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use flotilla_api::v1::{self, set_node_request::Action};
-use flotilla_raft_store::{Availability, Ballot, Change, DRAIN_DEADLINE, DRAIN_QUIET, Fleet, Member, NodeId};
+use flotilla_raft_store::{Availability, Ballot, Change, DRAIN_DEADLINE, DRAIN_QUIET, Fleet, NodeId};
 use tonic::Status;
 
-use super::error::Refusal;
+use super::{error::Refusal, names};
 use crate::{elections, replica::Replica};
 
 /// The change of the fleet that a request asks for. PURE.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {
-    let (node, member) = find(fleet, &request.node)?;
+    let (node, member) = names::node(fleet, &request.node)?;
     let set = |availability| Ok((node, Change::SetAvailability { node, availability }));
     let refuse = |why: String| Err(Refusal::WrongAvailability(why).into());
     let name = &member.name;
@@ -51,7 +51,7 @@ pub(super) async fn lead(replica: &Replica, wanted: &str) -> Result<NodeId, Stat
             .ok_or_else(|| refuse("no other voter is there and has room on its disk".to_owned()))?,
         wanted => {
             let fleet = replica.fleet();
-            let (node, member) = find(&fleet, wanted)?;
+            let (node, member) = names::node(&fleet, wanted)?;
             if !elections::votes(replica, node) {
                 return Err(refuse(format!("node {} has no vote", member.name)).into());
             }
@@ -66,23 +66,4 @@ pub(super) async fn lead(replica: &Replica, wanted: &str) -> Result<NodeId, Stat
         })?;
     }
     Ok(to)
-}
-
-/// Finds a member by name, by id, or by the beginning of a name that no other node has.
-fn find<'a>(fleet: &'a Fleet, wanted: &str) -> Result<(NodeId, &'a Member), Status> {
-    let present = || {
-        let members = fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
-        members.filter(|(_, member)| member.availability != Availability::Left)
-    };
-    if let Some(found) = present().find(|(_, member)| member.name == wanted) {
-        return Ok(found);
-    }
-    if let Some(found) = present().find(|(node, _)| node.to_string() == wanted) {
-        return Ok(found);
-    }
-    let mut alike = present().filter(|(_, member)| !wanted.is_empty() && member.name.starts_with(wanted));
-    match (alike.next(), alike.next()) {
-        (Some(found), None) => Ok(found),
-        (_, _) => Err(Refusal::NoSuchNode(wanted.to_owned()).into()),
-    }
 }

@@ -1,0 +1,90 @@
+//! Resolves the name, id or name prefix with which a request refers to a node. PURE.
+//!
+//! This is the only place that accepts anything but an exact name: apps, balancers, users, tokens, secrets,
+//! certificates, contexts and targets are looked up by theirs.
+
+use std::collections::BTreeSet;
+
+use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
+
+use super::error::Refusal;
+
+/// Most names that the error about an ambiguous prefix lists.
+const MATCHES_SHOWN_MAX: usize = 5;
+
+/// Finds a member by its name, else by its id, else by a prefix of exactly one name.
+///
+/// Removed nodes stay in the fleet and take part in each step. So a name, id or prefix that matched a removed node
+/// never matches a node with another name, and a repeated command cannot act on a second node.
+pub(super) fn node<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Member), Refusal> {
+    let all = || fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
+    let is_member = |(_, member): &(NodeId, &Member)| member.availability != Availability::Left;
+    // A node that rejoins gets a new id and keeps its name.
+    let named = |name: &str| {
+        let found = all().filter(is_member).find(|(_, member)| member.name == name);
+        found.ok_or_else(|| Refusal::NodeRemoved(name.to_owned()))
+    };
+    if all().any(|(_, member)| member.name == typed) {
+        return named(typed);
+    }
+    if let Some(found) = all().find(|(node, _)| node.to_string() == typed) {
+        return Some(found).filter(is_member).ok_or_else(|| Refusal::NodeRemoved(typed.to_owned()));
+    }
+    let names = all().map(|(_, member)| member.name.as_str());
+    let matching: BTreeSet<&str> = names.filter(|name| !typed.is_empty() && name.starts_with(typed)).collect();
+    match Vec::from_iter(matching).as_slice() {
+        [] => Err(Refusal::NoSuchNode(typed.to_owned())),
+        [name] => named(name),
+        several => {
+            let label = |name: &&str| match named(name) {
+                Ok(_) => (*name).to_owned(),
+                Err(_) => format!("{name} (removed)"),
+            };
+            let shown: Vec<String> = several.iter().take(MATCHES_SHOWN_MAX).map(label).collect();
+            let more = if several.len() > shown.len() { ", …" } else { "" };
+            Err(Refusal::AmbiguousNode { prefix: typed.to_owned(), matches: shown.join(", ") + more })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::Change;
+
+    use super::*;
+    use crate::rollout::plan::testing::{Log, member};
+
+    #[test]
+    fn what_matched_a_removed_node_matches_no_other() {
+        let mut log = Log::new();
+        // Ids are log indexes, from 2.
+        for name in ["n3", "n3b", "fra-a1", "fra-a2", "4x", "3", "again", "ams-1", "8"] {
+            log.apply(Change::AddMember { member: member(name) }).unwrap();
+        }
+        for id in [2, 4, 7, 8] {
+            log.apply(Change::SetAvailability { node: NodeId(id), availability: Availability::Left }).unwrap();
+        }
+        log.apply(Change::AddMember { member: member("again") }).unwrap();
+        for (typed, expected) in [
+            ("n3b", "n3b"),
+            ("5", "fra-a2"),
+            ("ams", "ams-1"),
+            ("again", "again"),
+            ("ag", "again"),
+            // A name comes before an id.
+            ("8", "8"),
+            ("n3", "there is no node `n3`: it was removed"),
+            // The id of a removed node, and a prefix of `4x`.
+            ("4", "there is no node `4`: it was removed"),
+            // The name of a removed node, and the id of `n3b`.
+            ("3", "there is no node `3`: it was removed"),
+            ("fra", "there is no node `fra`: the prefix matches fra-a1 (removed), fra-a2"),
+            ("n", "there is no node `n`: the prefix matches n1, n3 (removed), n3b"),
+            ("x", "there is no node `x`"),
+            ("", "there is no node ``"),
+        ] {
+            let found = node(&log.fleet, typed).map_or_else(|err| err.to_string(), |(_, member)| member.name.clone());
+            assert_eq!(found, expected, "{typed}");
+        }
+    }
+}
