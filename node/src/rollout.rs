@@ -330,8 +330,8 @@ fn is_urgent(transition: &Transition) -> bool {
         | Transition::RolledBack { .. }
         | Transition::Pause { .. }
         | Transition::PlaceStable { .. }
-| Transition::JoinRollout { .. }
-| Transition::Place { .. }
+        | Transition::JoinRollout { .. }
+        | Transition::Place { .. }
         | Transition::Note { .. }
         | Transition::ChoosePorts { .. }
         | Transition::AdvanceDrain { .. }
@@ -385,7 +385,7 @@ fn log(transition: &Transition) {
         | Transition::Assign { .. }
         | Transition::Forget { .. }
         | Transition::PlaceStable { .. }
-| Transition::JoinRollout { .. }
-| Transition::Place { .. } => debug!(?transition, "transition"),
+        | Transition::JoinRollout { .. }
+        | Transition::Place { .. } => debug!(?transition, "transition"),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_api::v1;
 use flotilla_proxy::metrics::LATENCY_BUCKETS;
-use flotilla_raft_store::{App, Change, DayOffset, Fleet, NodeId};
+use flotilla_raft_store::{Change, DayOffset, Fleet, NodeId};
 use flotilla_spec::AppName;
 use tokio::time::Instant;
 
@@ -92,7 +92,11 @@ fn add_health(shared: &Shared, fleet: &Fleet, me: Option<NodeId>, survey: &mut v
     if let Some(me) = me {
         let asked = fleet.assignments.get(&me).into_iter().flat_map(|asked| asked.keys());
         let apps: BTreeSet<&AppName> = asked.map(|(app, _)| app).collect();
-        findings.extend(apps.iter().filter_map(|app| fleet.apps.get(*app)).flat_map(|app| warnings(fleet.current_spec(app))));
+        findings.extend(
+            apps.iter()
+                .filter_map(|app| fleet.apps.get(*app))
+                .flat_map(|app| warnings(fleet.current_spec(app))),
+        );
         let status = shared.proxy.status_of(apps.into_iter().map(AppName::as_str));
         let open = ports::open(fleet, me, &status);
         survey.ports_open = open.count;

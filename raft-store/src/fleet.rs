@@ -307,8 +307,12 @@ impl Fleet {
             }
             Transition::Forget { node, app, generation } => self.forget(at, *node, app, *generation),
             Transition::Place { app, generation, node } => self.place(at, app, *generation, *node),
-            Transition::PlaceStable { app, generation, node } => self.place_stable(at, app, *generation, *node),
-            Transition::JoinRollout { app, generation, node } => self.join_rollout(at, app, *generation, *node),
+            Transition::PlaceStable { app, generation, node } => {
+                self.place_stable(at, app, *generation, *node)
+            }
+            Transition::JoinRollout { app, generation, node } => {
+                self.join_rollout(at, app, *generation, *node)
+            }
             Transition::Note { app, node, message } => self.note(at, app, *node, message),
             Transition::ChoosePorts { node, app, generation, taken } => {
                 self.choose_other_ports(at, *node, app, *generation, taken)

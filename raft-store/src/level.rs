@@ -244,11 +244,17 @@ fn of_spec(spec: &AppSpec) -> Option<News> {
 fn of_values(spec: &AppSpec) -> Option<News> {
     match spec.rollout.parallelism() {
         MaxParallel::Percent(_) => {
-            return Some(News { since: Level::V0_3, what: "a percentage in `rollout.max_parallel`".to_owned() });
+            return Some(News {
+                since: Level::V0_3,
+                what: "a percentage in `rollout.max_parallel`".to_owned(),
+            });
         }
         // Older versions omit this value from the canonical form, so they would compute another digest.
         MaxParallel::Nodes(1) => {
-            return Some(News { since: Level::V0_3, what: "an explicit `rollout.max_parallel = 1`".to_owned() });
+            return Some(News {
+                since: Level::V0_3,
+                what: "an explicit `rollout.max_parallel = 1`".to_owned(),
+            });
         }
         MaxParallel::Auto | MaxParallel::Nodes(_) => {}
     }

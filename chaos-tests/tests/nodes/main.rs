@@ -41,6 +41,7 @@ mod propagation;
 mod recovery;
 mod released;
 mod returns;
+mod rollouts;
 mod scale;
 mod shipped;
 mod shutdown;

@@ -59,7 +59,9 @@ fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone)
             parts.push(format!("{}\n{}\n", follow::head(rollout, style), follow::body(rollout, style)));
         }
         // Says why the newest version is not the one that serves.
-        Some(Rollout { to, state, reason, .. }) if !reason.is_empty() && state != "completed" && app.failed_apply.is_none() => {
+        Some(Rollout { to, state, reason, .. })
+            if !reason.is_empty() && state != "completed" && app.failed_apply.is_none() =>
+        {
             parts.push(format!("{} generation {to} {state}: {reason}\n", style.yellow("!")));
         }
         Some(_) | None => {}

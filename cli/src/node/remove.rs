@@ -31,7 +31,8 @@ const POLL: Duration = Duration::from_millis(300);
   flotilla node remove n3
   flotilla node remove n3 --force --yes     it is dead and will not come back")]
 pub(crate) struct Args {
-    /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
+    /// Name or id of the node; a prefix is enough if it matches no other node, current or removed, and does
+    /// not end in a digit
     node: String,
     #[command(flatten)]
     terms: Terms,

@@ -556,7 +556,9 @@ pub(crate) fn quoted(words: &[&str]) -> String {
 pub(crate) fn whole_number(text: &str) -> Option<Result<u64, String>> {
     let number = text.parse().ok()?;
     Some(match is_padded(text) {
-        true => Err(format!("`{text}` begins with a zero, which makes it another number for some: write {number}")),
+        true => Err(format!(
+            "`{text}` begins with a zero, which makes it another number for some: write {number}"
+        )),
         false => Ok(number),
     })
 }

@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, sync::Arc};
 use flotilla_api::v1;
 use flotilla_raft_store::{App, AppChanged, Fleet, Outcome};
 
-use super::{app::{app_outcome_to_pb, failed_apply_to_pb}, rollout::strategy_to_text};
+use super::{
+    app::{app_outcome_to_pb, failed_apply_to_pb},
+    rollout::strategy_to_text,
+};
 use crate::rollout::change::{self, OnNode};
 
 pub(crate) fn plan_to_pb(before: &Fleet, after: &Fleet, changes: &[AppChanged]) -> v1::PlanAppsReply {

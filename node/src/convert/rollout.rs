@@ -5,7 +5,10 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutState, St
 use flotilla_spec::{AppName, RolloutStrategy};
 
 use super::{Malformed, app::matches, app::readiness_to_text, count, hex};
-use crate::{reports::Reports, rollout::{pace, plan::Waiting}};
+use crate::{
+    reports::Reports,
+    rollout::{pace, plan::Waiting},
+};
 
 /// `waiting` is that of a plan, so it is in the order of the apps.
 pub(crate) fn rollout_to_pb(

@@ -33,7 +33,8 @@ fn target_to_pb(
     target: &str,
     observed: Option<&Observed>,
 ) -> v1::Target {
-    let written: Vec<_> = targets_of(fleet.current_spec(app)).filter(|(_, known)| known.address == target).collect();
+    let written: Vec<_> =
+        targets_of(fleet.current_spec(app)).filter(|(_, known)| known.address == target).collect();
     let setting = app.targets.get_key_value(target);
     let set = setting.and_then(|(_, setting)| setting.weight_now());
     let seen = observed.map(|observed| seen(fleet, observed, name, target)).unwrap_or_default();

@@ -87,8 +87,8 @@ impl Ending {
             | Transition::Assign { .. }
             | Transition::Forget { .. }
             | Transition::PlaceStable { .. }
-| Transition::JoinRollout { .. }
-| Transition::Place { .. }
+            | Transition::JoinRollout { .. }
+            | Transition::Place { .. }
             | Transition::Note { .. }
             | Transition::ChoosePorts { .. }
             | Transition::AdvanceDrain { .. }

@@ -54,7 +54,8 @@ pub(crate) fn is_expedited(fleet: &Fleet, app: &AppName, generation: GenerationI
 pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let AppChanged { app, version, generation, outcome: _ } = changed;
     let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;
-    let is_gated = rollout.from.is_some() && !rollout.state.is_finished() && !is_expedited(fleet, app, *generation);
+    let is_gated =
+        rollout.from.is_some() && !rollout.state.is_finished() && !is_expedited(fleet, app, *generation);
     let steer = Steer::Promote { full: true };
     is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer })
 }

@@ -150,7 +150,8 @@ impl Budget {
 fn plan_app(view: &View<'_>, budget: &mut Budget, plan: &mut Plan) {
     let newest = view.fleet.newest_rollout(view.name);
     let state = newest.map(|(_, rollout)| rollout.state);
-    let joins = newest.map(|(generation, rollout)| join::joins(view, generation, rollout)).unwrap_or_default();
+    let joins =
+        newest.map(|(generation, rollout)| join::joins(view, generation, rollout)).unwrap_or_default();
     joins.iter().for_each(|join| join.add_to(view, plan));
     if let Some((generation, rollout)) = newest {
         match rollout.state {

@@ -92,7 +92,9 @@ impl Refusal {
             Self::Double(_) => (Code::AlreadyExists, "E0504"),
             Self::NothingCompleted(_) => (Code::NotFound, "E0303"),
             Self::NoExtension { .. } => (Code::FailedPrecondition, "E0206"),
-            Self::NoSuchNode(_) | Self::NodeRemoved(_) | Self::AmbiguousNode { .. } => (Code::NotFound, "E0304"),
+            Self::NoSuchNode(_) | Self::NodeRemoved(_) | Self::AmbiguousNode { .. } => {
+                (Code::NotFound, "E0304")
+            }
             Self::WrongAvailability(_) => (Code::FailedPrecondition, "E0309"),
             Self::NoSuchTarget { .. } => (Code::NotFound, "E0311"),
             Self::LastTarget { .. } => (Code::FailedPrecondition, "E0312"),

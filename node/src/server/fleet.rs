@@ -432,7 +432,7 @@ impl fleet_server::Fleet for Service {
         let fleet = self.shared.replica()?.fleet();
         if fleet.level() < Level::V0_3
             && let Err(refusal @ (Refusal::NodeRemoved(_) | Refusal::AmbiguousNode { .. })) =
-                names::node(&fleet, &request.get_ref().node)
+                names::node_of(&fleet, request.get_ref())
         {
             return Err(refusal.into());
         }

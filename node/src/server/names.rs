@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_api::v1::{SetNodeRequest, set_node_request::Action};
 use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
 
 use super::error::Refusal;
@@ -31,7 +32,8 @@ pub(super) fn node<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Mem
         return Some(found).filter(is_member).ok_or_else(|| Refusal::NodeRemoved(typed.to_owned()));
     }
     let names = all().map(|(_, member)| member.name.as_str());
-    let matching: BTreeSet<&str> = names.filter(|name| !typed.is_empty() && name.starts_with(typed)).collect();
+    let matching: BTreeSet<&str> =
+        names.filter(|name| !typed.is_empty() && name.starts_with(typed)).collect();
     match Vec::from_iter(matching).as_slice() {
         [] => Err(Refusal::NoSuchNode(typed.to_owned())),
         [name] => named(name),
@@ -45,6 +47,31 @@ pub(super) fn node<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Mem
             Err(Refusal::AmbiguousNode { prefix: typed.to_owned(), matches: shown.join(", ") + more })
         }
     }
+}
+
+/// Finds the node that a request is about.
+pub(super) fn node_of<'a>(
+    fleet: &'a Fleet,
+    request: &SetNodeRequest,
+) -> Result<(NodeId, &'a Member), Refusal> {
+    if request.action() == Action::Remove {
+        node_to_remove(fleet, &request.node)
+    } else {
+        node(fleet, &request.node)
+    }
+}
+
+/// Like [`node`], for a removal, which cannot be undone.
+///
+/// The fleet has no record of a name that a node had before it was renamed, or in the cluster that a backup came from.
+/// So a prefix that looks like a complete name, because it ends in a digit (`n1` for `n10` or `n1b`), is rejected.
+fn node_to_remove<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Member), Refusal> {
+    let (id, member) = node(fleet, typed)?;
+    let is_prefix = member.name != typed && id.to_string() != typed;
+    if is_prefix && typed.ends_with(|last: char| last.is_ascii_digit()) {
+        return Err(Refusal::AmbiguousNode { prefix: typed.to_owned(), matches: member.name.clone() });
+    }
+    Ok((id, member))
 }
 
 #[cfg(test)]
@@ -62,7 +89,8 @@ mod tests {
             log.apply(Change::AddMember { member: member(name) }).unwrap();
         }
         for id in [2, 4, 7, 8] {
-            log.apply(Change::SetAvailability { node: NodeId(id), availability: Availability::Left }).unwrap();
+            log.apply(Change::SetAvailability { node: NodeId(id), availability: Availability::Left })
+                .unwrap();
         }
         log.apply(Change::AddMember { member: member("again") }).unwrap();
         for (typed, expected) in [
@@ -83,8 +111,21 @@ mod tests {
             ("x", "there is no node `x`"),
             ("", "there is no node ``"),
         ] {
-            let found = node(&log.fleet, typed).map_or_else(|err| err.to_string(), |(_, member)| member.name.clone());
+            let found =
+                node(&log.fleet, typed).map_or_else(|err| err.to_string(), |(_, member)| member.name.clone());
             assert_eq!(found, expected, "{typed}");
+        }
+    }
+
+    #[test]
+    fn a_removal_takes_no_prefix_that_looks_like_a_name() {
+        let mut log = Log::new();
+        for name in ["n30", "spare"] {
+            log.apply(Change::AddMember { member: member(name) }).unwrap();
+        }
+        assert!(node(&log.fleet, "n3").is_ok());
+        for (typed, id) in [("n3", None), ("n30", Some(2)), ("2", Some(2)), ("sp", Some(3))] {
+            assert_eq!(node_to_remove(&log.fleet, typed).ok().map(|(id, _)| id.0), id, "{typed}");
         }
     }
 }

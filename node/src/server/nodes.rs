@@ -11,7 +11,7 @@ use crate::{elections, replica::Replica};
 
 /// The change of the fleet that a request asks for. PURE.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {
-    let (node, member) = names::node(fleet, &request.node)?;
+    let (node, member) = names::node_of(fleet, request)?;
     let set = |availability| Ok((node, Change::SetAvailability { node, availability }));
     let refuse = |why: String| Err(Refusal::WrongAvailability(why).into());
     let name = &member.name;

@@ -10,7 +10,9 @@ use crate::rollout::pace;
 fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
     let Some((generation, rollout)) = fleet.newest_rollout(name) else { return false };
     let policy = &fleet.generations[&(name.clone(), generation)].spec.rollout;
-    let asks = !policy.auto_promote && rollout.promotion == Promotion::AsSpecified && !pace::is_expedited(fleet, name, generation);
+    let asks = !policy.auto_promote
+        && rollout.promotion == Promotion::AsSpecified
+        && !pace::is_expedited(fleet, name, generation);
     let stands = match rollout.state {
         RolloutState::Progressing => asks,
         RolloutState::Paused => true,

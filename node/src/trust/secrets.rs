@@ -172,7 +172,8 @@ pub(crate) fn remove_secret(replica: &Replica, name: String) -> Result<Change, S
     let uses = |spec: &flotilla_spec::AppSpec| {
         serde_json::from_slice(&spec.to_json()).is_ok_and(|spec| names(&spec).contains(&name))
     };
-    if let Some((app, _)) = fleet.apps.iter().find(|(_, app)| fleet.specs_in_use(app).any(|spec| uses(spec))) {
+    if let Some((app, _)) = fleet.apps.iter().find(|(_, app)| fleet.specs_in_use(app).any(|spec| uses(spec)))
+    {
         return Err(status(
             tonic::Code::FailedPrecondition,
             &format!("app {app} uses secret `{name}`"),

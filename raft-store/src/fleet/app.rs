@@ -120,7 +120,9 @@ impl Fleet {
 
     /// The generation that describes the app now: the wanted one, or the serving one if the last apply failed.
     pub fn current_generation(&self, app: &App) -> GenerationId {
-        app.serving.filter(|serving| *serving != app.wanted && self.has_failed_apply(app)).unwrap_or(app.wanted)
+        app.serving
+            .filter(|serving| *serving != app.wanted && self.has_failed_apply(app))
+            .unwrap_or(app.wanted)
     }
 
     /// The spec of [`Fleet::current_generation`].

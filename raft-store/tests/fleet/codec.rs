@@ -54,8 +54,6 @@ fn every_command() -> Batch {
         Transition::Assign { node, app: app.clone(), generation, desired: Desired::Drain },
         Transition::Forget { node, app: app.clone(), generation },
         Transition::Place { app: app.clone(), generation, node },
-        Transition::PlaceStable { app: app.clone(), generation, node },
-        Transition::JoinRollout { app: app.clone(), generation, node },
         Transition::ChoosePorts { node, app: app.clone(), generation, taken: vec![20_000] },
         Transition::AdvanceDrain { node, phase: DrainPhase::Quiet, why: "confirmed".to_owned() },
         Transition::Scale { app: app.clone(), replicas: 3, short: 1, reason: "busy".to_owned() },
@@ -230,6 +228,21 @@ fn what_people_decide_about_targets_is_encoded_as_ever() {
     };
     let batch = Batch(orders.map(command).into());
     assert_eq!(decode_batch(&check_golden("targets.hex", &encode_batch(&batch))), Ok(batch));
+}
+
+#[test]
+fn joins_during_a_rollout_are_encoded_as_ever() {
+    let (generation, node) = (GenerationId(7), NodeId(2));
+    let transitions = [
+        Transition::PlaceStable { app: name(1), generation, node },
+        Transition::JoinRollout { app: name(1), generation, node },
+    ];
+    let command = |transition| {
+        let change = Change::Coordinate { term: 4, transition };
+        Command { request: None, time: Timestamp(7), change }
+    };
+    let batch = Batch(transitions.map(command).into());
+    assert_eq!(decode_batch(&check_golden("joins.hex", &encode_batch(&batch))), Ok(batch));
 }
 
 #[test]

@@ -71,9 +71,7 @@ fn step(
                 | Transition::PlaceStable { node, app, generation }
                 | Transition::JoinRollout { node, app, generation },
             ..
-        } => {
-            Some((*node, app.clone(), *generation))
-        }
+        } => Some((*node, app.clone(), *generation)),
         _ => None,
     };
     let asked_before = all_desired(&before);

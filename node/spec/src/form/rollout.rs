@@ -65,7 +65,9 @@ mod tests {
     use crate::{AppSpec, Format, MaxParallel, parse};
 
     fn read(value: &str) -> Result<AppSpec, String> {
-        let text = format!("[[app]]\nname = \"a\"\nlisten = [80]\ntargets = [\"b:1\"]\nrollout.max_parallel = {value}");
+        let text = format!(
+            "[[app]]\nname = \"a\"\nlisten = [80]\ntargets = [\"b:1\"]\nrollout.max_parallel = {value}"
+        );
         parse(&text, Format::Toml).map(|mut apps| apps.remove(0)).map_err(|errors| errors[0].message.clone())
     }
 

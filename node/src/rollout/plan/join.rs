@@ -49,8 +49,11 @@ pub(super) fn joins(view: &View<'_>, new: GenerationId, rollout: &Rollout) -> Ve
     let mut joins = Vec::new();
     let (mut with_stable, with_new) = (nodes_with(view, stable), nodes_with(view, new));
     for node in missing(view, &stable_record.spec, &with_stable, &with_new) {
-        let next = check(view, node, stable, &stable_record.spec)
-            .map(|()| Transition::PlaceStable { app: view.name.clone(), generation: stable, node });
+        let next = check(view, node, stable, &stable_record.spec).map(|()| Transition::PlaceStable {
+            app: view.name.clone(),
+            generation: stable,
+            node,
+        });
         if next.is_ok() {
             with_stable.insert(node);
         }
@@ -119,7 +122,9 @@ fn check(view: &View<'_>, node: NodeId, generation: GenerationId, spec: &AppSpec
         return Err(Why::NotHeard);
     }
     if view.fleet.assignment(node, view.name, generation).is_none() {
-        view.fleet.choose_ports(node, spec).map_err(|rejection| Why::NoRoom { why: rejection.to_string() })?;
+        view.fleet
+            .choose_ports(node, spec)
+            .map_err(|rejection| Why::NoRoom { why: rejection.to_string() })?;
     }
     Ok(())
 }

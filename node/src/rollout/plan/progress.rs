@@ -16,7 +16,10 @@ use super::{
 };
 use crate::{
     certificates,
-    rollout::{observed::{GenerationReport, ObservedNode, Readiness}, pace},
+    rollout::{
+        observed::{GenerationReport, ObservedNode, Readiness},
+        pace,
+    },
 };
 
 /// Shortest time between two beginnings of a bake, so that a target that flaps costs the log little.
@@ -338,9 +341,8 @@ impl Forward<'_> {
     /// The shares that each node goes through.
     fn percents(&self) -> &[u8] {
         let policy = &self.record.spec.rollout;
-        let in_one_step = self.is_expedited
-            || self.rollout.from.is_none()
-            || policy.strategy == RolloutStrategy::AllAtOnce;
+        let in_one_step =
+            self.is_expedited || self.rollout.from.is_none() || policy.strategy == RolloutStrategy::AllAtOnce;
         if in_one_step { &[100] } else { &policy.steps }
     }
 

@@ -91,7 +91,9 @@ pub(super) fn rearrange(view: &View<'_>, finished: bool, plan: &mut Plan) {
     if !finished {
         // A replacement node serves the stable generation before it joins the rollout.
         let serving = view.asked(Desired::Serve).map(|asked| asked.node);
-        wanted.extend(serving.filter(|node| !view.is_leaving(*node) && !view.is_away(*node) && view.serves(*node)));
+        wanted.extend(
+            serving.filter(|node| !view.is_leaving(*node) && !view.is_away(*node) && view.serves(*node)),
+        );
     }
     for asked in view.assigned.iter().filter(|asked| is_asked_for(asked) && !view.is_away(asked.node)) {
         let surplus = serving == Some(asked.generation) && !wanted.contains(&asked.node);

@@ -432,10 +432,15 @@ fn check_completion(before: &Fleet, observed: &Observed, transition: &Transition
     let Some(stable) = rollout.from.filter(|_| before.replicas(spec) == Replicas::All) else { return };
     for (node, member) in &before.members {
         let report = observed.live(*node).and_then(|seen| seen.generations.get(&(app.clone(), stable)));
-        let serves = report.is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
+        let serves = report
+            .is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
             && before.takes_traffic(*node, app) == Some(stable);
-        let could = placement::may_have(&spec.placement, member, true) && before.choose_ports(*node, spec).is_ok();
-        assert!(!serves || !could || rollout.steps.contains_key(node), "node {node} loses {app}: {rollout:?}");
+        let could =
+            placement::may_have(&spec.placement, member, true) && before.choose_ports(*node, spec).is_ok();
+        assert!(
+            !serves || !could || rollout.steps.contains_key(node),
+            "node {node} loses {app}: {rollout:?}"
+        );
     }
 }
 
@@ -533,7 +538,8 @@ fn default_rollout(nodes: usize) -> (Duration, usize) {
                 break;
             }
             assert_eq!(rollout.state, RolloutState::Progressing, "{}", rollout.reason);
-            let shifting = rollout.steps.values().filter(|step| step.share().is_some() && **step != Step::Done);
+            let shifting =
+                rollout.steps.values().filter(|step| step.share().is_some() && **step != Step::Done);
             widest = widest.max(shifting.count());
         }
         outcome = (world.log.now.since(started), widest);

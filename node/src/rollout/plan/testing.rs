@@ -47,7 +47,10 @@ impl Log {
 }
 
 pub(crate) fn member(name: &str) -> Member {
-    Member { zone: format!("zone-of-{name}"), ..flotilla_raft_store::testing::member(name, env!("CARGO_PKG_VERSION")) }
+    Member {
+        zone: format!("zone-of-{name}"),
+        ..flotilla_raft_store::testing::member(name, env!("CARGO_PKG_VERSION"))
+    }
 }
 
 pub(crate) fn app(name: &str) -> AppName {

@@ -220,11 +220,8 @@ impl Story {
             let (key, value) = setting.split_once('=').unwrap();
             let is_word =
                 value.starts_with(|c: char| c.is_ascii_lowercase()) && !["true", "false"].contains(&value);
-            let quoted = if is_word || value.ends_with(['s', 'm', '%']) {
-                format!("{value:?}")
-            } else {
-                value.into()
-            };
+            let quoted =
+                if is_word || value.ends_with(['s', 'm', '%']) { format!("{value:?}") } else { value.into() };
             match key {
                 "listen" => listen = value.to_owned(),
                 "hosts" => {
@@ -466,8 +463,12 @@ impl Story {
             }
             Transition::Forget { node, generation, .. } => format!("forget {} {generation}", name(node)),
             Transition::Place { node, generation, .. } => format!("place {generation} on {}", name(node)),
-            Transition::PlaceStable { node, generation, .. } => format!("place stable {generation} on {}", name(node)),
-            Transition::JoinRollout { node, generation, .. } => format!("{} joins the rollout to {generation}", name(node)),
+            Transition::PlaceStable { node, generation, .. } => {
+                format!("place stable {generation} on {}", name(node))
+            }
+            Transition::JoinRollout { node, generation, .. } => {
+                format!("{} joins the rollout to {generation}", name(node))
+            }
             Transition::Note { node, message, .. } => format!("note of {}: {message}", name(node)),
             Transition::ChoosePorts { node, generation, taken, .. } => {
                 format!("choose other ports for {generation} on {} than {taken:?}", name(node))

@@ -114,8 +114,12 @@ pub(super) fn transition(coordinate: wire::Coordinate) -> Result<Transition, Dec
         }
         wire::Transition::Forget(on) => Transition::Forget { node: NodeId(on.node), app: app?, generation },
         wire::Transition::Place(on) => Transition::Place { app: app?, generation, node: NodeId(on.node) },
-        wire::Transition::PlaceStable(on) => Transition::PlaceStable { app: app?, generation, node: NodeId(on.node) },
-        wire::Transition::JoinRollout(on) => Transition::JoinRollout { app: app?, generation, node: NodeId(on.node) },
+        wire::Transition::PlaceStable(on) => {
+            Transition::PlaceStable { app: app?, generation, node: NodeId(on.node) }
+        }
+        wire::Transition::JoinRollout(on) => {
+            Transition::JoinRollout { app: app?, generation, node: NodeId(on.node) }
+        }
         wire::Transition::Note(wire::Note { node, message }) => {
             Transition::Note { app: app?, node: NodeId(node), message }
         }

@@ -108,6 +108,22 @@ fn into_a_new_cluster_everything_comes_back_with_its_versions() {
 }
 
 #[test]
+fn a_restored_app_waits_for_no_promotion() {
+    let mut site = Site::new();
+    site.serves("web", "80", "one");
+    let backup = site.0.fleet.clone();
+    site.serves("web", "80", "two");
+    let is_expedited = |fleet: &Fleet| pace::is_expedited(fleet, &app("web"), fleet.apps[&app("web")].wanted);
+    // The restore is interrupted after its first change, and repeated.
+    let first = site.plan(&backup).changes.remove(0);
+    site.0.apply(first).unwrap();
+    assert!(!is_expedited(&site.0.fleet));
+    assert_eq!(site.restores(&backup).missing, []);
+    assert!(is_expedited(&site.0.fleet));
+    assert_eq!(site.words("web"), "one");
+}
+
+#[test]
 fn into_the_same_cluster_only_what_differs_moves_and_what_came_later_stays() {
     let mut site = Site::new();
     site.serves("web", "80", "good");

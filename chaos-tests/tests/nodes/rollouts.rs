@@ -1,0 +1,127 @@
+//! Rollouts combined with other operations: nodes that come and go during a canary, rollbacks, and failed applies.
+
+use std::net::SocketAddr;
+
+use flotilla_chaos_tests::{
+    client::whoami,
+    load::Load,
+    origin,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+    spec,
+};
+use serde_json::{Value, json};
+
+use crate::PROGRAM;
+
+fn canary(target: SocketAddr) -> String {
+    format!(
+        "[[app]]\nname = \"web\"\nlisten = [8080]\ntargets = [\"{target}\"]\n[app.rollout]\nstrategy = \"canary\"\n\
+         steps = [20, 100]\nmin_healthy = \"100ms\"\nauto_promote = false\ndrain = \"1s\"\n"
+    )
+}
+
+async fn start_canary(fleet: &TestFleet, target: SocketAddr) {
+    let file = fleet.file("web.toml", &canary(target));
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    eventually("the canary waits for its promotion", SOON, async || {
+        let status = fleet.cli(["rollout", "status", "web"]).await;
+        if status.stdout.contains("waits to be promoted") { Ok(()) } else { Err(status) }
+    })
+    .await;
+}
+
+async fn serves(fleet: &TestFleet, nodes: &[usize], origin: &str) {
+    for &node in nodes {
+        eventually(&format!("n{} serves {origin}", node + 1), SOON, async || {
+            match whoami(fleet.node(node).port(8080)).await {
+                Ok(name) if name == origin => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn nodes_come_and_go_during_a_canary_and_rollbacks_need_no_promotion() {
+    let mut fleet = TestFleet::start(PROGRAM, 2).await;
+    let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
+    fleet.apply(&canary(blue.address())).await.exits(0);
+    let backup = fleet.directory().join("fleet.backup").display().to_string();
+    fleet.cli(["cluster", "backup", &backup]).await.exits(0);
+    start_canary(&fleet, green.address()).await;
+
+    let joined = fleet.add(NodeSettings { zone: "z3".to_owned(), ..NodeSettings::default() }).await;
+    fleet.join(joined, 0).await;
+    serves(&fleet, &[joined], "blue").await;
+    fleet.cli(["node", "drain", "n2", "--quiet-for", "100ms"]).await.exits(0);
+    eventually("n2 has given the app back", SOON, async || {
+        let described = fleet.cli(["app", "describe", "web", "-o", "json"]).await.json();
+        let serves = |node: &Value| node["node"] == "n2" && node["desired"] == "serve";
+        if described["nodes"].as_array().unwrap().iter().any(serves) { Err(described) } else { Ok(()) }
+    })
+    .await;
+    fleet.cli(["node", "undrain", "n2"]).await.exits(0);
+    serves(&fleet, &[1], "blue").await;
+
+    // From here on no session fails, also on the nodes that joined the rollout late.
+    let load = Load::tcp(fleet.port(8080)).per_second(100).start();
+    let promote = async || {
+        fleet.cli(["rollout", "promote", "web"]).await.exits(0);
+        fleet.cli(["rollout", "status", "web", "--watch"]).await.exits(0);
+        serves(&fleet, &[0, 1, 2], "green").await;
+    };
+    promote().await;
+    fleet.cli(["app", "rollback", "web"]).await.exits(0);
+    serves(&fleet, &[0, 1, 2], "blue").await;
+
+    // The spec of version 2 is in its canary phase again when an operator rolls back to it.
+    start_canary(&fleet, green.address()).await;
+    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.exits(0);
+    serves(&fleet, &[0, 1, 2], "green").await;
+
+    fleet.cli(["cluster", "restore", &backup, "--yes"]).await.exits(0);
+    serves(&fleet, &[0, 1, 2], "blue").await;
+    load.stop().await.assert_clean();
+}
+
+#[tokio::test]
+async fn after_a_failed_apply_every_view_shows_the_serving_version() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let blue = origin::Echo::start("blue");
+    // Nothing listens on the second target.
+    let (good, bad) = (blue.address().to_string(), "127.0.0.1:2");
+    fleet.apply(&spec::app("web", "8080", &[&good], "")).await.exits(0);
+    let failing = spec::app("web", "8081", &[bad], "").replace("\"10s\"", "\"500ms\"");
+    fleet.apply(&failing).await.exits(1);
+
+    let file = fleet.file("failing.toml", &failing);
+    let folder = fleet.directory().join("apps");
+    std::fs::create_dir(&folder).unwrap();
+    std::fs::copy(&file, folder.join("web.toml")).unwrap();
+    let (folder, change) = (folder.display().to_string(), format!("{good} → {bad}"));
+    for (command, shown) in [
+        (&["app", "list"][..], "1 (2 failed)"),
+        (&["app", "get", "web"], "--version 2"),
+        (&["app", "describe", "web"], "1 (2 failed)"),
+        (&["app", "plan", "-f", &file], &change),
+        (&["sync", &folder, "--dry-run"], &change),
+    ] {
+        let output = fleet.cli(command.iter().copied()).await.exits(0).says(shown);
+        let output = output.says("the last apply failed: version 2 of web was rolled back to version 1");
+        assert!(output.stdout.contains(&good), "{output}");
+    }
+    let targets = fleet.cli(["target", "list", "web"]).await.exits(0).says(&good);
+    assert!(!targets.stdout.contains(bad), "{targets}");
+    let described = fleet.cli(["app", "describe", "web", "-o", "json"]).await.json();
+    assert_eq!(described["spec"]["targets"], json!([good]));
+    let app = &described["app"];
+    assert_eq!((&app["listen"], &app["targets"]), (&json!(["tcp:8080"]), &json!([good])));
+    let versions = [&app["version"], &app["servingVersion"], &app["failedApply"]["version"]];
+    assert_eq!(versions, [2, 1, 2]);
+
+    fleet.apply(&spec::app("web", "8080", &[&good], "")).await.exits(0);
+    let listed = fleet.cli(["app", "list", "-o", "json"]).await.json();
+    assert_eq!(listed["items"][0]["failedApply"], Value::Null);
+}
