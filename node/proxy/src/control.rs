@@ -123,6 +123,9 @@ impl WithFiles {
     }
 }
 
+/// How long the ports of an evicted app keep accepting.
+const EVICTED_HORIZON: Duration = Duration::from_secs(1);
+
 #[derive(Default)]
 struct App {
     gate: Arc<Gate>,
@@ -134,6 +137,8 @@ struct App {
     generations: BTreeMap<u64, Box<Entry>>,
     /// How two serving generations share the clients; `None` if at most one serves.
     shared: Option<Shares>,
+    /// Whether the app's ports close without waiting for the horizon, until a generation is prepared again.
+    is_evicted: bool,
 }
 
 /// How two generations share the clients of their app.
@@ -295,6 +300,7 @@ impl State {
             return Ok(());
         }
         let app = self.apps.entry(Arc::clone(&config.app)).or_default();
+        app.is_evicted = false;
         // The generation is served until its ports close, so it is still complete. It stays, and goes on counting its
         // sessions.
         if is_leaving && let Some(entry) = app.generations.get_mut(&config.generation) {
@@ -471,6 +477,12 @@ impl State {
         Ok(())
     }
 
+    pub(crate) fn evict(&mut self, app: &str) {
+        if let Some(app) = self.apps.get_mut(app) {
+            app.is_evicted = true;
+        }
+    }
+
     /// Ends the sharing when one of the two generations goes: the other one gets all clients.
     fn unshare(&mut self, app: &str, number: u64) {
         let Some(record) = self.apps.get_mut(app) else { return };
@@ -588,7 +600,8 @@ impl State {
         if self.touched.contains(app) {
             port.hold(app, self.apps.get(app).map(|app| app.held(key)).unwrap_or_default());
         }
-        let closes = port.settle(app, now, horizon);
+        let is_evicted = self.apps.get(app).is_some_and(|app| app.is_evicted);
+        let closes = port.settle(app, now, if is_evicted { horizon.min(EVICTED_HORIZON) } else { horizon });
         note_closing(&mut self.closing, key, port);
         let slot = port.slot.id;
         if port.tenancies.is_empty() && port.stage == Stage::Bound {

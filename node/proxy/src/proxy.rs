@@ -368,6 +368,13 @@ impl Proxy {
         Ok(())
     }
 
+    /// Makes the ports of `app` close within a second once its generations are drained or removed, instead of after
+    /// [`ProxyConfig::close_horizon`]. This is for an app that must not be served any more, even at the price of
+    /// connections that are being established. Preparing a generation of the app takes it back.
+    pub fn evict(&self, app: &str) {
+        self.0.state().evict(app);
+    }
+
     /// Opens a private way in to a prepared generation, for as long as the returned door is kept. It is used by no
     /// client. `port` and `protocol` choose among the ports of the generation; the first that fits is taken.
     pub fn open_door(
