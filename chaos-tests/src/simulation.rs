@@ -6,6 +6,7 @@
 //!
 //! What is checked after every entry and every step is in `history` and in `World::check`.
 
+pub mod disaster;
 pub mod disk;
 pub mod history;
 mod machine;

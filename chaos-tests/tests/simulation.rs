@@ -3,7 +3,7 @@
 //! ```text
 //! cargo test --workspace --test simulation                          what CI runs
 //! SEEDS=0..2000 cargo test --workspace --test simulation -- --nocapture     a long search, counted
-//! SEED=7 cargo test --workspace --test simulation -- --nocapture    one run, told as it happens
+//! SEED=7 cargo test --workspace --test simulation -- no_trouble --nocapture    one run, told as it happens
 //! ```
 //!
 //! Each run is a process of its own, in which the system's random numbers are always the same: hash maps and tokio
@@ -28,6 +28,8 @@ use flotilla_chaos_tests::simulation::{self, Outcome};
 
 /// Seeds of CI.
 const SEEDS: Range<u64> = 2..4;
+/// Seeds of CI for [`Scenario::Disaster`].
+const DISASTER_SEEDS: Range<u64> = 0..24;
 /// Seeds that once found something wrong.
 const FOUND: &[(u64, &str)] = &[(4, "a change of voters that was refused was tried again without a pause")];
 const RANDOM: &str = "#include <stdlib.h>
@@ -35,6 +37,14 @@ const RANDOM: &str = "#include <stdlib.h>
 #include <sys/types.h>
 ssize_t getrandom(void *to, size_t length, unsigned flags) { memset(to, atoi(getenv(\"RUN\")), length); return length; }
 ";
+
+#[derive(Clone, Copy, Debug)]
+enum Scenario {
+    /// Faults that Raft tolerates.
+    Trouble,
+    /// Faults that fork its log.
+    Disaster,
+}
 
 /// Makes the system's random numbers those of `RANDOM` for whoever is started with it.
 fn library(directory: &Path) -> PathBuf {
@@ -46,11 +56,12 @@ fn library(directory: &Path) -> PathBuf {
 }
 
 /// A process for one run.
-fn process(seed: u64, library: &Path) -> Command {
+fn process(scenario: Scenario, seed: u64, library: &Path) -> Command {
     let mut process = Command::new(std::env::current_exe().unwrap());
     process
         .args(["--exact", "one_run", "--ignored", "--nocapture"])
         .env("LD_PRELOAD", library)
+        .env("SCENARIO", format!("{scenario:?}"))
         .env("RUN", seed.to_string());
     process
 }
@@ -71,20 +82,23 @@ fn one_run() {
     let Ok(seed) = std::env::var("RUN") else { return };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    let Outcome { steps, writes, trace } =
-        runtime.block_on(simulation::run(seed.parse().unwrap(), std::env::var_os("TOLD").is_some()));
+    let (seed, told) = (seed.parse().unwrap(), std::env::var_os("TOLD").is_some());
+    let Outcome { steps, writes, trace } = match std::env::var("SCENARIO").as_deref() {
+        Ok("Disaster") => runtime.block_on(simulation::disaster::run(seed, told)),
+        Ok(_) | Err(_) => runtime.block_on(simulation::run(seed, told)),
+    };
     println!("\noutcome: {steps} {writes} {trace}");
     // What still runs there has nothing more to say.
     runtime.shutdown_background();
 }
 
 /// One after the other on each core. The errors say how to see a run again.
-fn run_all(seeds: &[u64], library: &Path) -> Vec<Result<Outcome, String>> {
+fn run_all(scenario: Scenario, seeds: &[u64], library: &Path) -> Vec<Result<Outcome, String>> {
     let next = AtomicUsize::new(0);
     let work = || {
         let mut ended = Vec::new();
         while let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let run = process(*seed, library).output().unwrap();
+            let run = process(scenario, *seed, library).output().unwrap();
             ended.push(outcome(&run).ok_or_else(|| format!("SEED={seed}: {}", reason(&run))));
         }
         ended
@@ -104,9 +118,12 @@ fn reason(run: &Output) -> String {
 }
 
 /// `SEEDS=FROM..TO`, or those of CI.
-fn seeds() -> Vec<u64> {
+fn seeds(scenario: Scenario) -> Vec<u64> {
     let Ok(range) = std::env::var("SEEDS") else {
-        return FOUND.iter().map(|(seed, _)| *seed).chain(SEEDS).collect();
+        return match scenario {
+            Scenario::Trouble => FOUND.iter().map(|(seed, _)| *seed).chain(SEEDS).collect(),
+            Scenario::Disaster => DISASTER_SEEDS.collect(),
+        };
     };
     let (from, to) = range.split_once("..").expect("SEEDS=FROM..TO");
     (from.parse().unwrap()..to.parse().unwrap()).collect()
@@ -114,15 +131,24 @@ fn seeds() -> Vec<u64> {
 
 #[test]
 fn no_trouble_loses_a_write_or_leaves_a_rollout_behind() {
+    check(Scenario::Trouble);
+}
+
+#[test]
+fn no_disaster_loses_a_write_or_splits_the_replicas_without_an_alarm() {
+    check(Scenario::Disaster);
+}
+
+fn check(scenario: Scenario) {
     let directory = tempfile::tempdir().unwrap();
     let library = library(directory.path());
     if let Ok(seed) = std::env::var("SEED") {
-        let run = process(seed.parse().unwrap(), &library).env("TOLD", "1").status();
+        let run = process(scenario, seed.parse().unwrap(), &library).env("TOLD", "1").status();
         assert!(run.unwrap().success());
         return;
     }
     let (mut steps, mut writes, mut failed) = (0, 0, Vec::new());
-    let ended = run_all(&seeds(), &library);
+    let ended = run_all(scenario, &seeds(scenario), &library);
     let count = ended.len();
     for run in ended {
         match run {
@@ -130,14 +156,14 @@ fn no_trouble_loses_a_write_or_leaves_a_rollout_behind() {
             Err(why) => failed.push(why),
         }
     }
-    println!("{count} runs, {steps} steps, {writes} writes acknowledged and none lost");
+    println!("{count} runs, {steps} steps, {writes} writes acknowledged");
     assert!(failed.is_empty(), "{} of {count} runs failed:\n{}", failed.len(), failed.join("\n"));
 }
 
 #[test]
 fn a_seed_is_always_the_same_run() {
     let directory = tempfile::tempdir().unwrap();
-    let twice = run_all(&[1, 1], &library(directory.path()));
+    let twice = run_all(Scenario::Trouble, &[1, 1], &library(directory.path()));
     assert!(twice[0].is_ok(), "{twice:?}");
     assert_eq!(twice[0], twice[1]);
 }

@@ -3,7 +3,7 @@
 pub(crate) mod apply;
 mod delete;
 mod describe;
-mod get;
+pub(crate) mod get;
 mod history;
 mod list;
 pub(crate) mod modules;

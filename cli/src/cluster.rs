@@ -1,11 +1,13 @@
 //! `flotilla cluster …`: makes a cluster, adds nodes to it and shows its health.
 
+mod alarm;
 mod backup;
 mod ca;
 mod file;
 mod init;
 mod join;
 mod recover;
+mod rejoin;
 mod restore;
 mod secure;
 mod status;
@@ -38,6 +40,14 @@ pub(crate) enum Verb {
     Verify(verify::Args),
     Restore(restore::Args),
     Recover(recover::Args),
+    Rejoin(rejoin::Args),
+    /// List and clear alarms about replicas that disagree
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  flotilla cluster alarm list"
+    )]
+    Alarm(alarm::Verb),
     Promote(vote::Promote),
     Demote(vote::Demote),
     TransferLeader(vote::TransferLeader),
@@ -68,6 +78,8 @@ pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
         Verb::Verify(args) => verify::run(&args, shell),
         Verb::Restore(args) => shell.block_on(restore::run(args, shell)),
         Verb::Recover(args) => shell.block_on(recover::run(args, shell)),
+        Verb::Rejoin(args) => shell.block_on(rejoin::run(args, shell)),
+        Verb::Alarm(verb) => shell.block_on(alarm::run(verb, shell)),
         Verb::Promote(args) => shell.block_on(vote::promote(args, shell)),
         Verb::Demote(args) => shell.block_on(vote::demote(args, shell)),
         Verb::TransferLeader(args) => shell.block_on(vote::transfer_leader(args, shell)),

@@ -298,6 +298,26 @@ pub(crate) const CODES: &[Explained] = &[
          it. The node that led leads on, so nothing waits. `flotilla cluster promote` gives a node a vote.",
     ),
     explained(
+        "E0524",
+        "replicas disagree",
+        "`cluster recover` has split the cluster and the other side accepts changes, or this node has an outdated data \
+         directory or another history than its leader. Traffic continues, and no data is deleted. `flotilla cluster status` \
+         shows the alarm, with the command that resolves it.",
+    ),
+    explained(
+        "E0525",
+        "there is no cluster to rejoin",
+        "A node gives up its store only for a cluster that can admit it at once, so another node must lead a quorum without \
+         it. If the node leads, run `flotilla cluster transfer-leader` first. If there is no quorum anywhere, start the \
+         voters that are down, or run `flotilla cluster recover`.",
+    ),
+    explained(
+        "E0526",
+        "the old store cannot be read",
+        "`flotilla node diff` reads a directory `lost-N` in the data directory of a node. There is none of that name, or \
+         the store in it is damaged. `flotilla cluster alarm list` names the node and the store of each alarm.",
+    ),
+    explained(
         "E0601",
         "a certificate is needed",
         "The cluster is closed, and the call came without a certificate. An admin of the cluster gives access with `flotilla cluster \
@@ -492,6 +512,11 @@ pub(crate) const CODES: &[Explained] = &[
         "W0723",
         "nodes run several versions",
         "That is how a fleet is upgraded, and it serves on. What only the newer version knows cannot be used before all nodes run it.",
+    ),
+    explained(
+        "W0724",
+        "the cluster has an alarm",
+        "Replicas disagree, or a node has set aside a store with changes that the cluster lacks. The message names the command to run. `flotilla cluster alarm clear` clears an alarm that has an id.",
     ),
     explained(
         "W0730",

@@ -302,8 +302,14 @@ pub(crate) fn cluster(status: &ClusterStatusReply) -> Value {
         "nodes": list(&status.nodes, node),
         "answeredBy": status.answered_by,
         "troubles": status.troubles,
+        "alarms": list(&status.alarms, alarm),
         "trust": or_open(&status.trust),
     })
+}
+
+pub(crate) fn alarm(alarm: &flotilla_api::v1::Alarm) -> Value {
+    let id = (alarm.id != 0).then_some(alarm.id);
+    json!({ "id": id, "message": alarm.message, "timeMs": id.map(|_| alarm.time_ms) })
 }
 
 /// Whether a cluster is `open` or `closed`. Nodes of version 0.1 leave that out, and are open.

@@ -104,8 +104,12 @@ pub fn main() -> ExitCode {
 }
 
 fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    if shell.typed.is_for_specs() && !matches!(verb, Verb::App(app::Verb::Get(_))) {
-        return Err(Failure::usage("only `app get` answers in YAML and TOML").help("write `-o json`"));
+    if shell.typed.is_for_specs()
+        && !matches!(verb, Verb::App(app::Verb::Get(_)) | Verb::Node(node::Verb::Diff(_)))
+    {
+        return Err(
+            Failure::usage("only `app get` and `node diff` answer in YAML and TOML").help("write `-o json`")
+        );
     }
     if shell.typed == Typed::Short && !matches!(verb, Verb::Check(_)) {
         return Err(Failure::usage("only `check` answers in short").help("write `-o table`"));

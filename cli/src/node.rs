@@ -2,6 +2,7 @@
 
 mod check;
 mod cordon;
+mod diff;
 mod drain;
 mod list;
 mod remove;
@@ -47,6 +48,7 @@ pub(crate) enum Verb {
     Undrain(undrain::Args),
     Remove(remove::Args),
     Upgrade(upgrade::Args),
+    Diff(diff::Args),
     /// Pass signals on to a node that has another process by now
     #[command(hide = true)]
     Keep,
@@ -126,6 +128,7 @@ pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
         Verb::Cordon(args) => shell.block_on(cordon::run(args, shell)),
         Verb::Uncordon(args) => shell.block_on(uncordon::run(args, shell)),
         Verb::Drain(args) => shell.block_on(drain::run(args, shell)),
+        Verb::Diff(args) => shell.block_on(diff::run(args, shell)),
         Verb::Undrain(args) => shell.block_on(undrain::run(args, shell)),
         Verb::Remove(args) => shell.block_on(remove::run(args, shell)),
         Verb::Upgrade(args) => upgrade::run(&args, shell),

@@ -200,3 +200,18 @@ tests:
             exp_annotations:
               summary: n1 turns new connections away for want of memory
               runbook: docs/operations.md#when-something-is-odd
+
+  - name: an alarm on one node is an alert for its region
+    interval: 15s
+    input_series:
+      - { series: 'flotilla_cluster_alarms{instance="n1",region="fra"}', values: 0x20 }
+      - { series: 'flotilla_cluster_alarms{instance="n2",region="fra"}', values: 0x8 1x12 }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: FlotillaClusterAlarm, exp_alerts: [] }
+      - eval_time: 4m
+        alertname: FlotillaClusterAlarm
+        exp_alerts:
+          - exp_labels: { severity: critical, region: fra }
+            exp_annotations:
+              summary: replicas in region fra disagree, or a node has set aside changes that the cluster lacks
+              runbook: docs/operations.md#alarms

@@ -17,6 +17,13 @@ groups:
         annotations:
           summary: "no leader in region {{ $labels.region }}: traffic goes on, and nothing can be changed"
           runbook: docs/operations.md#when-a-majority-of-the-voters-is-down
+      - alert: FlotillaClusterAlarm
+        expr: max by (region) (flotilla_cluster_alarms) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "replicas in region {{ $labels.region }} disagree, or a node has set aside changes that the cluster lacks"
+          runbook: docs/operations.md#alarms
       # Members that are gone have no series any more.
       - alert: FlotillaQuorumAtRisk
         expr: |

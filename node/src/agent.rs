@@ -231,6 +231,14 @@ impl Agent {
         self.me = me;
         self.inherited = self.proxy.apps().iter().filter_map(|app| AppName::parse(app).ok()).collect();
         self.inherited_at = Instant::now();
+        // A node that has kept its assignments has all of them already. Any other app is one of a lost history.
+        if self.acted_on.recovery.has_kept_assignments(me) {
+            let is_lost = |app: &AppName| self.acted_on.assignments_of(me, app).next().is_none();
+            for app in self.inherited.clone().into_iter().filter(is_lost) {
+                self.proxy.evict(app.as_str());
+                self.inherited.remove(&app);
+            }
+        }
         self.left.extend(self.all());
     }
 
@@ -423,6 +431,7 @@ impl Agent {
                         self.records.of(key.clone()).refused = Some(refused);
                     }
                     // The generation comes back as the fleet means it, once this one has gone.
+                    self.proxy.evict(key.0.as_str());
                     let _gone = self.proxy.remove(key.0.as_str(), key.1.0, cut_after);
                 }
             }

@@ -18,6 +18,16 @@ pub(crate) fn prepare(dir: &Path) -> anyhow::Result<()> {
     })
 }
 
+/// Replaces a small file of the data directory, atomically and durably.
+pub(crate) fn replace_file(dir: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
+    let path = dir.join(name);
+    let new = path.with_extension("new");
+    fs::write(&new, contents)?;
+    fs::File::open(&new)?.sync_all()?;
+    fs::rename(&new, &path)?;
+    fs::File::open(dir)?.sync_all()
+}
+
 /// Name of the data directory for error messages, with the ways to choose another.
 pub(crate) fn named(dir: &Path) -> String {
     let dir = dir.display();

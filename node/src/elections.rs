@@ -145,6 +145,7 @@ impl Replica {
     fn would_vote(&self, candidate: NodeId, last: Option<LogId>) -> bool {
         !self.has_leader()
             && !self.office.waits_for_another(candidate)
+            && self.consistency.may_vote_for(candidate, last)
             && last >= self.log_end.as_ref().and_then(LogEnd::last)
     }
 
@@ -168,6 +169,10 @@ impl Replica {
         request: VoteRequest<NodeId>,
         handed_over: u64,
     ) -> Result<VoteResponse<NodeId>, RaftError<NodeId>> {
+        if !self.consistency.may_vote_for(candidate, request.last_log_id) {
+            let vote = self.raft.metrics().borrow().vote;
+            return Ok(VoteResponse { vote, vote_granted: false, last_log_id: None });
+        }
         self.end_lease(&request.vote, handed_over).await;
         let answer = self.raft.vote(request).await?;
         if answer.vote_granted {
@@ -184,16 +189,22 @@ impl Replica {
         if !mine.committed || new <= term || (self.has_leader() && handed_over != term) {
             return;
         }
-        // It follows nothing, so openraft takes the vote and leaves the log alone.
-        let nowhere = LogId::new(CommittedLeaderId::new(term, convert::ANY_NODE), u64::MAX - 1);
-        let nobody = AppendEntriesRequest {
-            vote: Vote::new(new, convert::ANY_NODE),
+        self.enter_term(new).await;
+    }
+
+    /// Raises this node's term without voting for any candidate.
+    pub(crate) async fn enter_term(&self, term: u64) {
+        let current = self.raft.metrics().borrow().vote.leader_id.term;
+        // The request follows no entry, so openraft takes its vote and leaves the log alone.
+        let nowhere = LogId::new(CommittedLeaderId::new(current, convert::ANY_NODE), u64::MAX - 1);
+        let request = AppendEntriesRequest {
+            vote: Vote::new(term, convert::ANY_NODE),
             prev_log_id: Some(nowhere),
             entries: Vec::new(),
             leader_commit: None,
         };
-        if let Err(err) = self.raft.append_entries(nobody).await {
-            debug!(error = %err, "lease not ended");
+        if let Err(err) = self.raft.append_entries(request).await {
+            debug!(error = %err, "failed to enter a new term");
         }
     }
 }
@@ -258,6 +269,9 @@ async fn canvass<F: Future<Output = Option<v1::CanvassReply>>>(
     ask: impl Fn(NodeId, Option<LogId>) -> F,
 ) -> bool {
     let (me, last) = (replica.me(), replica.log_end.as_ref().and_then(LogEnd::last));
+    if !replica.consistency.may_vote_for(me, last) {
+        return false;
+    }
     let ask =
         async |node| match tokio::time::timeout(replica.heartbeat.max(ANSWER_MIN), ask(node, last)).await {
             Ok(Some(reply)) => Answer::Says(reply),

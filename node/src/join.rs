@@ -18,6 +18,7 @@ use crate::{
     convert,
     node::{Enter, Shared},
     peer,
+    rejoin::Rejoin,
     server::error::Refusal,
     trust,
 };
@@ -70,7 +71,13 @@ pub(crate) async fn until_joined(shared: Shared, stop: CancellationToken) -> any
 /// Asks each address in turn. The error names what every one of them said.
 pub(crate) async fn admit(config: &Arc<Config>, addresses: &[String]) -> Result<Identity, Refusal> {
     let failed = |err: anyhow::Error| Refusal::JoinFailed(format!("{err:#}"));
-    let token = trust::join_token(config).map_err(failed)?;
+    let rejoin = Rejoin::read(&config.data_dir).map_err(failed)?;
+    let rejoining = rejoin.map(|rejoin| rejoin.to_pb(&config.data_dir)).transpose().map_err(failed)?;
+    // A node that rejoins is known by its certificate, and the token that it first came with is used up.
+    let token = match rejoining.is_some() && trust::identity().is_some() {
+        true => None,
+        false => trust::join_token(config).map_err(failed)?,
+    };
     let request = v1::AdmitRequest {
         member: Some(convert::member_to_pb(&config.member())),
         request: Some(v1::RequestId {
@@ -79,6 +86,7 @@ pub(crate) async fn admit(config: &Arc<Config>, addresses: &[String]) -> Result<
         }),
         key: Some(trust::request(config).map_err(failed)?),
         secret: token.as_ref().map(Token::secret).unwrap_or_default(),
+        rejoining,
     };
     let mut answers = Vec::new();
     for address in addresses {

@@ -16,11 +16,11 @@ mod announce;
 mod doubles;
 mod join;
 mod lots;
-mod reach;
 mod rejoin;
 mod trust;
 
 // The Raft member.
+mod consistency;
 mod elections;
 mod lead;
 mod membership;

@@ -117,6 +117,7 @@ fn observe(replica: &Replica) {
     let lead = replica.lead();
     gauge!("flotilla_raft_has_leader").set(flag(lead.leader.is_some()));
     gauge!("flotilla_raft_leader_unchanged_seconds").set(lead.since.elapsed().as_secs_f64());
+    gauge!("flotilla_cluster_alarms").set(replica.alarms().len() as f64);
     gauge!("flotilla_raft_is_leader").set(flag(lead.leader == Some(replica.me())));
     gauge!("flotilla_raft_voter").set(flag(membership.voter_ids().any(|node| node == metrics.id)));
     gauge!("flotilla_raft_voters").set(membership.voter_ids().count() as f64);

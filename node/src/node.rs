@@ -14,7 +14,6 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use flotilla_api::v1;
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
 use flotilla_raft_store::{
     Balancer, BalancerKind, ClusterId, Fleet, Identity, OpenError, Opened, ProposerTask, Served, ServedFile,
@@ -39,11 +38,12 @@ use crate::{
     },
     certificates,
     config::Config,
+    consistency::{self, Destination},
     data_dir, descriptors, disk, elections, extensions, fronts, join, lead, logging,
     lots::Lots,
     membership, memory,
     metrics::{self, Exporter},
-    modules, otlp, peer, reach,
+    modules, otlp, peer,
     rejoin::Rejoin,
     replica::{self, FIRST_NODE, Replica},
     rollout, server,
@@ -209,9 +209,9 @@ pub(crate) enum Enter {
     Recover {
         reply: oneshot::Sender<Result<Identity, Refusal>>,
     },
-    /// Another member has done that.
-    Follow {
-        successor: v1::Successor,
+    /// Set the store aside, and join under a new id.
+    Rejoin {
+        destination: Destination,
     },
 }
 
@@ -474,7 +474,7 @@ impl Node {
             Enter::Init { name, founder, reply } => drop(reply.send(self.init(name, founder).await?)),
             Enter::Join { addresses, reply } => drop(reply.send(self.join(&addresses).await?)),
             Enter::Recover { reply } => drop(reply.send(self.recover().await?)),
-            Enter::Follow { successor } => self.follow(successor).await?,
+            Enter::Rejoin { destination } => self.rejoin(destination).await?,
         }
         Ok(())
     }
@@ -579,6 +579,10 @@ impl Node {
         let voter = replica.clone();
         let ask = move |node, last| elections::ask(voter.clone(), node, last);
         tasks.spawn("elections", elections::run(replica.clone(), ask));
+        tasks.spawn(
+            "progress",
+            consistency::progress::persist(replica.clone(), self.shared.config.data_dir.clone()),
+        );
         tasks.spawn("lead", lead::watch(replica.clone()));
         tasks.spawn("fitness", elections::leave_to_the_fit(replica.clone()));
         tasks.spawn("report", agent::report(replica.clone(), running, proxy, self.shared.stopping.clone()));
@@ -591,10 +595,10 @@ impl Node {
         tasks.spawn("balancer", balancer::run(replica.clone()));
         tasks.spawn("fronts", fronts::run(replica.clone(), self.shared.proxy.clone()));
         tasks.spawn(
-            "dismissal",
-            reach::dismissal(
+            "consistency",
+            consistency::run(
                 replica.clone(),
-                self.shared.config.clone(),
+                self.shared.config.join.clone(),
                 self.dismissed.clone(),
                 self.shared.requests.clone(),
             ),

@@ -24,7 +24,10 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::trust::{self, Calling, Way};
+use crate::{
+    consistency::log_check::Acknowledged,
+    trust::{self, Calling, Way},
+};
 
 pub(crate) mod lane;
 pub(crate) mod network;
@@ -46,6 +49,7 @@ pub(crate) struct Peers {
     state: Mutex<Book>,
     /// The term whose leader has asked this node to take its place; 0 = none.
     pub(crate) handed_over: AtomicU64,
+    pub(crate) acknowledged: Acknowledged,
 }
 
 #[derive(Default)]
@@ -59,7 +63,14 @@ struct Book {
 
 impl Peers {
     pub(crate) fn new(cluster: ClusterId, me: NodeId, fleet: watch::Receiver<Arc<Fleet>>) -> Arc<Self> {
-        Arc::new(Self { cluster, me, fleet, state: Mutex::default(), handed_over: AtomicU64::default() })
+        Arc::new(Self {
+            cluster,
+            me,
+            fleet,
+            state: Mutex::default(),
+            handed_over: AtomicU64::default(),
+            acknowledged: Acknowledged::default(),
+        })
     }
 
     /// `node` says that it lives at `address` now. Used at once, before the fleet has agreed:

@@ -1,101 +1,81 @@
-//! The way back of a node whose store has forgotten what it acknowledged, and the way into the cluster that a survivor
-//! has founded anew.
+//! How a node that must not use its store any more joins under a new id: its own cluster, or one that a recovery has split
+//! from it.
 //!
-//! Under its old id it must never vote again. So its store is put away, its old membership ends, and it joins as a new
-//! member that gets everything from the others. Nobody has to be called for that. What was decided is on disk before
-//! anything is moved, so a node that is killed on the way goes on where it was.
+//! The store is set aside, and the leader replaces the old id by a new one that keeps the node's settings and apps. The
+//! decision is on disk before anything is moved, so a node that is killed on the way continues where it was.
 
 use std::{path::Path, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_api::v1::{self, fleet_client::FleetClient, set_node_request::Action};
-use flotilla_raft_store::{Identity, Store};
+use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient, set_node_request::Action};
+use flotilla_raft_store::{Fleet, Identity, KeyDigest, Level, NodeId, OpenError, Store};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::{
-    join,
+    convert, data_dir, join,
     node::{Enter, Shared},
     peer,
 };
 
 const FILE: &str = "rejoin.json";
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A member that is down must not delay the others for long.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two attempts; doubles up to the second one.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
+const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
-/// A node that has to come back as another one.
+/// A rejoin that has begun and is not finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Rejoin {
-    /// Where it goes.
+    /// Id of the cluster to join.
     pub(crate) cluster: String,
     pub(crate) cluster_name: String,
-    /// Where it comes from, when that is another one.
+    /// Id of the cluster that the node leaves, if that is another one.
     #[serde(default)]
     former: Option<String>,
     /// The id that ends.
     node: u64,
-    /// Members that may let it in.
+    /// Addresses at which members may be.
     addresses: Vec<String>,
+    /// Whether the store has committed entries that the cluster lacks.
+    #[serde(default)]
+    has_diverged: bool,
 }
 
 impl Rejoin {
-    /// What was begun and is not done.
     pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = data_dir.join(FILE);
         match std::fs::read(&path) {
             Ok(text) => {
                 let rejoin = serde_json::from_slice(&text);
-                rejoin.map(Some).with_context(|| format!("read {}: it is damaged", path.display()))
+                rejoin.map(Some).with_context(|| format!("failed to parse {}", path.display()))
             }
             Err(err) if err.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(err) => Err(err).with_context(|| format!("read {}", path.display())),
+            Err(err) => Err(err).with_context(|| format!("failed to read {}", path.display())),
         }
     }
 
+    /// Records on disk that the node of `identity` gives up its store.
     pub(crate) fn begin(
         data_dir: &Path,
         identity: &Identity,
-        addresses: Vec<String>,
+        destination: crate::consistency::Destination,
     ) -> anyhow::Result<Self> {
         let rejoin = Self {
-            cluster: identity.cluster.0.clone(),
-            cluster_name: identity.cluster_name.clone(),
-            former: None,
+            former: (destination.cluster.id != identity.cluster).then(|| identity.cluster.0.clone()),
+            cluster: destination.cluster.id.0,
+            cluster_name: destination.cluster.name,
             node: identity.node.0,
-            addresses,
+            addresses: destination.addresses,
+            has_diverged: destination.has_diverged,
         };
-        rejoin.write(data_dir)?;
+        data_dir::replace_file(data_dir, FILE, &serde_json::to_vec(&rejoin)?)
+            .with_context(|| format!("failed to write {}", data_dir.join(FILE).display()))?;
         Ok(rejoin)
-    }
-
-    /// Records on disk that this node is to join `successor`, the cluster that was founded anew from its own.
-    pub(crate) fn follow(
-        data_dir: &Path,
-        identity: &Identity,
-        successor: v1::Successor,
-        addresses: Vec<String>,
-    ) -> anyhow::Result<Self> {
-        let rejoin = Self {
-            cluster: successor.cluster_id,
-            cluster_name: successor.cluster_name,
-            former: Some(identity.cluster.0.clone()),
-            node: identity.node.0,
-            addresses,
-        };
-        rejoin.write(data_dir)?;
-        Ok(rejoin)
-    }
-
-    fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
-        let (path, new) = (data_dir.join(FILE), data_dir.join("rejoin.new"));
-        std::fs::write(&new, serde_json::to_vec(self)?)
-            .and_then(|()| std::fs::File::open(&new)?.sync_all())
-            .and_then(|()| std::fs::rename(&new, &path))
-            .and_then(|()| std::fs::File::open(data_dir)?.sync_all())
-            .with_context(|| format!("write {}", path.display()))
     }
 
     /// The cluster that the node was in until now.
@@ -103,25 +83,65 @@ impl Rejoin {
         self.former.as_ref().unwrap_or(&self.cluster)
     }
 
-    /// Puts the store away that has forgotten something, unless that is done.
-    pub(crate) fn clear_the_way(&self, data_dir: &Path) -> anyhow::Result<()> {
+    /// Sets the old store aside, unless that is done. Returns the node's new identity if it has one already, because the
+    /// process ended between creating the new store and finishing the rejoin.
+    pub(crate) fn set_store_aside(&self, data_dir: &Path) -> anyhow::Result<Option<Identity>> {
         let is_old =
             |identity: &Identity| identity.cluster.0 == self.comes_from() && identity.node.0 == self.node;
-        if Store::read_identity(data_dir).ok().flatten().as_ref().is_some_and(is_old) {
-            let aside = Store::set_aside(data_dir).context("put the lost store away")?;
-            warn!(path = %aside.display(), "the old store is kept here; it can be deleted once the node is back");
+        match Store::read_identity(data_dir) {
+            Ok(Some(identity)) if !is_old(&identity) => return finish(data_dir).map(|()| Some(identity)),
+            Ok(Some(_)) | Err(OpenError::Lost { .. }) => {
+                let aside = Store::set_aside(data_dir).context("failed to set the old store aside")?;
+                warn!(path = %aside.display(), "the old store was set aside");
+            }
+            Ok(None) => {}
+            Err(err) => return Err(err).context("failed to read the identity of the old store"),
         }
-        join::forget_request(data_dir)
+        join::forget_request(data_dir).map(|()| None)
+    }
+
+    /// What the leader needs to know of this rejoin.
+    pub(crate) fn to_pb(&self, data_dir: &Path) -> anyhow::Result<v1::Rejoining> {
+        let stores =
+            Store::list_set_aside(data_dir).context("failed to list the stores that were set aside")?;
+        let diverged_store = stores.into_iter().next_back().filter(|_| self.has_diverged);
+        Ok(v1::Rejoining { former: self.node, diverged_store })
     }
 }
 
-/// Ends the old membership and joins again, however long it takes.
+/// The id that a joining node replaces, on the leader. `key` is the node's key if the cluster uses mTLS. PURE.
+pub(crate) fn replaced_id(
+    fleet: &Fleet,
+    name: &str,
+    key: Option<&KeyDigest>,
+    rejoining: Option<&v1::Rejoining>,
+) -> Option<NodeId> {
+    if fleet.level() < Level::V0_3 {
+        return None;
+    }
+    let by_key = key.and_then(|key| fleet.trust.as_ref()?.node_of(key));
+    let current = rejoining.and_then(|rejoining| {
+        let former = fleet.recovery.current_id(NodeId(rejoining.former));
+        let has_name = |node: &NodeId| fleet.member(*node).is_ok_and(|member| member.name == name);
+        // Another machine may have the name of a member that was removed.
+        let was_removed =
+            fleet.members.get(&former).is_some_and(|member| member.name == name) && !has_name(&former);
+        let by_name = fleet.members.keys().copied().find(has_name).filter(|_| !was_removed);
+        if key.is_some() { by_key } else { by_name }
+    });
+    let current = current.filter(|node| fleet.member(*node).is_ok());
+    let expected = by_key.filter(|node| fleet.recovery.expected.contains_key(node));
+    current.or(expected).or_else(|| fleet.expected_member(name))
+}
+
+/// Joins under a new id, however long it takes.
 pub(crate) async fn until_back(
     shared: Shared,
     rejoin: Rejoin,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut pause = PAUSE.0;
+    let mut last_error = String::new();
     loop {
         // Cancel-safe: a request that was sent is served whether or not the answer is read.
         let answer = tokio::select! {
@@ -131,10 +151,13 @@ pub(crate) async fn until_back(
         match answer {
             Ok(identity) => {
                 info!(cluster = %identity.cluster, node = %identity.node, before = rejoin.node, "back as a new member");
-                let path = shared.config.data_dir.join(FILE);
-                return std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()));
+                return finish(&shared.config.data_dir);
             }
-            Err(why) => warn!(error = why, "not back in the cluster yet"),
+            Err(error) if error == last_error => {}
+            Err(error) => {
+                warn!(error, "failed to rejoin the cluster; retrying");
+                last_error = error;
+            }
         }
         // Cancel-safe: sleeping loses nothing.
         tokio::select! {
@@ -144,38 +167,75 @@ pub(crate) async fn until_back(
     }
 }
 
+fn finish(data_dir: &Path) -> anyhow::Result<()> {
+    let path = data_dir.join(FILE);
+    std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))
+}
+
 async fn attempt(shared: &Shared, rejoin: &Rejoin) -> anyhow::Result<Result<Identity, String>> {
-    if let Err(why) = end_membership(rejoin).await {
-        return Ok(Err(why));
+    let (address, status) = match find_cluster(rejoin, &shared.config.join).await {
+        Ok(found) => found,
+        Err(why) => return Ok(Err(why)),
+    };
+    if status.nodes.iter().any(|node| Level::of(&node.version) < Level::V0_3)
+        && let Some(old) = status.nodes.into_iter().find(|node| node.id == rejoin.node)
+    {
+        return Ok(Err(remove_old_member(&address, old).await));
     }
     let (reply, answer) = oneshot::channel();
-    let request = Enter::Join { addresses: rejoin.addresses.clone(), reply };
+    let request = Enter::Join { addresses: vec![address], reply };
     shared.requests.send(request).await.ok().context("the node stopped")?;
     Ok(answer.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
-/// Asks each member in turn to take the old id out of the fleet. `Ok`: it is out.
-async fn end_membership(rejoin: &Rejoin) -> Result<(), String> {
-    let mut answers = Vec::new();
-    for address in &rejoin.addresses {
-        match ask(address, rejoin).await {
-            Ok(()) => return Ok(()),
-            Err(why) => answers.push(format!("{address}: {why}")),
+/// Finds a member of the cluster to join. That cluster may have been recovered meanwhile, or have given way to the one
+/// that the node comes from.
+async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::ClusterStatusReply), String> {
+    let more = seeds.iter().filter(|seed| !rejoin.addresses.contains(seed));
+    let addresses: Vec<&String> = rejoin.addresses.iter().chain(more).collect();
+    let statuses = join_all(addresses.iter().map(|address| status_with_leader(address))).await;
+    let (mut former, mut errors) = (None, Vec::new());
+    for (address, status) in addresses.into_iter().zip(statuses) {
+        match status {
+            Ok(status) if status.id == rejoin.cluster || is_successor(address, rejoin).await => {
+                return Ok((address.clone(), status));
+            }
+            Ok(status) if status.id == rejoin.comes_from() => former = Some((address.clone(), status)),
+            Ok(status) => {
+                errors.push(format!("{address}: it belongs to cluster {} ({})", status.name, status.id))
+            }
+            Err(why) => errors.push(format!("{address}: {why}")),
         }
     }
-    Err(answers.join("; "))
+    former.ok_or_else(|| errors.join("; "))
 }
 
-async fn ask(address: &str, rejoin: &Rejoin) -> Result<(), String> {
-    let mut client = FleetClient::new(peer::channel(address).map_err(|_| "not host:port".to_owned())?);
-    let status = client.cluster_status(v1::ClusterStatusRequest {});
-    let status = tokio::time::timeout(ASK_TIMEOUT, status).await.map_err(|_| "no answer".to_owned())?;
-    let status = status.map_err(|status| status.message().to_owned())?.into_inner();
-    if status.id != rejoin.cluster {
-        return Err(format!("it belongs to cluster {} ({})", status.name, status.id));
+async fn status_with_leader(address: &str) -> Result<v1::ClusterStatusReply, String> {
+    let mut client = FleetClient::new(peer::channel(address).map_err(|_| "not host:port")?);
+    let status =
+        tokio::time::timeout(STATUS_TIMEOUT, client.cluster_status(v1::ClusterStatusRequest {})).await;
+    let status = status.map_err(|_| "timed out")?.map_err(|status| status.message().to_owned())?.into_inner();
+    if status.leader == 0 { Err("it has no leader".to_owned()) } else { Ok(status) }
+}
+
+/// Whether the node at `address` belongs to a cluster that was recovered from the one to join.
+async fn is_successor(address: &str, rejoin: &Rejoin) -> bool {
+    let Ok(channel) = peer::channel(address) else { return false };
+    let envelope =
+        v1::Envelope { cluster_id: rejoin.cluster.clone(), from: rejoin.node, to: convert::ANY_NODE.0 };
+    let request = v1::RecallRequest { envelope: Some(envelope), ..v1::RecallRequest::default() };
+    let reply = tokio::time::timeout(CALL_TIMEOUT, PeerClient::new(channel).recall(request)).await;
+    matches!(reply, Ok(Ok(reply)) if reply.get_ref().successor.is_some())
+}
+
+/// Removes the old id from a cluster with members of 0.2, which cannot replace it in one step. Returns what is waited for.
+async fn remove_old_member(address: &str, old: v1::Node) -> String {
+    let waiting = format!("waiting for the removal of the old id {}", old.id);
+    if old.drain.is_some_and(|drain| drain.leaves) {
+        return waiting;
     }
+    let Ok(channel) = peer::channel(address) else { return format!("{address}: not host:port") };
     // By its name, which no other member has: a number could be the name of another one.
-    let Some(old) = status.nodes.into_iter().find(|node| node.id == rejoin.node) else { return Ok(()) };
     let request = v1::SetNodeRequest {
         node: old.name,
         action: Action::Remove.into(),
@@ -184,47 +244,80 @@ async fn ask(address: &str, rejoin: &Rejoin) -> Result<(), String> {
         force: true,
         ..v1::SetNodeRequest::default()
     };
-    if old.drain.is_none() {
-        let answer = tokio::time::timeout(ASK_TIMEOUT, client.set_node(request)).await;
-        answer.map_err(|_| "no answer".to_owned())?.map_err(|status| status.message().to_owned())?;
+    match tokio::time::timeout(CALL_TIMEOUT, FleetClient::new(channel).set_node(request)).await {
+        Ok(Ok(_)) => waiting,
+        Ok(Err(status)) => format!("{address}: {}", status.message()),
+        Err(_) => format!("{address}: timed out"),
     }
-    Err(format!("the old membership of node {} ends", rejoin.node))
 }
 
-/// Whether one of the addresses belongs to a member of the same cluster that has a leader: without one nobody could
-/// let the node in, and its store, however damaged, may be the best that there is.
-pub(crate) async fn is_expected(identity: &Identity, addresses: &[String]) -> bool {
-    for address in addresses {
-        let Ok(channel) = peer::channel(address) else { continue };
-        let mut client = FleetClient::new(channel);
-        let status = client.cluster_status(v1::ClusterStatusRequest {});
-        if let Ok(Ok(status)) = tokio::time::timeout(ASK_TIMEOUT, status).await {
-            let status = status.into_inner();
-            if status.id == identity.cluster.0 && status.leader != 0 {
-                return true;
-            }
-        }
-    }
-    false
+/// Whether one of the addresses belongs to a member of the same cluster that has a leader. Without one the node could not
+/// be admitted, and its store, however damaged, may be the best that is left.
+pub(crate) async fn has_live_cluster(identity: &Identity, addresses: &[String]) -> bool {
+    let statuses = join_all(addresses.iter().map(|address| status_with_leader(address))).await;
+    statuses
+        .into_iter()
+        .flatten()
+        .any(|status| status.id == identity.cluster.0 && status.health != "no quorum")
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_raft_store::{ClusterId, NodeId};
+    use flotilla_raft_store::{Availability, Change, ClusterId, StoreOptions};
 
     use super::*;
+    use crate::{
+        consistency::Destination,
+        rollout::plan::testing::{Log, member},
+    };
 
-    #[test]
-    fn what_was_begun_is_found_again() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Rejoin::read(dir.path()).unwrap(), None);
-        let identity = Identity {
+    fn identity(node: u64) -> Identity {
+        Identity {
             cluster: ClusterId("c".to_owned()),
             cluster_name: "fra".to_owned(),
-            node: NodeId(3),
+            node: NodeId(node),
             node_name: "n3".to_owned(),
-        };
-        let begun = Rejoin::begin(dir.path(), &identity, vec!["10.0.0.1:7400".to_owned()]).unwrap();
-        assert_eq!(Rejoin::read(dir.path()).unwrap(), Some(begun));
+        }
+    }
+
+    async fn create(dir: &Path, node: u64) {
+        let status = Store::create(dir, &identity(node), StoreOptions::default()).await.unwrap().status;
+        status.closed().await;
+    }
+
+    #[tokio::test]
+    async fn a_rejoin_continues_wherever_the_process_ended() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        assert_eq!(Rejoin::read(dir).unwrap(), None);
+        create(dir, 3).await;
+        let destination = Destination { has_diverged: true, ..Destination::own(&identity(3), Vec::new()) };
+        let rejoin = Rejoin::begin(dir, &identity(3), destination).unwrap();
+        assert_eq!(Rejoin::read(dir).unwrap().as_ref(), Some(&rejoin));
+        for _ in 0..2 {
+            assert_eq!(rejoin.set_store_aside(dir).unwrap(), None);
+            assert_eq!(rejoin.to_pb(dir).unwrap().diverged_store.as_deref(), Some("lost-1"));
+        }
+        create(dir, 9).await;
+        assert_eq!(rejoin.set_store_aside(dir).unwrap(), Some(identity(9)));
+        assert_eq!(Rejoin::read(dir).unwrap(), None);
+    }
+
+    #[test]
+    fn a_node_replaces_only_its_own_id() {
+        let current =
+            |name: &str| flotilla_raft_store::Member { binary_version: "0.3.0".to_owned(), ..member(name) };
+        let mut log = Log::new();
+        log.apply(Change::UpdateMember { node: NodeId(1), member: current("n1") }).unwrap();
+        log.apply(Change::AddMember { member: current("n2") }).unwrap();
+        let n2 = NodeId(log.fleet.index);
+        let rejoining = v1::Rejoining { former: n2.0, diverged_store: None };
+        assert_eq!(replaced_id(&log.fleet, "n2", None, Some(&rejoining)), Some(n2));
+        // A new machine that only has the same name.
+        assert_eq!(replaced_id(&log.fleet, "n2", None, None), None);
+        // The node was removed, and another machine has its name now.
+        log.apply(Change::SetAvailability { node: n2, availability: Availability::Left }).unwrap();
+        log.apply(Change::AddMember { member: current("n2") }).unwrap();
+        assert_eq!(replaced_id(&log.fleet, "n2", None, Some(&rejoining)), None);
     }
 }

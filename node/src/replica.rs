@@ -23,13 +23,16 @@ use crate::{
     },
     clock::{self, FleetClock},
     config::Config,
+    consistency::{
+        Consistency,
+        progress::{self, Progress},
+    },
     disk::Disk,
     doubles::Doubles,
     elections::Office,
     lead::Lead,
     metrics,
     peer::{Peers, network::Network},
-    reach::Reach,
     reports::Reports,
     rollout::{
         observed::{self, Drained, ObservedBalancer},
@@ -62,13 +65,13 @@ pub(crate) struct Replica {
     /// The processes that report to this leader, by the identity that each one claims.
     pub(crate) doubles: Doubles,
     /// How far the voters were seen to be, to tell them when they start again.
-    pub(crate) reach: Reach,
+    pub(crate) progress: Progress,
+    /// What comparing this replica with the others has found.
+    pub(crate) consistency: Consistency,
     /// When the leader last took a report of this node. A learner goes on naming one that is gone.
     heard: Mutex<Option<Instant>>,
     /// The last answer to whether this node is led.
     pub(crate) lead: Mutex<Lead>,
-    /// The highest log index in the store when it was opened.
-    pub(crate) reached_at_start: u64,
     /// Whether this node led when its store was last written.
     pub(crate) has_led: bool,
     /// `None` without a store.
@@ -112,7 +115,7 @@ impl Replica {
     /// Starts Raft over an open store; it does not lead before `elections::run` asks for votes. The fleet that the store
     /// remembers is published before this returns, so a node can serve it whether or not there is a leader.
     pub(crate) async fn start(opened: Opened, config: &Config) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
-        let Opened { identity, log, state_machine, fleet, status, reached, has_led } = opened;
+        let Opened { identity, log, state_machine, fleet, status, reached: _, has_led } = opened;
         let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone());
         let network = Network { peers: peers.clone(), retry: config.raft.heartbeat / 4 };
         let (log_end, founding) = (Some(log.end()), trust::founding(config)?);
@@ -132,14 +135,15 @@ impl Replica {
             fleet,
             peers,
             status,
-            reached,
             has_led,
             log_end,
             clock: FleetClock::new(clock::now),
             founding,
             without_store: None,
         };
-        Ok(Self::new(raft, of_store, config))
+        let (replica, proposer) = Self::new(raft, of_store, config);
+        progress::load(&replica, &config.data_dir);
+        Ok((replica, proposer))
     }
 
     /// Starts a replica for a node whose store cannot be opened: everything but Raft works on what it served last.
@@ -161,7 +165,6 @@ impl Replica {
             fleet,
             peers,
             status,
-            reached: 0,
             has_led: false,
             log_end: None,
             clock: FleetClock::new(clock::now),
@@ -177,18 +180,8 @@ impl Replica {
         of_store: OfStore,
         config: &Config,
     ) -> (Arc<Self>, ProposerTask) {
-        let OfStore {
-            identity,
-            fleet,
-            peers,
-            status,
-            reached,
-            has_led,
-            log_end,
-            clock,
-            founding,
-            without_store,
-        } = of_store;
+        let OfStore { identity, fleet, peers, status, has_led, log_end, clock, founding, without_store } =
+            of_store;
         let (proposer, proposer_task) = Proposer::new(raft.clone(), ProposeOptions::default());
         let replica = Arc::new(Self {
             proposer,
@@ -199,10 +192,10 @@ impl Replica {
             reports: Reports::new(config.raft.heartbeat),
             incarnation: rand::random(),
             doubles: Doubles::new(config.raft.heartbeat * 6),
-            reach: Reach::default(),
+            progress: Progress::default(),
+            consistency: Consistency::default(),
             heard: Mutex::default(),
             lead: Mutex::new(Lead::begin(None)),
-            reached_at_start: reached,
             has_led,
             log_end,
             office: Office::new(config.raft),
@@ -328,7 +321,6 @@ pub(crate) struct OfStore {
     pub(crate) fleet: watch::Receiver<Arc<Fleet>>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) status: StoreStatus,
-    pub(crate) reached: u64,
     pub(crate) has_led: bool,
     pub(crate) log_end: Option<LogEnd>,
     pub(crate) clock: FleetClock,
@@ -364,6 +356,7 @@ impl Replica {
         self.office.until_settled().await;
         let (fleet, time) = (self.fleet(), self.now());
         fleet.check_known(&change)?;
+        self.consistency.check_writable(&change)?;
         let superseded = metrics::Ending::superseded(&fleet, &change, time);
         let begun = Instant::now();
         let answer = self.proposer.propose(Command { request, time, change }).await;

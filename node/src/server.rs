@@ -22,6 +22,7 @@ use crate::{
     trust::{self, Gate},
 };
 
+mod alarms;
 mod apply;
 mod asked;
 mod certificates;

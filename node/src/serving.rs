@@ -51,8 +51,12 @@ impl Serving {
 
 /// Whether `now` is what the node of `identity` shall serve from now on. PURE.
 fn takes_over(served: &Served, identity: &Identity, now: &Fleet) -> bool {
-    // The log comes back entry by entry, and its end may have to be heard from a leader first.
-    served.identity.cluster != identity.cluster || now.index >= served.fleet.index
+    // The log comes back entry by entry. Under a new id its indexes may be those of another history, and it is current from
+    // the entry on that admitted the node.
+    match (&served.identity.cluster, served.identity.node) == (&identity.cluster, identity.node) {
+        true => now.index >= served.fleet.index,
+        false => now.members.contains_key(&identity.node),
+    }
 }
 
 /// Keeps the file up to date. One that cannot be written is said once; the node goes on.
@@ -140,11 +144,17 @@ mod tests {
         };
         check(&served(1, 6), false);
         check(&served(1, 7), true);
-        check(&served(9, 6), false);
-        check(&served(9, 8), true);
+        let admitted = |mut now: Served| {
+            let member = Arc::new(flotilla_raft_store::testing::member("n1", "0.3.0"));
+            Arc::make_mut(&mut now.fleet).members.insert(now.identity.node, member);
+            now
+        };
+        check(&served(9, 8), false);
+        check(&admitted(served(9, 6)), true);
         let mut other = served(1, 1);
         other.identity.cluster = ClusterId("d".to_owned());
-        check(&other, true);
+        check(&other, false);
+        check(&admitted(other), true);
     }
 
     #[tokio::test]

@@ -8,15 +8,15 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use flotilla_api::v1::{CanvassReply, Reached};
+use flotilla_api::v1::{CanvassReply, Reached, RecallReply, RecallRequest, Rejoining};
 use flotilla_raft_store::{
-    Answer, ApplyApp, Change, Fleet, Identity, LogEnd, NodeId, RequestId, StoreOptions, StoreStatus,
-    Timestamp,
+    Answer, ApplyApp, Change, ClusterId, Fleet, Identity, LogEnd, NodeId, RequestId, StoreOptions,
+    StoreStatus, Timestamp,
     types::{LogId, Raft, Snapshot, TypeConfig, Vote},
 };
 use flotilla_spec::{AppName, AppSpec};
 use openraft::{
-    error::{Fatal, RaftError},
+    error::RaftError,
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
 use tokio::{sync::watch, task::JoinSet, time::Instant};
@@ -24,12 +24,14 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 use crate::{
     clock::FleetClock,
     config::{Config, ConfigFile},
+    consistency::{self, Action, log_check::Sent, poll},
     disk::Disk,
     elections, membership,
     peer::Peers,
     replica::{OfStore, Replica},
     reports::{Report, Told},
     rollout::{self, placement},
+    trust,
 };
 
 pub(crate) mod hands;
@@ -42,15 +44,67 @@ pub struct Member {
     hands: Mutex<Hands>,
     /// The number of the last report.
     sequence: AtomicU64,
-    _tasks: JoinSet<anyhow::Result<()>>,
+    tasks: JoinSet<anyhow::Result<()>>,
+    verdict: watch::Sender<Option<Verdict>>,
+}
+
+/// Why a membership ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The store is set aside, and the node joins `cluster` under a new id.
+    Rejoin {
+        cluster: ClusterId,
+        has_diverged: bool,
+    },
+    Removed,
+    Duplicate,
+}
+
+/// How a member polls the others for its consistency checks.
+#[derive(Clone)]
+pub struct Poller<R> {
+    pub seeds: Vec<String>,
+    /// Calls the node at an address.
+    pub recall: R,
+}
+
+impl<F, R> poll::Transport for Poller<R>
+where
+    F: Future<Output = Option<RecallReply>> + Send,
+    R: Fn(String, RecallRequest) -> F + Sync,
+{
+    fn seeds(&self) -> &[String] {
+        &self.seeds
+    }
+
+    fn recall(
+        &self,
+        target: &poll::Target,
+        request: RecallRequest,
+    ) -> impl Future<Output = Option<RecallReply>> + Send {
+        (self.recall)(target.address.clone(), request)
+    }
+}
+
+impl Verdict {
+    fn of(action: Action) -> Option<Self> {
+        match action {
+            Action::Rejoin(to) => {
+                Some(Self::Rejoin { cluster: to.cluster.id, has_diverged: to.has_diverged })
+            }
+            Action::Removed => Some(Self::Removed),
+            Action::Duplicate => Some(Self::Duplicate),
+            Action::None | Action::Resume { .. } | Action::StepDown { .. } => None,
+        }
+    }
 }
 
 /// What a member has of its store.
 pub struct Store {
     pub fleet: watch::Receiver<Arc<Fleet>>,
-    /// The highest log index in it when it was opened.
-    pub reached: u64,
     pub log_end: LogEnd,
+    /// How far it remembers the other members to have been.
+    pub progress: Vec<Reached>,
 }
 
 /// What a member tells its leader.
@@ -73,24 +127,22 @@ pub fn profile(name: &str, zone: &str) -> flotilla_raft_store::Member {
 }
 
 impl Member {
-    /// `wall`: its clock, which may jump. `ask`: asks another member whether it would vote for one whose log ends there.
-    pub fn start<F: Future<Output = Option<CanvassReply>> + Send + 'static>(
+    /// A member that takes no part in Raft until [`Self::run`]. `wall` is its clock, which may jump.
+    pub fn new(
         identity: Identity,
         zone: &str,
         raft: Raft,
         store: Store,
         wall: impl Fn() -> Timestamp + Send + Sync + 'static,
-        ask: impl Fn(NodeId, Option<LogId>) -> F + Send + Sync + 'static,
     ) -> Self {
         let config = config(&identity.node_name, zone);
-        let Store { fleet, reached, log_end } = store;
+        let Store { fleet, log_end, progress } = store;
         let options = StoreOptions { free_space_min_bytes: 0, ..StoreOptions::default() };
         let of_store = OfStore {
             peers: Peers::new(identity.cluster.clone(), identity.node, fleet.clone()),
             identity,
             fleet,
             status: StoreStatus::absent(&std::env::temp_dir(), &options),
-            reached,
             has_led: false,
             log_end: Some(log_end),
             clock: FleetClock::new(wall),
@@ -103,10 +155,56 @@ impl Member {
             proposer.run().await;
             Ok(())
         });
-        tasks.spawn(elections::run(replica.clone(), ask));
-        tasks.spawn(rollout::run(replica.clone()));
-        tasks.spawn(membership::run(replica.clone()));
-        Self { replica, hands: Mutex::default(), sequence: AtomicU64::new(0), _tasks: tasks }
+        replica.progress.remember(progress);
+        let verdict = watch::Sender::default();
+        Self { replica, hands: Mutex::default(), sequence: AtomicU64::new(0), tasks, verdict }
+    }
+
+    /// The check of a node that has opened its store.
+    pub async fn check_at_start<F, R>(&self, poller: &Poller<R>) -> Option<Verdict>
+    where
+        F: Future<Output = Option<RecallReply>> + Send,
+        R: Fn(String, RecallRequest) -> F + Sync,
+    {
+        Verdict::of(consistency::check_at_start(&self.replica, poller).await)
+    }
+
+    /// Starts the tasks of a member. `canvass` asks another one whether it would vote for a log with that end.
+    pub fn run<C, F, R>(
+        &mut self,
+        canvass: impl Fn(NodeId, Option<LogId>) -> C + Send + Sync + 'static,
+        poller: Poller<R>,
+    ) where
+        C: Future<Output = Option<CanvassReply>> + Send + 'static,
+        F: Future<Output = Option<RecallReply>> + Send + 'static,
+        R: Fn(String, RecallRequest) -> F + Send + Sync + 'static,
+    {
+        let (replica, verdict) = (self.replica.clone(), self.verdict.clone());
+        self.tasks.spawn(elections::run(replica.clone(), canvass));
+        self.tasks.spawn(rollout::run(replica.clone()));
+        self.tasks.spawn(membership::run(replica.clone()));
+        self.tasks.spawn(async move {
+            verdict.send_replace(Verdict::of(consistency::watch(&replica, &poller).await));
+            Ok(())
+        });
+    }
+
+    /// What the regular checks have decided, if they have ended the membership.
+    pub fn verdict(&self) -> Option<Verdict> {
+        self.verdict.borrow().clone()
+    }
+
+    pub fn alarms(&self) -> Vec<flotilla_api::v1::Alarm> {
+        self.replica.alarms()
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.replica.identity
+    }
+
+    /// The change that admits a node here.
+    pub fn admit(&self, member: flotilla_raft_store::Member, rejoining: Option<Rejoining>) -> Change {
+        trust::open_admission(&self.fleet(), member, rejoining)
     }
 
     pub fn fleet(&self) -> Arc<Fleet> {
@@ -159,23 +257,29 @@ impl Member {
             before: Default::default(),
             generations: Told::Whole(hands.reports(&fleet)),
         };
-        Some((self.replica.leader()?, Said(report)))
+        Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, Said(report)))
     }
 
-    /// Returns what the sender shall remember of the voters.
-    pub fn hear(&self, from: NodeId, said: Said) -> Vec<Reached> {
+    /// Returns what the sender shall remember of the voters; `None` unless this member leads a quorum.
+    pub fn hear(&self, from: NodeId, said: Said) -> Option<Vec<Reached>> {
         self.replica.reports.insert(from, said.0, Instant::now());
-        if self.leads().is_some() { self.replica.reached() } else { Vec::new() }
+        (self.leads().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
     }
 
+    /// The leader has answered a report.
     pub fn remember(&self, reached: Vec<Reached>) {
-        self.replica.reach.remember(reached);
+        self.replica.hears_leader();
+        self.replica.progress.remember(reached);
     }
 
     /// How far it has seen the log of a node.
     pub fn remembers(&self, node: NodeId) -> u64 {
-        let reported = self.replica.reports.of(node).map_or(0, |(_, report)| report.applied);
-        self.replica.reach.of(node).max(reported)
+        self.replica.progress_of(node)
+    }
+
+    /// What it would write to its disk about the progress of the others.
+    pub fn progress(&self) -> Vec<Reached> {
+        self.replica.progress.all()
     }
 
     /// Whether clients of the app are served here.
@@ -193,12 +297,28 @@ impl Member {
 
 /// What other members say to it, as `server::peers` takes it.
 impl Member {
+    /// `None`: the request was refused, or Raft has stopped.
     pub async fn append_entries(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>> {
+    ) -> Option<AppendEntriesResponse<NodeId>> {
+        self.replica.check_append(&request).ok()?;
         self.replica.heard(&request.vote);
-        self.replica.raft.append_entries(request).await
+        self.replica.raft.append_entries(request).await.ok()
+    }
+
+    /// Whether this leader passes a follower's response to `request` on to Raft.
+    pub fn accepts(
+        &self,
+        follower: NodeId,
+        request: &AppendEntriesRequest<TypeConfig>,
+        response: &AppendEntriesResponse<NodeId>,
+    ) -> bool {
+        self.replica.peers.acknowledged.check(follower, Sent::of(request), response).is_ok()
+    }
+
+    pub async fn recall(&self, request: RecallRequest) -> Option<RecallReply> {
+        self.replica.answer_recall(request).await
     }
 
     /// `None`: it has left, and is told so.
@@ -217,13 +337,10 @@ impl Member {
         self.replica.canvassed(candidate, last)
     }
 
-    pub async fn install_snapshot(
-        &self,
-        vote: Vote,
-        snapshot: Snapshot,
-    ) -> Result<SnapshotResponse<NodeId>, Fatal<NodeId>> {
+    pub async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Option<SnapshotResponse<NodeId>> {
+        self.replica.check_snapshot(&vote, snapshot.meta.last_log_id).ok()?;
         self.replica.heard(&vote);
-        self.replica.raft.install_full_snapshot(vote, snapshot).await
+        self.replica.raft.install_full_snapshot(vote, snapshot).await.ok()
     }
 }
 

@@ -57,6 +57,7 @@ pub(crate) async fn own(shared: Shared, request: v1::SurveyRequest) -> v1::NodeS
     }
     if request.health {
         add_health(&shared, &fleet, me, &mut survey);
+        survey.findings.extend(replica.iter().flat_map(|replica| replica.alarms()).map(alarm_finding));
         if let Some(replica) = replica.filter(|replica| replica.leads().is_some()) {
             match agree(&replica).await {
                 Ok(micros) => survey.agreed_us = Some(micros),
@@ -67,6 +68,11 @@ pub(crate) async fn own(shared: Shared, request: v1::SurveyRequest) -> v1::NodeS
     // The last thing, so that who measures clocks knows when it was said.
     survey.time_ms = clock::now().0;
     survey
+}
+
+fn alarm_finding(alarm: v1::Alarm) -> v1::Finding {
+    let help = "flotilla cluster alarm list".to_owned();
+    convert::finding_to_pb(Finding { is_problem: true, code: "W0724", message: alarm.message, help })
 }
 
 fn add_traffic(shared: &Shared, survey: &mut v1::NodeSurvey) {

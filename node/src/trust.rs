@@ -46,6 +46,8 @@ pub(crate) use found::{Founded, Founder, found, founding};
 #[cfg(any(test, fuzzing))]
 pub(crate) use gate::read_caller;
 pub(crate) use gate::{Gate, Guarded, pass_on};
+#[cfg(any(test, fuzzing, feature = "simulation"))]
+pub(crate) use guests::open_admission;
 pub(crate) use guests::{admission, come_back, invite_hosts};
 use identity::{Certificates, Identity, NodeSecret};
 pub(crate) use refusals::{note_refusal, write as write_refusal};
@@ -95,7 +97,11 @@ enum Standing {
 fn standing(key: &KeyDigest) -> Standing {
     let fleet = FLEET.read().unwrap_or_else(PoisonError::into_inner);
     let Some(fleet) = fleet.as_ref().map(|fleet| fleet.borrow().clone()) else { return Standing::Unknown };
-    standing_in(&fleet, key)
+    match standing_in(&fleet, key) {
+        // A recovered cluster calls its former members, to find out whether they still have a quorum.
+        Standing::Left(node) if fleet.is_invited_back(node) => Standing::Member(node),
+        standing => standing,
+    }
 }
 
 fn standing_in(fleet: &Fleet, key: &KeyDigest) -> Standing {

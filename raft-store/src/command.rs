@@ -6,8 +6,8 @@ use flotilla_spec::{AppName, AppSpec, ModuleDigest, Replicas};
 
 use crate::fleet::{
     Availability, Balancer, Ballot, CertificateChange, ClusterId, DayOffset, Desired, DrainPhase,
-    GenerationId, HistoryEntry, Member, ModuleChange, NodeId, NodeKey, Presence, Steer, Step, TargetOrder,
-    Timestamp, Trust, TrustChange,
+    GenerationId, HistoryEntry, Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember, Steer, Step,
+    TargetOrder, Timestamp, Trust, TrustChange,
 };
 
 /// One log entry: commands of several writers, applied in order, each answered on its own.
@@ -59,6 +59,12 @@ pub enum Change {
         key: NodeKey,
         /// Name of the invitation that the node used; `None` if somebody with the right to do so added it.
         invitation: Option<String>,
+    },
+    /// Admits a node under a new id in place of its former one.
+    ReplaceMember(Box<ReplaceMember>),
+    /// Clears alarms about stores that were set aside.
+    ClearAlarms {
+        ids: Vec<u64>,
     },
     /// Changes who may do what in a closed cluster.
     Trust(TrustChange),
@@ -165,6 +171,20 @@ pub enum Change {
         term: u64,
         transition: Transition,
     },
+}
+
+impl Change {
+    /// The node that this change adds to the cluster, if it adds one.
+    pub fn newcomer(&self) -> Option<&Member> {
+        if let Self::By { change, .. } = self {
+            return change.newcomer();
+        }
+        if let Self::ReplaceMember(change) = self {
+            return Some(&change.member);
+        }
+        let (Self::AddMember { member } | Self::AdmitMember { member, .. }) = self else { return None };
+        Some(member)
+    }
 }
 
 /// One app of [`Change::ApplyApps`].

@@ -8,10 +8,12 @@
 //! <dir>/snapshots/*.snap  the last two                        (snapshot)
 //! <dir>/served.a served.b what the node served last           (served)
 //! <dir>/served.modules/   the code of filters among that      (served)
+//! <dir>/lost-N/           stores that were set aside          (aside)
 //! ```
 //! One thread writes (`writer`). The rules and where they come from stand with the code that keeps them.
 //! Nothing here knows what a command means.
 
+mod aside;
 mod chunk;
 pub(crate) mod engine;
 #[cfg(any(test, fuzzing))]
@@ -26,12 +28,7 @@ pub(crate) mod snapshot;
 mod status;
 pub(crate) mod writer;
 
-use std::{
-    fs::File,
-    io,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fs::File, io, path::Path, sync::Arc};
 
 use tokio::sync::watch;
 
@@ -59,23 +56,6 @@ pub struct Opened {
     pub reached: u64,
     /// Whether the node led when the store was last written.
     pub has_led: bool,
-}
-
-/// Moves the files of a store into a new folder `lost-N` of its directory, and returns that folder.
-fn set_aside(dir: &Path) -> io::Result<PathBuf> {
-    let name = (1..).map(|n| dir.join(format!("lost-{n}"))).find(|path| !path.exists());
-    let aside = name.expect("numbers do not end");
-    std::fs::create_dir(&aside)?;
-    // The identity goes first: without it the directory counts as empty, whatever else is in it.
-    for part in ["node.a", "node.b", "mark.a", "mark.b", "log", "snapshots"] {
-        match std::fs::rename(dir.join(part), aside.join(part)) {
-            Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
-            Ok(()) | Err(_) => {}
-        }
-    }
-    sync_dir(&aside)?;
-    sync_dir(dir)?;
-    Ok(aside)
 }
 
 /// Makes created, renamed and removed names in a directory durable.

@@ -7,7 +7,7 @@
 //!
 //! The meaning of each part, and the commands that change it, are in the file of that part: `app` (apps and their
 //! generations), `assignment` (what a node is asked to do), `rollout`, `scale`, `member`, `presence`, `drain`,
-//! `balancer`, `certificate`, `order`, `module`, `port`, `target`, `trust`.
+//! `balancer`, `certificate`, `order`, `module`, `port`, `rejoin`, `target`, `trust`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -25,6 +25,7 @@ mod certificate;
 mod check;
 mod difference;
 mod drain;
+mod history;
 mod id;
 mod member;
 mod module;
@@ -32,6 +33,7 @@ mod order;
 mod port;
 mod presence;
 mod recover;
+mod rejoin;
 mod rollout;
 mod scale;
 mod seen;
@@ -46,6 +48,7 @@ pub use audit::{AUDITS_MAX, Audit};
 pub use balancer::{BALANCERS_MAX, Balancer, BalancerKind, Haproxy};
 pub use certificate::{CERTIFICATES_MAX, Certificate, CertificateChange, Origin, Root};
 pub use drain::{DRAIN_DEADLINE, DRAIN_QUIET, Drain, DrainPhase};
+pub use history::{EventId, LostChanges};
 pub use id::{ClusterId, DayOffset, GenerationId, NodeId, Timestamp};
 pub use member::{Availability, Ballot, Member};
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
@@ -53,12 +56,13 @@ pub use order::{Issuer, OpenOrder, Order, OrderChange, Proof};
 pub use port::{Holders, PortId};
 pub use presence::{Absence, Presence};
 pub use recover::FORMER_MAX;
+pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember, Replacement};
 pub use rollout::{Promotion, Rollout, RolloutState, Steer, Step};
 pub use scale::{Scale, ScaledBy};
 pub use target::{TARGETS_SET_MAX, TargetOrder, TargetSetting, pools_emptied, targets_of};
 pub use trust::{
     Authority, Blob, Guest, INVITATIONS_MAX, Invitation, KeyDigest, NewDataKey, NodeKey, Role, SECRETS_MAX,
-    Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User,
+    Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User, host_of,
 };
 
 /// Most versions of an app that `history` shows and `rollback --to` can reach.
@@ -88,6 +92,8 @@ pub struct Fleet {
     pub absences: BTreeMap<NodeId, Absence>,
     /// Members whose vote people have decided about; the fleet decides about all others.
     pub ballots: BTreeMap<NodeId, Ballot>,
+    /// Recoveries, members that returned under a new id, and alarms about their stores.
+    pub recovery: Arc<Recovery>,
     pub apps: OrdMap<AppName, Arc<App>>,
     pub generations: OrdMap<(AppName, GenerationId), Arc<Generation>>,
     /// The apps that hold each TCP port of a node. An app keeps a port, and a host name there, from the moment a
@@ -244,6 +250,8 @@ impl Fleet {
             Change::AdmitMember { member, key, invitation } => {
                 self.admit_member(at, member, key, invitation.as_deref())
             }
+            Change::ReplaceMember(change) => self.replace_member(at, change),
+            Change::ClearAlarms { ids } => self.clear_alarms(at, ids),
             Change::Trust(change) => self.change_trust(at, change),
             Change::Certificate(change) => self.change_certificates(at, change),
             Change::Module { module, change } => self.change_module(at, *module, change),

@@ -114,7 +114,7 @@ impl Fleet {
 
     /// Checks that every member, those that are away included, knows all parts of a change before it is written.
     pub fn check_known(&self, change: &Change) -> Result<(), TooNew> {
-        if let Change::AddMember { member } = change
+        if let Some(member) = change.newcomer()
             && u32::from(Level::of(&member.binary_version)) < self.cluster.schema_version
         {
             let (name, version) = (member.name.clone(), member.binary_version.clone());
@@ -194,6 +194,9 @@ fn of_change(change: &Change) -> Option<News> {
         }
         Change::FoundCluster { .. } | Change::AdmitMember { .. } | Change::Trust(_) => {
             Some(News { since: Level::V0_2, what: "closed clusters".to_owned() })
+        }
+        Change::ReplaceMember(_) | Change::ClearAlarms { .. } => {
+            Some(News { since: Level::V0_3, what: "nodes that rejoin in place".to_owned() })
         }
         Change::Module { .. } => Some(News { since: Level::V0_2, what: "filters".to_owned() }),
         Change::Certificate(_) => {

@@ -234,6 +234,7 @@ fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
         | Change::FoundCluster { .. }
         | Change::AddMember { .. }
         | Change::AdmitMember { .. }
+        | Change::ReplaceMember(_)
         | Change::UpdateMember { .. }
         | Change::SetAvailability { .. }
         | Change::SetBallot { .. }
@@ -252,6 +253,7 @@ fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
         Change::PutBalancer { .. }
         | Change::RemoveBalancer { .. }
         | Change::Tell { .. }
+        | Change::ClearAlarms { .. }
         | Change::Trust(_)
         | Change::Certificate(_)
         | Change::Module { .. }

@@ -11,15 +11,17 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use flotilla_api::v1::Reached;
 use flotilla_raft_store::{
-    AppliedState, Fleet, LogEnd,
+    AppliedState, Fleet, INDEXES_PASSED_OVER, Identity, LogEnd, Timestamp,
     codec::{self, raft::encode_entry},
     types::{
-        Answers, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig, Vote,
+        Answers, Entry, LogId, Membership, Snapshot, SnapshotMeta, StorageError, StoredMembership,
+        TypeConfig, Vote,
     },
 };
 use openraft::{
-    LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder,
+    BasicNode, CommittedLeaderId, LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder,
     storage::{LogFlushed, RaftLogStorage, RaftStateMachine},
 };
 use tokio::sync::watch;
@@ -57,6 +59,8 @@ pub struct Kept {
     purged: Option<LogId>,
     committed: Option<LogId>,
     snapshot: Option<(SnapshotMeta, Vec<u8>)>,
+    /// How far the node remembers the other members to have been.
+    pub progress: Vec<Reached>,
 }
 
 impl Kept {
@@ -65,6 +69,65 @@ impl Kept {
         let covered = self.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
         let known = [self.purged, covered].into_iter().flatten().map(|id| id.index);
         known.chain(self.log.keys().next_back().copied()).max().unwrap_or(0)
+    }
+
+    /// The fleet as far as this store knows its log to be committed.
+    pub fn committed_fleet(&self) -> Arc<Fleet> {
+        self.replay(self.committed.map_or(0, |committed| committed.index)).fleet
+    }
+
+    /// The fleet when the whole log is applied.
+    pub fn whole_fleet(&self) -> Arc<Fleet> {
+        self.replay(u64::MAX).fleet
+    }
+
+    /// The store that `cluster recover` makes of this one.
+    pub fn recovered(&self, founder: &Identity, time: Timestamp) -> Self {
+        let index = self.reached() + 1 + INDEXES_PASSED_OVER;
+        let fleet = self.whole_fleet().recovered(index, time, founder);
+        let term = self.vote.map_or(0, |vote| vote.leader_id.term).max(fleet.cluster.controller.term) + 1;
+        let last = Some(LogId::new(CommittedLeaderId::new(term, founder.node), index));
+        let nodes = BTreeMap::from([(founder.node, BasicNode::new(format!("{}:7400", founder.node_name)))]);
+        let membership = StoredMembership::new(last, Membership::new(vec![[founder.node].into()], nodes));
+        let meta = SnapshotMeta {
+            last_log_id: last,
+            last_membership: membership,
+            snapshot_id: "recovered".to_owned(),
+        };
+        let snapshot = Some((meta, codec::encode_fleet(&fleet)));
+        Self { vote: Some(Vote::new(term, founder.node)), purged: last, snapshot, ..Self::default() }
+    }
+
+    /// Changes the applied state behind the back of the log, as a faulty memory module or a bug would.
+    pub fn corrupt(&mut self) {
+        let AppliedState { mut fleet, applied, membership } =
+            self.replay(self.committed.map_or(0, |id| id.index));
+        Arc::make_mut(&mut fleet).cluster.name.push('!');
+        let meta = SnapshotMeta {
+            last_log_id: applied,
+            last_membership: membership,
+            snapshot_id: "corrupt".to_owned(),
+        };
+        self.snapshot = Some((meta, codec::encode_fleet(&fleet)));
+    }
+
+    /// As the real store does when it is opened: a node that led has to be elected again.
+    pub fn resign(&mut self, node: flotilla_raft_store::NodeId) {
+        if let Some(vote) = self.vote.as_mut().filter(|vote| vote.leader_id.node_id == node) {
+            vote.committed = false;
+        }
+    }
+
+    fn replay(&self, up_to: u64) -> AppliedState {
+        let snapshot = self.snapshot.as_ref().map(|(meta, body)| AppliedState::read(meta, body).unwrap());
+        let mut state = snapshot.unwrap_or_default();
+        let next = state.applied.map_or(0, |applied| applied.index + 1);
+        for entry in
+            self.log.range(next..).map(|(_, entry)| entry).take_while(|entry| entry.log_id.index <= up_to)
+        {
+            state.apply(entry.clone());
+        }
+        state
     }
 
     pub fn is_empty(&self) -> bool {
@@ -108,6 +171,10 @@ impl Disk {
 
     pub fn copy(&self) -> Kept {
         self.state().kept.clone()
+    }
+
+    pub fn change(&self, change: impl FnOnce(&mut Kept)) {
+        change(&mut self.state().kept);
     }
 
     pub fn put_back(&self, older: Kept) {

@@ -27,6 +27,8 @@ pub struct History(Arc<Mutex<Record>>);
 struct Record {
     began: Instant,
     told: bool,
+    /// Whether disks may go back in time unchecked, so that there can be several logs and Raft promises nothing.
+    may_fork: bool,
     /// What was applied at each log index, wherever it was first.
     entries: BTreeMap<u64, (LogId, u32)>,
     /// The node that acted as the leader of each term.
@@ -48,6 +50,7 @@ impl History {
         Self(Arc::new(Mutex::new(Record {
             began: Instant::now(),
             told,
+            may_fork: false,
             entries: BTreeMap::new(),
             leaders: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
@@ -57,6 +60,13 @@ impl History {
             trace: crc32fast::Hasher::new(),
             fault: None,
         })))
+    }
+
+    /// The history of a run in which logs may fork. It only checks that each fleet is sound in itself.
+    pub fn forking(told: bool) -> Self {
+        let history = Self::new(told);
+        history.record().may_fork = true;
+        history
     }
 
     pub fn tell(&self, what: &str) {
@@ -94,7 +104,7 @@ impl History {
         let mut record = self.record();
         let entry = (log_id, crc32fast::hash(&bytes()));
         let first = *record.entries.entry(log_id.index).or_insert(entry);
-        if first != entry {
+        if first != entry && !record.may_fork {
             record.fail(format!("entry {} was {} and is {log_id} elsewhere", log_id.index, first.0));
         }
     }
@@ -102,11 +112,14 @@ impl History {
     pub(super) fn applied(&self, fleet: &Fleet) {
         let mut record = self.record();
         // All apply the same, so the first one stands for them.
-        if fleet.index > record.checked {
+        if fleet.index > record.checked || record.may_fork {
             record.checked = fleet.index;
             if let Err(broken) = fleet.check() {
                 record.fail(format!("at {}: {broken}", fleet.index));
             }
+        }
+        if record.may_fork {
+            return;
         }
         let controller = fleet.cluster.controller;
         record.leads(controller.term, controller.node);

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_node::simulated::{Member, Store};
+use flotilla_node::simulated::{Member, Poller, Store, Verdict};
 use flotilla_raft_store::{
     ClusterId, Identity, NodeId, Timestamp,
     types::{Raft, Timings, recommended_config},
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::{
     disk::{Disk, Kept},
     history::History,
-    network::Network,
+    network::{Host, Network},
     random::Random,
 };
 
@@ -40,6 +40,8 @@ pub(super) struct Machine {
     /// The name of the node: one that lost its disk comes back under another.
     pub(super) name: String,
     pub(super) zone: String,
+    pub(super) host: Host,
+    pub(super) cluster: ClusterId,
     pub(super) node: NodeId,
     pub(super) disk: Disk,
     /// What a restored backup would bring back.
@@ -49,9 +51,42 @@ pub(super) struct Machine {
     pub(super) process: Option<Process>,
 }
 
+/// Whether a node that starts compares its store with the others first, as a real one does.
+pub(super) enum Start {
+    Unchecked,
+    /// It also polls the machines at these addresses.
+    Checked(Vec<String>),
+}
+
 pub(super) struct Process {
     pub(super) member: Arc<Member>,
     raft: Raft,
+}
+
+impl Ground {
+    /// The true time of day.
+    pub(super) fn now(&self) -> Timestamp {
+        Timestamp(EPOCH_MS + u64::try_from(self.began.elapsed().as_millis()).unwrap())
+    }
+
+    /// Every member acts, reports to the leader that it knows, and writes down how far the others are.
+    pub(super) fn exchange_reports(&self, machines: &[Machine]) {
+        let Self { random, network, .. } = self;
+        for machine in machines {
+            let Some(member) = machine.member() else { continue };
+            machine.disk.change(|kept| kept.progress = member.progress());
+            let Some((leader, said)) = member.act(random.below(3), random.below(400)) else { continue };
+            let is_leader = |other: &&Machine| other.node == leader && other.cluster == machine.cluster;
+            let Some(other) = machines.iter().find(is_leader) else { continue };
+            let passes = |from, to| from == to || network.passes(from, to);
+            if let Some(there) = other.member().filter(|_| passes(machine.host, other.host))
+                && let Some(reached) = there.hear(machine.node, said)
+                && passes(other.host, machine.host)
+            {
+                member.remember(reached);
+            }
+        }
+    }
 }
 
 impl Machine {
@@ -59,6 +94,8 @@ impl Machine {
         Self {
             name,
             zone: format!("z{zone}"),
+            host: Host(node.0),
+            cluster: ClusterId("c1".to_owned()),
             node,
             disk: Disk::new(ground.random.clone()),
             backup: None,
@@ -67,12 +104,22 @@ impl Machine {
         }
     }
 
-    pub(super) async fn start(&mut self, ground: &Ground) {
-        ground.history.tell(&format!("{} starts as node {}", self.name, self.node));
-        let reached = self.disk.copy().reached();
+    pub(super) fn identity(&self) -> Identity {
+        Identity {
+            cluster: self.cluster.clone(),
+            cluster_name: "sim".to_owned(),
+            node: self.node,
+            node_name: self.name.clone(),
+        }
+    }
+
+    /// Returns the verdict of a check that has kept the node from starting.
+    pub(super) async fn start(&mut self, ground: &Ground, start: Start) -> Option<Verdict> {
+        ground.history.tell(&format!("{} starts as node {} of {}", self.name, self.node, self.cluster));
+        self.disk.change(|kept| kept.resign(self.node));
         let (log, machine, fleet) = self.disk.open(&ground.history);
-        let store = Store { fleet, reached, log_end: log.end() };
-        let wire = ground.network.wire(self.node);
+        let store = Store { fleet, log_end: log.end(), progress: self.disk.copy().progress };
+        let wire = ground.network.wire(self.host, self.identity());
         let config = openraft::Config {
             enable_elect: false,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(60),
@@ -88,29 +135,33 @@ impl Machine {
                 .await
                 .unwrap();
         }
-        let identity = Identity {
-            cluster: ClusterId("c1".to_owned()),
-            cluster_name: "sim".to_owned(),
-            node: self.node,
-            node_name: self.name.clone(),
-        };
-        let (began, ahead) = (ground.began, self.ahead.clone());
-        let wall = move || {
-            let passed = u64::try_from(began.elapsed().as_millis()).unwrap();
-            Timestamp((EPOCH_MS + passed).saturating_add_signed(ahead.load(Ordering::Relaxed)))
-        };
+        let (clock, ahead) = (ground.clone(), self.ahead.clone());
+        let wall = move || Timestamp(clock.now().0.saturating_add_signed(ahead.load(Ordering::Relaxed)));
+        let mut member = Member::new(self.identity(), &self.zone, raft.clone(), store, wall);
+        let caller = wire.clone();
+        let recall = move |address, request| caller.clone().recall(address, request);
+        let mut poller = Poller { seeds: Vec::new(), recall };
+        if let Start::Checked(seeds) = start {
+            poller.seeds = seeds;
+            if let Some(verdict) = member.check_at_start(&poller).await {
+                self.process = Some(Process { member: Arc::new(member), raft });
+                self.crash(ground).await;
+                return Some(verdict);
+            }
+        }
         let voter = wire.clone();
-        let ask = move |node, last| voter.clone().canvass(node, last);
-        let member = Arc::new(Member::start(identity, &self.zone, raft.clone(), store, wall, ask));
+        member.run(move |node, last| voter.clone().canvass(node, last), poller);
+        let member = Arc::new(member);
         ground.network.attach(&wire, member.clone());
         self.process = Some(Process { member, raft });
+        None
     }
 
     /// The power goes.
     pub(super) async fn crash(&mut self, ground: &Ground) {
         let Some(Process { member, raft }) = self.process.take() else { return };
         ground.history.tell(&format!("{} dies", self.name));
-        ground.network.detach(self.node);
+        ground.network.detach(self.host);
         self.disk.cut();
         drop(member);
         // What is left of it reaches neither the disk nor the network.

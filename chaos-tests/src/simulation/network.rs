@@ -7,10 +7,10 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::CanvassReply;
+use flotilla_api::v1::{CanvassReply, RecallReply, RecallRequest};
 use flotilla_node::simulated::Member;
 use flotilla_raft_store::{
-    NodeId,
+    Identity, NodeId,
     types::{LogId, Snapshot, TypeConfig, Vote},
 };
 use openraft::{
@@ -25,8 +25,12 @@ use super::{
     random::Random,
 };
 
-/// More than anybody waits for the answer to a canvass.
-const CANVASS_PATIENCE: Duration = Duration::from_secs(5);
+/// Longer than any member waits for the answer to a canvass or a poll.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A machine on the network. It stays the same when its node rejoins under a new id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Host(pub u64);
 
 /// Clones are the same network.
 #[derive(Clone)]
@@ -37,11 +41,11 @@ pub struct Network {
 
 #[derive(Default)]
 struct State {
-    /// Processes that run, and which start of their node they are.
-    running: BTreeMap<NodeId, (u64, Arc<Member>)>,
+    /// Processes that run, and which start on their machine they are.
+    running: BTreeMap<Host, (u64, Arc<Member>)>,
     starts: u64,
-    /// Nodes that reach only each other.
-    island: BTreeSet<NodeId>,
+    /// Machines that reach only each other.
+    island: BTreeSet<Host>,
     /// Messages that are lost, in percent.
     loss: u64,
 }
@@ -63,23 +67,23 @@ impl Network {
         Self { random, state: Arc::default() }
     }
 
-    /// For one start of a node. Nothing that it sends arrives before [`Network::attach`], nor after another start.
-    pub fn wire(&self, node: NodeId) -> Wire {
+    /// For one start of a node. It may poll the others at once, and is reached after [`Network::attach`].
+    pub fn wire(&self, host: Host, identity: Identity) -> Wire {
         let mut state = self.state();
         state.starts += 1;
-        Wire { network: self.clone(), node, start: state.starts }
+        Wire { network: self.clone(), host, identity, start: state.starts }
     }
 
     pub fn attach(&self, wire: &Wire, member: Arc<Member>) {
-        self.state().running.insert(wire.node, (wire.start, member));
+        self.state().running.insert(wire.host, (wire.start, member));
     }
 
-    pub fn detach(&self, node: NodeId) {
-        self.state().running.remove(&node);
+    pub fn detach(&self, host: Host) {
+        self.state().running.remove(&host);
     }
 
-    /// These reach each other and nobody else.
-    pub fn cut_off(&self, island: BTreeSet<NodeId>) {
+    /// These reach each other and no other machine.
+    pub fn cut_off(&self, island: BTreeSet<Host>) {
         self.state().island = island;
     }
 
@@ -88,7 +92,7 @@ impl Network {
     }
 
     /// Whether a message arrives that is sent now.
-    pub fn passes(&self, from: NodeId, to: NodeId) -> bool {
+    pub fn passes(&self, from: Host, to: Host) -> bool {
         let state = self.state();
         let together = state.island.contains(&from) == state.island.contains(&to);
         let loss = state.loss;
@@ -105,17 +109,78 @@ impl Network {
 #[derive(Clone)]
 pub struct Wire {
     network: Network,
-    node: NodeId,
+    host: Host,
+    identity: Identity,
     start: u64,
 }
 
 impl Wire {
     /// Asks a member whether it would vote for this one. `None`: it does not run.
     pub async fn canvass(self, target: NodeId, last: Option<LogId>) -> Option<CanvassReply> {
-        let me = self.node;
-        let line = Line { wire: self, target };
-        line.receiver()?;
-        line.call(CANVASS_PATIENCE, async |member| member.canvassed(me, last)).await.ok()
+        let (me, host) = (self.identity.node, self.host_of(target)?);
+        self.member()?;
+        self.call(host, CALL_TIMEOUT, async |member| member.canvassed(me, last)).await.ok()
+    }
+
+    /// Polls the node at `address`, whichever id and cluster it has.
+    pub async fn recall(self, address: String, request: RecallRequest) -> Option<RecallReply> {
+        let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
+        self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?
+    }
+
+    /// The member that sends by this wire, while it runs.
+    fn member(&self) -> Option<Arc<Member>> {
+        self.process(self.host).filter(|(start, _)| *start == self.start).map(|(_, member)| member)
+    }
+
+    /// The process that runs on a machine now, and which start it is.
+    fn process(&self, host: Host) -> Option<(u64, Arc<Member>)> {
+        self.network.state().running.get(&host).cloned()
+    }
+
+    /// Where a member of this cluster runs. A node of another cluster would refuse the message.
+    fn host_of(&self, node: NodeId) -> Option<Host> {
+        self.find(|identity| identity.node == node && identity.cluster == self.identity.cluster)
+    }
+
+    fn find(&self, is_wanted: impl Fn(&Identity) -> bool) -> Option<Host> {
+        let state = self.network.state();
+        state.running.iter().find(|(_, (_, member))| is_wanted(member.identity())).map(|(host, _)| *host)
+    }
+
+    /// Sends, and waits for the answer as long as the caller is prepared to.
+    async fn call<T, F: Future<Output = T>>(
+        &self,
+        to: Host,
+        timeout: Duration,
+        answer: impl FnOnce(Arc<Member>) -> F,
+    ) -> Result<T, Lost> {
+        let started = self.process(to).map(|(start, _)| start);
+        let receiver = || self.process(to).filter(|(start, _)| Some(*start) == started);
+        let exchange = async {
+            self.travel(self.host, to).await;
+            let Some((_, member)) = receiver() else { return std::future::pending().await };
+            let answer = answer(member).await;
+            // What a process says after its end is not received.
+            if receiver().is_none() {
+                return std::future::pending().await;
+            }
+            self.travel(to, self.host).await;
+            answer
+        };
+        tokio::time::timeout(timeout, exchange).await.map_err(|_| Lost)
+    }
+
+    /// Waits while a message is on its way: for ever, where it does not arrive.
+    async fn travel(&self, from: Host, to: Host) {
+        let network = &self.network;
+        // One in twenty is overtaken by what is sent after it.
+        let longest = if network.random.chance(5) { 250 } else { 10 };
+        let delay = network.random.within(longest);
+        if !network.passes(from, to) {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -133,43 +198,19 @@ pub struct Line {
 }
 
 impl Line {
-    /// Sends, and waits for the answer as long as the caller is prepared to.
+    /// A message of Raft. It is lost unless both ends run, from when it is sent until it is answered.
     async fn call<T, F: Future<Output = T>>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         answer: impl FnOnce(Arc<Member>) -> F,
     ) -> Result<T, Lost> {
-        let exchange = async {
-            self.travel(self.wire.node, self.target).await;
-            let receiver = self.receiver();
-            let Some((start, member)) = receiver else { return std::future::pending().await };
-            let answer = answer(member).await;
-            // What a process says after its end is not heard.
-            if self.receiver().is_none_or(|(now, _)| now != start) {
-                return std::future::pending().await;
-            }
-            self.travel(self.target, self.wire.node).await;
-            answer
+        let wire = &self.wire;
+        let Some(host) = wire.host_of(self.target).filter(|_| wire.member().is_some()) else {
+            tokio::time::sleep(timeout).await;
+            return Err(Lost);
         };
-        tokio::time::timeout(patience, exchange).await.map_err(|_| Lost)
-    }
-
-    /// The process that runs as the target now, and which start of the node it is.
-    fn receiver(&self) -> Option<(u64, Arc<Member>)> {
-        self.wire.network.state().running.get(&self.target).cloned()
-    }
-
-    /// Waits while a message is on its way: for ever, where it does not arrive.
-    async fn travel(&self, from: NodeId, to: NodeId) {
-        let network = &self.wire.network;
-        // One in twenty is overtaken by what is sent after it.
-        let longest = if network.random.chance(5) { 250 } else { 10 };
-        let delay = network.random.within(longest);
-        let start = network.state().running.get(&self.wire.node).map(|(start, _)| *start);
-        if start != Some(self.wire.start) || !network.passes(from, to) {
-            return std::future::pending().await;
-        }
-        tokio::time::sleep(delay).await;
+        let answer = wire.call(host, timeout, answer).await?;
+        wire.member().map(|_| answer).ok_or(Lost)
     }
 }
 
@@ -188,10 +229,15 @@ impl RaftNetwork<TypeConfig> for Line {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError<RaftError<NodeId>>> {
-        match self.call(option.hard_ttl(), |member| async move { member.append_entries(rpc).await }).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(lost(Lost).await),
-            Err(none) => Err(lost(none).await),
+        let request = rpc.clone();
+        let answer =
+            self.call(option.hard_ttl(), |member| async move { member.append_entries(request).await });
+        let answer = answer.await.ok().flatten();
+        let accepted =
+            |answer: &_| self.wire.member().is_some_and(|me| me.accepts(self.target, &rpc, answer));
+        match answer.filter(accepted) {
+            Some(answer) => Ok(answer),
+            None => Err(lost(Lost).await),
         }
     }
 
@@ -200,7 +246,7 @@ impl RaftNetwork<TypeConfig> for Line {
         rpc: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError<RaftError<NodeId>>> {
-        let me = self.wire.node;
+        let me = self.wire.identity.node;
         match self.call(option.hard_ttl(), |member| async move { member.vote(me, rpc).await }).await {
             Ok(Some(Ok(answer))) => Ok(answer),
             Ok(Some(Err(_)) | None) => Err(lost(Lost).await),
@@ -220,8 +266,8 @@ impl RaftNetwork<TypeConfig> for Line {
             member.install_snapshot(vote, Snapshot { meta, snapshot: file(&body) }).await
         };
         match self.call(option.hard_ttl(), install).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) | Err(Lost) => {
+            Ok(Some(answer)) => Ok(answer),
+            Ok(None) | Err(Lost) => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 Err(StreamingError::Network(NetworkError::new(&Lost)))
             }

@@ -6,15 +6,15 @@ use std::{
     time::Duration,
 };
 
-use flotilla_node::simulated::{Member, profile, unrest};
+use flotilla_node::simulated::{Member, Verdict, profile, unrest};
 use flotilla_raft_store::{Availability, Change, NodeId, Reply, RequestId};
 use flotilla_spec::AppName;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
     history::{History, Outcome},
-    machine::{FIRST, Ground, Machine},
-    network::Network,
+    machine::{FIRST, Ground, Machine, Start},
+    network::{Host, Network},
     random::Random,
     users::{self, Running, write},
 };
@@ -88,7 +88,7 @@ impl World {
     /// The first machine makes the cluster, the others join it.
     async fn form(&mut self) {
         let mut first = Machine::new(&self.ground, "n1".to_owned(), 1, FIRST);
-        first.start(&self.ground).await;
+        first.start(&self.ground, Start::Unchecked).await;
         self.machines.push(first);
         self.publish();
         while !self.members().iter().any(|member| member.fleet().cluster.controller.term > 0) {
@@ -107,7 +107,7 @@ impl World {
             return self.ground.history.tell(&format!("{name} is not let in: {answer:?}"));
         };
         let mut machine = Machine::new(&self.ground, name, zone, node);
-        machine.start(&self.ground).await;
+        machine.start(&self.ground, Start::Unchecked).await;
         self.machines.push(machine);
         self.publish();
     }
@@ -138,8 +138,8 @@ impl World {
             0..4 => self.machines[which].crash(&self.ground).await,
             4..10 => self.bring_back(which).await,
             10..12 => {
-                let island: BTreeSet<NodeId> =
-                    self.machines.iter().map(|machine| machine.node).filter(|_| random.chance(40)).collect();
+                let island: BTreeSet<Host> =
+                    self.machines.iter().map(|machine| machine.host).filter(|_| random.chance(40)).collect();
                 history.tell(&format!("cut off: {island:?}"));
                 network.cut_off(island);
             }
@@ -173,7 +173,7 @@ impl World {
     /// A stopped node starts, if there is still a place for it.
     async fn bring_back(&mut self, which: usize) {
         if self.machines[which].process.is_none() {
-            self.machines[which].start(&self.ground).await;
+            self.machines[which].start(&self.ground, Start::Unchecked).await;
         }
     }
 
@@ -225,6 +225,12 @@ impl World {
 
     /// Ends the machines whose nodes have left the fleet, as any member would tell them to. Others take their places.
     async fn replace_gone(&mut self) {
+        let is_stale = |machine: &Machine| {
+            matches!(machine.member().and_then(|member| member.verdict()), Some(Verdict::Rejoin { .. }))
+        };
+        if let Some(which) = self.machines.iter().position(is_stale) {
+            self.expel(which, Duration::ZERO, true).await;
+        }
         while let Some(which) = self.machines.iter().position(|machine| self.has_left(machine.node)) {
             let mut gone = self.machines.remove(which);
             gone.crash(&self.ground).await;
@@ -253,19 +259,7 @@ impl World {
     /// Time passes; everybody acts, and reports to the leader that it knows.
     async fn pass(&mut self, time: Duration) {
         tokio::time::sleep(time).await;
-        let Ground { random, network, .. } = &self.ground;
-        for machine in &self.machines {
-            let Some(member) = machine.member() else { continue };
-            let Some((leader, said)) = member.act(random.below(3), random.below(400)) else { continue };
-            let there = self.machines.iter().find(|other| other.node == leader).and_then(Machine::member);
-            let is_heard = leader == machine.node || network.passes(machine.node, leader);
-            if let Some(there) = there.filter(|_| is_heard) {
-                let reached = there.hear(machine.node, said);
-                if leader == machine.node || network.passes(leader, machine.node) {
-                    member.remember(reached);
-                }
-            }
-        }
+        self.ground.exchange_reports(&self.machines);
         self.check();
     }
 
@@ -273,6 +267,11 @@ impl World {
         let members = self.members();
         for (member, term) in members.iter().filter_map(|member| Some((member, member.leads()?))) {
             self.ground.history.leads(term, member.me());
+        }
+        for member in &members {
+            let has_diverged = matches!(member.verdict(), Some(Verdict::Rejoin { has_diverged: true, .. }));
+            let differs = member.alarms().into_iter().find(|alarm| alarm.message.contains("different"));
+            assert!(!has_diverged && differs.is_none(), "a false alarm on node {}: {differs:?}", member.me());
         }
         self.ground.history.step();
         if let Some(fault) = self.ground.history.fault() {

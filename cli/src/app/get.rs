@@ -76,12 +76,17 @@ async fn all(shell: &Shell) -> Result<Exit, Failure> {
         shell.output.note("the fleet has no apps");
         return Ok(Exit::Done);
     }
-    shell.output.print(&match shell.typed {
-        Typed::Json => file_to_json(&specs),
-        Typed::Yaml => file_to_yaml(&specs),
-        Typed::Toml | Typed::Table | Typed::Wide | Typed::Short => file_to_toml(&specs),
-    })?;
+    print_file(&specs, shell)?;
     Ok(Exit::Done)
+}
+
+/// Prints specs as one file that `app apply` takes.
+pub(crate) fn print_file(specs: &[AppSpec], shell: &Shell) -> Result<(), Failure> {
+    shell.output.print(&match shell.typed {
+        Typed::Json => file_to_json(specs),
+        Typed::Yaml => file_to_yaml(specs),
+        Typed::Toml | Typed::Table | Typed::Wide | Typed::Short => file_to_toml(specs),
+    })
 }
 
 /// The newest spec, or the serving one with a warning if the last apply failed.

@@ -18,7 +18,8 @@ use crate::{
 /// Asked of that node while it runs, and its traffic goes on all the time: the process exchanges its membership and keeps
 /// its sockets. It becomes the only voter of a cluster with a new id, so those that are lost can never outvote it. When
 /// they come back they find that out, put their old data away and join as new nodes; so do others that are left. Where a
-/// majority is there, or another one that is left knows more, it is refused. Everything is shown before it is done.
+/// majority is there, or another one that is left knows more, it is refused. If the others were only cut off and still have
+/// a quorum, their history wins when the network returns. Everything is shown before it is done.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla --addr 10.0.0.13 cluster recover --dry-run    how old its state is, and what may be missing

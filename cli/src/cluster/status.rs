@@ -89,7 +89,7 @@ fn troubles(reply: &ClusterStatusReply, style: Style) -> String {
         "securing" => format!("{} {SECURING}\n", style.yellow("!")),
         _ => String::new(),
     };
-    troubles.collect::<String>() + &open
+    super::alarm::lines(&reply.alarms, style) + &troubles.collect::<String>() + &open
 }
 
 fn head(reply: &ClusterStatusReply, style: Style) -> String {

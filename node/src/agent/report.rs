@@ -43,7 +43,8 @@ pub(crate) async fn report(
     loop {
         let Running { applied, generations } = running.borrow_and_update().clone();
         let leader = metrics.borrow_and_update().current_leader;
-        if let Some(leader) = leader {
+        // The leader must not count on a node that refuses its entries.
+        if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {
             sequence += 1;
             let known = told.take().filter(|told| told.by == leader);
             let report = Report {
@@ -202,7 +203,7 @@ async fn send(replica: &Replica, leader: NodeId, report: Report) -> anyhow::Resu
                 replica.hears_leader();
             }
             replica.let_go.send_replace(reply.let_go);
-            replica.reach.remember(reply.reached);
+            replica.progress.remember(reply.reached);
             reply.accepted.then_some(Taken { takes_changes: reply.takes_changes })
         }
         Ok(Err(status)) => {

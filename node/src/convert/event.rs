@@ -34,7 +34,7 @@ pub(crate) fn events_to_pb(fleet: &Fleet, asked: &EventsAsked) -> v1::EventsRepl
     }
 }
 
-fn event_to_pb(fleet: &Fleet, event: &Event) -> v1::Event {
+pub(crate) fn event_to_pb(fleet: &Fleet, event: &Event) -> v1::Event {
     v1::Event {
         index: event.index,
         time_ms: event.time.0,

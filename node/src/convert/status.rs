@@ -138,12 +138,13 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
     let live = voters.iter().filter(|&&node| leads && replica.reports.follows(node)).count();
     let majority = voters.len() / 2 + 1;
     let leader = replica.leader();
+    let alarms = replica.alarms();
     let health = match leader {
         None => "no quorum",
         // The leader was asked first and did not answer, and this node does not know who reports to it.
         Some(_) if !leads => "unknown",
         Some(_) if !replica.has_quorum() => "no quorum",
-        Some(_) if live < voters.len() => "degraded",
+        Some(_) if live < voters.len() || !alarms.is_empty() => "degraded",
         Some(_) => "healthy",
     };
     let mut troubles =
@@ -168,6 +169,7 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
         now_ms: fleet.day(replica.now()).0,
         voters_max: count(membership::VOTERS_MAX),
         troubles,
+        alarms,
         trust: match &fleet.trust {
             None => "open",
             Some(trust) if trust.is_open => "securing",

@@ -84,6 +84,7 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         Method::FleetListNodes => one(Get, "/v1/nodes"),
         Method::FleetSetNode => one(Post, "/v1/nodes/{node}"),
         Method::FleetClusterStatus => one(Get, "/v1/cluster"),
+        Method::ClusterClearAlarms => one(Post, "/v1/alarms/clear"),
         Method::ClusterInvite => one(Post, "/v1/invitations"),
         Method::ClusterBackup => Some(Route { verb: Get, path: "/v1/backup", answer: Answer::File }),
         Method::ClusterCreateToken => one(Post, "/v1/tokens"),
@@ -103,6 +104,8 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         | Method::ClusterJoin
         | Method::ClusterRestore
         | Method::ClusterRecover
+        | Method::ClusterRejoin
+        | Method::ClusterListLostChanges
         | Method::ClusterRotate
         | Method::ClusterSecure
         | Method::ClusterEnrol => None,

@@ -25,6 +25,11 @@ const FAMILIES: &[(&str, &[Family])] = &[
                  `deploy/package` does",
             ),
             gauge("flotilla_apps", &[], "Apps in the fleet"),
+            gauge(
+                "flotilla_cluster_alarms",
+                &[],
+                "Alarms that this node knows of: replicas that differ, outdated or diverged stores, a split cluster",
+            ),
             gauge("flotilla_raft_has_leader", &[], "1 while this node hears a leader that has a majority"),
             gauge(
                 "flotilla_raft_leader_unchanged_seconds",

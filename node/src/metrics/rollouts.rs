@@ -109,6 +109,8 @@ impl Ending {
             Change::InitCluster { .. }
             | Change::FoundCluster { .. }
             | Change::AdmitMember { .. }
+            | Change::ReplaceMember(_)
+            | Change::ClearAlarms { .. }
             | Change::Trust(_)
             | Change::Certificate(_)
             | Change::Module { .. }

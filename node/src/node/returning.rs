@@ -1,10 +1,9 @@
-//! How a node comes back to its cluster: with its store, for a while without it, as a new member if the store has
-//! forgotten something, and into a cluster that a survivor has founded anew.
+//! How a node returns to its cluster: with its store, for a while without it, under a new id if the store is outdated,
+//! damaged or has diverged, and as the first member of a recovered cluster.
 
 use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_api::v1;
 use flotilla_raft_store::{ClusterId, Identity, OpenError, Opened, Store};
 use openraft::ServerState;
 use tokio::{task::JoinError, time::timeout};
@@ -14,8 +13,8 @@ use super::{INIT_TIMEOUT, Node};
 use crate::{
     announce,
     config::Config,
+    consistency::{self, Action, Destination, poll},
     data_dir,
-    reach::{self, Memory},
     rejoin::{self, Rejoin},
     replica::Replica,
     server::error::Refusal,
@@ -55,7 +54,7 @@ impl Node {
                 return StoreFound::Closed(err);
             }
             let others = others(&config, serving.as_ref());
-            match rejoin::is_expected(&identity, &others).await {
+            match rejoin::has_live_cluster(&identity, &others).await {
                 true => StoreFound::Expected(err, others),
                 false => StoreFound::Closed(err),
             }
@@ -78,9 +77,9 @@ impl Node {
             StoreFound::Closed(err) => return self.go_without_store(err).await,
             StoreFound::Expected(err, _) if self.upgrades.takes_over => return Err(err.into()),
             StoreFound::Expected(err, others) => {
-                error!(error = %err, "the cluster is there: this node goes back to it as a new member");
-                let identity = self.identity().context("a store that is lost was somebody's")?;
-                let rejoin = Rejoin::begin(&config.data_dir, &identity, others)?;
+                error!(error = %err, "the store is damaged; rejoining the cluster under a new id");
+                let identity = self.identity().context("failed to find the identity of a damaged store")?;
+                let rejoin = Rejoin::begin(&config.data_dir, &identity, Destination::own(&identity, others))?;
                 return self.come_back_as_another(rejoin).await;
             }
         };
@@ -94,41 +93,28 @@ impl Node {
             },
         };
         trust::follow(&replica, &config);
-        let witnesses = reach::witnesses(&replica, &config);
-        let applied = match reach::remembered(&replica, &witnesses).await {
-            Memory::Double => anyhow::bail!(announce::double(&replica)),
-            Memory::Same => return self.take_part(replica, proposer).await,
-            Memory::Dismissed => {
+        let transport = poll::Grpc { replica: &replica, seeds: &config.join };
+        match consistency::check_at_start(&replica, &transport).await {
+            Action::None | Action::Resume { .. } | Action::StepDown { .. } => {
+                self.take_part(replica, proposer).await
+            }
+            Action::Duplicate => anyhow::bail!(announce::double(&replica)),
+            Action::Removed => {
                 drop(proposer);
                 replica.close().await?;
                 self.dismissed.cancel();
-                return Ok(());
+                Ok(())
             }
-            Memory::Succeeded(successor) => {
-                let others = others(&config, self.serving.borrow().as_ref());
-                if rejoin::is_expected(&identity, &others).await {
-                    warn!(
-                        cluster = successor.cluster_name,
-                        "the cluster was founded anew elsewhere, and is alive here"
-                    );
-                    return self.take_part(replica, proposer).await;
-                }
+            Action::Rejoin(destination) => {
+                let is_own = destination.cluster.id == identity.cluster;
+                anyhow::ensure!(
+                    !(is_own && self.upgrades.takes_over),
+                    "the store lacks what the previous process had"
+                );
                 drop(proposer);
-                return self.go_over(replica, successor).await;
+                self.give_up_store(replica, destination).await
             }
-            Memory::Further(applied) => applied,
-        };
-        anyhow::ensure!(!self.upgrades.takes_over, "the store lacks what the process before this one had");
-        error!(
-            reached = replica.reached_at_start,
-            was = applied,
-            "the data directory is older than this node was, as a restored copy is: it goes back to the cluster as a new member"
-        );
-        let addresses = witnesses.into_iter().map(|witness| witness.address).collect();
-        let rejoin = Rejoin::begin(&config.data_dir, &identity, addresses)?;
-        drop(proposer);
-        replica.close().await?;
-        self.come_back_as_another(rejoin).await
+        }
     }
 
     /// Returns the identity of this node, as far as it knows without its store.
@@ -197,8 +183,12 @@ impl Node {
         self.let_go_of_replica().await;
         self.replica.send_replace(None);
         self.shared.returns.store(true, std::sync::atomic::Ordering::Relaxed);
-        rejoin.clear_the_way(&self.shared.config.data_dir)?;
-        self.tasks.spawn(rejoin::until_back(self.shared.clone(), rejoin, self.stop.clone()));
+        match rejoin.set_store_aside(&self.shared.config.data_dir)? {
+            Some(identity) => self.open_store(identity, Duration::ZERO),
+            None => {
+                drop(self.tasks.spawn(rejoin::until_back(self.shared.clone(), rejoin, self.stop.clone())))
+            }
+        }
         Ok(())
     }
 
@@ -230,24 +220,28 @@ impl Node {
         Ok(leads.map(|()| identity.clone()).ok_or(Refusal::NoLeader))
     }
 
-    /// Goes into the cluster that another member has founded anew.
-    pub(super) async fn follow(&mut self, successor: v1::Successor) -> anyhow::Result<()> {
+    /// Ends the membership of a running node, and joins `destination` under a new id.
+    pub(super) async fn rejoin(&mut self, destination: Destination) -> anyhow::Result<()> {
         match self.leave().await? {
-            Some(replica) => self.go_over(replica, successor).await,
+            Some(replica) => self.give_up_store(replica, destination).await,
             None => Ok(()),
         }
     }
 
-    async fn go_over(&mut self, replica: Arc<Replica>, successor: v1::Successor) -> anyhow::Result<()> {
-        let config = self.shared.config.clone();
-        warn!(
-            cluster = successor.cluster_name,
-            id = successor.cluster_id,
-            "the cluster was founded anew: this node joins it"
-        );
-        let witnesses = reach::witnesses(&replica, &config).into_iter();
-        let addresses = witnesses.map(|witness| witness.address).collect();
-        let rejoin = Rejoin::follow(&config.data_dir, &replica.identity, successor, addresses)?;
+    async fn give_up_store(&mut self, replica: Arc<Replica>, destination: Destination) -> anyhow::Result<()> {
+        let cluster = &destination.cluster.id;
+        match (destination.has_diverged, *cluster == replica.identity.cluster) {
+            (true, _) => {
+                error!(%cluster, "the store has diverged from the cluster; rejoining under a new id")
+            }
+            (false, true) => {
+                warn!(%cluster, "the data directory is older than this node was; rejoining under a new id")
+            }
+            (false, false) => {
+                warn!(%cluster, "the cluster was recovered on another node; joining it under a new id")
+            }
+        }
+        let rejoin = Rejoin::begin(&self.shared.config.data_dir, &replica.identity, destination)?;
         replica.close().await?;
         self.come_back_as_another(rejoin).await
     }

@@ -34,7 +34,7 @@ use super::{
     lane::{Lane, transfer_time},
     peer_client,
 };
-use crate::{convert, metrics};
+use crate::{consistency::log_check::Sent, convert, metrics};
 
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
@@ -130,6 +130,30 @@ impl Connection {
         }
     }
 
+    async fn append(&mut self, rpc: Append, within: Duration) -> Result<Appended, RpcError> {
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return Ok(self.send(self.heartbeat(&rpc), within).await?);
+        };
+        self.delivery.take_if(|delivery| !delivery.begins(&rpc));
+        if self.delivery.is_none() {
+            let entries = rpc.entries.iter().map(encode_entry).collect();
+            let request = v1::AppendEntriesRequest { entries, ..self.heartbeat(&rpc) };
+            let is_large = Lane::for_bytes(request.encoded_len()) == Lane::Bulk;
+            let after = match rpc.prev_log_id {
+                Some(after) if is_large => after,
+                // openraft cannot be told that nothing matches yet, so the first entry of the log goes ahead.
+                None if is_large && rpc.entries.len() > 1 => {
+                    return Err(PayloadTooLarge::new_entries_hint(1).into());
+                }
+                Some(_) | None => return Ok(self.send(request, within).await?),
+            };
+            let mut task = JoinSet::new();
+            task.spawn(self.send(request, within));
+            self.delivery = Some(Delivery { vote: rpc.vote, after, last, task });
+        }
+        Ok(self.go_on(&rpc, within).await?)
+    }
+
     /// Waits for the delivery during half of the time that the call has, and returns how far the peer's log matches.
     async fn go_on(&mut self, rpc: &Append, within: Duration) -> Result<Appended, Unreachable> {
         let (heartbeat, pause) = (self.send(self.heartbeat(rpc), within), tokio::time::sleep(within / 2));
@@ -159,28 +183,10 @@ impl Connection {
 
 impl RaftNetwork<TypeConfig> for Connection {
     async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> Result<Appended, RpcError> {
-        let within = option.hard_ttl();
-        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return Ok(self.send(self.heartbeat(&rpc), within).await?);
-        };
-        self.delivery.take_if(|delivery| !delivery.begins(&rpc));
-        if self.delivery.is_none() {
-            let entries = rpc.entries.iter().map(encode_entry).collect();
-            let request = v1::AppendEntriesRequest { entries, ..self.heartbeat(&rpc) };
-            let is_large = Lane::for_bytes(request.encoded_len()) == Lane::Bulk;
-            let after = match rpc.prev_log_id {
-                Some(after) if is_large => after,
-                // openraft cannot be told that nothing matches yet, so the first entry of the log goes ahead.
-                None if is_large && rpc.entries.len() > 1 => {
-                    return Err(PayloadTooLarge::new_entries_hint(1).into());
-                }
-                Some(_) | None => return Ok(self.send(request, within).await?),
-            };
-            let mut task = JoinSet::new();
-            task.spawn(self.send(request, within));
-            self.delivery = Some(Delivery { vote: rpc.vote, after, last, task });
-        }
-        Ok(self.go_on(&rpc, within).await?)
+        let sent = Sent::of(&rpc);
+        let response = self.append(rpc, option.hard_ttl()).await?;
+        self.peers.acknowledged.check(self.target, sent, &response).map_err(|err| Unreachable::new(&err))?;
+        Ok(response)
     }
 
     async fn vote(

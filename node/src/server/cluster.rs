@@ -10,12 +10,13 @@ use flotilla_api::{
     backup,
     v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
 };
-use flotilla_raft_store::{Answer, Change, Fleet, Reply, RequestId, TrustChange};
+use flotilla_raft_store::{Answer, Change, Fleet, NodeId, Reply, RequestId, TrustChange};
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
+    alarms,
     asked::Asked,
     error::{Refusal, rejected},
     forward::{self, Leader, on_leader},
@@ -25,6 +26,7 @@ use crate::{
     convert,
     lots::{self, Lot, Outcome},
     node::{Enter, Shared},
+    peer::{MESSAGE_BYTES_MAX, lane::Lane},
     trust::{self, Founded, Founder, Who},
 };
 
@@ -108,9 +110,10 @@ impl Cluster for Service {
 
     async fn admit(&self, request: Request<v1::AdmitRequest>) -> Result<Response<v1::AdmitReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, admit);
-        let v1::AdmitRequest { member, request, key, secret } = request;
+        let v1::AdmitRequest { member, request, key, secret, rejoining } = request;
         let member = convert::member(member).map_err(Refusal::from)?;
-        let admission = trust::admission(&replica, member, (key, &secret), replica.who.as_ref()).await?;
+        let admission =
+            trust::admission(&replica, (member, rejoining), (key, &secret), replica.who.as_ref()).await?;
         match replica.propose(request_id(request), admission.change.clone()).await? {
             Ok(Reply::Member { node }) => Ok(Response::new(admission.reply(&replica, node)?)),
             Ok(Reply::Done | Reply::Apps { .. }) => Err(Status::internal("a member was added without an id")),
@@ -184,6 +187,39 @@ impl Cluster for Service {
         }
         let identity = lots::enter(&self.shared, |reply| Enter::Recover { reply }).await?;
         Ok(Response::new(v1::RecoverReply { cluster_id: identity.cluster.0, ..found }))
+    }
+
+    /// Concerns this very node, so the call is never passed on.
+    async fn rejoin(&self, request: Request<v1::RejoinRequest>) -> Result<Response<v1::RejoinReply>, Status> {
+        alarms::rejoin(&self.shared, request.into_inner()).await.map(Response::new)
+    }
+
+    /// The node that has the store answers.
+    async fn list_lost_changes(
+        &self,
+        request: Request<v1::ListLostChangesRequest>,
+    ) -> Result<Response<v1::ListLostChangesReply>, Status> {
+        let replica = self.shared.replica()?;
+        let v1::ListLostChangesRequest { node: name, store } = request.get_ref();
+        if *name == self.shared.config.name || forward::is_forwarded(&request) {
+            return alarms::lost_changes(&self.shared, &replica, store).await.map(Response::new);
+        }
+        let fleet = replica.fleet();
+        let has_name = |node: &&NodeId| fleet.member(**node).is_ok_and(|member| member.name == *name);
+        let node = fleet.members.keys().find(has_name).ok_or_else(|| Refusal::NoSuchNode(name.clone()))?;
+        let channel =
+            replica.peers.channel(*node, Lane::Calls).map_err(|err| Status::unavailable(err.to_string()))?;
+        let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        client.list_lost_changes(forward::mark(request)).await
+    }
+
+    async fn clear_alarms(
+        &self,
+        request: Request<v1::ClearAlarmsRequest>,
+    ) -> Result<Response<v1::ClearAlarmsReply>, Status> {
+        let (replica, request) = on_leader!(self, request, ClusterClient::new, clear_alarms);
+        done(replica.propose(request_id(request.request), Change::ClearAlarms { ids: request.ids }).await?)?;
+        Ok(Response::new(v1::ClearAlarmsReply {}))
     }
 
     async fn create_token(

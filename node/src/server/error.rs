@@ -74,6 +74,14 @@ pub(crate) enum Refusal {
     LastTarget { app: AppName, target: String, pools: String },
     #[error("the cluster is led as before: {0}")]
     NotHandedOver(String),
+    #[error("this node takes no part in Raft: {0}")]
+    Inconsistent(String),
+    #[error(
+        "this cluster accepts no changes: it was split by `cluster recover`, and the other side accepts them"
+    )]
+    ReadOnly,
+    #[error("there is no cluster to rejoin: no other node that answers is a leader with a quorum")]
+    NothingToRejoin,
 }
 
 impl Refusal {
@@ -109,6 +117,9 @@ impl Refusal {
             Self::NothingToRecover(_) => (Code::FailedPrecondition, "E0521"),
             Self::NotRecovered(_) => (Code::Internal, "E0522"),
             Self::NotHandedOver(_) => (Code::FailedPrecondition, "E0523"),
+            Self::Inconsistent(_) => (Code::Unavailable, "E0524"),
+            Self::ReadOnly => (Code::FailedPrecondition, "E0524"),
+            Self::NothingToRejoin => (Code::FailedPrecondition, "E0525"),
             Self::Module(_) => (Code::InvalidArgument, "E0209"),
             Self::Backup(_) => (Code::InvalidArgument, "E0520"),
         }
@@ -174,6 +185,12 @@ impl Refusal {
             }
             Self::NotHandedOver(_) => {
                 "`flotilla cluster status` shows who votes, is there, and has room on its disk"
+            }
+            Self::Inconsistent(_) | Self::ReadOnly => {
+                "`flotilla cluster status` shows the alarm, with the command that resolves it"
+            }
+            Self::NothingToRejoin => {
+                "on a leader run `flotilla cluster transfer-leader` first; without any quorum, `flotilla cluster recover`"
             }
             Self::Module(_) => "build it anew, or bring it again if it was damaged on its way",
             Self::Backup(_) => "`flotilla cluster verify FILE` says what is in a file",

@@ -4,7 +4,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use flotilla_api::v1::{self, peer_server::Peer, snapshot_chunk::Part};
-use flotilla_raft_store::{Change, ClusterId, NodeId, codec::raft::decode_snapshot_meta};
+use flotilla_raft_store::{Change, NodeId, codec::raft::decode_snapshot_meta};
 use openraft::{Snapshot, raft::AppendEntriesRequest};
 use prost::Message as _;
 use tokio::{
@@ -64,6 +64,7 @@ impl Peer for Service {
         let is_large = Lane::for_bytes(request.encoded_len()) == Lane::Bulk;
         let read = || Ok(convert::append_request(request).map_err(Refusal::from)?);
         let request = if is_large { aside(read).await? } else { read()? };
+        replica.check_append(&request)?;
         replica.heard(&request.vote);
         if let Some(why) = &replica.without_store {
             // The caller may know the leader, and nothing else.
@@ -138,13 +139,14 @@ impl Peer for Service {
         };
         let (replica, from) = self.receiver(head.envelope.as_ref())?;
         let vote = convert::vote(head.vote).map_err(Refusal::from)?;
+        let meta =
+            decode_snapshot_meta(&head.meta).map_err(|err| Status::invalid_argument(err.to_string()))?;
+        replica.check_snapshot(&vote, meta.last_log_id)?;
         replica.heard(&vote);
         // It is received, and then written once more.
         if replica.without_store.is_some() || !replica.store.takes(head.size_bytes.saturating_mul(2)) {
             return Err(Refusal::DiskFails(replica.disk().trouble).into());
         }
-        let meta =
-            decode_snapshot_meta(&head.meta).map_err(|err| Status::invalid_argument(err.to_string()))?;
 
         let mut file = replica.raft.begin_receiving_snapshot().await.map_err(raft_error)?;
         let mut received: u64 = 0;
@@ -186,7 +188,7 @@ impl Peer for Service {
         let accepted = replica.reports.insert(from, report, now);
         let let_go = stopping && accepted && replica.is_let_go(from);
         let leader = replica.leader().filter(|&leader| leader != replica.me()).map_or(0, |leader| leader.0);
-        let reached = if leader == 0 { replica.reached() } else { Vec::new() };
+        let reached = if leader == 0 { replica.share_progress() } else { Vec::new() };
         Ok(Response::new(v1::ReportReply {
             leader,
             accepted,
@@ -199,24 +201,15 @@ impl Peer for Service {
     }
 
     async fn recall(&self, request: Request<v1::RecallRequest>) -> Result<Response<v1::RecallReply>, Status> {
-        let envelope = request.into_inner().envelope;
-        let fleet = self.shared.replica()?.fleet();
-        let is_former = |id: &ClusterId| envelope.as_ref().is_some_and(|from| from.cluster_id == id.0);
-        if fleet.cluster.formerly.iter().any(is_former) {
-            let (cluster_id, cluster_name) = (fleet.cluster.id.to_string(), fleet.cluster.name.clone());
-            let successor = Some(v1::Successor { cluster_id, cluster_name });
-            return Ok(Response::new(v1::RecallReply { successor, ..v1::RecallReply::default() }));
+        let (replica, request) = (self.shared.replica()?, request.into_inner());
+        // Members of a cluster that this one was recovered from call under its id, and are answered too.
+        let is_former =
+            |from: &v1::Envelope| replica.fleet().cluster.formerly.iter().any(|id| id.0 == from.cluster_id);
+        if !request.envelope.as_ref().is_some_and(is_former) {
+            self.receiver(request.envelope.as_ref())?;
         }
-        let (replica, from) = self.receiver(envelope.as_ref())?;
-        let reported = replica.reports.of(from).map_or(0, |(_, report)| report.applied);
-        Ok(Response::new(v1::RecallReply {
-            applied: replica.reach.of(from).max(reported),
-            dismissed: replica.has_left(from),
-            reached: replica.last_index(),
-            leader: replica.lead().leader.map_or(0, |leader| leader.0),
-            successor: None,
-            lives: replica.leads().is_some() && replica.reports.is_live(from),
-        }))
+        let reply = replica.answer_recall(request).await;
+        Ok(Response::new(reply.ok_or_else(|| Refusal::WrongNode("it is for another cluster".to_owned()))?))
     }
 
     async fn balance(

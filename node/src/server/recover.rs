@@ -7,24 +7,28 @@ use std::sync::Arc;
 
 use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, NodeId};
-use futures_util::future::join_all;
 use tonic::Status;
 
 use super::error::Refusal;
-use crate::{
-    config::Config,
-    elections::votes,
-    reach::{self, Witness},
-    replica::Replica,
-};
+use crate::{config::Config, consistency::poll, elections::votes, replica::Replica};
 
 /// Another member, as this node finds it now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Other {
     name: String,
     is_voter: bool,
+    /// Whether the member answers, has a current store, and shares this node's history.
+    can_vote: bool,
     /// The member's last log index and the leader that it knows; `None` = the member does not answer.
     says: Option<(u64, Option<NodeId>)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OwnVote {
+    None,
+    Counts,
+    /// This node is a voter with an outdated store.
+    Stale,
 }
 
 pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::RecoverReply, Status> {
@@ -40,11 +44,16 @@ pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::
     let others = others(replica, &fleet, config).await;
     let index = replica.last_index();
     let me = fleet.node_name(replica.me());
-    if let Some(why) = refusal(&me, votes(replica, replica.me()), index, &others) {
+    let own_vote = match (votes(replica, replica.me()), replica.consistency.is_stale()) {
+        (false, _) => OwnVote::None,
+        (true, false) => OwnVote::Counts,
+        (true, true) => OwnVote::Stale,
+    };
+    if let Some(why) = refusal(&me, own_vote, index, &others) {
         return Err(Refusal::NothingToRecover(why).into());
     }
     let seen = fleet.members.keys().filter(|node| **node != replica.me());
-    let seen = seen.map(|node| replica.reach.of(*node)).max().unwrap_or(0);
+    let seen = seen.map(|node| replica.progress_of(*node)).max().unwrap_or(0);
     let other = |other: Other| v1::LostMember {
         node: other.name,
         voter: other.is_voter,
@@ -65,24 +74,28 @@ pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::
 }
 
 async fn others(replica: &Replica, fleet: &Fleet, config: &Config) -> Vec<Other> {
-    let members = reach::witnesses(replica, config).into_iter();
-    let members = members.filter(|witness| fleet.members.contains_key(&witness.node));
-    let ask = async |witness: Witness| {
-        let reply = reach::recall(&replica.identity, &witness).await;
+    let transport = poll::Grpc { replica, seeds: &config.join };
+    let view = poll::view(replica, &transport, poll::Phase::Running, poll::Leadership::Assumed).await;
+    let other = |node: &NodeId| {
+        let peer = view.peers.iter().find(|peer| peer.id == *node);
+        // The log index of another history says nothing about which is newer.
+        let comparable = peer.filter(|peer| peer.difference.is_none() || peer.leader.is_some());
         Other {
-            name: fleet.node_name(witness.node),
-            is_voter: votes(replica, witness.node),
-            says: reply.map(|reply| (reply.reached, (reply.leader != 0).then_some(NodeId(reply.leader)))),
+            name: fleet.node_name(*node),
+            is_voter: votes(replica, *node),
+            can_vote: comparable.is_some_and(|peer| peer.can_vote),
+            says: comparable.map(|peer| (peer.last_index, peer.leader)),
         }
     };
-    join_all(members.map(ask)).await
+    let others = fleet.members.keys().filter(|node| **node != replica.me() && fleet.member(**node).is_ok());
+    others.map(other).collect()
 }
 
-/// Why the cluster must not be founded anew from here. PURE.
-fn refusal(me: &str, votes: bool, index: u64, others: &[Other]) -> Option<String> {
-    let there = |other: &&Other| other.says.is_some();
-    let voters = others.iter().filter(|other| other.is_voter).count() + usize::from(votes);
-    let present = others.iter().filter(there).filter(|other| other.is_voter).count() + usize::from(votes);
+/// Why the cluster must not be recovered from this node. PURE.
+fn refusal(me: &str, own_vote: OwnVote, index: u64, others: &[Other]) -> Option<String> {
+    let voting = || others.iter().filter(|other| other.is_voter);
+    let voters = voting().count() + usize::from(own_vote != OwnVote::None);
+    let present = voting().filter(|other| other.can_vote).count() + usize::from(own_vote == OwnVote::Counts);
     if present * 2 > voters {
         return Some(format!(
             "{present} of {voters} voters are there, which is a majority: they elect a leader within seconds"
@@ -111,10 +124,11 @@ mod tests {
             let other = |(number, (is_voter, says)): (usize, &Found)| Other {
                 name: format!("n{}", number + 2),
                 is_voter: *is_voter,
+                can_vote: says.is_some(),
                 says: says.map(|(index, led)| (index, led.then_some(NodeId(9)))),
             };
             let others: Vec<_> = others.iter().enumerate().map(other).collect();
-            let found = refusal("n1", true, 100, &others);
+            let found = refusal("n1", OwnVote::Counts, 100, &others);
             let same = found.as_deref().zip(why).is_some_and(|(found, why)| found.contains(why));
             assert!(same || (found.is_none() && why.is_none()), "{others:?}: {found:?}");
         };
@@ -127,5 +141,14 @@ mod tests {
         // One that only learns may know more, and does not count for a majority.
         check(&[(true, None), (true, None), (false, Some((101, false)))], Some("recover on n4"));
         check(&[(true, None), (true, None), (false, Some((99, false)))], None);
+    }
+
+    #[test]
+    fn voters_with_outdated_or_damaged_stores_make_no_majority() {
+        let other =
+            |can_vote| Other { name: "n2".to_owned(), is_voter: true, can_vote, says: Some((90, None)) };
+        assert_eq!(refusal("n1", OwnVote::Counts, 100, &[other(false), other(false)]), None);
+        assert_eq!(refusal("n1", OwnVote::Stale, 100, &[other(true), other(false)]), None);
+        assert!(refusal("n1", OwnVote::Stale, 100, &[other(true), other(true)]).is_some());
     }
 }

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_raft_store::{
-    Blob, ClusterId, Guest, Invitation, NodeId, NodeKey, Role, Timestamp, Trust, User,
+    Blob, ClusterId, Guest, Invitation, NodeId, NodeKey, Role, Timestamp, Trust, User, host_of,
 };
 
 use super::{
     after, become_known_as,
     ca::{self, Holder, PublicKey, Signer},
-    exchange, guests,
+    exchange,
     identity::{self, Certificates, Identity, NodeSecret},
     node_key,
     seal::DataKey,
@@ -73,7 +73,7 @@ pub(crate) fn found(config: &Config, cluster: &ClusterId, founder: &Founder) -> 
     }
     if !founded.invited.is_empty() {
         let invitation = Invitation {
-            guest: Guest::Hosts(founded.invited.iter().map(|address| guests::host(address)).collect()),
+            guest: Guest::Hosts(founded.invited.iter().map(|address| host_of(address)).collect()),
             until: after(now, founder.join_window),
             uses: u32::try_from(founded.invited.len()).unwrap_or(u32::MAX),
             by: "`cluster init`".to_owned(),

@@ -4,7 +4,8 @@ use std::{net::IpAddr, time::Duration};
 
 use flotilla_api::v1;
 use flotilla_raft_store::{
-    Blob, Change, Fleet, Guest, Invitation, KeyDigest, Member, NodeId, Role, Timestamp, Trust, TrustChange,
+    Blob, Change, Fleet, Guest, Invitation, KeyDigest, Member, NodeId, NodeKey, ReplaceMember, Role,
+    Timestamp, Trust, TrustChange,
 };
 use tonic::Status;
 
@@ -18,7 +19,7 @@ use super::{
     users::invitation_of,
 };
 use crate::{
-    clock,
+    clock, rejoin,
     replica::Replica,
     server::error::{Refusal, rejected, status},
 };
@@ -37,7 +38,7 @@ pub(crate) struct Admission {
 /// Prepares the change that adds `member` to an open or a closed cluster. `who` is the node that asks.
 pub(crate) async fn admission(
     replica: &Replica,
-    member: Member,
+    (member, rejoining): (Member, Option<v1::Rejoining>),
     (key, secret): (Option<v1::NodePublicKey>, &[u8]),
     who: Option<&Who>,
 ) -> Result<Admission, Status> {
@@ -47,7 +48,7 @@ pub(crate) async fn admission(
         return Err(Refusal::Starting.into());
     }
     let Some(trust) = &fleet.trust else {
-        return Ok(Admission { change: Change::AddMember { member }, key: None });
+        return Ok(Admission { change: open_admission(&fleet, member, rejoining), key: None });
     };
     let Some(v1::NodePublicKey { public_key, exchange }) = key else {
         let version = &member.binary_version;
@@ -62,17 +63,48 @@ pub(crate) async fn admission(
         ));
     };
     let public = PublicKey::parse(&public_key).ok_or_else(|| Status::invalid_argument("this is no key"))?;
-    let invitation = match who {
-        // It was let in, and has not heard so: the fleet answers its request as before.
-        _ if fleet.member_of(&digest(&public_key)).is_some() => None,
-        Some(who) => invitation(replica, &fleet, trust, (&member, secret), who).await?,
-        None => return Err(Status::internal("a call of nobody")),
+    let former = rejoin::replaced_id(&fleet, &member.name, Some(&digest(&public_key)), rejoining.as_ref());
+    let who = who.ok_or_else(|| Status::internal("a call without a caller"))?;
+    let invitation = match former {
+        // A public key is no secret, so the caller has to be that member, or to have the right to add any.
+        Some(former) if fleet.member(former).is_ok() && !may_add_nodes(&who.caller) => {
+            return Err(Status::permission_denied("only a member itself can replace its id"));
+        }
+        // It was admitted, and has not received the answer: the fleet answers its request as before.
+        None if fleet.member_of(&digest(&public_key)).is_some() => None,
+        Some(_) | None => invitation(replica, &fleet, trust, (&member, secret), who).await?,
     };
     let key = super::identity()
         .ok_or_else(|| Refusal::Starting.into())
         .and_then(|identity| data_key(&fleet, &identity).map_err(internal))
         .and_then(|data_key| node_key(&digest(&public_key), &Blob(exchange), &data_key).map_err(internal))?;
-    Ok(Admission { change: Change::AdmitMember { member, key, invitation }, key: Some(public) })
+    let change = match former {
+        Some(former) => replacement(former, (member, rejoining), Some(key), invitation),
+        None => Change::AdmitMember { member, key, invitation },
+    };
+    Ok(Admission { change, key: Some(public) })
+}
+
+/// The change that adds `member` to an open cluster. PURE.
+pub(crate) fn open_admission(fleet: &Fleet, member: Member, rejoining: Option<v1::Rejoining>) -> Change {
+    match rejoin::replaced_id(fleet, &member.name, None, rejoining.as_ref()) {
+        Some(former) => replacement(former, (member, rejoining), None, None),
+        None => Change::AddMember { member },
+    }
+}
+
+fn replacement(
+    former: NodeId,
+    (member, rejoining): (Member, Option<v1::Rejoining>),
+    key: Option<NodeKey>,
+    invitation: Option<String>,
+) -> Change {
+    let diverged_store = rejoining.and_then(|rejoining| rejoining.diverged_store);
+    Change::ReplaceMember(Box::new(ReplaceMember { former, member, key, invitation, diverged_store }))
+}
+
+fn may_add_nodes(caller: &Caller) -> bool {
+    caller.role() == Some(Role::Admin)
 }
 
 /// Finds the name of the invitation that lets a node in; `None` = the caller needs none. Fails if none fits.
@@ -83,19 +115,17 @@ async fn invitation(
     (member, secret): (&Member, &[u8]),
     who: &Who,
 ) -> Result<Option<String>, Status> {
-    let brings = match &who.caller {
-        Caller::Anyone | Caller::Machine(_) | Caller::Node(_) => true,
-        Caller::User { role, .. } => *role >= Role::Admin,
-        Caller::Returning(_) | Caller::Left(_) | Caller::Nobody(_) => false,
-    };
-    if brings {
+    if may_add_nodes(&who.caller) {
         return Ok(None);
     }
-    if !secret.is_empty() {
-        let is_it =
-            |guest: &Guest, told: &KeyDigest| matches!(guest, Guest::Secret(secret) if secret == told);
-        return invitation_of(trust, (secret, who.from), replica.now(), is_it).map(Some);
-    }
+    let is_it = |guest: &Guest, told: &KeyDigest| matches!(guest, Guest::Secret(secret) if secret == told);
+    // A token that was used long ago is still in the settings of a node that returns after a recovery.
+    let token_error =
+        match (!secret.is_empty()).then(|| invitation_of(trust, (secret, who.from), replica.now(), is_it)) {
+            Some(Ok(name)) => return Ok(Some(name)),
+            Some(Err(status)) if fleet.expected_member(&member.name).is_none() => return Err(status),
+            refused => refused.and_then(Result::err),
+        };
     for (name, invitation) in trust.invited(replica.now()) {
         let is_meant = match &invitation.guest {
             Guest::Key(key) => who.key == Some(*key),
@@ -105,6 +135,9 @@ async fn invitation(
         if is_meant {
             return Ok(Some(name.to_owned()));
         }
+    }
+    if let Some(status) = token_error {
+        return Err(status);
     }
     Err(status(
         tonic::Code::PermissionDenied,
@@ -196,12 +229,6 @@ async fn invite(
     let invitation = Invitation { guest, until, uses, by };
     let answer = replica.propose(None, Change::Trust(TrustChange::Invite { name, invitation })).await?;
     answer.map(drop).map_err(|rejection| rejected(&rejection))
-}
-
-/// The host of `host:port`, or of `[::1]:port`.
-pub(super) fn host(address: &str) -> String {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_matches(['[', ']']).to_owned()
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "it is for map_err")]

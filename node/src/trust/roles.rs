@@ -73,6 +73,8 @@ pub(super) fn need(method: Method) -> Need {
         | Method::FleetSetNode
         | Method::FleetDump
         | Method::ClusterWatchAudit
+        | Method::ClusterListLostChanges
+        | Method::ClusterClearAlarms
         | Method::CertificatesImportCertificate
         | Method::CertificatesRemoveCertificate
         | Method::CertificatesRenewCertificate
@@ -87,6 +89,7 @@ pub(super) fn need(method: Method) -> Need {
         | Method::ClusterBackup
         | Method::ClusterRestore
         | Method::ClusterRecover
+        | Method::ClusterRejoin
         | Method::ClusterCreateToken
         | Method::ClusterListTokens
         | Method::ClusterRevokeToken

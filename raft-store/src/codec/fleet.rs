@@ -45,6 +45,9 @@ pub(super) mod wire {
         pub(crate) trust: Option<Vec<u8>>,
         #[prost(message, repeated, tag = "41")]
         pub(crate) audit: Vec<Audit>,
+        /// Recoveries, replaced members and alarms as JSON; absent if there were none.
+        #[prost(bytes = "vec", optional, tag = "42")]
+        pub(crate) recovery: Option<Vec<u8>>,
         #[prost(uint64, tag = "70")]
         pub(crate) time: u64,
         #[prost(message, repeated, tag = "130")]
@@ -391,6 +394,7 @@ impl From<&Fleet> for wire::Fleet {
             requests: requests.collect(),
             balancers: balancers.collect(),
             trust: fleet.trust.as_ref().map(|trust| write_json(trust.as_ref())),
+            recovery: (fleet.recovery != Arc::default()).then(|| write_json(fleet.recovery.as_ref())),
             time: fleet.time.0,
             audit: audit.collect(),
             certificates: certificates.collect(),
@@ -453,6 +457,7 @@ impl TryFrom<wire::Fleet> for Fleet {
             fleet.balancers.insert(name, Arc::new(balancer));
         }
         fleet.trust = wire.trust.map(|trust| read_json(&trust)).transpose()?.map(Arc::new);
+        fleet.recovery = wire.recovery.map(|recovery| read_json(&recovery)).transpose()?.unwrap_or_default();
         for certificate in wire.certificates {
             fleet.certificates.insert(certificate.name, Arc::new(read_json(&certificate.content)?));
         }

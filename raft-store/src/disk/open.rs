@@ -123,12 +123,6 @@ impl Store {
         in_thread(options.open_deadline, move || create(&dir, &identity, options)).await
     }
 
-    /// Puts away a store that must not be used any more; the directory is empty then. Returns where it is now.
-    pub fn set_aside(dir: &Path) -> Result<PathBuf, OpenError> {
-        let (_lock, _closed) = DirLock::acquire(dir)?;
-        Ok(super::set_aside(dir)?)
-    }
-
     /// Whether a node runs with this directory.
     pub fn is_open(dir: &Path) -> bool {
         Self::refuse_locked(dir).is_err()

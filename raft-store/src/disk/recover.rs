@@ -49,23 +49,8 @@ impl Store {
         address: &str,
         time: Timestamp,
     ) -> Result<Identity, OpenError> {
-        let Opened { identity, mut log, mut state_machine, fleet, status, .. } =
-            Self::open(dir, options).await?;
-        let (applied, _) = state_machine.applied_state().await.map_err(unreadable)?;
-        let last = log.get_log_state().await.map_err(unreadable)?.last_log_id.max(applied);
+        let Replayed { identity, fleet: saved, last, vote } = replay(dir, options).await?;
         let end = last.map_or(0, |last| last.index + 1);
-        let mut next = applied.map_or(0, |applied| applied.index + 1);
-        while next < end {
-            let entries = log.limited_get_log_entries(next, end).await.map_err(unreadable)?;
-            let Some(read) = entries.last().map(|entry| entry.log_id.index) else { break };
-            state_machine.apply(entries).await.map_err(unreadable)?;
-            next = read + 1;
-        }
-        let vote = log.read_vote().await.map_err(unreadable)?;
-        let saved = Fleet::clone(&fleet.borrow());
-        drop((log, state_machine, fleet));
-        status.closed().await;
-
         let identity = Identity { cluster, ..identity };
         // The new term is above every term that this node knows of.
         let terms = [vote.map(|vote| vote.leader_id.term), last.map(|last| last.leader_id.term)];
@@ -92,7 +77,7 @@ impl Store {
         // The log is moved first: as long as it is in the new folder, the old store is where it was or on its way
         // out.
         if decided.join(PARTS[0]).exists() && PARTS.iter().any(|part| dir.join(part).exists()) {
-            let aside = super::set_aside(dir)?;
+            let aside = super::aside::set_aside(dir)?;
             tracing::warn!(path = %aside.display(), "the store of the old cluster is kept here");
         }
         for part in PARTS {
@@ -105,6 +90,35 @@ impl Store {
         std::fs::remove_dir_all(decided)?;
         Ok(sync_dir(dir)?)
     }
+}
+
+/// What a store contains when its whole log is applied, committed or not.
+pub(super) struct Replayed {
+    identity: Identity,
+    pub(super) fleet: Fleet,
+    last: Option<LogId>,
+    vote: Option<Vote>,
+}
+
+/// Opens the store in `dir`, applies its whole log in memory, and closes it.
+pub(super) async fn replay(dir: &Path, options: StoreOptions) -> Result<Replayed, OpenError> {
+    let Opened { identity, mut log, mut state_machine, fleet, status, .. } =
+        Store::open(dir, options).await?;
+    let (applied, _) = state_machine.applied_state().await.map_err(unreadable)?;
+    let last = log.get_log_state().await.map_err(unreadable)?.last_log_id.max(applied);
+    let end = last.map_or(0, |last| last.index + 1);
+    let mut next = applied.map_or(0, |applied| applied.index + 1);
+    while next < end {
+        let entries = log.limited_get_log_entries(next, end).await.map_err(unreadable)?;
+        let Some(read) = entries.last().map(|entry| entry.log_id.index) else { break };
+        state_machine.apply(entries).await.map_err(unreadable)?;
+        next = read + 1;
+    }
+    let vote = log.read_vote().await.map_err(unreadable)?;
+    let replayed = Replayed { identity, fleet: Fleet::clone(&fleet.borrow()), last, vote };
+    drop((log, state_machine, fleet));
+    status.closed().await;
+    Ok(replayed)
 }
 
 /// Writes the new store and decides the recovery.

@@ -41,6 +41,8 @@ impl Fleet {
             Change::AddMember { member } | Change::AdmitMember { member, .. } => {
                 format!("let node {} in", member.name)
             }
+            Change::ReplaceMember(change) => format!("readmit node {}", change.member.name),
+            Change::ClearAlarms { ids } => format!("clear alarms {ids:?}"),
             Change::UpdateMember { node, .. } => format!("change node {}", self.node_name(*node)),
             Change::SetAvailability { node, availability } => {
                 format!("make node {} {}", self.node_name(*node), word(availability))

@@ -4,6 +4,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use serde::{Deserialize, Serialize};
+
 use super::assignment::stale;
 use super::{
     Answer, At, ClusterId, Controller, DRAIN_DEADLINE, DRAIN_QUIET, DayOffset, Drain, Fleet, NodeId,
@@ -39,7 +41,8 @@ pub struct Member {
 }
 
 /// Whether a node takes apps, keeps them, or gives them back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Availability {
     Active,
     /// The node keeps its apps and gets no new ones.
@@ -51,7 +54,8 @@ pub enum Availability {
 }
 
 /// The rule that decides whether a member votes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Ballot {
     /// The fleet: it spreads votes over zones.
     #[default]

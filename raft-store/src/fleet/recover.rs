@@ -1,15 +1,21 @@
-//! Turns a fleet into that of a new cluster, which one of its members founds anew.
+//! Turns a fleet into that of a new cluster, for `cluster recover` on one of its members.
 
 use std::{sync::Arc, time::Duration};
 
-use super::{At, Availability, Cluster, ClusterId, Fleet, Guest, Invitation, NodeId, Timestamp};
-use crate::Identity;
+use super::{
+    At, Availability, Cluster, ClusterId, ExpectedMember, Fleet, Guest, Invitation, NodeId, RecoveryPoint,
+    Timestamp, drain::millis, host_of,
+};
+use crate::{Identity, Level};
 
 /// Most earlier clusters of a fleet that are remembered, the latest last. Their members are told where the fleet is
 /// now.
 pub const FORMER_MAX: usize = 16;
-/// How long nodes of a closed cluster may take to come back by themselves.
-const RETURN_WITHIN: Duration = Duration::from_secs(30 * 24 * 3600);
+/// How long a former member of a cluster with mTLS may return with its key.
+const RETURN_BY_KEY_WITHIN: Duration = Duration::from_secs(30 * 24 * 3600);
+/// How long a node with an empty disk may join from the address of a former member. An address proves less than a key,
+/// and may soon belong to another machine.
+const RETURN_BY_ADDRESS_WITHIN: Duration = Duration::from_secs(3600);
 
 impl Cluster {
     /// Id of the cluster in which the certificate authority was made.
@@ -20,7 +26,7 @@ impl Cluster {
 
 impl Fleet {
     /// The same apps with their generations, under another cluster id and with `founder` as the only member. What the
-    /// other members carried is placed anew.
+    /// other members carried is placed again.
     pub fn recovered(&self, index: u64, time: Timestamp, founder: &Identity) -> Self {
         let mut fleet = self.clone();
         fleet.index = index;
@@ -36,24 +42,68 @@ impl Fleet {
             .copied()
             .filter(|node| *node != founder.node && fleet.member(*node).is_ok())
             .collect();
+        // Members of older versions would drop this record from a snapshot, and must be able to return.
+        if self.level() >= Level::V0_3 {
+            fleet.remember_recovery(RecoveryPoint { index: self.index, time: at.day }, &others);
+        }
         for node in others {
             fleet.invite_back(at, node);
             let answer = fleet.set_availability(at, node, Availability::Left);
             debug_assert!(answer.is_ok(), "a member may leave: {answer:?}");
         }
         let name = fleet.node_name(founder.node);
-        let what = format!("node {name} has founded the cluster anew, from what it had");
+        let what = format!("node {name} recovered the cluster from its own store");
         fleet.record(at, None, Some(founder.node), what);
         fleet
     }
 
-    /// Invites a node by its key, so that it can come back as a new member by itself.
+    /// Whether a recovery removed `node`, and its invitation to return has neither expired nor been revoked.
+    pub fn is_invited_back(&self, node: NodeId) -> bool {
+        let [by_key, _] = return_invitations(node);
+        let is_recent = |last: RecoveryPoint| self.day(self.time).since(last.time) < RETURN_BY_KEY_WITHIN;
+        self.recovery.expected.contains_key(&node)
+            && self.recovery.last.is_some_and(is_recent)
+            && self.trust.as_ref().is_none_or(|trust| trust.invitations.contains_key(&by_key))
+    }
+
+    pub(super) fn revoke_return_invitations(&mut self, node: NodeId) {
+        let Some(trust) = &mut self.trust else { return };
+        for name in return_invitations(node) {
+            Arc::make_mut(trust).invitations.remove(&name);
+        }
+    }
+
+    fn remember_recovery(&mut self, point: RecoveryPoint, removed: &[NodeId]) {
+        self.cluster.schema_version = self.cluster.schema_version.max(Level::V0_3.into());
+        let recovery = Arc::make_mut(&mut self.recovery);
+        recovery.last = Some(point);
+        for node in removed {
+            let member = &self.members[node];
+            if !member.drain.is_some_and(|drain| drain.leaves) {
+                let ballot = self.ballots.get(node).copied().unwrap_or_default();
+                recovery.expected.insert(*node, ExpectedMember { availability: member.availability, ballot });
+            }
+        }
+    }
+
+    /// Invites a node by its key and, in case its disk is lost, by its address.
     fn invite_back(&mut self, at: At, node: NodeId) {
-        let by = format!("the recovery, because it was node {} before", self.node_name(node));
+        let member = self.members[&node].clone();
         let Some(trust) = &mut self.trust else { return };
         let Some(key) = trust.nodes.get(&node).map(|known| known.digest) else { return };
-        let until = Timestamp(at.time.0.saturating_add(super::drain::millis(RETURN_WITHIN)));
-        let invitation = Invitation { guest: Guest::Key(key), until, uses: 1, by };
-        Arc::make_mut(trust).invitations.insert(format!("return-{node}"), invitation);
+        let guests = [
+            (Guest::Key(key), RETURN_BY_KEY_WITHIN),
+            (Guest::Hosts(vec![host_of(&member.cluster_address)]), RETURN_BY_ADDRESS_WITHIN),
+        ];
+        for (name, (guest, within)) in return_invitations(node).into_iter().zip(guests) {
+            let until = Timestamp(at.time.0.saturating_add(millis(within)));
+            let by = format!("`cluster recover`, for node {}", member.name);
+            Arc::make_mut(trust).invitations.insert(name, Invitation { guest, until, uses: 1, by });
+        }
     }
+}
+
+/// Names of the invitations for a former member: by its key, and by its address.
+fn return_invitations(node: NodeId) -> [String; 2] {
+    [format!("return-{node}"), format!("return-{node}-address")]
 }

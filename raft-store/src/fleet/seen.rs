@@ -19,6 +19,7 @@ impl Fleet {
             trust: self.trust.clone(),
             members: self.members.clone(),
             absences: self.absences.clone(),
+            recovery: self.recovery.clone(),
             balancers: self.balancers.clone(),
             ports: self
                 .ports

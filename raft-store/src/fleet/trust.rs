@@ -448,6 +448,12 @@ impl Fleet {
     }
 }
 
+/// The host of `host:port` or of `[::1]:port`, as [`Guest::Hosts`] names it.
+pub fn host_of(address: &str) -> String {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_matches(['[', ']']).to_owned()
+}
+
 fn untrusted(why: &str) -> Rejection {
     Rejection::Untrusted { why: why.to_owned() }
 }

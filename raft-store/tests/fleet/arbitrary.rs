@@ -256,6 +256,10 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
             member,
         }),
         2 => arbitrary_member().prop_map(|member| Change::AddMember { member }),
+        1 => (arbitrary_node(), arbitrary_member(), any::<bool>()).prop_map(|(former, member, has_diverged)| {
+            let diverged_store = has_diverged.then(|| "lost-1".to_owned());
+            Change::ReplaceMember(Box::new(ReplaceMember { former, member, key: None, invitation: None, diverged_store }))
+        }),
         1 => (arbitrary_node(), arbitrary_member())
             .prop_map(|(node, member)| Change::UpdateMember { node, member }),
         2 => (arbitrary_node(), arbitrary_availability())

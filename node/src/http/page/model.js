@@ -71,7 +71,7 @@ export class Traffic {
 
 /** Whether to get up at night. `now`: somebody has to; `morning`: not for this; `calm`: there is nothing. */
 export function verdict({ cluster, apps, rollouts, traffic, leaderlessMs }) {
-  const reasons = [...ofCluster(cluster, leaderlessMs), ...ofNodes(cluster), ...ofApps(apps, rollouts, traffic, cluster)];
+  const reasons = [...ofAlarms(cluster), ...ofCluster(cluster, leaderlessMs), ...ofNodes(cluster), ...ofApps(apps, rollouts, traffic, cluster)];
   reasons.sort((one, other) => (other.level === "now") - (one.level === "now"));
   const level = reasons[0]?.level ?? "calm";
   const more = reasons.splice(REASONS_MAX).length;
@@ -90,6 +90,10 @@ function summary(cluster, apps) {
     1: "one may fail.",
   };
   return `${leader} ${carry}; ${spare[cluster.tolerates] ?? `${cluster.tolerates} may fail.`}`;
+}
+
+function ofAlarms({ alarms = [] }) {
+  return alarms.map(({ message }) => ({ level: "now", text: `Alarm: ${message}.` }));
 }
 
 function ofCluster(cluster, leaderlessMs) {

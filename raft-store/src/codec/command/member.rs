@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{millis, wire};
-use crate::codec::{DecodeError, known, port};
-use crate::{Availability, Ballot, Drain, DrainPhase, Member, Presence, Timestamp};
+use crate::codec::{DecodeError, known, port, read_json, write_json};
+use crate::{Availability, Ballot, Drain, DrainPhase, Member, NodeId, Presence, ReplaceMember, Timestamp};
 
 pub(in crate::codec) fn write_ballot(ballot: Ballot) -> i32 {
     let ballot = match ballot {
@@ -69,6 +69,31 @@ impl TryFrom<wire::Member> for Member {
             drain: member.drain.map(drain).transpose()?,
             weight: member.weight,
             traffic_address: member.traffic_address,
+        })
+    }
+}
+
+impl From<&ReplaceMember> for wire::ReplaceMember {
+    fn from(change: &ReplaceMember) -> Self {
+        Self {
+            former: change.former.0,
+            member: Some((&change.member).into()),
+            key: change.key.as_ref().map(write_json),
+            invitation: change.invitation.clone(),
+            diverged_store: change.diverged_store.clone(),
+        }
+    }
+}
+
+impl TryFrom<wire::ReplaceMember> for ReplaceMember {
+    type Error = DecodeError;
+    fn try_from(change: wire::ReplaceMember) -> Result<Self, DecodeError> {
+        Ok(Self {
+            former: NodeId(change.former),
+            member: known(change.member, "a member")?.try_into()?,
+            key: change.key.as_deref().map(read_json).transpose()?,
+            invitation: change.invitation,
+            diverged_store: change.diverged_store,
         })
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 60, 90, 120, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 90, 120, 130, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -69,6 +69,10 @@ pub(crate) enum Change {
     /// The change as JSON.
     #[prost(bytes = "vec", tag = "42")]
     Trust(Vec<u8>),
+    #[prost(message, tag = "44")]
+    ReplaceMember(ReplaceMember),
+    #[prost(message, tag = "45")]
+    ClearAlarms(ClearAlarms),
     #[prost(message, tag = "60")]
     RestoreApps(RestoreApps),
     #[prost(message, tag = "90")]
@@ -147,7 +151,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 60, 90, 120, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 90, 120, 130, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -170,6 +174,27 @@ pub(crate) struct AdmitMember {
     pub(crate) key: Vec<u8>,
     #[prost(string, optional, tag = "3")]
     pub(crate) invitation: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ReplaceMember {
+    #[prost(uint64, tag = "1")]
+    pub(crate) former: u64,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) member: Option<Member>,
+    /// The keys of the node as JSON; absent in an open cluster.
+    #[prost(bytes = "vec", optional, tag = "3")]
+    pub(crate) key: Option<Vec<u8>>,
+    #[prost(string, optional, tag = "4")]
+    pub(crate) invitation: Option<String>,
+    #[prost(string, optional, tag = "5")]
+    pub(crate) diverged_store: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ClearAlarms {
+    #[prost(uint64, repeated, tag = "1")]
+    pub(crate) ids: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]

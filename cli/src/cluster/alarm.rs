@@ -1,0 +1,87 @@
+//! `flotilla cluster alarm …`: lists and clears alarms about replicas that disagree.
+
+use clap::Subcommand;
+use flotilla_api::v1::{Alarm, ClearAlarmsRequest, ClusterStatusRequest};
+use serde_json::json;
+
+use crate::{
+    args::Shell,
+    client::{Client, cluster, fleet},
+    exit::{Exit, Failure},
+    json,
+    output::Style,
+    view::{plural, printable},
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// List the alarms, each with the command that resolves it
+    #[command(after_help = "Examples:
+  flotilla cluster alarm list")]
+    List,
+    Clear(ClearArgs),
+}
+
+/// Clear alarms about stores that were set aside
+///
+/// The stores stay on their nodes, and `flotilla node diff` still reads them. An alarm without an id cannot be cleared: it
+/// ends with its cause.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  flotilla cluster alarm clear --all")]
+pub(crate) struct ClearArgs {
+    /// Ids of the alarms, as `alarm list` shows them
+    #[arg(required_unless_present = "all", value_name = "ID")]
+    ids: Vec<u64>,
+    /// Clear every alarm that has an id
+    #[arg(long, conflicts_with = "ids")]
+    all: bool,
+}
+
+pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
+    let client = shell.client();
+    let status = client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await);
+    let alarms = status.await?.alarms;
+    match verb {
+        Verb::List => list(&alarms, shell),
+        Verb::Clear(args) => clear(args, &alarms, &client, shell).await,
+    }
+}
+
+/// One line for each alarm.
+pub(super) fn lines(alarms: &[Alarm], style: Style) -> String {
+    let line = |alarm: &Alarm| {
+        let label = if alarm.id == 0 { "ALARM".to_owned() } else { format!("ALARM {}", alarm.id) };
+        format!("{}: {}\n", style.red(&label), printable(&alarm.message))
+    };
+    alarms.iter().map(line).collect()
+}
+
+fn list(alarms: &[Alarm], shell: &Shell) -> Result<Exit, Failure> {
+    let text = |style| if alarms.is_empty() { "no alarms".to_owned() } else { lines(alarms, style) };
+    shell.output.emit("AlarmList", || json!({ "items": json::list(alarms, json::alarm) }), text)?;
+    Ok(Exit::Done)
+}
+
+async fn clear(args: ClearArgs, alarms: &[Alarm], client: &Client, shell: &Shell) -> Result<Exit, Failure> {
+    let (raised, active): (Vec<_>, Vec<_>) = alarms.iter().cloned().partition(|alarm| alarm.id != 0);
+    let raised: Vec<u64> = raised.iter().map(|alarm| alarm.id).collect();
+    if let Some(unknown) = args.ids.iter().find(|id| !raised.contains(id)) {
+        let failure = Failure::new(Exit::NotFound, format!("there is no alarm {unknown}"));
+        return Err(failure.help("`flotilla cluster alarm list` shows the alarms"));
+    }
+    let ids = if args.all { raised } else { args.ids };
+    if !ids.is_empty() {
+        let request = ClearAlarmsRequest { request: Some(client.request_id()), ids: ids.clone() };
+        let call = async |channel| cluster(channel).clear_alarms(request.clone()).await;
+        client.write(shell.answer_within(), call).await?;
+    }
+    let text = |style: Style| format!("{} {} cleared", style.green("✓"), plural(ids.len(), "alarm"));
+    shell.output.emit("AlarmsCleared", || json!({ "ids": ids }), text)?;
+    if !active.is_empty() {
+        shell
+            .output
+            .note(format!("These last as long as their cause:\n{}", lines(&active, shell.output.stderr)));
+    }
+    Ok(Exit::Done)
+}

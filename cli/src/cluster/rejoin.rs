@@ -1,0 +1,83 @@
+//! `flotilla cluster rejoin`: makes one node give up its store and join the cluster that has a leader.
+
+use flotilla_api::v1::{RejoinReply, RejoinRequest};
+use serde_json::{Value, json};
+
+use super::restore::confirm;
+use crate::{
+    args::Shell,
+    client::cluster,
+    exit::{Exit, Failure},
+};
+
+/// Make a node set its store aside and join again under a new id
+///
+/// Nodes do this by themselves wherever a rule decides; an alarm names this command where none does. If `cluster recover`
+/// has split the cluster, the node joins the other side. Otherwise it gets a fresh copy of its own cluster's state. Its
+/// traffic continues, and `flotilla node diff` prints the changes that only the old store has.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  flotilla --addr 10.0.0.13 cluster rejoin --dry-run")]
+pub(crate) struct Args {
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Show what would happen, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+    shell.one_address("the node that is to rejoin")?;
+    let client = shell.client();
+    let call = async |dry_run| {
+        let rejoin = async |channel| cluster(channel).rejoin(RejoinRequest { dry_run }).await;
+        client.once(shell.answer_within(), rejoin).await
+    };
+    let plan = call(true).await?;
+    if args.dry_run {
+        shell.output.emit("RejoinPlan", || as_json(&plan), |_| text(&plan))?;
+        return Ok(Exit::Done);
+    }
+    if args.yes {
+        shell.output.note(text(&plan));
+    } else {
+        shell.output.complain(&text(&plan));
+        confirm(&plan.cluster_name)?;
+    }
+    let done = call(false).await?;
+    shell.output.emit(
+        "NodeRejoining",
+        || as_json(&done),
+        |style| {
+            format!(
+                "{} node {} is rejoining; `flotilla cluster status` shows when it is back",
+                style.green("✓"),
+                done.node
+            )
+        },
+    )?;
+    Ok(Exit::Done)
+}
+
+fn text(plan: &RejoinReply) -> String {
+    let RejoinReply { node, cluster_id, cluster_name, is_other_cluster, has_diverged } = plan;
+    let side = if *is_other_cluster { "the other side of the split cluster" } else { "cluster" };
+    let loss = match has_diverged {
+        true => {
+            "\n  the store has changes that this cluster lacks: they stop being served, and an alarm is raised"
+        }
+        false => "",
+    };
+    format!("Node {node} sets its store aside and joins {side} {cluster_name} (id {cluster_id}).{loss}")
+}
+
+fn as_json(reply: &RejoinReply) -> Value {
+    json!({
+        "node": reply.node,
+        "clusterId": reply.cluster_id,
+        "clusterName": reply.cluster_name,
+        "otherCluster": reply.is_other_cluster,
+        "diverged": reply.has_diverged,
+    })
+}

@@ -1,0 +1,51 @@
+//! `flotilla node diff`: the changes in a store that a node has set aside which the cluster lacks.
+
+use anyhow::Context as _;
+use flotilla_api::v1::ListLostChangesRequest;
+use flotilla_spec::AppSpec;
+
+use crate::{
+    app::get::print_file,
+    args::Shell,
+    client::cluster,
+    exit::{Exit, Failure},
+    view::{moment, plural, printable},
+};
+
+/// Print the apps that only a node's old store has, as specs for `app apply`
+///
+/// A node that has diverged from the cluster keeps its old store. This prints the apps that were applied in that history and
+/// differ from the cluster's. Its other changes, such as deletions, secrets and certificates, are listed on stderr.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  flotilla node diff n3 > lost.toml")]
+pub(crate) struct Args {
+    /// Name of the node
+    node: String,
+    /// Directory of the store in the node's data directory, such as lost-1 [default: the newest]
+    #[arg(long, value_name = "NAME")]
+    store: Option<String>,
+}
+
+pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+    let request = ListLostChangesRequest { node: args.node.clone(), store: args.store.unwrap_or_default() };
+    let call = async |channel| cluster(channel).list_lost_changes(request.clone()).await;
+    let lost = shell.client().write(shell.answer_within(), call).await?;
+    let zone = jiff::tz::TimeZone::system();
+    for event in &lost.events {
+        let app = if event.app.is_empty() { String::new() } else { format!("{}: ", event.app) };
+        shell.output.note(format!("{}  {app}{}", moment(event.time_ms, &zone), printable(&event.message)));
+    }
+    for app in &lost.deleted_apps {
+        shell.output.note(format!("app {app} was deleted there: flotilla app delete {app}"));
+    }
+    let (store, apps) = (&lost.store, plural(lost.specs.len(), "app"));
+    shell
+        .output
+        .note(format!("{store} of node {} has {apps} that the cluster lacks or has otherwise", args.node));
+    if !lost.specs.is_empty() {
+        let specs: Result<Vec<_>, _> = lost.specs.iter().map(|spec| AppSpec::from_json(spec)).collect();
+        print_file(&specs.context("failed to read a spec that the node sent")?, shell)?;
+    }
+    Ok(Exit::Done)
+}

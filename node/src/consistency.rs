@@ -1,0 +1,226 @@
+//! Detects what Raft assumes cannot happen: a disk that went back in time, replicas with different histories, and a
+//! cluster that was recovered while its predecessor is alive.
+//!
+//! Every member compares itself with the others, once before it takes part in Raft and regularly afterwards. `poll` asks
+//! them, `decide` turns their answers into a decision, and this file carries it out. `progress` remembers how far each
+//! voter was, and `log_check` keeps Raft messages that contradict a log away from openraft.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use anyhow::{Context as _, bail};
+use flotilla_api::v1;
+use flotilla_raft_store::{Change, Fleet, NodeId, types::LogId};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+
+use crate::{announce, elections, node::Enter, replica::Replica, server::error::Refusal};
+
+mod alarms;
+mod decide;
+pub(crate) mod log_check;
+pub(crate) mod poll;
+pub(crate) mod progress;
+
+pub(crate) use decide::{Action, Destination};
+use decide::{Decision, Difference, Participation};
+use poll::Transport;
+
+/// Heartbeats between two checks of a voter, or of a node that is stale.
+const VOTER_INTERVAL_HEARTBEATS: u32 = 4;
+/// Heartbeats between two checks of a learner. There may be many learners, and each of them calls every voter.
+const LEARNER_INTERVAL_HEARTBEATS: u32 = 20;
+/// A process that reports under this node's identity for so many heartbeats after the start is another process.
+const DUPLICATE_HEARTBEATS: u32 = 20;
+/// The pause after computing a digest is this many times as long as that took.
+const DIGEST_PAUSE_FACTOR: u32 = 20;
+/// From this many apps on, the digest is computed on a blocking thread: the control threads also carry heartbeats.
+const DIGEST_BLOCKING_APPS: usize = 64;
+
+/// What the checks have found. It is soft state: a restarted node finds it again.
+#[derive(Default)]
+pub(crate) struct Consistency {
+    state: Mutex<State>,
+    /// Starts the next check early.
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    participation: Participation,
+    /// Members whose state differs from this node's. An entry is removed when the digests are equal again.
+    differences: BTreeMap<NodeId, Difference>,
+    digest: Option<v1::StateDigest>,
+    next_digest: Option<Instant>,
+    /// Whether this replica has had a leader at one of its checks.
+    was_led: bool,
+    /// The last decision; `None` before the first check.
+    decision: Option<Decision>,
+}
+
+impl Consistency {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the store has lost entries that this node acknowledged, so that it must stay out of Raft.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.state().participation == Participation::Stale
+    }
+
+    /// Whether this node may vote for `candidate`, whose log ends at `last`. openraft applies its own rules as well.
+    pub(crate) fn may_vote_for(&self, candidate: NodeId, last: Option<LogId>) -> bool {
+        let state = self.state();
+        let is_recent_enough = match state.participation {
+            Participation::Full => true,
+            Participation::Stale => false,
+            Participation::Resumed { floor } => last >= floor,
+        };
+        is_recent_enough && state.differences.get(&candidate) != Some(&Difference::History)
+    }
+
+    /// Refuses the changes of users while another cluster with the same origin accepts them.
+    pub(crate) fn check_writable(&self, change: &Change) -> Result<(), Refusal> {
+        let is_internal = change.newcomer().is_some()
+            || matches!(
+                change,
+                Change::TakeControl { .. }
+                    | Change::Coordinate { .. }
+                    | Change::UpdateMember { .. }
+                    | Change::SetAvailability { .. }
+            );
+        match &self.state().decision {
+            Some(decision) if decision.is_read_only && !is_internal => Err(Refusal::ReadOnly),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn note_difference(&self, node: NodeId, difference: Difference) {
+        let mut state = self.state();
+        if state.differences.get(&node) >= Some(&difference) {
+            return;
+        }
+        state.differences.insert(node, difference);
+        error!(%node, ?difference, "replica state differs from that of another member");
+        self.wake.notify_one();
+    }
+
+    /// Records what follows from a decision, and returns its action.
+    fn record(&self, decision: Decision) -> Action {
+        let mut state = self.state();
+        let known = state.decision.take().map(|before| before.alarms).unwrap_or_default();
+        for alarm in decision.alarms.iter().filter(|alarm| !known.contains(alarm)) {
+            error!(alarm, "alarm raised");
+        }
+        if decision.alarms.is_empty() && !known.is_empty() {
+            info!("alarms of this node are resolved");
+        }
+        if decision.is_stale {
+            state.participation = Participation::Stale;
+        }
+        state.decision.insert(decision).action.clone()
+    }
+}
+
+/// Checks a store that has just been opened, before it takes part in Raft.
+pub(crate) async fn check_at_start(replica: &Replica, transport: &impl Transport) -> Action {
+    let started = Instant::now();
+    loop {
+        match check(replica, transport, poll::Phase::Starting).await {
+            // The previous process of this node still counts as live for a moment.
+            Action::Duplicate if started.elapsed() < replica.heartbeat * DUPLICATE_HEARTBEATS => {
+                tokio::time::sleep(replica.heartbeat).await;
+            }
+            action => return action,
+        }
+    }
+}
+
+/// Checks regularly, and returns the first action that ends this replica's membership.
+pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Action {
+    loop {
+        let is_urgent = elections::votes(replica, replica.me()) || replica.consistency.is_stale();
+        let heartbeats = if is_urgent { VOTER_INTERVAL_HEARTBEATS } else { LEARNER_INTERVAL_HEARTBEATS };
+        tokio::time::sleep(replica.heartbeat).await;
+        let woken = replica.consistency.wake.notified();
+        drop(tokio::time::timeout(replica.heartbeat * (heartbeats - 1), woken).await);
+        refresh_digest(replica).await;
+        match check(replica, transport, poll::Phase::Running).await {
+            Action::None | Action::Resume { .. } => {}
+            Action::StepDown { term } => replica.enter_term(term).await,
+            action @ (Action::Rejoin(_) | Action::Removed | Action::Duplicate) => return action,
+        }
+    }
+}
+
+/// The task of a member: ends a node that was removed, and makes one rejoin whose store must be set aside.
+pub(crate) async fn run(
+    replica: Arc<Replica>,
+    seeds: Vec<String>,
+    removed: CancellationToken,
+    requests: mpsc::Sender<Enter>,
+) -> anyhow::Result<()> {
+    let transport = poll::Grpc { replica: &replica, seeds: &seeds };
+    let mut fleet = replica.fleet.clone();
+    let has_left = async { fleet.wait_for(|_| replica.has_left(replica.me())).await.map(drop) };
+    // Whichever is not ready is dropped, and the membership ends.
+    let action = tokio::select! {
+        left = has_left => left.map(|()| Action::Removed)?,
+        action = watch(&replica, &transport) => action,
+    };
+    match action {
+        Action::Rejoin(destination) => {
+            requests.send(Enter::Rejoin { destination }).await.ok().context("the node stopped")?;
+        }
+        Action::Removed => removed.cancel(),
+        Action::Duplicate => bail!(announce::double(&replica)),
+        Action::None | Action::Resume { .. } | Action::StepDown { .. } => {}
+    }
+    std::future::pending().await
+}
+
+/// One check. A store is set aside only after a second poll, in which the leader has confirmed its quorum.
+async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase) -> Action {
+    let view = poll::view(replica, transport, phase, poll::Leadership::Assumed).await;
+    let mut action = replica.consistency.record(decide::decide(&view));
+    if matches!(action, Action::Rejoin(_)) {
+        let view = poll::view(replica, transport, phase, poll::Leadership::Confirmed).await;
+        action = replica.consistency.record(decide::decide(&view));
+    }
+    if let Action::Resume { floor, term } = action {
+        // The new term fences off leaders that remember entries which this store has lost.
+        replica.enter_term(term).await;
+        replica.consistency.state().participation = Participation::Resumed { floor };
+        warn!(
+            "the data directory is older than this node was; all voters are present and continue from the newest log"
+        );
+    }
+    action
+}
+
+async fn refresh_digest(replica: &Replica) {
+    let (fleet, started) = (replica.fleet(), Instant::now());
+    let is_due = {
+        let state = replica.consistency.state();
+        state.digest.as_ref().is_none_or(|digest| digest.index != fleet.index)
+            && state.next_digest.is_none_or(|next| next <= started)
+    };
+    if !is_due || replica.without_store.is_some() {
+        return;
+    }
+    let digest_of =
+        |fleet: &Fleet| v1::StateDigest { index: fleet.index, sha256: fleet.state_digest().into() };
+    let digest = match fleet.apps.len() < DIGEST_BLOCKING_APPS {
+        true => Some(digest_of(&fleet)),
+        false => tokio::task::spawn_blocking(move || digest_of(&fleet)).await.ok(),
+    };
+    let pause = started.elapsed() * DIGEST_PAUSE_FACTOR;
+    let mut state = replica.consistency.state();
+    (state.digest, state.next_digest) = (digest, Some(Instant::now() + pause));
+}

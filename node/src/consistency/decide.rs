@@ -1,0 +1,375 @@
+//! Decides what a member does about what its peers report. PURE.
+//!
+//! | finding | with a live quorum | without one |
+//! |---|---|---|
+//! | the store is stale | rejoin | stay out of Raft until all voters are present, then elect the newest log |
+//! | the history differs | rejoin with an alarm | alarm; the two sides reject each other's Raft messages |
+//! | the cluster was recovered elsewhere | stay | join it, unless this side kept accepting writes |
+//!
+//! A store is only ever set aside in favour of a cluster that can admit the node at once.
+
+use std::collections::BTreeSet;
+
+use flotilla_raft_store::{ClusterId, Identity, NodeId, types::LogId};
+
+/// This node, and everything that answered its poll.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct View {
+    pub(crate) me: Local,
+    /// Members of the same cluster.
+    pub(crate) peers: Vec<Peer>,
+    /// Members of other clusters that a recovery has split from this one.
+    pub(crate) rivals: Vec<Rival>,
+    /// Every address that was polled.
+    pub(crate) addresses: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Local {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) cluster: ClusterName,
+    /// `None` while the store cannot be opened.
+    pub(crate) log: Option<Log>,
+    pub(crate) participation: Participation,
+    /// The leader with a quorum that this node follows, or is.
+    pub(crate) leader: Option<NodeId>,
+    /// Whether the cluster has no other member.
+    pub(crate) is_alone: bool,
+    /// Whether the store has just been opened.
+    pub(crate) is_starting: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClusterName {
+    pub(crate) id: ClusterId,
+    pub(crate) name: String,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Log {
+    pub(crate) last: Option<LogId>,
+    pub(crate) term: u64,
+    pub(crate) voters: BTreeSet<NodeId>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Peer {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    /// `None` if the peer has no store, or runs a version that does not report it.
+    pub(crate) log: Option<Log>,
+    pub(crate) last_index: u64,
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) is_leader: bool,
+    /// Whether the peer can vote: it has a store, and that is not stale.
+    pub(crate) can_vote: bool,
+    pub(crate) is_stale: bool,
+    /// Highest committed log index that the peer knows this node to have stored.
+    pub(crate) remembered: u64,
+    pub(crate) membership: Membership,
+    /// Whether another process has just reported to the peer under this node's identity.
+    pub(crate) hears_duplicate: bool,
+    pub(crate) difference: Option<Difference>,
+    /// See [`Decision::keeps_history`].
+    pub(crate) keeps_history: bool,
+}
+
+/// A node of another cluster with the same origin.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rival {
+    pub(crate) kinship: Kinship,
+    pub(crate) cluster: ClusterName,
+    pub(crate) node: String,
+    pub(crate) is_leader: bool,
+    pub(crate) is_read_only: bool,
+    pub(crate) keeps_history: bool,
+    /// Whether that cluster has removed this node, and would not admit it.
+    pub(crate) has_removed_us: bool,
+    pub(crate) lacks_our_history: bool,
+    pub(crate) lacks_our_write: bool,
+    pub(crate) has_write_we_lack: bool,
+    /// Whether this node's cluster was still running after the rival was recovered from it.
+    pub(crate) was_outlived: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Kinship {
+    /// The rival was recovered from this cluster.
+    #[default]
+    Successor,
+    /// This cluster was recovered from the rival.
+    Predecessor,
+    /// Both were recovered from the same cluster.
+    Sibling,
+}
+
+/// What has become of this node's id, as a peer knows it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Membership {
+    #[default]
+    Current,
+    /// The node has rejoined under a newer id, so this store is older than that.
+    Replaced,
+    Removed,
+}
+
+/// How the state of another replica differs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Difference {
+    /// The digests at one log index differ.
+    Digest,
+    /// The replicas have committed different entries.
+    History,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Participation {
+    #[default]
+    Full,
+    /// The store has lost entries that the node acknowledged. The node neither votes nor accepts entries.
+    Stale,
+    /// The store was stale, and the node votes again, but only for a log that reaches `floor`.
+    Resumed { floor: Option<LogId> },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Decision {
+    pub(crate) action: Action,
+    pub(crate) is_stale: bool,
+    /// Whether changes of users are refused.
+    pub(crate) is_read_only: bool,
+    /// Whether this node has acknowledged writes that a recovered cluster lacks, and will not join that by itself.
+    pub(crate) keeps_history: bool,
+    /// Conditions that need an operator, each with what to do.
+    pub(crate) alarms: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Action {
+    #[default]
+    None,
+    /// Enter `term`, and take part in Raft again.
+    Resume { floor: Option<LogId>, term: u64 },
+    /// Enter `term`, because this node leads with a state that the majority does not share.
+    StepDown { term: u64 },
+    /// Set the store aside and join under a new id.
+    Rejoin(Destination),
+    /// The cluster has removed this node.
+    Removed,
+    /// Another process runs under this node's identity.
+    Duplicate,
+}
+
+/// The cluster that a node rejoins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Destination {
+    pub(crate) cluster: ClusterName,
+    /// Addresses at which its members may be.
+    pub(crate) addresses: Vec<String>,
+    /// Whether the store has committed entries that the cluster lacks.
+    pub(crate) has_diverged: bool,
+}
+
+impl Destination {
+    /// The cluster that the node is a member of.
+    pub(crate) fn own(identity: &Identity, addresses: Vec<String>) -> Self {
+        Self { cluster: ClusterName::of(identity), addresses, has_diverged: false }
+    }
+}
+
+impl ClusterName {
+    pub(super) fn of(identity: &Identity) -> Self {
+        Self { id: identity.cluster.clone(), name: identity.cluster_name.clone() }
+    }
+}
+
+pub(super) fn decide(view: &View) -> Decision {
+    let mut decision = Decision::default();
+    if let Some(action) = end_of_membership(view) {
+        return Decision { action, ..decision };
+    }
+    meet_successor(view, &mut decision);
+    meet_predecessor(view, &mut decision);
+    meet_sibling(view, &mut decision);
+    if decision.action == Action::None && view.me.log.is_some() {
+        check_store(view, &mut decision);
+    }
+    decision
+}
+
+impl View {
+    /// Where `cluster rejoin` takes this node: to a rival that has a leader, or else back into its own cluster.
+    pub(crate) fn manual_destination(&self) -> Option<Destination> {
+        if let Some(rival) = self.rivals.iter().find(|rival| rival.is_leader && !rival.has_removed_us) {
+            return Some(self.destination(&rival.cluster, rival.lacks_our_history));
+        }
+        let leader = self.leader()?;
+        Some(self.destination(&self.me.cluster, leader.difference.is_some()))
+    }
+
+    fn leader(&self) -> Option<&Peer> {
+        self.peers.iter().find(|peer| peer.is_leader)
+    }
+
+    /// The peers whose memory of this node counts. A node that follows a live quorum listens to its leader alone, because
+    /// the history of that quorum wins; and what a peer remembers of another history means nothing in this one.
+    fn witnesses(&self) -> impl Iterator<Item = &Peer> {
+        let shares_history = |peer: &&Peer| peer.difference != Some(Difference::History);
+        self.peers.iter().filter(shares_history).filter(|peer| peer.is_leader || self.me.leader.is_none())
+    }
+
+    /// Whether the peer knows that this node was further than its store is.
+    fn is_behind(&self, peer: &Peer) -> bool {
+        let last_index = self.me.log.as_ref().map(|log| log.last.map_or(0, |last| last.index));
+        last_index.is_some_and(|last| peer.membership == Membership::Replaced || peer.remembered > last)
+    }
+
+    fn rival(&self, kinship: Kinship) -> Option<&Rival> {
+        let rivals = self.rivals.iter().filter(|rival| rival.kinship == kinship);
+        rivals.max_by_key(|rival| (!rival.is_read_only, rival.is_leader, rival.keeps_history))
+    }
+
+    fn destination(&self, cluster: &ClusterName, has_diverged: bool) -> Destination {
+        Destination { cluster: cluster.clone(), addresses: self.addresses.clone(), has_diverged }
+    }
+}
+
+fn end_of_membership(view: &View) -> Option<Action> {
+    let is_removed = |peer: &Peer| peer.membership == Membership::Removed;
+    if view.witnesses().chain(view.leader()).any(is_removed) {
+        return Some(Action::Removed);
+    }
+    let is_duplicate = |peer: &Peer| {
+        peer.hears_duplicate
+            && (peer.membership == Membership::Replaced || (view.me.is_starting && view.is_behind(peer)))
+    };
+    view.witnesses().any(is_duplicate).then_some(Action::Duplicate)
+}
+
+/// Another member was recovered into a new cluster.
+fn meet_successor(view: &View, decision: &mut Decision) {
+    let Some(rival) = view.rival(Kinship::Successor) else { return };
+    let has_quorum = view.me.leader.is_some() || view.leader().is_some();
+    decision.keeps_history = rival.lacks_our_write && (has_quorum || rival.was_outlived);
+    let joins = match has_quorum {
+        // Only the leader knows all writes. Its followers come after it, once they have no leader.
+        true => view.me.leader == Some(view.me.id) && !rival.lacks_our_write && rival.has_write_we_lack,
+        false => !decision.keeps_history && !view.peers.iter().any(|peer| peer.keeps_history),
+    };
+    if joins && !rival.is_read_only {
+        decision.action = Action::Rejoin(view.destination(&rival.cluster, rival.lacks_our_history));
+        decision.is_read_only = true;
+        return;
+    }
+    decision.alarms.push(format!(
+        "node {} was recovered into a separate cluster while this one was running; {GIVE_UP_A_SIDE}",
+        rival.node
+    ));
+}
+
+/// This cluster was recovered from one that is still there.
+fn meet_predecessor(view: &View, decision: &mut Decision) {
+    let Some(rival) = view.rival(Kinship::Predecessor) else { return };
+    let is_about_to_join = !rival.has_write_we_lack && rival.lacks_our_write;
+    if rival.is_leader && !is_about_to_join {
+        decision.is_read_only = true;
+        decision.alarms.push(format!(
+            "this cluster was recovered from one that still has a quorum, led by node {}; {GIVE_UP_A_SIDE}",
+            rival.node
+        ));
+        if view.me.is_alone && !rival.has_removed_us {
+            decision.action = Action::Rejoin(view.destination(&rival.cluster, true));
+        }
+    } else if rival.keeps_history {
+        decision.alarms.push(format!(
+            "node {} has changes from before or beside the recovery that this cluster lacks; {GIVE_UP_A_SIDE}",
+            rival.node
+        ));
+    }
+}
+
+/// Two members were recovered separately. Neither cluster is the better one, so their ids say which accepts changes.
+fn meet_sibling(view: &View, decision: &mut Decision) {
+    let Some(rival) = view.rival(Kinship::Sibling) else { return };
+    decision.is_read_only |= view.me.cluster.id.0 > rival.cluster.id.0;
+    let node = &rival.node;
+    decision.alarms.push(format!("node {node} was recovered too, into a separate cluster; {GIVE_UP_A_SIDE}"));
+}
+
+const GIVE_UP_A_SIDE: &str = "run `flotilla --addr NODE cluster rejoin` for each node of the side to give up";
+
+fn check_store(view: &View, decision: &mut Decision) {
+    let me = &view.me;
+    for peer in view.peers.iter().filter(|peer| peer.is_stale) {
+        decision.alarms.push(stale_alarm(&peer.name));
+    }
+    if has_diverged(view) {
+        // Until it has rejoined, it must neither be elected nor count for a quorum.
+        decision.is_stale = true;
+        decision.action = match view.leader() {
+            Some(_) => Action::Rejoin(view.destination(&me.cluster, true)),
+            None => Action::StepDown { term: me.log.as_ref().map_or(0, |log| log.term) + 1 },
+        };
+        return;
+    }
+    decision.is_stale = match me.participation {
+        // Members of 0.2 remember what a node serves, which is ahead of its log while it catches up.
+        Participation::Full => {
+            view.witnesses().any(|peer| view.is_behind(peer) && (me.is_starting || peer.log.is_some()))
+        }
+        Participation::Stale => true,
+        Participation::Resumed { .. } => false,
+    };
+    if !decision.is_stale {
+        return;
+    }
+    decision.action = match view.leader() {
+        Some(_) => Action::Rejoin(view.destination(&me.cluster, false)),
+        None => resume(view).unwrap_or_default(),
+    };
+    if decision.action == Action::None {
+        decision.alarms.push(stale_alarm(&me.name));
+    }
+}
+
+fn stale_alarm(node: &str) -> String {
+    format!(
+        "node {node} has an outdated data directory and does not vote; start the voters that are down, or run \
+         `flotilla --addr NODE cluster recover` for the node with the newest data"
+    )
+}
+
+/// Whether a live quorum has another state than this node.
+fn has_diverged(view: &View) -> bool {
+    let Some(Log { voters, .. }) = &view.me.log else { return false };
+    let is_majority = |count: usize| count * 2 > voters.len();
+    let voting = || view.peers.iter().filter(|peer| voters.contains(&peer.id));
+    if let Some(leader) = view.leader().filter(|leader| leader.difference == Some(Difference::History)) {
+        // A leader that has only just been elected may be the one that has diverged.
+        let is_with_us =
+            |peer: &&Peer| peer.can_vote && peer.difference.is_none() && peer.leader != Some(leader.id);
+        return !is_majority(voting().filter(is_with_us).count() + usize::from(voters.contains(&view.me.id)));
+    }
+    let has_leader = view.leader().is_some() || view.me.leader == Some(view.me.id);
+    has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count())
+}
+
+/// A stale node may have forgotten entries that only an absent voter still has. If no voter is absent, the newest of their
+/// logs contains every committed entry that is left anywhere (Raft §5.4.1), and it is safe to elect that.
+fn resume(view: &View) -> Option<Action> {
+    if view.peers.iter().any(|peer| peer.difference.is_some()) {
+        return None;
+    }
+    let mine = (view.me.id, view.me.log.as_ref()?);
+    let logs: Vec<_> =
+        view.peers.iter().filter_map(|peer| Some((peer.id, peer.log.as_ref()?))).chain([mine]).collect();
+    let (id, newest) = logs.iter().max_by_key(|(id, log)| (log.last, log.voters.contains(id)))?;
+    let is_present = |voter: &NodeId| logs.iter().any(|(id, _)| id == voter);
+    let term = logs.iter().map(|(_, log)| log.term).max()? + 1;
+    let is_safe = newest.voters.contains(id) && newest.voters.iter().all(is_present);
+    is_safe.then_some(Action::Resume { floor: newest.last, term })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,199 @@
+use openraft::CommittedLeaderId;
+
+use super::*;
+
+fn log(index: u64) -> Option<Log> {
+    let last = Some(LogId::new(CommittedLeaderId::new(3, NodeId(2)), index));
+    Some(Log { last, term: 3, voters: [1, 2, 3].map(NodeId).into() })
+}
+
+fn cluster(id: &str) -> ClusterName {
+    ClusterName { id: ClusterId(id.to_owned()), name: "fra".to_owned() }
+}
+
+/// Node 1 of the voters 1, 2 and 3 in cluster `b`, with a log up to index 10.
+fn me(words: &str) -> Local {
+    let has = |word| words.split(' ').any(|said| said == word);
+    Local {
+        id: NodeId(1),
+        name: "n1".to_owned(),
+        cluster: cluster("b"),
+        log: log(10).filter(|_| !has("no-store")),
+        participation: match (has("stale"), has("resumed")) {
+            (true, _) => Participation::Stale,
+            (_, true) => Participation::Resumed { floor: None },
+            (false, false) => Participation::Full,
+        },
+        leader: has("leads").then_some(NodeId(1)).or(has("follows").then_some(NodeId(2))),
+        is_alone: has("alone"),
+        is_starting: has("starts"),
+    }
+}
+
+/// A peer whose log ends at index 20. The first word is its id.
+fn peer(words: &str) -> Peer {
+    let has = |word| words.split(' ').any(|said| said == word);
+    let id = NodeId(words[..1].parse().unwrap());
+    Peer {
+        id,
+        name: format!("n{id}"),
+        log: log(if has("newest") { 30 } else { 20 }).filter(|_| !has("no-store") && !has("v0.2")),
+        last_index: 20,
+        leader: (has("leads") || has("follows")).then_some(NodeId(2)),
+        is_leader: has("leads"),
+        can_vote: !has("no-store") && !has("stale"),
+        is_stale: has("stale"),
+        remembered: if has("remembers") { 11 } else { 10 },
+        membership: match (has("removed"), has("replaced")) {
+            (true, _) => Membership::Removed,
+            (_, true) => Membership::Replaced,
+            (false, false) => Membership::Current,
+        },
+        hears_duplicate: has("duplicate"),
+        difference: has("forked")
+            .then_some(Difference::History)
+            .or(has("differs").then_some(Difference::Digest)),
+        keeps_history: has("keeps"),
+    }
+}
+
+/// A node of another cluster. The first word is the id of that.
+fn rival(words: &str) -> Rival {
+    let has = |word| words.split(' ').any(|said| said == word);
+    Rival {
+        kinship: match (has("predecessor"), has("sibling")) {
+            (true, _) => Kinship::Predecessor,
+            (_, true) => Kinship::Sibling,
+            (false, false) => Kinship::Successor,
+        },
+        cluster: cluster(&words[..1]),
+        node: "n3".to_owned(),
+        is_leader: has("leads"),
+        is_read_only: has("read-only"),
+        keeps_history: has("keeps"),
+        has_removed_us: has("removed"),
+        lacks_our_history: has("lacks-ours"),
+        lacks_our_write: has("lacks-ours"),
+        has_write_we_lack: has("wrote"),
+        was_outlived: has("outlived"),
+    }
+}
+
+/// `others` are peers if they begin with a digit, and rivals otherwise.
+#[track_caller]
+fn check(local: &str, others: &[&str], expected: &str) {
+    let (peers, rivals): (Vec<&str>, Vec<&str>) =
+        others.iter().partition(|words| words.starts_with(|first: char| first.is_ascii_digit()));
+    let view = View {
+        me: me(local),
+        peers: peers.into_iter().map(peer).collect(),
+        rivals: rivals.into_iter().map(rival).collect(),
+        addresses: Vec::new(),
+    };
+    let decision = decide(&view);
+    let action = match &decision.action {
+        Action::None => String::new(),
+        Action::Resume { floor, term } => format!("resume at {} in term {term}", floor.unwrap().index),
+        Action::StepDown { .. } => "step down".to_owned(),
+        Action::Rejoin(to) if to.has_diverged => format!("rejoin {} diverged", to.cluster.id),
+        Action::Rejoin(to) => format!("rejoin {}", to.cluster.id),
+        Action::Removed => "removed".to_owned(),
+        Action::Duplicate => "duplicate".to_owned(),
+    };
+    let stays = decision.action == Action::None;
+    let flags = [
+        (decision.is_stale, "stale"),
+        (decision.is_read_only, "read-only"),
+        (!decision.alarms.is_empty(), "alarm"),
+    ];
+    let flags = flags.into_iter().filter(|(is_set, _)| *is_set && stays).map(|(_, word)| word);
+    assert_eq!(action + &flags.collect::<Vec<_>>().join(" "), expected, "{local} {others:?}");
+}
+
+#[test]
+fn a_stale_store_is_set_aside_only_for_a_live_quorum() {
+    check("starts", &["2 leads", "3 follows"], "");
+    check("starts", &["2 leads", "3 follows remembers"], "rejoin b");
+    check("starts", &["2 leads replaced"], "rejoin b");
+    check("starts", &["2 leads remembers v0.2"], "rejoin b");
+    check("follows", &["2 leads remembers"], "rejoin b");
+    check("starts", &["2 remembers"], "stale alarm");
+    check("stale", &[], "stale alarm");
+    check("stale", &["2 leads"], "rejoin b");
+}
+
+#[test]
+fn stale_voters_elect_the_newest_log_once_all_voters_are_present() {
+    check("stale", &["2 stale", "3 newest"], "resume at 30 in term 4");
+    check("stale", &["2", "3 no-store"], "stale alarm");
+    check("stale", &["2", "3 forked"], "stale alarm");
+    // Only a learner has the newest log.
+    check("stale", &["2", "3", "4 newest"], "stale alarm");
+    check("resumed", &["2 leads remembers"], "");
+}
+
+#[test]
+fn a_live_quorum_is_not_disturbed_by_a_node_with_a_newer_disk() {
+    check("leads", &["2", "3 remembers"], "");
+    check("follows", &["2 leads", "3 remembers removed"], "");
+    check("starts", &["2", "3 forked remembers removed"], "");
+    check("follows", &["2 leads remembers v0.2"], "");
+}
+
+#[test]
+fn the_minority_has_diverged() {
+    check("starts", &["2 leads forked", "3 follows"], "rejoin b diverged");
+    check("starts", &["2 leads forked"], "rejoin b diverged");
+    check("follows", &["2 leads differs", "3 follows differs"], "rejoin b diverged");
+    check("leads", &["2 differs", "3 differs"], "step down");
+    check("follows", &["2 leads differs", "3 follows"], "");
+    check("", &["2 leads forked", "3"], "");
+    check("", &["2 forked", "3 forked"], "");
+}
+
+#[test]
+fn a_removed_or_copied_node_ends() {
+    check("starts", &["2 removed"], "removed");
+    check("starts no-store", &["2 leads removed"], "removed");
+    check("starts", &["2 leads remembers duplicate"], "duplicate");
+    check("", &["2 leads replaced duplicate"], "duplicate");
+    check("follows", &["2 leads duplicate"], "");
+}
+
+#[test]
+fn members_without_a_quorum_join_a_recovered_cluster() {
+    check("starts", &["c leads"], "rejoin c");
+    check("stale", &["c leads wrote", "2 stale"], "rejoin c");
+    check("no-store", &["c leads"], "rejoin c");
+    check("starts", &["c leads lacks-ours"], "rejoin c diverged");
+    check("starts", &["c leads read-only"], "alarm");
+}
+
+#[test]
+fn a_quorum_that_accepted_writes_never_joins_a_recovered_cluster() {
+    check("leads", &["c leads lacks-ours wrote"], "alarm");
+    check("leads", &["c leads"], "alarm");
+    check("starts", &["c leads wrote", "2 leads"], "alarm");
+    // One of its nodes restarts.
+    check("", &["c leads lacks-ours outlived"], "alarm");
+    check("starts", &["c leads", "2 keeps"], "alarm");
+    // The recovered cluster has every write of this one, and more.
+    check("leads", &["c leads wrote"], "rejoin c");
+}
+
+#[test]
+fn a_recovered_cluster_stops_when_it_meets_the_live_quorum() {
+    check("leads alone", &["a predecessor leads"], "rejoin a diverged");
+    check("leads alone", &["a predecessor leads wrote lacks-ours"], "rejoin a diverged");
+    check("leads", &["a predecessor leads wrote lacks-ours"], "read-only alarm");
+    check("leads alone", &["a predecessor leads wrote removed"], "read-only alarm");
+    check("leads alone", &["a predecessor leads lacks-ours"], "");
+    check("leads alone", &["a predecessor"], "");
+    check("leads alone", &["a predecessor keeps"], "alarm");
+}
+
+#[test]
+fn exactly_one_of_two_recovered_clusters_accepts_changes() {
+    check("leads alone", &["a sibling leads"], "read-only alarm");
+    check("leads alone", &["c sibling leads"], "alarm");
+}

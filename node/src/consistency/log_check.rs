@@ -1,0 +1,162 @@
+//! Keeps messages that contradict a log away from openraft.
+//!
+//! openraft assumes that committed entries never differ and that no log gets shorter. Where that is false it panics in a
+//! debug build, and in a release build it appends one history to another.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+};
+
+use flotilla_raft_store::{
+    NodeId,
+    types::{LogId, TypeConfig, Vote},
+};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+
+use super::decide::Difference;
+use crate::{replica::Replica, server::error::Refusal};
+
+/// The highest log index that each follower has acknowledged to this leader, with the leader's vote at that time.
+#[derive(Default)]
+pub(crate) struct Acknowledged(Mutex<BTreeMap<NodeId, (Vote, u64)>>);
+
+/// The part of an append request that its response refers to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sent {
+    vote: Vote,
+    previous: Option<LogId>,
+    last: Option<LogId>,
+}
+
+/// A follower no longer has entries that it acknowledged. It finds that out by its next check, and rejoins.
+#[derive(Debug, thiserror::Error)]
+#[error("node {0} has lost log entries that it acknowledged")]
+pub(crate) struct LogReverted(NodeId);
+
+impl Sent {
+    pub(crate) fn of(request: &AppendEntriesRequest<TypeConfig>) -> Self {
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        Self { vote: request.vote, previous: request.prev_log_id, last }
+    }
+}
+
+impl Acknowledged {
+    /// Records a follower's response, and fails if that contradicts an earlier one.
+    pub(crate) fn check(
+        &self,
+        follower: NodeId,
+        sent: Sent,
+        response: &AppendEntriesResponse<NodeId>,
+    ) -> Result<(), LogReverted> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = all.get(&follower).filter(|(vote, _)| *vote == sent.vote).map(|(_, index)| *index);
+        let index = |id: Option<LogId>| id.map(|id| id.index);
+        let matched = match response {
+            AppendEntriesResponse::Success => index(sent.last),
+            AppendEntriesResponse::PartialSuccess(matched) => index(*matched),
+            AppendEntriesResponse::Conflict if index(sent.previous) <= known => {
+                return Err(LogReverted(follower));
+            }
+            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
+        };
+        if let Some(matched) = matched.filter(|matched| Some(*matched) > known) {
+            all.insert(follower, (sent.vote, matched));
+        }
+        Ok(())
+    }
+}
+
+impl Replica {
+    /// Refuses an append request unless this node may take entries from its sender.
+    pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refusal> {
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        self.check_leader(
+            &request.vote,
+            request.leader_commit,
+            request.prev_log_id.into_iter().chain(entries),
+        )
+    }
+
+    /// Refuses a snapshot that ends at `last` unless this node may take it from its sender.
+    pub(crate) fn check_snapshot(&self, vote: &Vote, last: Option<LogId>) -> Result<(), Refusal> {
+        self.check_leader(vote, last, std::iter::empty())
+    }
+
+    fn check_leader(
+        &self,
+        vote: &Vote,
+        committed: Option<LogId>,
+        log: impl Iterator<Item = LogId>,
+    ) -> Result<(), Refusal> {
+        let leader = vote.leader_id.node_id;
+        let (own_vote, applied) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.vote, metrics.last_applied)
+        };
+        // A deposed leader may have other entries than this node has applied, but never other committed ones.
+        let is_current = vote.leader_id >= own_vote.leader_id;
+        let mut ids = committed.into_iter().chain(log.filter(|_| is_current));
+        if applied.is_some_and(|applied| ids.any(|id| !fit_one_log(id, applied))) {
+            self.consistency.note_difference(leader, Difference::History);
+        }
+        if self.consistency.is_stale() {
+            return Err(Refusal::Inconsistent("its data directory is outdated".to_owned()));
+        }
+        match self.consistency.state().differences.get(&leader) {
+            Some(Difference::History) => {
+                Err(Refusal::Inconsistent(format!("node {leader} has another history")))
+            }
+            Some(Difference::Digest) | None => Ok(()),
+        }
+    }
+}
+
+/// Whether one log can contain both entries: terms never fall along a log, and an index has one entry (Raft §5.3).
+fn fit_one_log(one: LogId, other: LogId) -> bool {
+    one.index.cmp(&other.index) == one.cmp(&other)
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+
+    fn id(term: u64, index: u64) -> LogId {
+        LogId::new(CommittedLeaderId::new(term, NodeId(1)), index)
+    }
+
+    #[test]
+    fn entries_fit_one_log_unless_they_share_an_index_or_the_term_falls() {
+        for (other, fits) in [
+            (id(2, 10), true),
+            (id(2, 9), true),
+            (id(1, 9), true),
+            (id(3, 11), true),
+            (id(3, 10), false),
+            (id(1, 10), false),
+            (id(3, 9), false),
+            (id(1, 11), false),
+        ] {
+            assert_eq!(fit_one_log(id(2, 10), other), fits, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_conflict_below_what_was_acknowledged_in_the_same_term_is_a_reverted_log() {
+        let acknowledged = Acknowledged::default();
+        let sent = |term, previous, last| Sent {
+            vote: Vote::new_committed(term, NodeId(1)),
+            previous: Some(id(1, previous)),
+            last: Some(id(1, last)),
+        };
+        let conflict = |sent| acknowledged.check(NodeId(2), sent, &AppendEntriesResponse::Conflict);
+        conflict(sent(2, 5, 8)).unwrap();
+        acknowledged.check(NodeId(2), sent(2, 5, 8), &AppendEntriesResponse::Success).unwrap();
+        conflict(sent(2, 8, 8)).unwrap_err();
+        conflict(sent(2, 9, 9)).unwrap();
+        conflict(sent(3, 8, 8)).unwrap();
+    }
+}

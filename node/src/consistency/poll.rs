@@ -1,0 +1,358 @@
+//! The `Recall` call: how a member asks the others what they know of it, and how it answers.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use flotilla_api::v1::{self, peer_client::PeerClient};
+use flotilla_raft_store::{Availability, ClusterId, EventId, Fleet, LogEnd, NodeId, Timestamp, types::LogId};
+use futures_util::future::join_all;
+
+use super::decide::{ClusterName, Difference, Kinship, Local, Log, Membership, Peer, Rival, View};
+use crate::{convert, peer, replica::Replica};
+
+/// Members that do not answer within this are not waited for: the node may be the first of all that start.
+const TIMEOUT: Duration = Duration::from_millis(500);
+/// Most members, seeds and former members that are polled, each. All members remember the voters, and the leader
+/// remembers every member.
+const POLLED_MAX: usize = 32;
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// How a poll reaches other nodes: over gRPC, or over the network of the simulation.
+pub(crate) trait Transport: Sync {
+    /// Addresses that may lead to a member when those in the store are out of date.
+    fn seeds(&self) -> &[String];
+    /// `None` if the call failed.
+    fn recall(
+        &self,
+        target: &Target,
+        request: v1::RecallRequest,
+    ) -> impl Future<Output = Option<v1::RecallReply>> + Send;
+}
+
+pub(crate) struct Grpc<'a> {
+    pub(crate) replica: &'a Replica,
+    pub(crate) seeds: &'a [String],
+}
+
+/// A node to poll.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    pub(crate) address: String,
+    /// The id that the store has for this address. The node there may have a newer one.
+    node: Option<NodeId>,
+    /// The cluster in whose name the node is called: this one, or its predecessor for a member that a recovery removed.
+    cluster: ClusterId,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Starting,
+    Running,
+}
+
+/// Whether a leader answers by its lease, or confirms its quorum with a round of heartbeats (Raft §8).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Leadership {
+    Assumed,
+    Confirmed,
+}
+
+impl Transport for Grpc<'_> {
+    fn seeds(&self) -> &[String] {
+        self.seeds
+    }
+
+    async fn recall(&self, target: &Target, request: v1::RecallRequest) -> Option<v1::RecallReply> {
+        let mut client = match target.node {
+            Some(node) => self.replica.peers.client(node).ok()?,
+            None => PeerClient::new(peer::channel(&target.address).ok()?),
+        };
+        Some(client.recall(request).await.ok()?.into_inner())
+    }
+}
+
+/// Polls the other nodes, all at once.
+pub(crate) async fn view(
+    replica: &Replica,
+    transport: &impl Transport,
+    phase: Phase,
+    leadership: Leadership,
+) -> View {
+    let fleet = replica.fleet();
+    let history = replica.history(&fleet);
+    let confirm_leadership = leadership == Leadership::Confirmed;
+    let timeout = if confirm_leadership { TIMEOUT * 2 + replica.heartbeat } else { TIMEOUT };
+    let call = async |target: Target| {
+        let envelope = v1::Envelope {
+            cluster_id: target.cluster.0.clone(),
+            from: replica.me().0,
+            to: convert::ANY_NODE.0,
+        };
+        let request =
+            v1::RecallRequest { envelope: Some(envelope), history: history.clone(), confirm_leadership };
+        let reply = tokio::time::timeout(timeout, transport.recall(&target, request)).await;
+        reply.ok().flatten().map(|reply| (target, reply))
+    };
+    let targets = targets(replica, &fleet, transport.seeds());
+    let mut addresses: Vec<String> = targets.iter().map(|target| target.address.clone()).collect();
+    let mut replies: Vec<_> = join_all(targets.into_iter().map(call)).await.into_iter().flatten().collect();
+    // An old store may not know the node that leads now.
+    let unknown_leader = replies.iter().find_map(|(target, reply)| {
+        let address = reply.state.as_ref()?.leader_address.clone();
+        let is_new = !address.is_empty() && reply.leader != replica.me().0 && !addresses.contains(&address);
+        is_new.then(|| Target { address, node: None, cluster: target.cluster.clone() })
+    });
+    if let Some(leader) = unknown_leader {
+        addresses.push(leader.address.clone());
+        replies.extend(call(leader).await);
+    }
+    let mut view = View { me: local(replica, phase).await, peers: Vec::new(), rivals: Vec::new(), addresses };
+    for (target, reply) in replies {
+        let is_own_cluster = reply.successor.is_none() && target.cluster == replica.identity.cluster;
+        if !is_own_cluster {
+            view.rivals.extend(rival(replica, &fleet, &target, reply));
+            continue;
+        }
+        let peer = peer(replica, &fleet, &target, reply);
+        // A seed may be another name of a node that has answered already, or of this one.
+        let is_known = |id| id == replica.me() || view.peers.iter().any(|known| known.id == id);
+        if peer.id == convert::ANY_NODE || !is_known(peer.id) {
+            view.peers.push(peer);
+        }
+    }
+    view
+}
+
+/// A node that has a leader polls the voters. One without polls every address that it knows.
+fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<Target> {
+    let (is_led, voters) = (replica.is_led(), voters(replica));
+    let target = |node: &NodeId, cluster: &ClusterId| Target {
+        address: fleet.members[node].cluster_address.clone(),
+        node: Some(*node),
+        cluster: cluster.clone(),
+    };
+    let cluster = &replica.identity.cluster;
+    let others = fleet.members.keys().filter(|node| **node != replica.me() && fleet.member(**node).is_ok());
+    let (voting, learning): (Vec<_>, Vec<_>) = others.partition(|node| voters.contains(node));
+    let members = voting.into_iter().chain(learning.into_iter().filter(|_| !is_led));
+    let mut targets: Vec<_> = members.take(POLLED_MAX).map(|node| target(node, cluster)).collect();
+    if let Some(predecessor) = fleet.cluster.formerly.last() {
+        let former = fleet.recovery.expected.keys().filter(|node| fleet.is_invited_back(**node));
+        targets.extend(former.take(POLLED_MAX).map(|node| target(node, predecessor)));
+    }
+    for seed in seeds.iter().filter(|_| !is_led).take(POLLED_MAX) {
+        if *seed != replica.member.cluster_address && !targets.iter().any(|target| target.address == *seed) {
+            targets.push(Target { address: seed.clone(), node: None, cluster: cluster.clone() });
+        }
+    }
+    targets
+}
+
+/// Describes this node. It is read after the poll, so that its log is at least as far as a peer could have seen it.
+async fn local(replica: &Replica, phase: Phase) -> Local {
+    // A snapshot that was just installed shows in the commit index before it shows in the log.
+    let committed = replica.raft.with_raft_state(|state| state.committed).await.ok().flatten();
+    let (fleet, leader) = (replica.fleet(), replica.lead().leader);
+    let log = replica.log().map(|log| Log { last: log.last.max(committed), ..log });
+    let mut state = replica.consistency.state();
+    state.was_led |= leader.is_some();
+    Local {
+        id: replica.me(),
+        name: replica.member.name.clone(),
+        cluster: ClusterName::of(&replica.identity),
+        log,
+        participation: state.participation,
+        leader,
+        is_alone: fleet.members.values().filter(|member| member.availability != Availability::Left).count()
+            == 1,
+        is_starting: phase == Phase::Starting,
+    }
+}
+
+/// `fleet` is the one whose history the request described.
+fn peer(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallReply) -> Peer {
+    let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
+    let membership = if reply.dismissed { Membership::Removed } else { Membership::Current };
+    // This is all that members of 0.2 report. One that has a leader stands for it.
+    let basics = Peer {
+        id: target.node.unwrap_or(convert::ANY_NODE),
+        name: target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node)),
+        last_index: reply.reached,
+        leader,
+        is_leader: leader.is_some_and(|leader| leader != replica.me()),
+        can_vote: true,
+        remembered: reply.applied,
+        membership,
+        hears_duplicate: reply.lives,
+        ..Peer::default()
+    };
+    let Some(state) = reply.state else { return basics };
+    let id = NodeId(state.node);
+    if let Some(history) = &state.history {
+        replica.compare(id, fleet, history);
+        let covers_ours = fleet.newest_event().is_some_and(|event| event.index <= history.index);
+        if state.lacks_newest_event && covers_ours && history.version == VERSION {
+            replica.consistency.note_difference(id, Difference::History);
+        }
+    }
+    let voters = state.voters.iter().copied().map(NodeId).collect();
+    let log = Log { last: state.last_log_id.map(convert::log_id), term: state.term, voters };
+    Peer {
+        id,
+        name: state.name,
+        log: state.history.is_some().then_some(log),
+        is_leader: state.is_leader,
+        can_vote: state.history.is_some() && !state.is_stale,
+        is_stale: state.is_stale,
+        membership: if state.has_replaced_sender { Membership::Replaced } else { membership },
+        difference: replica.consistency.state().differences.get(&id).copied(),
+        keeps_history: state.keeps_history,
+        ..basics
+    }
+}
+
+/// `None` for a former member that has joined this cluster meanwhile.
+fn rival(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallReply) -> Option<Rival> {
+    let own = &replica.identity;
+    let (kinship, cluster) = match reply.successor {
+        Some(successor) if successor.cluster_id == own.cluster.0 => return None,
+        Some(v1::Successor { cluster_id, cluster_name }) => {
+            let kinship = if target.cluster == own.cluster { Kinship::Successor } else { Kinship::Sibling };
+            (kinship, ClusterName { id: ClusterId(cluster_id), name: cluster_name })
+        }
+        None => {
+            (Kinship::Predecessor, ClusterName { id: target.cluster.clone(), name: own.cluster_name.clone() })
+        }
+    };
+    let node = target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node));
+    let Some(state) = reply.state else { return Some(Rival { kinship, cluster, node, ..Rival::default() }) };
+    let their_write = state.history.and_then(|history| history.last_write).map(event_id);
+    let is_later = |event: EventId| state.recovered_at_ms.is_some_and(|recovered| event.time.0 > recovered);
+    Some(Rival {
+        kinship,
+        cluster,
+        node: state.name,
+        is_leader: state.is_leader,
+        is_read_only: state.is_read_only,
+        keeps_history: state.keeps_history,
+        has_removed_us: reply.dismissed,
+        lacks_our_history: state.lacks_newest_event,
+        lacks_our_write: state.lacks_last_write,
+        has_write_we_lack: their_write.is_some_and(|write| fleet.lacks(write)),
+        was_outlived: replica.consistency.state().was_led || fleet.newest_event().is_some_and(is_later),
+    })
+}
+
+impl Replica {
+    /// Answers a node of this cluster, or of one that this was recovered from. `None` for any other.
+    pub(crate) async fn answer_recall(&self, request: v1::RecallRequest) -> Option<v1::RecallReply> {
+        let envelope = request.envelope?;
+        let (from, cluster) = (NodeId(envelope.from), ClusterId(envelope.cluster_id));
+        let is_leader =
+            self.leads_a_majority() && (!request.confirm_leadership || self.confirm_leadership().await);
+        let fleet = self.fleet();
+        let theirs = request.history.unwrap_or_default();
+        let state = self.replica_state(&fleet, &theirs, is_leader);
+        if fleet.cluster.formerly.contains(&cluster) {
+            let (cluster_id, cluster_name) = (fleet.cluster.id.to_string(), fleet.cluster.name.clone());
+            let successor = Some(v1::Successor { cluster_id, cluster_name });
+            return Some(v1::RecallReply { successor, state: Some(state), ..v1::RecallReply::default() });
+        }
+        if cluster != self.identity.cluster {
+            return None;
+        }
+        self.compare(from, &fleet, &theirs);
+        let current = fleet.recovery.current_id(from);
+        let dismissed = self.has_left(current);
+        Some(v1::RecallReply {
+            applied: self.progress_of(from),
+            dismissed,
+            reached: self.last_index(),
+            leader: self.lead().leader.map_or(0, |leader| leader.0),
+            successor: None,
+            lives: self.leads().is_some() && self.reports.is_live(current),
+            state: Some(v1::ReplicaState { has_replaced_sender: current != from && !dismissed, ..state }),
+        })
+    }
+
+    async fn confirm_leadership(&self) -> bool {
+        let confirmed = tokio::time::timeout(self.heartbeat + TIMEOUT, self.raft.get_read_log_id()).await;
+        matches!(confirmed, Ok(Ok(_)))
+    }
+
+    fn replica_state(&self, fleet: &Fleet, theirs: &v1::History, is_leader: bool) -> v1::ReplicaState {
+        let history = self.history(fleet);
+        let lacks = |event: Option<v1::EventId>| {
+            history.is_some() && event.is_some_and(|id| fleet.lacks(event_id(id)))
+        };
+        let log = self.log().unwrap_or_default();
+        let leader = self.lead().leader.and_then(|leader| fleet.members.get(&leader));
+        let is_stale = self.consistency.is_stale();
+        let state = self.consistency.state();
+        let decision = state.decision.as_ref();
+        v1::ReplicaState {
+            node: self.me().0,
+            name: self.member.name.clone(),
+            lacks_newest_event: lacks(theirs.newest_event),
+            lacks_last_write: lacks(theirs.last_write),
+            history,
+            last_log_id: log.last.as_ref().map(convert::log_id_to_pb),
+            term: log.term,
+            voters: log.voters.iter().map(|node| node.0).collect(),
+            is_leader: is_leader && !is_stale,
+            leader_address: leader.map(|leader| leader.cluster_address.clone()).unwrap_or_default(),
+            is_stale,
+            is_read_only: decision.is_some_and(|decision| decision.is_read_only),
+            keeps_history: decision.is_some_and(|decision| decision.keeps_history),
+            has_replaced_sender: false,
+            recovered_at_ms: fleet.recovery.last.map(|last| last.time.0),
+        }
+    }
+
+    /// Records whether the history and the digest of `node` agree with this node's, as far as that can be told.
+    fn compare(&self, node: NodeId, fleet: &Fleet, theirs: &v1::History) {
+        if theirs.version != VERSION || self.without_store.is_some() || fleet.member(node).is_err() {
+            return;
+        }
+        let newest = theirs.newest_event.map(event_id);
+        if newest.is_some_and(|event| event.index <= fleet.index && fleet.lacks(event)) {
+            return self.consistency.note_difference(node, Difference::History);
+        }
+        let ours = self.consistency.state().digest.clone();
+        let Some((ours, theirs)) = ours.zip(theirs.digest.as_ref()) else { return };
+        match (ours.index == theirs.index, ours.sha256 == theirs.sha256) {
+            (true, true) => drop(self.consistency.state().differences.remove(&node)),
+            (true, false) => self.consistency.note_difference(node, Difference::Digest),
+            (false, _) => {}
+        }
+    }
+
+    /// `None` without a store: what is served then has no events.
+    fn history(&self, fleet: &Fleet) -> Option<v1::History> {
+        let to_pb = |id: EventId| v1::EventId { index: id.index, time_ms: id.time.0 };
+        self.without_store.is_none().then(|| v1::History {
+            index: fleet.index,
+            newest_event: fleet.newest_event().map(to_pb),
+            last_write: fleet.last_write().map(to_pb),
+            digest: self.consistency.state().digest.clone(),
+            version: VERSION.to_owned(),
+        })
+    }
+
+    fn log(&self) -> Option<Log> {
+        let end: Option<LogId> = self.log_end.as_ref().map(LogEnd::last)?;
+        let (applied, term) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.last_applied, metrics.current_term)
+        };
+        Some(Log { last: end.max(applied), term, voters: voters(self) })
+    }
+}
+
+fn voters(replica: &Replica) -> BTreeSet<NodeId> {
+    replica.raft.metrics().borrow().membership_config.membership().voter_ids().collect()
+}
+
+fn event_id(id: v1::EventId) -> EventId {
+    EventId { index: id.index, time: Timestamp(id.time_ms) }
+}

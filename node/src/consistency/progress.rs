@@ -1,0 +1,127 @@
+//! How far the log of each voter has been, as the other members remember it.
+//!
+//! A store that was restored from a snapshot is sound in itself, so only its peers can tell that it is old. They record
+//! the highest committed index that it has acknowledged: no rule of Raft ever shortens a log below that. The record is on
+//! disk, because the peers may be restarted or restored at the same time.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use flotilla_api::v1;
+use flotilla_raft_store::NodeId;
+use serde::{Deserialize, Serialize};
+use tokio::{sync::watch, time::Instant};
+use tracing::{debug, warn};
+
+use crate::{data_dir, replica::Replica};
+
+const FILE: &str = "progress.json";
+/// Shortest pause between two writes of the file.
+const PAUSE: Duration = Duration::from_millis(50);
+/// The pause after a write is at least this many times as long as the write took.
+const PAUSE_FACTOR: u32 = 10;
+
+#[derive(Default)]
+pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    /// The cluster and node id of the writer. What an earlier id remembered may belong to another history.
+    owner: (String, NodeId),
+    indexes: BTreeMap<NodeId, u64>,
+}
+
+impl Progress {
+    pub(crate) fn remember(&self, seen: impl IntoIterator<Item = v1::Reached>) {
+        self.0.send_if_modified(|known| {
+            let mut has_grown = false;
+            for v1::Reached { node, applied } in seen {
+                let highest = known.entry(NodeId(node)).or_default();
+                has_grown |= applied > *highest;
+                *highest = applied.max(*highest);
+            }
+            has_grown
+        });
+    }
+
+    #[cfg(any(test, fuzzing, feature = "simulation"))]
+    pub(crate) fn all(&self) -> Vec<v1::Reached> {
+        self.0.borrow().iter().map(|(node, index)| v1::Reached { node: node.0, applied: *index }).collect()
+    }
+
+    /// 0 if nothing is known.
+    fn of(&self, node: NodeId) -> u64 {
+        self.0.borrow().get(&node).copied().unwrap_or(0)
+    }
+}
+
+impl Replica {
+    /// Highest committed index that `node` is known to have stored; 0 if nothing is known.
+    pub(crate) fn progress_of(&self, node: NodeId) -> u64 {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        let matched = metrics.replication.as_ref().and_then(|replication| *replication.get(&node)?);
+        let committed = matched.min(metrics.last_applied).map_or(0, |id| id.index);
+        committed.max(self.progress.of(node))
+    }
+
+    /// What a leader knows of the voters, for all members to remember.
+    pub(crate) fn share_progress(&self) -> Vec<v1::Reached> {
+        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let of = |node: NodeId| v1::Reached { node: node.0, applied: self.progress_of(node) };
+        let voters: Vec<_> = membership.membership().voter_ids().map(of).collect();
+        self.progress.remember(voters.iter().copied());
+        voters
+    }
+}
+
+/// Reads what this node remembered before its restart. A damaged file is ignored: the peers remember as well.
+pub(crate) fn load(replica: &Replica, data_dir: &Path) {
+    let Ok(text) = std::fs::read(data_dir.join(FILE)) else { return };
+    match serde_json::from_slice::<Record>(&text) {
+        Ok(record) if record.owner == owner(replica) => drop(replica.progress.0.send_replace(record.indexes)),
+        Ok(_) => {}
+        Err(error) => warn!(%error, file = FILE, "failed to read the progress of the other members"),
+    }
+}
+
+/// Keeps the file up to date.
+pub(crate) async fn persist(replica: Arc<Replica>, data_dir: PathBuf) -> anyhow::Result<()> {
+    let mut progress = replica.progress.0.subscribe();
+    loop {
+        progress.changed().await?;
+        let mut indexes = progress.borrow_and_update().clone();
+        indexes.retain(|node, _| !replica.has_left(*node));
+        let text = serde_json::to_vec(&Record { owner: owner(&replica), indexes })?;
+        let (data_dir, started) = (data_dir.clone(), Instant::now());
+        let written = tokio::task::spawn_blocking(move || data_dir::replace_file(&data_dir, FILE, &text));
+        if let Err(error) = written.await.context("failed to write the progress of the other members")? {
+            // The state of the disk is reported elsewhere.
+            debug!(%error, "failed to write the progress of the other members");
+        }
+        tokio::time::sleep(PAUSE.max(started.elapsed() * PAUSE_FACTOR)).await;
+    }
+}
+
+fn owner(replica: &Replica) -> (String, NodeId) {
+    (replica.identity.cluster.0.clone(), replica.me())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_highest_index_is_remembered_whatever_order_it_arrives_in() {
+        let progress = Progress::default();
+        for applied in [7, 9, 8] {
+            progress.remember([v1::Reached { node: 2, applied }, v1::Reached { node: 3, applied: 1 }]);
+        }
+        assert_eq!([2, 3, 4].map(|node| progress.of(NodeId(node))), [9, 1, 0]);
+    }
+}

@@ -1,0 +1,80 @@
+//! What an operator does about a node that has diverged: read what it lost, and make it rejoin.
+
+use flotilla_api::v1;
+use flotilla_raft_store::Store;
+use tonic::{Code, Status};
+
+use super::{
+    aside,
+    error::{Refusal, status},
+};
+use crate::{
+    consistency::poll,
+    convert,
+    node::{Enter, Shared},
+    replica::Replica,
+};
+
+/// Compares a store that this node has set aside with the fleet. `wanted` is its name; empty means the newest.
+pub(super) async fn lost_changes(
+    shared: &Shared,
+    replica: &Replica,
+    wanted: &str,
+) -> Result<v1::ListLostChangesReply, Status> {
+    let (data_dir, node) = (&shared.config.data_dir, &shared.config.name);
+    let stores = Store::list_set_aside(data_dir).map_err(|err| unreadable(node, &err))?;
+    let Some(store) = stores.iter().rfind(|store| wanted.is_empty() || *store == wanted).cloned() else {
+        let message = match stores.is_empty() {
+            true => format!("node {node} has not set any store aside"),
+            false => format!("node {node} has no store `{wanted}`; it has {}", stores.join(", ")),
+        };
+        return Err(status(
+            Code::NotFound,
+            &message,
+            "E0526",
+            "`flotilla cluster alarm list` names node and store",
+        ));
+    };
+    let lost = Store::read_set_aside(&data_dir.join(&store)).await.map_err(|err| unreadable(node, &err))?;
+    let current = replica.fleet();
+    aside(move || {
+        let changes = lost.lost_in(&current);
+        Ok(v1::ListLostChangesReply {
+            store,
+            specs: changes.specs.iter().map(|spec| spec.to_json()).collect(),
+            deleted_apps: changes.deleted.iter().map(ToString::to_string).collect(),
+            events: changes.events.iter().map(|event| convert::event_to_pb(&lost, event)).collect(),
+        })
+    })
+    .await
+}
+
+fn unreadable(node: &str, error: &dyn std::error::Error) -> Status {
+    let message = format!("failed to read the store that node {node} set aside: {error}");
+    status(
+        Code::DataLoss,
+        &message,
+        "E0526",
+        "a store that was set aside because it was damaged cannot be read",
+    )
+}
+
+/// Makes this node set its store aside and join the cluster that has a leader.
+pub(super) async fn rejoin(shared: &Shared, request: v1::RejoinRequest) -> Result<v1::RejoinReply, Status> {
+    let replica = shared.replica()?;
+    let transport = poll::Grpc { replica: &replica, seeds: &shared.config.join };
+    let view = poll::view(&replica, &transport, poll::Phase::Running, poll::Leadership::Confirmed).await;
+    let destination = view.manual_destination().ok_or(Refusal::NothingToRejoin)?;
+    let reply = v1::RejoinReply {
+        node: shared.config.name.clone(),
+        cluster_id: destination.cluster.id.0.clone(),
+        cluster_name: destination.cluster.name.clone(),
+        is_other_cluster: destination.cluster.id != replica.identity.cluster,
+        has_diverged: destination.has_diverged,
+    };
+    if !request.dry_run {
+        let sent = shared.requests.send(Enter::Rejoin { destination }).await;
+        sent.map_err(|_| Refusal::Stopping("it takes no requests".to_owned()))?;
+    }
+    Ok(reply)
+}

@@ -1,0 +1,213 @@
+//! Compares the state of two replicas. PURE.
+//!
+//! Raft assumes that no disk goes back in time. When disks are restored from snapshots, two histories can use the same
+//! log ids for different commands. Events tell them apart: each carries its log index and the leader's clock, and every
+//! election records one.
+
+use std::sync::Arc;
+
+use flotilla_spec::{AppName, AppSpec};
+
+use super::{EVENTS_MAX, Event, Fleet, Timestamp};
+use crate::INDEXES_PASSED_OVER;
+
+/// Identifies an event independently of its text, which may differ between versions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EventId {
+    pub index: u64,
+    pub time: Timestamp,
+}
+
+/// What one fleet has changed since its history forked from that of another.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LostChanges {
+    /// Apps that were applied after the fork, and that the other fleet lacks or has with another spec.
+    pub specs: Vec<Arc<AppSpec>>,
+    /// Apps that were deleted after the fork, and that the other fleet has.
+    pub deleted: Vec<AppName>,
+    /// The events after the fork, oldest first. They name the changes that are not specs.
+    pub events: Vec<Arc<Event>>,
+}
+
+impl Event {
+    pub fn id(&self) -> EventId {
+        EventId { index: self.index, time: self.time }
+    }
+}
+
+impl Fleet {
+    pub fn newest_event(&self) -> Option<EventId> {
+        self.events.back().map(|event| event.id())
+    }
+
+    /// The event of the last change that a client was told had succeeded, as opposed to decisions of the coordinator.
+    pub fn last_write(&self) -> Option<EventId> {
+        let requests = self.requests.values().filter(|last| last.answer.is_ok()).map(|last| last.index);
+        let audited = self.audit.iter().rev().find(|entry| entry.refusal.is_empty()).map(|entry| entry.index);
+        let applied = self.apps.values().map(|app| app.wanted.0);
+        let index = requests.chain(audited).chain(applied).max()?;
+        self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id())
+    }
+
+    /// Whether this fleet's history certainly does not contain the event. False if the event is older than all that
+    /// are kept.
+    pub fn lacks(&self, id: EventId) -> bool {
+        let skipped = self.recovery.last.map(|last| last.index + 1..=last.index + INDEXES_PASSED_OVER);
+        if skipped.is_some_and(|skipped| skipped.contains(&id.index)) {
+            return true;
+        }
+        let is_full = self.events.len() >= EVENTS_MAX;
+        let is_too_old = is_full && self.events.front().is_some_and(|oldest| id.index <= oldest.index);
+        !is_too_old && !self.events.iter().rev().any(|event| event.id() == id)
+    }
+
+    /// SHA-256 of the state that nodes act on; equal on all replicas of one version at one index.
+    ///
+    /// Unlike [`Self::digest`] it leaves out texts for people. Those depend on the version that applied a command, so
+    /// they differ between a replica that replayed its log after an upgrade and one that loaded a snapshot.
+    pub fn state_digest(&self) -> [u8; 32] {
+        let mut state = Self {
+            time: Timestamp::default(),
+            events: Default::default(),
+            audit: Default::default(),
+            requests: Default::default(),
+            ..self.clone()
+        };
+        state.cluster.schema_version = 0;
+        for (key, rollout) in self.rollouts.iter().filter(|(_, rollout)| !rollout.reason.is_empty()) {
+            let mut rollout = rollout.clone();
+            Arc::make_mut(&mut rollout).reason.clear();
+            state.rollouts.insert(key.clone(), rollout);
+        }
+        // The code of a module is verified against its key whenever it is loaded.
+        for (digest, module) in &self.modules {
+            let mut module = module.clone();
+            Arc::make_mut(&mut module).parts.clear();
+            state.modules.insert(*digest, module);
+        }
+        state.digest()
+    }
+
+    /// The changes in this fleet that `current` lacks. If the fork is older than the events that both keep, every app
+    /// that differs is listed.
+    pub fn lost_in(&self, current: &Self) -> LostChanges {
+        let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
+        let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);
+        let events: Vec<_> = self.events.iter().filter(|event| event.index > fork).cloned().collect();
+        let spec_in = |fleet: &Self, name: &AppName| {
+            fleet.apps.get(name).filter(|app| !app.deleted).map(|app| app.spec.clone())
+        };
+        let is_lost = |name: &AppName| {
+            let spec = spec_in(self, name)?;
+            (spec_in(current, name).as_ref() != Some(&spec)).then_some(spec)
+        };
+        let applied = self.apps.iter().filter(|(_, app)| app.wanted.0 > fork);
+        let was_deleted = |name: &&AppName| {
+            spec_in(self, name).is_none()
+                && spec_in(current, name).is_some()
+                && events.iter().any(|event| event.app.as_ref() == Some(*name))
+        };
+        LostChanges {
+            specs: applied.filter_map(|(name, _)| is_lost(name)).collect(),
+            deleted: current.apps.keys().filter(was_deleted).cloned().collect(),
+            events,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_spec::{Format, parse};
+
+    use super::*;
+    use crate::{ApplyApp, Change, ClusterId, Command, Identity, NodeId, fleet::testing::member};
+
+    fn write(fleet: &mut Fleet, time: u64, change: Change) {
+        let command = Command { request: None, time: Timestamp(time), change };
+        fleet.apply(fleet.index + 1, &command).unwrap();
+    }
+
+    fn apply(fleet: &mut Fleet, time: u64, name: &str, port: u16) {
+        let text = format!("[[app]]\nname = \"{name}\"\nlisten = [{port}]\ntargets = [\"a:80\"]");
+        let spec = parse(&text, Format::Toml).unwrap().remove(0);
+        let apps = vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }];
+        write(fleet, time, Change::ApplyApps { apps });
+    }
+
+    fn note(fleet: &mut Fleet, time: u64) {
+        write(fleet, time, Change::Tell { source: "ci".to_owned(), message: "checked".to_owned() });
+    }
+
+    fn base() -> Fleet {
+        let mut fleet = Fleet::default();
+        let (id, name) = (ClusterId("a".to_owned()), "fra".to_owned());
+        write(&mut fleet, 1, Change::InitCluster { id, name, member: member("n1", "0.3.0") });
+        apply(&mut fleet, 2, "web", 80);
+        apply(&mut fleet, 3, "mail", 25);
+        fleet
+    }
+
+    #[test]
+    fn the_same_command_at_the_same_index_of_another_history_is_another_event() {
+        let (mut one, mut other) = (base(), base());
+        apply(&mut one, 10, "shop", 81);
+        apply(&mut other, 11, "shop", 81);
+        assert!(one.lacks(other.newest_event().unwrap()));
+        assert!(!one.lacks(base().newest_event().unwrap()));
+    }
+
+    #[test]
+    fn an_event_that_is_no_longer_kept_counts_as_missing_only_where_a_recovery_skipped_it() {
+        let mut ahead = base();
+        apply(&mut ahead, 10, "shop", 81);
+        let founder = Identity {
+            cluster: ClusterId("b".to_owned()),
+            cluster_name: "fra".to_owned(),
+            node: NodeId(1),
+            node_name: "n1".to_owned(),
+        };
+        let mut recovered = base().recovered(base().index + 1 + INDEXES_PASSED_OVER, Timestamp(20), &founder);
+        (0..EVENTS_MAX).for_each(|_| note(&mut recovered, 30));
+        assert!(!recovered.lacks(base().newest_event().unwrap()));
+        assert!(recovered.lacks(ahead.newest_event().unwrap()));
+    }
+
+    #[test]
+    fn the_last_write_is_not_moved_by_what_no_client_waits_for() {
+        let mut fleet = base();
+        let written = fleet.newest_event();
+        write(
+            &mut fleet,
+            9,
+            Change::TakeControl { term: 5, node: NodeId(1), day_offset: Default::default() },
+        );
+        assert_ne!(fleet.newest_event(), written);
+        assert_eq!(fleet.last_write(), written);
+    }
+
+    #[test]
+    fn the_state_digest_covers_what_is_served_and_not_the_wording_of_events() {
+        let mut reworded = base();
+        Arc::make_mut(reworded.events.back_mut().unwrap()).message = "in other words".to_owned();
+        assert_eq!(reworded.state_digest(), base().state_digest());
+        let (mut one, mut other) = (base(), base());
+        apply(&mut one, 10, "shop", 81);
+        apply(&mut other, 10, "shop", 82);
+        assert_ne!(one.state_digest(), other.state_digest());
+    }
+
+    #[test]
+    fn lost_changes_are_those_after_the_fork_and_not_what_the_cluster_changed_later() {
+        let (mut lost, mut current) = (base(), base());
+        apply(&mut lost, 10, "shop", 81);
+        apply(&mut lost, 11, "both", 83);
+        write(&mut lost, 12, Change::DeleteApp { app: AppName::parse("mail").unwrap(), if_version: None });
+        apply(&mut current, 20, "web", 82);
+        apply(&mut current, 21, "both", 83);
+        apply(&mut current, 22, "new", 84);
+        let changes = lost.lost_in(&current);
+        assert_eq!(changes.specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>(), ["shop"]);
+        assert_eq!(changes.deleted, [AppName::parse("mail").unwrap()]);
+        assert_eq!(base().lost_in(&current), LostChanges::default());
+    }
+}

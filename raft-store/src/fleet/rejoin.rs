@@ -1,0 +1,350 @@
+//! Members that return under a new id, and alarms about the stores that they set aside.
+//!
+//! A node whose store is older, damaged or diverged must never vote under its old id again. It is still the same machine
+//! to the operator, so its new id takes over everything that was decided for the old one.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Answer, At, Availability, BalancerKind, Ballot, DRAIN_QUIET, Drain, DrainPhase, Fleet, Member, NodeId,
+    NodeKey, PortId, Timestamp, assignment::stale,
+};
+use crate::Reply;
+
+/// Most alarms of a cluster. The oldest is dropped for a further one; its store stays on its node.
+pub const ALARMS_MAX: usize = 256;
+
+/// What a fleet remembers of recoveries and of members that returned under a new id. Stored as JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Recovery {
+    /// The last `cluster recover`.
+    pub last: Option<RecoveryPoint>,
+    /// Members that a recovery removed and that have not returned yet.
+    pub expected: BTreeMap<NodeId, ExpectedMember>,
+    /// The id that replaced each former id.
+    pub replaced: BTreeMap<NodeId, Replacement>,
+    /// Alarms by the log index that raised them. They stay until an operator clears them.
+    pub alarms: BTreeMap<u64, Alarm>,
+}
+
+/// Where the history of a recovered cluster forked from that of its predecessor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecoveryPoint {
+    /// Last log index of the predecessor that the recovered cluster has applied.
+    pub index: u64,
+    /// Time of day of the recovery.
+    pub time: Timestamp,
+}
+
+/// What the operator had set for a member when a recovery removed it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExpectedMember {
+    pub availability: Availability,
+    pub ballot: Ballot,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Replacement {
+    pub by: NodeId,
+    /// Whether the new id took over the assignments. After a recovery there are none, and apps are placed again.
+    pub kept_assignments: bool,
+}
+
+/// A node set aside a store that had committed changes which the cluster lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Alarm {
+    /// Name of the node.
+    pub node: String,
+    /// Name of the store's directory in the node's data directory, such as `lost-1`.
+    pub store: String,
+    /// Time of day when the alarm was raised.
+    pub time: Timestamp,
+}
+
+/// A node that joins in place of an earlier id of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplaceMember {
+    /// A current member, or one that is [expected](Recovery::expected).
+    pub former: NodeId,
+    pub member: Member,
+    /// The keys of the node; `None` in an open cluster.
+    pub key: Option<NodeKey>,
+    /// Name of the invitation that the node used; `None` if it needs none.
+    pub invitation: Option<String>,
+    /// Name of the store that the node set aside, if that had diverged from the cluster. Raises an alarm.
+    pub diverged_store: Option<String>,
+}
+
+impl Recovery {
+    /// The newest id of the node that once had the id `node`.
+    pub fn current_id(&self, node: NodeId) -> NodeId {
+        // Ids are log indexes, so each step rises and the walk ends.
+        self.replaced.get(&node).map_or(node, |replacement| self.current_id(replacement.by))
+    }
+
+    /// Whether `node` began with the assignments of the id that it replaced.
+    pub fn has_kept_assignments(&self, node: NodeId) -> bool {
+        self.replaced.values().any(|replacement| replacement.by == node && replacement.kept_assignments)
+    }
+}
+
+impl Fleet {
+    /// The member of this name that a recovery removed and that has not returned yet.
+    pub fn expected_member(&self, name: &str) -> Option<NodeId> {
+        let is_named = |node: &&NodeId| self.members.get(*node).is_some_and(|member| member.name == name);
+        self.recovery.expected.keys().rev().find(is_named).copied()
+    }
+
+    /// Ends the membership of the former id and admits the node under a new one, all or nothing.
+    pub(super) fn replace_member(&mut self, at: At, change: &ReplaceMember) -> Answer {
+        let mut next = self.clone();
+        next.replace(at, change)?;
+        *self = next;
+        Ok(Reply::Member { node: NodeId(at.index) })
+    }
+
+    fn replace(&mut self, at: At, change: &ReplaceMember) -> Answer {
+        let ReplaceMember { former, member, key, invitation, diverged_store } = change;
+        let (former, node) = (*former, NodeId(at.index));
+        let kept_assignments = self.member(former).is_ok();
+        let (availability, drain, ballot) = self.retire(at, former)?;
+        match (key, self.trust.is_some()) {
+            (Some(key), true) => self.admit_member(at, member, key, invitation.as_deref())?,
+            (None, false) => self.add_member(at, node, member)?,
+            (Some(_), false) | (None, true) => return Err(stale("mTLS was turned on or off meanwhile")),
+        };
+        self.members.insert(node, Arc::new(Member { availability, drain, ..member.clone() }));
+        if ballot != Ballot::Open {
+            self.ballots.insert(node, ballot);
+        }
+        self.move_assignments(former, node);
+        self.move_balancers(former, node);
+        self.revoke_return_invitations(former);
+        Arc::make_mut(&mut self.recovery).replaced.insert(former, Replacement { by: node, kept_assignments });
+        let what = format!("node {} rejoined with a new store (id {node}, was {former})", member.name);
+        self.record(at, None, Some(node), what);
+        if let Some(store) = diverged_store {
+            self.raise_alarm(at, &member.name, store);
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Makes `former` a member that has left, and returns what the operator had set for it. Its assignments stay.
+    fn retire(&mut self, at: At, former: NodeId) -> Result<Settings, crate::Rejection> {
+        if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
+            let drain = (expected.availability == Availability::Draining).then_some(Drain {
+                phase: DrainPhase::Empty,
+                since: at.time,
+                started: at.time,
+                deadline: at.time,
+                quiet: DRAIN_QUIET,
+                leaves: false,
+            });
+            return Ok((expected.availability, drain, expected.ballot));
+        }
+        let before = Member::clone(self.member(former)?);
+        let settings = (before.availability, before.drain, self.ballots.remove(&former).unwrap_or_default());
+        let left = Member { availability: Availability::Left, drain: None, ..before };
+        self.members.insert(former, Arc::new(left));
+        self.absences.remove(&former);
+        self.distrust(former);
+        Ok(settings)
+    }
+
+    fn move_assignments(&mut self, from: NodeId, to: NodeId) {
+        if let Some(assignments) = self.assignments.remove(&from) {
+            self.assignments.insert(to, assignments);
+        }
+        let held = self.ports.range((from, *PortId::all().start())..=(from, *PortId::all().end()));
+        for ((_, port), holders) in held.map(|(key, holders)| (*key, holders.clone())).collect::<Vec<_>>() {
+            self.ports.remove(&(from, port));
+            self.ports.insert((to, port), holders);
+        }
+        for (key, mut rollout) in self.rollouts.clone() {
+            if let Some(step) = rollout.steps.get(&from).cloned() {
+                let steps = &mut Arc::make_mut(&mut rollout).steps;
+                steps.remove(&from);
+                steps.insert(to, step);
+                self.rollouts.insert(key, rollout);
+            }
+        }
+    }
+
+    fn move_balancers(&mut self, from: NodeId, to: NodeId) {
+        for balancer in self.balancers.values_mut() {
+            let node = match &mut Arc::make_mut(balancer).kind {
+                BalancerKind::Haproxy(haproxy) => haproxy.node.as_mut(),
+                BalancerKind::Nginx { node } => Some(node),
+                BalancerKind::AgentCheck { .. }
+                | BalancerKind::TcpCheck { .. }
+                | BalancerKind::Envoy { .. } => None,
+            };
+            if let Some(node) = node.filter(|node| **node == from) {
+                *node = to;
+            }
+        }
+    }
+
+    fn raise_alarm(&mut self, at: At, node: &str, store: &str) {
+        let alarms = &mut Arc::make_mut(&mut self.recovery).alarms;
+        if alarms.values().any(|alarm| alarm.node == node && alarm.store == store) {
+            return;
+        }
+        if alarms.len() >= ALARMS_MAX {
+            alarms.pop_first();
+        }
+        alarms.insert(at.index, Alarm { node: node.to_owned(), store: store.to_owned(), time: at.day });
+        let what = format!("alarm {}: node {node} had diverged; its store is kept in {store}", at.index);
+        self.record(at, None, Some(NodeId(at.index)), what);
+    }
+
+    /// Clears alarms. Ids that are not raised are ignored, so that a repeated command succeeds.
+    pub(super) fn clear_alarms(&mut self, at: At, ids: &[u64]) -> Answer {
+        for id in ids {
+            if Arc::make_mut(&mut self.recovery).alarms.remove(id).is_some() {
+                self.record(at, None, None, format!("alarm {id} cleared"));
+            }
+        }
+        Ok(Reply::Done)
+    }
+}
+
+/// What the operator has set for a member.
+type Settings = (Availability, Option<Drain>, Ballot);
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, time::Duration};
+
+    use flotilla_spec::{AppName, Format, parse};
+
+    use super::*;
+    use crate::{
+        ApplyApp, Balancer, Change, ClusterId, Command, Identity, Rejection, codec, fleet::testing::member,
+    };
+
+    const N2: NodeId = NodeId(2);
+
+    fn write(fleet: &mut Fleet, change: Change) -> Answer {
+        let batch = crate::Batch(vec![Command { request: None, time: Timestamp(7), change }]);
+        let batch = codec::decode_batch(&codec::encode_batch(&batch)).unwrap();
+        let answer = fleet.apply(fleet.index + 1, &batch.0[0]);
+        assert_eq!(fleet.check(), Ok(()));
+        assert_eq!(codec::decode_fleet(&codec::encode_fleet(fleet)).as_ref(), Ok(&*fleet));
+        answer
+    }
+
+    /// Two members. The second is demoted, runs an app on a chosen port, and reloads a balancer.
+    fn fleet() -> Fleet {
+        let mut fleet = Fleet::default();
+        let (id, name) = (ClusterId("a".to_owned()), "fra".to_owned());
+        let text = "[[app]]\nname = \"web\"\nlisten = [0]\ntargets = [\"a:80\"]";
+        let spec = parse(text, Format::Toml).unwrap().remove(0);
+        let kind = BalancerKind::Nginx { node: N2 };
+        let balancer = Balancer { apps: BTreeSet::new(), min_interval: Duration::ZERO, kind };
+        for change in [
+            Change::InitCluster { id, name, member: member("n1", "0.3.0") },
+            Change::AddMember { member: member("n2", "0.3.0") },
+            Change::ApplyApps {
+                apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1), N2] }],
+            },
+            Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false },
+            Change::SetBallot { node: N2, ballot: Ballot::Never },
+        ] {
+            write(&mut fleet, change).unwrap();
+        }
+        fleet
+    }
+
+    fn rejoin(fleet: &mut Fleet, former: NodeId, name: &str, diverged_store: Option<&str>) -> Answer {
+        let diverged_store = diverged_store.map(str::to_owned);
+        let change = ReplaceMember {
+            former,
+            member: member(name, "0.3.0"),
+            key: None,
+            invitation: None,
+            diverged_store,
+        };
+        write(fleet, Change::ReplaceMember(Box::new(change)))
+    }
+
+    #[track_caller]
+    fn check_settings(fleet: &Fleet, availability: Availability) -> NodeId {
+        let node = fleet.recovery.current_id(N2);
+        assert_ne!(node, N2);
+        assert_eq!(fleet.member(node).unwrap().availability, availability);
+        assert_eq!(fleet.ballots, [(node, Ballot::Never)].into());
+        assert_eq!(fleet.balancers["edge"].kind, BalancerKind::Nginx { node });
+        node
+    }
+
+    #[test]
+    fn a_node_keeps_its_settings_apps_and_ports_however_often_it_rejoins() {
+        for availability in [Availability::Active, Availability::Cordoned, Availability::Draining] {
+            let mut fleet = fleet();
+            write(&mut fleet, Change::SetAvailability { node: N2, availability }).unwrap();
+            let assignments = fleet.assignments[&N2].clone();
+            for _ in 0..2 {
+                let former = fleet.recovery.current_id(N2);
+                rejoin(&mut fleet, former, "n2", None).unwrap();
+                let node = check_settings(&fleet, availability);
+                assert_eq!(fleet.assignments[&node], assignments);
+                assert!(fleet.recovery.has_kept_assignments(node));
+                let (_, rollout) = fleet.newest_rollout(&AppName::parse("web").unwrap()).unwrap();
+                assert!(rollout.steps.keys().eq(&[NodeId(1), node]));
+            }
+            assert!(fleet.recovery.alarms.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_node_keeps_its_settings_across_a_recovery() {
+        for availability in [Availability::Active, Availability::Cordoned, Availability::Draining] {
+            let mut fleet = fleet();
+            write(&mut fleet, Change::SetAvailability { node: N2, availability }).unwrap();
+            let founder = Identity {
+                cluster: ClusterId("b".to_owned()),
+                cluster_name: "fra".to_owned(),
+                node: NodeId(1),
+                node_name: "n1".to_owned(),
+            };
+            let mut fleet = fleet.recovered(1_000, Timestamp(7), &founder);
+            assert_eq!(fleet.expected_member("n2"), Some(N2));
+            rejoin(&mut fleet, N2, "n2", None).unwrap();
+            let node = check_settings(&fleet, availability);
+            assert!(!fleet.recovery.has_kept_assignments(node));
+            assert_eq!(fleet.expected_member("n2"), None);
+        }
+    }
+
+    #[test]
+    fn a_refused_replacement_changes_nothing() {
+        let mut fleet = fleet();
+        let before = fleet.clone();
+        assert!(matches!(rejoin(&mut fleet, N2, "n1", None), Err(Rejection::NameTaken { .. })));
+        assert_eq!(Fleet { index: before.index, ..fleet.clone() }, before);
+        write(&mut fleet, Change::SetAvailability { node: N2, availability: Availability::Left }).unwrap();
+        assert_eq!(rejoin(&mut fleet, N2, "n2", None), Err(Rejection::NoSuchNode { node: N2 }));
+    }
+
+    #[test]
+    fn an_alarm_outlasts_further_rejoins_until_it_is_cleared() {
+        let mut fleet = fleet();
+        rejoin(&mut fleet, N2, "n2", Some("lost-1")).unwrap();
+        let id = fleet.index;
+        let former = fleet.recovery.current_id(N2);
+        rejoin(&mut fleet, former, "n2", None).unwrap();
+        assert!(fleet.recovery.alarms.keys().eq(&[id]));
+        for _ in 0..2 {
+            write(&mut fleet, Change::ClearAlarms { ids: vec![id] }).unwrap();
+            assert!(fleet.recovery.alarms.is_empty());
+        }
+    }
+}
