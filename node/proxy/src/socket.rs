@@ -9,16 +9,19 @@
 
 use std::{
     fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     os::fd::OwnedFd,
     sync::{
         Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{
+            AtomicBool,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::Duration,
 };
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::{
     accept::quic::Before,
@@ -38,7 +41,7 @@ mod syns;
 
 use defer::Deferral;
 #[cfg(target_os = "linux")]
-use syns::drop_syns;
+use syns::{drop_syns, lift_hop_limit};
 
 /// Size of the buffers of a UDP socket that has no other, in bytes. The kernel caps it at `net.core.rmem_max` and
 /// `wmem_max`.
@@ -52,6 +55,8 @@ pub(crate) struct PortSockets {
     before: Option<Socket>,
     /// Whether another process has the same sockets, and takes what arrives there once this one closes the port.
     is_passed_on: AtomicBool,
+    /// Whether [`PortSockets::turn_away`] was called.
+    drops_syns: AtomicBool,
     deferral: Mutex<Deferral>,
 }
 
@@ -84,6 +89,7 @@ impl PortSockets {
             sockets,
             before: None,
             is_passed_on: AtomicBool::new(false),
+            drops_syns: AtomicBool::new(false),
             deferral: Mutex::default(),
         }
     }
@@ -165,10 +171,20 @@ impl PortSockets {
             // There are no handshakes, and clients that are known may go on.
             return;
         }
+        self.drops_syns.store(true, SeqCst);
         for socket in &self.sockets {
             if let Err(error) = drop_syns(socket) {
                 tracing::warn!(%error, "closing a port may reset its last connections");
             }
+        }
+    }
+
+    /// Removes from an accepted connection what it may have inherited from [`PortSockets::turn_away`].
+    pub(crate) fn prepare_accepted(&self, connection: &TcpStream) {
+        if self.drops_syns.load(SeqCst)
+            && let Err(error) = lift_hop_limit(&SockRef::from(connection))
+        {
+            tracing::warn!(%error, "failed to lift the hop limit of a connection to a closing port");
         }
     }
 
@@ -251,6 +267,11 @@ fn take_datagrams(_: &Socket) {}
 
 #[cfg(not(target_os = "linux"))]
 fn drop_syns(_: &Socket) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn lift_hop_limit(_: &Socket) -> io::Result<()> {
     Ok(())
 }
 

@@ -239,7 +239,7 @@ async fn accept(
             biased;
             () = close.cancelled() => {
                 assert!(!port.fails.take(), "asked to fail");
-                return finish(&worker, &port, listener);
+                return finish(&worker, &port, sockets, listener);
             }
             error = accept_some(&worker, &port, sockets, &listener) => {
                 if is_about_one_connection(&error) {
@@ -270,7 +270,7 @@ async fn accept_some(
                 Err(error) => return Poll::Ready(error),
             };
             match acceptable.try_io(|listener| accept_one(listener.get_ref())) {
-                Ok(Ok((stream, peer))) => start(worker, port, stream, peer),
+                Ok(Ok((stream, peer))) => start(worker, port, sockets, stream, peer),
                 Ok(Err(error)) => return Poll::Ready(error),
                 // There are no more; the next round waits for them.
                 Err(_would_block) => {}
@@ -283,12 +283,12 @@ async fn accept_some(
 }
 
 /// Accepts what is left in the backlog of a closing port: those clients were told that they are connected.
-fn finish(worker: &Rc<Worker>, port: &Rc<LocalPort>, listener: Listener) {
+fn finish(worker: &Rc<Worker>, port: &Rc<LocalPort>, sockets: &PortSockets, listener: Listener) {
     // The kernel is asked directly, because the runtime may not know about the last arrivals yet.
     let listener = listener.into_inner();
     loop {
         match accept_one(&listener) {
-            Ok((stream, peer)) => start(worker, port, stream, peer),
+            Ok((stream, peer)) => start(worker, port, sockets, stream, peer),
             Err(error) if is_about_one_connection(&error) => {}
             Err(_) => return,
         }
@@ -319,7 +319,14 @@ fn is_about_one_connection(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted | PermissionDenied)
 }
 
-fn start(worker: &Rc<Worker>, port: &Rc<LocalPort>, stream: std::net::TcpStream, peer: SocketAddr) {
+fn start(
+    worker: &Rc<Worker>,
+    port: &Rc<LocalPort>,
+    sockets: &PortSockets,
+    stream: std::net::TcpStream,
+    peer: SocketAddr,
+) {
+    sockets.prepare_accepted(&stream);
     let registered = |stream| match TcpStream::from_std(stream) {
         Ok(stream) => Some(stream),
         Err(error) => {

@@ -35,12 +35,23 @@ fn by_filter(socket: &Socket) -> io::Result<()> {
 }
 
 /// Makes the listening socket drop every packet with fewer than 255 hops left (RFC 5082 §3), which are all SYNs.
-/// Packets of a handshake that has begun are matched to it first, so this does not affect them.
+/// Packets of a handshake that has begun are matched to it first, so it finishes. Its connection inherits the limit,
+/// and needs [`lift_hop_limit`].
 fn by_hops(socket: &Socket) -> io::Result<()> {
+    set_hops_min(socket, HOPS_MAX)
+}
+
+/// Lets a connection that was accepted after [`drop_syns`] receive packets. With the inherited limit it would drop all
+/// of them, the FIN included, and stay open until it times out. The client retransmits what was dropped so far.
+pub(super) fn lift_hop_limit(connection: &Socket) -> io::Result<()> {
+    set_hops_min(connection, 0)
+}
+
+fn set_hops_min(socket: &Socket, hops: libc::c_int) -> io::Result<()> {
     // An IPv6 socket also serves IPv4 clients, so both limits are set.
-    set(socket, libc::IPPROTO_IP, libc::IP_MINTTL, HOPS_MAX)?;
+    set(socket, libc::IPPROTO_IP, libc::IP_MINTTL, hops)?;
     match socket.local_addr()?.is_ipv6() {
-        true => set(socket, libc::IPPROTO_IPV6, libc::IPV6_MINHOPCOUNT, HOPS_MAX),
+        true => set(socket, libc::IPPROTO_IPV6, libc::IPV6_MINHOPCOUNT, hops),
         false => Ok(()),
     }
 }
@@ -48,7 +59,7 @@ fn by_hops(socket: &Socket) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::{
-        io::Write as _,
+        io::{Read as _, Write as _},
         net::{SocketAddr, TcpListener, TcpStream},
         time::Duration,
     };
@@ -76,8 +87,15 @@ mod tests {
         }
         for mut client in begun {
             client.write_all(b"hello").unwrap();
-            let (accepted, _) = listener.accept().unwrap();
+            let (mut accepted, _) = listener.accept().unwrap();
             assert_eq!(accepted.peer_addr().unwrap().port(), client.local_addr().unwrap().port());
+            client.write_all(b" again").unwrap();
+            drop(client);
+            lift_hop_limit(&socket2::SockRef::from(&accepted)).unwrap();
+            accepted.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            let mut received = String::new();
+            accepted.read_to_string(&mut received).unwrap();
+            assert_eq!(received, "hello again");
         }
     }
 
