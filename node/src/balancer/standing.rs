@@ -115,6 +115,28 @@ mod tests {
     }
 
     #[test]
+    fn an_app_awaits_challenges_while_their_port_is_open_and_it_serves_nowhere() {
+        use challenge::tests::{HTTPS, assign, issue, set_issuer};
+        let mut fleet = Fleet::default();
+        set_issuer(&mut fleet);
+        let shop = assign(&mut fleet, "shop", &[HTTPS], Desired::Prepare);
+        assert_eq!(awaiting_challenges(&fleet, ME, |port| port == 443), BTreeSet::from([shop.clone()]));
+        assert!(awaiting_challenges(&fleet, ME, |_| false).is_empty());
+        let mut elsewhere = fleet.clone();
+        let older = Assignment {
+            desired: Desired::Serve,
+            percent: 100,
+            ports: vec![443],
+            index: 1,
+            since: Timestamp(0),
+        };
+        elsewhere.assignments.entry(NodeId(2)).or_default().insert((shop, GenerationId(0)), Arc::new(older));
+        assert!(awaiting_challenges(&elsewhere, ME, |_| true).is_empty());
+        issue(&mut fleet);
+        assert!(awaiting_challenges(&fleet, ME, |_| true).is_empty());
+    }
+
+    #[test]
     fn the_best_generation_speaks_for_the_app_and_the_node_for_all() {
         let mut fleet = Log::new().fleet;
         let asked = Assignment {

@@ -195,3 +195,6 @@ fn uses_acme(listen: &Listen) -> bool {
 fn is_on(listen: &Listen, port: u16) -> bool {
     listen.port == port && listen.protocol != Protocol::Udp
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -170,3 +170,31 @@ async fn deliver_before_exit<C: Client>(io: &mut C, worker: &Worker, timer: &Tim
         Box::pin(io.delivered(worker, timer)).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the second at which the connection is closed. The functions give the state at each second.
+    fn closed_at(read_time: u64, queued: impl Fn(u64) -> u64, sends: impl Fn(u64) -> bool) -> u64 {
+        let mut linger = Linger::started_before(0, Duration::ZERO);
+        let is_over = |second: &u64| {
+            if sends(*second) {
+                linger.received(second * 1000);
+            }
+            linger.is_over(second * 1000, queued(*second), Duration::from_secs(read_time))
+        };
+        (1..1000).find(is_over).unwrap()
+    }
+
+    #[test]
+    fn a_connection_lingers_while_its_client_makes_progress() {
+        assert_eq!(closed_at(0, |_| 0, |_| false), 2, "delivered, and silent");
+        assert_eq!(closed_at(0, |_| 0, |second| second <= 10), 12, "still sends for a while");
+        assert_eq!(closed_at(0, |_| 0, |_| true), 30, "never stops sending");
+        assert_eq!(closed_at(0, |second| 100_u64.saturating_sub(second), |_| false), 102, "reads slowly");
+        assert_eq!(closed_at(0, |second| 100 - second.min(10), |_| true), 40, "stops reading");
+        assert_eq!(closed_at(0, |second| 100 + second % 2, |_| true), 32, "provokes more output");
+        assert_eq!(closed_at(7, |_| 0, |_| false), 9, "may read from a buffer on the way");
+    }
+}

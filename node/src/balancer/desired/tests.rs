@@ -242,3 +242,28 @@ fn a_node_without_an_address_is_a_problem_and_not_an_endpoint() {
     let problems = desired(&story.log.fleet, &story.observed).problems;
     assert!(problems[0].contains("node n2 has no IP address for traffic (\"n2.example\")"), "{problems:?}");
 }
+
+#[test]
+fn challenge_ports_lead_to_the_nodes_while_an_app_waits_for_its_first_certificate() {
+    use crate::certificates::challenge::tests::{issue, set_issuer};
+    let https = r#"{"port":443,"protocol":"http","hosts":["shop.example"],"tls":{"acme":true}}"#;
+    let mut story = Story::new(&format!(r#""http:80", {https}, "http:8080""#));
+    set_issuer(&mut story.log.fleet);
+    let ready = |story: &Story| {
+        let services = desired(&story.log.fleet, &story.observed).services;
+        let endpoints = services.into_iter().flat_map(|service| service.endpoints);
+        let ready = endpoints.filter(|endpoint| endpoint.state == State::Ready);
+        ready
+            .map(|endpoint| format!("{}:{}", endpoint.node_name, endpoint.address.port()))
+            .collect::<Vec<_>>()
+    };
+    story.obey();
+    assert!(ready(&story).is_empty(), "no node has acted on its assignment");
+    story.observed.reports.values_mut().for_each(|report| report.applied = story.log.fleet.index);
+    assert_eq!(ready(&story), ["n1:80", "n2:80", "n3:80", "n1:443", "n2:443", "n3:443"]);
+    story.observed.reports.remove(&N2);
+    story.observed.reports.get_mut(&NodeId(3)).unwrap().stopping = true;
+    assert_eq!(ready(&story), ["n1:80", "n1:443"]);
+    issue(&mut story.log.fleet);
+    assert!(ready(&story).is_empty(), "from now on the app has to serve");
+}
