@@ -21,6 +21,7 @@ pub mod upstream;
 // Parts that those above are built on.
 pub mod certificate;
 pub mod config;
+pub mod files;
 pub mod log;
 pub mod metrics;
 mod port;

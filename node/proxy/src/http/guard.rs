@@ -36,6 +36,9 @@ mod sign;
 
 pub use sign::{Sign, Signers, Unsigned};
 
+pub(crate) use basic::validate_passwords;
+pub(crate) use keys::validate_key_set;
+
 pub(super) use call::is_about_request;
 pub(super) use fields::Fields;
 

@@ -62,17 +62,31 @@ struct Whole {
 
 /// Finds the certificate in `chain` that one of the private keys in `key` belongs to.
 fn assemble(chain: &Pem<'_>, key: &Pem<'_>, provider: &CryptoProvider) -> Result<Whole, String> {
-    let mut links = Vec::new();
-    for (line, der) in chain.certificates()? {
-        links.push(Link::read(der).map_err(|error| {
-            format!("{}: line {line}: the certificate that begins here cannot be read: {error}", chain.path())
-        })?);
-    }
+    let mut links = links(chain)?;
     let found = fitting(&links, key.keys()?, provider).map_err(|why| format!("{}: {why}", key.path()))?;
     let Some((own, signing, written)) = found else {
         return Err(format!("{} is not the key of {}", key.path(), chain.path()));
     };
     Ok(Whole { own: links.remove(own), others: links, key: signing, written })
+}
+
+fn links(chain: &Pem<'_>) -> Result<Vec<Link>, String> {
+    let read = |(line, der)| {
+        Link::read(der).map_err(|error| {
+            format!("{}: line {line}: the certificate that begins here cannot be read: {error}", chain.path())
+        })
+    };
+    chain.certificates()?.into_iter().map(read).collect()
+}
+
+/// Checks a chain whose key is not available.
+pub(crate) fn check_chain(chain: &Pem<'_>) -> Result<(), String> {
+    links(chain).map(drop)
+}
+
+/// Checks a private key whose certificate is not available.
+pub(crate) fn check_key(key: &Pem<'_>) -> Result<(), String> {
+    fitting(&[], key.keys()?, &super::provider()).map(drop).map_err(|why| format!("{}: {why}", key.path()))
 }
 
 /// A certificate with its key for somebody who keeps both elsewhere than in files.

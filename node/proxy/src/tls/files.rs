@@ -1,14 +1,11 @@
 //! Finds the files that certificates are in.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use crate::{
     config::{CertificateSource, TlsConfig},
     tls::pem::Pem,
-    worker::file::Print,
+    worker::file::{self, Print},
 };
 
 /// Most certificates in one directory.
@@ -30,7 +27,7 @@ pub(super) struct Found {
 /// The file with the private key of the first certificate, as it is.
 pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
     let first = find(config).ok()?.into_iter().next()?;
-    fs::read(first.key.unwrap_or(first.chain)).ok()
+    file::read_raw(&first.key.unwrap_or(first.chain)).ok()
 }
 
 /// Finds the files of all certificates, in the order of the configuration.
@@ -39,7 +36,7 @@ pub(super) fn find(config: &TlsConfig) -> Result<Vec<Found>, String> {
     let mut found = Vec::new();
     for source in &config.certificates {
         match source {
-            CertificateSource::Directory(directory) if !is_only && !directory.exists() => {}
+            CertificateSource::Directory(directory) if !is_only && !file::exists(directory) => {}
             source => found.extend(of_source(source)?),
         }
     }
@@ -82,7 +79,7 @@ fn of_source(source: &CertificateSource) -> Result<Vec<Found>, String> {
 fn named(directory: &Path, name: &str) -> Result<Found, String> {
     let in_directory = |name: &str| {
         let mut paths = ENDINGS.iter().map(|ending| directory.join(format!("{name}.{ending}")));
-        paths.find(|path| path.is_file()).map(|chain| (name.to_owned(), chain))
+        paths.find(|path| file::is_file(path)).map(|chain| (name.to_owned(), chain))
     };
     let Some((name, chain)) = in_directory(name).or_else(|| in_directory(without_ending(name)?)) else {
         let name = without_ending(name).unwrap_or(name);
@@ -91,7 +88,7 @@ fn named(directory: &Path, name: &str) -> Result<Found, String> {
             directory.display()
         ));
     };
-    let key = Some(directory.join(format!("{name}.key"))).filter(|path| path.is_file());
+    let key = Some(directory.join(format!("{name}.key"))).filter(|path| file::is_file(path));
     Ok(Found { name, chain, key })
 }
 
@@ -104,19 +101,18 @@ fn without_ending(name: &str) -> Option<&str> {
 pub(super) fn authorities(path: &Path) -> PathBuf {
     let once = path.with_extension("");
     let is_twice = once.extension().is_some_and(|ending| ENDINGS.iter().any(|known| ending == *known));
-    if is_twice && !path.exists() && once.is_file() { once } else { path.to_owned() }
+    if is_twice && !file::exists(path) && file::is_file(&once) { once } else { path.to_owned() }
 }
 
 /// The names of the certificates in a directory, sorted; the first one is the default.
 fn names(directory: &Path) -> Result<Vec<String>, String> {
     let cannot = |error| format!("{}: {error}", directory.display());
     let mut names = Vec::new();
-    for entry in fs::read_dir(directory).map_err(cannot)? {
-        let path = entry.map_err(cannot)?.path();
+    for path in file::list(directory).map_err(cannot)? {
         let is_chain = path.extension().is_some_and(|ending| ENDINGS.iter().any(|known| ending == *known));
         // Other certificates may lie there too, such as those of authorities: they have no key.
         let has_key =
-            || path.with_extension("key").is_file() || Pem::read(&path).is_ok_and(|pem| pem.has_key());
+            || file::is_file(&path.with_extension("key")) || Pem::read(&path).is_ok_and(|pem| pem.has_key());
         if let (true, Some(name)) = (is_chain && has_key(), path.file_stem()) {
             names.push(name.to_string_lossy().into_owned());
         }

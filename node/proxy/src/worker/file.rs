@@ -1,14 +1,18 @@
-//! Reads files of the node that a configuration names, and notices when they change.
+//! Reads the files that a configuration names, from the disk or from a [`files::MemoryDirectory`], and notices when they
+//! change.
 
 use std::{
-    fmt, fs,
+    fmt, fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
     time::SystemTime,
 };
 
-use crate::secret::Secret;
+use crate::{
+    files::{self, Entry},
+    secret::Secret,
+};
 
 /// Largest file that is read, in bytes. A certificate chain has a few kilobytes; a bundle of authorities or ten
 /// thousand passwords have less than a megabyte.
@@ -18,12 +22,21 @@ const BYTES_MAX: u64 = 4 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Print {
     path: PathBuf,
+    state: State,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum State {
     /// Device, inode, length, and time of change in nanoseconds; `None` if the file does not exist.
-    state: Option<(u64, u64, u64, u128)>,
+    Disk(Option<(u64, u64, u64, u128)>),
+    Memory(Entry),
 }
 
 impl Print {
     pub(crate) fn of(path: PathBuf) -> Print {
+        if let Some(entry) = files::entry(&path) {
+            return Print { path, state: State::Memory(entry) };
+        }
         let state = fs::metadata(&path).ok().map(|about| {
             let since_epoch = |time: SystemTime| {
                 time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos())
@@ -31,7 +44,7 @@ impl Print {
             let changed = about.modified().map_or(0, since_epoch);
             (about.dev(), about.ino(), about.len(), changed)
         });
-        Print { path, state }
+        Print { path, state: State::Disk(state) }
     }
 }
 
@@ -67,15 +80,33 @@ impl fmt::Display for Shown<'_> {
 
 /// Reads a file as [`plain`] text. The error names the file.
 pub(crate) fn read(path: &Path) -> Result<Secret<Vec<u8>>, String> {
-    let shown = Shown(path);
-    let length = fs::metadata(path).map(|about| about.len());
-    match length {
-        Ok(length) if length > BYTES_MAX => Err(format!("{shown}: larger than {BYTES_MAX} bytes")),
-        Ok(_) => match fs::read(path) {
-            Ok(bytes) => Ok(Secret::new(plain(bytes))),
-            Err(error) => Err(format!("{shown}: {error}")),
-        },
-        Err(error) => Err(format!("{shown}: {error}")),
+    read_raw(path).map(|bytes| Secret::new(plain(bytes))).map_err(|error| format!("{}: {error}", Shown(path)))
+}
+
+/// Reads a file byte for byte.
+pub(crate) fn read_raw(path: &Path) -> io::Result<Vec<u8>> {
+    if files::entry(path).is_some() {
+        return files::content(path).ok_or_else(|| io::ErrorKind::NotFound.into());
+    }
+    if fs::metadata(path)?.len() > BYTES_MAX {
+        return Err(io::Error::other(format!("larger than {BYTES_MAX} bytes")));
+    }
+    fs::read(path)
+}
+
+pub(crate) fn exists(path: &Path) -> bool {
+    files::entry(path).map_or_else(|| path.exists(), |entry| entry != Entry::Missing)
+}
+
+pub(crate) fn is_file(path: &Path) -> bool {
+    files::entry(path).map_or_else(|| path.is_file(), |entry| matches!(entry, Entry::File { .. }))
+}
+
+/// The paths of the entries of a directory, in no particular order.
+pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match files::list(directory) {
+        Some(paths) => Ok(paths),
+        None => fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect(),
     }
 }
 

@@ -139,6 +139,11 @@ impl Basic {
     }
 }
 
+/// Checks that the users of a configuration can be loaded.
+pub(crate) fn validate_passwords(config: &BasicConfig) -> Result<(), String> {
+    Users::read(config).map(drop)
+}
+
 fn prints(config: &BasicConfig) -> Vec<Print> {
     config.file.clone().map(Print::of).into_iter().collect()
 }

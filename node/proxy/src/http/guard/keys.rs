@@ -148,6 +148,11 @@ impl Origin {
     }
 }
 
+/// Checks that a file holds a usable key set.
+pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
+    read(path).map(drop)
+}
+
 fn read(path: &Path) -> Result<KeySet, String> {
     KeySet::parse(file::read(path)?.reveal()).map_err(|why| format!("{}: {why}", Shown(path)))
 }

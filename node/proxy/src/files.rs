@@ -1,0 +1,151 @@
+//! The files that configurations name (certificates, CAs, password files, key sets): how to provide them from memory, and
+//! how to validate one before it replaces a file that is in use.
+
+use std::{
+    collections::BTreeMap,
+    ffi::{OsStr, OsString},
+    path::{Path, PathBuf},
+    sync::{
+        PoisonError, RwLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use crate::secret::Secret;
+
+mod validate;
+
+pub use validate::{validate, validate_certificate};
+
+/// The in-memory directories of this process, by path. Like the file system, they are shared by all its proxies.
+static DIRECTORIES: RwLock<BTreeMap<PathBuf, Directory>> = RwLock::new(BTreeMap::new());
+/// Source of versions. None is used twice, so a file that is removed and written again counts as changed.
+static VERSIONS: AtomicU64 = AtomicU64::new(0);
+
+/// A flat directory that exists only in the memory of this process, for keys that must not be written to a disk.
+///
+/// Configurations name its files by path like any others, and the proxy reloads them when they change. The directory
+/// hides a real one of the same path. Dropping the value removes it.
+#[derive(Debug)]
+pub struct MemoryDirectory {
+    path: PathBuf,
+}
+
+struct Directory {
+    /// Changes whenever a file is written or removed.
+    version: u64,
+    files: BTreeMap<OsString, File>,
+}
+
+struct File {
+    version: u64,
+    content: Secret<Vec<u8>>,
+}
+
+/// What a path refers to, if it is an in-memory directory or inside one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Entry {
+    Directory { version: u64 },
+    File { version: u64 },
+    Missing,
+}
+
+impl MemoryDirectory {
+    /// Creates an empty directory. `None` if the process has one with this path already.
+    pub fn create(path: impl Into<PathBuf>) -> Option<Self> {
+        let path = path.into();
+        let mut directories = DIRECTORIES.write().unwrap_or_else(PoisonError::into_inner);
+        if directories.contains_key(&path) {
+            return None;
+        }
+        directories.insert(path.clone(), Directory { version: next_version(), files: BTreeMap::new() });
+        Some(Self { path })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Adds a file, or replaces it atomically. Returns its path.
+    pub fn write(&self, name: &str, content: Vec<u8>) -> PathBuf {
+        let file = File { version: next_version(), content: Secret::new(content) };
+        self.change(|files| drop(files.insert(name.into(), file)));
+        self.path.join(name)
+    }
+
+    pub fn remove(&self, name: &str) {
+        self.change(|files| drop(files.remove(OsStr::new(name))));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut BTreeMap<OsString, File>)) {
+        let mut directories = DIRECTORIES.write().unwrap_or_else(PoisonError::into_inner);
+        let directory = directories.get_mut(&self.path).expect("a directory exists until it is dropped");
+        change(&mut directory.files);
+        directory.version = next_version();
+    }
+}
+
+impl Drop for MemoryDirectory {
+    fn drop(&mut self) {
+        DIRECTORIES.write().unwrap_or_else(PoisonError::into_inner).remove(&self.path);
+    }
+}
+
+fn next_version() -> u64 {
+    VERSIONS.fetch_add(1, Relaxed)
+}
+
+/// Looks a path up in memory. `None` if it belongs to the real file system.
+pub(crate) fn entry(path: &Path) -> Option<Entry> {
+    let directories = DIRECTORIES.read().unwrap_or_else(PoisonError::into_inner);
+    if let Some(directory) = directories.get(path) {
+        return Some(Entry::Directory { version: directory.version });
+    }
+    let file = directories.get(path.parent()?)?.files.get(path.file_name()?);
+    Some(file.map_or(Entry::Missing, |file| Entry::File { version: file.version }))
+}
+
+/// The content of an in-memory file; `None` if there is no such file.
+pub(crate) fn content(path: &Path) -> Option<Vec<u8>> {
+    let directories = DIRECTORIES.read().unwrap_or_else(PoisonError::into_inner);
+    Some(directories.get(path.parent()?)?.files.get(path.file_name()?)?.content.reveal().clone())
+}
+
+/// The paths of the files in an in-memory directory; `None` if there is no such directory.
+pub(crate) fn list(path: &Path) -> Option<Vec<PathBuf>> {
+    let directories = DIRECTORIES.read().unwrap_or_else(PoisonError::into_inner);
+    Some(directories.get(path)?.files.keys().map(|name| path.join(name)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::worker::file::{self, Print};
+
+    #[test]
+    fn a_memory_directory_hides_the_disk_and_every_change_is_detected() {
+        let disk = tempfile::tempdir().unwrap();
+        let path = disk.path().join("users");
+        std::fs::write(&path, "on disk").unwrap();
+        let read = || file::read(&path).map(|content| content.reveal().clone());
+        let prints = || [disk.path(), &path].map(|path| Print::of(path.to_owned()));
+
+        let directory = MemoryDirectory::create(disk.path()).unwrap();
+        assert!(MemoryDirectory::create(disk.path()).is_none());
+        assert!(read().is_err() && !file::exists(&path));
+        let mut before = prints();
+        for content in ["one", "two", "two"] {
+            assert_eq!(directory.write("users", content.into()), path);
+            assert_eq!(read().unwrap(), content.as_bytes());
+            let after = prints();
+            assert!(before[0] != after[0] && before[1] != after[1]);
+            assert_eq!(after, prints());
+            before = after;
+        }
+        assert_eq!(file::list(disk.path()).unwrap(), std::slice::from_ref(&path));
+        directory.remove("users");
+        assert!(!file::is_file(&path) && file::exists(disk.path()));
+        drop(directory);
+        assert_eq!(read().unwrap(), b"on disk");
+    }
+}

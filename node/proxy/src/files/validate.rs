@@ -1,0 +1,76 @@
+//! Loads one file the way an app does, with the loaders that preparing the app uses, and discards the result.
+
+use std::path::Path;
+
+use crate::{
+    config::{AccessConfig, AppConfig, CertificateSource, UpstreamTls},
+    http::guard,
+    tls::{certificates, pem::Pem},
+};
+
+/// Checks that an app can load `file` in every role in which its configuration names it by path.
+///
+/// A certificate and its key are checked against each other if both are in the same directory. No other file is read, so
+/// the check does not depend on the machine that runs it.
+///
+/// # Errors
+///
+/// Names the role and what is wrong, and repeats no key or password.
+pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
+    let role = |role: &'static str| move |error: String| format!("as {role}: {error}");
+    let ca = |path: Option<&Path>| match path == Some(file) {
+        true => certificates::roots(&Pem::read(file)?).map(drop),
+        false => Ok(()),
+    };
+    for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {
+        for source in &tls.certificates {
+            certificate(source, file).map_err(role("a server certificate"))?;
+        }
+        ca(tls.client_ca.as_deref()).map_err(role("the CA of clients"))?;
+    }
+    for tls in config.pools.values().filter_map(|pool| pool.tls.as_ref()) {
+        let UpstreamTls { server_name: _, ca: roots, identity } = tls;
+        ca(Some(roots)).map_err(role("the CA of upstream servers"))?;
+        if let Some(source) = identity {
+            certificate(source, file).map_err(role("a client certificate"))?;
+        }
+    }
+    let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _ } = &config.access;
+    if let Some(basic) = basic.as_ref().filter(|basic| basic.file.as_deref() == Some(file)) {
+        guard::validate_passwords(basic).map_err(role("a password file"))?;
+    }
+    if let Some(jwt) = jwt {
+        if Path::new(&jwt.jwks) == file {
+            guard::validate_key_set(file).map_err(role("a JWT key set"))?;
+        }
+        ca(jwt.ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
+    }
+    Ok(())
+}
+
+/// Checks that a file with a chain and its key can be loaded as a server or client certificate.
+///
+/// # Errors
+///
+/// Says what is wrong, and repeats nothing of the key.
+pub fn validate_certificate(file: &Path) -> Result<(), String> {
+    let pem = Pem::read(file)?;
+    certificates::check(&pem, &pem).map(drop)
+}
+
+fn certificate(source: &CertificateSource, file: &Path) -> Result<(), String> {
+    match source {
+        CertificateSource::Files { chain, key } if chain != file && key != file => Ok(()),
+        CertificateSource::Files { chain, key } if chain.parent() == key.parent() => {
+            certificates::check(&Pem::read(chain)?, &Pem::read(key)?).map(drop)
+        }
+        CertificateSource::Files { chain, key: _ } if chain == file => {
+            certificates::check_chain(&Pem::read(file)?)
+        }
+        CertificateSource::Files { .. } => certificates::check_key(&Pem::read(file)?),
+        CertificateSource::FirstOf(sources) => {
+            sources.iter().try_for_each(|source| certificate(source, file))
+        }
+        CertificateSource::Named { .. } | CertificateSource::Directory(_) => Ok(()),
+    }
+}
