@@ -391,7 +391,8 @@ pub(crate) const CODES: &[Explained] = &[
         "E0612",
         "there is no such secret, or it cannot be changed",
         "Specs name secrets of the fleet as `secret:NAME`; `flotilla secret list` shows them, and `flotilla secret put` makes them. One \
-         that an app uses stays, because its nodes could not start again without it. Open clusters keep no secrets.",
+         that an app uses stays, because its nodes could not start again without it. For the same reason new content is \
+         refused if such an app cannot load it. Open clusters keep no secrets.",
     ),
     explained(
         "E0613",

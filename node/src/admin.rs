@@ -1,6 +1,7 @@
 //! The admin HTTP port: health for load balancers and people, metrics for Prometheus, the API for programs (`http`).
 //!
-//! `/livez` never depends on quorum; `/readyz` turns 503 as soon as the node is asked to stop.
+//! `/livez` never depends on quorum. `/readyz` is 503 while a port that the node should serve is closed, and as soon as the
+//! node is asked to stop.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -76,8 +77,13 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
         Some(replica) => replica.standings.borrow().clone(),
         None => Arc::new(shared.standings_of(&serving)),
     };
+    let unserved = serving.running.borrow().unserved.clone();
     if let Some(app) = &query.app {
-        let standing = AppName::parse(app).ok().and_then(|app| standings.get(&app).copied());
+        let name = AppName::parse(app).ok();
+        if let Some(why) = name.as_ref().and_then(|name| unserved.get(name)) {
+            return not_ready(&format!("app `{app}` does not serve here: {why}"));
+        }
+        let standing = name.and_then(|name| standings.get(&name).copied());
         return match standing {
             Some(Standing::Ready) => ready(),
             Some(Standing::Challenge) => {
@@ -91,12 +97,13 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
     }
     let Served { identity, fleet } = serving.asked.borrow().clone();
     let drain = fleet.members.get(&identity.node).and_then(|member| member.drain);
-    let (is_ready, mut text) = match drain {
+    let (is_ready, mut text) = match (unserved.get_min(), drain) {
+        (Some((app, why)), _) => not_ready(&format!("app `{app}` does not serve here: {why}")),
         _ if drain_is_ok => ready(),
         _ if shared.stopping.is_cancelled() => not_ready("the node is stopping"),
         // Balancers take this answer for "send nothing new"; the ports of the apps stay open.
-        Some(drain) => not_ready(&format!("the node gives its traffic up: {}", drain.phase)),
-        None => ready(),
+        (None, Some(drain)) => not_ready(&format!("the node gives its traffic up: {}", drain.phase)),
+        (None, None) => ready(),
     };
     if query.verbose.is_some() {
         if let Some(replica) = &replica {
@@ -107,7 +114,10 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
         if !trouble.is_empty() {
             text += &format!("disk: {trouble}\n");
         }
-        for (app, standing) in &*standings {
+        for (app, why) in &unserved {
+            text += &format!("app {app}: does not serve: {why}\n");
+        }
+        for (app, standing) in standings.iter().filter(|(app, _)| !unserved.contains_key(*app)) {
             let word = match standing {
                 Standing::Ready => "ready",
                 Standing::Challenge => "waits for a certificate",

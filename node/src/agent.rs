@@ -13,6 +13,7 @@ use std::{
 use flotilla_proxy::{AppConfig, GenerationStatus, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Served, spec_digest};
 use flotilla_spec::{AppName, AppSpec};
+use imbl::OrdMap;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
@@ -25,6 +26,7 @@ use crate::{
         records::{Known, Records, Refused, of_app},
     },
     certificates,
+    config::Config,
     faults::{self, Moment},
     metrics,
     modules::Unpacked,
@@ -82,6 +84,8 @@ pub(crate) struct Running {
     pub(crate) applied: u64,
     /// All generations that run here or were asked for.
     generations: Generations,
+    /// Apps that this node should serve and does not, or not on all their ports, each with the reason.
+    pub(crate) unserved: OrdMap<AppName, String>,
 }
 
 impl Running {
@@ -164,6 +168,17 @@ impl Agent {
         )
     }
 
+    /// The agent of the node that `config` describes.
+    pub(crate) fn of_node(
+        asked: watch::Receiver<Served>,
+        proxy: Proxy,
+        config: &Config,
+        trials: Trials,
+    ) -> (Self, watch::Receiver<Running>) {
+        let probes = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };
+        Self::new(asked, proxy, config.here(), probes, trials)
+    }
+
     /// Acts on what the fleet decides until the node closes its ports: a port opened later would keep it from ending.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
         // Cancel-safe: the proxy finishes what it was told, and nothing follows from it any more.
@@ -190,7 +205,7 @@ impl Agent {
             if self.left.is_empty() {
                 probes.borrow_and_update();
                 let Served { identity, fleet } = self.asked.borrow_and_update().clone();
-                trust::open_secrets(&fleet, &self.here.secrets);
+                trust::open_secrets(&fleet);
                 self.proofs.follow(&fleet, identity.node, &self.proxy, &self.here).await;
                 self.left = self.touched(&fleet, proxy.take());
                 let before = std::mem::replace(&mut self.acted_on, fleet);
@@ -642,10 +657,24 @@ impl Agent {
                 None => drop(generations.remove(key)),
             }
         }
+        let mut unserved = before.unserved.clone();
+        for app in apps {
+            let was_unserved = unserved.contains_key(app);
+            let running = running.range(of_app(app)).map(|(_, status)| *status);
+            match plan::unserved(&assigned, app, running, was_unserved) {
+                Some(generation) => {
+                    let report = generations.get(&(app.clone(), generation));
+                    unserved
+                        .insert(app.clone(), report.map(|report| report.detail.clone()).unwrap_or_default());
+                }
+                None if was_unserved => drop(unserved.remove(app)),
+                None => {}
+            }
+        }
         // While some apps are left, the agent has not acted on everything that this fleet asks.
         let applied = if self.left.is_empty() { fleet.index } else { before.applied };
-        if before.applied != applied || before.generations != generations {
-            self.running.send_replace(Running { applied, generations });
+        if before.applied != applied || before.generations != generations || before.unserved != unserved {
+            self.running.send_replace(Running { applied, generations, unserved });
         }
     }
 }

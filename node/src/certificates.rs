@@ -44,6 +44,7 @@ pub(crate) fn import(
     if checked.facts.not_after <= now {
         return Err(invalid("the certificate has expired, and clients would refuse it on every node"));
     }
+    trust::check_certificate(&checked.chain, checked.key.as_bytes()).map_err(|why| invalid(&why))?;
     let key = trust::seal(fleet, checked.key.as_bytes(), "certificates")?;
     let certificate =
         Certificate { chain: checked.chain, key, origin: Origin::Imported, since: Timestamp::default() };
@@ -118,6 +119,19 @@ pub(crate) fn name_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Stat
     // Nothing is sealed yet, but an account will be.
     trust::seal(fleet, &[], "certificates")?;
     Ok(Change::Certificate(CertificateChange::Order(OrderChange::Issuer { settings })))
+}
+
+/// Checks `content` for the secret `name`, in each role in which the ACME settings use it. The error names the role.
+pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Result<(), String> {
+    let is_named = |file: &str| file.strip_prefix(trust::PREFIX) == Some(name);
+    if is_named(&settings.ca) {
+        certificate::client(Some(content.to_vec()))
+            .map_err(|why| format!("as the CA of the directory: {why}"))?;
+    }
+    if settings.external_account.as_ref().is_some_and(|account| is_named(&account.key)) {
+        pursue::mac_key(content).ok_or("as the key of the external account: it is not base64url")?;
+    }
+    Ok(())
 }
 
 /// Refuses an app that needs a certificate which nobody can order.

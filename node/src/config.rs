@@ -556,7 +556,7 @@ impl Config {
         Here {
             traffic_address: self.traffic_address,
             certificates: self.certificates.clone(),
-            secrets: trust::secrets_in(&self.data_dir),
+            secrets: trust::SECRETS.into(),
             logs: self.log_directory.clone(),
             node: self.name.as_str().into(),
         }

@@ -6,40 +6,50 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use flotilla_proxy::Proxy;
-use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId};
-use tokio::time::{Instant, MissedTickBehavior};
+use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId, Served};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior},
+};
 
-use crate::replica::Replica;
+use crate::node::Shared;
 
 /// How often host names are resolved again, and the senders of agent checks are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// How long resolving one name may take. A name that is not resolved by then is unknown until the next look.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) async fn run(replica: Arc<Replica>, proxy: Proxy) -> anyhow::Result<()> {
-    let mut fleet = replica.fleet.clone();
-    let mut agents = replica.agents.changes();
+/// Follows what the node serves, not its replica: balancers send traffic while the store is closed, too.
+pub(crate) async fn run(shared: Shared, mut served: watch::Receiver<Served>) -> anyhow::Result<()> {
+    let mut replicas = shared.replica.clone();
     let mut look = tokio::time::interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut agents: Option<watch::Receiver<()>> = None;
     let mut before = None;
+    replicas.mark_changed();
     loop {
         // Cancel-safe: watch channels and intervals remember.
         let is_due = tokio::select! {
-            changed = fleet.changed() => changed.map(|()| false)?,
-            changed = agents.changed() => changed.map(|()| true)?,
+            changed = served.changed() => changed.map(|()| false)?,
+            changed = replicas.changed() => {
+                changed?;
+                agents = replicas.borrow().as_ref().map(|replica| replica.agents.changes());
+                true
+            }
+            Some(()) = async { agents.as_mut()?.changed().await.ok() } => true,
             _ = look.tick() => true,
         };
-        let now = fleet.borrow_and_update().clone();
-        if !is_due && before.as_ref() == Some(&now.balancers) {
+        let Served { identity, fleet } = served.borrow_and_update().clone();
+        if !is_due && before.as_ref() == Some(&fleet.balancers) {
             continue;
         }
-        let mut known = replica.agents.sources(Instant::now());
-        for host in hosts(&now, replica.me()) {
+        let sources = replicas.borrow().as_ref().map(|replica| replica.agents.sources(Instant::now()));
+        let mut known = sources.unwrap_or_default();
+        for host in hosts(&fleet, identity.node) {
             known.extend(resolve(&host).await);
         }
-        proxy.know_balancers(known);
-        before = Some(now.balancers.clone());
+        shared.proxy.know_balancers(known);
+        before = Some(fleet.balancers.clone());
     }
 }
 

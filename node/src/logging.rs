@@ -113,6 +113,8 @@ pub(crate) fn recent() -> String {
 pub(crate) fn init(config: &Config) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(without_raft(&config.log_level))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr.and(|| Keeper));
+    // A failed write would be reported with `eprintln!`, which panics if the standard error is a file on a full disk.
+    let builder = builder.log_internal_errors(false);
     match config.log_format {
         LogFormat::Text => builder.with_ansi(false).try_init(),
         LogFormat::Json => builder.json().flatten_event(true).try_init(),

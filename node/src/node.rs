@@ -1,6 +1,6 @@
 //! The composition root: builds every part, owns every task, orders start and shutdown.
 //!
-//! Traffic comes first and goes last. At start the agent brings back what the node served last, before the store is
+//! Traffic comes first and goes last. At start (see `start`) the agent brings back what the node served last, before the store is
 //! opened. At the end the proxy drains while Raft still votes. A store that fails is closed and opened anew while
 //! traffic goes on. The control plane has its own runtime and threads, so neither a slow disk nor an election delays a
 //! byte.
@@ -16,8 +16,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
 use flotilla_raft_store::{
-    Balancer, BalancerKind, ClusterId, Fleet, Identity, OpenError, Opened, ProposerTask, Served, ServedFile,
-    Store,
+    Balancer, BalancerKind, ClusterId, Fleet, Identity, Opened, ProposerTask, Served, ServedFile, Store,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -29,8 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::{
-    admin,
-    agent::{self, Agent, ProbeSettings, Trials},
+    agent::{self, Agent, Trials},
     announce,
     balancer::{
         self,
@@ -39,23 +37,23 @@ use crate::{
     certificates,
     config::Config,
     consistency::{self, Destination},
-    data_dir, descriptors, disk, elections, extensions, fronts, join, lead, logging,
+    descriptors, disk, elections, extensions, fronts, join, lead, logging,
     lots::Lots,
     membership, memory,
     metrics::{self, Exporter},
-    modules, otlp, peer,
+    modules,
     rejoin::Rejoin,
     replica::{self, FIRST_NODE, Replica},
-    rollout, server,
+    rollout,
     server::error::Refusal,
     serving::{self, Serving},
-    sockets,
-    traffic::{self, Traffic},
+    traffic::Traffic,
     trust::{self, Founded, Founder},
 };
 
 mod notify;
 mod returning;
+mod start;
 pub(crate) mod upgrade;
 
 use returning::StoreFound;
@@ -114,15 +112,10 @@ fn run_after(config: Config, predecessor: Option<Predecessor>) -> anyhow::Result
         .enable_all()
         .build()
         .context("start the control runtime")?;
-    let stays = control.block_on(async {
-        let node = match predecessor {
-            None => Node::start(config, proxy, exporter).await?,
-            Some(predecessor) => Node::succeed(config, proxy, exporter, predecessor).await?,
-        };
-        node.run().await
-    })?;
+    let stays =
+        control.block_on(async { Node::start(config, proxy, exporter, predecessor).await?.run().await })?;
     match stays {
-        Some(signals) => keep::become_keeper(control, signals).map(|never| match never {}),
+        Some(signals) => keep::become_keeper(control, signals),
         None => Ok(()),
     }
 }
@@ -232,9 +225,6 @@ struct Node {
     serving: watch::Sender<Option<Serving>>,
     /// Where it is remembered what this node serves, until a task has it.
     served_file: Option<ServedFile>,
-    /// What was served when an upgrade began, by the process before this one or, if the upgrade failed, by this one. The
-    /// file may be older.
-    served_last: Option<Served>,
     /// The store, while it is being opened.
     opening: JoinSet<StoreFound>,
     /// Set when the ports are being closed: the agent acts no more.
@@ -246,12 +236,6 @@ struct Node {
 }
 
 impl Node {
-    async fn start(config: Config, proxy: Proxy, exporter: Exporter) -> anyhow::Result<Self> {
-        let mut node = Self::new(config, proxy, exporter, Upgrades::new(None));
-        node.open().await?;
-        Ok(node)
-    }
-
     fn new(config: Config, proxy: Proxy, exporter: Exporter, upgrades: Upgrades) -> Self {
         let (replica, replica_watch) = watch::channel(None);
         let (requests_in, requests) = mpsc::channel(1);
@@ -277,85 +261,12 @@ impl Node {
             membership: None,
             serving,
             served_file: None,
-            served_last: None,
             opening: JoinSet::new(),
             closing: CancellationToken::new(),
             dismissed: CancellationToken::new(),
             exporter,
             upgrades,
         }
-    }
-
-    /// Serves what the node served last, opens its ports, begins to open its store, and starts all that works on them.
-    async fn open(&mut self) -> anyhow::Result<()> {
-        let (shared, config, stop) = (self.shared.clone(), self.shared.config.clone(), self.stop.clone());
-        Store::finish_recovery(&config.data_dir).context("end a recovery that was begun")?;
-        let (served_file, remembered) = ServedFile::open(&config.data_dir);
-        self.served_file = Some(served_file);
-        let served = self.served_last.take().or(remembered);
-        let identity = match (Store::read_identity(&config.data_dir), &served) {
-            (Ok(identity), _) => identity,
-            // The store is asked for it again when it is opened.
-            (Err(OpenError::Io(_) | OpenError::Lost { .. }), Some(served)) => Some(served.identity.clone()),
-            (Err(err), _) => {
-                return Err(err).with_context(|| format!("read {}", data_dir::named(&config.data_dir)));
-            }
-        };
-        if identity.is_none() {
-            data_dir::prepare(&config.data_dir)?;
-        }
-        if identity.is_some() || Rejoin::read(&config.data_dir)?.is_some() {
-            trust::load(&config)?;
-        }
-        match trust::reset_secret(&config.data_dir) {
-            Ok(secret) => shared.proxy.set_reset_secret(secret),
-            // Such a node may still serve.
-            Err(error) => warn!(error = format!("{error:#}"), "keep the key of this node"),
-        }
-        peer::come_from(config.cluster_listen.ip());
-        let (listener, is_open) = sockets::listen(config.cluster_listen).await.with_context(|| {
-            format!("listen on {} for the cluster ([cluster] listen)", config.cluster_listen)
-        })?;
-        let (admin_listener, admin_is_open) = sockets::listen(config.admin_listen)
-            .await
-            .with_context(|| format!("listen on {} for admin ([admin] listen)", config.admin_listen))?;
-        let rejoin = Rejoin::read(&config.data_dir)?;
-        shared.returns.store(identity.is_some() || rejoin.is_some(), Ordering::Relaxed);
-
-        let was_in = rejoin.as_ref().map(|rejoin| rejoin.comes_from().to_owned());
-        let was_in = was_in.or(identity.as_ref().map(|identity| identity.cluster.0.clone()));
-        if let Some(served) = served.filter(|served| Some(&served.identity.cluster.0) == was_in.as_ref()) {
-            Store::refuse_locked(&config.data_dir)?;
-            info!(index = served.fleet.index, "serves what it served last");
-            self.serve_on(served);
-        }
-        // Before the store is judged: other members that start now ask this one what it remembers of them.
-        let serving = server::serve(listener, shared.clone(), stop.clone());
-        self.tasks.spawn(is_open.during(serving));
-        if let Some(rejoin) = rejoin {
-            self.come_back_as_another(rejoin).await?;
-        } else if let Some(identity) = identity {
-            self.open_store(identity, Duration::ZERO);
-        } else if !config.join.is_empty() {
-            self.tasks.spawn(join::until_joined(shared.clone(), stop.clone()));
-        } else {
-            info!(
-                "waiting for a cluster: run `flotilla cluster init` to make one, or `flotilla cluster join ADDRESS` to enter that of another node"
-            );
-        }
-        self.spawn("metrics", self.exporter.clone().upkeep(shared.clone()));
-        self.spawn("traffic", traffic::run(shared.clone()));
-        if let Some(otlp) = config.otlp.clone() {
-            self.tasks.spawn(otlp::run(otlp, shared.clone(), self.exporter.clone(), stop.clone()));
-        }
-        if notify::is_there() {
-            self.spawn("systemd", notify::run(shared.clone()));
-        }
-        let serving = admin::serve(admin_listener, shared, self.exporter.clone(), stop);
-        self.tasks.spawn(admin_is_open.during(serving));
-        self.spawn("upgrades", upgrade::door::run(config.data_dir.clone(), self.upgrades.events()));
-        info!(cluster = %config.cluster_listen, admin = %config.admin_listen, "node started");
-        Ok(())
     }
 
     /// Returns the signals it listened to if the process has to stay for others, see `keep`.
@@ -486,13 +397,9 @@ impl Node {
         }
         let config = &self.shared.config;
         let (asked, what) = watch::channel(served);
-        let (agent, running) = Agent::new(
-            what,
-            self.shared.proxy.clone(),
-            config.here(),
-            ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() },
-            Trials::open(&config.data_dir),
-        );
+        let (agent, running) =
+            Agent::of_node(what, self.shared.proxy.clone(), config, Trials::open(&config.data_dir));
+        self.spawn("fronts", fronts::run(self.shared.clone(), asked.subscribe()));
         self.spawn("agent", agent.run(self.closing.clone()));
         if let Some(file) = self.served_file.take() {
             self.tasks.spawn(serving::remember(file, asked.subscribe(), self.stop.clone()));
@@ -593,7 +500,6 @@ impl Node {
         tasks.spawn("modules", modules::run(replica.clone()));
         tasks.spawn("certificates", certificates::run(replica.clone(), self.shared.config.clone()));
         tasks.spawn("balancer", balancer::run(replica.clone()));
-        tasks.spawn("fronts", fronts::run(replica.clone(), self.shared.proxy.clone()));
         tasks.spawn(
             "consistency",
             consistency::run(

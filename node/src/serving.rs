@@ -38,11 +38,14 @@ impl Serving {
         loop {
             let now = fleet.borrow_and_update().clone();
             self.asked.send_if_modified(|served| {
-                let takes_over = takes_over(served, &replica.identity, &now);
-                if takes_over {
+                if takes_over(served, &replica.identity, &now) {
                     *served = Served { identity: replica.identity.clone(), fleet: now };
+                    return true;
                 }
-                takes_over
+                // Without a quorum the store may stay behind for a long time, and still have what the file lacks.
+                let Some(completed) = served.fleet.completed_from(&now) else { return false };
+                served.fleet = Arc::new(completed);
+                true
             });
             fleet.changed().await?;
         }

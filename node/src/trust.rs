@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::Context as _;
 use flotilla_api::{Token, v1};
-use flotilla_raft_store::{Blob, Fleet, KeyDigest, NodeId, NodeKey, Timestamp};
+use flotilla_raft_store::{Blob, Fleet, KeyDigest, NodeId, NodeKey, Timestamp, Trust};
 use rustls::ClientConfig;
 use tokio::sync::watch;
 use tonic::Status;
@@ -52,11 +52,11 @@ pub(crate) use guests::{admission, come_back, invite_hosts};
 use identity::{Certificates, Identity, NodeSecret};
 pub(crate) use refusals::{note_refusal, write as write_refusal};
 use seal::DataKey;
-pub(crate) use secrets::{
-    PREFIX, certificates_in, check_secrets, keep_file, list_secrets, open_secrets, put_secret, remove_secret,
-    secrets_in,
-};
+pub(crate) use secrets::{PREFIX, check_secrets, list_secrets, put_secret, remove_secret};
 pub(crate) use secure::{identify, reopen, rotate, secure, unreached, untold};
+pub(crate) use unsealed::{
+    SECRETS, certificates_in, check_certificate, keep_file, open_secrets, remove_stale_links,
+};
 pub(crate) use users::{enrol, issue, list_tokens, list_users, put_user};
 pub(crate) use visitor::{Judged, Visit};
 
@@ -113,13 +113,32 @@ fn standing_in(fleet: &Fleet, key: &KeyDigest) -> Standing {
     }
 }
 
-/// Reads this node's identity before anything is served, so that a member of a closed cluster is closed from its
-/// first connection.
-pub(crate) fn load(config: &Config) -> anyhow::Result<()> {
-    if let Some(identity) = Identity::read(&config.data_dir)? {
-        become_known_as(identity);
+/// Loads this node's key and certificate. This comes before anything is served: the key decrypts the secrets of the
+/// fleet, and a member of a closed cluster requires mTLS from its first connection.
+///
+/// A certificate that is missing or damaged is issued again from `last_known`, the last known good state.
+pub(crate) fn load(config: &Config, last_known: Option<&Fleet>) -> anyhow::Result<()> {
+    let error = match Identity::read(&config.data_dir) {
+        Ok(Some(identity)) => {
+            become_known_as(identity);
+            return Ok(());
+        }
+        Ok(None) => None,
+        Err(error) => Some(error),
+    };
+    let reissue = |fleet: &Fleet| {
+        let secret = NodeSecret::read(&config.data_dir).ok()??;
+        issue_own(fleet, Arc::new(secret), config).ok()
+    };
+    match last_known.and_then(reissue) {
+        Some(identity) => {
+            let error = error.map(|error| format!("{error:#}"));
+            warn!(error, "the node certificate is missing or damaged: issued a new one");
+            install(identity, config);
+            Ok(())
+        }
+        None => error.map_or(Ok(()), Err),
     }
-    Ok(())
 }
 
 /// Whether these bytes are a public key of the kind that nodes and users have.
@@ -291,8 +310,7 @@ fn renew_if_due(fleet: &Fleet, config: &Config) {
         return;
     };
     let now = clock::now();
-    let authorities: Vec<Blob> = trust.authorities.iter().map(|known| known.certificate.clone()).collect();
-    let cross = trust.authorities.last().map(|newest| newest.cross.clone()).unwrap_or_default();
+    let (authorities, cross) = ca_certificates(trust);
     let is_fresh = |known: &Arc<Identity>| {
         let certificates = &known.certificates;
         !is_due(&certificates.own, now)
@@ -307,20 +325,39 @@ fn renew_if_due(fleet: &Fleet, config: &Config) {
             Some(known) => known.secret.clone(),
             None => Arc::new(NodeSecret::of(&config.data_dir)?),
         };
-        let signer = Signer::of(trust, &data_key_of(fleet, &secret)?)?;
-        let public = PublicKey::parse(&secret.public()).context("read its own key")?;
-        let own = Blob(signer.sign(Holder::Node(&config.name), &public, now)?);
-        let renewed = Identity::new(secret, Certificates { own, authorities, cross })?;
-        renewed.keep(&config.data_dir)?;
-        anyhow::Ok(renewed)
+        issue_own(fleet, secret, config)
     };
     match renew() {
         Ok(renewed) => {
-            become_known_as(renewed);
+            install(renewed, config);
             info!("this node has a new certificate");
         }
         Err(err) => warn!(error = format!("{err:#}"), "the certificate of this node is not renewed yet"),
     }
+}
+
+/// Signs a certificate for this node's key with the cluster's CA.
+fn issue_own(fleet: &Fleet, secret: Arc<NodeSecret>, config: &Config) -> anyhow::Result<Identity> {
+    let trust = fleet.trust.as_ref().context("the cluster is open")?;
+    let signer = Signer::of(trust, &data_key_of(fleet, &secret)?)?;
+    let public = PublicKey::parse(&secret.public()).context("read its own key")?;
+    let own = Blob(signer.sign(Holder::Node(&config.name), &public, clock::now())?);
+    let (authorities, cross) = ca_certificates(trust);
+    Identity::new(secret, Certificates { own, authorities, cross })
+}
+
+/// The certificates of the cluster's CAs, and the cross-signed certificate of the newest.
+fn ca_certificates(trust: &Trust) -> (Vec<Blob>, Blob) {
+    let authorities = trust.authorities.iter().map(|known| known.certificate.clone()).collect();
+    (authorities, trust.authorities.last().map(|newest| newest.cross.clone()).unwrap_or_default())
+}
+
+/// Uses a certificate that this node has issued to itself, even if it cannot be stored: the next start issues another.
+fn install(identity: Identity, config: &Config) {
+    if let Err(error) = identity.keep(&config.data_dir) {
+        warn!(error = format!("{error:#}"), "failed to store the node certificate");
+    }
+    become_known_as(identity);
 }
 
 fn become_nobody(config: &Config) {

@@ -1,10 +1,10 @@
 //! Certificates that the fleet orders by itself, from an authority for tests: Debian's `pebble`. It refuses nonces and takes
 //! its time, as it does for everybody. No test here speaks to another authority.
 
-mod authority;
+pub(crate) mod authority;
 mod balancers;
-mod http3;
+pub(crate) mod http3;
 mod internal;
-mod orders;
+pub(crate) mod orders;
 mod page;
 mod renewals;

@@ -46,6 +46,7 @@ mod scale;
 mod shipped;
 mod shutdown;
 mod sources;
+mod start;
 mod traffic;
 mod trust;
 mod udp;

@@ -12,7 +12,7 @@ use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, Generatio
 use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
-use super::Key;
+use super::{Key, records::of_app};
 use crate::rollout::observed::{
     GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
 };
@@ -125,6 +125,25 @@ pub(crate) fn plan(
         }
     }
     actions
+}
+
+/// The generation that should take the app's traffic on this node, if one of its ports is not served. `running` has the
+/// generations of the app.
+///
+/// An app that is only being prepared is not expected to serve yet, unless it `was_unserved`: the leader may start its
+/// assignment over, and that opens no port.
+pub(crate) fn unserved<'a>(
+    assigned: &Assigned,
+    app: &AppName,
+    running: impl Iterator<Item = &'a GenerationStatus>,
+    was_unserved: bool,
+) -> Option<GenerationId> {
+    let newest = |desired| assigned.range(of_app(app)).rfind(|(_, assignment)| assignment.desired == desired);
+    let ((_, generation), assignment) =
+        newest(Desired::Serve).or_else(|| newest(Desired::Prepare).filter(|_| was_unserved))?;
+    let serving = running.filter(|status| status.phase == Phase::Serving);
+    let open: Vec<u16> = serving.flat_map(|status| &status.ports).map(|port| port.port).collect();
+    assignment.ports.iter().any(|port| !open.contains(port)).then_some(*generation)
 }
 
 fn asks_to_run(desired: Desired) -> bool {

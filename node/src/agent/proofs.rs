@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use anyhow::Context as _;
 use flotilla_proxy::{Proofs as Shown, Proxy, config as proxy};
 use flotilla_raft_store::{Fleet, NodeId, Order};
 use flotilla_spec::{ChallengeKind, Listen};
@@ -109,7 +108,7 @@ async fn open(
 ) -> anyhow::Result<()> {
     let before: Vec<u64> = proxy.status_of([name]).iter().map(|status| status.generation).collect();
     if let Some(first) = ports.first() {
-        let tls = (kind == ChallengeKind::Tls).then(|| own_tls(here)).transpose()?;
+        let tls = (kind == ChallengeKind::Tls).then(own_tls).transpose()?;
         let config = |listen: &Listen| proxy::PortConfig {
             tls: tls.clone(),
             hosts: vec![HOST.to_owned()],
@@ -134,12 +133,11 @@ async fn open(
 }
 
 /// TLS settings for a port that serves only challenges.
-fn own_tls(here: &Here) -> anyhow::Result<proxy::TlsConfig> {
+fn own_tls() -> anyhow::Result<proxy::TlsConfig> {
     let key = KeyPair::generate()?;
     let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
     let both = certificate.pem() + &key.serialize_pem();
-    let file = trust::keep_file(&here.secrets, TLS_APP, both.as_bytes())
-        .context("failed to store a placeholder certificate")?;
+    let file = trust::keep_file(TLS_APP, both.into_bytes());
     Ok(proxy::TlsConfig {
         certificates: vec![proxy::CertificateSource::Files { chain: file.clone(), key: file }],
         alpn: vec!["h2".to_owned(), "http/1.1".to_owned()],

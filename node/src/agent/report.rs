@@ -41,7 +41,7 @@ pub(crate) async fn report(
     let mut load = Arc::new(meter.measure(&proxy));
     let mut store_bytes = 0;
     loop {
-        let Running { applied, generations } = running.borrow_and_update().clone();
+        let Running { applied, generations, .. } = running.borrow_and_update().clone();
         let leader = metrics.borrow_and_update().current_leader;
         // The leader must not count on a node that refuses its entries.
         if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {

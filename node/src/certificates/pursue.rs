@@ -215,9 +215,7 @@ impl Work {
     fn external(&self, fleet: &Fleet, settings: &Acme) -> Result<Option<ExternalAccountKey>, Trouble> {
         let Some(external) = &settings.external_account else { return Ok(None) };
         let written = self.file(fleet, &external.key)?;
-        let written = String::from_utf8_lossy(&written);
-        let key = URL_SAFE_NO_PAD.decode(written.trim().trim_end_matches('='));
-        let key = key.map_err(|_| away(&format!("{} is no base64url", external.key)))?;
+        let key = mac_key(&written).ok_or_else(|| away(&format!("{} is no base64url", external.key)))?;
         Ok(Some(ExternalAccountKey::new(external.id.clone(), &key)))
     }
 
@@ -429,6 +427,11 @@ pub(super) async fn propose(replica: &Replica, change: CertificateChange) -> Res
 
 fn away(why: &str) -> Trouble {
     Trouble::Away(why.to_owned())
+}
+
+/// Decodes the MAC key of an external account binding (RFC 8555 §7.3.4).
+pub(super) fn mac_key(written: &[u8]) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(String::from_utf8_lossy(written).trim().trim_end_matches('=')).ok()
 }
 
 fn mail(contact: &str) -> String {

@@ -61,14 +61,6 @@ impl Node {
         });
     }
 
-    /// Waits until the store is open, for a process that has to say whether it can use it.
-    pub(super) async fn until_store_is_open(&mut self) -> anyhow::Result<()> {
-        while let Some(found) = self.opening.join_next().await {
-            self.come_back(found).await?;
-        }
-        Ok(())
-    }
-
     /// Takes part again, if the store is there and nothing that the node acknowledged is missing in it.
     pub(super) async fn come_back(&mut self, found: Result<StoreFound, JoinError>) -> anyhow::Result<()> {
         let config = self.shared.config.clone();

@@ -21,7 +21,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use flotilla_proxy::{PassedPort, Proxy};
+use flotilla_proxy::PassedPort;
 use flotilla_raft_store::{Served, codec::encode_fleet};
 use nix::unistd::Pid;
 use tokio::{
@@ -37,11 +37,12 @@ use self::{
     successor::Predecessor,
 };
 use super::{Node, Shared};
-use crate::{agent::Running, config::Config, metrics::Exporter, serving::Serving, sockets};
+use crate::{agent::Running, serving::Serving, sockets};
 
 pub(crate) mod door;
 pub(crate) mod keep;
 mod line;
+mod program;
 pub(super) mod successor;
 
 /// Argument that tells a program to take over. A program that does not know it says so, and ends.
@@ -64,7 +65,7 @@ const LOOK: Duration = Duration::from_millis(20);
 
 /// State of the node's upgrades.
 pub(super) struct Upgrades {
-    /// Path of the program as it was started; the file may be another one by now.
+    /// Path by which the program was started, with its symbolic links. It may lead to another file by now.
     program: PathBuf,
     /// The process that stays as long as the node lives, whatever process serves.
     keeper: Pid,
@@ -94,7 +95,7 @@ impl Upgrades {
     pub(super) fn new(keeper: Option<Pid>) -> Self {
         let (events, incoming) = mpsc::channel(4);
         let keeper = keeper.unwrap_or_else(Pid::this);
-        let program = std::env::current_exe().unwrap_or_else(|_| "flotilla".into());
+        let program = program::own();
         Self { program, keeper, is_under_way: false, takes_over: false, events, incoming }
     }
 
@@ -107,57 +108,39 @@ impl Upgrades {
         self.incoming.recv().await.expect("it has a sender itself")
     }
 
-    fn hello(&self, node: u64, running: &Running, workers: usize) -> Hello {
+    fn hello(&self, running: &Running, workers: usize) -> Hello {
         let well = running.serves_well().map(|(app, generation)| format!("{app}/{generation}"));
         Hello {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node,
-            fleet_bytes: 0,
             workers,
             well: well.collect(),
             keeper: self.keeper.as_raw(),
+            ..Hello::default()
         }
     }
 }
 
 impl Node {
-    /// Makes a node in a process that takes over from another one.
-    pub(super) async fn succeed(
-        config: Config,
-        proxy: Proxy,
-        exporter: Exporter,
-        mut predecessor: Predecessor,
-    ) -> anyhow::Result<Self> {
-        let keeper = predecessor.keeper();
-        let started = async {
-            let served_last = predecessor.prepare(&config, &proxy).await?;
-            let upgrades = Upgrades { takes_over: true, ..Upgrades::new(keeper) };
-            let mut node = Self { served_last, ..Self::new(config, proxy, exporter, upgrades) };
-            node.open().await?;
-            node.until_store_is_open().await?;
-            node.upgrades.takes_over = false;
-            anyhow::Ok(node)
-        };
-        match started.await {
-            Ok(mut node) => {
-                let shared = node.shared.clone();
-                node.spawn("succession", async move {
-                    shared.has_caught_up().await?;
-                    shared.proxy.disinherit();
-                    sockets::disinherit();
-                    predecessor.serves()?;
-                    match keeper {
-                        Some(keeper) => successor::end_with(keeper).await,
-                        None => Ok(()),
-                    }
-                });
-                Ok(node)
+    /// Completes a take-over: once this process serves what the previous one did, it reports that, and the previous one
+    /// stops accepting.
+    pub(super) fn confirm_take_over(&mut self, mut predecessor: Predecessor) {
+        let shared = self.shared.clone();
+        self.spawn("succession", async move {
+            shared.has_caught_up().await?;
+            let running = shared.serving.borrow().as_ref().map(|serving| serving.running.borrow().clone());
+            if let Err(why) = predecessor.check_served(&running.unwrap_or_default()) {
+                // The previous process kills this one. An orderly shutdown would close the ports that both share.
+                predecessor.fails(&why);
+                return std::future::pending().await;
             }
-            Err(err) => {
-                predecessor.fails(&format!("{err:#}"));
-                Err(err)
+            shared.proxy.disinherit();
+            sockets::disinherit();
+            predecessor.serves()?;
+            match predecessor.keeper() {
+                Some(keeper) => successor::end_with(keeper).await,
+                None => Ok(()),
             }
-        }
+        });
     }
 
     /// Does the next step of an upgrade. Returns the successor once it serves.
@@ -215,9 +198,8 @@ impl Node {
         binary: Option<&Path>,
     ) -> Result<impl FnOnce() -> Result<Successor, String> + Send + 'static, String> {
         let program = binary.unwrap_or(&self.upgrades.program).to_owned();
-        let replica = self.replica.borrow().clone();
-        let fleet = replica.as_ref().map(|replica| replica.fleet());
-        let node = replica.map_or(0, |replica| replica.me().0);
+        let disk_fails =
+            self.replica.borrow().as_ref().is_some_and(|replica| !replica.disk().trouble.is_empty());
         let (line, theirs) = Line::pair().map_err(|err| err.to_string())?;
         let process = Command::new(&program)
             .args(arguments(std::env::args_os().skip(1)))
@@ -226,11 +208,13 @@ impl Node {
             .map_err(|err| format!("start {}: {err}", program.display()))?;
         info!(program = %program.display(), pid = process.id(), "another process prepares to take over");
         let serving = self.serving.borrow().clone();
+        let served = serving.as_ref().map(|serving| serving.asked.borrow().clone());
         let running = serving.map(|serving| serving.running.borrow().clone()).unwrap_or_default();
-        let hello = self.upgrades.hello(node, &running, self.shared.proxy.workers());
+        let node = served.as_ref().map_or(0, |served| served.identity.node.0);
+        let hello = Hello { node, disk_fails, ..self.upgrades.hello(&running, self.shared.proxy.workers()) };
         let successor = Successor { process, line, program, version: String::new() };
         Ok(move || {
-            let fleet = fleet.map(|fleet| encode_fleet(&fleet)).unwrap_or_default();
+            let fleet = served.map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
             successor.prepared(&Hello { fleet_bytes: fleet.len(), ..hello }, &fleet)
         })
     }
@@ -244,10 +228,11 @@ impl Node {
             Err(err) => return Ok(Err(successor.end(&format!("duplicate the sockets of the node: {err}")))),
         };
         self.give_office_away().await;
-        let left = self.leave_the_cluster().await;
+        let served = self.stop_tasks().await;
+        let left = self.close_store().await;
         let taken = match left.and_then(|()| Ok(self.shared.proxy.pass_on()?)) {
             Ok(apps) => {
-                let served = self.served_last.clone();
+                let served = served.clone();
                 let take = move || successor.takes(served.as_ref(), apps, theirs);
                 tokio::task::spawn_blocking(take).await.context("wait for the successor")?
             }
@@ -262,8 +247,7 @@ impl Node {
                 warn!(error = why, "the successor has not taken over: back to the cluster");
                 self.shared.proxy.keep();
                 sockets::inherit(own);
-                self.open().await.context("go on after an upgrade that failed")?;
-                self.until_store_is_open().await.context("go on after an upgrade that failed")?;
+                self.resume(served).await.context("failed to resume after a failed upgrade")?;
                 sockets::disinherit();
                 Ok(Err(why))
             }
@@ -271,8 +255,8 @@ impl Node {
     }
 
     /// Ends this node's membership for the upgrade: nothing is applied, reported or decided here any more. Traffic
-    /// goes on as it is.
-    async fn leave_the_cluster(&mut self) -> anyhow::Result<()> {
+    /// goes on as it is. Returns what the node serves.
+    async fn stop_tasks(&mut self) -> Option<Served> {
         self.opening.shutdown().await;
         self.stop.cancel();
         let ended = async {
@@ -285,7 +269,10 @@ impl Node {
         self.membership = None;
         self.stop = CancellationToken::new();
         // Its file may be older: the task that writes it has no time to finish.
-        self.served_last = self.serving.send_replace(None).map(|serving| serving.asked.borrow().clone());
+        self.serving.send_replace(None).map(|serving| serving.asked.borrow().clone())
+    }
+
+    async fn close_store(&mut self) -> anyhow::Result<()> {
         let Some(replica) = self.replica.send_replace(None) else { return Ok(()) };
         replica.store.close();
         replica.raft.shutdown().await.context("stop Raft")?;
@@ -303,21 +290,23 @@ impl Node {
         }
         let finished = self.shared.proxy.clone().shutdown(self.shared.config.drain);
         tokio::pin!(finished);
-        let mut was_asked = false;
-        loop {
+        let mut relay = keep::Relay::default();
+        while relay.count() < 2 {
             // Cancel-safe: signals are kept, and the sessions go on ending.
-            let signal = tokio::select! {
+            tokio::select! {
                 () = &mut finished => break,
-                signal = heard.next() => signal,
-            };
-            // All children get the signal, because the successor may have a successor itself by now.
-            keep::pass_on(signal).context("pass a signal on")?;
-            if std::mem::replace(&mut was_asked, true) {
-                warn!("second signal: sessions are cut");
-                break;
+                signal = heard.next() => relay.receive(signal),
+                () = tokio::time::sleep(keep::LOOK) => {}
             }
+            relay.flush().context("pass a signal on")?;
         }
-        info!("the last session has ended");
+        match relay.count() {
+            0 | 1 => info!("the last session has ended"),
+            _ => warn!("second signal: sessions are cut"),
+        }
+        if relay.count() > 0 {
+            return keep::wait_for_children(heard, relay).await.map(|()| None);
+        }
         Ok(stays.then_some(heard))
     }
 }

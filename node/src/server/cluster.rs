@@ -302,7 +302,7 @@ impl Cluster for Service {
     ) -> Result<Response<v1::PutSecretReply>, Status> {
         let (replica, mut request) = on_leader!(self, request, ClusterClient::new, put_secret);
         let id = request_id(request.request.take());
-        done(replica.propose(id, trust::put_secret(&replica, request)?).await?)?;
+        done(replica.propose(id, trust::put_secret(replica.fleet(), request).await?).await?)?;
         Ok(Response::new(v1::PutSecretReply {}))
     }
 

@@ -66,7 +66,7 @@ impl NodeSecret {
         Ok(Self { key })
     }
 
-    fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
+    pub(super) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(pem) = read(data_dir, KEY_FILE)? else { return Ok(None) };
         let pem = String::from_utf8_lossy(&pem);
         let key = KeyPair::from_pem(&pem)

@@ -1,151 +1,39 @@
-//! Secrets and certificates of the fleet on this node: in memory alone, and files to whoever reads them.
-//!
-//! `data_dir/secrets/PID/NAME` is a secret for the process PID, `data_dir/secrets/PID/@certificates/NAME.pem` a certificate
-//! with its key. While one process takes the node over from another both have theirs.
+//! Validates changes of the fleet's secrets. A secret takes effect on all nodes at once, without a rollout, so a change
+//! that would keep an app from starting is rejected here. `unsealed` provides the secrets to the data plane.
 
 use std::{
-    collections::BTreeMap,
-    fs, mem,
-    path::{Path, PathBuf},
-    process,
-    sync::{Arc, Mutex, PoisonError},
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
 };
 
-use anyhow::Context as _;
 use flotilla_api::v1;
-use flotilla_raft_store::{Blob, Certificate, Change, Fleet, Trust, TrustChange};
-use imbl::OrdMap;
+use flotilla_proxy::files;
+use flotilla_raft_store::{Change, Fleet, GenerationId, TrustChange};
+use flotilla_spec::AppSpec;
 use tonic::Status;
-use tracing::{info, warn};
 
-use super::{DataKey, data_key, guests::internal, unsealed::Unsealed, users::closed};
+use super::{DataKey, data_key, guests::internal, unsealed::Staging, users::closed};
 use crate::{
+    agent::translate::{Here, translate},
+    certificates,
+    modules::Code,
     replica::Replica,
     server::error::{Refusal, status},
 };
 
-const DIRECTORY: &str = "secrets";
-/// Subdirectory for certificates. It cannot clash with a secret, whose name never has an `@`.
-const CERTIFICATES: &str = "@certificates";
 /// Prefix with which specs name a secret.
 pub(crate) const PREFIX: &str = "secret:";
 /// Largest secret, in bytes. A chain with its key has a few KiB, a list of passwords rarely more.
 const SECRET_BYTES_MAX: usize = 256 << 10;
 
-/// What has been opened, and what it was opened from.
-#[derive(Default)]
-struct Opened {
-    /// Whether the directories that ended processes left behind have been removed.
-    is_tidy: bool,
-    trust: Option<Arc<Trust>>,
-    certificates: OrdMap<String, Arc<Certificate>>,
-    secret_files: Unsealed<Blob>,
-    certificate_files: Unsealed<Arc<Certificate>>,
-    /// What this node has made for itself.
-    own_files: Unsealed<Vec<u8>>,
+/// Prepares a new secret, or new content for one. Fails if something that uses the secret cannot load the content.
+pub(crate) async fn put_secret(fleet: Arc<Fleet>, request: v1::PutSecretRequest) -> Result<Change, Status> {
+    // Thousands of apps may use the secret.
+    let checking = tokio::task::spawn_blocking(move || seal_checked(&fleet, request));
+    checking.await.map_err(|error| internal(error.into()))?
 }
 
-static OPENED: Mutex<Option<Opened>> = Mutex::new(None);
-
-/// Where the secrets of this process can be read.
-pub(crate) fn secrets_in(data_dir: &Path) -> PathBuf {
-    data_dir.join(DIRECTORY).join(process::id().to_string())
-}
-
-/// Where the fleet's certificates can be read, beside its secrets.
-pub(crate) fn certificates_in(secrets: &Path) -> PathBuf {
-    secrets.join(CERTIFICATES)
-}
-
-/// Removes the directories that ended processes left behind, whose links lead nowhere.
-fn tidy(directory: &Path) {
-    let all = directory.parent().and_then(|all| fs::read_dir(all).ok());
-    for other in all.into_iter().flatten().flatten() {
-        if other.path() == directory || !Path::new("/proc").join(other.file_name()).exists() {
-            drop(fs::remove_dir_all(other.path()));
-        }
-    }
-}
-
-/// Makes the secrets and certificates of the fleet readable in `directory`. A node calls this before it acts on what
-/// the fleet has decided, which may name them.
-pub(crate) fn open_secrets(fleet: &Fleet, directory: &Path) {
-    let Some(trust) = &fleet.trust else { return };
-    let mut guard = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
-    let opened = guard.get_or_insert_default();
-    let is_same = opened.trust.as_ref().is_some_and(|known| Arc::ptr_eq(known, trust));
-    if is_same && opened.certificates.ptr_eq(&fleet.certificates) {
-        return;
-    }
-    match opened.open(fleet, trust, directory) {
-        Ok(()) => {
-            opened.trust = Some(trust.clone());
-            opened.certificates = fleet.certificates.clone();
-        }
-        Err(err) => warn!(error = format!("{err:#}"), "secrets are not opened yet"),
-    }
-}
-
-/// Keeps something that only this process may read, and returns where. No secret may have the name.
-pub(crate) fn keep_file(directory: &Path, name: &str, content: &[u8]) -> anyhow::Result<PathBuf> {
-    let mut guard = OPENED.lock().unwrap_or_else(PoisonError::into_inner);
-    let opened = guard.get_or_insert_default();
-    if !mem::replace(&mut opened.is_tidy, true) {
-        tidy(directory);
-    }
-    opened.own_files.put(directory, name, content.to_vec(), &[content])?;
-    Ok(directory.join(name))
-}
-
-impl Opened {
-    fn open(&mut self, fleet: &Fleet, trust: &Trust, directory: &Path) -> anyhow::Result<()> {
-        if !mem::replace(&mut self.is_tidy, true) {
-            tidy(directory);
-        }
-        let mut key = None;
-        self.secret_files.retain(directory, |name| trust.secrets.contains_key(name));
-        for (name, sealed) in &trust.secrets {
-            if self.secret_files.has(name, sealed) {
-                continue;
-            }
-            let secret = own_key(fleet, &mut key)?.open(sealed);
-            let secret = secret.with_context(|| format!("open secret {name}"))?;
-            self.secret_files.put(directory, name, sealed.clone(), &[&secret])?;
-            info!(name, "secret opened");
-        }
-        let directory = certificates_in(directory);
-        let name_of = |file: &str| file.strip_suffix(".pem").unwrap_or(file).to_owned();
-        self.certificate_files.retain(&directory, |file| fleet.certificates.contains_key(&name_of(file)));
-        let mut count = 0;
-        for (name, certificate) in &fleet.certificates {
-            let file = format!("{name}.pem");
-            if self.certificate_files.has(&file, certificate) {
-                continue;
-            }
-            let secret = own_key(fleet, &mut key)?.open(&certificate.key);
-            let secret = secret.with_context(|| format!("open the key of certificate {name}"))?;
-            let content = [certificate.chain.as_bytes(), &secret];
-            self.certificate_files.put(&directory, &file, certificate.clone(), &content)?;
-            count += 1;
-        }
-        if count > 0 {
-            info!(count, "certificates opened");
-        }
-        Ok(())
-    }
-}
-
-/// The data key, which is unwrapped once for all that is opened at a time.
-fn own_key<'a>(fleet: &Fleet, known: &'a mut Option<DataKey>) -> anyhow::Result<&'a DataKey> {
-    if known.is_none() {
-        let identity = super::identity().context("this node has no certificate yet")?;
-        *known = Some(data_key(fleet, &identity)?);
-    }
-    known.as_ref().context("it was unwrapped above")
-}
-
-pub(crate) fn put_secret(replica: &Replica, request: v1::PutSecretRequest) -> Result<Change, Status> {
-    let fleet = replica.fleet();
+fn seal_checked(fleet: &Fleet, request: v1::PutSecretRequest) -> Result<Change, Status> {
     closed(fleet.trust.as_deref())?;
     let v1::PutSecretRequest { name, content, .. } = request;
     let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -161,24 +49,75 @@ pub(crate) fn put_secret(replica: &Replica, request: v1::PutSecretRequest) -> Re
         )));
     }
     let identity = super::identity().ok_or(Refusal::Starting)?;
-    let sealed = data_key(&fleet, &identity).map_err(internal)?.seal(&content);
-    Ok(Change::Trust(TrustChange::PutSecret { name, sealed }))
+    let key = data_key(fleet, &identity).map_err(internal)?;
+    check_content(fleet, &key, &name, &content).map_err(|why| {
+        let help = match why.contains("is not the key of") {
+            true => "nothing was changed; to replace a certificate and a key that are separate secrets, first put the old \
+                     and the new key together in the key's secret, then the new certificate",
+            false => "nothing was changed; correct the content, or put it under a new name and apply the app with that",
+        };
+        status(tonic::Code::InvalidArgument, &why, "E0612", help)
+    })?;
+    Ok(Change::Trust(TrustChange::PutSecret { name, sealed: key.seal(&content) }))
+}
+
+/// Loads `content` as each user of the secret `name` would.
+fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Result<(), String> {
+    if let Some(issuer) = &fleet.issuer {
+        certificates::check_secret(&issuer.settings, name, content)
+            .map_err(|why| format!("`[acme]` cannot use the new content of secret `{name}` {why}"))?;
+    }
+    let users: Vec<_> = users(fleet, name).collect();
+    let staging = Staging::new();
+    // A certificate and its key may be separate secrets.
+    for other in users.iter().flat_map(|spec| named_by(spec)).collect::<BTreeSet<_>>() {
+        let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(&other));
+        if let Some(content) = sealed.and_then(|sealed| key.open(sealed).ok()) {
+            staging.write(&other, content);
+        }
+    }
+    let file = staging.write(name, content.to_vec());
+    let here = Here {
+        traffic_address: None,
+        certificates: "certificates".into(),
+        secrets: staging.path().to_owned(),
+        logs: "logs".into(),
+        node: "".into(),
+    };
+    for spec in users {
+        let config = translate(spec, GenerationId(0), &vec![0; spec.listen.len()], &Code::new(), &here);
+        files::validate(&config, &file).map_err(|why| {
+            format!(
+                "app {} cannot use the new content of secret `{name}` {}",
+                spec.name,
+                staging.describe(&why)
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// The specs that name a secret, among the generations that serve or are being rolled out.
+fn users<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppSpec> {
+    let specs = fleet.live_generations().map(|(_, generation)| &*generation.spec);
+    specs.filter(move |spec| named_by(spec).iter().any(|named| named == name))
+}
+
+fn named_by(spec: &AppSpec) -> Vec<String> {
+    serde_json::from_slice(&spec.to_json()).map(|spec| names(&spec)).unwrap_or_default()
 }
 
 /// Prepares the removal of a secret. Fails if an app uses it: the app's nodes could not start again without it.
 pub(crate) fn remove_secret(replica: &Replica, name: String) -> Result<Change, Status> {
     let fleet = replica.fleet();
     closed(fleet.trust.as_deref())?;
-    let uses = |spec: &flotilla_spec::AppSpec| {
-        serde_json::from_slice(&spec.to_json()).is_ok_and(|spec| names(&spec).contains(&name))
-    };
-    if let Some((app, _)) = fleet.apps.iter().find(|(_, app)| fleet.specs_in_use(app).any(|spec| uses(spec)))
-    {
+    let current = fleet.apps.values().flat_map(|app| fleet.specs_in_use(app)).map(|spec| &**spec);
+    if let Some(spec) = current.chain(users(&fleet, &name)).find(|spec| named_by(spec).contains(&name)) {
         return Err(status(
             tonic::Code::FailedPrecondition,
-            &format!("app {app} uses secret `{name}`"),
+            &format!("app {} uses secret `{name}`", spec.name),
             "E0612",
-            "apply the app without it first",
+            "apply the app without it first, and wait for the rollout",
         ));
     }
     Ok(Change::Trust(TrustChange::RemoveSecret { name }))

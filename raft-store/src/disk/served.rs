@@ -228,6 +228,10 @@ mod tests {
         let same = ModuleDigest::of(b"same").to_string().replace(':', "-");
         std::fs::write(dir.path().join("served.modules").join(same), "damaged").unwrap();
         assert_eq!(ServedFile::open(dir.path()).1, Some(with(3, &["more"])));
+        // The damaged file is replaced as soon as the module is available again.
+        let (mut file, _) = ServedFile::open(dir.path());
+        file.write(&with(3, &["same", "more"])).unwrap();
+        assert_eq!(ServedFile::open(dir.path()).1, Some(with(3, &["same", "more"])));
         for index in 4..6 {
             file.write(&with(index, &[])).unwrap();
         }

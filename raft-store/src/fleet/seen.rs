@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_spec::AppName;
 
-use super::{App, Fleet, GenerationId, NodeId, PortId};
+use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, NodeId, PortId};
 
 impl Fleet {
-    /// What `node` is asked, what that refers to, and who the others are. Without what happened, what was answered, and
-    /// apps that it does not have.
+    /// The assignments of `node`, everything that serving them needs, and the members. Keys and secrets stay encrypted.
+    /// Events, answered requests and the apps of other nodes are left out.
     pub fn seen_by(&self, node: NodeId) -> Self {
         let asked = self.assignments.get(&node).cloned().unwrap_or_default();
         let names: BTreeSet<&AppName> = asked.keys().map(|(app, _)| app).collect();
@@ -17,6 +17,12 @@ impl Fleet {
             time: self.time,
             cluster: self.cluster.clone(),
             trust: self.trust.clone(),
+            // All of them: a listener with `tls = {}` chooses among all certificates of the fleet.
+            certificates: self.certificates.clone(),
+            root: self.root.clone(),
+            // Every node answers the challenges of open ACME orders.
+            issuer: self.issuer.clone(),
+            orders: self.orders.clone(),
             members: self.members.clone(),
             absences: self.absences.clone(),
             recovery: self.recovery.clone(),
@@ -51,5 +57,46 @@ impl Fleet {
             seen.assignments.insert(node, asked);
         }
         seen
+    }
+
+    /// This view, completed from `other`, an earlier state of the same cluster. `None` if there is nothing to add.
+    ///
+    /// Version 0.2 left the certificates out of [`Fleet::seen_by`], and a module is missing if its file was damaged.
+    pub fn completed_from(&self, other: &Self) -> Option<Self> {
+        if self.cluster.id != other.cluster.id {
+            return None;
+        }
+        let mut completed = None;
+        if self.certificates.is_empty() && !other.certificates.is_empty() {
+            let fleet = completed.get_or_insert_with(|| self.clone());
+            fleet.certificates = other.certificates.clone();
+            fleet.root = self.root.clone().or_else(|| other.root.clone());
+        }
+        for (digest, module) in &other.modules {
+            let is_named = || {
+                let mut filters = self.generations.values().flat_map(|generation| &generation.spec.filter);
+                filters.any(|filter| filter.module() == Some(*digest))
+            };
+            if module.is_whole && !self.modules.contains_key(digest) && is_named() {
+                completed.get_or_insert_with(|| self.clone()).modules.insert(*digest, module.clone());
+            }
+        }
+        completed
+    }
+
+    /// The generations that serve or are being rolled out: those that a node would have to prepare after a restart.
+    pub fn live_generations(&self) -> impl Iterator<Item = (&AppName, &Generation)> {
+        let assigned = self.assignments.values().flatten();
+        let assigned: BTreeSet<_> = assigned
+            .filter(|(_, assignment)| assignment.desired <= Desired::Serve)
+            .map(|(key, _)| key)
+            .collect();
+        self.generations.iter().filter_map(move |(key, generation)| {
+            let is_current = self.apps.get(&key.0).is_some_and(|app| {
+                let is_rolling_out = key.1 == app.wanted && generation.state == GenerationState::Staged;
+                !app.deleted && (is_rolling_out || app.serving == Some(key.1))
+            });
+            (is_current || assigned.contains(key)).then_some((&key.0, &**generation))
+        })
     }
 }

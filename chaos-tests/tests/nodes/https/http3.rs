@@ -25,9 +25,11 @@ use tokio::{task::JoinSet, time::timeout};
 use crate::PROGRAM;
 
 /// A client that believes the authority in a file, and is never silent for long.
-fn client(root: &Path) -> Endpoint {
+pub(crate) fn client(root: &Path) -> Endpoint {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(root).unwrap()).unwrap();
+    for certificate in CertificateDer::pem_file_iter(root).unwrap() {
+        roots.add(certificate.unwrap()).unwrap();
+    }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let mut config = builder.unwrap().with_root_certificates(roots).with_no_client_auth();
@@ -41,7 +43,7 @@ fn client(root: &Path) -> Endpoint {
     endpoint
 }
 
-async fn connect(endpoint: &Endpoint, address: SocketAddr) -> Result<Connection, ConnectionError> {
+pub(crate) async fn connect(endpoint: &Endpoint, address: SocketAddr) -> Result<Connection, ConnectionError> {
     let connecting = endpoint.connect(address, "shop.internal").unwrap();
     timeout(SOON, connecting).await.expect("an end of the handshake in time")
 }

@@ -29,7 +29,7 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::Event;
+use super::{Event, program};
 use crate::data_dir;
 
 /// How long a caller may take to send its request.
@@ -40,6 +40,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 struct Request {
     /// The program to start; `None` means the one that the node was started from, which may have been replaced.
     binary: Option<PathBuf>,
+    /// Whether `binary` is only the client's guess of the path by which the node was started. It is meant for version
+    /// 0.2, which has resolved the symbolic links in that path and would start its own release again.
+    is_guess: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -148,8 +151,8 @@ fn hear(stream: UnixStream) -> io::Result<Asked> {
     stream.set_read_timeout(Some(PATIENCE))?;
     let mut line = String::new();
     BufReader::new(&stream).read_line(&mut line)?;
-    let Request { binary } = serde_json::from_str(&line)?;
-    Ok(Asked { binary, reply: Some(stream) })
+    let Request { binary, is_guess } = serde_json::from_str(&line)?;
+    Ok(Asked { binary: binary.filter(|_| !is_guess), reply: Some(stream) })
 }
 
 /// Asks the node of a data directory on this machine to let `binary` take over; `None` means the program that it
@@ -165,10 +168,16 @@ pub fn upgrade(data_dir: &Path, binary: Option<&Path>) -> anyhow::Result<String>
     let owner = fs::metadata(data_dir)?.uid();
     refuse_others(&stream, owner)
         .with_context(|| format!("ask the node of {}", data_dir::named(data_dir)))?;
-    let binary = binary
-        .map(|binary| fs::canonicalize(binary).with_context(|| format!("find {}", binary.display())))
-        .transpose()?;
-    writeln!(stream, "{}", serde_json::to_string(&Request { binary })?)?;
+    let request = match binary {
+        Some(binary) => {
+            let path = program::absolute(binary).with_context(|| format!("find {}", binary.display()))?;
+            Request { binary: Some(path), is_guess: false }
+        }
+        None => {
+            Request { binary: program::guess(getsockopt(&stream, PeerCredentials)?.pid()), is_guess: true }
+        }
+    };
+    writeln!(stream, "{}", serde_json::to_string(&request)?)?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).context("wait for the node")?;
     if line.is_empty() {

@@ -5,7 +5,7 @@
 //! The smallest program for that is this one, started anew in its place.
 
 use std::{
-    convert::Infallible,
+    collections::BTreeMap,
     fs, io,
     os::unix::process::{CommandExt as _, ExitStatusExt as _},
     process::{Command, ExitStatus},
@@ -29,7 +29,7 @@ use tokio::{
 };
 
 /// How often to look for children that have ended: when two end at once, one of the signals may be lost.
-const LOOK: Duration = Duration::from_secs(1);
+pub(super) const LOOK: Duration = Duration::from_secs(1);
 /// How long to wait for a signal that a thread took just as it ended.
 const LAST_SIGNAL: Duration = Duration::from_millis(20);
 const PASSED_ON: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
@@ -55,15 +55,55 @@ impl Heard {
     }
 }
 
-/// Turns this process into the one that keeps the node. Returns only if that fails.
-pub(in super::super) fn become_keeper(control: Runtime, mut heard: Heard) -> anyhow::Result<Infallible> {
+/// Passes stop signals on to the children of this process.
+///
+/// A child that is just exiting after its own upgrade does not pass a signal on, and its successor becomes a child of this
+/// process a moment later; that one gets the signals then. A process that has passed a signal on waits for its children, so
+/// none gets a signal twice, which would cut its sessions.
+#[derive(Default)]
+pub(super) struct Relay {
+    received: Vec<Signal>,
+    /// How many of the received signals each child has been sent.
+    sent: BTreeMap<Pid, usize>,
+}
+
+impl Relay {
+    /// How many stop signals this process has received.
+    pub(super) fn count(&self) -> usize {
+        self.received.len()
+    }
+
+    pub(super) fn receive(&mut self, signal: Signal) {
+        self.received.push(signal);
+    }
+
+    /// Sends each child the signals that it has not been sent yet.
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        if self.received.is_empty() {
+            return Ok(());
+        }
+        for child in children()? {
+            let sent = self.sent.insert(child, self.received.len()).unwrap_or(0);
+            for signal in &self.received[sent..] {
+                // The child may have exited meanwhile.
+                let _gone = kill(child, *signal);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Turns this process into the one that keeps the node. Returns only if that fails, or if the node stops at that moment.
+pub(in super::super) fn become_keeper(control: Runtime, mut heard: Heard) -> anyhow::Result<()> {
     // With the other threads gone, signals that arrive now wait until the keeper can pass them on.
     signals().thread_block().context("hold signals back")?;
     drop(control);
-    // A signal that the threads took just before they ended is passed on here.
+    // The threads may have taken a signal just before they ended.
     let last = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if let Ok(signal) = last.block_on(async { timeout(LAST_SIGNAL, heard.next()).await }) {
-        pass_on(signal)?;
+        let mut relay = Relay::default();
+        relay.receive(signal);
+        return last.block_on(wait_for_children(heard, relay));
     }
     let error = Command::new("/proc/self/exe").arg0("flotilla").args(["node", "keep"]).exec();
     Err(error).context("start anew as the keeper of the node")
@@ -76,28 +116,30 @@ fn signals() -> SigSet {
 /// Stays until no child is left, and ends as the last one did.
 pub fn keep() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let last = runtime.block_on(async {
-        let mut heard = (
-            signal(SignalKind::terminate())?,
-            signal(SignalKind::interrupt())?,
-            signal(SignalKind::hangup())?,
-            signal(SignalKind::child())?,
-        );
-        signals().thread_unblock()?;
-        let mut last = None;
-        while !ended(&mut last)? {
-            // Cancel-safe: signals are kept.
-            let signal = tokio::select! {
-                _ = heard.0.recv() => Signal::SIGTERM,
-                _ = heard.1.recv() => Signal::SIGINT,
-                _ = heard.2.recv() => Signal::SIGHUP,
-                _ = heard.3.recv() => continue,
-                () = tokio::time::sleep(LOOK) => continue,
-            };
-            pass_on(signal)?;
+    runtime.block_on(async {
+        let heard = Heard {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        };
+        wait_for_children(heard, Relay::default()).await
+    })
+}
+
+/// Passes signals on until no child is left. Fails if the last one did.
+pub(super) async fn wait_for_children(mut heard: Heard, mut relay: Relay) -> anyhow::Result<()> {
+    let (mut hangup, mut child) = (signal(SignalKind::hangup())?, signal(SignalKind::child())?);
+    signals().thread_unblock()?;
+    let mut last = None;
+    while !ended(&mut last)? {
+        relay.flush()?;
+        // Cancel-safe: signals are kept.
+        tokio::select! {
+            signal = heard.next() => relay.receive(signal),
+            _ = hangup.recv() => pass_on(Signal::SIGHUP)?,
+            _ = child.recv() => {}
+            () = tokio::time::sleep(LOOK) => {}
         }
-        anyhow::Ok(last)
-    })?;
+    }
     match last {
         Some(status) if !status.success() => bail!("the node ended: {status}"),
         Some(_) | None => Ok(()),
@@ -119,7 +161,7 @@ fn ended(last: &mut Option<ExitStatus>) -> anyhow::Result<bool> {
 }
 
 /// Sends a signal to all children of this process.
-pub(super) fn pass_on(signal: Signal) -> io::Result<()> {
+fn pass_on(signal: Signal) -> io::Result<()> {
     for child in children()? {
         // The child may have ended meanwhile.
         let _gone = kill(child, signal);

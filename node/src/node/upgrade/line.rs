@@ -31,7 +31,7 @@ pub(super) struct Hello {
     pub(super) version: String,
     /// Id of the node; 0 if it belongs to no cluster.
     pub(super) node: u64,
-    /// Size of the applied fleet in bytes, which follows in the form of snapshots.
+    /// Size of the fleet that is served in bytes, which follows in the form of snapshots.
     pub(super) fleet_bytes: usize,
     /// Number of traffic threads, which is also the number of sockets of each port.
     pub(super) workers: usize,
@@ -39,6 +39,8 @@ pub(super) struct Hello {
     pub(super) well: Vec<String>,
     /// Id of the process that outlives the others and passes signals on, see `keep`; 0 if there is none.
     pub(super) keeper: i32,
+    /// Whether the disk is full or failing. Then the successor may take over without opening the store.
+    pub(super) disk_fails: bool,
 }
 
 /// Messages of the successor.

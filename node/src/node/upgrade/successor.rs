@@ -13,6 +13,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{PassedPort, Proxy};
 use flotilla_raft_store::{Desired, Fleet, Identity, NodeId, Served, codec::decode_fleet};
+use flotilla_spec::AppName;
 use nix::{
     sys::{
         prctl::set_pdeathsig,
@@ -32,7 +33,7 @@ use super::{
     line::{Hello, Line, Word, Yours},
 };
 use crate::{
-    agent::{Agent, ProbeSettings, Running, Trials},
+    agent::{Agent, Running, Trials},
     config::Config,
     faults::{self, Moment},
     rollout::observed::Readiness,
@@ -85,13 +86,24 @@ impl Predecessor {
         (self.hello.keeper != 0).then(|| Pid::from_raw(self.hello.keeper))
     }
 
+    /// Whether the previous process can use its store. If so, this one has to as well.
+    pub(crate) fn has_store(&self) -> bool {
+        !self.hello.disk_fails
+    }
+
+    /// What the previous process served when it started this one; `None` if it belongs to no cluster.
+    pub(crate) fn served(&self, config: &Config) -> Option<Served> {
+        self.fleet.clone().map(|fleet| served(NodeId(self.hello.node), fleet, config))
+    }
+
     /// Prepares everything that serves, reports that, and takes the sockets over. Returns what the node served last;
     /// `None` if it belongs to no cluster.
     pub(crate) async fn prepare(&mut self, config: &Config, proxy: &Proxy) -> anyhow::Result<Option<Served>> {
         proxy.await_sockets();
-        if let Some(fleet) = self.fleet.take() {
+        let first = self.fleet.take();
+        if let Some(fleet) = &first {
             let well: BTreeSet<&str> = self.hello.well.iter().map(String::as_str).collect();
-            warm_up(NodeId(self.hello.node), &fleet, &well, config, proxy).await?;
+            warm_up(NodeId(self.hello.node), fleet, &well, config, proxy).await?;
         }
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.line.say(&Word::Ready)?;
@@ -111,7 +123,17 @@ impl Predecessor {
         if fleet.is_empty() {
             return Ok(None);
         }
-        Ok(Some(served(NodeId(node), decode_fleet(&fleet)?, config)))
+        let fleet = decode_fleet(&fleet)?;
+        // Version 0.2 sends the certificates only with its first message.
+        let completed = first.and_then(|first| fleet.completed_from(&first));
+        Ok(Some(served(NodeId(node), completed.unwrap_or(fleet), config)))
+    }
+
+    /// Fails if an app that served in the previous process does not serve here.
+    pub(crate) fn check_served(&self, running: &Running) -> Result<(), String> {
+        let apps = self.hello.well.iter().filter_map(|key| AppName::parse(key.rsplit_once('/')?.0).ok());
+        let mut lost = apps.filter_map(|app| Some((running.unserved.get(&app)?, app)));
+        lost.next().map_or(Ok(()), |(why, app)| Err(format!("app {app} does not serve: {why}")))
     }
 
     /// Reports that this process serves. The one before it then ends with its last session.
@@ -135,8 +157,7 @@ async fn warm_up(
     proxy: &Proxy,
 ) -> anyhow::Result<()> {
     let (_asked, asked) = watch::channel(served(me, unserved(fleet, me), config));
-    let probes = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };
-    let (agent, mut running) = Agent::new(asked, proxy.clone(), config.here(), probes, Trials::default());
+    let (agent, mut running) = Agent::of_node(asked, proxy.clone(), config, Trials::default());
     let ready = async {
         loop {
             let waiting = left(&running.borrow_and_update(), well)?;
@@ -192,6 +213,8 @@ fn left(running: &Running, well: &BTreeSet<&str>) -> anyhow::Result<Vec<String>>
 /// The fleet, changed so that this node only prepares what it is asked to serve.
 fn unserved(fleet: &Fleet, me: NodeId) -> Fleet {
     let mut fleet = fleet.clone();
+    // Ports for ACME challenges are opened by the agent that serves, which also closes them again.
+    fleet.orders.clear();
     if let Some(asked) = fleet.assignments.get_mut(&me) {
         *asked = asked
             .iter()

@@ -39,7 +39,7 @@ impl ModuleFiles {
     }
 
     /// Gives the fleet the code of its modules. One whose file is missing or damaged is taken away.
-    pub(super) fn fill(&self, fleet: &mut Fleet) {
+    pub(super) fn fill(&mut self, fleet: &mut Fleet) {
         let modules = std::mem::take(&mut fleet.modules);
         for (digest, mut module) in modules {
             match self.read(digest) {
@@ -48,7 +48,11 @@ impl ModuleFiles {
                     fleet.modules.insert(digest, module);
                 }
                 Err(error) => {
-                    tracing::warn!(module = %digest, %error, "a module that was served cannot be read")
+                    tracing::warn!(module = %digest, %error, "a module that was served cannot be read");
+                    // The next record that names the module writes its file again.
+                    for named in &mut self.named {
+                        named.remove(&digest);
+                    }
                 }
             }
         }

@@ -1,0 +1,497 @@
+//! Every way in which a node starts, with apps that need every kind of state: certificates, secrets, a module, a chosen port.
+
+use std::{
+    env, fs,
+    net::{SocketAddr, TcpListener},
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use flotilla_chaos_tests::{
+    client::get,
+    network, origin,
+    poll::eventually,
+    process::{NodeSettings, Output, SOON, TestFleet},
+    spec,
+    wasm::idle_filter,
+};
+use flotilla_raft_store::ServedFile;
+use rcgen::{CertificateParams, KeyPair};
+use tokio::{net::UdpSocket, process::Command, task::JoinSet, time::timeout};
+
+use crate::{
+    PROGRAM,
+    https::{authority::Authority, http3, orders},
+};
+
+/// The node that is restarted. The others have ordinary disks.
+const NODE: usize = 2;
+const DISK: &str = "/mnt/disk";
+const MOUNT: &str = "ip link set lo up; mount -t tmpfs none /mnt; mkdir /mnt/disk; mount -t tmpfs -o size=160m none /mnt/disk";
+const KEY_SET: &str = r#"{"keys":[{"kty":"oct","k":"bWFkZS11cC1mb3ItdGhpcy10ZXN0LWFsb25lLTAxMjM"}]}"#;
+
+/// A fleet with one app for each kind of state.
+struct Deployment {
+    fleet: TestFleet,
+    /// The CAs of all apps.
+    roots: String,
+    /// Host and port of each HTTPS app.
+    sites: Vec<(&'static str, u16)>,
+    /// The port that the fleet chose on [`NODE`] for the app with the filter.
+    chosen_port: u16,
+    origin: origin::Http,
+    _udp_origin: JoinSet<()>,
+}
+
+impl Deployment {
+    /// `others`: settings of the first two nodes.
+    async fn start(others: NodeSettings, node: NodeSettings) -> Self {
+        let mut fleet = TestFleet::empty(PROGRAM);
+        for (number, settings) in [others.clone(), others, node].into_iter().enumerate() {
+            fleet.add(NodeSettings { zone: format!("z{number}"), ..settings }).await;
+        }
+        fleet.init(0).await;
+        fleet.join(1, 0).await;
+        fleet.join(2, 0).await;
+        fleet.settled().await;
+
+        let (origin, udp) = (origin::Http::start("origin"), UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        let (target, udp_target) = ([origin.address()], [udp.local_addr().unwrap()]);
+        let mut udp_origin = JoinSet::new();
+        udp_origin.spawn(async move {
+            let mut datagram = [0; 64];
+            while let Ok((length, from)) = udp.recv_from(&mut datagram).await {
+                udp.send_to(&datagram[..length], from).await.unwrap();
+            }
+        });
+        let (imported, secret) = (self_signed("imported.test"), self_signed("secret.test"));
+        let (cert, key) = (fleet.file("imported.pem", &imported.0), fleet.file("imported.key", &imported.1));
+        fleet.cli(["cert", "import", "imported.test", "--cert", &cert, "--key", &key]).await.exits(0);
+        put(&fleet, "site", &format!("{}{}", secret.0, secret.1)).await.exits(0);
+        put(&fleet, "users", &users("ann")).await.exits(0);
+        fs::write(fleet.directory().join("idle.wasm"), idle_filter(b"start")).unwrap();
+        let app = |name, listen, more: &str| spec::app(name, listen, &target, more);
+        let apps = [
+            app("imported", "\"https:9443\"", "hosts = [\"imported.test\"]\ntls = {}"),
+            app(
+                "internal",
+                "\"https:9444\"",
+                "hosts = [\"shop.internal\"]\ntls = { internal = true, http3 = true }",
+            ),
+            app(
+                "secret",
+                "\"https:9445\"",
+                "tls = { certificate = { cert = \"secret:site\", key = \"secret:site\" } }\naccess = { basic = { file = \"secret:users\" } }",
+            ),
+            app(
+                "filter",
+                "\"http:0\"",
+                "filter = [{ name = \"idle\", wasm = \"idle.wasm\" }]\nlog = { output = \"file:access.log\" }",
+            ),
+            app(
+                "proxied",
+                r#"{ port = 9081, protocol = "http", proxy_protocol = "require", trusted_proxies = ["127.0.0.0/8"] }"#,
+                "",
+            ),
+            spec::app("udp", "\"udp:9053\"", &udp_target, "check = \"none\""),
+        ];
+        fleet.apply(&apps.concat()).await.exits(0);
+
+        // One app is the target of another, and requires the client certificate that the internal CA issues to it.
+        let internal_ca = fleet.cli(["cert", "ca"]).await.exits(0).stdout;
+        put(&fleet, "ca", &internal_ca).await.exits(0);
+        let strict = "hosts = [\"strict.internal\"]\ntls = { internal = true, client_ca = \"secret:ca\" }";
+        let caller = "check = \"none\"\nupstream = { tls = { ca = \"secret:ca\", server_name = \"strict.internal\", internal = true } }";
+        let caller = spec::app("caller", "\"http:9080\"", &[fleet.node(NODE).port(9446)], caller);
+        fleet.apply(&(app("strict", "\"https:9446\"", strict) + &caller)).await.exits(0);
+
+        let roots = fleet.file("roots.pem", &[internal_ca, imported.0, secret.0].concat());
+        let sites = vec![("imported.test", 9443), ("shop.internal", 9444), ("secret.test", 9445)];
+        let chosen_port = chosen_port(&fleet).await.unwrap();
+        Self { fleet, roots, sites, chosen_port, origin, _udp_origin: udp_origin }
+    }
+
+    /// Adds an app with a certificate from ACME, if the test CA is installed.
+    async fn add_acme(&mut self) {
+        let Some(authority) = Authority::start(&self.fleet, 0).await else { return };
+        authority.is_believed(&self.fleet).await;
+        let app =
+            orders::app("acme", "\"https:9447\"", "\"acme.example\"", &self.origin.address().to_string());
+        self.fleet.apply(&(authority.settings("") + &app)).await.exits(0);
+        put(&self.fleet, "pebble", "no CA").await.exits(2).says("`[acme]` cannot use");
+        let roots =
+            [&self.roots.clone().into(), &authority.root()].map(|path: &PathBuf| fs::read(path).unwrap());
+        fs::write(&self.roots, roots.concat()).unwrap();
+        self.sites.push(("acme.example", 9447));
+    }
+
+    /// Waits until the node is ready. At that moment every app has to serve.
+    async fn assert_serves(&self, when: &str) {
+        let node = self.fleet.node(NODE);
+        eventually(&format!("the node is ready {when}"), SOON, async || {
+            let (status, text) = get(node.admin_address(), "/readyz").await?;
+            if status == 200 { Ok(()) } else { Err(text) }
+        })
+        .await;
+        for (host, port) in &self.sites {
+            let resolve = format!("{host}:{port}:{}", node.port(*port).ip());
+            let url = format!("https://{host}:{port}/");
+            curl(when, &["--cacert", &self.roots, "--resolve", &resolve, "-u", "ann:password", &url]).await;
+        }
+        curl(when, &[&format!("http://{}/", node.port(self.chosen_port))]).await;
+        curl(when, &["-H", "Host: strict.internal", &format!("http://{}/", node.port(9080))]).await;
+        curl(when, &["--haproxy-protocol", &format!("http://{}/", node.port(9081))]).await;
+        let connection = http3::connect(&http3::client(Path::new(&self.roots)), node.port(9444)).await;
+        connection.unwrap_or_else(|error| panic!("HTTP/3 {when}: {error}")).close(0_u8.into(), b"");
+        eventually(&format!("UDP {when}"), SOON, async || udp_echo(node.port(9053)).await).await;
+    }
+
+    /// Waits until the last known good state on the node's disk has every app.
+    async fn until_remembered(&self) {
+        let node = self.fleet.node(NODE);
+        let apps = self.fleet.cli(["app", "list", "-o", "json"]).await.exits(0).json()["items"]
+            .as_array()
+            .unwrap()
+            .len();
+        eventually("the node has stored what it serves", SOON, async || {
+            let served = ServedFile::open(&node.data_dir()).1.ok_or("nothing is stored".to_owned())?;
+            let serves = |app: &&_| served.fleet.takes_traffic(served.identity.node, app).is_some();
+            let count = served.fleet.apps.keys().filter(serves).count();
+            if count == apps { Ok(()) } else { Err(format!("{count} of {apps} apps")) }
+        })
+        .await;
+    }
+
+    async fn upgrade(&self) -> Output {
+        let file = self.fleet.directory().join(self.fleet.node(NODE).name()).join("node.toml");
+        self.fleet.cli_at(NODE, ["node", "upgrade", "-f", file.to_str().unwrap()]).await
+    }
+
+    async fn stop(&mut self) {
+        assert!(self.fleet.node_mut(NODE).stop().await.success());
+    }
+
+    async fn start_and_assert_serves(&mut self, when: &str) {
+        self.fleet.node_mut(NODE).start().await;
+        self.assert_serves(when).await;
+    }
+}
+
+/// A certificate and its key, in PEM.
+fn self_signed(host: &str) -> (String, String) {
+    let key = KeyPair::generate().unwrap();
+    let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+    params.distinguished_name.push(rcgen::DnType::CommonName, host);
+    (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
+}
+
+fn users(name: &str) -> String {
+    format!("{name}:{}\n", bcrypt::hash("password", 4).unwrap())
+}
+
+async fn put(fleet: &TestFleet, name: &str, content: &str) -> Output {
+    fleet.cli(["secret", "put", name, "-f", &fleet.file("secret", content)]).await
+}
+
+async fn chosen_port(fleet: &TestFleet) -> Option<u16> {
+    let ports = fleet.cli_at(0, ["app", "ports", "filter", "-o", "json"]).await.exits(0).json();
+    let port = ports["items"].as_array()?.iter().find(|port| port["node"] == fleet.node(NODE).name())?;
+    u16::try_from(port["port"].as_u64()?).ok()
+}
+
+async fn curl(when: &str, arguments: &[&str]) {
+    let run = Command::new("curl").args(["-sSf", "--max-time", "20"]).args(arguments).output().await.unwrap();
+    assert!(run.status.success(), "{when}: {arguments:?}: {}", String::from_utf8_lossy(&run.stderr));
+}
+
+async fn udp_echo(address: SocketAddr) -> std::io::Result<()> {
+    let socket = UdpSocket::bind("127.0.0.1:0").await?;
+    socket.connect(address).await?;
+    socket.send(b"ping").await?;
+    let mut answer = [0; 4];
+    timeout(Duration::from_secs(1), socket.recv(&mut answer)).await??;
+    assert_eq!(&answer, b"ping");
+    Ok(())
+}
+
+async fn sh(script: &str) -> bool {
+    Command::new("sh").args(["-c", script]).stderr(Stdio::null()).status().await.unwrap().success()
+}
+
+#[tokio::test]
+async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_files() {
+    let mut deployment = Deployment::start(NodeSettings::default(), NodeSettings::default()).await;
+    deployment.add_acme().await;
+    deployment.assert_serves("at first").await;
+    deployment.upgrade().await.exits(0);
+    deployment.assert_serves("after an upgrade").await;
+    deployment.until_remembered().await;
+
+    deployment.fleet.node_mut(0).kill();
+    deployment.fleet.node_mut(1).kill();
+    deployment.stop().await;
+    deployment.start_and_assert_serves("after a restart without a quorum").await;
+
+    // Without a quorum the node cannot rejoin, so it has only its last known good state.
+    deployment.stop().await;
+    let data_dir = deployment.fleet.node(NODE).data_dir();
+    fs::write(data_dir.join("log/db"), "damaged").unwrap();
+    fs::write(data_dir.join("trust/certificates.json"), "damaged").unwrap();
+    deployment.start_and_assert_serves("with a damaged store and node certificate").await;
+    deployment.upgrade().await.exits(0);
+    deployment.assert_serves("after an upgrade without a store").await;
+
+    let id = async |fleet: &TestFleet| {
+        let status = fleet.node(0).status().await.map_err(|status| status.message().to_owned())?;
+        status.nodes.iter().find(|node| node.name == "n3").map(|node| node.id).ok_or("no member".to_owned())
+    };
+    deployment.fleet.node_mut(0).start().await;
+    let before = eventually("n1 knows n3", SOON, async || id(&deployment.fleet).await).await;
+    deployment.fleet.node_mut(1).start().await;
+    eventually("the node rejoins", SOON * 2, async || {
+        deployment.assert_serves("during a rejoin").await;
+        let now = id(&deployment.fleet).await?;
+        if now == before { Err("it has its old id".to_owned()) } else { Ok(()) }
+    })
+    .await;
+    deployment.fleet.settled().await;
+    deployment.assert_serves("after a rejoin").await;
+}
+
+#[tokio::test]
+async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_disk() {
+    if !network::is_own(MOUNT) {
+        return;
+    }
+    let on_disk = NodeSettings { data_dir: Some(Path::new(DISK).join("data")), ..NodeSettings::default() };
+    let mut deployment = Deployment::start(NodeSettings::default(), on_disk).await;
+    deployment.until_remembered().await;
+
+    deployment.stop().await;
+    assert!(!sh(&format!("cat /dev/zero >{DISK}/junk")).await, "it ends when the disk is full");
+    deployment.start_and_assert_serves("on a full disk").await;
+    deployment.upgrade().await.exits(0);
+    deployment.assert_serves("after an upgrade on a full disk").await;
+
+    deployment.stop().await;
+    assert!(sh(&format!("rm {DISK}/junk && mount -o remount,ro {DISK}")).await);
+    deployment.start_and_assert_serves("on a read-only disk").await;
+    deployment.fleet.cli_at(NODE, ["cert", "ca"]).await.exits(0).says("BEGIN CERTIFICATE");
+    // The old process resumes although it cannot open its store either.
+    let script = format!("#!/bin/sh\nFLOTILLA_FAILS_TO_TAKE_OVER=1 exec {PROGRAM} \"$@\"\n");
+    let failing = deployment.fleet.file("failing", &script);
+    assert!(sh(&format!("chmod +x {failing}")).await);
+    let arguments = ["node", "upgrade", "--data-dir", &format!("{DISK}/data"), "--binary", &failing];
+    deployment.fleet.cli_at(NODE, arguments).await.exits(1).says("the node goes on as it was");
+    deployment.assert_serves("after a failed upgrade on a read-only disk").await;
+    deployment.upgrade().await.exits(0);
+    deployment.assert_serves("after an upgrade on a read-only disk").await;
+
+    assert!(sh(&format!("mount -o remount,rw {DISK}")).await);
+    deployment.fleet.apply(&spec::app("later", "9000", &[deployment.origin.address()], "")).await.exits(0);
+    deployment.until_remembered().await;
+}
+
+/// `FLOTILLA_RELEASED_0_2` names the program of version 0.2.
+#[tokio::test]
+async fn every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
+    let Some(released) = env::var_os("FLOTILLA_RELEASED_0_2").map(PathBuf::from) else {
+        eprintln!("SKIPPED: FLOTILLA_RELEASED_0_2 names no program");
+        return;
+    };
+    let links = tempfile::tempdir().unwrap();
+    let link = links.path().join("flotilla");
+    let point_to = |target: &Path| {
+        drop(fs::remove_file(&link));
+        symlink(target, &link).unwrap();
+    };
+    point_to(&released);
+    let old = |program: &Path| NodeSettings { program: Some(program.to_owned()), ..NodeSettings::default() };
+    let mut deployment = Deployment::start(old(&released), old(&link)).await;
+    deployment.until_remembered().await;
+    point_to(Path::new(PROGRAM));
+    deployment.upgrade().await.exits(0).says(&format!("runs {}", env!("CARGO_PKG_VERSION")));
+    deployment.assert_serves("after an upgrade from 0.2").await;
+
+    // Version 0.2 rewrites the last known good state, without the certificates.
+    deployment.stop().await;
+    point_to(&released);
+    deployment.fleet.node_mut(NODE).start().await;
+    deployment.fleet.apply(&spec::app("later", "9000", &[deployment.origin.address()], "")).await.exits(0);
+    deployment.until_remembered().await;
+    (0..3).for_each(|node| deployment.fleet.node_mut(node).kill());
+    point_to(Path::new(PROGRAM));
+    deployment.start_and_assert_serves("without a quorum, from the files of 0.2").await;
+    assert!(!deployment.fleet.node(NODE).data_dir().join("secrets").exists(), "stale links are removed");
+}
+
+#[tokio::test]
+async fn a_node_is_not_ready_while_a_remembered_port_is_closed() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    let echo = origin::Echo::start("echo");
+    let app = |name, port| spec::app(name, port, &[echo.address()], "");
+    fleet.apply(&(app("web", "9000") + &app("mail", "9001"))).await.exits(0);
+    let admin = fleet.node(0).admin_address();
+    // A port that only a new app wants does not count.
+    let _taken = TcpListener::bind(fleet.node(0).port(9002)).unwrap();
+    fleet.apply(&app("new", "9002")).await.exits(1);
+    assert_eq!(get(admin, "/readyz").await.unwrap().0, 200);
+
+    assert!(fleet.node_mut(0).stop().await.success());
+    let taken = TcpListener::bind(fleet.node(0).port(9000)).unwrap();
+    fleet.node_mut(0).start().await;
+    eventually("the other app is ready under a leader", SOON, async || {
+        for path in ["/readyz", "/readyz?draining=ok", "/readyz?app=web"] {
+            assert_eq!(get(admin, path).await?.0, 503, "{path}");
+        }
+        let has_leader = fleet.node(0).status().await.is_ok_and(|status| status.leader != 0);
+        let (status, text) = get(admin, "/readyz?app=mail").await?;
+        if has_leader && status == 200 { Ok(()) } else { Err(text) }
+    })
+    .await;
+    let (_, text) = get(admin, "/readyz").await.unwrap();
+    assert!(text.contains("app `web` does not serve here") && text.contains("9000"), "{text}");
+    drop(taken);
+    eventually("the node is ready", SOON, async || {
+        let (status, text) = get(admin, "/readyz").await?;
+        if status == 200 { Ok(()) } else { Err(text) }
+    })
+    .await;
+}
+
+/// The node's own log goes to a full disk, and it is stopped while the previous process is still exiting.
+#[tokio::test]
+async fn an_upgrade_starts_the_current_target_of_the_link_however_the_node_was_started() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    let root = fleet.directory().to_owned();
+    // Scripts would hide the link from the node, and hard links do not cross file systems.
+    let releases = tempfile::tempdir_in(Path::new(PROGRAM).parent().unwrap()).unwrap();
+    let release = |name: &str| releases.path().join(name).join("flotilla");
+    for name in ["one", "two"] {
+        fs::create_dir(releases.path().join(name)).unwrap();
+        fs::hard_link(PROGRAM, release(name)).unwrap();
+    }
+    let current = root.join("current");
+    let point_to = |name: &str| {
+        drop(fs::remove_file(&current));
+        symlink(releases.path().join(name), &current).unwrap();
+    };
+    let (root, current) = (root.display(), current.display());
+    let launcher = fleet.file("launcher", "");
+    assert!(sh(&format!("chmod +x {launcher}")).await);
+    fleet.prepare(NodeSettings { program: Some(launcher.into()), ..NodeSettings::default() });
+    for command in [
+        format!("exec {current}/flotilla"),
+        format!("cd {root}; exec current/flotilla"),
+        format!("cd {current}; export PWD; exec ./flotilla"),
+        format!("PATH=/nowhere:{current}; exec flotilla"),
+    ] {
+        point_to("one");
+        fleet.file("launcher", &format!("#!/bin/sh\n{command} \"$@\" 2>/dev/full\n"));
+        fleet.node_mut(0).start().await;
+        for name in ["two", "one"] {
+            point_to(name);
+            let file = format!("{root}/n1/node.toml");
+            let said = eventually("the node is upgraded", SOON, async || {
+                let run = fleet.cli_at(0, ["node", "upgrade", "-f", &file]).await;
+                if run.code == Some(0) { Ok(run.stdout + &run.stderr) } else { Err(run.stderr) }
+            })
+            .await;
+            let pid = said.split_once("(process ").and_then(|(_, rest)| rest.split_once(')')).unwrap().0;
+            let runs = fs::read_link(format!("/proc/{pid}/exe")).unwrap();
+            assert_eq!(runs, release(name).canonicalize().unwrap(), "{command}");
+        }
+        assert!(fleet.node_mut(0).stop().await.success());
+    }
+}
+
+#[tokio::test]
+async fn a_secret_is_refused_if_a_generation_that_serves_or_rolls_out_cannot_load_it() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let origin = origin::Http::start("origin");
+    let ((cert, key), (next_cert, next_key)) = (self_signed("a.test"), self_signed("a.test"));
+    let pair = format!("{cert}{key}");
+    let tls = |more: &str| format!("tls = {{ certificate = \"secret:pair\"{more} }}");
+    let jwt =
+        |fields: &str| format!("access = {{ jwt = {{ {fields}, issuer = \"i\", audience = [\"a\"] }} }}");
+    let upstream = |fields: &str| format!("upstream = {{ tls = {{ {fields} }} }}");
+    let service = |kind: &str| {
+        let tls = format!("tls = {{ ca = \"secret:{}\" }}", kind.replace('_', "-"));
+        format!("access = {{ {kind} = {{ targets = [\"{}\"], {tls} }} }}", origin.address())
+    };
+    // The name of a secret and its app, good content, how the app uses it, and the role that the refusal names.
+    let uses = [
+        ("pair", pair.clone(), tls(""), "a server certificate"),
+        (
+            "key",
+            key.clone(),
+            "tls = { certificate = { cert = \"secret:cert\", key = \"secret:key\" } }".into(),
+            "a server",
+        ),
+        ("clients", cert.clone(), tls(", client_ca = \"secret:clients\""), "the CA of clients"),
+        ("servers", cert.clone(), upstream("ca = \"secret:servers\""), "the CA of upstream servers"),
+        (
+            "identity",
+            pair,
+            upstream("ca = \"secret:servers\", certificate = \"secret:identity\""),
+            "a client certificate",
+        ),
+        ("forward", cert.clone(), service("forward"), "the CA of upstream servers"),
+        ("ext-authz", cert.clone(), service("ext_authz"), "the CA of upstream servers"),
+        ("users", users("ann"), "access = { basic = { file = \"secret:users\" } }".into(), "a password file"),
+        (
+            "keys",
+            KEY_SET.to_owned(),
+            jwt("jwks = \"secret:keys\", algorithms = [\"HS256\"]"),
+            "a JWT key set",
+        ),
+        (
+            "issuer",
+            cert.clone(),
+            jwt(&format!("jwks = \"https://{}/\", ca = \"secret:issuer\"", origin.address())),
+            "the CA of a JWKS server",
+        ),
+    ];
+    put(&fleet, "cert", &cert).await.exits(0);
+    let mut apps = String::new();
+    for (port, (name, good, using, _)) in (9000..).zip(&uses) {
+        put(&fleet, name, good).await.exits(0);
+        let listen = format!("\"http{}:{port}\"", if using.starts_with("tls") { "s" } else { "" });
+        apps += &spec::app(name, &listen, &[origin.address()], &format!("check = \"none\"\n{using}"));
+    }
+    let file = fleet.file("apps.toml", &apps);
+    // It does not matter whether they serve yet.
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    for (name, good, _, role) in &uses {
+        let refused = put(&fleet, name, "bob:$apr1$abcdefgh$0123456789abcdefghijk.\n").await.exits(2);
+        let refused = refused.says(&format!("secret `{name}` as {role}")).says(&format!("secret:{name}"));
+        assert!(!refused.stderr.contains("0123456789abcdefghijk"), "{}", refused.stderr);
+        put(&fleet, name, good).await.exits(0);
+    }
+    put(&fleet, "unused", "anything").await.exits(0);
+
+    // A pair in two secrets is replaced without a moment in which it does not match.
+    put(&fleet, "cert", &next_cert).await.exits(2).says("secret:key is not the key of secret:cert");
+    for (name, content) in [("key", &format!("{key}{next_key}")), ("cert", &next_cert), ("key", &next_key)] {
+        put(&fleet, name, content).await.exits(0);
+    }
+
+    // The generation that serves counts while its successor, which does not use the secret, is not ready.
+    let listen = "\"http:9100\"";
+    let with_secret = "access = { basic = { file = \"secret:staff\" } }";
+    put(&fleet, "staff", &users("ann")).await.exits(0);
+    fleet.apply(&spec::app("staff", listen, &[origin.address()], with_secret)).await.exits(0);
+    let closed = SocketAddr::from((fleet.spare_address(0), 1));
+    let file = fleet.file("next.toml", &spec::app("staff", listen, &[closed], ""));
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    put(&fleet, "staff", "# no users").await.exits(2).says("app staff cannot use");
+    fleet.cli(["secret", "remove", "staff"]).await.exits(1).says("app staff uses secret `staff`");
+    fleet.apply(&spec::app("staff", listen, &[origin.address()], "")).await.exits(0);
+    eventually("the secret is unused", SOON, async || {
+        let run = fleet.cli(["secret", "remove", "staff"]).await;
+        if run.code == Some(0) { Ok(()) } else { Err(run.stderr) }
+    })
+    .await;
+}

@@ -1,0 +1,105 @@
+//! Finds the path by which a process was started, without resolving symbolic links: an upgrade starts what that path
+//! leads to then. `/proc/PID/exe` cannot serve for this, because it names the file that the links led to at the start.
+
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    fs, io,
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+/// How a process was started.
+struct Invocation {
+    /// `argv[0]`.
+    command: PathBuf,
+    /// The working directory.
+    directory: PathBuf,
+    /// The value of `PATH`.
+    search_path: OsString,
+}
+
+impl Invocation {
+    /// The absolute paths that the command may stand for, in the order in which execvp(3) tries them.
+    fn candidates(&self) -> Vec<PathBuf> {
+        if self.command.as_os_str().as_bytes().contains(&b'/') {
+            return vec![self.directory.join(&self.command)];
+        }
+        env::split_paths(&self.search_path)
+            .map(|entry| self.directory.join(entry).join(&self.command))
+            .collect()
+    }
+}
+
+/// The path by which this process was started. Must be called at the start, while it still leads to the running program.
+pub(super) fn own() -> PathBuf {
+    let invocation = Invocation {
+        command: env::args_os().next().unwrap_or_default().into(),
+        directory: own_directory().unwrap_or_default(),
+        search_path: env::var_os("PATH").unwrap_or_default(),
+    };
+    // A parent process can put anything into `argv[0]`.
+    let path =
+        invocation.candidates().into_iter().find(|path| is_same_file(path, Path::new("/proc/self/exe")));
+    path.or_else(|| env::current_exe().ok()).unwrap_or_else(|| "flotilla".into())
+}
+
+/// The path by which another process was probably started; `None` if this process may not inspect it.
+pub(super) fn guess(pid: i32) -> Option<PathBuf> {
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    let arguments = fs::read(process.join("cmdline")).ok()?;
+    let environment = fs::read(process.join("environ")).unwrap_or_default();
+    let search_path = environment.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(b"PATH="));
+    let invocation = Invocation {
+        command: OsStr::from_bytes(arguments.split(|byte| *byte == 0).next()?).into(),
+        directory: fs::read_link(process.join("cwd")).unwrap_or_default(),
+        search_path: OsStr::from_bytes(search_path.unwrap_or_default()).into(),
+    };
+    let is_program =
+        |path: &Path| fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
+    invocation.candidates().into_iter().find(|path| path.is_absolute() && is_program(path))
+}
+
+/// Makes the path of an existing file absolute, and keeps its symbolic links.
+pub(super) fn absolute(path: &Path) -> io::Result<PathBuf> {
+    fs::metadata(path)?;
+    if path.is_absolute() { Ok(path.to_owned()) } else { Ok(own_directory()?.join(path)) }
+}
+
+/// The working directory with the symbolic links through which it was entered, as `pwd -L` prints it.
+fn own_directory() -> io::Result<PathBuf> {
+    let logical = env::var_os("PWD").map(PathBuf::from);
+    let logical = logical.filter(|path| path.is_absolute() && is_same_file(path, Path::new(".")));
+    logical.map_or_else(env::current_dir, Ok)
+}
+
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let id = |path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    id(one).is_some_and(|one| Some(one) == id(other))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_looked_up_as_a_shell_does() {
+        for (command, expected) in [
+            ("/opt/current/flotilla", &["/opt/current/flotilla"][..]),
+            ("current/flotilla", &["/srv/current/flotilla"]),
+            ("./flotilla", &["/srv/flotilla"]),
+            ("flotilla", &["/usr/bin/flotilla", "/srv/bin/flotilla", "/srv/flotilla"]),
+        ] {
+            let invocation = Invocation {
+                command: command.into(),
+                directory: "/srv".into(),
+                search_path: "/usr/bin:bin:".into(),
+            };
+            assert_eq!(
+                invocation.candidates(),
+                expected.iter().map(Path::new).collect::<Vec<_>>(),
+                "{command}"
+            );
+        }
+    }
+}
