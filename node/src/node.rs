@@ -227,6 +227,8 @@ struct Node {
     served_file: Option<ServedFile>,
     /// The store, while it is being opened.
     opening: JoinSet<StoreFound>,
+    /// An interrupted rejoin, while it waits for a disk that can take a new store.
+    postponed_rejoin: JoinSet<Rejoin>,
     /// Set when the ports are being closed: the agent acts no more.
     closing: CancellationToken,
     /// The cluster has removed this node.
@@ -262,6 +264,7 @@ impl Node {
             serving,
             served_file: None,
             opening: JoinSet::new(),
+            postponed_rejoin: JoinSet::new(),
             closing: CancellationToken::new(),
             dismissed: CancellationToken::new(),
             exporter,
@@ -284,6 +287,7 @@ impl Node {
                 _ = interrupt.recv() => break Ok(None),
                 Some(request) = self.requests.recv() => self.serve(request).await,
                 Some(found) = self.opening.join_next() => self.come_back(found).await,
+                Some(Ok(rejoin)) = self.postponed_rejoin.join_next() => self.come_back_as_another(rejoin).await,
                 event = self.upgrades.next() => match self.upgrade(event).await {
                     Ok(None) => Ok(()),
                     ended => break ended,

@@ -125,7 +125,7 @@ fn is_news(written: &Served, now: &Served) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_raft_store::{ClusterId, NodeId};
+    use flotilla_raft_store::{Blob, Certificate, ClusterId, NodeId, Origin, Timestamp};
 
     use super::*;
 
@@ -158,6 +158,24 @@ mod tests {
         other.identity.cluster = ClusterId("d".to_owned());
         check(&other, false);
         check(&admitted(other), true);
+    }
+
+    #[test]
+    fn a_state_that_version_0_2_stored_gets_its_certificates_from_the_store() {
+        let certificate = Certificate {
+            chain: String::new(),
+            key: Blob::default(),
+            origin: Origin::Imported,
+            since: Timestamp(1),
+        };
+        let mut store = Fleet { index: 6, ..Fleet::default() };
+        store.certificates.insert("shop".to_owned(), Arc::new(certificate));
+        assert_eq!(store.seen_by(NodeId(1)).certificates, store.certificates);
+        let completed = served(1, 7).fleet.completed_from(&store).unwrap();
+        assert_eq!((completed.index, &completed.certificates), (7, &store.certificates));
+        assert_eq!(completed.completed_from(&store), None);
+        store.cluster.id = ClusterId("another".to_owned());
+        assert_eq!(served(1, 7).fleet.completed_from(&store), None);
     }
 
     #[tokio::test]

@@ -19,6 +19,7 @@ use flotilla_chaos_tests::{
 };
 use flotilla_raft_store::ServedFile;
 use rcgen::{CertificateParams, KeyPair};
+use serde_json::json;
 use tokio::{net::UdpSocket, process::Command, task::JoinSet, time::timeout};
 
 use crate::{
@@ -50,7 +51,7 @@ impl Deployment {
     async fn start(others: NodeSettings, node: NodeSettings) -> Self {
         let mut fleet = TestFleet::empty(PROGRAM);
         for (number, settings) in [others.clone(), others, node].into_iter().enumerate() {
-            fleet.add(NodeSettings { zone: format!("z{number}"), ..settings }).await;
+            fleet.add(NodeSettings { zone: format!("z{number}"), heartbeat_ms: 300, ..settings }).await;
         }
         fleet.init(0).await;
         fleet.join(1, 0).await;
@@ -164,6 +165,17 @@ impl Deployment {
         .await;
     }
 
+    async fn assert_serves_until_rejoined(&self, old_id: u64) {
+        eventually("the node rejoins", SOON * 2, async || {
+            self.assert_serves("during a rejoin").await;
+            let id = node_id(&self.fleet).await?;
+            if id == old_id { Err("it has its old id".to_owned()) } else { Ok(()) }
+        })
+        .await;
+        self.fleet.settled().await;
+        self.assert_serves("after a rejoin").await;
+    }
+
     async fn upgrade(&self) -> Output {
         let file = self.fleet.directory().join(self.fleet.node(NODE).name()).join("node.toml");
         self.fleet.cli_at(NODE, ["node", "upgrade", "-f", file.to_str().unwrap()]).await
@@ -199,6 +211,12 @@ async fn chosen_port(fleet: &TestFleet) -> Option<u16> {
     let ports = fleet.cli_at(0, ["app", "ports", "filter", "-o", "json"]).await.exits(0).json();
     let port = ports["items"].as_array()?.iter().find(|port| port["node"] == fleet.node(NODE).name())?;
     u16::try_from(port["port"].as_u64()?).ok()
+}
+
+async fn node_id(fleet: &TestFleet) -> Result<u64, String> {
+    let status = fleet.node(0).status().await.map_err(|status| status.message().to_owned())?;
+    let node = status.nodes.iter().find(|node| node.name == fleet.node(NODE).name());
+    node.map(|node| node.id).ok_or("it is no member".to_owned())
 }
 
 async fn curl(when: &str, arguments: &[&str]) {
@@ -243,21 +261,10 @@ async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_fil
     deployment.upgrade().await.exits(0);
     deployment.assert_serves("after an upgrade without a store").await;
 
-    let id = async |fleet: &TestFleet| {
-        let status = fleet.node(0).status().await.map_err(|status| status.message().to_owned())?;
-        status.nodes.iter().find(|node| node.name == "n3").map(|node| node.id).ok_or("no member".to_owned())
-    };
     deployment.fleet.node_mut(0).start().await;
-    let before = eventually("n1 knows n3", SOON, async || id(&deployment.fleet).await).await;
+    let before = eventually("n1 knows n3", SOON, async || node_id(&deployment.fleet).await).await;
     deployment.fleet.node_mut(1).start().await;
-    eventually("the node rejoins", SOON * 2, async || {
-        deployment.assert_serves("during a rejoin").await;
-        let now = id(&deployment.fleet).await?;
-        if now == before { Err("it has its old id".to_owned()) } else { Ok(()) }
-    })
-    .await;
-    deployment.fleet.settled().await;
-    deployment.assert_serves("after a rejoin").await;
+    deployment.assert_serves_until_rejoined(before).await;
 }
 
 #[tokio::test]
@@ -292,6 +299,21 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
     assert!(sh(&format!("mount -o remount,rw {DISK}")).await);
     deployment.fleet.apply(&spec::app("later", "9000", &[deployment.origin.address()], "")).await.exits(0);
     deployment.until_remembered().await;
+
+    // The node is killed right after it has decided to rejoin, and its disk fails.
+    let status = deployment.fleet.node(0).status().await.unwrap();
+    let before = node_id(&deployment.fleet).await.unwrap();
+    let addresses = [deployment.fleet.node(0).cluster_address()];
+    let rejoin =
+        json!({ "cluster": status.id, "cluster_name": status.name, "node": before, "addresses": addresses });
+    deployment.stop().await;
+    fs::write(format!("{DISK}/data/rejoin.json"), rejoin.to_string()).unwrap();
+    assert!(sh(&format!("mount -o remount,ro {DISK}")).await);
+    deployment.start_and_assert_serves("in the middle of a rejoin on a read-only disk").await;
+    deployment.upgrade().await.exits(0);
+    deployment.assert_serves("after an upgrade in the middle of a rejoin").await;
+    assert!(sh(&format!("mount -o remount,rw {DISK}")).await);
+    deployment.assert_serves_until_rejoined(before).await;
 }
 
 /// `FLOTILLA_RELEASED_0_2` names the program of version 0.2.

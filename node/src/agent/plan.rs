@@ -344,6 +344,52 @@ mod tests {
         (AppName::parse(app).unwrap(), GenerationId(generation))
     }
 
+    #[test]
+    fn an_app_is_unserved_while_a_port_that_should_take_traffic_has_no_serving_generation() {
+        use Desired::{Drain, Prepare, Serve};
+        use flotilla_proxy::{PortStatus, config::Protocol};
+        let status = |&(phase, port): &(Phase, u16)| GenerationStatus {
+            app: Arc::from("web"),
+            generation: 1,
+            phase,
+            percent: 100,
+            digest: [0; 32],
+            ports: vec![PortStatus {
+                address: [127, 0, 0, 1].into(),
+                port,
+                carrier: Protocol::Tcp.carrier(),
+                state: PortState::Listening,
+            }],
+            targets: Vec::new(),
+            pins: 0,
+            tally: Default::default(),
+        };
+        let check = |assigned: &[(Desired, u16)],
+                     running: &[(Phase, u16)],
+                     was_unserved,
+                     expected: Option<u64>| {
+            let assignment = |(generation, &(desired, port)): (u64, &(Desired, u16))| {
+                let assignment =
+                    Assignment { desired, percent: 100, ports: vec![port], index: 1, since: Timestamp(0) };
+                (key("web", generation), Arc::new(assignment))
+            };
+            let assigned: Assigned = (1..).zip(assigned).map(assignment).collect();
+            let running: Vec<_> = running.iter().map(status).collect();
+            let found = unserved(&assigned, &key("web", 0).0, running.iter(), was_unserved);
+            assert_eq!(found, expected.map(GenerationId), "{assigned:?} {running:?}");
+        };
+        check(&[(Serve, 80)], &[(Phase::Serving, 80)], true, None);
+        check(&[(Serve, 80)], &[], false, Some(1));
+        check(&[(Serve, 80)], &[(Phase::Prepared, 80)], false, Some(1));
+        check(&[(Prepare, 80)], &[], false, None);
+        check(&[(Prepare, 80)], &[], true, Some(1));
+        check(&[(Drain, 80)], &[], true, None);
+        check(&[(Serve, 80), (Prepare, 81)], &[(Phase::Serving, 80)], false, None);
+        // The previous generation stands in for one that cannot run, but only on its own ports.
+        check(&[(Serve, 80), (Serve, 80)], &[(Phase::Serving, 80)], false, None);
+        check(&[(Serve, 80), (Serve, 81)], &[(Phase::Serving, 80)], false, Some(2));
+    }
+
     /// Both lists have generations of the app `web`; `expected` is the plan as text.
     fn check(assigned: &[(u64, Desired)], running: &[(u64, Phase)], expected: &[&str]) {
         let assigned: Assigned = assigned

@@ -13,8 +13,8 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_proxy::Proxy;
-use flotilla_raft_store::{Identity, OpenError, Served, ServedFile, Store};
-use tracing::{info, warn};
+use flotilla_raft_store::{Identity, OpenError, Served, ServedFile, Store, StoreStatus};
+use tracing::{error, info, warn};
 
 use super::{
     Node, notify,
@@ -24,6 +24,11 @@ use crate::{
     admin, config::Config, data_dir, join, metrics::Exporter, otlp, peer, rejoin::Rejoin, server, sockets,
     traffic, trust,
 };
+
+/// Time between two checks of a disk that cannot take a new store.
+const DISK_RETRY: Duration = Duration::from_secs(2);
+/// Free space that creating a store needs.
+const NEW_STORE_BYTES: u64 = 4 << 20;
 
 /// What a node knows without its store.
 struct LocalState {
@@ -122,6 +127,24 @@ impl Node {
         Ok(state)
     }
 
+    /// Continues a rejoin that a restart has interrupted. It needs a new store, so on a full or read-only disk the node
+    /// serves and waits.
+    async fn continue_rejoin(&mut self, rejoin: Rejoin) -> anyhow::Result<()> {
+        let config = self.shared.config.clone();
+        let Err(err) = check_disk(&config) else { return self.come_back_as_another(rejoin).await };
+        error!(
+            error = format!("{err:#}"),
+            "failed to continue the rejoin: the node keeps serving and retries"
+        );
+        self.postponed_rejoin.spawn(async move {
+            while check_disk(&config).is_err() {
+                tokio::time::sleep(DISK_RETRY).await;
+            }
+            rejoin
+        });
+        Ok(())
+    }
+
     /// Runs all steps.
     async fn open(&mut self, handed_over: Option<Served>) -> anyhow::Result<()> {
         let (shared, config, stop) = (self.shared.clone(), self.shared.config.clone(), self.stop.clone());
@@ -149,7 +172,7 @@ impl Node {
         // Before the store is checked: other members that start now query this one for their own progress.
         self.tasks.spawn(is_open.during(server::serve(listener, shared.clone(), stop.clone())));
         if let Some(rejoin) = rejoin {
-            self.come_back_as_another(rejoin).await?;
+            self.continue_rejoin(rejoin).await?;
         } else if let Some(identity) = identity {
             self.open_store(identity, Duration::ZERO);
         } else if !config.join.is_empty() {
@@ -181,4 +204,12 @@ impl Node {
         info!(cluster = %config.cluster_listen, admin = %config.admin_listen, "node started");
         Ok(())
     }
+}
+
+/// Fails if no store can be created in the data directory now.
+fn check_disk(config: &Config) -> anyhow::Result<()> {
+    data_dir::prepare(&config.data_dir)?;
+    let has_room = StoreStatus::absent(&config.data_dir, &config.store()).takes(NEW_STORE_BYTES);
+    anyhow::ensure!(has_room, "the disk of {} is full", config.data_dir.display());
+    Ok(())
 }

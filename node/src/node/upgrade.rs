@@ -258,6 +258,7 @@ impl Node {
     /// goes on as it is. Returns what the node serves.
     async fn stop_tasks(&mut self) -> Option<Served> {
         self.opening.shutdown().await;
+        self.postponed_rejoin.shutdown().await;
         self.stop.cancel();
         let ended = async {
             while super::next(&mut self.membership).await.is_some() {}
