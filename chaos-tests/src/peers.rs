@@ -1,6 +1,6 @@
 //! Finds programs of others that tests run against. A test without its program is loudly skipped.
 
-use std::{env, path::PathBuf, process::Command};
+use std::{env, fs, os::unix::fs::MetadataExt as _, path::PathBuf, process::Command};
 
 /// Path of the program `name`. Where it is not installed this returns `None` and prints that the test is skipped. With
 /// `FLOTILLA_REQUIRE=all` the test fails instead, as in continuous integration, where a skipped test would be a lie.
@@ -28,11 +28,22 @@ pub fn python_with(name: &str) -> Option<PathBuf> {
     None
 }
 
+/// Whether the test runs as root; otherwise it is skipped, as with [`program`].
+pub fn is_root() -> bool {
+    let is_root = fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
+    if !is_root {
+        assert!(!is_required(), "the test needs root, and FLOTILLA_REQUIRE=all");
+        eprintln!("SKIPPED: needs root");
+    }
+    is_root
+}
+
+fn is_required() -> bool {
+    env::var_os("FLOTILLA_REQUIRE").is_some_and(|required| required == "all")
+}
+
 /// Says that a test is skipped because `name` is not there; see [`program`].
 pub(crate) fn skip(name: &str) {
-    assert!(
-        env::var_os("FLOTILLA_REQUIRE").is_none_or(|required| required != "all"),
-        "`{name}` is not installed, and FLOTILLA_REQUIRE=all"
-    );
+    assert!(!is_required(), "`{name}` is not installed, and FLOTILLA_REQUIRE=all");
     eprintln!("SKIPPED: `{name}` is not installed");
 }

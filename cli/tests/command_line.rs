@@ -13,6 +13,8 @@ use serde_json::Value;
 fn flotilla(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
     command.args(args).env_remove("FLOTILLA_ADDR").env_remove("NO_COLOR").stdin(Stdio::null());
+    // The contexts of the user who runs the tests must not be used.
+    command.env_remove("HOME").env_remove("XDG_CONFIG_HOME");
     command
 }
 

@@ -97,7 +97,8 @@ impl SmallDisk {
             .arg(dir.path())
             .output()
             .is_ok_and(|output| output.status.success());
-        mounted.then_some(Self(dir))
+        // Dropping the guard unmounts, so it must not exist unless the mount has succeeded.
+        if mounted { Some(Self(dir)) } else { None }
     }
 }
 

@@ -72,6 +72,7 @@ impl Cli {
             .env("FLOTILLA_ADDR", addresses)
             .env("FLOTILLA_UNDER_TEST", "1")
             .env("HOME", directory)
+            .env_remove("XDG_CONFIG_HOME")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .kill_on_drop(true);

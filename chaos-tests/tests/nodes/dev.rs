@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_chaos_tests::{client, poll::eventually};
+use flotilla_chaos_tests::{client, peers, poll::eventually};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -134,6 +134,7 @@ fn commands(banner: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn what_dev_prints_works_when_pasted_and_ctrl_c_leaves_nothing_behind() {
+    let Some(_) = peers::program("curl") else { return };
     let mut dev = Dev::start(&[]);
     let banner = dev.banner().await;
     let commands = commands(&banner);

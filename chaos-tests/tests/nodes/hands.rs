@@ -289,7 +289,11 @@ fn completed(shell: &str, fleet: &TestFleet, line: &str) -> Option<String> {
     };
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
     let mut command = Command::new(program);
-    command.args(["-c", &script]).env("PATH", path).env("HOME", fleet.directory());
+    command
+        .args(["-c", &script])
+        .env("PATH", path)
+        .env("HOME", fleet.directory())
+        .env_remove("XDG_CONFIG_HOME");
     let address = fleet.node(0).cluster_address().to_string();
     let output = command.env("FLOTILLA_ADDR", address).env("FLOTILLA_UNDER_TEST", "1").output().unwrap();
     Some(String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr))

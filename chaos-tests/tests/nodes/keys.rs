@@ -321,6 +321,7 @@ async fn a_client_gets_the_certificate_that_it_can_use_the_most_exact_first() {
 
 #[tokio::test]
 async fn a_fleet_keeps_and_tells_no_secret() {
+    let Some(_) = peers::program("curl") else { return };
     if peers::program("openssl").is_none() {
         return;
     }

@@ -96,6 +96,7 @@ pub(crate) fn with<'a>(
         .args(arguments.split_whitespace())
         .current_dir(&home)
         .env("HOME", &home)
+        .env_remove("XDG_CONFIG_HOME")
         .env("FLOTILLA_ADDR", format!("{}:7400,{}:7400", address(1), address(2)))
         .envs(environment)
         .output()
@@ -113,7 +114,7 @@ pub(crate) fn check((code, said): (Option<i32>, String), expected: i32, text: &s
 /// On the machine itself, as `user` and without any certificate.
 pub(crate) fn on_machine(machine: u8, user: &str, arguments: &str) -> (Option<i32>, String) {
     let words = format!(
-        "ip netns exec m{machine} setpriv --reuid={user} --clear-groups env HOME=/nowhere {PROGRAM} --addr {} {arguments}",
+        "ip netns exec m{machine} setpriv --reuid={user} --clear-groups env -u XDG_CONFIG_HOME HOME=/nowhere {PROGRAM} --addr {} {arguments}",
         address(machine)
     );
     let output = Command::new("sh").args(["-c", &words]).output().unwrap();

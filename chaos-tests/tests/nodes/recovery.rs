@@ -88,6 +88,7 @@ impl Runbook {
             .envs(&self.exported)
             .env("PATH", path)
             .env("HOME", fleet.directory())
+            .env_remove("XDG_CONFIG_HOME")
             .env("FLOTILLA_UNDER_TEST", "1")
             .stdin(Stdio::null())
             .output()

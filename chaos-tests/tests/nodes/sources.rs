@@ -199,7 +199,7 @@ impl Drop for Podman {
 #[tokio::test]
 async fn containers_are_targets_while_their_engine_says_that_they_are_well() {
     let needed = ["podman", "runc", "socat"].map(peers::program);
-    if needed.iter().any(Option::is_none) {
+    if needed.iter().any(Option::is_none) || !peers::is_root() {
         return;
     }
     let place = tempfile::tempdir().unwrap();

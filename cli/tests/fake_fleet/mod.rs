@@ -64,6 +64,8 @@ pub(crate) fn flotilla(fleets: &[&FakeFleet], args: &[&str]) -> Command {
     let addresses: Vec<String> = fleets.iter().map(|fleet| fleet.address.to_string()).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
     command.args(args).env("FLOTILLA_ADDR", addresses.join(",")).stdin(Stdio::null());
+    // The contexts of the user who runs the tests must not be used.
+    command.env_remove("HOME").env_remove("XDG_CONFIG_HOME");
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command
 }

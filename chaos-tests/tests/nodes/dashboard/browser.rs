@@ -67,6 +67,8 @@ impl Browser {
         }
         command
             .current_dir(directory.path())
+            .env("HOME", directory.path())
+            .env_remove("XDG_CONFIG_HOME")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());

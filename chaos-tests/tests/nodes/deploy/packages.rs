@@ -45,6 +45,9 @@ fn the_debian_package_installs_starts_upgrades_with_its_ports_open_and_purges() 
     let (Some(_), Some(unshare)) = (peers::program("systemd-nspawn"), peers::program("unshare")) else {
         return;
     };
+    if !peers::is_root() || peers::program("dpkg-deb").is_none() {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     for version in ["1", "2"] {
         package("deb", folder.path(), version);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use flotilla_chaos_tests::{
-    origin,
+    origin, peers,
     poll::eventually,
     process::{SOON, TestFleet},
 };
@@ -35,6 +35,7 @@ async fn root(fleet: &TestFleet) -> std::path::PathBuf {
 
 #[tokio::test]
 async fn the_fleet_signs_for_hosts_that_no_other_authority_knows() {
+    let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Http::start("in");
     let spec = format!(
@@ -65,6 +66,8 @@ async fn the_fleet_signs_for_hosts_that_no_other_authority_knows() {
 
 #[tokio::test]
 async fn a_target_is_shown_who_calls() {
+    let Some(_) = peers::program("curl") else { return };
+    let Some(_) = peers::program("openssl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Http::start("in");
     // The first app that needs it makes the authority.

@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use flotilla_chaos_tests::{
-    origin,
+    origin, peers,
     process::{SOON, TestFleet},
 };
 
@@ -59,6 +59,7 @@ async fn the_first_file_of_the_page_makes_https_on_all_nodes() {
 
 #[tokio::test]
 async fn an_empty_folder_and_one_apply_are_enough() {
+    let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Http::start("in");
     let (file, commands) = example("https.md", "hello.internal");
@@ -69,6 +70,7 @@ async fn an_empty_folder_and_one_apply_are_enough() {
 
 #[tokio::test]
 async fn the_dashboard_is_an_app_that_asks_strangers_for_a_token() {
+    let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let (file, _) = example("dashboard.md", "fleet.example");
     let admin = fleet.node(0).admin_address().to_string();

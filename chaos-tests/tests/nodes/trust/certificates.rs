@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use flotilla_chaos_tests::{
     client::get,
-    origin,
+    origin, peers,
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
 };
@@ -79,6 +79,7 @@ fn telling(key: &str) -> &str {
 
 #[tokio::test]
 async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
+    let Some(_) = peers::program("openssl") else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let authority = Authority::new();
     let echo = origin::Http::start("in");

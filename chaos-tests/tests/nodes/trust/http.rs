@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use flotilla_chaos_tests::peers;
 use serde_json::Value;
 
 use crate::machines::{address, machines, members, nodes};
@@ -31,6 +32,7 @@ fn ask(verb: &str, path: &str, token: &str, body: &str) -> (String, Value) {
 
 #[tokio::test]
 async fn tokens_let_programs_in_and_each_may_what_its_user_may() {
+    let Some(_) = peers::program("curl") else { return };
     if !machines() {
         return;
     }

@@ -564,6 +564,7 @@ async fn chromium_loads_a_page() {
     let profile = tempfile::tempdir().unwrap();
     let site = format!("web.test:{}", listen.port());
     let mut browser = tokio::process::Command::new(chromium);
+    browser.env("HOME", profile.path()).env_remove("XDG_CONFIG_HOME");
     browser.args([
         "--headless",
         "--no-sandbox",

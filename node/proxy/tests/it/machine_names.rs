@@ -70,7 +70,7 @@ async fn a_name_is_what_every_other_program_takes_it_for() {
     }
     let programs = ["unshare", "dnsmasq", "getent", "mount", "ip"].map(program);
     // Mounts are made by root alone.
-    if programs.contains(&None) || !rustix::process::geteuid().is_root() {
+    if programs.contains(&None) || !crate::peers::is_root() {
         return;
     }
     let test = "machine_names::a_name_is_what_every_other_program_takes_it_for";
