@@ -7,6 +7,7 @@ mod file;
 mod init;
 mod join;
 mod recover;
+mod recovery_key;
 mod rejoin;
 mod restore;
 mod secure;
@@ -39,6 +40,13 @@ pub(crate) enum Verb {
     Backup(backup::Args),
     Verify(verify::Args),
     Restore(restore::Args),
+    /// Manage the key that lets a backup restore secrets, certificates and users into a new cluster
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  flotilla cluster recovery-key create fra.key"
+    )]
+    RecoveryKey(recovery_key::Verb),
     Recover(recover::Args),
     Rejoin(rejoin::Args),
     /// List and clear alarms about replicas that disagree
@@ -77,6 +85,7 @@ pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
         Verb::Backup(args) => shell.block_on(backup::run(args, shell)),
         Verb::Verify(args) => verify::run(&args, shell),
         Verb::Restore(args) => shell.block_on(restore::run(args, shell)),
+        Verb::RecoveryKey(verb) => shell.block_on(recovery_key::run(verb, shell)),
         Verb::Recover(args) => shell.block_on(recover::run(args, shell)),
         Verb::Rejoin(args) => shell.block_on(rejoin::run(args, shell)),
         Verb::Alarm(verb) => shell.block_on(alarm::run(verb, shell)),

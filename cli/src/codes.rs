@@ -318,6 +318,13 @@ pub(crate) const CODES: &[Explained] = &[
          the store in it is damaged. `flotilla cluster alarm list` names the node and the store of each alarm.",
     ),
     explained(
+        "E0530",
+        "the recovery key is missing, wrong or cannot be used",
+        "A backup restores secrets, certificates and users into a new cluster only with the recovery key that was set when \
+         it was made; `flotilla cluster verify FILE` names that key. Nothing was changed. If the key is lost, `flotilla \
+         cluster restore --without-keys` restores everything else. Recovery keys need a cluster with mTLS.",
+    ),
+    explained(
         "E0601",
         "a certificate is needed",
         "The cluster is closed, and the call came without a certificate. An admin of the cluster gives access with `flotilla cluster \

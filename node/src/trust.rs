@@ -28,6 +28,7 @@ mod gate;
 mod guests;
 mod identity;
 mod owner;
+pub(crate) mod recovery;
 mod refusals;
 mod roles;
 mod seal;
@@ -190,6 +191,7 @@ pub(crate) fn enter(config: &Config, reply: &v1::AdmitReply) -> anyhow::Result<(
         authorities: reply.authorities.iter().cloned().map(Blob).collect(),
         // It follows from the fleet, which this node has not heard of yet.
         cross: Blob::default(),
+        predecessors: Vec::new(),
     };
     let identity = Identity::new(Arc::new(NodeSecret::of(&config.data_dir)?), certificates)?;
     identity.keep(&config.data_dir)?;
@@ -316,6 +318,7 @@ fn renew_if_due(fleet: &Fleet, config: &Config) {
         !is_due(&certificates.own, now)
             && certificates.authorities == authorities
             && certificates.cross == cross
+            && certificates.predecessors == predecessor_chains(trust)
     };
     if known.as_ref().is_some_and(is_fresh) {
         return;
@@ -343,13 +346,18 @@ fn issue_own(fleet: &Fleet, secret: Arc<NodeSecret>, config: &Config) -> anyhow:
     let public = PublicKey::parse(&secret.public()).context("read its own key")?;
     let own = Blob(signer.sign(Holder::Node(&config.name), &public, clock::now())?);
     let (authorities, cross) = ca_certificates(trust);
-    Identity::new(secret, Certificates { own, authorities, cross })
+    Identity::new(secret, Certificates { own, authorities, cross, predecessors: predecessor_chains(trust) })
 }
 
 /// The certificates of the cluster's CAs, and the cross-signed certificate of the newest.
 fn ca_certificates(trust: &Trust) -> (Vec<Blob>, Blob) {
     let authorities = trust.authorities.iter().map(|known| known.certificate.clone()).collect();
     (authorities, trust.authorities.last().map(|newest| newest.cross.clone()).unwrap_or_default())
+}
+
+/// The certificates that let clients of the clusters that this one was restored from verify its nodes.
+fn predecessor_chains(trust: &Trust) -> Vec<Blob> {
+    trust.predecessors.iter().flat_map(|old| &old.chain).cloned().collect()
 }
 
 /// Uses a certificate that this node has issued to itself, even if it cannot be stored: the next start issues another.

@@ -23,6 +23,7 @@ mod answer;
 mod command;
 mod fleet;
 pub mod raft;
+mod restore;
 
 /// First byte of every encoded message.
 const FORMAT: u8 = 1;

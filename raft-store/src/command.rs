@@ -6,8 +6,8 @@ use flotilla_spec::{AppName, AppSpec, ModuleDigest, Replicas};
 
 use crate::fleet::{
     Availability, Balancer, Ballot, CertificateChange, ClusterId, DayOffset, Desired, DrainPhase,
-    GenerationId, HistoryEntry, Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember, Steer, Step,
-    TargetOrder, Timestamp, Trust, TrustChange,
+    GenerationId, HistoryEntry, Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember,
+    RestoreChange, Steer, Step, TargetOrder, Timestamp, Trust, TrustChange,
 };
 
 /// One log entry: commands of several writers, applied in order, each answered on its own.
@@ -114,6 +114,8 @@ pub enum Change {
     RestoreApps {
         apps: Vec<RestoreApp>,
     },
+    /// Stores a part of a backup that takes effect later.
+    Restore(RestoreChange),
     DeleteApp {
         app: AppName,
         if_version: Option<u64>,

@@ -7,7 +7,7 @@
 //!
 //! The meaning of each part, and the commands that change it, are in the file of that part: `app` (apps and their
 //! generations), `assignment` (what a node is asked to do), `rollout`, `scale`, `member`, `presence`, `drain`,
-//! `balancer`, `certificate`, `order`, `module`, `port`, `rejoin`, `target`, `trust`.
+//! `balancer`, `certificate`, `order`, `module`, `port`, `rejoin`, `restore`, `target`, `trust`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -34,6 +34,7 @@ mod port;
 mod presence;
 mod recover;
 mod rejoin;
+mod restore;
 mod rollout;
 mod scale;
 mod seen;
@@ -57,12 +58,13 @@ pub use port::{Holders, PortId};
 pub use presence::{Absence, Presence};
 pub use recover::FORMER_MAX;
 pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember, Replacement};
+pub use restore::{DeferredBalancer, PortReservations, PortsByNode, RestoreChange};
 pub use rollout::{Promotion, Rollout, RolloutState, Steer, Step};
 pub use scale::{Scale, ScaledBy};
 pub use target::{TARGETS_SET_MAX, TargetOrder, TargetSetting, pools_emptied, targets_of};
 pub use trust::{
-    Authority, Blob, Guest, INVITATIONS_MAX, Invitation, KeyDigest, NewDataKey, NodeKey, Role, SECRETS_MAX,
-    Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User, host_of,
+    Authority, Blob, Guest, INVITATIONS_MAX, Invitation, KeyDigest, NewDataKey, NodeKey, Predecessor, Role,
+    SECRETS_MAX, Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User, host_of,
 };
 
 /// Most versions of an app that `history` shows and `rollback --to` can reach.
@@ -108,6 +110,10 @@ pub struct Fleet {
     pub modules: OrdMap<ModuleDigest, Arc<Module>>,
     /// Load balancers outside the fleet, by name.
     pub balancers: BTreeMap<String, Arc<Balancer>>,
+    /// Restored balancers that wait for their node to join, by name.
+    pub deferred_balancers: BTreeMap<String, DeferredBalancer>,
+    /// The ports that restored apps had for `port = 0`.
+    pub port_reservations: PortReservations,
     /// Keys and rights of a closed cluster. `None`: the cluster is open, and whoever reaches it is believed.
     pub trust: Option<Arc<Trust>>,
     /// Certificates that every node serves with, by name.
@@ -268,6 +274,7 @@ impl Fleet {
             }
             Change::ApplyApps { apps } => self.apply_apps(at, apps),
             Change::RestoreApps { apps } => self.restore_apps(at, apps),
+            Change::Restore(change) => self.apply_restore(at, change),
             Change::DeleteApp { app, if_version } => self.delete_app(at, app, *if_version),
             Change::Rollback { app, to, if_version, placed } => {
                 self.roll_back_app(at, app, *to, *if_version, placed)

@@ -16,7 +16,7 @@ use std::fmt;
 use flotilla_spec::{AppSpec, HeaderEdits, MaxParallel, Protocol};
 use serde_json::Value;
 
-use crate::{Availability, Change, Fleet, Member, Transition, fleet::targets_of};
+use crate::{Availability, Change, Fleet, Member, Transition, TrustChange, fleet::targets_of};
 
 /// Releases that added something to the log or to specs; each of them is one level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,6 +180,12 @@ fn of_change(change: &Change) -> Option<News> {
             let specs = apps.iter().map(|app| &app.apply.spec).chain(past);
             let own = News { since: Level::V0_2, what: "versions that come back from a backup".to_owned() };
             specs.filter_map(of_spec).chain([own]).max_by_key(|news| news.since)
+        }
+        Change::Restore(_) => {
+            Some(News { since: Level::V0_3, what: "port reservations and deferred balancers".to_owned() })
+        }
+        Change::Trust(TrustChange::SetRecoveryKey { .. } | TrustChange::RestoreUsers { .. }) => {
+            Some(News { since: Level::V0_3, what: "recovery keys".to_owned() })
         }
         Change::SetTarget { .. } => {
             Some(News { since: Level::V0_2, what: "targets that are set by hand".to_owned() })
@@ -367,6 +373,14 @@ mod tests {
         let refusal =
             "n1 runs 0.1.0 and n2 runs 0.1.9, which do not know `timeouts.stream_idle`: upgrade them first";
         two.check(&new, refusal);
+    }
+
+    #[test]
+    fn an_audited_change_needs_the_level_of_the_change_in_it() {
+        let change = Change::Trust(TrustChange::SetRecoveryKey { recipient: "age1".to_owned() });
+        let audited = Change::By { who: "ann".to_owned(), change: Box::new(change) };
+        let refusal = "n2 runs 0.2.0, which does not know recovery keys: upgrade it first";
+        Log::new(&["0.3.0", "0.2.0"]).check(&audited, refusal);
     }
 
     #[test]

@@ -254,6 +254,7 @@ fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
         | Change::RemoveBalancer { .. }
         | Change::Tell { .. }
         | Change::ClearAlarms { .. }
+        | Change::Restore(_)
         | Change::Trust(_)
         | Change::Certificate(_)
         | Change::Module { .. }

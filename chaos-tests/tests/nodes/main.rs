@@ -5,6 +5,7 @@
 
 mod apps;
 mod architecture;
+mod backup;
 mod bad_input;
 mod balancer;
 mod balancers;

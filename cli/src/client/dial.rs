@@ -202,10 +202,9 @@ struct Certificates(Vec<(Vec<u8>, Arc<CertifiedKey>)>);
 
 impl ResolvesClientCert for Certificates {
     fn resolve(&self, authorities: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        let of = |(authority, _): &&(Vec<u8>, Arc<CertifiedKey>)| {
-            authorities.iter().any(|named| named == authority)
-        };
-        self.0.iter().find(of).map(|(_, own)| own.clone())
+        // In the node's order: it names its own CA before those of the clusters that it was restored from.
+        let issued_by = |name: &&[u8]| self.0.iter().find(|(issuer, _)| issuer == name);
+        authorities.iter().find_map(issued_by).map(|(_, own)| own.clone())
     }
 
     fn has_certs(&self) -> bool {

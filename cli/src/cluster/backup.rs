@@ -10,12 +10,14 @@ use crate::{
     args::Shell,
     client::cluster,
     exit::{Exit, Failure},
+    output::Style,
 };
 
-/// Write what the cluster has agreed on to a file: apps with their past versions, scales and balancers
+/// Write the state of the cluster to a file: apps, ports, balancers, users, and encrypted secrets and certificates
 ///
-/// Any node answers. The file has a checksum, and takes the place of an older one only when it is whole. It has all that
-/// specs have, passwords too, so only its owner may read it.
+/// Any node answers. The file has a checksum, and replaces an older one only when it is complete. Specs are in it as they
+/// were written, so only its owner may read it. A new cluster can decrypt the secrets and private keys in it only if a
+/// recovery key was set before: see `cluster recovery-key`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster backup /var/backups/fra.flotilla
@@ -54,14 +56,14 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
             backup.head.node
         ));
     }
+    let text = |style: Style| {
+        let (summary, keys) = (file::describe(&backup.head), file::describe_keys(&backup.head, style));
+        format!("{} backup of {summary}\n{keys}", style.green("✓"))
+    };
     if args.file == "-" {
-        shell.output.note(format!("✓ backup of {}", file::describe(&backup.head)));
+        shell.output.note(text(shell.output.stderr));
         return Ok(Exit::Done);
     }
-    shell.output.emit(
-        "Backup",
-        || file::as_json(&backup),
-        |style| format!("{} backup of {}", style.green("✓"), file::describe(&backup.head)),
-    )?;
+    shell.output.emit("Backup", || file::as_json(&backup), text)?;
     Ok(Exit::Done)
 }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::{
     exit::{Exit, Failure},
     json,
+    output::Style,
     view::{moment, plural, rfc3339},
 };
 
@@ -89,6 +90,21 @@ pub(super) fn describe(head: &BackupHead) -> String {
     )
 }
 
+/// One line that says whether the backup can restore keys.
+pub(super) fn describe_keys(head: &BackupHead, style: Style) -> String {
+    if !head.encrypted_key.is_empty() {
+        return format!("  restores keys and users with the recovery key {}", head.recovery_recipient);
+    }
+    if head.open {
+        return "  no keys to restore: the cluster is open".to_owned();
+    }
+    format!(
+        "{} no recovery key: this file cannot restore secrets, certificates or users into a new cluster; see \
+         `flotilla cluster recovery-key create`",
+        style.yellow("!")
+    )
+}
+
 pub(super) fn as_json(backup: &Backup) -> Value {
     let head = &backup.head;
     json!({
@@ -105,6 +121,8 @@ pub(super) fn as_json(backup: &Backup) -> Value {
         }),
         "nodes": head.nodes,
         "balancers": head.balancers,
+        "restoresKeys": !head.encrypted_key.is_empty(),
+        "recoveryKey": Some(&head.recovery_recipient).filter(|recipient| !recipient.is_empty()),
     })
 }
 

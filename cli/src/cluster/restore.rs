@@ -1,15 +1,18 @@
 //! `flotilla cluster restore`: says what it will do, asks, does it, and waits until it serves.
 
-use std::io::{self, IsTerminal as _};
+use std::{
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+};
 
 use flotilla_api::{
     backup,
-    v1::{AppChanged, RestoreReply, RestoreRequest, app_changed::Outcome},
+    v1::{AppChanged, NotRestored, RestoreReply, RestoreRequest, app_changed::Outcome},
 };
 use futures_util::stream;
 use serde_json::{Value, json};
 
-use super::file;
+use super::{file, recovery_key};
 use crate::{
     app::apply::{self, Wait},
     args::Shell,
@@ -23,22 +26,29 @@ use crate::{
 /// Names of a list that is for reading.
 const SHOWN_MAX: usize = 20;
 
-/// Bring back the apps, their past versions, scales and balancers of a backup
+/// Restore a backup: apps with their ports and history, balancers, secrets, certificates and users
 ///
-/// Into the cluster at --addr, whether it is the one that the file is of or a new one. Each app that differs moves to the
-/// version of the file by a rollout, so traffic goes on. Nodes, their ids, and apps that the file does not have stay as
-/// they are. What cannot come back yet, because a node for it is missing, is named: the same command later brings the rest.
+/// The cluster at --addr may be the one that wrote the file or a new one; a new one needs --recovery-key for secrets,
+/// certificates and users. Each app that differs is rolled out, so traffic continues. Nodes, and apps that the file does
+/// not have, are kept. The command names what it cannot restore, and is safe to repeat.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster restore fra.flotilla --dry-run    what it would do
   flotilla cluster restore fra.flotilla              asks for the name of the cluster
   flotilla cluster restore fra.flotilla --yes        for scripts
+  flotilla cluster restore fra.flotilla --recovery-key fra.key --yes
 
 After the loss of all nodes: start one with an empty data directory, `flotilla cluster init --name fra`, then this.")]
 pub(crate) struct Args {
     /// What `cluster backup` wrote, or - for stdin
     #[arg(value_name = "FILE|-")]
     file: String,
+    /// File with the recovery key, an age identity; it is used on this machine and never sent
+    #[arg(long, value_name = "KEYFILE")]
+    recovery_key: Option<PathBuf>,
+    /// The recovery key is lost: restore everything that does not need it
+    #[arg(long, conflicts_with = "recovery_key")]
+    without_keys: bool,
     /// Do not ask
     #[arg(short, long)]
     yes: bool,
@@ -52,8 +62,23 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     let (backup, bytes) = file::read(&args.file)?;
+    let key = args.recovery_key.as_deref().map(|path| recovery_key::decrypt(&backup, path)).transpose()?;
+    let key = key.map(|key| key.to_bytes()).unwrap_or_default();
+    let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
     let mut client = shell.client();
-    let plan = send(shell, &client, backup::parts(&bytes, true)).await?;
+    if !key.is_empty() {
+        // This fails in an open cluster, to which the data key would travel in clear text.
+        recovery_key::current(&client).await?;
+    }
+    let plan = send(shell, &client, parts(true)).await?;
+    if plan.needs_recovery_key && !args.without_keys {
+        let recipient = &backup.head.recovery_recipient;
+        let message = format!("the backup needs the recovery key {recipient}; nothing was changed");
+        return Err(Failure::usage(message)
+            .code("E0530")
+            .help("pass its file with --recovery-key KEYFILE")
+            .help("if the key is lost, --without-keys restores all but secrets, certificates and users"));
+    }
     let text = |style| format!("{}\n{}", into(&plan), plan_text(&plan, style));
     if args.dry_run {
         shell.output.emit("RestorePlan", || as_json(&plan), text)?;
@@ -62,6 +87,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     if plan.missing.is_empty() && !changes_anything(&plan) {
         let text = format!("= {} has all of it already: {}", plan.cluster_name, file::describe(&backup.head));
         shell.output.emit("Restored", || as_json(&plan), |_| text)?;
+        plan.warnings.iter().for_each(|warning| shell.output.complain(&warning_text(warning)));
         return Ok(Exit::Done);
     }
     if args.yes {
@@ -71,12 +97,21 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         confirm(&plan.cluster_name)?;
     }
 
-    let done = send(shell, &client, backup::parts(&bytes, false)).await?;
+    let done = send(shell, &client, parts(false)).await?;
     let wait = if args.no_wait { Wait::Committed } else { Wait::Serving };
     let exit = match done.apps.is_empty() {
         true => Exit::Done,
         false => apply::finish(shell, &mut client, &done.apps, wait).await?,
     };
+    // A node reports only now that another process holds a port, and the app then gets another one.
+    let after = match args.no_wait {
+        true => None,
+        false => send(shell, &client, parts(true)).await.ok(),
+    };
+    let mut warnings = done.warnings.clone();
+    let later = after.into_iter().flat_map(|after| after.warnings);
+    warnings.extend(later.filter(|warning| !done.warnings.contains(warning)));
+    warnings.iter().for_each(|warning| shell.output.complain(&warning_text(warning)));
     for missing in &done.missing {
         shell.output.complain(&format!("! {} did not come back: {}", missing.what, missing.why));
     }
@@ -90,11 +125,22 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
 
 async fn send(shell: &Shell, client: &Client, parts: Vec<RestoreRequest>) -> Result<RestoreReply, Failure> {
     let restore = async |channel| cluster(channel).restore(stream::iter(parts.clone())).await;
-    client.write(shell.answer_within(), restore).await
+    let reply = client.write(shell.answer_within(), restore).await?;
+    if parts.first().is_some_and(|first| !first.backup_key.is_empty()) && !reply.used_recovery_key {
+        let message = "a restore with a recovery key needs version 0.3 on all nodes";
+        return Err(Failure::new(Exit::Failed, message).code("E0530"));
+    }
+    Ok(reply)
+}
+
+fn warning_text(warning: &NotRestored) -> String {
+    format!("! {}: {}", warning.what, warning.why)
 }
 
 fn changes_anything(plan: &RestoreReply) -> bool {
-    !plan.balancers.is_empty()
+    // Nodes before version 0.3 do not set `has_changes`.
+    plan.has_changes
+        || !plan.balancers.is_empty()
         || !plan.keys.is_empty()
         || plan.apps.iter().any(|app| app.outcome() != Outcome::Unchanged)
 }
@@ -125,11 +171,14 @@ fn plan_text(plan: &RestoreReply, style: Style) -> String {
     line(style.yellow("~"), "balancers that are told again", plan.balancers.clone());
     line("=".to_owned(), "apps that serve this already", of(Outcome::Unchanged));
     line(style.green("+"), "keys that come back", plan.keys.clone());
+    line(style.green("+"), "users, with their certificates and tokens", plan.users.clone());
+    line(style.yellow("~"), "overrides", plan.overrides.clone());
     line("=".to_owned(), "apps that the file does not have, and that stay", plan.kept.clone());
     line("=".to_owned(), "nodes", vec!["all stay, with their ids".to_owned()]);
     for missing in &plan.missing {
         lines.push(format!("{} {} cannot come back now: {}", style.red("✗"), missing.what, missing.why));
     }
+    lines.extend(plan.warnings.iter().map(warning_text));
     if plan.without_past {
         let what = "some nodes run an older version, so versions of the past do not come back";
         lines.push(format!("{} {what}", style.yellow("!")));
@@ -171,6 +220,9 @@ fn as_json(reply: &RestoreReply) -> Value {
         "apps": json::list(&reply.apps, |app: &AppChanged| json::changed(app)),
         "balancers": reply.balancers,
         "keys": reply.keys,
+        "users": reply.users,
+        "overrides": reply.overrides,
+        "warnings": json::list(&reply.warnings, |warning| json!({ "what": warning.what, "why": warning.why })),
         "kept": reply.kept,
         "missing": json::list(&reply.missing, |missing| json!({ "what": missing.what, "why": missing.why })),
         "pastVersions": !reply.without_past,

@@ -1,8 +1,10 @@
 //! `flotilla cluster verify`
 
+use std::path::PathBuf;
+
 use flotilla_api::v1::BackupApp;
 
-use super::file;
+use super::{file, recovery_key};
 use crate::{
     args::Shell,
     exit::{Exit, Failure},
@@ -14,19 +16,27 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster verify /var/backups/fra.flotilla
+  flotilla cluster verify fra.flotilla --recovery-key fra.key
   ssh vault 'cat fra.flotilla' | flotilla cluster verify -
   flotilla cluster verify fra.flotilla -o json | jq -r '.apps[].name'
 
-Exits with 2 when the file is cut off, altered, of a newer version, or no backup.")]
+Exits with 2 when the file is cut off, altered, of a newer version, or no backup, or when the recovery key does not fit.")]
 pub(crate) struct Args {
     /// What `cluster backup` wrote, or - for stdin
     #[arg(value_name = "FILE|-")]
     file: String,
+    /// Also check that this recovery key decrypts the backup
+    #[arg(long, value_name = "KEYFILE")]
+    recovery_key: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
     const COLUMNS: [&str; 4] = ["APP", "VERSION", "PAST", "LISTEN"];
     let (backup, _) = file::read(&args.file)?;
+    if let Some(path) = &args.recovery_key {
+        recovery_key::decrypt(&backup, path)?;
+        shell.output.note(format!("✓ {} decrypts the backup", path.display()));
+    }
     let row = |app: &BackupApp| {
         vec![
             text(&app.name),
@@ -43,6 +53,7 @@ pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
             let mut said = format!("{} whole: {}\n", style.green("✓"), file::describe(head));
             said += &format!("  cluster {}, {}", head.cluster_id, plural(head.nodes.len(), "node"));
             said += &format!(" ({}), written by version {}\n", head.nodes.join(", "), head.version);
+            said += &format!("{}\n", file::describe_keys(head, style));
             if head.unled {
                 said += &format!(
                     "{} {} knew no leader then: it may lack what came last\n",

@@ -31,6 +31,34 @@ pub struct Backup {
     pub digest: [u8; DIGEST],
 }
 
+/// The plaintext of [`BackupHead::encrypted_key`]: the data key that decrypts the secrets in a backup, and the digest
+/// of the body. Anyone can recompute the checksum of a file, but not this, so a modified body is detected.
+#[derive(Clone)]
+pub struct BackupKey {
+    data_key: [u8; 32],
+    body_digest: [u8; DIGEST],
+}
+
+impl BackupKey {
+    pub fn new(data_key: [u8; 32], body: &[u8]) -> Self {
+        Self { data_key, body_digest: Sha256::digest(body).into() }
+    }
+
+    /// Returns `None` unless `bytes` are a key for exactly this body.
+    pub fn from_bytes(bytes: &[u8], body: &[u8]) -> Option<Self> {
+        let (data_key, body_digest) = bytes.split_first_chunk()?;
+        Some(Self::new(*data_key, body)).filter(|key| key.body_digest == body_digest)
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [self.data_key, self.body_digest].concat()
+    }
+
+    pub fn data_key(&self) -> [u8; 32] {
+        self.data_key
+    }
+}
+
 /// Why a file cannot be used, as the end of a sentence that begins with its name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
@@ -104,7 +132,17 @@ pub fn read(file: &[u8]) -> Result<Backup, Unusable> {
 
 /// A file on its way to a node that is asked to restore it.
 pub fn parts(file: &[u8], dry_run: bool) -> Vec<RestoreRequest> {
-    file.chunks(PART_BYTES).map(|data| RestoreRequest { dry_run, data: data.to_vec() }).collect()
+    parts_with_key(file, dry_run, Vec::new())
+}
+
+/// Like [`parts`], with the bytes of a [`BackupKey`] in the first message.
+pub fn parts_with_key(file: &[u8], dry_run: bool, mut backup_key: Vec<u8>) -> Vec<RestoreRequest> {
+    let part = |data: &[u8]| RestoreRequest {
+        dry_run,
+        data: data.to_vec(),
+        backup_key: std::mem::take(&mut backup_key),
+    };
+    file.chunks(PART_BYTES).map(part).collect()
 }
 
 #[cfg(test)]

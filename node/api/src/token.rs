@@ -123,7 +123,8 @@ impl ServerCertVerifier for Known {
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
         let verifier = verifier.build().map_err(|err| Error::General(err.to_string()))?;
         let name = ServerName::try_from(crate::NODE_NAME).expect("it is a name");
-        verifier.verify_server_cert(end_entity, &[], &name, &[], now)
+        // After a CA rotation or a restore, the pinned CA has cross-signed the one that signs for the node.
+        verifier.verify_server_cert(end_entity, intermediates, &name, &[], now)
     }
 
     fn verify_tls12_signature(

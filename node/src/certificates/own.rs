@@ -40,7 +40,7 @@ pub(super) async fn sign(replica: &Replica, host: &str) -> Result<(), Trouble> {
 
 fn found(fleet: &Fleet) -> anyhow::Result<Root> {
     let key = KeyPair::generate()?;
-    let mut params = authority(&fleet.cluster.name);
+    let mut params = authority(&format!("flotilla {}, for its apps", fleet.cluster.name));
     live(&mut params, ROOT_LIFE);
     let certificate = params.self_signed(&key)?.pem();
     Ok(Root { certificate, key: trust::seal_content(fleet, key.serialize_pem().as_bytes())? })
@@ -48,7 +48,7 @@ fn found(fleet: &Fleet) -> anyhow::Result<Root> {
 
 fn certify(fleet: &Fleet, root: &Root, host: &str) -> anyhow::Result<Certificate> {
     let signer = KeyPair::from_pem(&String::from_utf8(trust::unseal(fleet, &root.key)?)?)?;
-    let issuer = Issuer::new(authority(&fleet.cluster.name), signer);
+    let issuer = Issuer::new(authority(&common_name(root)?), signer);
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = named(host);
@@ -63,10 +63,17 @@ fn certify(fleet: &Fleet, root: &Root, host: &str) -> anyhow::Result<Certificate
     })
 }
 
-/// The name is that of the cluster, which never changes.
-fn authority(cluster: &str) -> CertificateParams {
+/// The name in the certificate of the CA. After a restore it may differ from the name of the cluster.
+fn common_name(root: &Root) -> anyhow::Result<String> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(root.certificate.as_bytes())?;
+    let certificate = pem.parse_x509()?;
+    let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+    name.map(str::to_owned).ok_or_else(|| anyhow::anyhow!("the internal CA has no common name"))
+}
+
+fn authority(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name = named(&format!("flotilla {cluster}, for its apps"));
+    params.distinguished_name = named(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

@@ -103,6 +103,8 @@ pub(crate) fn route(method: Method) -> Option<Route> {
         Method::ClusterInit
         | Method::ClusterJoin
         | Method::ClusterRestore
+        | Method::ClusterSetRecoveryKey
+        | Method::ClusterShowRecoveryKey
         | Method::ClusterRecover
         | Method::ClusterRejoin
         | Method::ClusterListLostChanges

@@ -111,6 +111,7 @@ impl Ending {
             | Change::AdmitMember { .. }
             | Change::ReplaceMember(_)
             | Change::ClearAlarms { .. }
+            | Change::Restore(_)
             | Change::Trust(_)
             | Change::Certificate(_)
             | Change::Module { .. }

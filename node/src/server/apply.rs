@@ -125,13 +125,23 @@ impl<'a> Placing<'a> {
     }
 
     pub(super) fn place(&mut self, spec: &AppSpec) -> Result<Vec<NodeId>, Status> {
+        self.place_preferring(spec, BTreeSet::new())
+    }
+
+    /// Like [`Self::place`]; an app that is on no node yet goes to the `preferred` nodes first.
+    pub(super) fn place_preferring(
+        &mut self,
+        spec: &AppSpec,
+        preferred: BTreeSet<NodeId>,
+    ) -> Result<Vec<NodeId>, Status> {
         let current = placement::nodes_of(self.fleet, &spec.name);
+        let kept = if current.is_empty() { preferred } else { current.clone() };
         let nodes = Nodes { live: &self.live, lost: &self.lost };
-        let mut placed = placement::place_among(self.fleet, spec, &current, nodes, &self.loads);
+        let mut placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
         if placed.is_empty() {
             // A lost node is better than none.
             let nodes = Nodes { live: &self.live, lost: &BTreeSet::new() };
-            placed = placement::place_among(self.fleet, spec, &current, nodes, &self.loads);
+            placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
         }
         if placed.is_empty() {
             let why = "no active node matches its regions and labels".to_owned();

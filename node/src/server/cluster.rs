@@ -11,7 +11,7 @@ use flotilla_api::{
     v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
 };
 use flotilla_raft_store::{Answer, Change, Fleet, NodeId, Reply, RequestId, TrustChange};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::Stream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -39,19 +39,6 @@ const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct Service {
     pub(super) shared: Shared,
-}
-
-async fn received(mut parts: Streaming<v1::RestoreRequest>) -> Result<(Vec<u8>, bool), Status> {
-    let (mut file, mut dry_run) = (Vec::new(), false);
-    while let Some(part) = parts.next().await {
-        let v1::RestoreRequest { dry_run: only_look, data } = part?;
-        dry_run |= only_look;
-        if (file.len() + data.len()) as u64 > backup::BYTES_MAX {
-            return Err(Refusal::Backup("is larger than any fleet".to_owned()).into());
-        }
-        file.extend(data);
-    }
-    Ok((file, dry_run))
 }
 
 #[tonic::async_trait]
@@ -162,18 +149,37 @@ impl Cluster for Service {
     ) -> Result<Response<v1::RestoreReply>, Status> {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request)?;
-        let who = request.extensions().get::<Who>().cloned();
-        let (file, dry_run) = received(request.into_inner()).await?;
+        let asked = Asked::new(replica.clone(), &request);
+        let upload = restore::Upload::receive(request.into_inner()).await?;
         if let Leader::Other(channel) = leader {
-            let mut parts = Request::new(futures_util::stream::iter(backup::parts(&file, dry_run)));
-            who.map(|who| parts.extensions_mut().insert(who));
+            let mut parts = Request::new(futures_util::stream::iter(upload.into_parts()));
+            asked.who.map(|who| parts.extensions_mut().insert(who));
             return forward::while_it_leads(
                 &replica,
                 ClusterClient::new(channel).restore(forward::mark(parts)),
             )
             .await;
         }
-        restore::restore(replica, file, dry_run).await.map(Response::new)
+        restore::restore(&asked, upload).await.map(Response::new)
+    }
+
+    async fn set_recovery_key(
+        &self,
+        request: Request<v1::SetRecoveryKeyRequest>,
+    ) -> Result<Response<v1::SetRecoveryKeyReply>, Status> {
+        let (replica, request) = on_leader!(self, request, ClusterClient::new, set_recovery_key);
+        let change = trust::recovery::set_recipient(&replica.fleet(), &request.recipient)?;
+        done(replica.propose(request_id(request.request), change).await?)?;
+        Ok(Response::new(v1::SetRecoveryKeyReply {}))
+    }
+
+    async fn show_recovery_key(
+        &self,
+        request: Request<v1::ShowRecoveryKeyRequest>,
+    ) -> Result<Response<v1::ShowRecoveryKeyReply>, Status> {
+        let (replica, _) = on_leader!(self, request, ClusterClient::new, show_recovery_key);
+        let recipient = trust::recovery::recipient(&replica.fleet())?.unwrap_or_default().to_owned();
+        Ok(Response::new(v1::ShowRecoveryKeyReply { recipient }))
     }
 
     /// Recovers the cluster from this very node, so the call is never passed on.

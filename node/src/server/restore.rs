@@ -1,31 +1,83 @@
-//! Backups of what the cluster has agreed on, and the way back from one.
+//! Writes backups of the replicated state, and restores them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_api::{
-    backup::{self, Backup},
+    backup::{self, Backup, BackupKey},
     v1,
 };
-use flotilla_raft_store::{App, Fleet, Reply, codec};
+use flotilla_raft_store::{App, CertificateChange, Change, Fleet, Level, Reply, TrustChange, codec};
 use flotilla_spec::Listen;
-use tonic::Status;
+use futures_util::{StreamExt as _, future::try_join_all};
+use tonic::{Code, Status, Streaming};
 use tracing::info;
 
-use self::plan::{Missing, Plan};
-use super::{apply::Placing, error::Refusal, modules};
-use crate::{clock, convert, replica::Replica, trust};
+use self::plan::{Missing, Now, Plan};
+use super::{
+    apply::Placing,
+    asked::Asked,
+    error::{Refusal, status},
+    modules,
+};
+use crate::{
+    clock, convert,
+    replica::Replica,
+    trust::recovery::{self, Keyring},
+};
 
 mod plan;
+
+/// Most secrets and certificates that are proposed at once, so that they share log entries.
+const CONCURRENT_PUTS: usize = 64;
+/// Most warnings in a reply, which must fit into one gRPC message. A last one gives the number of the others.
+const WARNINGS_MAX: usize = 1_000;
+
+/// A restore request with all its parts.
+#[derive(Default)]
+pub(super) struct Upload {
+    file: Vec<u8>,
+    dry_run: bool,
+    /// The bytes of a [`BackupKey`]; empty without a recovery key.
+    backup_key: Vec<u8>,
+}
+
+impl Upload {
+    pub(super) async fn receive(mut parts: Streaming<v1::RestoreRequest>) -> Result<Self, Status> {
+        let mut upload = Self::default();
+        while let Some(part) = parts.next().await {
+            let v1::RestoreRequest { dry_run, data, backup_key } = part?;
+            upload.dry_run |= dry_run;
+            if upload.backup_key.is_empty() {
+                upload.backup_key = backup_key;
+            }
+            if (upload.file.len() + data.len()) as u64 > backup::BYTES_MAX {
+                return Err(Refusal::Backup("is larger than any fleet".to_owned()).into());
+            }
+            upload.file.extend(data);
+        }
+        Ok(upload)
+    }
+
+    pub(super) fn into_parts(self) -> Vec<v1::RestoreRequest> {
+        backup::parts_with_key(&self.file, self.dry_run, self.backup_key)
+    }
+}
 
 /// The applied state as a file. `is_led`: this is the leader's, so nothing that was acknowledged is missing.
 pub(super) async fn backup(replica: Arc<Replica>, is_led: bool) -> Result<Vec<u8>, Status> {
     let fleet = replica.fleet();
     let node = fleet.node_name(replica.me());
-    // Ten thousand apps take a while, and heartbeats must not wait for them.
-    let written = tokio::task::spawn_blocking(move || {
-        backup::write(&head(&fleet, node, is_led), &codec::encode_fleet(&fleet))
-    });
-    written.await.map_err(|err| Status::internal(err.to_string()))
+    blocking(move || {
+        let (mut head, body) = (head(&fleet, node, is_led), codec::encode_fleet(&fleet));
+        if let Some(recipient) = fleet.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone()) {
+            head.encrypted_key = recovery::encrypt_data_key(&fleet, &recipient, &body).map_err(|error| {
+                Status::internal(format!("failed to encrypt the data key to the recovery key: {error:#}"))
+            })?;
+            head.recovery_recipient = recipient;
+        }
+        Ok(backup::write(&head, &body))
+    })
+    .await
 }
 
 fn head(fleet: &Fleet, node: String, is_led: bool) -> v1::BackupHead {
@@ -50,62 +102,79 @@ fn head(fleet: &Fleet, node: String, is_led: bool) -> v1::BackupHead {
         apps: plan::living(fleet).map(app).collect(),
         nodes: members.map(|member| member.name.clone()).collect(),
         balancers: fleet.balancers.keys().cloned().collect(),
+        open: fleet.trust.as_ref().is_none_or(|trust| trust.is_open),
+        ..v1::BackupHead::default()
     }
 }
 
-/// On the leader. Whatever was brought back before an error stays: asking again goes on from there.
-pub(super) async fn restore(
-    replica: Arc<Replica>,
-    file: Vec<u8>,
-    dry_run: bool,
-) -> Result<v1::RestoreReply, Status> {
-    let reading = tokio::task::spawn_blocking(move || read(&file));
-    let (head, saved) = reading.await.map_err(|err| Status::internal(err.to_string()))??;
+/// Restores a backup, on the leader. Changes made before an error stay, and the same request continues from there.
+pub(super) async fn restore(asked: &Asked, upload: Upload) -> Result<v1::RestoreReply, Status> {
+    let (fleet, dry_run) = (asked.fleet(), upload.dry_run);
+    let (head, saved, keyring) = blocking(move || open(&fleet, &upload)).await?;
+    let used_recovery_key = keyring.has_backup_key();
     if !dry_run {
-        modules::bring_back(&replica, &saved).await;
+        modules::bring_back(asked, &saved).await;
     }
-    let looking = replica.clone();
-    let planned = tokio::task::spawn_blocking(move || planned(&looking, &saved, dry_run));
-    let plan = planned.await.map_err(|err| Status::internal(err.to_string()))?;
-    let fleet = replica.fleet();
-    let Plan { changes, apps, balancers, keys, mut missing, kept } = plan;
-    let mut apps: BTreeMap<_, _> = apps.into_iter().map(|app| (app.app.clone(), app)).collect();
+    let replica = Arc::clone(asked);
+    let mut plan = blocking(move || Ok(planned(&replica, &saved, &keyring, dry_run))).await?;
+    let has_changes = !plan.changes.is_empty();
     if !dry_run {
-        info!(cluster = head.cluster_name, index = head.index, changes = changes.len(), "restore a backup");
-        for change in changes {
-            match replica.propose(None, change).await? {
-                // By now it has its generation.
-                Ok(Reply::Apps { apps: changed }) => {
-                    apps.extend(changed.into_iter().map(|app| (app.app.clone(), app)));
-                }
-                Ok(Reply::Done | Reply::Member { .. }) => {}
-                // Somebody else has changed the fleet in this moment.
-                Err(rejection) => {
-                    missing.push(Missing { what: "a part of it".to_owned(), why: rejection.to_string() });
-                }
-            }
-        }
+        let changes = plan.changes.len();
+        info!(cluster = head.cluster_name, index = head.index, changes, "restoring a backup");
+        execute(asked, &mut plan).await?;
     }
+    // The last entry of an app is the result of the real change, with its generation.
+    let apps: BTreeMap<_, _> = plan.apps.iter().map(|app| (&app.app, app)).collect();
+    if plan.warnings.len() > WARNINGS_MAX {
+        let what = format!("{} more differences", plan.warnings.drain(WARNINGS_MAX..).count());
+        plan.warnings.push(Missing { what, why: "`flotilla app ports` lists all ports".to_owned() });
+    }
+    let to_pb = |list: Vec<Missing>| {
+        list.into_iter().map(|Missing { what, why }| v1::NotRestored { what, why }).collect()
+    };
+    let fleet = asked.fleet();
     Ok(v1::RestoreReply {
+        needs_recovery_key: plan.has_undecrypted && !used_recovery_key && !head.encrypted_key.is_empty(),
+        used_recovery_key,
+        has_changes,
         head: Some(head),
         cluster_id: fleet.cluster.id.to_string(),
         cluster_name: fleet.cluster.name.clone(),
-        apps: apps.values().map(convert::app_changed_to_pb).collect(),
-        balancers,
-        keys,
-        missing: missing.into_iter().map(|Missing { what, why }| v1::NotRestored { what, why }).collect(),
-        kept: kept.iter().map(ToString::to_string).collect(),
+        apps: apps.into_values().map(convert::app_changed_to_pb).collect(),
+        balancers: plan.balancers,
+        keys: plan.keys,
+        users: plan.users,
+        overrides: plan.overrides,
+        missing: to_pb(plan.missing),
+        warnings: to_pb(plan.warnings),
+        kept: plan.kept.iter().map(ToString::to_string).collect(),
         without_past: !plan::can_read_the_past(&fleet),
     })
 }
 
-fn read(file: &[u8]) -> Result<(v1::BackupHead, Fleet), Status> {
-    let Backup { head, body, .. } = backup::read(file).map_err(|why| Refusal::Backup(why.to_string()))?;
+/// Decodes the backup and checks its key.
+fn open(fleet: &Fleet, upload: &Upload) -> Result<(v1::BackupHead, Fleet, Keyring), Status> {
+    let Backup { head, body, .. } =
+        backup::read(&upload.file).map_err(|why| Refusal::Backup(why.to_string()))?;
     let saved = codec::decode_fleet(&body).map_err(|why| Refusal::Backup(format!("was {why}")))?;
-    Ok((head, saved))
+    let key = BackupKey::from_bytes(&upload.backup_key, &body);
+    if key.is_none() && !upload.backup_key.is_empty() {
+        return Err(Refusal::Backup("does not match its data key".to_owned()).into());
+    }
+    if key.is_some() && fleet.level() < Level::V0_3 {
+        let message = "a restore with a recovery key needs version 0.3 on all nodes";
+        return Err(status(
+            Code::FailedPrecondition,
+            message,
+            "E0530",
+            "`flotilla node list` shows the versions",
+        ));
+    }
+    let keyring = Keyring::new(fleet, &saved, key.as_ref())?;
+    Ok((head, saved, keyring))
 }
 
-fn planned(replica: &Replica, saved: &Fleet, dry_run: bool) -> Plan {
+fn planned(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool) -> Plan {
     let mut fleet = Fleet::clone(&replica.fleet());
     if dry_run {
         for (digest, module) in saved.named_modules().iter().filter_map(|of| saved.modules.get_key_value(of))
@@ -115,6 +184,46 @@ fn planned(replica: &Replica, saved: &Fleet, dry_run: bool) -> Plan {
         }
     }
     let mut placing = Placing::new(replica, &fleet);
-    let place = |spec: &_| placing.place(spec).map_err(|status| status.message().to_owned());
-    plan::plan(&fleet, saved, replica.now(), place, |sealed| trust::unseal(&fleet, sealed).is_ok())
+    let place = |spec: &_, preferred| {
+        placing.place_preferring(spec, preferred).map_err(|status| status.message().to_owned())
+    };
+    plan::plan(&fleet, saved, keyring, Now { fleet: replica.now(), wall: clock::now() }, place)
+}
+
+/// Proposes the changes of the plan in their order, and records the results in it.
+async fn execute(asked: &Asked, plan: &mut Plan) -> Result<(), Status> {
+    let is_put = |change: &Change| {
+        matches!(
+            change,
+            Change::Trust(TrustChange::PutSecret { .. }) | Change::Certificate(CertificateChange::Put { .. })
+        )
+    };
+    let changes = std::mem::take(&mut plan.changes);
+    let independent = changes.chunk_by(|one, next| is_put(one) && is_put(next));
+    for group in independent.flat_map(|group| group.chunks(CONCURRENT_PUTS)) {
+        let proposals = group.iter().map(|change| asked.propose(None, change.clone()));
+        for (change, answer) in group.iter().zip(try_join_all(proposals).await?) {
+            match answer {
+                Ok(Reply::Apps { apps }) => {
+                    if matches!(change, Change::RestoreApps { .. } | Change::ApplyApps { .. }) {
+                        plan.apps.extend(apps);
+                    }
+                }
+                Ok(Reply::Done | Reply::Member { .. }) => {}
+                // Another client has changed the fleet since the plan was made.
+                Err(rejection) => {
+                    plan.missing
+                        .push(Missing { what: "a part of it".to_owned(), why: rejection.to_string() });
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Runs `work` off the runtime: ten thousand apps take a while, and heartbeats must not wait for them.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?
 }

@@ -81,25 +81,38 @@ pub(crate) fn succeed(
     now: Timestamp,
 ) -> anyhow::Result<Authority> {
     let mut next = found(cluster, data_key, now)?;
-    let key = KeyPair::try_from(data_key.open(&next.key)?).context("read the new key")?;
-    let mut params = authority(&name_of(cluster));
-    set_life(&mut params, now, AUTHORITY_LIFE);
-    next.cross =
-        Blob(params.signed_by(&key, &before.issuer).context("sign the new authority")?.der().to_vec());
+    next.cross = cross_sign(&next, data_key, before, now)?;
     Ok(next)
+}
+
+/// Issues a certificate for the CA `subject` from another CA, so that clients of that one trust both.
+pub(crate) fn cross_sign(
+    subject: &Authority,
+    data_key: &DataKey,
+    signer: &Signer,
+    now: Timestamp,
+) -> anyhow::Result<Blob> {
+    let (mut params, key) = open(subject, data_key)?;
+    set_life(&mut params, now, AUTHORITY_LIFE);
+    Ok(Blob(params.signed_by(&key, &signer.issuer).context("failed to cross-sign the CA")?.der().to_vec()))
+}
+
+/// The parameters and the private key of a CA. The name is read from its certificate: the cluster id may have changed.
+fn open(ca: &Authority, data_key: &DataKey) -> anyhow::Result<(CertificateParams, KeyPair)> {
+    let key = data_key.open(&ca.key).context("failed to decrypt the CA key")?;
+    let key = KeyPair::try_from(key.as_slice()).context("failed to parse the CA key")?;
+    let (_, certificate) =
+        X509Certificate::from_der(&ca.certificate.0).context("failed to parse the CA certificate")?;
+    let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+    Ok((authority(name.context("the CA has no common name")?), key))
 }
 
 impl Signer {
     /// Opens the newest authority of the cluster, which is the one that signs.
     pub(crate) fn of(trust: &Trust, data_key: &DataKey) -> anyhow::Result<Self> {
         let newest = trust.authorities.last().context("the cluster has no authority")?;
-        let key = data_key.open(&newest.key).context("open the key of the authority")?;
-        let key = KeyPair::try_from(key.as_slice()).context("read the key of the authority")?;
-        // By the name in its own certificate, whatever has become of the cluster since.
-        let (_, certificate) =
-            X509Certificate::from_der(&newest.certificate.0).context("read the authority")?;
-        let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-        Ok(Self { issuer: Issuer::new(authority(name.context("the authority has no name")?), key) })
+        let (params, key) = open(newest, data_key)?;
+        Ok(Self { issuer: Issuer::new(params, key) })
     }
 
     /// Signs a certificate for the key of `holder`, and returns it as X.509 in DER.

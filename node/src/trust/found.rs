@@ -86,6 +86,7 @@ pub(crate) fn found(config: &Config, cluster: &ClusterId, founder: &Founder) -> 
         own: Blob(own),
         authorities: vec![Blob(founded.authority.clone())],
         cross: Blob::default(),
+        predecessors: Vec::new(),
     };
     let identity = Identity::new(secret, certificates)?;
     identity::write(&config.data_dir, FOUNDING_FILE, &serde_json::to_vec(&trust)?)?;

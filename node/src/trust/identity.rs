@@ -43,6 +43,9 @@ pub(crate) struct Certificates {
     /// The certificate of the newest authority as the previous one signed it (X.509, DER); empty = there was none.
     #[serde(default)]
     pub(crate) cross: Blob,
+    /// The chains for clients of the clusters that this one was restored from (X.509, DER). Presented, never trusted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) predecessors: Vec<Blob>,
 }
 
 /// The key and the certificates of this node, with the TLS settings that are made from them.
@@ -105,16 +108,21 @@ impl Identity {
     pub(crate) fn new(secret: Arc<NodeSecret>, certificates: Certificates) -> anyhow::Result<Self> {
         let provider = verify::provider();
         // With the authorities, by which who has only a token knows the cluster.
-        let cross = Some(&certificates.cross).filter(|cross| !cross.is_empty());
+        // Clients expect the newest CA in the third place of a longer chain, after one cross certificate.
+        let mut predecessors = certificates.predecessors.iter();
+        let cross =
+            Some(&certificates.cross).filter(|cross| !cross.is_empty()).or_else(|| predecessors.next());
         let chain: Vec<_> = std::iter::once(&certificates.own)
             .chain(cross)
             .chain(certificates.authorities.iter().rev())
+            .chain(predecessors)
             .map(|certificate| CertificateDer::from(certificate.0.clone()))
             .collect();
+        let issuers = [&certificates.authorities[..], &certificates.predecessors].concat();
         let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(secret.key.serialize_der()));
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(Arc::new(Anybody::new(&certificates.authorities)))
+            .with_client_cert_verifier(Arc::new(Anybody::new(&issuers)))
             .with_single_cert(chain.clone(), key())
             .context("use the certificate of this node")?;
         server.alpn_protocols = vec![ALPN.to_vec()];

@@ -58,6 +58,7 @@ pub(super) fn need(method: Method) -> Need {
         | Method::CertificatesListCertificates
         | Method::FleetListTargets
         | Method::CertificatesShowRoot
+        | Method::ClusterShowRecoveryKey
         | Method::FleetSurvey
         | Method::FleetClusterStatus => Need::Role(Role::Viewer),
         Method::FleetApplyApps
@@ -88,6 +89,7 @@ pub(super) fn need(method: Method) -> Need {
         | Method::ClusterInvite
         | Method::ClusterBackup
         | Method::ClusterRestore
+        | Method::ClusterSetRecoveryKey
         | Method::ClusterRecover
         | Method::ClusterRejoin
         | Method::ClusterCreateToken

@@ -52,8 +52,16 @@ impl DataKey {
     /// Decrypts a data key that was wrapped for `secret`. `before` has the earlier keys of the cluster, the oldest
     /// first, each sealed with the one after it.
     pub(crate) fn unwrap(wrapped: &Blob, before: &[Blob], secret: &SecretKey) -> Result<Self, NotOurs> {
-        let read = |bytes: Vec<u8>| <[u8; 32]>::try_from(bytes).map_err(|_| NotOurs);
-        let newest = read(secret.unseal(&wrapped.0).map_err(|_| NotOurs)?)?;
+        Self::with_former(read(secret.unseal(&wrapped.0).map_err(|_| NotOurs)?)?, before)
+    }
+
+    /// The current key, from which [`Self::with_former`] derives all earlier ones.
+    pub(super) fn newest(&self) -> [u8; 32] {
+        self.newest
+    }
+
+    /// Builds a data key from the current key and the sealed earlier ones, as in [`Self::unwrap`].
+    pub(super) fn with_former(newest: [u8; 32], before: &[Blob]) -> Result<Self, NotOurs> {
         let mut former: Vec<[u8; 32]> = Vec::new();
         for sealed in before.iter().rev() {
             former.push(read(open(former.last().unwrap_or(&newest), sealed)?)?);
@@ -73,6 +81,10 @@ impl DataKey {
         let mut keys = std::iter::once(&self.newest).chain(&self.former);
         keys.find_map(|key| open(key, sealed).ok()).ok_or(NotOurs)
     }
+}
+
+fn read(bytes: Vec<u8>) -> Result<[u8; 32], NotOurs> {
+    bytes.try_into().map_err(|_| NotOurs)
 }
 
 fn open(key: &[u8; 32], sealed: &Blob) -> Result<Vec<u8>, NotOurs> {

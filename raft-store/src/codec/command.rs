@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_spec::Replicas;
 
-use super::{DecodeError, app_name, app_spec, corrupt, fleet, known, read_json, write_json};
+use super::{DecodeError, app_name, app_spec, corrupt, fleet, known, read_json, restore, write_json};
 use crate::{
     ApplyApp, Batch, Change, ClusterId, Command, DayOffset, NodeId, RequestId, RestoreApp, TargetOrder,
     Timestamp,
@@ -123,6 +123,7 @@ impl From<&Change> for wire::Change {
             Change::RestoreApps { apps } => {
                 Self::RestoreApps(wire::RestoreApps { apps: apps.iter().map(Into::into).collect() })
             }
+            Change::Restore(change) => Self::Restore(restore::write_change(change)),
             Change::DeleteApp { app, if_version } => {
                 Self::DeleteApp(wire::DeleteApp { app: app.to_string(), if_version: *if_version })
             }
@@ -205,6 +206,7 @@ impl TryFrom<wire::Change> for Change {
                 let apps = restore.apps.into_iter().map(TryInto::try_into);
                 Self::RestoreApps { apps: apps.collect::<Result<_, _>>()? }
             }
+            wire::Change::Restore(change) => Self::Restore(restore::read_change(change)?),
             wire::Change::DeleteApp(delete) => {
                 Self::DeleteApp { app: app_name(&delete.app)?, if_version: delete.if_version }
             }

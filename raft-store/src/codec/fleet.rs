@@ -11,7 +11,7 @@ use flotilla_spec::{AppSpec, ModuleDigest};
 use super::{
     DecodeError, app_name, app_spec, command,
     command::{read_ballot, write_ballot},
-    corrupt, known, module_digest, port, read_json, write_json,
+    corrupt, known, module_digest, port, read_json, restore, write_json,
 };
 use crate::{
     Absence, AnsweredRequest, App, Assignment, Audit, Ballot, Cause, Cluster, ClusterId, Controller,
@@ -22,7 +22,7 @@ use crate::{
 pub(super) mod wire {
     use prost::{Enumeration, Message};
 
-    use super::super::{answer::wire::Answer, command::wire as command};
+    use super::super::{answer::wire::Answer, command::wire as command, restore::wire as restore};
 
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct Fleet {
@@ -40,6 +40,10 @@ pub(super) mod wire {
         pub(crate) requests: Vec<Request>,
         #[prost(message, repeated, tag = "20")]
         pub(crate) balancers: Vec<command::Balancer>,
+        #[prost(message, repeated, tag = "61")]
+        pub(crate) port_reservations: Vec<restore::Reservation>,
+        #[prost(message, repeated, tag = "62")]
+        pub(crate) deferred_balancers: Vec<restore::DeferredBalancer>,
         /// Keys and users of a closed cluster as JSON; absent in an open one.
         #[prost(bytes = "vec", optional, tag = "40")]
         pub(crate) trust: Option<Vec<u8>>,
@@ -371,6 +375,8 @@ impl From<&Fleet> for wire::Fleet {
         });
         let balancers = fleet.balancers.iter();
         let balancers = balancers.map(|(name, balancer)| command::write_balancer(name, balancer));
+        let reservations = fleet.port_reservations.iter();
+        let deferred = fleet.deferred_balancers.iter();
         let requests = fleet.requests.iter().map(|(client, last)| wire::Request {
             client: client.clone(),
             sequence: last.sequence,
@@ -393,6 +399,10 @@ impl From<&Fleet> for wire::Fleet {
             events: events.collect(),
             requests: requests.collect(),
             balancers: balancers.collect(),
+            port_reservations: reservations
+                .map(|(app, ports)| restore::write_reservation(app, ports))
+                .collect(),
+            deferred_balancers: deferred.map(|(name, one)| restore::write_deferred(name, one)).collect(),
             trust: fleet.trust.as_ref().map(|trust| write_json(trust.as_ref())),
             recovery: (fleet.recovery != Arc::default()).then(|| write_json(fleet.recovery.as_ref())),
             time: fleet.time.0,
@@ -456,6 +466,12 @@ impl TryFrom<wire::Fleet> for Fleet {
             let (name, balancer) = command::read_balancer(balancer)?;
             fleet.balancers.insert(name, Arc::new(balancer));
         }
+        for reservation in wire.port_reservations {
+            let (app, ports) = restore::read_reservation(reservation)?;
+            fleet.port_reservations.insert(app, ports);
+        }
+        fleet.deferred_balancers =
+            wire.deferred_balancers.into_iter().map(restore::read_deferred).collect::<Result<_, _>>()?;
         fleet.trust = wire.trust.map(|trust| read_json(&trust)).transpose()?.map(Arc::new);
         fleet.recovery = wire.recovery.map(|recovery| read_json(&recovery)).transpose()?.unwrap_or_default();
         for certificate in wire.certificates {

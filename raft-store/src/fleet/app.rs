@@ -95,6 +95,8 @@ struct Proposal {
     version: u64,
     /// Earlier versions of an app that the fleet does not know yet, oldest first.
     past: Vec<HistoryEntry>,
+    /// Whether the spec comes from a backup, so that its reserved ports take precedence over its current ones.
+    is_restored: bool,
 }
 
 impl Fleet {
@@ -150,7 +152,7 @@ impl Fleet {
             check_past(&apply.spec.name, *version, past)?;
             let spec = Arc::new(apply.spec.clone());
             let proposal = Proposal::new(spec, apply.if_version, &apply.placed, Cause::Applied);
-            Ok(Proposal { version: *version, past: past.clone(), ..proposal })
+            Ok(Proposal { version: *version, past: past.clone(), is_restored: true, ..proposal })
         });
         let proposals = proposals.collect::<Result<_, Rejection>>()?;
         self.accept(at, proposals)
@@ -221,6 +223,9 @@ impl Fleet {
         changes().for_each(|proposal| claims.change(&proposal.spec, &proposal.placed));
         for proposal in changes() {
             self.check_stageable(at, proposal)?;
+            if proposal.is_restored {
+                claims.restored.insert(proposal.spec.name.clone());
+            }
             for node in &proposal.placed {
                 self.claim_fixed_ports(&mut claims, *node, &proposal.spec)?;
             }
@@ -420,6 +425,7 @@ impl Fleet {
         }
         if gone {
             self.apps.remove(app);
+            self.port_reservations.remove(app);
             self.record(at, Some(app), None, format!("app {app} is gone"));
         }
     }
@@ -452,7 +458,7 @@ impl Proposal {
     fn new(spec: Arc<AppSpec>, if_version: Option<u64>, placed: &[NodeId], cause: Cause) -> Self {
         let digest = spec_digest(&spec);
         let placed = placed.iter().copied().collect();
-        Self { spec, digest, if_version, placed, cause, version: 1, past: Vec::new() }
+        Self { spec, digest, if_version, placed, cause, version: 1, past: Vec::new(), is_restored: false }
     }
 }
 

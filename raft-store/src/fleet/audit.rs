@@ -3,7 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use super::{
-    Answer, At, CertificateChange, EVENT_BYTES_MAX, Fleet, OrderChange, TargetOrder, Timestamp, TrustChange,
+    Answer, At, CertificateChange, EVENT_BYTES_MAX, Fleet, OrderChange, RestoreChange, TargetOrder,
+    Timestamp, TrustChange,
 };
 use crate::Change;
 
@@ -60,6 +61,11 @@ impl Fleet {
                 let names: Vec<_> = apps.iter().map(|app| app.apply.spec.name.to_string()).collect();
                 format!("restore {}", names.join(", "))
             }
+            Change::Restore(RestoreChange::ReservePorts { apps }) => {
+                let names: Vec<_> = apps.keys().map(ToString::to_string).collect();
+                format!("reserve the ports of {}", names.join(", "))
+            }
+            Change::Restore(RestoreChange::DeferBalancer { name, .. }) => format!("restore balancer {name}"),
             Change::DeleteApp { app, .. } => format!("delete {app}"),
             Change::Rollback { app, to, .. } => match to {
                 Some(version) => format!("roll {app} back to version {version}"),
@@ -89,6 +95,10 @@ impl Fleet {
                 TrustChange::Reopen => "keep the cluster open".to_owned(),
                 TrustChange::RemoveUser { name } => format!("remove user {name}"),
                 TrustChange::AddKey { user, .. } => format!("give {user} a certificate"),
+                TrustChange::SetRecoveryKey { recipient } => format!("set recovery key {recipient}"),
+                TrustChange::RestoreUsers { users, .. } => {
+                    format!("restore users {}", users.keys().cloned().collect::<Vec<_>>().join(", "))
+                }
                 TrustChange::Refused { what, .. } => what.clone(),
             },
             Change::Certificate(change) => match change {

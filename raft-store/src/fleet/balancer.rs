@@ -75,13 +75,15 @@ impl Fleet {
             return Err(invalid(format!("there are {BALANCERS_MAX} balancers, which is the limit")));
         }
         self.check_balancer(name, balancer)?;
+        self.deferred_balancers.remove(name);
         self.balancers.insert(name.to_owned(), Arc::new(balancer.clone()));
         self.record(at, None, None, format!("balancer {name} is told where apps serve"));
         Ok(Reply::Done)
     }
 
     pub(super) fn remove_balancer(&mut self, at: At, name: &str) -> Answer {
-        if self.balancers.remove(name).is_none() {
+        let was_deferred = self.deferred_balancers.remove(name).is_some();
+        if self.balancers.remove(name).is_none() && !was_deferred {
             return Err(Rejection::NoSuchBalancer { name: name.to_owned() });
         }
         self.record(at, None, None, format!("balancer {name} is told nothing any more"));

@@ -89,6 +89,7 @@ impl Fleet {
         let member = Member { availability: Availability::Active, drain: None, ..member.clone() };
         self.record(at, None, Some(node), format!("node {} joined", member.name));
         self.members.insert(node, Arc::new(member));
+        self.add_deferred_balancers(at);
         Ok(Reply::Member { node })
     }
 

@@ -98,6 +98,8 @@ pub(super) struct Claims {
     /// The lowest port of each node that may be free, for entries of UDP, those with HTTP/3 and the others. Without it, a
     /// command for a thousand apps would look at the first thousand ports a thousand times.
     lowest: BTreeMap<(NodeId, [bool; 2]), u16>,
+    /// Apps that the command restores from a backup.
+    pub(super) restored: BTreeSet<AppName>,
 }
 
 struct Move {
@@ -410,7 +412,7 @@ impl Fleet {
     }
 
     /// Claims a port for each entry of `spec.listen`. An entry with port 0 keeps the port that it has on the node
-    /// already, or else gets the lowest free one of the node's pool.
+    /// already, or else gets the one that a restore has reserved, or else the lowest free one of the node's pool.
     pub(super) fn claim_ports(
         &self,
         claims: &mut Claims,
@@ -440,15 +442,30 @@ impl Fleet {
             let usable = |claims: &Claims, port| {
                 usable(claims, id(port)) && self.others_on_udp(claims, node, listen, port).next().is_none()
             };
-            let sticky = before.get(entry).copied().filter(|port| usable(claims, *port) && is_own(*port));
+            let mut preferred = [
+                before.get(entry).copied(),
+                self.port_reservations.preferred(&spec.name, &member.name, entry),
+            ];
+            if claims.restored.contains(&spec.name) {
+                preferred.reverse();
+            }
+            let sticky = preferred.into_iter().flatten().find(|port| usable(claims, *port) && is_own(*port));
             let chosen = sticky.or_else(|| {
                 let of_node = (node, [id(0).is_udp, listen.has_http3()]);
                 let lowest = claims.lowest.get(&of_node).copied().unwrap_or(from);
                 let mut held = self.held_between(node, id(lowest), to).peekable();
-                let free =
-                    (lowest..=to).find(|port| held.next_if_eq(port).is_none() && usable(claims, *port));
+                let free = (lowest..=to).find(|port| {
+                    held.next_if_eq(port).is_none()
+                        && !self.port_reservations.contains(*port)
+                        && usable(claims, *port)
+                });
                 claims.lowest.insert(of_node, free.unwrap_or(to));
-                free
+                // A reserved port is the last resort.
+                free.or_else(|| {
+                    let mut reserved = (from..=to).filter(|port| self.port_reservations.contains(*port));
+                    reserved
+                        .find(|port| !self.ports.contains_key(&(node, id(*port))) && usable(claims, *port))
+                })
             });
             let exhausted = || Rejection::PortPoolExhausted { node: member.name.clone(), from, to };
             let port = chosen.ok_or_else(exhausted)?;
@@ -458,7 +475,8 @@ impl Fleet {
         Ok(ports)
     }
 
-    /// The lowest port of the node's pool that nobody holds, that the entry can have, and that `fits`.
+    /// The lowest port of the node's pool that nobody holds, that the entry can have, and that `fits`. A port that a
+    /// restore has reserved is the last resort.
     pub(super) fn free_port(
         &self,
         node: NodeId,
@@ -469,7 +487,7 @@ impl Fleet {
         let (from, to) = member.port_pool;
         let mut held = self.held_between(node, PortId::of(listen, from), to).peekable();
         let claims = Claims::default();
-        let free = (from..=to).find(|port| {
+        let mut free = (from..=to).filter(|port| {
             held.next_if_eq(port).is_none()
                 && *port != 0
                 && !self.is_balancer_port(*port)
@@ -477,7 +495,13 @@ impl Fleet {
                 && self.others_on_udp(&claims, node, listen, *port).next().is_none()
                 && fits(*port)
         });
-        free.ok_or_else(|| Rejection::PortPoolExhausted { node: member.name.clone(), from, to })
+        let lowest = free.next();
+        let unreserved = lowest.into_iter().chain(free).find(|port| !self.port_reservations.contains(*port));
+        unreserved.or(lowest).ok_or_else(|| Rejection::PortPoolExhausted {
+            node: member.name.clone(),
+            from,
+            to,
+        })
     }
 
     /// Ports from `from` to the one numbered `to` that apps hold on a node, in ascending order.

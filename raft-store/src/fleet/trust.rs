@@ -20,6 +20,8 @@ pub const INVITATIONS_MAX: usize = 256;
 pub const SECRETS_MAX: usize = 1_024;
 /// Most authorities of a cluster: the old one and the new one of a rotation.
 const AUTHORITIES_MAX: usize = 2;
+/// Most predecessors of a cluster: their certificates are sent in every TLS handshake. The oldest are dropped.
+const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
 /// Most keys of one user, one for each place of work. A further key replaces the oldest.
 pub const USER_KEYS_MAX: usize = 32;
@@ -48,6 +50,25 @@ pub struct Trust {
     /// them stays readable for its members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_keys: Vec<Blob>,
+    /// The public half of the recovery key, an age recipient. Backups carry the data key encrypted to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_recipient: Option<String>,
+    /// The clusters whose users were restored into this one, the latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub predecessors: Vec<Predecessor>,
+}
+
+/// A cluster whose users were restored from a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Predecessor {
+    /// Id of that cluster.
+    pub cluster: String,
+    /// Log index of the backup.
+    pub index: u64,
+    /// X.509 certificates in DER that lead from that cluster's CA to the CA of its successor. Nodes present them to
+    /// clients and do not trust them.
+    pub chain: Vec<Blob>,
 }
 
 /// A certificate authority of the cluster.
@@ -197,6 +218,17 @@ pub enum TrustChange {
         key: KeyDigest,
         invitation: String,
     },
+    /// Sets or replaces the recovery key.
+    SetRecoveryKey {
+        recipient: String,
+    },
+    /// Adds the users of a backup and their tokens. An existing user gains the keys from the backup, and must have the
+    /// same permissions.
+    RestoreUsers {
+        predecessors: Vec<Predecessor>,
+        users: BTreeMap<String, User>,
+        tokens: BTreeMap<String, Invitation>,
+    },
     /// Changes nothing: somebody was refused a change before it came to the log, and the audit shall know.
     Refused {
         what: String,
@@ -274,6 +306,54 @@ impl Trust {
         }
         known.keys.push(key);
         Ok(())
+    }
+}
+
+impl Trust {
+    fn restore_users(&mut self, users: &BTreeMap<String, User>) -> Result<(), Rejection> {
+        for (name, saved) in users {
+            let user = self.users.entry(name.clone()).or_insert_with(|| saved.clone());
+            if !user.has_permissions_of(saved) {
+                return Err(untrusted(&format!("user {name} already exists with other permissions")));
+            }
+            // The restored keys are older, so they are the first to be dropped.
+            let mut keys: Vec<_> =
+                saved.keys.iter().filter(|key| !user.keys.contains(key)).copied().collect();
+            keys.append(&mut user.keys);
+            user.keys = keys.split_off(keys.len().saturating_sub(USER_KEYS_MAX));
+        }
+        if self.users.len() > USERS_MAX {
+            return Err(untrusted("there are too many users"));
+        }
+        Ok(())
+    }
+
+    fn restore_tokens(
+        &mut self,
+        tokens: &BTreeMap<String, Invitation>,
+        now: Timestamp,
+    ) -> Result<(), Rejection> {
+        for (id, token) in tokens {
+            self.invitations.entry(id.clone()).or_insert_with(|| token.clone());
+        }
+        self.invitations.retain(|_, invitation| invitation.is_open(now));
+        if self.invitations.len() > INVITATIONS_MAX {
+            return Err(untrusted("there are too many tokens"));
+        }
+        Ok(())
+    }
+
+    fn add_predecessors(&mut self, added: &[Predecessor]) {
+        self.predecessors.retain(|old| added.iter().all(|new| new.cluster != old.cluster));
+        self.predecessors.splice(..0, added.iter().cloned());
+        self.predecessors.truncate(PREDECESSORS_MAX);
+    }
+}
+
+impl User {
+    /// Whether both users have the same role and are limited to the same apps.
+    pub fn has_permissions_of(&self, other: &Self) -> bool {
+        (self.role, &self.apps) == (other.role, &other.apps)
     }
 }
 
@@ -417,6 +497,16 @@ impl Fleet {
             TrustChange::RemoveUser { name } => {
                 trust.remove_user(name)?;
                 self.record(at, None, None, format!("{name} has no access any more"));
+            }
+            TrustChange::SetRecoveryKey { recipient } => {
+                trust.recovery_recipient = Some(recipient.clone());
+                self.record(at, None, None, format!("recovery key set to {recipient}"));
+            }
+            TrustChange::RestoreUsers { predecessors, users, tokens } => {
+                trust.restore_users(users)?;
+                trust.restore_tokens(tokens, at.time)?;
+                trust.add_predecessors(predecessors);
+                self.record(at, None, None, format!("users restored from a backup: {}", users.len()));
             }
             TrustChange::AddKey { user, key, invitation } => {
                 trust.add_key(user, *key, invitation, at.time)?;

@@ -270,6 +270,13 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         }),
         4 => vec(apply(), 0..3).prop_map(|apps| Change::ApplyApps { apps }),
         1 => vec(restore, 0..2).prop_map(|apps| Change::RestoreApps { apps }),
+        1 => (arbitrary_app(), arbitrary_member(), vec(20_000..20_004_u16, 0..3)).prop_map(|(app, member, ports)| {
+            Change::Restore(RestoreChange::ReservePorts { apps: [(app, [(member.name, ports)].into())].into() })
+        }),
+        1 => (0..4_u8, arbitrary_member(), arbitrary_balancer()).prop_map(|(number, member, balancer)| {
+            let deferred = DeferredBalancer { node: member.name, balancer };
+            Change::Restore(RestoreChange::DeferBalancer { name: format!("lb-{number}"), deferred })
+        }),
         1 => (arbitrary_app(), version()).prop_map(|(app, if_version)| Change::DeleteApp { app, if_version }),
         1 => (arbitrary_app(), version(), version(), arbitrary_nodes())
             .prop_map(|(app, to, if_version, placed)| Change::Rollback { app, to, if_version, placed }),

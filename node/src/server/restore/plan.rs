@@ -1,4 +1,4 @@
-//! Plans how the apps and balancers of a backup come back. PURE: two fleets in, changes out.
+//! Plans how the apps and balancers of a backup come back. No I/O: two fleets in, changes out.
 //!
 //! The plan finds out what would happen by doing it on a copy. Members, their ids and what the fleet has made since
 //! are left alone, so a backup of another cluster can be used, and so can a cluster that has only one node yet: what
@@ -7,15 +7,17 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_raft_store::{
-    App, AppChanged, ApplyApp, Balancer, BalancerKind, Blob, Change, Command, Fleet, GenerationId,
-    HistoryEntry, Level, NodeId, Outcome, Reply, RestoreApp, RolloutState, Scale, ScaledBy, TargetOrder,
-    Timestamp,
+    App, AppChanged, ApplyApp, Availability, Balancer, Change, Command, DeferredBalancer, Fleet,
+    GenerationId, HistoryEntry, Level, NodeId, Outcome, Reply, RestoreApp, RestoreChange, RolloutState,
+    ScaledBy, TargetOrder, TargetSetting, Timestamp,
 };
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_spec::{AppName, AppSpec, Replicas};
 
-use crate::rollout::pace;
+use crate::{rollout::pace, trust::recovery::Keyring};
 
 mod keys;
+mod ports;
+mod users;
 
 /// Approximate size of a change in bytes, so that it fits into one log entry.
 const CHANGE_BYTES: usize = 512 << 10;
@@ -28,7 +30,16 @@ pub(super) struct Plan {
     pub(super) balancers: Vec<String>,
     /// The secrets, certificates and settings of authorities that come back, in words.
     pub(super) keys: Vec<String>,
+    /// The restored users, each with its role.
+    pub(super) users: Vec<String>,
+    /// The restored scales and target overrides, in words.
+    pub(super) overrides: Vec<String>,
+    /// What is not restored now, and may be when the restore is repeated.
     pub(super) missing: Vec<Missing>,
+    /// Differences from the backup that repeating the restore does not remove.
+    pub(super) warnings: Vec<Missing>,
+    /// Whether something is left out because the data key of the backup is not available.
+    pub(super) has_undecrypted: bool,
     /// Apps that only the fleet has, which are left alone.
     pub(super) kept: Vec<AppName>,
 }
@@ -65,25 +76,32 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> Version<'a> {
     }
 }
 
-/// Plans the restoration at `time`. `place` chooses the nodes for an app, or says why there are none. `opens` says
-/// whether this cluster can open what is sealed.
+/// The current time on the fleet's clock and on the wall clock.
+#[derive(Clone, Copy)]
+pub(super) struct Now {
+    pub(super) fleet: Timestamp,
+    pub(super) wall: Timestamp,
+}
+
+/// Plans a restore. `place` chooses the nodes for an app, given the preferred ones, or says why there are none.
 pub(super) fn plan(
     fleet: &Fleet,
     backup: &Fleet,
-    time: Timestamp,
-    place: impl FnMut(&AppSpec) -> Result<Vec<NodeId>, String>,
-    opens: impl Fn(&Blob) -> bool,
+    keyring: &Keyring,
+    now: Now,
+    place: impl FnMut(&AppSpec, BTreeSet<NodeId>) -> Result<Vec<NodeId>, String>,
 ) -> Plan {
     let with_past = can_read_the_past(fleet);
-    let mut trial = Trial { fleet: fleet.clone(), time, with_past, plan: Plan::default() };
+    let mut trial = Trial { fleet: fleet.clone(), backup, keyring, now, with_past, plan: Plan::default() };
     trial.plan.kept = living(fleet).filter(|app| is_gone(backup, &app.spec.name)).map(name).collect();
-    trial.restore_keys(backup, opens);
-    let wanted = trial.wanted(backup, place);
+    trial.restore_keys();
+    trial.restore_users();
+    trial.reserve_ports();
+    let wanted = trial.wanted(place);
     trial.restore(wanted);
     trial.expedite();
-    trial.scale(backup);
-    trial.set_targets(backup);
-    trial.balance(backup);
+    trial.restore_balancers();
+    trial.report_ports();
     trial.plan
 }
 
@@ -92,32 +110,38 @@ pub(super) fn can_read_the_past(fleet: &Fleet) -> bool {
     fleet.level() >= Level::V0_2
 }
 
-struct Trial {
+struct Trial<'a> {
     /// The fleet as it is after the changes so far.
     fleet: Fleet,
-    time: Timestamp,
+    backup: &'a Fleet,
+    keyring: &'a Keyring,
+    now: Now,
     with_past: bool,
     plan: Plan,
 }
 
-impl Trial {
+impl Trial<'_> {
     fn wanted(
         &mut self,
-        backup: &Fleet,
-        mut place: impl FnMut(&AppSpec) -> Result<Vec<NodeId>, String>,
+        mut place: impl FnMut(&AppSpec, BTreeSet<NodeId>) -> Result<Vec<NodeId>, String>,
     ) -> Vec<RestoreApp> {
         let mut wanted = Vec::new();
-        for app in living(backup) {
-            let Version { spec, number, mut past } = version_of(backup, app);
+        for app in living(self.backup) {
+            let Version { spec, number, mut past } = version_of(self.backup, app);
             if let Some(serves) = serves_already(&self.fleet, spec) {
                 self.plan.apps.push(serves);
+                self.restore_overrides(app);
                 continue;
             }
             // A fleet that knows the app knows its past better.
             if self.fleet.apps.contains_key(&spec.name) {
                 past.clear();
             }
-            match place(spec) {
+            let mut scaled = AppSpec::clone(spec);
+            if let Some(replicas) = manual_scale(app) {
+                (scaled.placement.replicas, scaled.placement.autoscale) = (replicas, None);
+            }
+            match place(&scaled, self.former_nodes(app)) {
                 Ok(placed) => {
                     let apply = ApplyApp { spec: AppSpec::clone(spec), if_version: None, placed };
                     wanted.push(RestoreApp { apply, version: number, past });
@@ -126,6 +150,13 @@ impl Trial {
             }
         }
         wanted
+    }
+
+    /// The active members with the names of the nodes that had the app in the backup.
+    fn former_nodes(&self, app: &App) -> BTreeSet<NodeId> {
+        let saved = self.backup.nodes_of(&app.spec.name, app.serving.unwrap_or(app.wanted));
+        let members = saved.filter_map(|node| self.fleet.member_named(&self.backup.node_name(node)));
+        members.filter(|node| self.fleet.members[node].availability == Availability::Active).collect()
     }
 
     /// Restores many apps at once, and one by one where that is refused. An app that is refused because another one
@@ -159,6 +190,10 @@ impl Trial {
             false => Change::ApplyApps { apps: apps.into_iter().map(|app| app.apply).collect() },
         };
         if let Reply::Apps { apps } = self.attempt(change)? {
+            // Right behind the apps, so that a drained target is drained before they take traffic.
+            for changed in &apps {
+                self.restore_overrides(&self.backup.apps[&changed.app]);
+            }
             self.plan.apps.extend(apps);
         }
         Ok(())
@@ -175,65 +210,91 @@ impl Trial {
         }
     }
 
-    /// Restores the numbers of replicas that users had set.
-    fn scale(&mut self, backup: &Fleet) {
-        let by_user = |app: &App| app.scale.filter(|scale| scale.by == ScaledBy::User).map(replicas);
-        for app in living(backup) {
-            let now = self.fleet.apps.get(&app.spec.name).filter(|now| !now.deleted);
-            if now.is_some_and(|now| by_user(now) != by_user(app)) {
-                let change = Change::ScaleApp { app: name(app), replicas: by_user(app), if_version: None };
-                if let Err(why) = self.attempt(change) {
-                    self.miss(&format!("the scale of app {}", app.spec.name), why);
-                }
+    /// Restores the scale and the target overrides of an app that the fleet has. A target override that was set since
+    /// the backup is kept: an old file must not send traffic to a server that is under repair.
+    fn restore_overrides(&mut self, saved: &App) {
+        let app = &saved.spec.name;
+        let current = Arc::clone(&self.fleet.apps[app]);
+        if manual_scale(&current) != manual_scale(saved) {
+            let change =
+                Change::ScaleApp { app: app.clone(), replicas: manual_scale(saved), if_version: None };
+            self.restore_override(format!("scale of app {app}"), change);
+        }
+        for (target, setting) in &saved.targets {
+            let TargetSetting { drained, weight } = current.targets.get(target).copied().unwrap_or_default();
+            // The second case is a restore that was interrupted between the two commands below.
+            if weight.is_some() || (drained.is_some() && setting.drained.is_none()) {
+                continue;
+            }
+            if !current.may_set_target(target) {
+                let why = "it is not restored, because the spec no longer has that target".to_owned();
+                self.warn(&format!("the override of target {target} of app {app}"), why);
+                continue;
+            }
+            let drain = setting.drained.filter(|_| drained.is_none()).map(|_| ("drain", TargetOrder::Drain));
+            let weigh = setting.weight.map(|weight| ("weight", TargetOrder::Weigh(Some(weight))));
+            for (what, order) in drain.into_iter().chain(weigh) {
+                let change = Change::SetTarget { app: app.clone(), target: target.clone(), order };
+                self.restore_override(format!("{what} of target {target} of app {app}"), change);
             }
         }
     }
 
-    /// Restores what people had decided about targets. What has been decided since stays: a server that is under repair
-    /// now gets nothing because of an old file.
-    fn set_targets(&mut self, backup: &Fleet) {
-        for app in living(backup) {
-            let Some(now) = self.fleet.apps.get(&app.spec.name).filter(|now| !now.deleted).cloned() else {
-                continue;
-            };
-            for (target, was) in app.targets.iter().filter(|(target, _)| !now.targets.contains_key(*target)) {
-                let drain = was.drained.map(|_| TargetOrder::Drain);
-                let weigh = was.weight.map(|weight| TargetOrder::Weigh(Some(weight)));
-                for order in drain.into_iter().chain(weigh) {
-                    let change = Change::SetTarget { app: name(app), target: target.clone(), order };
-                    if let Err(why) = self.attempt(change) {
-                        self.miss(
-                            &format!("what was set about target {target} of app {}", app.spec.name),
-                            why,
-                        );
-                    }
-                }
+    fn restore_override(&mut self, what: String, change: Change) {
+        match self.attempt(change) {
+            Ok(_) => self.plan.overrides.push(what),
+            Err(why) => self.miss(&what, why),
+        }
+    }
+
+    fn restore_balancers(&mut self) {
+        let backup = self.backup;
+        let active = backup.balancers.iter().map(|(name, balancer)| {
+            (name, balancer.as_ref(), balancer.bound_node().map(|node| backup.node_name(node)))
+        });
+        let deferred = backup.deferred_balancers.iter();
+        let deferred = deferred.map(|(name, one)| (name, &one.balancer, Some(one.node.clone())));
+        let active = active.filter(|(name, ..)| !backup.deferred_balancers.contains_key(*name));
+        for (name, balancer, node) in active.chain(deferred) {
+            if let Err(why) = self.restore_balancer(name, balancer, node) {
+                self.miss(&format!("balancer {name}"), why);
             }
         }
     }
 
-    fn balance(&mut self, backup: &Fleet) {
-        for (name, balancer) in &backup.balancers {
-            let balancer = match with_nodes_of(&self.fleet, backup, balancer) {
-                Ok(balancer) => balancer,
-                Err(why) => {
-                    self.miss(&format!("balancer {name}"), why);
-                    continue;
-                }
-            };
-            if self.fleet.balancers.get(name).is_some_and(|known| **known == balancer) {
-                continue;
-            }
-            match self.attempt(Change::PutBalancer { name: name.clone(), balancer, replace: true }) {
-                Ok(_) => self.plan.balancers.push(name.clone()),
-                Err(why) => self.miss(&format!("balancer {name}"), why),
-            }
+    /// `node` is the name of the node that the balancer is bound to: its id differs between clusters.
+    fn restore_balancer(&mut self, name: &str, saved: &Balancer, node: Option<String>) -> Result<(), String> {
+        let is_missing = |app: &&AppName| is_gone(&self.fleet, app) && !is_gone(self.backup, app);
+        if let Some(app) = saved.apps.iter().find(is_missing) {
+            return Err(format!("it is for app {app}, which is not restored"));
         }
+        let balancer = match node.map(|node| self.fleet.member_named(&node).ok_or(node)) {
+            None => saved.clone(),
+            Some(Ok(member)) => saved.bound_to(member),
+            Some(Err(node)) => return self.defer_balancer(name, saved, node),
+        };
+        if self.fleet.balancers.get(name).is_none_or(|current| **current != balancer) {
+            self.attempt(Change::PutBalancer { name: name.to_owned(), balancer, replace: true })?;
+            self.plan.balancers.push(name.to_owned());
+        }
+        Ok(())
+    }
+
+    fn defer_balancer(&mut self, name: &str, saved: &Balancer, node: String) -> Result<(), String> {
+        let why = format!("it becomes active when node {node} joins");
+        let deferred = DeferredBalancer { node, balancer: saved.clone() };
+        if self.fleet.deferred_balancers.get(name) != Some(&deferred) {
+            self.attempt(Change::Restore(RestoreChange::DeferBalancer { name: name.to_owned(), deferred }))
+                .map_err(|error| format!("its node is not a member, and {error}"))?;
+            self.plan.balancers.push(name.to_owned());
+        }
+        self.warn(&format!("balancer {name}"), why);
+        Ok(())
     }
 
     /// Applies a change to the copy, and adds it to the plan if it is accepted.
     fn attempt(&mut self, change: Change) -> Result<Reply, String> {
-        let command = Command { request: None, time: self.time, change };
+        let command = Command { request: None, time: self.now.fleet, change };
         self.fleet.check_known(&command.change).map_err(|why| why.to_string())?;
         let mut after = self.fleet.clone();
         let reply = after.apply(self.fleet.index + 1, &command).map_err(|why| why.to_string())?;
@@ -244,6 +305,10 @@ impl Trial {
 
     fn miss(&mut self, what: &str, why: String) {
         self.plan.missing.push(Missing { what: what.to_owned(), why });
+    }
+
+    fn warn(&mut self, what: &str, why: String) {
+        self.plan.warnings.push(Missing { what: what.to_owned(), why });
     }
 }
 
@@ -281,27 +346,6 @@ fn serves_already(fleet: &Fleet, spec: &AppSpec) -> Option<AppChanged> {
     })
 }
 
-/// Replaces the nodes in a balancer's settings by those with the same names: in another cluster they have other ids.
-fn with_nodes_of(fleet: &Fleet, backup: &Fleet, balancer: &Balancer) -> Result<Balancer, String> {
-    let same = |node: NodeId| {
-        let name = backup.node_name(node);
-        let mut members = fleet.members.iter();
-        let found = members.find(|(id, member)| member.name == name && fleet.member(**id).is_ok());
-        found.map(|(id, _)| *id).ok_or_else(|| format!("it needs node {name}, which is no member"))
-    };
-    let mut balancer = balancer.clone();
-    match &mut balancer.kind {
-        BalancerKind::Haproxy(haproxy) => haproxy.node = haproxy.node.map(same).transpose()?,
-        BalancerKind::Nginx { node } => *node = same(*node)?,
-        BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {}
-    }
-    let unknown: BTreeSet<&AppName> = balancer.apps.iter().filter(|app| is_gone(fleet, app)).collect();
-    match unknown.first() {
-        Some(app) => Err(format!("it is for app {app}, which has not come back")),
-        None => Ok(balancer),
-    }
-}
-
 pub(super) fn living(fleet: &Fleet) -> impl Iterator<Item = &App> {
     fleet.apps.values().map(AsRef::as_ref).filter(|app| !app.deleted)
 }
@@ -314,8 +358,9 @@ fn name(app: &App) -> AppName {
     app.spec.name.clone()
 }
 
-fn replicas(scale: Scale) -> flotilla_spec::Replicas {
-    scale.replicas
+/// The number of replicas that was set with `app scale`.
+fn manual_scale(app: &App) -> Option<Replicas> {
+    app.scale.filter(|scale| scale.by == ScaledBy::User).map(|scale| scale.replicas)
 }
 
 #[cfg(test)]

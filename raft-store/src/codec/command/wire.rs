@@ -19,7 +19,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 90, 120, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 61, 90, 120, 130, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -75,6 +75,8 @@ pub(crate) enum Change {
     ClearAlarms(ClearAlarms),
     #[prost(message, tag = "60")]
     RestoreApps(RestoreApps),
+    #[prost(message, tag = "61")]
+    Restore(crate::codec::restore::wire::Restore),
     #[prost(message, tag = "90")]
     SetBallot(SetBallot),
     #[prost(message, tag = "43")]
@@ -151,7 +153,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 90, 120, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 61, 90, 120, 130, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }

@@ -1,55 +1,144 @@
-//! Plans how secrets, certificates and `[acme]` come back. What the fleet has under the same name stays.
+//! Plans the restore of secrets, certificates, the ACME account and the internal CA. Whatever the cluster already has
+//! under the same name is kept.
 //!
-//! Keys are sealed, and only the cluster that has sealed them can open them. Another one names what people must bring again.
+//! All of this precedes the apps, so the leader never sees an app without its certificate and orders none.
 
+use flotilla_proxy::certificate::Facts;
 use flotilla_raft_store::{
-    Blob, Certificate, CertificateChange, Change, Fleet, OrderChange, Origin, TrustChange,
+    Blob, Certificate, CertificateChange, Change, OrderChange, Origin, Root, TrustChange,
 };
 
 use super::Trial;
 
-const SEALED: &str = "only the cluster that made the backup can open it";
+const ENCRYPTED: &str = "it is encrypted for the cluster that made the backup";
+const DIFFERS: &str = "the cluster has a different one under this name, which is kept";
 
-impl Trial {
-    /// `opens` says whether this cluster can open what is sealed.
-    pub(super) fn restore_keys(&mut self, backup: &Fleet, opens: impl Fn(&Blob) -> bool) {
-        for (name, sealed) in backup.trust.iter().flat_map(|trust| &trust.secrets) {
-            if self.fleet.trust.as_ref().is_some_and(|trust| trust.secrets.contains_key(name)) {
-                continue;
-            }
+impl Trial<'_> {
+    pub(super) fn restore_keys(&mut self) {
+        self.restore_recovery_key();
+        self.restore_secrets();
+        self.restore_internal_ca();
+        self.restore_certificates();
+        self.restore_acme();
+    }
+
+    /// Without this, the next backup of the new cluster could not restore keys.
+    fn restore_recovery_key(&mut self) {
+        let is_unset = self.fleet.trust.as_ref().is_some_and(|trust| trust.recovery_recipient.is_none());
+        let recipient = self.backup.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone());
+        if let Some(recipient) = recipient.filter(|_| is_unset && self.keyring.has_backup_key()) {
+            self.put("recovery key".to_owned(), Change::Trust(TrustChange::SetRecoveryKey { recipient }));
+        }
+    }
+
+    fn restore_secrets(&mut self) {
+        for (name, sealed) in self.backup.trust.iter().flat_map(|trust| &trust.secrets) {
             let what = format!("secret {name}");
-            match opens(sealed) {
-                true => self.put(
-                    what,
-                    Change::Trust(TrustChange::PutSecret { name: name.clone(), sealed: sealed.clone() }),
-                ),
-                false => self.miss(&what, format!("{SEALED}; `flotilla secret put {name}` brings it again")),
-            }
-        }
-        for (name, certificate) in &backup.certificates {
-            // The fleet orders or signs all others again by itself.
-            if certificate.origin != Origin::Imported || self.fleet.certificates.contains_key(name) {
+            if let Some(current) = self.fleet.trust.as_ref().and_then(|trust| trust.secrets.get(name)) {
+                if self.keyring.differ(current, sealed) {
+                    self.warn(&what, DIFFERS.to_owned());
+                }
                 continue;
             }
-            let (what, certificate) = (format!("certificate {name}"), Certificate::clone(certificate));
-            match opens(&certificate.key) {
-                true => self.put(
-                    what,
-                    Change::Certificate(CertificateChange::Put { name: name.clone(), certificate }),
-                ),
-                false => self.miss(&what, format!("{SEALED}; `flotilla cert import {name}` brings it again")),
+            match self.reseal(sealed) {
+                Some(sealed) => {
+                    self.put(what, Change::Trust(TrustChange::PutSecret { name: name.clone(), sealed }));
+                }
+                None => self.miss(&what, format!("{ENCRYPTED}; add it with `flotilla secret put {name}`")),
             }
         }
-        if let (Some(issuer), None) = (&backup.issuer, &self.fleet.issuer) {
-            let named = OrderChange::Issuer { settings: issuer.settings.clone() };
-            self.put("[acme]".to_owned(), Change::Certificate(CertificateChange::Order(named)));
+    }
+
+    fn restore_internal_ca(&mut self) {
+        const WHAT: &str = "internal CA";
+        let Some(root) = &self.backup.root else { return };
+        if let Some(current) = &self.fleet.root {
+            if current.certificate != root.certificate {
+                let why =
+                    "the cluster already has another one, which clients must trust: see `flotilla cert ca`";
+                self.warn(WHAT, why.to_owned());
+            }
+            return;
         }
-        if self.fleet.root.is_none()
-            && backup.certificates.values().any(|known| known.origin == Origin::Internal)
+        match self.reseal(&root.key) {
+            Some(key) => {
+                let root = Root { certificate: root.certificate.clone(), key };
+                self.put(WHAT.to_owned(), Change::Certificate(CertificateChange::Found(root)));
+            }
+            None if self.backup.certificates.values().any(|saved| saved.origin == Origin::Internal) => {
+                let why =
+                    format!("{ENCRYPTED}; clients must trust a new one, which `flotilla cert ca` prints");
+                self.miss(WHAT, why);
+            }
+            None => {}
+        }
+    }
+
+    fn restore_certificates(&mut self) {
+        for (name, saved) in &self.backup.certificates {
+            let (what, is_imported) = (format!("certificate {name}"), saved.origin == Origin::Imported);
+            if let Some(current) = self.fleet.certificates.get(name) {
+                if is_imported && current.chain != saved.chain {
+                    self.warn(&what, DIFFERS.to_owned());
+                }
+                continue;
+            }
+            if self.needs_reissue(saved) {
+                continue;
+            }
+            match self.reseal(&saved.key) {
+                Some(key) => {
+                    let certificate = Certificate { key, ..Certificate::clone(saved) };
+                    let change = CertificateChange::Put { name: name.clone(), certificate };
+                    self.put(what, Change::Certificate(change));
+                }
+                None if is_imported => {
+                    self.miss(&what, format!("{ENCRYPTED}; add it with `flotilla cert import {name}`"));
+                }
+                // The leader orders or signs a new one.
+                None => {}
+            }
+        }
+    }
+
+    /// Whether a certificate that the fleet manages is useless: it has expired, or is from another internal CA.
+    fn needs_reissue(&self, certificate: &Certificate) -> bool {
+        let has_expired = || {
+            let now = i64::try_from(self.now.wall.0 / 1000).unwrap_or(i64::MAX);
+            Facts::of(&certificate.chain).is_some_and(|facts| facts.not_after <= now)
+        };
+        let [current, saved] =
+            [&self.fleet, self.backup].map(|fleet| fleet.root.as_ref().map(|root| &root.certificate));
+        match certificate.origin {
+            Origin::Imported => false,
+            Origin::Ordered => has_expired(),
+            Origin::Internal => current != saved || has_expired(),
+        }
+    }
+
+    fn restore_acme(&mut self) {
+        let Some(saved) = &self.backup.issuer else { return };
+        let order = |change| Change::Certificate(CertificateChange::Order(change));
+        if self.fleet.issuer.is_none() {
+            self.put("[acme]".to_owned(), order(OrderChange::Issuer { settings: saved.settings.clone() }));
+        }
+        let needs_account = self.fleet.issuer.as_ref().is_some_and(|current| {
+            current.account.is_empty()
+                && current.settings.directory == saved.settings.directory
+                && current.settings.external_account == saved.settings.external_account
+        });
+        if needs_account
+            && !saved.account.is_empty()
+            && let Some(account) = self.reseal(&saved.account)
         {
-            let why = format!("{SEALED}; clients have to believe a new one, which `flotilla cert ca` prints");
-            self.miss("the internal authority", why);
+            self.put("ACME account".to_owned(), order(OrderChange::Account { account }));
         }
+    }
+
+    fn reseal(&mut self, sealed: &Blob) -> Option<Blob> {
+        let resealed = self.keyring.reseal(sealed);
+        self.plan.has_undecrypted |= resealed.is_none();
+        resealed
     }
 
     fn put(&mut self, what: String, change: Change) {

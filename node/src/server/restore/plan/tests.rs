@@ -1,5 +1,4 @@
-use flotilla_raft_store::{AppChanged, DayOffset, Haproxy, Member, Step, Transition};
-use flotilla_spec::Replicas;
+use flotilla_raft_store::{BalancerKind, DayOffset, Haproxy, Member, Step, Transition, codec};
 
 use super::*;
 use crate::rollout::plan::testing::{Log, app, member, spec};
@@ -30,7 +29,12 @@ impl Site {
     }
 
     fn serves(&mut self, name: &str, port: &str, words: &str) {
-        let (generation, name) = (self.applies(name, port, words), app(name));
+        self.applies(name, port, words);
+        self.complete(name);
+    }
+
+    fn complete(&mut self, name: &str) {
+        let (generation, name) = (self.0.fleet.apps[&app(name)].wanted, app(name));
         let shifting = Step::Shifting { since: self.0.now, percent: 100 };
         for step in [Step::Ready, shifting, Step::Done] {
             let (app, steps) = (name.clone(), vec![(ME, step)]);
@@ -40,7 +44,28 @@ impl Site {
     }
 
     fn plan(&self, backup: &Fleet) -> Plan {
-        plan(&self.0.fleet, backup, self.0.now, |_| Ok(vec![ME]), |_| false)
+        plan(&self.0.fleet, backup, &Keyring::default(), self.now(), |_, _| Ok(vec![ME]))
+    }
+
+    fn now(&self) -> Now {
+        Now { fleet: self.0.now, wall: self.0.now }
+    }
+
+    fn join(&mut self, name: &str) -> NodeId {
+        let member = Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..member(name) };
+        self.0.apply(Change::AddMember { member }).unwrap();
+        self.0.fleet.member_named(name).unwrap()
+    }
+
+    /// Places an app on a node, and returns its first port there.
+    fn place(&mut self, name: &str, node: NodeId) -> u16 {
+        let generation = self.0.fleet.apps[&app(name)].wanted;
+        self.coordinates(Transition::Place { app: app(name), generation, node });
+        self.port(name, node)
+    }
+
+    fn port(&self, name: &str, node: NodeId) -> u16 {
+        self.0.fleet.assignments_of(node, &app(name)).next_back().unwrap().1.ports[0]
     }
 
     /// Makes a plan and carries it out.
@@ -170,17 +195,109 @@ fn what_needs_a_node_that_is_not_there_yet_is_named() {
     old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
 
     let mut new = Site::new();
-    let no_node = |_: &AppSpec| Err("no active node matches its regions and labels".to_owned());
-    let plan = plan(&new.0.fleet, &old.0.fleet, new.0.now, no_node, |_| false);
+    let no_node = |_: &AppSpec, _| Err("no active node matches its regions and labels".to_owned());
+    let plan = plan(&new.0.fleet, &old.0.fleet, &Keyring::default(), new.now(), no_node);
     let missing: Vec<_> = plan.missing.iter().map(|missing| missing.what.as_str()).collect();
-    assert_eq!(missing, ["app web", "balancer edge"]);
+    assert_eq!(missing, ["app web"]);
+    assert_eq!(
+        warnings(&new.restores(&old.0.fleet)),
+        ["balancer edge: it becomes active when node n2 joins"]
+    );
+    assert!(new.0.fleet.balancers.is_empty());
+    assert_eq!(codec::decode_fleet(&codec::encode_fleet(&new.0.fleet)).as_ref(), Ok(&new.0.fleet));
 
     // The node with that name has another id in the new cluster.
     new.0.apply(Change::TakeControl { term: 9, node: ME, day_offset: DayOffset::default() }).unwrap();
-    new.0.apply(Change::AddMember { member: member("n2") }).unwrap();
-    let id = new.0.fleet.members.keys().copied().next_back().unwrap();
+    let id = new.join("n2");
     assert_ne!(id, node);
-    assert!(new.restores(&old.0.fleet).missing.is_empty());
     let BalancerKind::Haproxy(haproxy) = &new.0.fleet.balancers["edge"].kind else { panic!("it is HAProxy") };
     assert_eq!(haproxy.node, Some(id));
+}
+
+fn warnings(plan: &Plan) -> Vec<String> {
+    plan.warnings.iter().map(|Missing { what, why }| format!("{what}: {why}")).collect()
+}
+
+#[test]
+fn nodes_that_join_after_the_restore_get_their_own_ports_back() {
+    let mut old = Site::new();
+    old.serves("shop", "0", "");
+    old.serves("admin", "0", "");
+    let n2 = old.join("n2");
+    assert_eq!([old.place("admin", n2), old.place("shop", n2)], [20_000, 20_001], "the reverse of n1");
+
+    let mut new = Site::new();
+    assert_eq!(warnings(&new.restores(&old.0.fleet)), [""; 0]);
+    assert_eq!([new.port("shop", ME), new.port("admin", ME)], [20_000, 20_001]);
+    new.complete("shop");
+    new.complete("admin");
+    new.serves("later", "0", "");
+    new.0.fleet = codec::decode_fleet(&codec::encode_fleet(&new.0.fleet)).unwrap();
+    let (n2, renamed) = (new.join("n2"), new.join("renamed"));
+    assert_eq!(["later", "shop", "admin"].map(|name| new.place(name, n2)), [20_002, 20_001, 20_000]);
+    assert_eq!(["later", "admin", "shop"].map(|name| new.place(name, renamed)), [20_002, 20_001, 20_000]);
+    assert!(new.plan(&old.0.fleet).changes.is_empty());
+}
+
+#[test]
+fn a_port_that_cannot_be_kept_is_reported() {
+    let mut old = Site::new();
+    old.serves("shop", "0", "");
+    old.serves("admin", "0", "");
+
+    let mut new = Site::new();
+    new.serves("other", "0", "");
+    let moved = "port 20000 of app shop on node n1: it cannot be kept; the app has port 20002 there";
+    assert_eq!(warnings(&new.restores(&old.0.fleet)), [moved]);
+    assert_eq!(new.port("admin", ME), 20_001);
+
+    // Members of version 0.2 do not know reservations.
+    let mut mixed = Site::new();
+    let member = Member { binary_version: "0.2.0".to_owned(), ..member("n2") };
+    mixed.0.apply(Change::AddMember { member }).unwrap();
+    let found = warnings(&mixed.restores(&old.0.fleet));
+    assert!(found.len() == 3 && found[0].contains("n2 runs 0.2.0"), "{found:?}");
+}
+
+#[test]
+fn an_app_that_was_given_a_fixed_port_returns_to_its_allocated_one() {
+    let mut site = Site::new();
+    site.serves("shop", "0", "");
+    let backup = site.0.fleet.clone();
+    site.serves("shop", "8080", "");
+    assert_eq!(warnings(&site.restores(&backup)), [""; 0]);
+    assert_eq!(site.port("shop", ME), 20_000);
+}
+
+#[test]
+fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
+    let mut old = Site::new();
+    old.serves("shop", "0", "");
+    old.serves("admin", "0", "");
+    old.serves("gone", "80", "");
+    let target = "10.0.0.1:80".to_owned();
+    for order in [TargetOrder::Drain, TargetOrder::Weigh(Some(7))] {
+        old.0.apply(Change::SetTarget { app: app("shop"), target: target.clone(), order }).unwrap();
+    }
+    let replicas = Some(Replicas::Count(1));
+    old.0.apply(Change::ScaleApp { app: app("admin"), replicas, if_version: None }).unwrap();
+    let (apps, kind) = ([app("shop"), app("gone")].into(), BalancerKind::Nginx { node: old.join("n2") });
+    let balancer = Balancer { apps, min_interval: std::time::Duration::ZERO, kind };
+    old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
+    old.0.apply(Change::DeleteApp { app: app("gone"), if_version: None }).unwrap();
+
+    let changes = Site::new().plan(&old.0.fleet).changes;
+    for done in 0..=changes.len() {
+        let mut new = Site::new();
+        for change in &changes[..done] {
+            new.0.apply(change.clone()).unwrap();
+        }
+        assert_eq!(new.restores(&old.0.fleet).missing, []);
+        let n2 = new.join("n2");
+        let (fleet, shop) = (&new.0.fleet, &new.0.fleet.apps[&app("shop")]);
+        assert_eq!((new.port("shop", ME), new.port("admin", ME), shop.version), (20_000, 20_001, 1));
+        assert_eq!((shop.is_drained(&target), shop.targets[&target].weight), (true, Some(7)));
+        assert_eq!(manual_scale(&fleet.apps[&app("admin")]), replicas);
+        assert_eq!(fleet.balancers["edge"].bound_node(), Some(n2));
+    }
 }

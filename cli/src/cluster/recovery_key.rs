@@ -1,0 +1,240 @@
+//! `flotilla cluster recovery-key …`, and the key files that `restore` and `verify` read.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use age::{
+    secrecy::ExposeSecret as _,
+    x25519::{Identity, Recipient},
+};
+use clap::Subcommand;
+use flotilla_api::{
+    backup::{Backup, BackupKey},
+    v1::{SetRecoveryKeyRequest, ShowRecoveryKeyRequest},
+};
+use serde_json::json;
+
+use crate::{
+    args::Shell,
+    client::{Client, cluster},
+    exit::{Exit, Failure},
+};
+
+const CODE: &str = "E0530";
+/// Most bytes of a key file that are read. One key with its comments has fewer than 200.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Generate a recovery key, write it to a file, and store its public half in the cluster
+    ///
+    /// The file is an age identity. Keep it off the nodes and apart from the backups: together they contain every secret
+    /// of the cluster. Backups that were made earlier still need the key that was set then.
+    #[command(after_help = "Examples:
+  flotilla cluster recovery-key create fra.key")]
+    Create {
+        /// File to write the private key to, with mode 0600; it must not exist
+        file: PathBuf,
+    },
+    /// Use an existing age key as the recovery key
+    #[command(after_help = "Examples:
+  flotilla cluster recovery-key set \"$(cat fra.pub)\"")]
+    Set {
+        /// Public key as `age-keygen -y KEYFILE` prints it: age1…
+        recipient: String,
+    },
+    /// Print the public half of the recovery key
+    #[command(after_help = "Examples:
+  flotilla cluster recovery-key show
+
+Exits with 6 if no recovery key is set.")]
+    Show,
+}
+
+pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
+    let client = shell.client();
+    match verb {
+        Verb::Create { file } => create(&file, shell, &client).await?,
+        Verb::Set { recipient } => {
+            // The argument is neither quoted nor sent before this check: it may be the private half.
+            let recipient: Recipient = recipient.trim().parse().map_err(|_| {
+                Failure::usage("the recovery key is not a valid age X25519 recipient")
+                    .code(CODE)
+                    .help("`age-keygen -y KEYFILE` prints the recipient of a key; it starts with age1")
+            })?;
+            let previous = current(&client).await?;
+            set(&recipient, shell, &client).await?;
+            report(&recipient, previous, shell)?;
+        }
+        Verb::Show => {
+            let recipient = current(&client).await?.ok_or_else(|| {
+                Failure::new(Exit::NotFound, "no recovery key is set, so backups cannot restore keys")
+                    .code(CODE)
+                    .help("create one with `flotilla cluster recovery-key create FILE`")
+            })?;
+            shell.output.emit("RecoveryKey", || json!({ "recipient": recipient }), |_| recipient.clone())?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// The recipient that is set in the cluster. Fails if the cluster is open.
+pub(super) async fn current(client: &Client) -> Result<Option<String>, Failure> {
+    let call = async |channel| cluster(channel).show_recovery_key(ShowRecoveryKeyRequest {}).await;
+    Ok(Some(client.read(call).await?.recipient).filter(|recipient| !recipient.is_empty()))
+}
+
+async fn create(path: &Path, shell: &Shell, client: &Client) -> Result<(), Failure> {
+    let previous = current(client).await?;
+    let identity = Identity::generate();
+    // The file is on disk first: the cluster must never encrypt to a key that exists nowhere.
+    write_identity(path, &identity).map_err(|error| {
+        let failure = Failure::usage(format!("failed to create {}: {error}", path.display())).code(CODE);
+        match error.kind() {
+            io::ErrorKind::AlreadyExists => failure.help(
+                "a key file is never overwritten; to use the key in it, run `flotilla cluster recovery-key set`",
+            ),
+            _ => failure,
+        }
+    })?;
+    let recipient = identity.to_public();
+    if let Err(failure) = set(&recipient, shell, client).await {
+        let is_rejected = failure.exit == Exit::Failed && failure.code.is_some();
+        if is_rejected && current(client).await.is_ok_and(|now| now == previous) {
+            fs::remove_file(path)?;
+            return Err(failure);
+        }
+        let retry = format!("flotilla cluster recovery-key set {recipient}");
+        return Err(failure.help(format!("keep {}, and finish with `{retry}`", path.display())));
+    }
+    report(&recipient, previous, shell)?;
+    shell.output.note(format!("Keep {} off the nodes and apart from the backups.", path.display()));
+    Ok(())
+}
+
+async fn set(recipient: &Recipient, shell: &Shell, client: &Client) -> Result<(), Failure> {
+    let request =
+        SetRecoveryKeyRequest { request: Some(client.request_id()), recipient: recipient.to_string() };
+    let call = async |channel| cluster(channel).set_recovery_key(request.clone()).await;
+    client.write(shell.answer_within(), call).await.map(drop)
+}
+
+fn report(recipient: &Recipient, previous: Option<String>, shell: &Shell) -> Result<(), Failure> {
+    let recipient = recipient.to_string();
+    let previous = previous.filter(|previous| *previous != recipient);
+    shell.output.emit(
+        "RecoveryKey",
+        || json!({ "recipient": recipient, "previous": previous }),
+        |style| {
+            format!("{} new backups can restore keys with the recovery key {recipient}", style.green("✓"))
+        },
+    )?;
+    if let Some(previous) = previous {
+        shell.output.complain(&format!("! earlier backups still need the previous key, {previous}"));
+    }
+    Ok(())
+}
+
+/// Writes a key in the format of age-keygen.
+fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let (public, secret) = (identity.to_public(), identity.to_string());
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    writeln!(file, "# Flotilla recovery key\n# public key: {public}\n{}", secret.expose_secret())
+        .and_then(|()| file.sync_all())
+        .and_then(|()| File::open(directory)?.sync_all())
+        .inspect_err(|_| drop(fs::remove_file(path)))
+}
+
+/// Decrypts the data key of a backup with one of the age identities in the file at `path`.
+pub(super) fn decrypt(backup: &Backup, path: &Path) -> Result<BackupKey, Failure> {
+    let fail = |message: String| Failure::usage(message).code(CODE);
+    let (head, name) = (&backup.head, path.display());
+    if head.encrypted_key.is_empty() {
+        return Err(fail("the backup was made without a recovery key, so it cannot restore keys".to_owned())
+            .help("leave out --recovery-key to restore everything else"));
+    }
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
+        .map_err(|error| fail(format!("failed to read the recovery key {name}: {error}")))?;
+    let text = String::from_utf8_lossy(&bytes);
+    let identities: Vec<Identity> = text.lines().filter_map(|line| line.trim().parse().ok()).collect();
+    if identities.is_empty() {
+        return Err(fail(format!("{name} contains no age identity (a line AGE-SECRET-KEY-1…)"))
+            .help("a key file with a passphrase must be decrypted first: --recovery-key <(age -d FILE)"));
+    }
+    let recipient = &head.recovery_recipient;
+    let Some(identity) = identities.iter().find(|identity| identity.to_public().to_string() == *recipient)
+    else {
+        let found = identities[0].to_public();
+        return Err(fail(format!(
+            "wrong recovery key: the backup needs {recipient}, but {name} has {found}"
+        ))
+        .help("use the key that was set when the backup was made"));
+    };
+    let decrypted = age::decrypt(identity, &head.encrypted_key).ok();
+    decrypted.and_then(|bytes| BackupKey::from_bytes(&bytes, &backup.body)).ok_or_else(|| {
+        Failure::usage("the backup was modified after it was written: it does not match its encrypted key")
+            .code("E0520")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use flotilla_api::{backup, v1::BackupHead};
+
+    use super::*;
+
+    fn backup_for(identity: &Identity, body: &[u8]) -> Backup {
+        let key = BackupKey::new([7; 32], body).to_bytes();
+        let head = BackupHead {
+            recovery_recipient: identity.to_public().to_string(),
+            encrypted_key: age::encrypt(&identity.to_public(), &key).unwrap(),
+            ..BackupHead::default()
+        };
+        backup::read(&backup::write(&head, body)).unwrap()
+    }
+
+    #[test]
+    fn a_key_file_is_private_and_never_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, identity) = (directory.path().join("key"), Identity::generate());
+        write_identity(&path, &identity).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        let error = write_identity(&path, &Identity::generate()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(decrypt(&backup_for(&identity, b"fleet"), &path).unwrap().data_key(), [7; 32]);
+    }
+
+    #[test]
+    fn each_reason_why_a_key_does_not_decrypt_has_its_own_error() {
+        let (right, wrong) = (Identity::generate(), Identity::generate());
+        let [right_text, wrong_text] = [&right, &wrong].map(|key| key.to_string().expose_secret().to_owned());
+        let good = backup_for(&right, b"fleet");
+        let modified = Backup { body: b"fleet with another admin".to_vec(), ..good.clone() };
+        let keyless = Backup { head: BackupHead::default(), ..good.clone() };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (backup, text, expected) in [
+            (&good, format!("# old\r\n{wrong_text}\r\n\r\n{right_text}\r\n"), None),
+            (&good, wrong_text.clone(), Some("wrong recovery key")),
+            (&good, right.to_public().to_string(), Some("contains no age identity")),
+            (&good, right_text[..60].to_owned(), Some("contains no age identity")),
+            (&modified, right_text.clone(), Some("was modified")),
+            (&keyless, right_text.clone(), Some("made without a recovery key")),
+        ] {
+            fs::write(file.path(), text).unwrap();
+            let message = decrypt(backup, file.path()).err().map(|failure| failure.message);
+            assert_eq!(message.is_some(), expected.is_some(), "{message:?}");
+            let message = message.unwrap_or_default();
+            assert!(message.contains(expected.unwrap_or_default()), "{message}");
+            assert!(!message.contains(&right_text[..40]) && !message.contains(&wrong_text[..40]));
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Plans how apps keep the ports that were allocated for `port = 0`, and reports those that they cannot keep.
+
+use std::collections::BTreeMap;
+
+use flotilla_raft_store::{App, Change, Desired, Fleet, GenerationId, PortsByNode, RestoreChange};
+use flotilla_spec::{AppName, Replicas};
+
+use super::{Trial, is_gone, living, serves_already, version_of};
+
+/// Most (app, node) pairs in one command, so that it fits into a log entry.
+const RESERVATIONS_PER_CHANGE: usize = 4_096;
+
+impl Trial<'_> {
+    /// Reserves the ports of all apps before the first one is restored, so that none takes the port of another.
+    pub(super) fn reserve_ports(&mut self) {
+        let (mut apps, mut size) = (BTreeMap::new(), 0);
+        for app in living(self.backup) {
+            let ports = saved_ports(self.backup, app);
+            if ports.is_empty()
+                || self.fleet.port_reservations.get(&app.spec.name) == Some(&ports)
+                || serves_already(&self.fleet, version_of(self.backup, app).spec).is_some()
+            {
+                continue;
+            }
+            size += ports.len();
+            apps.insert(app.spec.name.clone(), ports);
+            if size >= RESERVATIONS_PER_CHANGE {
+                self.reserve(std::mem::take(&mut apps));
+                size = 0;
+            }
+        }
+        if !apps.is_empty() {
+            self.reserve(apps);
+        }
+    }
+
+    fn reserve(&mut self, apps: BTreeMap<AppName, PortsByNode>) {
+        if let Err(why) = self.attempt(Change::Restore(RestoreChange::ReservePorts { apps })) {
+            self.warn("the ports of apps with `port = 0`", format!("failed to reserve them: {why}"));
+        }
+    }
+
+    /// Compares the ports after the restore with those in the backup.
+    pub(super) fn report_ports(&mut self) {
+        for app in living(self.backup) {
+            let (name, saved) = (&app.spec.name, saved_ports(self.backup, app));
+            let spec = version_of(self.backup, app).spec;
+            if saved.is_empty() || is_gone(&self.fleet, name) || self.fleet.apps[name].spec != *spec {
+                continue;
+            }
+            let current = allocated_ports(&self.fleet, name, self.fleet.apps[name].wanted);
+            // Such an app reaches a node as soon as the node joins.
+            let follows_nodes = self.fleet.replicas(spec) == Replicas::All
+                && self.fleet.port_reservations.get(name).is_some();
+            for (what, why) in differences(name, &saved, &current, follows_nodes) {
+                self.warn(&what, why);
+            }
+        }
+    }
+}
+
+/// What a client of the app would notice, as pairs of subject and explanation.
+fn differences(
+    app: &AppName,
+    saved: &PortsByNode,
+    current: &PortsByNode,
+    follows_nodes: bool,
+) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for (node, ports) in saved {
+        for (entry, old) in ports.iter().enumerate().filter(|(_, port)| **port != 0) {
+            let why = match current.get(node).and_then(|ports| ports.get(entry)) {
+                Some(new) if new == old => continue,
+                Some(new) => format!("it cannot be kept; the app has port {new} there"),
+                None if follows_nodes => continue,
+                None => format!("the app is not on that node; it has {}", locations(current, entry)),
+            };
+            found.push((format!("port {old} of app {app} on node {node}"), why));
+        }
+    }
+    for (node, ports) in current.iter().filter(|(node, _)| follows_nodes && !saved.contains_key(*node)) {
+        for (entry, new) in ports.iter().enumerate() {
+            if saved.values().all(|ports| ports.get(entry) != Some(new)) {
+                let why =
+                    format!("it has port {new} there; in the backup it has {}", locations(saved, entry));
+                found.push((format!("app {app} on node {node}"), why));
+            }
+        }
+    }
+    found
+}
+
+/// `port 20000 on n1, port 20003 on n2`
+fn locations(by_node: &PortsByNode, entry: usize) -> String {
+    let all =
+        by_node.iter().filter_map(|(node, ports)| Some(format!("port {} on {node}", ports.get(entry)?)));
+    let all: Vec<_> = all.collect();
+    if all.is_empty() { "no node".to_owned() } else { all.join(", ") }
+}
+
+fn saved_ports(backup: &Fleet, app: &App) -> PortsByNode {
+    allocated_ports(backup, &app.spec.name, app.serving.unwrap_or(app.wanted))
+}
+
+/// The ports that were allocated to a generation; empty if its spec sets all ports.
+fn allocated_ports(fleet: &Fleet, app: &AppName, generation: GenerationId) -> PortsByNode {
+    let Ok(record) = fleet.generation(app, generation) else { return PortsByNode::new() };
+    let listen = &record.spec.listen;
+    if listen.iter().all(|listen| listen.port != 0) {
+        return PortsByNode::new();
+    }
+    let on_node = |node| {
+        let assignment = fleet.assignment(node, app, generation)?;
+        let ports = listen.iter().zip(&assignment.ports);
+        let ports = ports.map(|(listen, port)| if listen.port == 0 { *port } else { 0 });
+        (assignment.desired <= Desired::Serve).then(|| (fleet.node_name(node), ports.collect()))
+    };
+    fleet.nodes_of(app, generation).filter_map(on_node).collect()
+}

@@ -1,0 +1,86 @@
+//! Plans the restore of users, with their keys and unexpired tokens, into a new cluster.
+//!
+//! A cluster recognizes a user by public key, so the certificates that users hold stay valid. In the other direction
+//! the old cluster CA cross-signs the new one, so that their clients trust the new nodes. The new nodes do not trust
+//! the old CA, and join tokens are not restored: nothing on the disk of a lost node gives access to the new cluster.
+
+use std::collections::BTreeMap;
+
+use flotilla_raft_store::{Change, Guest, Invitation, Predecessor, Timestamp, Trust, TrustChange, User};
+
+use super::Trial;
+
+const WHAT: &str = "users";
+
+impl Trial<'_> {
+    pub(super) fn restore_users(&mut self) {
+        let Some(saved) = self.backup.trust.as_deref().filter(|saved| !saved.users.is_empty()) else {
+            return;
+        };
+        let current = self.fleet.trust.clone().unwrap_or_default();
+        let (cluster, index) = (self.backup.cluster.id.to_string(), self.backup.index);
+        let is_restored = current.predecessors.iter().any(|old| old.cluster == cluster && old.index >= index);
+        // In both cases a user who is absent was removed on purpose.
+        if is_restored || self.keyring.is_same_cluster(saved) {
+            return;
+        }
+        if !self.keyring.has_backup_key() {
+            self.plan.has_undecrypted = true;
+            let why = "they are restored only with a recovery key; add them with `flotilla cluster user add`";
+            return self.warn(WHAT, why.to_owned());
+        }
+        let chain = match self.keyring.cross_sign(&current, saved) {
+            Ok(chain) => chain,
+            Err(error) => return self.miss(WHAT, format!("failed to cross-sign the cluster CA: {error:#}")),
+        };
+        let mut predecessors = vec![Predecessor { cluster, index, chain }];
+        predecessors.extend(saved.predecessors.iter().cloned());
+        let users = self.compatible_users(&current, saved);
+        let tokens = self.unexpired_tokens(saved, &users);
+        let names: Vec<_> = users.iter().map(|(name, user)| format!("{name} ({})", user.role)).collect();
+        match self.attempt(Change::Trust(TrustChange::RestoreUsers { predecessors, users, tokens })) {
+            Ok(_) => self.plan.users = names,
+            Err(why) => self.miss(WHAT, why),
+        }
+    }
+
+    /// The users of the backup, except those whose name has other permissions in this cluster.
+    fn compatible_users(&mut self, current: &Trust, saved: &Trust) -> BTreeMap<String, User> {
+        let mut users = saved.users.clone();
+        users.retain(|name, user| {
+            let conflicts = current.users.get(name).is_some_and(|other| !other.has_permissions_of(user));
+            if conflicts {
+                let why = "the cluster has a user of this name with other permissions, who is kept; the \
+                           credentials from the backup do not work";
+                self.warn(&format!("user {name}"), why.to_owned());
+            }
+            !conflicts
+        });
+        users
+    }
+
+    /// The tokens of `users`, with the same wall-clock expiry as before: each cluster has its own fleet clock.
+    fn unexpired_tokens(
+        &mut self,
+        saved: &Trust,
+        users: &BTreeMap<String, User>,
+    ) -> BTreeMap<String, Invitation> {
+        let mut tokens = BTreeMap::new();
+        for (id, token) in saved.invited(self.backup.time) {
+            let remaining_ms = self.backup.day(token.until).0.saturating_sub(self.now.wall.0);
+            match &token.guest {
+                Guest::User { name, .. } if remaining_ms > 0 && users.contains_key(name) => {
+                    let until = Timestamp(self.now.fleet.0.saturating_add(remaining_ms));
+                    tokens.insert(id.to_owned(), Invitation { until, ..token.clone() });
+                }
+                Guest::Secret(_) if remaining_ms > 0 => {
+                    let why = "join tokens are not restored; give nodes that use `[join] token_file` a new one \
+                               from `flotilla cluster token create`";
+                    self.warn(&format!("join token {id}"), why.to_owned());
+                }
+                Guest::User { .. } | Guest::Secret(_) | Guest::Hosts(_) | Guest::Key(_) => {}
+            }
+        }
+        tokens
+    }
+}

@@ -1,0 +1,111 @@
+//! Port reservations and deferred balancers as protobuf, for commands and snapshots.
+
+use flotilla_spec::AppName;
+
+use super::{
+    DecodeError, app_name,
+    command::{read_balancer, write_balancer},
+    known, port,
+};
+use crate::{DeferredBalancer, PortsByNode, RestoreChange};
+
+pub(super) mod wire {
+    use prost::{Message, Oneof};
+
+    use super::super::command::wire::Balancer;
+
+    #[derive(Clone, PartialEq, Message)]
+    pub(crate) struct Restore {
+        #[prost(oneof = "Step", tags = "1, 2")]
+        pub(crate) step: Option<Step>,
+    }
+
+    #[derive(Clone, PartialEq, Oneof)]
+    pub(crate) enum Step {
+        #[prost(message, tag = "1")]
+        ReservePorts(Reservations),
+        #[prost(message, tag = "2")]
+        DeferBalancer(DeferredBalancer),
+    }
+
+    #[derive(Clone, PartialEq, Message)]
+    pub(crate) struct Reservations {
+        #[prost(message, repeated, tag = "1")]
+        pub(crate) apps: Vec<Reservation>,
+    }
+
+    #[derive(Clone, PartialEq, Message)]
+    pub(crate) struct Reservation {
+        #[prost(string, tag = "1")]
+        pub(crate) app: String,
+        #[prost(message, repeated, tag = "2")]
+        pub(crate) nodes: Vec<NodePorts>,
+    }
+
+    #[derive(Clone, PartialEq, Message)]
+    pub(crate) struct NodePorts {
+        #[prost(string, tag = "1")]
+        pub(crate) node: String,
+        #[prost(uint32, repeated, tag = "2")]
+        pub(crate) ports: Vec<u32>,
+    }
+
+    #[derive(Clone, PartialEq, Message)]
+    pub(crate) struct DeferredBalancer {
+        #[prost(string, tag = "1")]
+        pub(crate) node: String,
+        #[prost(message, optional, tag = "2")]
+        pub(crate) balancer: Option<Balancer>,
+    }
+}
+
+pub(super) fn write_change(change: &RestoreChange) -> wire::Restore {
+    let step = match change {
+        RestoreChange::ReservePorts { apps } => {
+            let apps = apps.iter().map(|(app, ports)| write_reservation(app, ports)).collect();
+            wire::Step::ReservePorts(wire::Reservations { apps })
+        }
+        RestoreChange::DeferBalancer { name, deferred } => {
+            wire::Step::DeferBalancer(write_deferred(name, deferred))
+        }
+    };
+    wire::Restore { step: Some(step) }
+}
+
+pub(super) fn read_change(restore: wire::Restore) -> Result<RestoreChange, DecodeError> {
+    Ok(match known(restore.step, "a step of a restore")? {
+        wire::Step::ReservePorts(wire::Reservations { apps }) => RestoreChange::ReservePorts {
+            apps: apps.into_iter().map(read_reservation).collect::<Result<_, _>>()?,
+        },
+        wire::Step::DeferBalancer(deferred) => {
+            let (name, deferred) = read_deferred(deferred)?;
+            RestoreChange::DeferBalancer { name, deferred }
+        }
+    })
+}
+
+pub(super) fn write_reservation(app: &AppName, by_node: &PortsByNode) -> wire::Reservation {
+    let nodes = by_node.iter().map(|(node, ports)| wire::NodePorts {
+        node: node.clone(),
+        ports: ports.iter().copied().map(u32::from).collect(),
+    });
+    wire::Reservation { app: app.to_string(), nodes: nodes.collect() }
+}
+
+pub(super) fn read_reservation(wire: wire::Reservation) -> Result<(AppName, PortsByNode), DecodeError> {
+    let mut by_node = PortsByNode::new();
+    for wire::NodePorts { node, ports } in wire.nodes {
+        by_node.insert(node, ports.into_iter().map(port).collect::<Result<_, _>>()?);
+    }
+    Ok((app_name(&wire.app)?, by_node))
+}
+
+pub(super) fn write_deferred(name: &str, deferred: &DeferredBalancer) -> wire::DeferredBalancer {
+    let balancer = Some(write_balancer(name, &deferred.balancer));
+    wire::DeferredBalancer { node: deferred.node.clone(), balancer }
+}
+
+pub(super) fn read_deferred(wire: wire::DeferredBalancer) -> Result<(String, DeferredBalancer), DecodeError> {
+    let (name, balancer) = read_balancer(known(wire.balancer, "a balancer")?)?;
+    Ok((name, DeferredBalancer { node: wire.node, balancer }))
+}

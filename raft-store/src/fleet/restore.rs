@@ -1,0 +1,164 @@
+//! State from a backup that takes effect after the restore: port reservations, and balancers whose node has not joined.
+//!
+//! Both refer to nodes by name, because a new cluster gives its nodes new ids, and a restore may run while only the
+//! first node is a member.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use flotilla_spec::AppName;
+use imbl::{OrdMap, OrdSet};
+
+use super::{APPS_MAX, Answer, At, BALANCERS_MAX, Balancer, BalancerKind, Fleet, NodeId, assignment::stale};
+use crate::{Rejection, Reply};
+
+/// The ports of one app by node name. Each list has one port per entry of `listen`, and 0 where the spec sets the port.
+pub type PortsByNode = BTreeMap<String, Vec<u16>>;
+
+/// A step of a restore that no other command covers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestoreChange {
+    /// Reserves the ports that were allocated to apps for `port = 0`, replacing their earlier reservations.
+    ReservePorts { apps: BTreeMap<AppName, PortsByNode> },
+    /// Stores a balancer, which is added when its node joins.
+    DeferBalancer { name: String, deferred: DeferredBalancer },
+}
+
+/// A balancer that is bound to a node which is not a member yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeferredBalancer {
+    /// Name of the node.
+    pub node: String,
+    /// The settings. The node id in them is replaced when the node joins.
+    pub balancer: Balancer,
+}
+
+/// Ports that the allocator prefers for restored apps and avoids for all others. A reservation ends with its app.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortReservations {
+    by_app: OrdMap<AppName, Arc<PortsByNode>>,
+    /// The same data as (port, node name, app), for lookups by port.
+    by_port: OrdSet<(u16, String, String)>,
+}
+
+impl PortReservations {
+    pub fn get(&self, app: &AppName) -> Option<&PortsByNode> {
+        self.by_app.get(app).map(AsRef::as_ref)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&AppName, &PortsByNode)> {
+        self.by_app.iter().map(|(app, ports)| (app, ports.as_ref()))
+    }
+
+    pub(crate) fn insert(&mut self, app: AppName, ports: PortsByNode) {
+        self.remove(&app);
+        self.by_port.extend(index_entries(&app, &ports));
+        self.by_app.insert(app, Arc::new(ports));
+    }
+
+    pub(super) fn remove(&mut self, app: &AppName) {
+        let Some(ports) = self.by_app.remove(app) else { return };
+        for entry in index_entries(app, &ports) {
+            self.by_port.remove(&entry);
+        }
+    }
+
+    /// The port for entry `entry` of an app's `listen` on a node. A node that did not have the app gets the port of
+    /// another node, unless that port is reserved there for another app.
+    pub(super) fn preferred(&self, app: &AppName, node: &str, entry: usize) -> Option<u16> {
+        let by_node = self.get(app)?;
+        if let Some(ports) = by_node.get(node) {
+            return ports.get(entry).copied();
+        }
+        let mut candidates = by_node.values().filter_map(|ports| ports.get(entry).copied());
+        candidates.find(|port| self.first_node_from(*port, node) != Some(node))
+    }
+
+    /// Whether the port is reserved on any node.
+    pub(super) fn contains(&self, port: u16) -> bool {
+        !self.by_port.is_empty() && self.first_node_from(port, "").is_some()
+    }
+
+    /// The first node, from `node` on in the order of names, on which the port is reserved.
+    fn first_node_from(&self, port: u16, node: &str) -> Option<&str> {
+        let next = self.by_port.range((port, node.to_owned(), String::new())..).next();
+        next.filter(|(found, ..)| *found == port).map(|(_, node, _)| node.as_str())
+    }
+}
+
+fn index_entries(app: &AppName, by_node: &PortsByNode) -> impl Iterator<Item = (u16, String, String)> {
+    by_node.iter().flat_map(move |(node, ports)| {
+        ports.iter().filter(|port| **port != 0).map(move |port| (*port, node.clone(), app.to_string()))
+    })
+}
+
+impl Balancer {
+    /// The node that the balancer is bound to, if any.
+    pub fn bound_node(&self) -> Option<NodeId> {
+        match &self.kind {
+            BalancerKind::Haproxy(haproxy) => haproxy.node,
+            BalancerKind::Nginx { node } => Some(*node),
+            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {
+                None
+            }
+        }
+    }
+
+    /// The same balancer bound to `node`. One that is bound to no node is returned unchanged.
+    pub fn bound_to(&self, node: NodeId) -> Self {
+        let mut balancer = self.clone();
+        match &mut balancer.kind {
+            BalancerKind::Haproxy(haproxy) => haproxy.node = haproxy.node.map(|_| node),
+            BalancerKind::Nginx { node: bound } => *bound = node,
+            BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } | BalancerKind::Envoy { .. } => {}
+        }
+        balancer
+    }
+}
+
+impl Fleet {
+    pub(super) fn apply_restore(&mut self, at: At, change: &RestoreChange) -> Answer {
+        match change {
+            RestoreChange::ReservePorts { apps } => {
+                let added = apps.keys().filter(|app| self.port_reservations.get(app).is_none()).count();
+                if self.port_reservations.by_app.len() + added > APPS_MAX {
+                    return Err(Rejection::TooManyApps { max: APPS_MAX });
+                }
+                for (app, ports) in apps {
+                    self.port_reservations.insert(app.clone(), ports.clone());
+                }
+            }
+            RestoreChange::DeferBalancer { name, deferred } => {
+                if self.deferred_balancers.len() >= BALANCERS_MAX
+                    && !self.deferred_balancers.contains_key(name)
+                {
+                    return Err(stale("too many balancers are waiting for their nodes"));
+                }
+                self.deferred_balancers.insert(name.clone(), deferred.clone());
+                let message = format!("balancer {name} will be added when node {} joins", deferred.node);
+                self.record(at, None, None, message);
+                // The node may have joined since the restore was planned.
+                self.add_deferred_balancers(at);
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// The member with this name that has not left.
+    pub fn member_named(&self, name: &str) -> Option<NodeId> {
+        let mut named = self.members.iter().filter(|(_, member)| member.name == name);
+        named.find(|(node, _)| self.member(**node).is_ok()).map(|(node, _)| *node)
+    }
+
+    /// Adds the deferred balancers whose nodes are members now.
+    pub(super) fn add_deferred_balancers(&mut self, at: At) {
+        for (name, deferred) in std::mem::take(&mut self.deferred_balancers) {
+            let Some(node) = self.member_named(&deferred.node) else {
+                self.deferred_balancers.insert(name, deferred);
+                continue;
+            };
+            if let Err(rejection) = self.put_balancer(at, &name, &deferred.balancer.bound_to(node), true) {
+                self.record(at, None, Some(node), format!("failed to restore balancer {name}: {rejection}"));
+            }
+        }
+    }
+}
