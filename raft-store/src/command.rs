@@ -146,6 +146,13 @@ pub enum Change {
         target: String,
         order: TargetOrder,
     },
+    /// Like `SetTarget`, for a target of the serving spec that the wanted spec lacks: during a rollout, or after one
+    /// has failed.
+    SetServingTarget {
+        app: AppName,
+        target: String,
+        order: TargetOrder,
+    },
     /// Registers a load balancer outside the fleet, which is told from now on where apps serve.
     PutBalancer {
         name: String,

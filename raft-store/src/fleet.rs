@@ -285,6 +285,9 @@ impl Fleet {
             }
             Change::ScaleApp { app, replicas, if_version } => self.scale_app(at, app, *replicas, *if_version),
             Change::SetTarget { app, target, order } => self.set_target(at, app, target, *order),
+            Change::SetServingTarget { app, target, order } => {
+                self.set_serving_target(at, app, target, *order)
+            }
             Change::PutBalancer { name, balancer, replace } => {
                 self.put_balancer(at, name, balancer, *replace)
             }

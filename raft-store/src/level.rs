@@ -190,6 +190,10 @@ fn of_change(change: &Change) -> Option<News> {
         Change::SetTarget { .. } => {
             Some(News { since: Level::V0_2, what: "targets that are set by hand".to_owned() })
         }
+        Change::SetServingTarget { .. } => Some(News {
+            since: Level::V0_3,
+            what: "settings for a target that the newest spec lacks".to_owned(),
+        }),
         Change::Tell { .. } => {
             Some(News { since: Level::V0_2, what: "events of those who bring specs".to_owned() })
         }

@@ -247,7 +247,8 @@ fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
         | Change::Rollback { app, .. }
         | Change::Steer { app, .. }
         | Change::ScaleApp { app, .. }
-        | Change::SetTarget { app, .. } => {
+        | Change::SetTarget { app, .. }
+        | Change::SetServingTarget { app, .. } => {
             vec![Subject::App(app.clone())]
         }
         Change::PutBalancer { .. }

@@ -114,7 +114,12 @@ async fn after_a_failed_apply_every_view_shows_the_serving_version() {
     }
     let targets = fleet.cli(["target", "list", "web"]).await.exits(0).says(&good);
     assert!(!targets.stdout.contains(bad), "{targets}");
+    // Only the serving version has this target, and it has no other.
+    let refused = fleet.cli(["target", "drain", "web", &good]).await.says("last");
+    assert_ne!(refused.code, Some(0), "{refused}");
+    fleet.cli(["target", "weight", "web", &good, "7"]).await.exits(0);
     let described = fleet.cli(["app", "describe", "web", "-o", "json"]).await.json();
+    assert_eq!(described["app"]["targetSettings"][0]["weight"], 7);
     assert_eq!(described["spec"]["targets"], json!([good]));
     let app = &described["app"];
     assert_eq!((&app["listen"], &app["targets"]), (&json!(["tcp:8080"]), &json!([good])));

@@ -123,6 +123,7 @@ impl Ending {
             | Change::Steer { .. }
             | Change::ScaleApp { .. }
             | Change::SetTarget { .. }
+            | Change::SetServingTarget { .. }
             | Change::PutBalancer { .. }
             | Change::RemoveBalancer { .. }
             | Change::Tell { .. }

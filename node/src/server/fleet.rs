@@ -400,8 +400,7 @@ impl fleet_server::Fleet for Service {
         replica.check_app(&app, None)?;
         let fleet = replica.fleet();
         let known = existing(&fleet, &app)?;
-        let order = targets::order(&known, &request, replica.reports.heard().as_ref())?;
-        let change = Change::SetTarget { app, target: request.target, order };
+        let change = targets::change(&fleet, &known, &request, replica.reports.heard().as_ref())?;
         match replica.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),

@@ -117,6 +117,11 @@ impl From<&Change> for wire::Change {
                 target: target.clone(),
                 order: Some(target_order(*order)),
             }),
+            Change::SetServingTarget { app, target, order } => Self::SetServingTarget(wire::SetTarget {
+                app: app.to_string(),
+                target: target.clone(),
+                order: Some(target_order(*order)),
+            }),
             Change::ApplyApps { apps } => {
                 Self::ApplyApps(wire::ApplyApps { apps: apps.iter().map(Into::into).collect() })
             }
@@ -237,6 +242,11 @@ impl TryFrom<wire::Change> for Change {
                 if_version: scale.if_version,
             },
             wire::Change::SetTarget(set) => Self::SetTarget {
+                app: app_name(&set.app)?,
+                target: set.target,
+                order: read_target_order(known(set.order, "what to do with a target")?),
+            },
+            wire::Change::SetServingTarget(set) => Self::SetServingTarget {
                 app: app_name(&set.app)?,
                 target: set.target,
                 order: read_target_order(known(set.order, "what to do with a target")?),

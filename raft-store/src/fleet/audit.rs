@@ -73,11 +73,13 @@ impl Fleet {
             },
             Change::Steer { app, steer, .. } => format!("{} the rollout of {app}", word(steer)),
             Change::ScaleApp { app, .. } => format!("scale {app}"),
-            Change::SetTarget { app, target, order } => match order {
-                TargetOrder::Drain => format!("drain target {target} of {app}"),
-                TargetOrder::Undrain => format!("undrain target {target} of {app}"),
-                TargetOrder::Weigh(_) => format!("weigh target {target} of {app}"),
-            },
+            Change::SetTarget { app, target, order } | Change::SetServingTarget { app, target, order } => {
+                match order {
+                    TargetOrder::Drain => format!("drain target {target} of {app}"),
+                    TargetOrder::Undrain => format!("undrain target {target} of {app}"),
+                    TargetOrder::Weigh(_) => format!("weigh target {target} of {app}"),
+                }
+            }
             Change::PutBalancer { name, .. } => format!("put balancer {name}"),
             Change::RemoveBalancer { name } => format!("remove balancer {name}"),
             Change::Tell { source, .. } => format!("tell of the sync from {source}"),

@@ -72,11 +72,34 @@ pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
 }
 
 impl Fleet {
+    /// The app with its serving spec in place of the wanted one; `None` if nothing serves yet.
+    pub fn with_serving_spec(&self, app: &App) -> Option<App> {
+        let serving = self.generation(&app.spec.name, app.serving?).ok()?;
+        Some(App { spec: Arc::clone(&serving.spec), ..app.clone() })
+    }
+
     pub(super) fn set_target(&mut self, at: At, app: &AppName, target: &str, order: TargetOrder) -> Answer {
-        let record = self.living(app)?;
-        if !record.may_set_target(target) {
+        if !self.living(app)?.may_set_target(target) {
             return Err(stale("the app has no such target"));
         }
+        self.store_target(at, app, target, order)
+    }
+
+    pub(super) fn set_serving_target(
+        &mut self,
+        at: At,
+        app: &AppName,
+        target: &str,
+        order: TargetOrder,
+    ) -> Answer {
+        if !self.with_serving_spec(self.living(app)?).is_some_and(|app| app.may_set_target(target)) {
+            return Err(stale("the serving version has no such target"));
+        }
+        self.store_target(at, app, target, order)
+    }
+
+    fn store_target(&mut self, at: At, app: &AppName, target: &str, order: TargetOrder) -> Answer {
+        let record = self.living(app)?;
         let before = record.targets.get(target).copied().unwrap_or_default();
         let after = before.after(order, at.day);
         if before == TargetSetting::default() && record.targets.len() >= TARGETS_SET_MAX {

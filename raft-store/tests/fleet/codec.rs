@@ -231,6 +231,18 @@ fn what_people_decide_about_targets_is_encoded_as_ever() {
 }
 
 #[test]
+fn a_setting_for_a_serving_target_is_encoded_as_ever() {
+    let change = Change::SetServingTarget {
+        app: name(1),
+        target: "10.0.0.1:80".to_owned(),
+        order: TargetOrder::Drain,
+    };
+    let change = Change::By { who: "admin".to_owned(), change: Box::new(change) };
+    let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
+    assert_eq!(decode_batch(&check_golden("serving-target.hex", &encode_batch(&batch))), Ok(batch));
+}
+
+#[test]
 fn joins_during_a_rollout_are_encoded_as_ever() {
     let (generation, node) = (GenerationId(7), NodeId(2));
     let transitions = [

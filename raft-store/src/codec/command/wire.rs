@@ -19,7 +19,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 61, 90, 120, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 61, 90, 120, 121, 130, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -86,6 +86,8 @@ pub(crate) enum Change {
     Certificate(Vec<u8>),
     #[prost(message, tag = "120")]
     SetTarget(SetTarget),
+    #[prost(message, tag = "121")]
+    SetServingTarget(SetTarget),
     #[prost(message, tag = "180")]
     Module(Module),
     #[prost(message, tag = "200")]
@@ -153,7 +155,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 61, 90, 120, 130, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 60, 61, 90, 120, 121, 130, 180, 200"
     )]
     pub(crate) change: Option<Change>,
 }
