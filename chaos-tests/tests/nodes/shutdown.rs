@@ -46,6 +46,18 @@ async fn sigterm_and_sigint_end_a_node_after_the_requests_under_way() {
     }
 }
 
+/// The listener of an app's probes is dropped after the workers have exited.
+#[tokio::test]
+async fn a_node_with_probes_stops_without_an_error() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    let origin = origin::Http::start("web");
+    let app = spec::app("web", "\"http:8080\"", &[origin.address()], "probe = [{ path = \"/\" }]");
+    fleet.apply(&app).await.exits(0);
+    assert!(fleet.node_mut(0).stop().await.success());
+    let log = fleet.node(0).log();
+    assert!(!log.contains("ERROR"), "{log}");
+}
+
 async fn serves_again(address: std::net::SocketAddr) {
     eventually("the node serves again", SOON, async || match get(address, "/").await? {
         (status, _) if status == 200 => Ok(()),

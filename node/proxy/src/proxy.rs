@@ -683,8 +683,11 @@ impl Inner {
     }
 
     fn command(&self, worker: usize, command: Command) {
-        if self.commands[worker].try_send(command).is_err() {
-            tracing::error!(worker, "worker takes no commands");
+        let Err(error) = self.commands[worker].try_send(command) else { return };
+        // Handles such as probe listeners outlive a shutdown, and the workers have already closed their sockets.
+        let has_shut_down = self.commands[worker].is_closed() && self.shared.stopping.load(Relaxed) != 0;
+        if !has_shut_down {
+            tracing::error!(worker, %error, "failed to send a command to a worker");
         }
     }
 
