@@ -56,6 +56,11 @@ pub struct Cli {
 }
 
 impl Cli {
+    /// `directory` is both the working directory and the home of the user. `addresses` is the value of `FLOTILLA_ADDR`.
+    pub fn new(program: impl Into<PathBuf>, directory: impl Into<PathBuf>, addresses: &str) -> Self {
+        Self { program: program.into(), directory: directory.into(), addresses: addresses.to_owned() }
+    }
+
     /// Starts a command that goes on, and returns what it prints line by line. It ends when it is dropped.
     pub fn follow(&self, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
         let mut child = self.command(arguments).spawn().unwrap();

@@ -38,6 +38,7 @@ mod modules;
 mod observe;
 mod otlp;
 mod poison;
+mod production;
 mod propagation;
 mod recovery;
 mod released;

@@ -1,0 +1,178 @@
+//! How a client connects, through the balancer or directly to a node, and what it has observed.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
+
+use rustls::{ClientConfig, client::Resumption, pki_types::CertificateDer};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpSocket, TcpStream, UdpSocket},
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use super::{PAUSE, Transport};
+use crate::production::{
+    balancer,
+    pki::{self, Identity},
+};
+
+const PUBLIC_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 100);
+const PRIVATE_CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
+/// The address of the standby balancer, from which the nodes accept the PROXY headers of probes.
+const STANDBY: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 8);
+/// The number of requests, messages or body chunks in a background session.
+const ROUNDS: usize = 7;
+
+/// What clients are given once, after the setup. No step may make them need anything else.
+pub(in crate::production) struct Credentials {
+    /// The public CA, the ACME root and the fleet's internal CA.
+    pub(in crate::production) roots: Arc<rustls::RootCertStore>,
+    pub(in crate::production) staff: Identity,
+    pub(in crate::production) token: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::production) enum Route {
+    Balancer,
+    Node(SocketAddrV4),
+}
+
+pub(in crate::production) struct Session {
+    pub(in crate::production) id: u32,
+    route: Route,
+    app_port: u16,
+    pub(super) credentials: Arc<Credentials>,
+    /// Whether the client presents its certificate when the server requests one.
+    pub(super) has_client_certificate: bool,
+    /// The number of requests, queries and messages that were started.
+    pub(in crate::production) sent: u64,
+    /// The source port of the latest connection, by which the balancer's records name it.
+    pub(in crate::production) source: (Transport, u16),
+    /// The certificate that the server presented.
+    pub(in crate::production) certificate: Option<CertificateDer<'static>>,
+    /// The version of the target that responded.
+    pub(in crate::production) version: Option<u16>,
+}
+
+impl Session {
+    pub(in crate::production) fn new(route: Route, app_port: u16, credentials: &Arc<Credentials>) -> Self {
+        static SESSIONS: AtomicU32 = AtomicU32::new(0);
+        Self {
+            id: SESSIONS.fetch_add(1, Ordering::Relaxed),
+            route,
+            app_port,
+            credentials: Arc::clone(credentials),
+            has_client_certificate: true,
+            sent: 0,
+            source: (Transport::Tcp, 0),
+            certificate: None,
+            version: None,
+        }
+    }
+
+    pub(super) fn is_probe(&self) -> bool {
+        self.route != Route::Balancer
+    }
+
+    pub(super) fn rounds(&self) -> usize {
+        if self.is_probe() { 1 } else { ROUNDS }
+    }
+
+    pub(super) async fn pause(&self) {
+        if !self.is_probe() {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// The address that targets must see as the client's.
+    pub(super) fn client_address(&self) -> Ipv4Addr {
+        match (self.source.0, self.route) {
+            (Transport::Tcp, _) => self.frontend().0,
+            (Transport::Udp, Route::Balancer) => balancer::UDP_SOURCE,
+            (Transport::Udp, Route::Node(_)) => PRIVATE_CLIENT,
+        }
+    }
+
+    /// The client's address, and the address of the app at the balancer.
+    fn frontend(&self) -> (Ipv4Addr, SocketAddrV4) {
+        match self.app_port {
+            port @ (53 | 80 | 443) => (PUBLIC_CLIENT, SocketAddrV4::new(balancer::PUBLIC, port)),
+            0 => (PRIVATE_CLIENT, SocketAddrV4::new(balancer::PRIVATE, 8080)),
+            port => (PRIVATE_CLIENT, SocketAddrV4::new(balancer::PRIVATE, port)),
+        }
+    }
+
+    /// Source ports are used in turn, so that one names a single connection for a long time.
+    fn next_port(&mut self, transport: Transport) -> u16 {
+        static CONNECTIONS: AtomicU32 = AtomicU32::new(0);
+        let port = u16::try_from(10_000 + CONNECTIONS.fetch_add(1, Ordering::Relaxed) % 50_000).unwrap();
+        self.source = (transport, port);
+        port
+    }
+
+    pub(super) async fn connect_tcp(&mut self) -> anyhow::Result<TcpStream> {
+        let ((client, frontend), port) = (self.frontend(), self.next_port(Transport::Tcp));
+        let (from, to) = match self.route {
+            Route::Balancer => (client, frontend),
+            Route::Node(node) => (STANDBY, node),
+        };
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.set_recv_buffer_size(32 << 10)?;
+        socket.bind((from, port).into())?;
+        let mut stream = socket.connect(to.into()).await?;
+        stream.set_nodelay(true)?;
+        if self.is_probe() {
+            stream.write_all(&proxy_v2(SocketAddrV4::new(client, port), frontend)).await?;
+        }
+        Ok(stream)
+    }
+
+    /// Returns a socket, and the address to send to.
+    pub(super) async fn bind_udp(&mut self) -> anyhow::Result<(UdpSocket, SocketAddr)> {
+        let (from, to) = match self.route {
+            Route::Balancer => self.frontend(),
+            Route::Node(node) => (PRIVATE_CLIENT, node),
+        };
+        Ok((UdpSocket::bind((from, self.next_port(Transport::Udp))).await?, to.into()))
+    }
+
+    pub(super) fn tls_config(&self, alpn: &str) -> anyhow::Result<ClientConfig> {
+        let Credentials { roots, staff, .. } = &*self.credentials;
+        let builder = ClientConfig::builder_with_provider(pki::provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(Arc::clone(roots));
+        let mut config = match self.has_client_certificate {
+            true => builder.with_client_auth_cert(vec![staff.certificate()], staff.key())?,
+            false => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = vec![alpn.into()];
+        // A resumed session would show the certificate of an earlier handshake.
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+
+    pub(super) async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        stream: S,
+        host: &str,
+        alpn: &str,
+    ) -> anyhow::Result<TlsStream<S>> {
+        let connector = TlsConnector::from(Arc::new(self.tls_config(alpn)?));
+        let stream = connector.connect(host.to_owned().try_into()?, stream).await?;
+        self.certificate = stream.get_ref().1.peer_certificates().map(|chain| chain[0].clone().into_owned());
+        Ok(stream)
+    }
+}
+
+/// A PROXY v2 header for TCP over IPv4.
+fn proxy_v2(source: SocketAddrV4, destination: SocketAddrV4) -> Vec<u8> {
+    let addresses = [source, destination].map(|address| address.ip().octets()).concat();
+    let ports = [source, destination].map(|address| address.port().to_be_bytes()).concat();
+    [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..], &addresses, &ports].concat()
+}

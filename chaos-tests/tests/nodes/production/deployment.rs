@@ -1,0 +1,204 @@
+//! The running deployment, what is expected of it, and the operator's basic actions.
+
+use std::{collections::BTreeMap, fmt::Display, fs, sync::Arc, time::Duration};
+
+use flotilla_chaos_tests::{poll::eventually, process::Output, simulation::random::Random};
+use rustls::pki_types::CertificateDer;
+use tokio::time::Instant;
+
+use super::{
+    balancer::Balancer,
+    clients::Credentials,
+    machine::{Machine, State},
+    oracle::{self, Placement},
+    pki::{self, Pki},
+    shell::sh,
+    site::{self, NODE_ADDRESSES, Site, WORK},
+    targets::{Targets, VERSIONS},
+    traffic::{Killed, Traffic},
+};
+
+/// How long the fleet may take to converge. Elections, health checks and bakes run at their shipped pace.
+const CONVERGE: Duration = Duration::from_secs(90);
+
+pub(super) struct Deployment {
+    pub(super) traffic: Traffic,
+    /// `n1` to `n4`.
+    pub(super) nodes: Vec<Machine>,
+    pub(super) balancer: Balancer,
+    pub(super) targets: Targets,
+    pub(super) pki: Pki,
+    pub(super) credentials: Arc<Credentials>,
+    pub(super) expected: Expected,
+    /// Where the apps served at the oracle's last check.
+    pub(super) placement: Placement,
+    pub(super) logs: oracle::Logs,
+    /// Chooses the nodes in the long form.
+    random: Option<Random>,
+    pub(super) site: Site,
+}
+
+/// The state that the steps have asked for. It never comes from the fleet, except for certificates that the fleet issues.
+pub(super) struct Expected {
+    /// The version of the targets, for the apps that change.
+    pub(super) versions: BTreeMap<&'static str, u16>,
+    /// The node that serves a canary of `shop`, and its version.
+    pub(super) canary: Option<(String, u16)>,
+    /// Whether the last apply of `shop` was rolled back automatically.
+    pub(super) is_rolled_back: bool,
+    /// The certificate of each app with TLS.
+    pub(super) certificates: BTreeMap<&'static str, CertificateDer<'static>>,
+    /// The version of the secret `users`.
+    pub(super) users: u32,
+    pub(super) has_quorum: bool,
+}
+
+/// Which node a step takes in the fixed order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Leader,
+    Follower,
+}
+
+/// The apps whose certificates the fleet orders or signs, with the names of these.
+pub(super) const ISSUED: [(&str, &str); 3] =
+    [("www", "www.example.com"), ("admin", "admin.internal"), ("orders", "orders.internal")];
+
+impl Deployment {
+    /// Follows the README of `deploy/production`, and starts the traffic.
+    pub(super) async fn start(site: Site, random: Option<Random>) -> Self {
+        let pki = Pki::create();
+        let (shop, chat) = (pki.renew_shop(), pki.renew_chat());
+        pki::write_users(1);
+        let (targets, balancer) = tokio::join!(Targets::start(&site, &pki), Balancer::start(&site));
+        let release = if site.released.is_some() { "0.2" } else { "a" };
+        let mut nodes = Vec::new();
+        for number in 1..=3 {
+            let mut node = Machine::create(&site, number, release).await;
+            node.start().await;
+            node.state = State::Up;
+            nodes.push(node);
+        }
+        nodes.push(Machine::create(&site, 4, "a").await);
+
+        if site.released.is_some() {
+            super::steps::work_around_released(&balancer).await;
+        }
+        let log = site.log("setup");
+        sh(&format!(
+            "cd {WORK}; PATH=$(dirname {}):$PATH HOME={WORK} timeout 240 ./setup.sh > {log:?} 2>&1 || {{ tail -n 60 {log:?}; exit 1; }}",
+            site::binary(release)
+        ))
+        .await;
+
+        let internal_ca = fs::read_to_string(format!("{WORK}/internal-ca.pem")).unwrap();
+        let roots = pki::roots(&[pki.public.pem(), targets.acme_root().await, internal_ca].join("\n"));
+        let credentials =
+            Arc::new(Credentials { roots, staff: pki.staff.issue(&["ann"]), token: pki.token() });
+        let mut certificates = BTreeMap::from(["shop", "api", "files"].map(|app| (app, shop.clone())));
+        certificates.insert("chat", chat);
+        for (app, name) in ISSUED {
+            certificates.insert(app, issued_certificate(name).await);
+        }
+        let expected = Expected {
+            versions: BTreeMap::from([("shop", VERSIONS[0]), ("api", VERSIONS[0])]),
+            canary: None,
+            is_rolled_back: false,
+            certificates,
+            users: 1,
+            has_quorum: true,
+        };
+        let placement = oracle::converge(&nodes, &balancer, &expected).await;
+        let traffic = Traffic::start(&credentials);
+        let logs = oracle::Logs::default();
+        Self { traffic, nodes, balancer, targets, pki, credentials, expected, placement, logs, random, site }
+    }
+
+    /// The index of one of the three permanent nodes: by its role in the fixed order, at random in the long form.
+    pub(super) async fn choose(&self, role: Role) -> usize {
+        if let Some(random) = &self.random {
+            return random.pick(&[0, 1, 2]);
+        }
+        let status = flotilla("cluster status -o json").await.json();
+        let has_role = |node: &Machine| (status["leader"] == node.name) == (role == Role::Leader);
+        self.nodes[..3].iter().position(has_role).expect("one of the three nodes leads")
+    }
+
+    /// Starts a node that has served before. It must serve all its apps from the moment when `/readyz` is 200.
+    pub(super) async fn start_node(&mut self, index: usize, state: State) {
+        let node = &mut self.nodes[index];
+        node.start().await;
+        node.state = state;
+        eventually(&format!("{} is ready", node.name), CONVERGE, async || {
+            match node.get("/readyz").await? {
+                (status, _) if status == 200 => Ok(()),
+                (_, reason) => Err(reason),
+            }
+        })
+        .await;
+        let address = node.address.into();
+        self.traffic.end_outages(|killed| killed == Killed::Node(address));
+        let result = oracle::probe_node(self, &self.nodes[index]).await;
+        result.unwrap_or_else(|error| panic!("/readyz is 200, but {error:#}"));
+    }
+
+    /// Starts a node that has nothing to serve until it has joined.
+    pub(super) async fn start_empty_node(&mut self, index: usize) {
+        self.nodes[index].start().await;
+        self.nodes[index].state = State::Up;
+    }
+
+    /// Kills nodes with SIGKILL. Requests to them may fail until they are back.
+    pub(super) async fn kill(&mut self, indexes: &[usize]) {
+        let names: Vec<_> = indexes.iter().map(|&index| self.nodes[index].name.clone()).collect();
+        for (app, nodes) in &self.placement {
+            if nodes.keys().all(|node| names.contains(node)) {
+                self.traffic.begin_outage(Killed::App(app));
+            }
+        }
+        for &index in indexes {
+            self.traffic.begin_outage(Killed::Node(self.nodes[index].address.into()));
+            self.nodes[index].kill().await;
+        }
+    }
+}
+
+/// Runs a command of the operator that must succeed.
+pub(super) async fn flotilla(arguments: &str) -> Output {
+    try_flotilla(arguments).await.exits(0)
+}
+
+pub(super) async fn try_flotilla(arguments: &str) -> Output {
+    let cli = site::operator(NODE_ADDRESSES);
+    // Exit code 3: no node was reached. On a busy machine the command's connect timeout can be too short.
+    wait_until(&format!("`{arguments}` returns"), async || {
+        let output = cli.run(arguments.split(' ')).await;
+        if output.code == Some(3) { Err(output) } else { Ok(output) }
+    })
+    .await
+}
+
+/// Polls a condition. Most attempts start processes, so a fast pace would slow down what they wait for.
+pub(super) async fn wait_until<T, E: Display>(
+    what: &str,
+    mut attempt: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
+    let (started, mut last_error) = (Instant::now(), String::new());
+    let value = eventually(what, CONVERGE, async || {
+        let result = attempt().await.map_err(|error| format!("{error:#}"));
+        if let Err(error) = &result {
+            last_error.clone_from(error);
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        result
+    })
+    .await;
+    if started.elapsed() > Duration::from_secs(5) && !last_error.is_empty() {
+        eprintln!("   waited {:.0?} until {what}; before that: {last_error:.200}", started.elapsed());
+    }
+    value
+}
+
+pub(super) async fn issued_certificate(name: &str) -> CertificateDer<'static> {
+    pki::leaf(&flotilla(&format!("cert inspect {name} --pem")).await.stdout)
+}

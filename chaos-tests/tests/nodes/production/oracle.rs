@@ -1,0 +1,62 @@
+//! The one judge of all steps.
+//!
+//! It first waits until everything that reports on the fleet agrees with the expected state (`views`). From then on
+//! nothing is retried: every app must serve on every live node at once (`probes`). After a step it also accounts for the
+//! background traffic and reads the logs.
+
+mod logs;
+mod probes;
+mod views;
+
+use std::{collections::BTreeMap, sync::atomic::Ordering};
+
+use tokio::time::Instant;
+
+pub(super) use self::{
+    logs::Logs,
+    probes::{probe_all, probe_node},
+    views::converge,
+};
+use super::{
+    deployment::{Deployment, wait_until},
+    machine::Machine,
+    traffic::{Killed, Totals},
+};
+
+/// For each app, the names of the nodes that it is assigned to, and its first port on each.
+pub(super) type Placement = BTreeMap<&'static str, BTreeMap<String, u16>>;
+
+pub(super) struct Verdict {
+    pub(super) requests: Totals,
+    pub(super) problems: Vec<String>,
+}
+
+/// Checks the fleet's state. Steps also call this in their middle, while a node is down or a canary waits.
+pub(super) async fn check(deployment: &mut Deployment) {
+    deployment.nodes.iter_mut().for_each(Machine::assert_alive);
+    let Deployment { nodes, balancer, expected, traffic, .. } = deployment;
+    deployment.placement = converge(nodes, balancer, expected).await;
+    traffic.end_outages(|killed| match killed {
+        Killed::Node(address) => nodes.iter().any(|node| node.address == address && node.is_running()),
+        Killed::App(_) => true,
+    });
+    let result = probe_all(deployment).await;
+    result.unwrap_or_else(|error| panic!("the fleet reports that all is as expected, but {error:#}"));
+}
+
+/// `expected_errors` are parts of the ERROR lines that the step may cause.
+pub(super) async fn after_step(deployment: &mut Deployment, expected_errors: &[&str]) -> Verdict {
+    let ended = Instant::now();
+    check(deployment).await;
+    deployment.traffic.wait_for_sessions(ended).await;
+    let targets = &deployment.targets;
+    for (what, count) in [("mirrored requests", &targets.mirrored), ("traces", &targets.traces)] {
+        wait_until(&format!("{what} arrive"), async || {
+            (count.swap(0, Ordering::Relaxed) > 0).then_some(()).ok_or("none since the last step")
+        })
+        .await;
+    }
+    let (requests, mut problems) = deployment.traffic.take_results(&deployment.balancer).await;
+    problems.extend(deployment.logs.unexpected_lines(&deployment.nodes, expected_errors));
+    Verdict { requests, problems }
+}

@@ -1,0 +1,219 @@
+//! Compares what the commands, `/readyz` and the balancer report with the expected state.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::future::try_join_all;
+use serde_json::Value;
+
+use super::Placement;
+use crate::production::{
+    balancer::Balancer,
+    clients::CLIENTS,
+    deployment::{Expected, try_flotilla, wait_until},
+    machine::{Machine, State},
+};
+
+/// The exit code of commands that need a leader and find none.
+const NO_LEADER: i32 = 4;
+
+/// Waits until each view agrees with the expected state, and returns where the apps serve.
+pub(in crate::production) async fn converge(
+    nodes: &[Machine],
+    balancer: &Balancer,
+    expected: &Expected,
+) -> Placement {
+    match expected.has_quorum {
+        true => wait_until("`cluster status` agrees", async || cluster_status(nodes).await).await,
+        false => wait_until("no node has a leader", async || no_quorum(nodes).await).await,
+    }
+    let placement = wait_until("`app ports`, /readyz and the balancer agree", async || {
+        let placement = app_ports(nodes).await?;
+        readyz(nodes, &placement).await?;
+        balancer_state(nodes, balancer, &placement).await?;
+        anyhow::Ok(placement)
+    })
+    .await;
+    if expected.has_quorum {
+        tokio::join!(
+            wait_until("`app list` agrees", async || app_list(nodes, &placement, expected).await),
+            wait_until("`balancer describe` agrees", balancer_describe),
+            wait_until("all replicas hold the same state", async || replicas(nodes).await),
+        );
+    }
+    wait_until("`check` agrees", async || check_command(nodes, expected).await).await;
+    placement
+}
+
+/// Whether a node is expected to take traffic.
+pub(super) fn serves(node: &Machine) -> bool {
+    match node.state {
+        State::Up | State::BadDisk => true,
+        State::NotAMember | State::Down | State::Drained => false,
+    }
+}
+
+async fn json(arguments: &str) -> Result<Value> {
+    let output = try_flotilla(&format!("{arguments} -o json")).await;
+    ensure!(output.code == Some(0), "{output}");
+    Ok(output.json())
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+async fn cluster_status(nodes: &[Machine]) -> Result<()> {
+    let status = json("cluster status").await?;
+    let wanted = nodes.iter().filter_map(|node| {
+        let state = match node.state {
+            State::NotAMember => return None,
+            State::Down => "unreachable",
+            State::Up => "ready",
+            State::Drained => "draining",
+            State::BadDisk => "disk fails",
+        };
+        Some((node.name.as_str(), state))
+    });
+    let members = items(&status["nodes"]).map(|node| (text(&node["name"]), text(&node["state"])));
+    let mut members: Vec<_> = members.filter(|(_, state)| *state != "left").collect();
+    members.sort_unstable();
+    let wanted: Vec<_> = wanted.collect();
+    ensure!(members == wanted, "expected the members {wanted:?}, found {members:?}");
+    let is_impaired = nodes.iter().any(|node| matches!(node.state, State::Down | State::BadDisk));
+    let health = if is_impaired { "degraded" } else { "healthy" };
+    ensure!(status["health"] == health && status["voters"] == 3, "expected {health} with 3 voters: {status}");
+    ensure!(status["trust"] == "closed", "mTLS is off: {status}");
+    ensure!(items(&status["alarms"]).count() == 0, "alarms: {}", status["alarms"]);
+    ensure!(is_impaired || items(&status["troubles"]).count() == 0, "{}", status["troubles"]);
+    Ok(())
+}
+
+async fn no_quorum(nodes: &[Machine]) -> Result<()> {
+    for node in nodes.iter().filter(|node| node.is_running()) {
+        let output = try_flotilla(&format!("--addr {} cluster status", node.address)).await;
+        ensure!(output.code == Some(NO_LEADER), "{output}");
+    }
+    Ok(())
+}
+
+/// Every app must be assigned to all nodes that take traffic, except `reports`, which needs two.
+async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
+    let ports = json("app ports").await?;
+    let mut placement = Placement::new();
+    for app in CLIENTS.iter().map(|client| client.app) {
+        let serving = items(&ports["items"]).filter(|port| port["app"] == app && port["desired"] == "serve");
+        let assigned =
+            serving.map(|port| (text(&port["node"]).to_owned(), port["port"].to_string().parse().unwrap()));
+        let assigned: BTreeMap<String, u16> = assigned.collect();
+        let is_assigned = |node: &Machine| assigned.contains_key(&node.name);
+        let is_complete = match app {
+            "reports" => assigned.len() == 2,
+            _ => nodes.iter().filter(|node| serves(node)).all(is_assigned),
+        };
+        let on_drained = nodes.iter().any(|node| node.state == State::Drained && is_assigned(node));
+        ensure!(is_complete && !on_drained, "{app} is assigned to {assigned:?}");
+        placement.insert(app, assigned);
+    }
+    Ok(placement)
+}
+
+fn serving_nodes(nodes: &[Machine], placement: &Placement, app: &str) -> BTreeSet<IpAddr> {
+    let serving = nodes.iter().filter(|node| serves(node) && placement[app].contains_key(&node.name));
+    serving.map(|node| node.address.into()).collect()
+}
+
+async fn readyz(nodes: &[Machine], placement: &Placement) -> Result<()> {
+    for node in nodes.iter().filter(|node| node.is_running()) {
+        let apps =
+            placement.iter().map(|(app, on)| (format!("/readyz?app={app}"), on.contains_key(&node.name)));
+        for (path, is_assigned) in apps.chain([("/readyz".to_owned(), true)]) {
+            let (status, reason) =
+                node.get(&path).await.map_err(|error| anyhow!("{}: {error}", node.name))?;
+            let wanted = if serves(node) && is_assigned { 200 } else { 503 };
+            ensure!(status == wanted, "{}{path} is {status}: {reason}", node.name);
+        }
+    }
+    Ok(())
+}
+
+/// Reads HAProxy and nftables themselves.
+async fn balancer_state(nodes: &[Machine], balancer: &Balancer, placement: &Placement) -> Result<()> {
+    for (backend, found) in balancer.tcp_nodes().await {
+        let wanted = serving_nodes(nodes, placement, backend.trim_end_matches("-80"));
+        ensure!(found == wanted, "backend {backend} uses {found:?}, expected {wanted:?}");
+    }
+    for (port, app) in [(53, "dns"), (443, "www")] {
+        let (found, wanted) = (balancer.udp_nodes(port).await, serving_nodes(nodes, placement, app));
+        ensure!(found == wanted, "UDP port {port} goes to {found:?}, expected {wanted:?}");
+    }
+    Ok(())
+}
+
+async fn balancer_describe() -> Result<()> {
+    let edge = json("balancer describe edge").await?;
+    ensure!(edge["state"] == "in sync" && items(&edge["problems"]).count() == 0, "{edge}");
+    Ok(())
+}
+
+async fn app_list(nodes: &[Machine], placement: &Placement, expected: &Expected) -> Result<()> {
+    let list = json("app list").await?;
+    let names: Vec<_> = items(&list["items"]).map(|app| text(&app["name"])).collect();
+    ensure!(names.iter().eq(placement.keys()), "the apps are {names:?}");
+    for app in items(&list["items"]) {
+        let name = text(&app["name"]);
+        let serving = serving_nodes(nodes, placement, name).len();
+        let state = match name {
+            "shop" if expected.canary.is_some() => "rolling out",
+            "shop" if expected.is_rolled_back => "rolled back",
+            _ if serving < placement[name].len() => "degraded",
+            _ => "serving",
+        };
+        ensure!(
+            app["state"] == state && app["nodesServing"] == serving,
+            "expected {state} on {serving} nodes: {app}"
+        );
+        if let Some(version) = expected.versions.get(name).filter(|_| state != "rolling out") {
+            let is_current = |target: &Value| text(target).ends_with(&format!(":{version}"));
+            ensure!(items(&app["targets"]).all(is_current), "expected targets on port {version}: {app}");
+        }
+    }
+    Ok(())
+}
+
+/// Compares the applied index, and what each node reads from its own replica. The nodes themselves compare a digest of
+/// the whole state, and a mismatch is an alarm in `cluster status`.
+async fn replicas(nodes: &[Machine]) -> Result<()> {
+    let replicas: Vec<_> =
+        nodes.iter().filter(|node| matches!(node.state, State::Up | State::Drained)).collect();
+    let applied = try_join_all(replicas.iter().map(|node| applied_index(node))).await?;
+    ensure!(applied.iter().all(|index| *index == applied[0]), "{applied:?}");
+    for command in ["cert list", "app get --all"] {
+        let read = async |node: &&Machine| json(&format!("--addr {} {command}", node.address)).await;
+        let states = try_join_all(replicas.iter().map(read)).await?;
+        ensure!(states.iter().all(|state| *state == states[0]), "`{command}` differs: {states:?}");
+    }
+    Ok(())
+}
+
+async fn applied_index(node: &Machine) -> Result<String> {
+    let (_, metrics) = node.get("/metrics").await.map_err(anyhow::Error::msg)?;
+    let line = metrics.lines().find(|line| line.starts_with("flotilla_raft_applied_index"));
+    line.map(str::to_owned).context("no applied index")
+}
+
+/// `check` must pass exactly when nothing is broken.
+async fn check_command(nodes: &[Machine], expected: &Expected) -> Result<()> {
+    let is_broken =
+        !expected.has_quorum || nodes.iter().any(|node| matches!(node.state, State::Down | State::BadDisk));
+    let output = try_flotilla("check -o short").await;
+    ensure!((output.code == Some(0)) != is_broken, "{output}");
+    Ok(())
+}

@@ -1,0 +1,134 @@
+//! The CAs and keys that an organization has before it deploys the fleet.
+
+use std::{fs, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rustls::{
+    RootCertStore,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+};
+use serde_json::json;
+
+use super::site::WORK;
+
+/// The user of `files` whose password never changes, for the background traffic.
+pub(super) const STEADY_LOGIN: (&str, &str) = ("ann", "steady");
+
+pub(super) struct Ca(CertifiedIssuer<'static, KeyPair>);
+
+/// A certificate and its key, in PEM.
+#[derive(Clone)]
+pub(super) struct Identity(pub(super) String);
+
+pub(super) struct Pki {
+    /// Stands in for the commercial CA of the imported certificates.
+    pub(super) public: Ca,
+    /// Issues the certificates of the targets, of the identity provider and of the ACME server.
+    pub(super) backend: Ca,
+    pub(super) staff: Ca,
+    token_key: KeyPair,
+}
+
+impl Ca {
+    fn new(name: &str) -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, name);
+        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+    }
+
+    pub(super) fn pem(&self) -> String {
+        self.0.pem()
+    }
+
+    pub(super) fn issue(&self, hosts: &[&str]) -> Identity {
+        let key = KeyPair::generate().unwrap();
+        let hosts: Vec<String> = hosts.iter().map(|&host| host.to_owned()).collect();
+        let certificate = CertificateParams::new(hosts).unwrap().signed_by(&key, &self.0).unwrap();
+        Identity(certificate.pem() + &key.serialize_pem())
+    }
+}
+
+impl Identity {
+    pub(super) fn certificate(&self) -> CertificateDer<'static> {
+        leaf(&self.0)
+    }
+
+    pub(super) fn key(&self) -> PrivateKeyDer<'static> {
+        PrivateKeyDer::from_pem_slice(self.0.as_bytes()).unwrap()
+    }
+}
+
+impl Pki {
+    /// Creates the CAs, and writes their certificates to `secrets/`.
+    pub(super) fn create() -> Self {
+        let [public, backend, staff] = ["public CA", "backend CA", "staff CA"].map(Ca::new);
+        write_secret("staff-ca.pem", &staff.pem());
+        write_secret("backend-ca.pem", &backend.pem());
+        write_secret("acme-ca.pem", &backend.pem());
+        Self { public, backend, staff, token_key: KeyPair::generate().unwrap() }
+    }
+
+    /// Writes a new `secrets/shop.pem`, and returns its certificate.
+    pub(super) fn renew_shop(&self) -> CertificateDer<'static> {
+        self.renew("shop.pem", &["shop.example.com", "api.example.com", "files.example.com"])
+    }
+
+    /// Writes a new `secrets/chat.pem`, and returns its certificate.
+    pub(super) fn renew_chat(&self) -> CertificateDer<'static> {
+        self.renew("chat.pem", &["chat.example.com"])
+    }
+
+    fn renew(&self, file: &str, hosts: &[&str]) -> CertificateDer<'static> {
+        let identity = self.public.issue(hosts);
+        write_secret(file, &identity.0);
+        identity.certificate()
+    }
+
+    pub(super) fn jwks(&self) -> String {
+        // An uncompressed point: one byte, then both coordinates (SEC 1 §2.3.3).
+        let (x, y) = self.token_key.public_key_raw()[1..].split_at(32);
+        let [x, y] = [x, y].map(|coordinate| URL_SAFE_NO_PAD.encode(coordinate));
+        json!({ "keys": [{ "kty": "EC", "crv": "P-256", "x": x, "y": y }] }).to_string()
+    }
+
+    /// A JWT for the app `api`.
+    pub(super) fn token(&self) -> String {
+        let claims = json!({ "iss": "https://id.internal", "aud": "api", "exp": u32::MAX });
+        let key = EncodingKey::from_ec_der(self.token_key.serialized_der());
+        jsonwebtoken::encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap()
+    }
+}
+
+/// The login whose password changes with each version of `secrets/users`.
+pub(super) fn rotating_login(version: u32) -> (&'static str, String) {
+    ("bob", format!("password-{version}"))
+}
+
+pub(super) fn write_users(version: u32) {
+    let (user, password) = rotating_login(version);
+    let line = |(user, password): (&str, &str)| format!("{user}:{}\n", bcrypt::hash(password, 4).unwrap());
+    write_secret("users", &[STEADY_LOGIN, (user, &password)].map(line).concat());
+}
+
+/// The first certificate in a PEM text.
+pub(super) fn leaf(pem: &str) -> CertificateDer<'static> {
+    CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
+}
+
+pub(super) fn roots(pem: &str) -> Arc<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    Arc::new(roots)
+}
+
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn write_secret(name: &str, content: &str) {
+    fs::write(format!("{WORK}/secrets/{name}"), content).unwrap();
+}

@@ -1,0 +1,51 @@
+//! Every table of the app schema is used by the reference deployment, so that a new feature joins its test.
+
+use std::{collections::BTreeSet, fs};
+
+use toml::{Table, Value};
+
+use super::site::shipped;
+
+/// The paths of the tables that `flotilla app schema` prints. A test of the spec crate keeps that text complete.
+fn schema_tables() -> BTreeSet<String> {
+    let headers =
+        flotilla_spec::REFERENCE.lines().filter_map(|line| line.trim_start_matches('#').strip_prefix('['));
+    let paths = headers.map(|header| header.trim_start_matches('[').split(']').next().unwrap());
+    paths.map(without_pool_name).collect()
+}
+
+/// Pools have names of the user's choice.
+fn without_pool_name(path: &str) -> String {
+    if path.starts_with("app.pool.") { "app.pool.NAME" } else { path }.to_owned()
+}
+
+/// Adds the paths of all tables in `value` that set something.
+fn collect_tables(path: &str, value: &Value, tables: &mut BTreeSet<String>) {
+    match value {
+        Value::Table(table) if !table.is_empty() => {
+            tables.insert(without_pool_name(path));
+            table.iter().for_each(|(key, value)| collect_tables(&format!("{path}.{key}"), value, tables));
+        }
+        Value::Array(items) => items.iter().for_each(|item| collect_tables(path, item, tables)),
+        _ => {}
+    }
+}
+
+#[test]
+fn every_table_of_the_app_schema_is_used() {
+    let mut used = BTreeSet::new();
+    for entry in fs::read_dir(shipped().join("apps")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "toml") {
+            let file: Table = fs::read_to_string(path).unwrap().parse().unwrap();
+            file.iter().for_each(|(key, value)| collect_tables(key, value, &mut used));
+        }
+    }
+    let schema = schema_tables();
+    assert!(schema.len() >= 50, "the schema was not understood: {schema:?}");
+    let unused: Vec<_> = schema.difference(&used).collect();
+    assert!(
+        unused.is_empty(),
+        "no app in deploy/production/apps uses {unused:?}: add each to an app, and a check to production/clients"
+    );
+}

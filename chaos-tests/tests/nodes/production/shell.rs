@@ -1,0 +1,39 @@
+//! Shell commands and background processes. All of them end with the test's PID namespace at the latest.
+
+use std::{fs::File, path::Path, process::Stdio};
+
+use tokio::process::{Child, Command};
+
+/// Runs a script that must succeed, and returns its standard output.
+pub(super) async fn sh(script: &str) -> String {
+    try_sh(script).await.unwrap_or_else(|output| panic!("`{script}` failed:\n{output}"))
+}
+
+/// Returns the standard output of a script, or everything that it printed if it fails.
+pub(super) async fn try_sh(script: &str) -> Result<String, String> {
+    let output = command(script).output().await.unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    if output.status.success() { Ok(stdout) } else { Err(format!("{stdout}{stderr}({})", output.status)) }
+}
+
+/// Starts a script in the background, and appends its output to `log`.
+pub(super) fn spawn(script: &str, log: &Path) -> Child {
+    let log = File::options().create(true).append(true).open(log).unwrap();
+    command(script).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
+}
+
+/// The prefix of a command that runs as `user` with one capability, as under a systemd unit.
+pub(super) fn unprivileged(user: u32, capability: &str) -> String {
+    format!(
+        "setpriv --reuid={user} --regid={user} --clear-groups --no-new-privs --bounding-set=-all,+{capability} \
+         --inh-caps=+{capability} --ambient-caps=+{capability}"
+    )
+}
+
+fn command(script: &str) -> Command {
+    let mut command = Command::new("sh");
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
+    command.args(["-ec", script]).env("PATH", path).stdin(Stdio::null()).kill_on_drop(true);
+    command
+}

@@ -1,0 +1,146 @@
+//! The network and the files around the fleet. They exist only in namespaces that the test creates.
+//!
+//! One bridge connects the balancer and the nodes, each in a network namespace of its own, with the namespace of the
+//! test, which has the addresses of the operator, the clients and the targets.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use flotilla_chaos_tests::{filters, network, peers, process::Cli};
+use tempfile::TempDir;
+
+use super::shell::sh;
+use crate::PROGRAM;
+
+/// The operator's copy of `deploy/production`, and the operator's home directory.
+pub(super) const WORK: &str = "/run/site/production";
+pub(super) const NODE_ADDRESSES: &str = "10.0.0.11,10.0.0.12,10.0.0.13";
+
+const PROGRAMS: [&str; 9] = ["ip", "setpriv", "haproxy", "nft", "socat", "jq", "curl", "dnsmasq", "pebble"];
+
+/// `/etc` gets an overlay and `/run` and `/var/lib` a tmpfs, so that the shipped paths work and the host stays as it is.
+const NETWORK: &str = "
+    mount -t tmpfs -o mode=755 none /run
+    mount -t tmpfs -o mode=755 none /var/lib
+    umask 022
+    mkdir -p /run/site /run/etc/upper /run/etc/work /var/lib/flotilla
+    mount -t overlay -o lowerdir=/etc,upperdir=/run/etc/upper,workdir=/run/etc/work none /etc
+    mkdir -p /etc/flotilla
+    rm -f /etc/resolv.conf /etc/hosts
+    echo 'nameserver 10.0.1.53' > /etc/resolv.conf
+    echo '127.0.0.1 localhost' > /etc/hosts
+
+    ip link set lo up
+    ip link add site type bridge
+    ip link set site up
+    for address in 10.0.0.100/16 10.0.0.8/16 10.0.2.100/16 203.0.113.100/24; do ip address add $address dev site; done
+    ip route add local 10.0.1.0/24 dev lo
+    ip address add 10.0.1.53/32 dev lo
+    # Clients bind the ports below this range themselves.
+    echo 61000 65000 > /proc/sys/net/ipv4/ip_local_port_range";
+
+pub(super) struct Site {
+    /// The binary of version 0.2 that the fleet starts on.
+    pub(super) released: Option<PathBuf>,
+    /// The directory with `initdb` and `postgres`.
+    pub(super) postgres: PathBuf,
+    logs: TempDir,
+}
+
+/// `deploy/production` in the repository.
+pub(super) fn shipped() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/production")
+}
+
+impl Site {
+    /// Returns `None` if the test is skipped, or has already passed in its namespaces.
+    pub(super) async fn create() -> Option<Self> {
+        for program in PROGRAMS {
+            peers::program(program)?;
+        }
+        let postgres = postgres_directory()?;
+        let build = format!("build --locked --release --target {}", filters::TARGET);
+        let filter = filters::build(&shipped().join("filter"), &build)?.join("block_debug.wasm");
+        if !network::is_own(NETWORK) {
+            return None;
+        }
+        let logs = tempfile::Builder::new().prefix("flotilla-production-").tempdir().unwrap();
+        eprintln!("logs are in {}", logs.path().display());
+        let site = Self { released: released(), postgres, logs };
+
+        sh(&format!("cp -r {:?} {WORK}; cp {filter:?} {WORK}/apps; mkdir -p {WORK}/secrets", shipped()))
+            .await;
+        // The binary under test is installed twice, so that an upgrade has another path to go to.
+        let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];
+        for (release, program) in current.into_iter().chain(site.released.as_deref().map(|old| ("0.2", old)))
+        {
+            let path = binary(release);
+            sh(&format!("install -D /dev/null {path}; mount --bind {program:?} {path}")).await;
+        }
+        Some(site)
+    }
+
+    /// Adds a machine: a network namespace with these addresses on the bridge.
+    pub(super) async fn add_machine(&self, name: &str, addresses: &str) {
+        sh(&format!(
+            "ip netns add {name}
+             ip link add {name} master site up type veth peer name eth0 netns {name}
+             for address in {addresses}; do ip -n {name} address add $address dev eth0; done
+             ip -n {name} link set lo up
+             ip -n {name} link set eth0 up"
+        ))
+        .await;
+    }
+
+    pub(super) fn log(&self, name: &str) -> PathBuf {
+        self.logs.path().join(format!("{name}.log"))
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.logs.disable_cleanup(true);
+            eprintln!("logs are kept in {}", self.logs.path().display());
+        }
+    }
+}
+
+/// The path of an installed release.
+pub(super) fn binary(release: &str) -> String {
+    format!("/run/site/releases/{release}/flotilla")
+}
+
+/// The operator's command line, which runs on a machine that is not a node and so needs its certificate.
+pub(super) fn operator(addresses: &str) -> Cli {
+    Cli::new(PROGRAM, WORK, addresses)
+}
+
+/// Replaces text in a file of the operator's copy.
+pub(super) fn edit(file: &str, from: &str, to: &str) {
+    let path = Path::new(WORK).join(file);
+    let text = fs::read_to_string(&path).unwrap();
+    assert!(text.contains(from), "{file} does not contain `{from}`");
+    fs::write(path, text.replace(from, to)).unwrap();
+}
+
+fn released() -> Option<PathBuf> {
+    let program = PathBuf::from(env::var_os("FLOTILLA_RELEASED")?);
+    let version = Command::new(&program).arg("--version").output().unwrap().stdout;
+    if String::from_utf8_lossy(&version).contains(" 0.1.") {
+        eprintln!("SKIPPED: the upgrade from FLOTILLA_RELEASED, because version 0.1 has no `node upgrade`");
+        return None;
+    }
+    Some(program)
+}
+
+/// Debian keeps the server's programs out of `PATH`.
+fn postgres_directory() -> Option<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
+    let debian =
+        versions.map(|version| version.unwrap().path().join("bin/initdb")).find(|path| path.is_file());
+    Some(debian.or_else(|| peers::program("initdb"))?.parent()?.to_owned())
+}

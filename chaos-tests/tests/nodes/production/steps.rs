@@ -1,0 +1,54 @@
+//! The operations of the runbook. Each starts and ends with three healthy nodes, so that they run in any order.
+
+mod disasters;
+mod disks;
+mod keys;
+mod restarts;
+mod rollouts;
+
+use futures_util::future::LocalBoxFuture;
+
+pub(super) use self::restarts::work_around_released;
+use super::deployment::Deployment;
+
+pub(super) struct Step {
+    pub(super) name: &'static str,
+    pub(super) run: for<'a> fn(&'a mut Deployment) -> LocalBoxFuture<'a, ()>,
+    /// Parts of the ERROR lines that this step may cause.
+    pub(super) expected_errors: &'static [&'static str],
+}
+
+/// Only the oracle runs: the setup has already happened.
+pub(super) static DEPLOY: Step = Step { name: "deploy", run: |_| Box::pin(async {}), expected_errors: &[] };
+
+pub(super) static UPGRADE_FROM_RELEASE: Step = Step {
+    name: "upgrade-from-0.2",
+    run: |d| Box::pin(restarts::upgrade_from_release(d)),
+    expected_errors: &[],
+};
+
+const NO_STORE: &[&str] = &["the store cannot be opened", "store failed"];
+const DAMAGED: &[&str] = &["the store is damaged"];
+const OLDER: &[&str] = &["the data directory is older"];
+
+#[rustfmt::skip]
+pub(super) static RUNBOOK: [Step; 18] = [
+    Step { name: "apply",              run: |d| Box::pin(rollouts::apply(d)),              expected_errors: &[] },
+    Step { name: "canary",             run: |d| Box::pin(rollouts::canary(d)),             expected_errors: &[] },
+    Step { name: "automatic-rollback", run: |d| Box::pin(rollouts::automatic_rollback(d)), expected_errors: &[] },
+    Step { name: "manual-rollback",    run: |d| Box::pin(rollouts::manual_rollback(d)),    expected_errors: &[] },
+    Step { name: "join-and-drain",     run: |d| Box::pin(rollouts::join_and_drain(d)),     expected_errors: &[] },
+    Step { name: "stop",               run: |d| Box::pin(restarts::stop(d)),               expected_errors: &[] },
+    Step { name: "kill",               run: |d| Box::pin(restarts::kill(d)),               expected_errors: &[] },
+    Step { name: "upgrade",            run: |d| Box::pin(restarts::upgrade(d)),            expected_errors: &[] },
+    Step { name: "renewal",            run: |d| Box::pin(keys::renew_certificates(d)),     expected_errors: &[] },
+    Step { name: "secrets",            run: |d| Box::pin(keys::change_secrets(d)),         expected_errors: &[] },
+    Step { name: "ca-rotation",        run: |d| Box::pin(keys::rotate_ca(d)),              expected_errors: &[] },
+    Step { name: "no-quorum",          run: |d| Box::pin(restarts::without_quorum(d)),     expected_errors: &[] },
+    Step { name: "full-disk",          run: |d| Box::pin(disks::full(d)),                  expected_errors: NO_STORE },
+    Step { name: "read-only-disk",     run: |d| Box::pin(disks::read_only(d)),             expected_errors: NO_STORE },
+    Step { name: "damaged-disk",       run: |d| Box::pin(disks::damaged(d)),               expected_errors: DAMAGED },
+    Step { name: "older-disk",         run: |d| Box::pin(disks::older(d)),                 expected_errors: OLDER },
+    Step { name: "recover",            run: |d| Box::pin(disasters::recover(d)),           expected_errors: &[] },
+    Step { name: "restore",            run: |d| Box::pin(disasters::restore(d)),           expected_errors: &[] },
+];

@@ -1,0 +1,62 @@
+//! The loss of a majority, and of all nodes.
+
+use std::path::Path;
+
+use super::rollouts::as_deployer;
+use crate::production::{
+    deployment::{Deployment, Role, flotilla, try_flotilla, wait_until},
+    oracle,
+    site::WORK,
+};
+
+/// Two nodes die. The third recovers the cluster, and they return: one with its old disk, one with an empty one.
+pub(super) async fn recover(deployment: &mut Deployment) {
+    let survivor = deployment.choose(Role::Follower).await;
+    let [with_disk, without_disk] = [1, 2].map(|offset| (survivor + offset) % 3);
+    deployment.kill(&[with_disk, without_disk]).await;
+    deployment.nodes[without_disk].wipe().await;
+
+    let recover = format!("--addr {} cluster recover", deployment.nodes[survivor].address);
+    succeeds_eventually(&format!("{recover} --dry-run")).await;
+    flotilla(&format!("{recover} --yes")).await;
+    deployment.start_empty_node(with_disk).await;
+    deployment.start_empty_node(without_disk).await;
+}
+
+/// All disks are lost. The backup and the recovery key bring back the same certificates, secrets and ports.
+pub(super) async fn restore(deployment: &mut Deployment) {
+    if !Path::new(WORK).join("recovery.key").exists() {
+        flotilla("cluster recovery-key create recovery.key").await;
+    }
+    flotilla("cluster backup fra.flotilla").await;
+    flotilla("cluster verify fra.flotilla").await;
+    let ports_before = deployment.placement["reports"].clone();
+
+    deployment.kill(&[0, 1, 2]).await;
+    for index in 0..3 {
+        deployment.nodes[index].wipe().await;
+        deployment.start_empty_node(index).await;
+    }
+    flotilla("--addr 10.0.0.11 cluster init --name fra").await;
+    // An app with a fixed number of replicas returns to its nodes only if they have joined.
+    wait_until("all nodes have joined", async || {
+        let status = try_flotilla("--addr 10.0.0.11 cluster status -o json").await;
+        if status.json()["votersLive"] == 3 { Ok(()) } else { Err(status) }
+    })
+    .await;
+    flotilla("--addr 10.0.0.11 cluster restore fra.flotilla --recovery-key recovery.key --yes").await;
+    as_deployer("app plan -f apps/api.toml").await;
+
+    oracle::check(deployment).await;
+    let ports = &deployment.placement["reports"];
+    let is_kept = |(node, port)| ports_before.get(node).is_none_or(|before| before == port);
+    assert!(ports.iter().all(is_kept), "the ports of `reports` were {ports_before:?}, and are {ports:?}");
+}
+
+async fn succeeds_eventually(arguments: &str) {
+    wait_until(arguments, async || {
+        let output = try_flotilla(arguments).await;
+        if output.code == Some(0) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}

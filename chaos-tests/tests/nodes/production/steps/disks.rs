@@ -1,0 +1,62 @@
+//! Restarts of a node on a disk that is full, read-only, damaged or older.
+
+use nix::sys::signal::Signal;
+
+use super::rollouts;
+use crate::production::{
+    deployment::{Deployment, Role},
+    machine::State,
+    oracle,
+    shell::sh,
+};
+
+/// The disk fills up while the node runs.
+pub(super) async fn full(deployment: &mut Deployment) {
+    let index = deployment.choose(Role::Leader).await;
+    let junk = format!("{}/junk", deployment.nodes[index].disk());
+    sh(&format!("! cat /dev/zero > {junk}")).await;
+    deployment.nodes[index].stop().await;
+    // A node that stops may free some space.
+    sh(&format!("! cat /dev/zero >> {junk}")).await;
+    deployment.start_node(index, State::BadDisk).await;
+    oracle::check(deployment).await;
+    sh(&format!("rm {junk}")).await;
+    deployment.nodes[index].state = State::Up;
+}
+
+pub(super) async fn read_only(deployment: &mut Deployment) {
+    let index = deployment.choose(Role::Follower).await;
+    let disk = deployment.nodes[index].disk();
+    deployment.nodes[index].stop().await;
+    sh(&format!("mount -o remount,ro {disk}")).await;
+    deployment.start_node(index, State::BadDisk).await;
+    oracle::check(deployment).await;
+    sh(&format!("mount -o remount,rw {disk}")).await;
+    deployment.nodes[index].state = State::Up;
+}
+
+/// The Raft log is overwritten with random bytes.
+pub(super) async fn damaged(deployment: &mut Deployment) {
+    let index = deployment.choose(Role::Follower).await;
+    deployment.nodes[index].stop().await;
+    sh(&format!("shred --iterations=1 --exact {}/log/db", deployment.nodes[index].disk())).await;
+    deployment.start_node(index, State::Up).await;
+}
+
+/// The machine is reverted to a snapshot from before the last rollout.
+pub(super) async fn older(deployment: &mut Deployment) {
+    let index = deployment.choose(Role::Follower).await;
+    let node = &deployment.nodes[index];
+    let (disk, snapshot) = (node.disk(), format!("{}/snapshot", node.root()));
+    node.signal_all(Signal::SIGSTOP).await;
+    sh(&format!("cp -a {disk} {snapshot}")).await;
+    node.signal_all(Signal::SIGCONT).await;
+    rollouts::apply(deployment).await;
+    oracle::check(deployment).await;
+
+    deployment.nodes[index].stop().await;
+    deployment.nodes[index].wipe().await;
+    sh(&format!("cp -a {snapshot}/. {disk}; rm -r {snapshot}")).await;
+    // It serves the version of the snapshot until it has rejoined.
+    deployment.start_empty_node(index).await;
+}

@@ -1,0 +1,49 @@
+//! Changes of certificates, secrets and the cluster's CA. None of them is a rollout.
+
+use crate::production::{
+    deployment::{Deployment, ISSUED, flotilla, issued_certificate, try_flotilla, wait_until},
+    oracle, pki,
+};
+
+/// Renews the ACME certificate, the internal ones and the imported one.
+pub(super) async fn renew_certificates(deployment: &mut Deployment) {
+    let shop = deployment.pki.renew_shop();
+    flotilla("cert import shop --cert secrets/shop.pem").await;
+    let certificates = &mut deployment.expected.certificates;
+    certificates.extend(["shop", "api", "files"].map(|app| (app, shop.clone())));
+    for (app, name) in ISSUED {
+        flotilla(&format!("cert renew {name}")).await;
+        let renewed = wait_until(&format!("{name} is renewed"), async || {
+            let certificate = issued_certificate(name).await;
+            (certificate != certificates[app]).then_some(certificate).ok_or("it is the old certificate")
+        })
+        .await;
+        certificates.insert(app, renewed);
+    }
+    wait_for_reload(deployment).await;
+}
+
+pub(super) async fn change_secrets(deployment: &mut Deployment) {
+    deployment.expected.users += 1;
+    pki::write_users(deployment.expected.users);
+    flotilla("secret put users -f secrets/users").await;
+    deployment.expected.certificates.insert("chat", deployment.pki.renew_chat());
+    flotilla("secret put chat -f secrets/chat.pem").await;
+
+    let refused = try_flotilla("secret put chat -f secrets/users").await;
+    assert_ne!(refused.code, Some(0), "content that the app cannot use must be refused: {refused}");
+    wait_for_reload(deployment).await;
+}
+
+pub(super) async fn rotate_ca(deployment: &mut Deployment) {
+    flotilla("cluster ca rotate").await;
+    oracle::check(deployment).await;
+    flotilla("cluster ca rotate --finish").await;
+    // A token names the CA, so the CI system gets a new one.
+    super::rollouts::renew_deployer_token().await;
+}
+
+/// Nodes load a changed certificate or secret shortly after the command has returned.
+async fn wait_for_reload(deployment: &Deployment) {
+    wait_until("all nodes have loaded the change", async || oracle::probe_all(deployment).await).await;
+}

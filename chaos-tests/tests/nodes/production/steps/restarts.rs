@@ -1,0 +1,92 @@
+//! Stops, crashes and upgrades of nodes.
+
+use std::{fs, path::PathBuf};
+
+use crate::production::{
+    balancer::Balancer,
+    deployment::{Deployment, Role, flotilla, wait_until},
+    machine::{Machine, State},
+    oracle,
+    shell::sh,
+    site::{self, WORK},
+};
+
+pub(super) async fn stop(deployment: &mut Deployment) {
+    let index = deployment.choose(Role::Leader).await;
+    deployment.nodes[index].stop().await;
+    oracle::check(deployment).await;
+    deployment.start_node(index, State::Up).await;
+}
+
+pub(super) async fn kill(deployment: &mut Deployment) {
+    let index = deployment.choose(Role::Leader).await;
+    deployment.kill(&[index]).await;
+    oracle::check(deployment).await;
+    deployment.start_node(index, State::Up).await;
+}
+
+/// Cuts the cluster port between all nodes, so that each is alone and still has its clients, and restarts one.
+pub(super) async fn without_quorum(deployment: &mut Deployment) {
+    let index = deployment.choose(Role::Leader).await;
+    let partition = "table ip partition { chain input { type filter hook input priority 0; \
+                     ip saddr 10.0.0.11-10.0.0.14 iif eth0 tcp dport 7400 reject with tcp reset; }; }";
+    sh(&format!("for node in n1 n2 n3; do echo '{partition}' | ip netns exec $node nft -f -; done")).await;
+    deployment.expected.has_quorum = false;
+    deployment.nodes[index].stop().await;
+    deployment.start_node(index, State::Up).await;
+    oracle::check(deployment).await;
+    sh("for node in n1 n2 n3; do ip netns exec $node nft delete table ip partition; done").await;
+    deployment.expected.has_quorum = true;
+}
+
+/// Turns the link that each node was started from to another release, and reloads as the unit does.
+pub(super) async fn upgrade(deployment: &mut Deployment) {
+    let first = deployment.choose(Role::Follower).await;
+    for index in (0..3).map(|offset| (first + offset) % 3) {
+        let node = &mut deployment.nodes[index];
+        node.install(if node.release == "a" { "b" } else { "a" }).await;
+        sh(&node.command("node upgrade -f /etc/flotilla/node.toml")).await;
+    }
+    wait_for_old_processes(&deployment.nodes[..3]).await;
+}
+
+/// The certificate of `chat` in the shipped file, and as a file on each node.
+const CHAT_CERTIFICATE: [&str; 2] =
+    ["\"secret:chat\"", "{ cert = \"/run/site/chat.pem\", key = \"/run/site/chat.pem\" }"];
+
+/// Does by hand what version 0.2 cannot do: it takes no certificate from a secret, and it gives HAProxy no server
+/// for the first ACME challenge.
+pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
+    fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
+    site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
+    balancer.command("add server www-80/acme 10.0.0.11:80; enable server www-80/acme").await;
+}
+
+/// Upgrades node by node, with the oracle on each mixed fleet, and then applies the shipped files.
+pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
+    deployment.balancer.command("disable server www-80/acme").await;
+    let first = deployment.choose(Role::Follower).await;
+    for index in (0..3).map(|offset| (first + offset) % 3) {
+        let node = &mut deployment.nodes[index];
+        node.install("a").await;
+        // Version 0.2 does not follow the link again.
+        sh(&node
+            .command(&format!("node upgrade -f /etc/flotilla/node.toml --binary {}/flotilla", node.root())))
+        .await;
+        oracle::check(deployment).await;
+    }
+    wait_for_old_processes(&deployment.nodes[..3]).await;
+    site::edit("apps/chat.toml", CHAT_CERTIFICATE[1], CHAT_CERTIFICATE[0]);
+    flotilla("app apply -f apps/").await;
+}
+
+async fn wait_for_old_processes(nodes: &[Machine]) {
+    for node in nodes {
+        let wanted = [PathBuf::from(site::binary(node.release))];
+        wait_until(&format!("{} runs only {wanted:?}", node.name), async || {
+            let running = node.running_binaries().await;
+            (running == wanted).then_some(()).ok_or(format!("{running:?}"))
+        })
+        .await;
+    }
+}

@@ -1,0 +1,143 @@
+//! Changes of apps. The limited deployer makes them, as a CI system would.
+
+use crate::production::{
+    deployment::{Deployment, Role, flotilla, wait_until},
+    machine::State,
+    oracle,
+    shell::try_sh,
+    site::{self, NODE_ADDRESSES, WORK},
+    targets::{SLOW_VERSION, VERSIONS},
+};
+
+/// The index of the node that joins with a token.
+const N4: usize = 3;
+
+/// Rolls out the other version of `api`, node by node.
+pub(super) async fn apply(deployment: &mut Deployment) {
+    let (old, new) = versions(deployment, "api");
+    for host in ["10.0.1.31", "10.0.1.32"] {
+        site::edit("apps/api.toml", &format!("{host}:{old}"), &format!("{host}:{new}"));
+    }
+    as_deployer("app apply -f apps/api.toml").await;
+    deployment.expected.versions.insert("api", new);
+    let refusal = try_as_deployer("app rollback postgres").await.unwrap_err();
+    assert!(refusal.contains("E060"), "the deployer must be refused for an app of another team: {refusal}");
+}
+
+pub(super) async fn canary(deployment: &mut Deployment) {
+    start_canary(deployment).await;
+    oracle::check(deployment).await;
+    promote(deployment, "").await;
+}
+
+/// The new version is too slow, so that the gate rolls it back although no request fails.
+pub(super) async fn automatic_rollback(deployment: &mut Deployment) {
+    let (stable, _) = versions(deployment, "shop");
+    edit_shop(stable, SLOW_VERSION);
+    let output = try_as_deployer("app apply -f apps/shop.toml").await.unwrap_err();
+    assert!(output.contains("rolled back") && output.contains("took longer than"), "{output}");
+    edit_shop(SLOW_VERSION, stable);
+    deployment.expected.is_rolled_back = true;
+}
+
+/// A rollback needs no promotion, although the app's rollouts do.
+pub(super) async fn manual_rollback(deployment: &mut Deployment) {
+    let (old, new) = versions(deployment, "shop");
+    start_canary(deployment).await;
+    promote(deployment, " --full").await;
+    as_deployer("app rollback shop").await;
+    edit_shop(new, old);
+    deployment.expected.versions.insert("shop", old);
+}
+
+/// While a canary waits, a node that joins or is undrained must serve the stable version.
+pub(super) async fn join_and_drain(deployment: &mut Deployment) {
+    let canary = start_canary(deployment).await;
+    let token = flotilla("cluster token create").await.stdout;
+    std::fs::write(format!("{}/etc/join.token", deployment.nodes[N4].root()), token).unwrap();
+    deployment.start_empty_node(N4).await;
+    oracle::check(deployment).await;
+
+    let chosen = deployment.choose(Role::Leader).await;
+    let index = if deployment.nodes[chosen].name == canary { (chosen + 1) % 3 } else { chosen };
+    let name = deployment.nodes[index].name.clone();
+    for (command, state) in
+        [(format!("node drain {name} {DRAIN}"), State::Drained), (format!("node undrain {name}"), State::Up)]
+    {
+        flotilla(&command).await;
+        deployment.nodes[index].state = state;
+        oracle::check(deployment).await;
+    }
+    promote(deployment, " --full").await;
+
+    flotilla(&format!("node remove n4 --yes {DRAIN}")).await;
+    let n4 = &mut deployment.nodes[N4];
+    n4.wait_for_exit().await;
+    n4.wipe().await;
+    n4.state = State::NotAMember;
+}
+
+const DRAIN: &str = "--quiet-for 1s --deadline 1m";
+
+/// Applies the other version of `shop`, waits until it needs a promotion, and returns the name of the canary node.
+async fn start_canary(deployment: &mut Deployment) -> String {
+    let (old, new) = versions(deployment, "shop");
+    edit_shop(old, new);
+    as_deployer("app apply -f apps/shop.toml --no-wait").await;
+    let rollout = wait_until("the canary waits for its promotion", async || {
+        let rollout = flotilla("app describe shop -o json").await.json()["rollout"].take();
+        if rollout["waiting"].to_string().contains("rollout promote") { Ok(rollout) } else { Err(rollout) }
+    })
+    .await;
+    let steps = rollout["steps"].as_array().unwrap();
+    let canaries: Vec<_> = steps.iter().filter(|step| step["readiness"] == "serving").collect();
+    assert_eq!(canaries.len(), 1, "{rollout}");
+    let node = canaries[0]["node"].as_str().unwrap().to_owned();
+    deployment.expected.canary = Some((node.clone(), new));
+    deployment.expected.is_rolled_back = false;
+    node
+}
+
+async fn promote(deployment: &mut Deployment, flags: &str) {
+    as_deployer(&format!("rollout promote shop{flags}")).await;
+    as_deployer("rollout status shop --watch").await;
+    let (_, version) = deployment.expected.canary.take().unwrap();
+    deployment.expected.versions.insert("shop", version);
+}
+
+/// The version of an app that serves, and the other one.
+fn versions(deployment: &Deployment, app: &str) -> (u16, u16) {
+    let [first, second] = VERSIONS;
+    if deployment.expected.versions[app] == first { (first, second) } else { (second, first) }
+}
+
+fn edit_shop(from: u16, to: u16) {
+    site::edit("apps/shop.toml", &format!(":{from}\""), &format!(":{to}\""));
+}
+
+/// Runs a command of the CI system that must succeed.
+pub(super) async fn as_deployer(arguments: &str) {
+    try_as_deployer(arguments).await.unwrap_or_else(|output| panic!("`{arguments}` failed:\n{output}"));
+}
+
+/// Runs a command with the token of the setup, in an empty home directory.
+async fn try_as_deployer(arguments: &str) -> Result<String, String> {
+    let script = format!(
+        "cd {WORK}; export HOME=$(mktemp -d -p /run/site) FLOTILLA_TOKEN_FILE=ci.token FLOTILLA_ADDR={NODE_ADDRESSES}
+         timeout 120 {} {arguments}",
+        site::binary("a")
+    );
+    // On a busy machine the command's connect timeout can be too short.
+    wait_until(&format!("`{arguments}` reaches a node"), async || match try_sh(&script).await {
+        Err(output) if output.contains("no node answers") => Err(output),
+        result => Ok(result),
+    })
+    .await
+}
+
+/// Repeats the last command of the setup.
+pub(super) async fn renew_deployer_token() {
+    let token =
+        flotilla("cluster user add ci --role deployer --app team=shop --uses 1000 --ttl 30d").await.stdout;
+    std::fs::write(format!("{WORK}/ci.token"), token).unwrap();
+}

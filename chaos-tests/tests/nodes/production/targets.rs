@@ -1,0 +1,124 @@
+//! Everything behind and beside the fleet, at the addresses that the apps name: web servers, PostgreSQL, dnsmasq, an
+//! identity provider, an OTLP collector, and pebble as the ACME server.
+
+mod grpc;
+mod server;
+mod web;
+
+use std::{
+    fs,
+    sync::{Arc, atomic::AtomicU64},
+};
+
+use flotilla_chaos_tests::{origin, poll::eventually, process::SOON};
+use serde_json::json;
+use tokio::{net::TcpStream, process::Child};
+
+use self::server::{Servers, Tls};
+pub(super) use self::{
+    grpc::frame,
+    web::{STAFF_COOKIE, page},
+};
+use super::{
+    pki::Pki,
+    shell::{self, sh},
+    site::{Site, WORK},
+};
+
+/// The ports of the two good versions of `shop` and `api`.
+pub(super) const VERSIONS: [u16; 2] = [3000, 3001];
+/// The port of a version of `shop` that responds correctly, but slower than its rollout allows.
+pub(super) const SLOW_VERSION: u16 = 3002;
+
+const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-record=acme.example.com,10.0.1.90 \
+    --host-record=www.internal,10.0.1.11 --host-record=id.internal,10.0.1.91 --host-record=otel.internal,10.0.1.92 \
+    --host-record=orders-1.internal,10.0.1.65 --srv-host=_grpc._tcp.orders.internal,orders-1.internal,50051";
+
+pub(super) struct Targets {
+    /// Requests that the mirror of `api` has received.
+    pub(super) mirrored: Arc<AtomicU64>,
+    /// Batches of spans that the collector has received.
+    pub(super) traces: Arc<AtomicU64>,
+    _servers: Servers,
+    _origins: [origin::Http; 2],
+    _processes: [Child; 3],
+}
+
+impl Targets {
+    pub(super) async fn start(site: &Site, pki: &Pki) -> Self {
+        let dnsmasq = format!(
+            "exec dnsmasq --keep-in-foreground --log-facility=- --pid-file --conf-file=/dev/null --no-resolv --no-hosts \
+             --bind-interfaces --listen-address=10.0.1.53 --local=/internal/example.com/ --local-ttl=10 {DNS_RECORDS}"
+        );
+        let processes =
+            [shell::spawn(&dnsmasq, &site.log("dnsmasq")), pebble(site, pki), postgres(site).await];
+
+        let mut servers = Servers::default();
+        for (app, host) in [("www", 11), ("admin", 61), ("reports", 81)] {
+            servers.add(host, 3000, Tls::Off, move |request| web::app(app, 3000, request));
+        }
+        for port in VERSIONS.into_iter().chain([SLOW_VERSION]) {
+            for (app, host) in [("shop", 21), ("shop", 22), ("api", 31), ("api", 32)] {
+                servers.add(host, port, Tls::Off, move |request| web::app(app, port, request));
+            }
+        }
+        let (mirrored, traces) = (Arc::default(), Arc::default());
+        for (host, port, path, count) in
+            [(33, VERSIONS[0], "/", &mirrored), (92, 4318, "/v1/traces", &traces)]
+        {
+            let count = Arc::clone(count);
+            servers.add(host, port, Tls::Off, move |request| web::count(path, Arc::clone(&count), request));
+        }
+        let (jwks, tls) = (pki.jwks(), Tls::Server(pki.backend.issue(&["id.internal"])));
+        servers.add(91, 443, tls, move |request| web::identity_provider(jwks.clone(), request));
+        let identity = pki.backend.issue(&["orders-1.internal"]);
+        servers.add(65, 50051, Tls::Mutual(identity, format!("{WORK}/internal-ca.pem")), grpc::orders);
+
+        let origins = [("files", "10.0.1.41:3000"), ("chat", "10.0.1.51:3000")]
+            .map(|(name, address)| origin::Http::start_at(name, address.parse().unwrap()).unwrap());
+        for address in ["10.0.1.53:53", "10.0.1.90:443", "10.0.1.71:5432"] {
+            eventually(&format!("{address} listens"), SOON, async || TcpStream::connect(address).await).await;
+        }
+        Self { mirrored, traces, _servers: servers, _origins: origins, _processes: processes }
+    }
+
+    /// The root of the certificates that the ACME server issues, in PEM.
+    pub(super) async fn acme_root(&self) -> String {
+        sh(&format!("curl -sSf --noproxy '*' --cacert {WORK}/secrets/acme-ca.pem https://acme.example.com:15000/roots/0"))
+            .await
+    }
+}
+
+fn pebble(site: &Site, pki: &Pki) -> Child {
+    let identity = "/run/site/pebble.pem";
+    fs::write(identity, pki.backend.issue(&["acme.example.com"]).0).unwrap();
+    let config = json!({ "pebble": {
+        "listenAddress": "10.0.1.90:443",
+        "managementListenAddress": "10.0.1.90:15000",
+        "certificate": identity,
+        "privateKey": identity,
+        "httpPort": 80,
+        "tlsPort": 443,
+    }});
+    fs::write("/run/site/pebble.json", config.to_string()).unwrap();
+    // Without the reuse of authorizations each renewal is validated through the balancer again.
+    let command = "exec env -i PEBBLE_VA_NOSLEEP=1 PEBBLE_AUTHZREUSE=0 \"$(command -v pebble)\" \
+                   -config /run/site/pebble.json -dnsserver 10.0.1.53:53";
+    shell::spawn(command, &site.log("pebble"))
+}
+
+async fn postgres(site: &Site) -> Child {
+    let (programs, data) = (site.postgres.display(), "/run/site/postgres");
+    // PostgreSQL refuses to run as root, and needs a user with a name.
+    let user = "setpriv --reuid=nobody --regid=65534 --clear-groups";
+    sh(&format!(
+        "install -d -o nobody {data}; cd {data}
+         {user} {programs}/initdb --no-sync --no-locale --auth=trust --username=shop .
+         echo 'host all all 10.0.0.0/24 trust' >> pg_hba.conf"
+    ))
+    .await;
+    let server = format!(
+        "cd {data}; exec {user} {programs}/postgres -D . -h 10.0.1.71 -k '' -c dynamic_shared_memory_type=mmap"
+    );
+    shell::spawn(&server, &site.log("postgres"))
+}

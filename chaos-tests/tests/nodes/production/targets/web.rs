@@ -1,0 +1,68 @@
+//! The request handlers of the HTTP targets.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use http::header::CONTENT_TYPE;
+use http_body_util::{BodyExt as _, Full};
+
+use super::{
+    SLOW_VERSION, grpc,
+    server::{Request, Response},
+};
+
+/// The cookie that the identity provider accepts, for forward auth and for `ext_authz`.
+pub(in crate::production) const STAFF_COOKIE: &str = "session=ann";
+/// Longer than `abort_on.p99` of `shop`.
+const SLOW_RESPONSE: Duration = Duration::from_secs(3);
+
+/// The body that `app` sends for `path`. It is long enough to be compressed.
+pub(in crate::production) fn page(app: &str, path: &str) -> String {
+    format!("{app} {path}\n").repeat(200)
+}
+
+/// Responds with a [`page`], and reports the version and the proxy's request headers in response headers.
+pub(super) async fn app(app: &'static str, version: u16, request: Request) -> Response {
+    let path = request.uri().path();
+    if version == SLOW_VERSION && path != "/healthz" {
+        tokio::time::sleep(SLOW_RESPONSE).await;
+    }
+    let mut response = text(if path == "/broken" { 500 } else { 200 }, page(app, path));
+    response.headers_mut().insert("x-version", version.into());
+    for name in ["x-forwarded-for", "x-real-ip", "x-user"] {
+        if let Some(value) = request.headers().get(name) {
+            response.headers_mut().insert(name, value.clone());
+        }
+    }
+    response
+}
+
+/// Counts the requests whose path starts with `prefix`.
+pub(super) fn count(prefix: &str, count: Arc<AtomicU64>, request: Request) -> std::future::Ready<Response> {
+    count.fetch_add(request.uri().path().starts_with(prefix).into(), Ordering::Relaxed);
+    std::future::ready(text(200, String::new()))
+}
+
+pub(super) fn identity_provider(jwks: String, request: Request) -> std::future::Ready<Response> {
+    let is_staff = request.headers().get("cookie").is_some_and(|cookie| cookie == STAFF_COOKIE);
+    std::future::ready(match request.uri().path() {
+        "/keys" => text(200, jwks),
+        "/envoy.service.auth.v3.Authorization/Check" => grpc::authorize(&request),
+        "/verify" if is_staff => {
+            let mut response = text(200, String::new());
+            response.headers_mut().insert("x-user", "ann".parse().unwrap());
+            response
+        }
+        _ => text(401, String::new()),
+    })
+}
+
+fn text(status: u16, body: String) -> Response {
+    let response = http::Response::builder().status(status).header(CONTENT_TYPE, "text/plain");
+    response.body(Full::from(body).boxed_unsync()).unwrap()
+}

@@ -1,0 +1,155 @@
+//! Runs all clients through the balancer without a break, and accounts for every failure.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use flotilla_chaos_tests::poll::eventually;
+use tokio::{task::JoinSet, time::Instant};
+
+use super::{
+    balancer::Balancer,
+    clients::{CLIENTS, Client, Credentials, PAUSE, Route, Session, Transport},
+};
+
+pub(super) struct Traffic {
+    results: Arc<Mutex<Results>>,
+    outages: Vec<Outage>,
+    _workers: JoinSet<()>,
+}
+
+#[derive(Default)]
+struct Results {
+    sent: u64,
+    failures: Vec<Failure>,
+    /// When each worker last finished a session.
+    finished: Vec<Instant>,
+}
+
+struct Failure {
+    app: &'static str,
+    source: (Transport, u16),
+    started: Instant,
+    ended: Instant,
+    error: String,
+}
+
+/// What was killed. These are the only excuses for a failed request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Killed {
+    Node(IpAddr),
+    /// Every node of this app.
+    App(&'static str),
+}
+
+struct Outage {
+    killed: Killed,
+    from: Instant,
+    until: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Totals {
+    pub(super) sent: u64,
+    pub(super) failed: u64,
+    pub(super) on_killed_nodes: u64,
+}
+
+impl Traffic {
+    pub(super) fn start(credentials: &Arc<Credentials>) -> Self {
+        let results = Arc::new(Mutex::new(Results::default()));
+        let mut workers = JoinSet::new();
+        let clients = CLIENTS.iter().flat_map(|client| std::iter::repeat_n(client, client.concurrency));
+        for (worker, client) in clients.enumerate() {
+            results.lock().unwrap().finished.push(Instant::now());
+            workers.spawn(work(worker, client, Arc::clone(credentials), Arc::clone(&results)));
+        }
+        Self { results, outages: Vec::new(), _workers: workers }
+    }
+
+    pub(super) fn begin_outage(&mut self, killed: Killed) {
+        self.outages.push(Outage { killed, from: Instant::now(), until: None });
+    }
+
+    pub(super) fn end_outages(&mut self, is_over: impl Fn(Killed) -> bool) {
+        for outage in self.outages.iter_mut().filter(|outage| is_over(outage.killed)) {
+            outage.until.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Waits until the sessions that were in flight at `moment` have ended.
+    pub(super) async fn wait_for_sessions(&self, moment: Instant) {
+        eventually("every client finishes a session", Duration::from_secs(60), async || {
+            let waiting = self.results.lock().unwrap().finished.iter().filter(|at| **at <= moment).count();
+            (waiting == 0).then_some(()).ok_or(format!("{waiting} have not"))
+        })
+        .await;
+    }
+
+    /// Returns the totals since the last call, and describes each failure that has no excuse.
+    pub(super) async fn take_results(&mut self, balancer: &Balancer) -> (Totals, Vec<String>) {
+        let (sent, failures) = {
+            let mut results = self.results.lock().unwrap();
+            (std::mem::take(&mut results.sent), std::mem::take(&mut results.failures))
+        };
+        let (mut totals, mut problems) = (Totals { sent, ..Totals::default() }, Vec::new());
+        for failure in failures {
+            if self.overlaps(Killed::App(failure.app), &failure) {
+                totals.on_killed_nodes += 1;
+                continue;
+            }
+            let (node, record) = balancer.node_of(failure.source.0, failure.source.1).await;
+            if node.is_some_and(|node| self.overlaps(Killed::Node(node), &failure)) {
+                totals.on_killed_nodes += 1;
+                continue;
+            }
+            totals.failed += 1;
+            problems.push(format!(
+                "{} [after {:.1?}; {record}]",
+                failure.error,
+                failure.ended - failure.started
+            ));
+        }
+        (totals, problems)
+    }
+
+    fn overlaps(&self, killed: Killed, failure: &Failure) -> bool {
+        self.outages.iter().any(|outage| {
+            outage.killed == killed
+                && outage.from <= failure.ended
+                && outage.until.is_none_or(|until| failure.started <= until)
+        })
+    }
+}
+
+async fn work(
+    worker: usize,
+    client: &'static Client,
+    credentials: Arc<Credentials>,
+    results: Arc<Mutex<Results>>,
+) {
+    loop {
+        let mut session = Session::new(Route::Balancer, client.port, &credentials);
+        let started = Instant::now();
+        let result = client.run(&mut session).await;
+        let ended = Instant::now();
+        {
+            let mut results = results.lock().unwrap();
+            results.sent += session.sent;
+            results.finished[worker] = ended;
+            if let Err(error) = result {
+                let error = format!("{}: {error:#}", jiff::Timestamp::now());
+                results.failures.push(Failure {
+                    app: client.app,
+                    source: session.source,
+                    started,
+                    ended,
+                    error,
+                });
+            }
+        }
+        tokio::time::sleep_until(started + PAUSE).await;
+    }
+}

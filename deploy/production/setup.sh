@@ -1,0 +1,26 @@
+#!/bin/sh
+# Creates the cluster and deploys all apps. Run it once, in this directory, when the three nodes and the balancer run.
+set -eux
+export FLOTILLA_ADDR=10.0.0.11,10.0.0.12,10.0.0.13
+
+# mTLS is on by default. The admin certificate is stored in ~/.config/flotilla.
+flotilla --addr 10.0.0.11 cluster init --name fra
+until [ "$(flotilla cluster status -o json | jq .votersLive)" = 3 ]; do sleep 1; done
+
+flotilla cert import shop --cert secrets/shop.pem
+flotilla secret put chat -f secrets/chat.pem
+flotilla secret put users -f secrets/users
+flotilla secret put staff-ca -f secrets/staff-ca.pem
+flotilla secret put backend-ca -f secrets/backend-ca.pem
+flotilla secret put acme-ca -f secrets/acme-ca.pem
+
+flotilla balancer add haproxy edge --address 10.0.0.9:9999
+
+# The first app with an internal certificate creates the internal CA. Internal clients and the servers of `orders` need it.
+flotilla app apply -f apps/admin.toml
+flotilla cert ca > internal-ca.pem
+
+flotilla app apply -f apps/
+
+# The CI system of the shop team may change the apps with its label, and no others.
+(umask 077 && flotilla cluster user add ci --role deployer --app team=shop --uses 1000 --ttl 30d > ci.token)
