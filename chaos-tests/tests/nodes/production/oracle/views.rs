@@ -15,6 +15,7 @@ use crate::production::{
     clients::CLIENTS,
     deployment::{Expected, try_flotilla, wait_until},
     machine::{Machine, State},
+    shell::try_sh,
 };
 
 /// The exit code of commands that need a leader and find none.
@@ -196,8 +197,11 @@ async fn replicas(nodes: &[Machine]) -> Result<()> {
     let applied = try_join_all(replicas.iter().map(|node| applied_index(node))).await?;
     ensure!(applied.iter().all(|index| *index == applied[0]), "{applied:?}");
     for command in ["cert list", "app get --all"] {
-        let read = async |node: &&Machine| json(&format!("--addr {} {command}", node.address)).await;
-        let states = try_join_all(replicas.iter().map(read)).await?;
+        // On its own machine the user of a node needs no certificate.
+        let read = async |node: &&Machine| {
+            try_sh(&node.command(&format!("--addr {} {command} -o json", node.address))).await
+        };
+        let states = try_join_all(replicas.iter().map(read)).await.map_err(anyhow::Error::msg)?;
         ensure!(states.iter().all(|state| *state == states[0]), "`{command}` differs: {states:?}");
     }
     Ok(())
