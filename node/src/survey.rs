@@ -58,6 +58,7 @@ pub(crate) async fn own(shared: Shared, request: v1::SurveyRequest) -> v1::NodeS
     if request.health {
         add_health(&shared, &fleet, me, &mut survey);
         survey.findings.extend(replica.iter().flat_map(|replica| replica.alarms()).map(alarm_finding));
+        survey.findings.extend(replica.as_ref().and_then(|replica| disk_finding(replica.disk())));
         if let Some(replica) = replica.filter(|replica| replica.leads().is_some()) {
             match agree(&replica).await {
                 Ok(micros) => survey.agreed_us = Some(micros),
@@ -73,6 +74,13 @@ pub(crate) async fn own(shared: Shared, request: v1::SurveyRequest) -> v1::NodeS
 fn alarm_finding(alarm: v1::Alarm) -> v1::Finding {
     let help = "flotilla cluster alarm list".to_owned();
     convert::finding_to_pb(Finding { is_problem: true, code: "W0724", message: alarm.message, help })
+}
+
+/// A disk that is read-only or failing has free space, so the checks of the machine do not find it.
+fn disk_finding(disk: crate::disk::Disk) -> Option<v1::Finding> {
+    let help = "free some space, or mount the disk writable; the node needs no restart".to_owned();
+    let finding = Finding { is_problem: true, code: "W0702", message: disk.trouble, help };
+    disk.is_stuck.then(|| convert::finding_to_pb(finding))
 }
 
 fn add_traffic(shared: &Shared, survey: &mut v1::NodeSurvey) {

@@ -68,6 +68,9 @@ async fn is_named(fleet: &TestFleet) {
     assert!(text.contains("disk: "), "{text}");
     let (_, metrics) = get(fleet.node(2).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("flotilla_store_takes_changes 0"), "{metrics}");
+    fleet.cli_at(0, ["check"]).await.exits(1).says("takes no changes");
+    // The node knows at most its own ports, so it forwards the request.
+    fleet.cli_at(2, ["app", "ports"]).await.exits(0).says("n1").says("n2").says("n3");
 }
 
 #[tokio::test]

@@ -3,7 +3,11 @@
 use flotilla_api::v1::{self, certificates_client::CertificatesClient, certificates_server::Certificates};
 use tonic::{Request, Response, Status};
 
-use super::{cluster::request_id, error::rejected, forward::on_leader};
+use super::{
+    cluster::request_id,
+    error::rejected,
+    forward::{self, on_leader},
+};
 use crate::{certificates, node::Shared};
 
 pub(super) struct Service {
@@ -29,8 +33,12 @@ impl Certificates for Service {
         &self,
         request: Request<v1::ListCertificatesRequest>,
     ) -> Result<Response<v1::ListCertificatesReply>, Status> {
-        let fleet = self.shared.replica()?.fleet();
-        let certificates = certificates::list(&fleet, &request.into_inner().name)?;
+        let replica = self.shared.replica()?;
+        if let Some(leader) = forward::leader_for_stale_read(&replica, &request) {
+            let mut leader = CertificatesClient::new(leader);
+            return forward::while_it_leads(&replica, leader.list_certificates(forward::mark(request))).await;
+        }
+        let certificates = certificates::list(&replica.fleet(), &request.into_inner().name)?;
         Ok(Response::new(v1::ListCertificatesReply { certificates }))
     }
 

@@ -193,7 +193,12 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn list_ports(&self, request: Request<v1::ListPortsRequest>) -> Answer<v1::ListPortsReply> {
-        let fleet = self.shared.replica()?.fleet();
+        let replica = self.shared.replica()?;
+        if let Some(leader) = forward::leader_for_stale_read(&replica, &request) {
+            return forward::while_it_leads(&replica, client(leader).list_ports(forward::mark(request)))
+                .await;
+        }
+        let fleet = replica.fleet();
         let app = request.into_inner().app;
         if !app.is_empty() {
             existing(&fleet, &app_name(&app)?)?;

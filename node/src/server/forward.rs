@@ -30,6 +30,15 @@ pub(super) fn leader_to_watch<T>(replica: &Replica, request: &Request<T>) -> Res
     leader_on(Lane::for_watch(), replica, request)
 }
 
+/// Returns the leader for a read that nodes usually serve themselves, if this node's disk has failed. Such a node
+/// applies no changes, and after a restart it has only its own assignments.
+pub(super) fn leader_for_stale_read<T>(replica: &Replica, request: &Request<T>) -> Option<Channel> {
+    match leader(replica, request) {
+        Ok(Leader::Other(channel)) if replica.disk().is_stuck => Some(channel),
+        Ok(Leader::Other(_) | Leader::Me) | Err(_) => None,
+    }
+}
+
 fn leader_on<T>(lane: Lane, replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
     match replica.leader() {
         Some(node) if node == replica.me() && replica.has_quorum() => Ok(Leader::Me),

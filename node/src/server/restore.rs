@@ -65,6 +65,11 @@ impl Upload {
 
 /// The applied state as a file. `is_led`: this is the leader's, so nothing that was acknowledged is missing.
 pub(super) async fn backup(replica: Arc<Replica>, is_led: bool) -> Result<Vec<u8>, Status> {
+    // Without its store a node has only the part of the state that it serves.
+    if let Some(why) = &replica.without_store {
+        let message = format!("this node has no complete state to back up ({why}); use another node");
+        return Err(Status::failed_precondition(message));
+    }
     let fleet = replica.fleet();
     let node = fleet.node_name(replica.me());
     blocking(move || {
