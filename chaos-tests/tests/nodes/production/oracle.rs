@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 pub(super) use self::{
     logs::Logs,
-    probes::{probe_all, probe_node},
+    probes::{WrongKey, probe_all, probe_node},
     views::converge,
 };
 use super::{

@@ -34,7 +34,8 @@ const NETWORK: &str = "
     echo '127.0.0.1 localhost' > /etc/hosts
 
     ip link set lo up
-    ip link add site type bridge
+    # Without an address of its own a bridge takes that of a port, and ARP entries go stale when a machine is added.
+    ip link add site address 02:00:00:00:00:01 type bridge
     ip link set site up
     for address in 10.0.0.100/16 10.0.0.8/16 10.0.2.100/16 203.0.113.100/24; do ip address add $address dev site; done
     ip route add local 10.0.1.0/24 dev lo

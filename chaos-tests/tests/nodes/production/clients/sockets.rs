@@ -22,6 +22,7 @@ pub(super) async fn websocket(session: &mut Session) -> Result<()> {
     let request = "GET / HTTP/1.1\r\nHost: chat.example.com\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
     stream.write_all(request.as_bytes()).await?;
+    stream.flush().await?;
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.context("failed to read the handshake response")?);
@@ -33,6 +34,7 @@ pub(super) async fn websocket(session: &mut Session) -> Result<()> {
         let text = format!("{} {round}", session.id);
         let frame = [&[0x81, 0x80 | u8::try_from(text.len())?, 0, 0, 0, 0], text.as_bytes()].concat();
         stream.write_all(&frame).await?;
+        stream.flush().await?;
         let mut echo = vec![0; frame.len()];
         stream.read_exact(&mut echo).await.context("failed to read a message")?;
         ensure!(echo == frame, "wrong message {echo:?}");

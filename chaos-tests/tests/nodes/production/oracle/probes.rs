@@ -1,6 +1,6 @@
 //! Runs every client directly against every live node, and checks the version, the certificate and the secrets.
 
-use std::{fs, net::SocketAddrV4};
+use std::{fmt, fs, net::SocketAddrV4};
 
 use anyhow::{Context as _, Result, ensure};
 use flotilla_chaos_tests::{poll::eventually, process::SOON};
@@ -13,6 +13,16 @@ use crate::production::{
     machine::{Machine, State},
     pki,
 };
+
+/// A node has served with a certificate or with passwords other than the expected ones.
+#[derive(Debug)]
+pub(in crate::production) struct WrongKey(String);
+
+impl fmt::Display for WrongKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 pub(in crate::production) async fn probe_all(deployment: &Deployment) -> Result<()> {
     let nodes = deployment.nodes.iter().filter(|node| serves(node));
@@ -39,8 +49,7 @@ async fn probe(deployment: &Deployment, node: &Machine, client: &Client) -> Resu
     let certificate = expected.certificates.get(app).filter(|_| port != 80);
     ensure!(
         session.certificate.as_ref() == certificate,
-        "{app} ({}) presents the wrong certificate",
-        client.name
+        WrongKey(format!("{app} ({}) presents the wrong certificate", client.name))
     );
     let version = match &expected.canary {
         Some((canary, version)) if app == "shop" && *canary == node.name => Some(version),
@@ -67,7 +76,7 @@ async fn passwords(deployment: &Deployment, node: &Machine) -> Result<()> {
         let (user, password) = pki::rotating_login(version);
         let status =
             clients::login(&mut Session::new(route, 443, &deployment.credentials), (user, &password)).await?;
-        ensure!(status == wanted, "`{password}` gets status {status}, expected {wanted}");
+        ensure!(status == wanted, WrongKey(format!("`{password}` gets status {status}, expected {wanted}")));
     }
     Ok(())
 }

@@ -43,7 +43,12 @@ pub(super) async fn rotate_ca(deployment: &mut Deployment) {
     super::rollouts::renew_deployer_token().await;
 }
 
-/// Nodes load a changed certificate or secret shortly after the command has returned.
+/// Nodes load a changed certificate or secret shortly after the command has returned. Until then they must serve with
+/// the previous one.
 async fn wait_for_reload(deployment: &Deployment) {
-    wait_until("all nodes have loaded the change", async || oracle::probe_all(deployment).await).await;
+    wait_until("all nodes have loaded the change", async || match oracle::probe_all(deployment).await {
+        Err(error) if !error.is::<oracle::WrongKey>() => panic!("{error:#}"),
+        result => result,
+    })
+    .await;
 }
