@@ -51,7 +51,7 @@ async fn sigterm_and_sigint_end_a_node_after_the_requests_under_way() {
 async fn a_node_with_probes_stops_without_an_error() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = origin::Http::start("web");
-    let app = spec::app("web", "\"http:8080\"", &[origin.address()], "probe = [{ path = \"/\" }]");
+    let app = spec::app("web", "\"http:8080\"", &[origin.address()], "probe = [{ name = \"home\" }]");
     fleet.apply(&app).await.exits(0);
     assert!(fleet.node_mut(0).stop().await.success());
     let log = fleet.node(0).log();
