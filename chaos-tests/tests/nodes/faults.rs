@@ -86,7 +86,7 @@ impl Fault {
     }
 }
 
-fn nft(node: usize, rules: &str) {
+pub(crate) fn nft(node: usize, rules: &str) {
     let machine = format!("m{}", node + 1);
     assert!(Command::new("ip").args(["netns", "exec", &machine, "nft", rules]).status().unwrap().success());
 }

@@ -15,6 +15,7 @@ mod dashboard;
 mod deploy;
 mod dev;
 mod disk;
+mod divergence;
 mod drain;
 mod ecmp;
 mod elections;

@@ -1,0 +1,275 @@
+//! Disks that go back in time, and recoveries beside a live quorum. The simulation has many more orders of the same events.
+
+use std::{fs, process::Command, time::Duration};
+
+use flotilla_chaos_tests::{
+    client::{get, whoami},
+    load::Load,
+    origin, peers,
+    poll::eventually,
+    process::{SOON, TestFleet},
+    spec,
+};
+use serde_json::Value;
+
+use crate::{
+    PROGRAM,
+    faults::nft,
+    machines::{HERE, address, machines, members, members_at, nodes},
+};
+
+/// Copies the data directory of a node that is stopped or paused.
+fn snapshot(fleet: &TestFleet, node: usize) {
+    let copy = fleet.directory().join(format!("snapshot-{node}"));
+    assert!(
+        Command::new("cp").arg("-aT").args([fleet.node(node).data_dir(), copy]).status().unwrap().success()
+    );
+}
+
+fn live_snapshot(fleet: &TestFleet, node: usize) {
+    fleet.node(node).pause();
+    snapshot(fleet, node);
+    fleet.node(node).resume();
+}
+
+fn restore(fleet: &mut TestFleet, node: usize) {
+    fleet.node_mut(node).kill();
+    let (copy, data) = (fleet.directory().join(format!("snapshot-{node}")), fleet.node(node).data_dir());
+    fs::remove_dir_all(&data).unwrap();
+    assert!(Command::new("cp").arg("-aT").args([copy, data]).status().unwrap().success());
+}
+
+fn app(name: &str, port: u16, origin: &origin::Echo) -> String {
+    spec::app(name, &port.to_string(), &[origin.address()], "")
+}
+
+/// Waits until the status, as `node` answers it, meets a condition.
+async fn status_where(fleet: &TestFleet, node: usize, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    eventually(what, SOON, async || {
+        let said = fleet.cli_at(node, ["cluster", "status", "-o", "json"]).await;
+        serde_json::from_str(&said.stdout).ok().filter(&holds).ok_or(said)
+    })
+    .await
+}
+
+fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
+    let nodes = status["nodes"].as_array().into_iter().flatten();
+    nodes.into_iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
+}
+
+/// Waits until all three nodes vote, and there are so many alarms, each with an id.
+async fn alarms(fleet: &TestFleet, count: usize) -> Vec<Value> {
+    let has_alarms =
+        |alarms: &Vec<Value>| alarms.len() == count && alarms.iter().all(|alarm| alarm["id"].is_u64());
+    let is_whole =
+        |status: &Value| status["votersLive"] == 3 && status["alarms"].as_array().is_some_and(has_alarms);
+    let status = status_where(fleet, 0, &format!("three voters and {count} alarms"), is_whole).await;
+    assert_eq!(status["health"], if count == 0 { "healthy" } else { "degraded" });
+    status["alarms"].as_array().unwrap().clone()
+}
+
+async fn all_serve(fleet: &TestFleet, port: u16, name: &str) {
+    for address in fleet.port(port) {
+        eventually(&format!("{address} is served by {name}"), SOON, async || match whoami(address).await {
+            Ok(found) if found == name => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_again() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let [old, lost, new] = ["old", "lost", "new"].map(origin::Echo::start);
+    fleet.apply(&app("web", 9000, &old)).await.exits(0);
+    (0..3).for_each(|node| fleet.node_mut(node).kill());
+    (1..3).for_each(|node| snapshot(&fleet, node));
+    for node in 0..3 {
+        fleet.node_mut(node).start().await;
+    }
+    fleet.settled().await;
+    fleet.apply(&app("web", 9000, &lost)).await.exits(0);
+    fleet.apply(&app("mail", 9001, &lost)).await.exits(0);
+
+    fleet.node_mut(0).kill();
+    (1..3).for_each(|node| restore(&mut fleet, node));
+    for node in 1..3 {
+        fleet.node_mut(node).start().await;
+    }
+    fleet.leader().await;
+    fleet.apply(&app("web", 9000, &new)).await.exits(0);
+    fleet.node_mut(0).start().await;
+    let raised = alarms(&fleet, 1).await;
+    all_serve(&fleet, 9000, "new").await;
+    eventually("the app of the lost history is no longer served", SOON, async || {
+        whoami(fleet.node(0).port(9001)).await.map_or(Ok(()), Err)
+    })
+    .await;
+    fleet.cli(["cluster", "status"]).await.says("ALARM").says("flotilla node diff n1 --store lost-1");
+    fleet.cli(["check"]).await.says("W0724");
+    let (_, metrics) = get(fleet.node(1).admin_address(), "/metrics").await.unwrap();
+    assert!(metrics.contains("\nflotilla_cluster_alarms 1"), "{metrics}");
+    assert!(fleet.node(0).log().contains("the store has diverged"));
+
+    // The alarm outlasts a restart, and any node passes the question on to the one with the store.
+    fleet.node_mut(0).kill();
+    fleet.node_mut(0).start().await;
+    assert_eq!(alarms(&fleet, 1).await, raised);
+    fleet.cli_at(2, ["node", "diff", "n1", "--store", "../n2"]).await.says("E0526");
+    let diff = fleet.cli_at(2, ["node", "diff", "n1"]).await.exits(0).says("has 2 apps");
+    fleet.apply(&diff.stdout).await.exits(0);
+    all_serve(&fleet, 9000, "lost").await;
+    all_serve(&fleet, 9001, "lost").await;
+    fleet.cli(["node", "diff", "n1"]).await.exits(0).says("has 0 apps");
+    fleet.cli(["cluster", "alarm", "clear", &raised[0]["id"].to_string()]).await.exits(0);
+    alarms(&fleet, 0).await;
+}
+
+#[tokio::test]
+async fn disks_of_three_ages_wait_for_the_newest_and_lose_nothing() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let echo = origin::Echo::start("echo");
+    let progress = |fleet: &TestFleet| fs::read_to_string(fleet.node(1).data_dir().join("progress.json"));
+    let remembered = async |fleet: &TestFleet| {
+        let status = fleet.node(0).status().await.unwrap();
+        let n3 = status.nodes.iter().find(|node| node.name == "n3").unwrap().id.to_string();
+        eventually("n2 has written down how far n3 is", SOON, async || {
+            let known: Value = serde_json::from_str(&progress(fleet).unwrap_or_default()).unwrap_or_default();
+            (known["indexes"][&n3].as_u64() >= Some(status.commit)).then_some(()).ok_or(known)
+        })
+        .await;
+    };
+    live_snapshot(&fleet, 2);
+    fleet.apply(&app("first", 9000, &echo)).await.exits(0);
+    remembered(&fleet).await;
+    live_snapshot(&fleet, 1);
+    fleet.apply(&app("second", 9001, &echo)).await.exits(0);
+
+    fleet.node_mut(0).kill();
+    (1..3).for_each(|node| restore(&mut fleet, node));
+    for node in 1..3 {
+        fleet.node_mut(node).start().await;
+    }
+    let waits = |status: &Value| status["alarms"].to_string().contains("n3 has an outdated data directory");
+    assert_eq!(status_where(&fleet, 1, "n2 reports n3 as outdated", waits).await["health"], "no quorum");
+    fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.exits(1).says("E0525");
+    fleet.node_mut(0).start().await;
+    alarms(&fleet, 0).await;
+    all_serve(&fleet, 9001, "echo").await;
+}
+
+#[tokio::test]
+async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let echo = origin::Echo::start("echo");
+    fleet.apply(&app("web", 9000, &echo)).await.exits(0);
+    fleet.cli(["node", "cordon", "n3"]).await.exits(0);
+    fleet.cli(["cluster", "demote", "n3"]).await.exits(0);
+    let mut id =
+        member(&status_where(&fleet, 0, "two voters", |status| status["voters"] == 2).await, "n3")["id"]
+            .clone();
+    let mut has_rejoined = async |fleet: &TestFleet, state: &str| {
+        let is_back = |status: &Value| {
+            let n3 = member(status, "n3");
+            n3["id"] != id && n3["state"] == state && n3["applied"] == status["commit"]
+        };
+        let status = status_where(fleet, 0, &format!("n3 is back, and {state}"), is_back).await;
+        assert_eq!((&status["voters"], &status["alarms"]), (&2.into(), &Value::Array(Vec::new())));
+        id = member(&status, "n3")["id"].clone();
+    };
+    live_snapshot(&fleet, 2);
+    fleet.apply(&app("later", 9001, &echo)).await.exits(0);
+    for _ in 0..2 {
+        restore(&mut fleet, 2);
+        fleet.node_mut(2).start().await;
+        has_rejoined(&fleet, "cordoned").await;
+    }
+
+    all_serve(&fleet, 9000, "echo").await;
+    let load = Load::tcp([fleet.node(2).port(9000)]).per_second(100).start();
+    fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.exits(0);
+    has_rejoined(&fleet, "cordoned").await;
+    load.stop().await.assert_clean();
+
+    fleet.cli(["node", "drain", "n3", "--quiet-for", "100ms", "--deadline", "5s"]).await.exits(0);
+    assert!(fleet.node_mut(2).stop().await.success());
+    for file in ["node.a", "node.b"] {
+        fs::write(fleet.node(2).data_dir().join(file), "").unwrap();
+    }
+    fleet.node_mut(2).start().await;
+    has_rejoined(&fleet, "draining").await;
+}
+
+#[tokio::test]
+async fn a_node_that_was_recovered_while_only_cut_off_gives_way_to_the_quorum() {
+    if peers::program("nft").is_none() || !machines() {
+        return;
+    }
+    let mut fleet = nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
+    let origin = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
+    let apply = async |fleet: &TestFleet, node, name: &str, port: &str| {
+        let file = fleet.file("app.toml", &spec::app(name, port, &[origin.address()], ""));
+        eventually(&format!("{name} is applied"), SOON, async || {
+            let said = fleet.cli_at(node, ["app", "apply", "--no-wait", "-f", &file]).await;
+            if said.code == Some(0) { Ok(()) } else { Err(said) }
+        })
+        .await;
+    };
+    alarms(&fleet, 0).await;
+    let others = format!("{}-{}", address(1), address(2));
+    for (hook, end) in [("input", "saddr"), ("output", "daddr")] {
+        let chain = format!("type filter hook {hook} priority 0; ip {end} {others} drop;");
+        nft(2, &format!("table ip cut {{ chain {hook} {{ {chain} }}; }}"));
+    }
+    recover(&fleet, 2).await;
+    apply(&fleet, 2, "alone", "9001").await;
+    apply(&fleet, 0, "quorum", "9002").await;
+    // A restart does not make the quorum forget that it has acknowledged a write.
+    fleet.node_mut(1).kill();
+    fleet.node_mut(1).start().await;
+    nft(2, "delete table ip cut");
+
+    alarms(&fleet, 1).await;
+    let listed = fleet.cli_at(2, ["app", "list"]).await.exits(0).stdout;
+    assert!(listed.contains("quorum") && !listed.contains("alone"), "{listed}");
+    let diff = fleet.cli_at(0, ["node", "diff", "n3"]).await.exits(0).stdout;
+    assert!(diff.contains("\"alone\"") && !diff.contains("\"quorum\""), "{diff}");
+}
+
+#[tokio::test]
+async fn after_a_recovery_nodes_join_with_empty_and_older_disks_and_keep_their_settings() {
+    if !machines() {
+        return;
+    }
+    let mut fleet = nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
+    members(&fleet, 3).await;
+    live_snapshot(&fleet, 1);
+    fleet.cli(["node", "cordon", "n1"]).await.exits(0);
+    let commit = fleet.cli(["cluster", "status", "-o", "json"]).await.json()["commit"].as_u64();
+    let has_all =
+        |status: &Value| member(status, "n3")["applied"].as_u64() >= commit && status["voters"] == 3;
+    status_where(&fleet, 0, "n3 knows of the cordon", has_all).await;
+    fleet.node_mut(0).kill();
+    fleet.node_mut(0).wipe();
+    restore(&mut fleet, 1);
+    // Alone with n3 it would make a majority, were it not known to be outdated.
+    fleet.node_mut(1).start().await;
+    recover(&fleet, 2).await;
+    members_at(&fleet, 2, 2).await;
+    fleet.node_mut(0).start().await;
+    let is_back = |status: &Value| member(status, "n1")["state"] == "cordoned" && status["votersLive"] == 3;
+    assert_eq!(status_where(&fleet, 2, "n1 is back, and cordoned", is_back).await["health"], "healthy");
+    let open = fleet.cli_at(2, ["cluster", "token", "list", "-o", "json"]).await.exits(0).json();
+    assert_eq!(open["items"], Value::Array(Vec::new()), "no invitation outlasts the return of its node");
+}
+
+async fn recover(fleet: &TestFleet, node: usize) {
+    eventually("the node finds that it has no quorum", SOON + Duration::from_secs(10), async || {
+        let said = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
+        if said.code == Some(0) { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
