@@ -246,8 +246,8 @@ impl Agent {
         self.me = me;
         self.inherited = self.proxy.apps().iter().filter_map(|app| AppName::parse(app).ok()).collect();
         self.inherited_at = Instant::now();
-        // A node that has kept its assignments has all of them already. Any other app is one of a lost history.
-        if self.acted_on.recovery.has_kept_assignments(me) {
+        // A node that rejoins has all its assignments already. Any other app is one of a lost history.
+        if self.acted_on.recovery.has_rejoined(me) {
             let is_lost = |app: &AppName| self.acted_on.assignments_of(me, app).next().is_none();
             for app in self.inherited.clone().into_iter().filter(is_lost) {
                 self.proxy.evict(app.as_str());

@@ -179,6 +179,13 @@ impl Shared {
         }
     }
 
+    /// The fleet of a node that has rejoined and still serves the state of its former id, which may be another history.
+    pub(crate) fn fleet_of_new_id(&self) -> Option<Arc<Fleet>> {
+        let replica = self.replica.borrow().clone()?;
+        let served = self.serving.borrow().as_ref()?.asked.borrow().identity.clone();
+        (served != replica.identity).then(|| replica.fleet())
+    }
+
     /// State of each app on this node now.
     pub(crate) fn standings_of(&self, serving: &Serving) -> Standings {
         let Served { identity, fleet } = serving.asked.borrow().clone();

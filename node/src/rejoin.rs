@@ -122,11 +122,10 @@ pub(crate) fn replaced_id(
     let by_key = key.and_then(|key| fleet.trust.as_ref()?.node_of(key));
     let current = rejoining.and_then(|rejoining| {
         let former = fleet.recovery.current_id(NodeId(rejoining.former));
-        let has_name = |node: &NodeId| fleet.member(*node).is_ok_and(|member| member.name == name);
         // Another machine may have the name of a member that was removed.
-        let was_removed =
-            fleet.members.get(&former).is_some_and(|member| member.name == name) && !has_name(&former);
-        let by_name = fleet.members.keys().copied().find(has_name).filter(|_| !was_removed);
+        let was_removed = fleet.members.get(&former).is_some_and(|member| member.name == name)
+            && fleet.member(former).is_err();
+        let by_name = fleet.member_named(name).filter(|_| !was_removed);
         if key.is_some() { by_key } else { by_name }
     });
     let current = current.filter(|node| fleet.member(*node).is_ok());

@@ -57,7 +57,7 @@ pub use order::{Issuer, OpenOrder, Order, OrderChange, Proof};
 pub use port::{Holders, PortId};
 pub use presence::{Absence, Presence};
 pub use recover::FORMER_MAX;
-pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember, Replacement};
+pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember};
 pub use restore::{DeferredBalancer, PortReservations, PortsByNode, RestoreChange};
 pub use rollout::{Promotion, Rollout, RolloutState, Steer, Step};
 pub use scale::{Scale, ScaledBy};

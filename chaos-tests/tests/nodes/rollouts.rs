@@ -24,6 +24,10 @@ fn canary(target: SocketAddr) -> String {
 async fn start_canary(fleet: &TestFleet, target: SocketAddr) {
     let file = fleet.file("web.toml", &canary(target));
     fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    wait_for_canary(fleet).await;
+}
+
+async fn wait_for_canary(fleet: &TestFleet) {
     eventually("the canary waits for its promotion", SOON, async || {
         let status = fleet.cli(["rollout", "status", "web"]).await;
         if status.stdout.contains("waits to be promoted") { Ok(()) } else { Err(status) }
@@ -84,6 +88,19 @@ async fn nodes_come_and_go_during_a_canary_and_rollbacks_need_no_promotion() {
     fleet.cli(["cluster", "restore", &backup, "--yes"]).await.exits(0);
     serves(&fleet, &[0, 1, 2], "blue").await;
     load.stop().await.assert_clean();
+}
+
+#[tokio::test]
+async fn a_canary_waits_for_its_promotion_when_no_other_node_is_left() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
+    fleet.apply(&canary(blue.address())).await.exits(0);
+    let file = fleet.file("web.toml", &canary(green.address()).replace("[20, 100]", "[100]"));
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    wait_for_canary(&fleet).await;
+    serves(&fleet, &[0], "green").await;
+    fleet.cli(["rollout", "abort", "web"]).await.exits(0);
+    serves(&fleet, &[0], "blue").await;
 }
 
 #[tokio::test]

@@ -205,7 +205,11 @@ impl View {
             return Some(self.destination(&rival.cluster, rival.lacks_our_history));
         }
         let leader = self.leader()?;
-        Some(self.destination(&self.me.cluster, leader.difference.is_some()))
+        // The leader's quorum may depend on this node, and only a quorum without it can admit it again.
+        let voters = &leader.log.as_ref().or(self.me.log.as_ref())?.voters;
+        let remaining = self.peers.iter().filter(|peer| peer.can_vote && voters.contains(&peer.id)).count();
+        (remaining * 2 > voters.len())
+            .then(|| self.destination(&self.me.cluster, leader.difference.is_some()))
     }
 
     fn leader(&self) -> Option<&Peer> {

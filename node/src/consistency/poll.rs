@@ -14,6 +14,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// Most members, seeds and former members that are polled, each. All members remember the voters, and the leader
 /// remembers every member.
 const POLLED_MAX: usize = 32;
+/// Most earlier clusters in whose names the former members are polled.
+const PREDECESSORS_MAX: usize = 4;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How a poll reaches other nodes: over gRPC, or over the network of the simulation.
@@ -39,7 +41,7 @@ pub(crate) struct Target {
     pub(crate) address: String,
     /// The id that the store has for this address. The node there may have a newer one.
     node: Option<NodeId>,
-    /// The cluster in whose name the node is called: this one, or its predecessor for a member that a recovery removed.
+    /// The cluster in whose name the node is called: this one, or a predecessor for a member that a recovery removed.
     cluster: ClusterId,
 }
 
@@ -93,7 +95,12 @@ pub(crate) async fn view(
         reply.ok().flatten().map(|reply| (target, reply))
     };
     let targets = targets(replica, &fleet, transport.seeds());
-    let mut addresses: Vec<String> = targets.iter().map(|target| target.address.clone()).collect();
+    let mut addresses: Vec<String> = Vec::new();
+    for target in &targets {
+        if !addresses.contains(&target.address) {
+            addresses.push(target.address.clone());
+        }
+    }
     let mut replies: Vec<_> = join_all(targets.into_iter().map(call)).await.into_iter().flatten().collect();
     // An old store may not know the node that leads now.
     let unknown_leader = replies.iter().find_map(|(target, reply)| {
@@ -135,7 +142,8 @@ fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<Target> {
     let (voting, learning): (Vec<_>, Vec<_>) = others.partition(|node| voters.contains(node));
     let members = voting.into_iter().chain(learning.into_iter().filter(|_| !is_led));
     let mut targets: Vec<_> = members.take(POLLED_MAX).map(|node| target(node, cluster)).collect();
-    if let Some(predecessor) = fleet.cluster.formerly.last() {
+    // After several recoveries, a former member may still be in any of the earlier clusters.
+    for predecessor in fleet.cluster.formerly.iter().rev().take(PREDECESSORS_MAX) {
         let former = fleet.recovery.expected.keys().filter(|node| fleet.is_invited_back(**node));
         targets.extend(former.take(POLLED_MAX).map(|node| target(node, predecessor)));
     }
@@ -215,6 +223,10 @@ fn rival(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallRep
     let own = &replica.identity;
     let (kinship, cluster) = match reply.successor {
         Some(successor) if successor.cluster_id == own.cluster.0 => return None,
+        // The node also answers the call in the name of its own cluster.
+        Some(successor) if fleet.cluster.formerly.iter().any(|id| id.0 == successor.cluster_id) => {
+            return None;
+        }
         Some(v1::Successor { cluster_id, cluster_name }) => {
             let kinship = if target.cluster == own.cluster { Kinship::Successor } else { Kinship::Sibling };
             (kinship, ClusterName { id: ClusterId(cluster_id), name: cluster_name })

@@ -84,6 +84,8 @@ impl Node {
                 None => return Err(err),
             },
         };
+        // A node without a store reports to the leader, which would take it for a duplicate of this one.
+        self.let_go_of_replica().await;
         trust::follow(&replica, &config);
         let transport = poll::Grpc { replica: &replica, seeds: &config.join };
         match consistency::check_at_start(&replica, &transport).await {
@@ -227,7 +229,7 @@ impl Node {
                 error!(%cluster, "the store has diverged from the cluster; rejoining under a new id")
             }
             (false, true) => {
-                warn!(%cluster, "the data directory is older than this node was; rejoining under a new id")
+                warn!(%cluster, "the store is outdated, or an operator gave it up; rejoining under a new id")
             }
             (false, false) => {
                 warn!(%cluster, "the cluster was recovered on another node; joining it under a new id")

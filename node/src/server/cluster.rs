@@ -10,7 +10,7 @@ use flotilla_api::{
     backup,
     v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
 };
-use flotilla_raft_store::{Answer, Change, Fleet, NodeId, Reply, RequestId, TrustChange};
+use flotilla_raft_store::{Answer, Change, Fleet, Reply, RequestId, TrustChange};
 use futures_util::Stream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -102,6 +102,10 @@ impl Cluster for Service {
         let admission =
             trust::admission(&replica, (member, rejoining), (key, &secret), replica.who.as_ref()).await?;
         match replica.propose(request_id(request), admission.change.clone()).await? {
+            // The stored answer to an earlier attempt. On `ABORTED` the node tries again with a new request id.
+            Ok(Reply::Member { node }) if replica.has_left(node) => {
+                Err(Status::aborted(format!("the id {node} from an earlier attempt has been removed since")))
+            }
             Ok(Reply::Member { node }) => Ok(Response::new(admission.reply(&replica, node)?)),
             Ok(Reply::Done | Reply::Apps { .. }) => Err(Status::internal("a member was added without an id")),
             Err(rejection) => Err(rejected(&rejection)),
@@ -210,11 +214,9 @@ impl Cluster for Service {
         if *name == self.shared.config.name || forward::is_forwarded(&request) {
             return alarms::lost_changes(&self.shared, &replica, store).await.map(Response::new);
         }
-        let fleet = replica.fleet();
-        let has_name = |node: &&NodeId| fleet.member(**node).is_ok_and(|member| member.name == *name);
-        let node = fleet.members.keys().find(has_name).ok_or_else(|| Refusal::NoSuchNode(name.clone()))?;
+        let node = replica.fleet().member_named(name).ok_or_else(|| Refusal::NoSuchNode(name.clone()))?;
         let channel =
-            replica.peers.channel(*node, Lane::Calls).map_err(|err| Status::unavailable(err.to_string()))?;
+            replica.peers.channel(node, Lane::Calls).map_err(|err| Status::unavailable(err.to_string()))?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         client.list_lost_changes(forward::mark(request)).await
     }

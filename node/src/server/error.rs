@@ -80,7 +80,7 @@ pub(crate) enum Refusal {
         "this cluster accepts no changes: it was split by `cluster recover`, and the other side accepts them"
     )]
     ReadOnly,
-    #[error("there is no cluster to rejoin: no other node that answers is a leader with a quorum")]
+    #[error("there is no cluster to rejoin: no other node leads a quorum that would remain without this one")]
     NothingToRejoin,
 }
 
@@ -190,7 +190,7 @@ impl Refusal {
                 "`flotilla cluster status` shows the alarm, with the command that resolves it"
             }
             Self::NothingToRejoin => {
-                "on a leader run `flotilla cluster transfer-leader` first; without any quorum, `flotilla cluster recover`"
+                "start the voters that are down; on a leader, run `flotilla cluster transfer-leader` first"
             }
             Self::Module(_) => "build it anew, or bring it again if it was damaged on its way",
             Self::Backup(_) => "`flotilla cluster verify FILE` says what is in a file",

@@ -37,6 +37,11 @@ pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::
         let why = format!("node {} leads, and answers", fleet.node_name(leader));
         return Err(Refusal::NothingToRecover(why).into());
     }
+    if fleet.member(replica.me()).is_err() {
+        let why =
+            "this node has joined, but has not received the cluster's state yet; recover on another node";
+        return Err(Refusal::NothingToRecover(why.to_owned()).into());
+    }
     if !replica.store.has_room() {
         // Another store has to be written, and this one is kept.
         return Err(Refusal::DiskFull { free_bytes: replica.store.free_bytes().unwrap_or(0) }.into());

@@ -138,7 +138,11 @@ pub(super) fn judge(connection: &Connection, is_closed: bool, fleet: Option<&Fle
             let standing = fleet.map_or(Standing::Unknown, |fleet| standing_in(fleet, &key));
             match standing {
                 Standing::Member(node) => Caller::Node(Some(node)),
-                Standing::Left(node) if fleet.is_some_and(|fleet| may_return(fleet, &key, now.fleet)) => {
+                Standing::Left(node)
+                    if fleet.is_some_and(|fleet| {
+                        fleet.is_invited_back(node) || may_return(fleet, &key, now.fleet)
+                    }) =>
+                {
                     Caller::Returning(node)
                 }
                 Standing::Left(node) => Caller::Left(node),

@@ -105,7 +105,14 @@ impl Gate {
     /// Identifies the other end of a connection, by the fleet that this node has now.
     fn judge(&self, connection: &Connection) -> Caller {
         let fleet = self.shared.fleet();
-        judge(connection, self.shared.is_closed(), fleet.as_deref(), self.now())
+        let caller = judge(connection, self.shared.is_closed(), fleet.as_deref(), self.now());
+        if !matches!(caller, Caller::Left(_) | Caller::Returning(_)) {
+            return caller;
+        }
+        // The history that this node has given up may have removed the node that leads it now.
+        self.shared
+            .fleet_of_new_id()
+            .map_or(caller, |fleet| judge(connection, true, Some(&fleet), self.now()))
     }
 
     pub(super) fn now(&self) -> Now {

@@ -131,7 +131,8 @@ pub(super) fn check(caller: &Caller, need: Need) -> Result<(), Denied> {
         (Caller::User { role, .. }, Need::Role(_) | Need::Member | Need::Acquaintance) => {
             Err(Denied::Role { has: *role, needs: need })
         }
-        (Caller::Returning(_), Need::Role(Role::Viewer) | Need::Acquaintance)
+        // A node that lags may not know yet that its leader has returned, and can only learn it from that leader.
+        (Caller::Returning(_), Need::Role(Role::Viewer) | Need::Member | Need::Acquaintance)
         | (Caller::Left(_), Need::Acquaintance) => Ok(()),
         (Caller::Returning(_) | Caller::Left(_), _) => Err(Denied::Removed),
         (Caller::Nobody(lack), _) => Err(Denied::Unknown(*lack)),
@@ -170,6 +171,7 @@ mod tests {
             assert!(check(&admin, need(*method)).is_err(), "{method:?}");
             let is_told = check(&Caller::Left(NodeId(3)), need(*method)).is_ok();
             assert_eq!(is_told, *method == Method::PeerRecall, "{method:?}");
+            assert_eq!(check(&Caller::Returning(NodeId(3)), need(*method)), Ok(()), "{method:?}");
         }
     }
 }

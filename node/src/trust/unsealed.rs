@@ -35,9 +35,11 @@ static UNSEALED: LazyLock<Mutex<Unsealed>> = LazyLock::new(|| {
     })
 });
 
+type Certificates = OrdMap<String, Arc<Certificate>>;
+
 struct Unsealed {
     /// What was decrypted last, successfully or not.
-    source: Option<(Arc<Trust>, OrdMap<String, Arc<Certificate>>)>,
+    source: Option<(Arc<Trust>, Certificates)>,
     secrets: Directory<Blob>,
     certificates: Directory<Arc<Certificate>>,
 }

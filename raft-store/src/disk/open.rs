@@ -81,8 +81,8 @@ pub enum OpenError {
     Exists { dir: PathBuf, identity: Box<Identity> },
     /// The node may have acknowledged what it no longer has. Under its old id it must never vote again.
     #[error(
-        "the store is lost: {why}. Move the data directory away and join the cluster again; the node \
-         gets a new id, then remove the old one"
+        "the store is lost: {why}. The node rejoins by itself if its cluster has a leader; otherwise move the data \
+         directory away, join again, and remove the old id"
     )]
     Lost { why: String },
     #[error("the data directory belongs to cluster {found}, not to {expected}: choose another directory")]
@@ -91,7 +91,7 @@ pub enum OpenError {
     Newer { what: String },
     #[error("{} has {free} bytes free and opening the store needs {needed}: free some space", dir.display())]
     NoSpace { dir: PathBuf, free: u64, needed: u64 },
-    #[error("the disk refuses: {0}. Nothing is known to be lost; repair it and start again")]
+    #[error("the disk refuses: {0}. Nothing is known to be lost; repair the disk")]
     Io(#[from] io::Error),
 }
 

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    At, Availability, Cluster, ClusterId, ExpectedMember, Fleet, Guest, Invitation, NodeId, RecoveryPoint,
-    Timestamp, drain::millis, host_of,
+    At, Availability, Cluster, ClusterId, Desired, ExpectedMember, Fleet, Guest, Invitation, NodeId,
+    Promotion, RecoveryPoint, RolloutState, Timestamp, drain::millis, host_of,
 };
 use crate::{Identity, Level};
 
@@ -25,8 +25,8 @@ impl Cluster {
 }
 
 impl Fleet {
-    /// The same apps with their generations, under another cluster id and with `founder` as the only member. What the
-    /// other members carried is placed again.
+    /// The same apps with their generations, under another cluster id and with `founder` as the only member. The other
+    /// members get their settings, apps and ports back when they return.
     pub fn recovered(&self, index: u64, time: Timestamp, founder: &Identity) -> Self {
         let mut fleet = self.clone();
         fleet.index = index;
@@ -51,6 +51,7 @@ impl Fleet {
             let answer = fleet.set_availability(at, node, Availability::Left);
             debug_assert!(answer.is_ok(), "a member may leave: {answer:?}");
         }
+        fleet.pause_unpromoted_rollouts(at);
         let name = fleet.node_name(founder.node);
         let what = format!("node {name} recovered the cluster from its own store");
         fleet.record(at, None, Some(founder.node), what);
@@ -75,13 +76,42 @@ impl Fleet {
 
     fn remember_recovery(&mut self, point: RecoveryPoint, removed: &[NodeId]) {
         self.cluster.schema_version = self.cluster.schema_version.max(Level::V0_3.into());
-        let recovery = Arc::make_mut(&mut self.recovery);
-        recovery.last = Some(point);
+        Arc::make_mut(&mut self.recovery).last = Some(point);
         for node in removed {
-            let member = &self.members[node];
-            if !member.drain.is_some_and(|drain| drain.leaves) {
-                let ballot = self.ballots.get(node).copied().unwrap_or_default();
-                recovery.expected.insert(*node, ExpectedMember { availability: member.availability, ballot });
+            let member = self.members[node].clone();
+            if member.drain.is_some_and(|drain| drain.leaves) {
+                continue;
+            }
+            let assignments =
+                self.assignments.get(node).filter(|_| member.wants_traffic()).into_iter().flatten();
+            let served = assignments.filter(|(_, assignment)| assignment.desired == Desired::Serve);
+            let expected = ExpectedMember {
+                availability: member.availability,
+                ballot: self.ballots.get(node).copied().unwrap_or_default(),
+                apps: served.map(|((app, _), _)| app.clone()).collect(),
+            };
+            Arc::make_mut(&mut self.recovery).expected.insert(*node, expected);
+        }
+        // Clients and balancers know the ports that were allocated for `port = 0`.
+        for (name, app) in self.apps.clone().into_iter().filter(|(_, app)| !app.deleted) {
+            let mut ports = self.port_reservations.get(&name).cloned().unwrap_or_default();
+            ports.extend(self.allocated_ports(&name, app.serving.unwrap_or(app.wanted)));
+            if !ports.is_empty() {
+                self.port_reservations.insert(name, ports);
+            }
+        }
+    }
+
+    /// The last node would become the canary, and that would complete the rollout without its promotion.
+    fn pause_unpromoted_rollouts(&mut self, at: At) {
+        for ((app, generation), rollout) in self.rollouts.clone() {
+            let is_manual = self.generation(&app, generation).is_ok_and(|new| !new.spec.rollout.auto_promote);
+            let waits =
+                rollout.state == RolloutState::Progressing && rollout.promotion == Promotion::AsSpecified;
+            if is_manual && waits && rollout.from.is_some() {
+                let reason = "the cluster was recovered; resume the rollout when its nodes are back";
+                let paused = self.pause(at, &app, generation, reason);
+                debug_assert!(paused.is_ok(), "a progressing rollout can be paused: {paused:?}");
             }
         }
     }

@@ -3,12 +3,16 @@
 //! A node whose store is older, damaged or diverged must never vote under its old id again. It is still the same machine
 //! to the operator, so its new id takes over everything that was decided for the old one.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use flotilla_spec::AppName;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Answer, At, Availability, BalancerKind, Ballot, DRAIN_QUIET, Drain, DrainPhase, Fleet, Member, NodeId,
+    Answer, At, Availability, Ballot, DRAIN_QUIET, Desired, Drain, DrainPhase, Fleet, Member, NodeId,
     NodeKey, PortId, Timestamp, assignment::stale,
 };
 use crate::Reply;
@@ -25,7 +29,7 @@ pub struct Recovery {
     /// Members that a recovery removed and that have not returned yet.
     pub expected: BTreeMap<NodeId, ExpectedMember>,
     /// The id that replaced each former id.
-    pub replaced: BTreeMap<NodeId, Replacement>,
+    pub replaced: BTreeMap<NodeId, NodeId>,
     /// Alarms by the log index that raised them. They stay until an operator clears them.
     pub alarms: BTreeMap<u64, Alarm>,
 }
@@ -40,20 +44,13 @@ pub struct RecoveryPoint {
     pub time: Timestamp,
 }
 
-/// What the operator had set for a member when a recovery removed it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// What the operator had set for a member, and what it served, when a recovery removed it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExpectedMember {
     pub availability: Availability,
     pub ballot: Ballot,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Replacement {
-    pub by: NodeId,
-    /// Whether the new id took over the assignments. After a recovery there are none, and apps are placed again.
-    pub kept_assignments: bool,
+    pub apps: BTreeSet<AppName>,
 }
 
 /// A node set aside a store that had committed changes which the cluster lacks.
@@ -86,12 +83,12 @@ impl Recovery {
     /// The newest id of the node that once had the id `node`.
     pub fn current_id(&self, node: NodeId) -> NodeId {
         // Ids are log indexes, so each step rises and the walk ends.
-        self.replaced.get(&node).map_or(node, |replacement| self.current_id(replacement.by))
+        self.replaced.get(&node).map_or(node, |newer| self.current_id(*newer))
     }
 
-    /// Whether `node` began with the assignments of the id that it replaced.
-    pub fn has_kept_assignments(&self, node: NodeId) -> bool {
-        self.replaced.values().any(|replacement| replacement.by == node && replacement.kept_assignments)
+    /// Whether `node` has replaced an earlier id, and so began with all of its apps.
+    pub fn has_rejoined(&self, node: NodeId) -> bool {
+        self.replaced.values().any(|newer| *newer == node)
     }
 }
 
@@ -113,7 +110,7 @@ impl Fleet {
     fn replace(&mut self, at: At, change: &ReplaceMember) -> Answer {
         let ReplaceMember { former, member, key, invitation, diverged_store } = change;
         let (former, node) = (*former, NodeId(at.index));
-        let kept_assignments = self.member(former).is_ok();
+        let expected = self.recovery.expected.get(&former).map(|expected| expected.apps.clone());
         let (availability, drain, ballot) = self.retire(at, former)?;
         match (key, self.trust.is_some()) {
             (Some(key), true) => self.admit_member(at, member, key, invitation.as_deref())?,
@@ -125,9 +122,10 @@ impl Fleet {
             self.ballots.insert(node, ballot);
         }
         self.move_assignments(former, node);
+        self.reassign(at, node, &expected.unwrap_or_default());
         self.move_balancers(former, node);
         self.revoke_return_invitations(former);
-        Arc::make_mut(&mut self.recovery).replaced.insert(former, Replacement { by: node, kept_assignments });
+        Arc::make_mut(&mut self.recovery).replaced.insert(former, node);
         let what = format!("node {} rejoined with a new store (id {node}, was {former})", member.name);
         self.record(at, None, Some(node), what);
         if let Some(store) = diverged_store {
@@ -177,18 +175,20 @@ impl Fleet {
         }
     }
 
-    fn move_balancers(&mut self, from: NodeId, to: NodeId) {
-        for balancer in self.balancers.values_mut() {
-            let node = match &mut Arc::make_mut(balancer).kind {
-                BalancerKind::Haproxy(haproxy) => haproxy.node.as_mut(),
-                BalancerKind::Nginx { node } => Some(node),
-                BalancerKind::AgentCheck { .. }
-                | BalancerKind::TcpCheck { .. }
-                | BalancerKind::Envoy { .. } => None,
-            };
-            if let Some(node) = node.filter(|node| **node == from) {
-                *node = to;
+    /// Gives a node the apps that it had before a recovery, in the versions that serve now.
+    fn reassign(&mut self, at: At, node: NodeId, apps: &BTreeSet<AppName>) {
+        for name in apps {
+            let serving = self.apps.get(name).filter(|app| !app.deleted).and_then(|app| app.serving);
+            let Some(generation) = serving else { continue };
+            if let Err(rejection) = self.add_assignment(at, node, name, generation, Desired::Serve) {
+                self.record(at, Some(name), Some(node), format!("failed to return to its node: {rejection}"));
             }
+        }
+    }
+
+    fn move_balancers(&mut self, from: NodeId, to: NodeId) {
+        for balancer in self.balancers.values_mut().filter(|balancer| balancer.bound_node() == Some(from)) {
+            *balancer = Arc::new(balancer.bound_to(to));
         }
     }
 
@@ -221,13 +221,14 @@ type Settings = (Availability, Option<Drain>, Ballot);
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeSet, time::Duration};
+    use std::time::Duration;
 
-    use flotilla_spec::{AppName, Format, parse};
+    use flotilla_spec::{Format, parse};
 
     use super::*;
     use crate::{
-        ApplyApp, Balancer, Change, ClusterId, Command, Identity, Rejection, codec, fleet::testing::member,
+        ApplyApp, Balancer, BalancerKind, Change, ClusterId, Command, Identity, Rejection, RolloutState,
+        Step, Transition, codec, fleet::testing::member,
     };
 
     const N2: NodeId = NodeId(2);
@@ -296,7 +297,7 @@ mod tests {
                 rejoin(&mut fleet, former, "n2", None).unwrap();
                 let node = check_settings(&fleet, availability);
                 assert_eq!(fleet.assignments[&node], assignments);
-                assert!(fleet.recovery.has_kept_assignments(node));
+                assert!(fleet.recovery.has_rejoined(node));
                 let (_, rollout) = fleet.newest_rollout(&AppName::parse("web").unwrap()).unwrap();
                 assert!(rollout.steps.keys().eq(&[NodeId(1), node]));
             }
@@ -304,23 +305,68 @@ mod tests {
         }
     }
 
+    /// Applies an app on both nodes, and returns its name.
+    fn apply(fleet: &mut Fleet, name: &str, more: &str) -> AppName {
+        let text = format!("[[app]]\nname = \"{name}\"\nlisten = [0]\ntargets = [\"a:80\"]\n{more}");
+        let spec = parse(&text, Format::Toml).unwrap().remove(0);
+        let name = spec.name.clone();
+        let apps = vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1), N2] }];
+        write(fleet, Change::ApplyApps { apps }).unwrap();
+        name
+    }
+
+    fn complete(fleet: &mut Fleet, app: &AppName) {
+        let (app, generation) = (app.clone(), fleet.apps[app].wanted);
+        let steps = vec![(NodeId(1), Step::Done), (N2, Step::Done)];
+        let advance = Transition::Advance { app: app.clone(), generation, steps, why: String::new() };
+        for transition in [advance, Transition::Complete { app, generation }] {
+            write(fleet, Change::Coordinate { term: 0, transition }).unwrap();
+        }
+    }
+
+    fn recovered(fleet: &Fleet) -> Fleet {
+        let founder = Identity {
+            cluster: ClusterId("b".to_owned()),
+            cluster_name: "fra".to_owned(),
+            node: NodeId(1),
+            node_name: "n1".to_owned(),
+        };
+        fleet.recovered(1_000, Timestamp(7), &founder)
+    }
+
     #[test]
-    fn a_node_keeps_its_settings_across_a_recovery() {
+    fn a_node_keeps_its_settings_apps_and_ports_across_a_recovery() {
         for availability in [Availability::Active, Availability::Cordoned, Availability::Draining] {
             let mut fleet = fleet();
+            // Allocated again in the order of their names, the two would swap their ports.
+            for app in [AppName::parse("web").unwrap(), apply(&mut fleet, "api", "")] {
+                complete(&mut fleet, &app);
+            }
             write(&mut fleet, Change::SetAvailability { node: N2, availability }).unwrap();
-            let founder = Identity {
-                cluster: ClusterId("b".to_owned()),
-                cluster_name: "fra".to_owned(),
-                node: NodeId(1),
-                node_name: "n1".to_owned(),
+            let ports = |fleet: &Fleet, node| -> Vec<_> {
+                let assignments = fleet.assignments.get(&node).into_iter().flatten();
+                assignments.map(|(key, assignment)| (key.clone(), assignment.ports.clone())).collect()
             };
-            let mut fleet = fleet.recovered(1_000, Timestamp(7), &founder);
+            let before = if availability == Availability::Draining { Vec::new() } else { ports(&fleet, N2) };
+            let mut fleet = recovered(&fleet);
             assert_eq!(fleet.expected_member("n2"), Some(N2));
             rejoin(&mut fleet, N2, "n2", None).unwrap();
-            let node = check_settings(&fleet, availability);
-            assert!(!fleet.recovery.has_kept_assignments(node));
+            assert_eq!(ports(&fleet, check_settings(&fleet, availability)), before);
             assert_eq!(fleet.expected_member("n2"), None);
+        }
+    }
+
+    #[test]
+    fn a_recovery_pauses_a_rollout_that_has_not_been_promoted() {
+        for (auto_promote, state) in [(false, RolloutState::Paused), (true, RolloutState::Progressing)] {
+            let (mut fleet, web) = (fleet(), AppName::parse("web").unwrap());
+            complete(&mut fleet, &web);
+            apply(
+                &mut fleet,
+                "web",
+                &format!("rollout = {{ strategy = \"canary\", auto_promote = {auto_promote} }}"),
+            );
+            assert_eq!(recovered(&fleet).newest_rollout(&web).unwrap().1.state, state);
         }
     }
 

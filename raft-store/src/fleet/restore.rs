@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use flotilla_spec::AppName;
 use imbl::{OrdMap, OrdSet};
 
-use super::{APPS_MAX, Answer, At, BALANCERS_MAX, Balancer, BalancerKind, Fleet, NodeId, assignment::stale};
+use super::{
+    APPS_MAX, Answer, At, BALANCERS_MAX, Balancer, BalancerKind, Desired, Fleet, GenerationId, NodeId,
+    assignment::stale,
+};
 use crate::{Rejection, Reply};
 
 /// The ports of one app by node name. Each list has one port per entry of `listen`, and 0 where the spec sets the port.
@@ -141,6 +144,22 @@ impl Fleet {
             }
         }
         Ok(Reply::Done)
+    }
+
+    /// The ports that were allocated to a generation; empty if its spec sets all ports.
+    pub fn allocated_ports(&self, app: &AppName, generation: GenerationId) -> PortsByNode {
+        let Ok(record) = self.generation(app, generation) else { return PortsByNode::new() };
+        let listen = &record.spec.listen;
+        if listen.iter().all(|listen| listen.port != 0) {
+            return PortsByNode::new();
+        }
+        let on_node = |node| {
+            let assignment = self.assignment(node, app, generation)?;
+            let ports = listen.iter().zip(&assignment.ports);
+            let ports = ports.map(|(listen, port)| if listen.port == 0 { *port } else { 0 });
+            (assignment.desired <= Desired::Serve).then(|| (self.node_name(node), ports.collect()))
+        };
+        self.nodes_of(app, generation).filter_map(on_node).collect()
     }
 
     /// The member with this name that has not left.

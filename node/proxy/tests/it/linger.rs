@@ -61,18 +61,18 @@ async fn read_slowly(stream: &mut (impl AsyncRead + Unpin)) -> usize {
     }
 }
 
-/// A balancer like nginx: it buffers without limit, and closes both sockets once the proxy has closed.
+/// A balancer like nginx: it buffers the whole response, and closes both sockets once the proxy has closed.
 async fn buffering_balancer(proxy: SocketAddr) -> Origin {
     Origin::new(move |client| {
         Box::pin(async move {
             socket2::SockRef::from(&client).set_send_buffer_size(4 * SIZE).unwrap();
             let (mut from_client, mut to_client) = client.into_split();
             let (mut from_proxy, mut to_proxy) = connect(proxy).await.into_split();
-            let (sender, mut buffered) = tokio::sync::mpsc::unbounded_channel::<Arc<[u8]>>();
+            let (sender, mut buffered) = tokio::sync::mpsc::channel::<Arc<[u8]>>(2 * SIZE);
             let receive = async move {
                 let mut buffer = vec![0; 64 << 10];
                 while let Ok(n @ 1..) = from_proxy.read(&mut buffer).await {
-                    let _closed = sender.send(buffer[..n].into());
+                    let _closed = sender.send(buffer[..n].into()).await;
                 }
             };
             let forward = async {

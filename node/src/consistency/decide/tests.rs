@@ -197,3 +197,18 @@ fn exactly_one_of_two_recovered_clusters_accepts_changes() {
     check("leads alone", &["a sibling leads"], "read-only alarm");
     check("leads alone", &["c sibling leads"], "alarm");
 }
+
+#[test]
+fn a_node_rejoins_on_request_only_if_a_quorum_remains_without_it() {
+    for (peers, rejoins) in [
+        (&["2 leads", "3 follows"][..], true),
+        (&["2 leads"], false),
+        (&["2 leads", "3 no-store"], false),
+        (&["2 leads", "4 follows"], false),
+        (&["2", "3"], false),
+    ] {
+        let view =
+            View { me: me("follows"), peers: peers.iter().copied().map(peer).collect(), ..View::default() };
+        assert_eq!(view.manual_destination().is_some(), rejoins, "{peers:?}");
+    }
+}

@@ -110,6 +110,10 @@ pub(super) fn progress(
         plan.commands.push(Transition::Advance { app: view.name.clone(), generation, steps: moves, why });
     } else if joins.iter().any(Join::is_imminent) {
         // Ending now would withdraw the stable generation from a node that has no other yet.
+    } else if forward.is_complete() && forward.holds_canaries() {
+        // Only canaries are left, because the other nodes are down, drained or gone.
+        let canaries = rollout.steps.iter().filter(|(_, step)| **step == Step::Done);
+        waits.extend(canaries.map(|(node, _)| (*node, Why::Promotion)));
     } else if forward.is_complete() {
         plan.commands.push(Transition::Complete { app: view.name.clone(), generation });
     } else if rollout.steps.is_empty() {
@@ -359,6 +363,13 @@ impl Forward<'_> {
     fn waits_for_promotion(&self, percent: u8) -> bool {
         let asks = !self.record.spec.rollout.auto_promote && self.rollout.promotion == Promotion::AsSpecified;
         asks && !self.is_expedited && self.rollout.from.is_some() && percent == 100
+    }
+
+    /// Whether the generation must not go beyond its canaries yet.
+    fn holds_canaries(&self) -> bool {
+        let policy = &self.record.spec.rollout;
+        let in_waves = matches!(policy.strategy, RolloutStrategy::Rolling | RolloutStrategy::Canary);
+        in_waves && policy.canaries() > 0 && self.waits_for_promotion(100)
     }
 
     /// Records that nodes are ready if they have to wait for longer.

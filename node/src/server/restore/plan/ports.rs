@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_raft_store::{App, Change, Desired, Fleet, GenerationId, PortsByNode, RestoreChange};
+use flotilla_raft_store::{App, Change, Fleet, PortsByNode, RestoreChange};
 use flotilla_spec::{AppName, Replicas};
 
 use super::{Trial, is_gone, living, serves_already, version_of};
@@ -48,7 +48,7 @@ impl Trial<'_> {
             if saved.is_empty() || is_gone(&self.fleet, name) || self.fleet.apps[name].spec != *spec {
                 continue;
             }
-            let current = allocated_ports(&self.fleet, name, self.fleet.apps[name].wanted);
+            let current = self.fleet.allocated_ports(name, self.fleet.apps[name].wanted);
             // Such an app reaches a node as soon as the node joins.
             let follows_nodes = self.fleet.replicas(spec) == Replicas::All
                 && self.fleet.port_reservations.get(name).is_some();
@@ -99,21 +99,5 @@ fn locations(by_node: &PortsByNode, entry: usize) -> String {
 }
 
 fn saved_ports(backup: &Fleet, app: &App) -> PortsByNode {
-    allocated_ports(backup, &app.spec.name, app.serving.unwrap_or(app.wanted))
-}
-
-/// The ports that were allocated to a generation; empty if its spec sets all ports.
-fn allocated_ports(fleet: &Fleet, app: &AppName, generation: GenerationId) -> PortsByNode {
-    let Ok(record) = fleet.generation(app, generation) else { return PortsByNode::new() };
-    let listen = &record.spec.listen;
-    if listen.iter().all(|listen| listen.port != 0) {
-        return PortsByNode::new();
-    }
-    let on_node = |node| {
-        let assignment = fleet.assignment(node, app, generation)?;
-        let ports = listen.iter().zip(&assignment.ports);
-        let ports = ports.map(|(listen, port)| if listen.port == 0 { *port } else { 0 });
-        (assignment.desired <= Desired::Serve).then(|| (fleet.node_name(node), ports.collect()))
-    };
-    fleet.nodes_of(app, generation).filter_map(on_node).collect()
+    backup.allocated_ports(&app.spec.name, app.serving.unwrap_or(app.wanted))
 }
