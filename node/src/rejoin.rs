@@ -193,20 +193,20 @@ async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::
     let more = seeds.iter().filter(|seed| !rejoin.addresses.contains(seed));
     let addresses: Vec<&String> = rejoin.addresses.iter().chain(more).collect();
     let statuses = join_all(addresses.iter().map(|address| status_with_leader(address))).await;
-    let (mut former, mut errors) = (None, Vec::new());
+    let (mut successor, mut former, mut errors) = (None, None, Vec::new());
     for (address, status) in addresses.into_iter().zip(statuses) {
         match status {
-            Ok(status) if status.id == rejoin.cluster || is_successor(address, rejoin).await => {
-                return Ok((address.clone(), status));
-            }
+            Ok(status) if status.id == rejoin.cluster => return Ok((address.clone(), status)),
+            // The side that the node gives up may itself be a successor of the one to join.
             Ok(status) if status.id == rejoin.comes_from() => former = Some((address.clone(), status)),
+            Ok(status) if is_successor(address, rejoin).await => successor = Some((address.clone(), status)),
             Ok(status) => {
                 errors.push(format!("{address}: it belongs to cluster {} ({})", status.name, status.id))
             }
             Err(why) => errors.push(format!("{address}: {why}")),
         }
     }
-    former.ok_or_else(|| errors.join("; "))
+    successor.or(former).ok_or_else(|| errors.join("; "))
 }
 
 async fn status_with_leader(address: &str) -> Result<v1::ClusterStatusReply, String> {

@@ -262,7 +262,7 @@ fn meet_successor(view: &View, decision: &mut Decision) {
         false => !decision.keeps_history && !view.peers.iter().any(|peer| peer.keeps_history),
     };
     if joins && !rival.is_read_only {
-        decision.action = Action::Rejoin(view.destination(&rival.cluster, rival.lacks_our_history));
+        decision.action = Action::Rejoin(view.destination(&rival.cluster, rival.lacks_our_write));
         decision.is_read_only = true;
         return;
     }
