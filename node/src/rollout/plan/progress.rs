@@ -53,6 +53,8 @@ struct Forward<'a> {
     rollout: &'a Rollout,
     /// See [`pace::is_expedited`].
     is_expedited: bool,
+    /// Whether another node is about to get the app.
+    awaits_join: bool,
 }
 
 /// An app that will serve a host which this app gives up, with its newest rollout.
@@ -73,7 +75,8 @@ pub(super) fn progress(
 ) {
     let Ok(record) = view.fleet.generation(view.name, generation) else { return };
     let is_expedited = pace::is_expedited(view.fleet, view.name, generation);
-    let forward = Forward { view, generation, record, rollout, is_expedited };
+    let awaits_join = joins.iter().any(Join::is_imminent);
+    let forward = Forward { view, generation, record, rollout, is_expedited, awaits_join };
     let mut moves = Vec::new();
     let mut waits = Vec::new();
     let mut failures = Vec::new();
@@ -108,7 +111,7 @@ pub(super) fn progress(
     if !moves.is_empty() {
         let why = forward.why(&moves, saw);
         plan.commands.push(Transition::Advance { app: view.name.clone(), generation, steps: moves, why });
-    } else if joins.iter().any(Join::is_imminent) {
+    } else if awaits_join {
         // Ending now would withdraw the stable generation from a node that has no other yet.
     } else if forward.is_complete() && forward.holds_canaries() {
         // Only canaries are left, because the other nodes are down, drained or gone.
@@ -523,7 +526,7 @@ impl Forward<'_> {
     }
 
     /// Whether the node serves the app and no other node that does would stay as it is. The only node that is alive
-    /// has nobody to wait for.
+    /// has nobody to wait for, unless another is joining.
     fn takes_the_last_replica(&self, node: NodeId, shifting: &[NodeId], done: &BTreeSet<NodeId>) -> bool {
         let view = self.view;
         let stays = |other: NodeId| {
@@ -533,7 +536,7 @@ impl Forward<'_> {
         let another = view.assigned.iter().any(|asked| stays(asked.node) && view.serves(asked.node));
         let alone =
             !self.rollout.steps.keys().any(|other| *other != node && view.observed.live(*other).is_some());
-        view.serves(node) && !another && !alone
+        view.serves(node) && !another && (!alone || self.awaits_join)
     }
 
     /// Whether all nodes are done that can be. A node that is down catches up by its assignment.
