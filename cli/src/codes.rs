@@ -454,7 +454,7 @@ pub(crate) const CODES: &[Explained] = &[
     explained(
         "W0702",
         "the disk is nearly full",
-        "Below `[limits] free_space_min_bytes` a node refuses changes, because a log that cannot be written to stops it. Its traffic goes on. Free space where its data directory is, or give it a disk of its own.",
+        "A disk that is read-only or fails gets this warning too. Below `[limits] free_space_min_bytes` a node refuses changes, because a log that cannot be written to stops it. Its traffic goes on. Free space where its data directory is, or give it a disk of its own.",
     ),
     explained(
         "W0703",

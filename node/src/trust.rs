@@ -50,6 +50,7 @@ pub(crate) use gate::{Gate, Guarded, pass_on};
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 pub(crate) use guests::open_admission;
 pub(crate) use guests::{admission, come_back, invite_hosts};
+pub(crate) use identity::digest as key_digest;
 use identity::{Certificates, Identity, NodeSecret};
 pub(crate) use refusals::{note_refusal, write as write_refusal};
 use seal::DataKey;

@@ -34,7 +34,8 @@ use crate::{
 const JOIN_WINDOW: Duration = Duration::from_secs(600);
 /// No invitation by hosts is open for longer.
 const INVITATION_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How long the answer to a join waits for the log, so that the node can answer the next command. It has joined in any case.
+/// How long the answer to a join or an enrolment waits for the log, so that the node can answer the next command. The call
+/// has succeeded in any case.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct Service {
@@ -345,6 +346,22 @@ impl Cluster for Service {
     }
 
     async fn enrol(&self, request: Request<v1::EnrolRequest>) -> Result<Response<v1::EnrolReply>, Status> {
+        let key = trust::key_digest(&request.get_ref().public_key);
+        let reply = self.enrol_on_leader(request).await?;
+        // The user's next call comes to this node, which may not have applied the leader's entry yet.
+        let mut fleet = self.shared.replica()?.fleet.clone();
+        let knows_key =
+            |fleet: &Arc<Fleet>| fleet.trust.as_ref().is_some_and(|trust| trust.user_of(&key).is_some());
+        drop(tokio::time::timeout(CAUGHT_UP_WITHIN, fleet.wait_for(knows_key)).await);
+        Ok(reply)
+    }
+}
+
+impl Service {
+    async fn enrol_on_leader(
+        &self,
+        request: Request<v1::EnrolRequest>,
+    ) -> Result<Response<v1::EnrolReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, enrol);
         let enrolment = trust::enrol(&replica, &request, replica.who.as_ref())?;
         if let Some(change) = enrolment.change.clone() {
@@ -352,9 +369,7 @@ impl Cluster for Service {
         }
         Ok(Response::new(enrolment.reply(&replica)?))
     }
-}
 
-impl Service {
     async fn step(&self, replica: &Asked, request: &v1::SecureRequest) -> Result<v1::SecureReply, Status> {
         let mut reply = v1::SecureReply::default();
         match request.step() {
