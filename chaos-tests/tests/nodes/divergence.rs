@@ -52,6 +52,20 @@ async fn status_where(fleet: &TestFleet, node: usize, what: &str, holds: impl Fn
     .await
 }
 
+/// Waits until `node` has written down that the member `name` has everything that is committed now.
+async fn remembers(fleet: &TestFleet, node: usize, name: &str) {
+    let status = status_where(fleet, 0, "three voters", |status| status["voters"] == 3).await;
+    let (id, file) =
+        (member(&status, name)["id"].to_string(), fleet.node(node).data_dir().join("progress.json"));
+    eventually(&format!("the progress of {name} is on disk"), SOON, async || {
+        let known: Value = serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
+        (known["indexes"][id.trim_matches('"')].as_u64() >= status["commit"].as_u64())
+            .then_some(())
+            .ok_or(known)
+    })
+    .await;
+}
+
 fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
     let nodes = status["nodes"].as_array().into_iter().flatten();
     nodes.into_iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
@@ -130,27 +144,17 @@ async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_a
 async fn disks_of_three_ages_wait_for_the_newest_and_lose_nothing() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
-    let progress = |fleet: &TestFleet| fs::read_to_string(fleet.node(1).data_dir().join("progress.json"));
-    let remembered = async |fleet: &TestFleet| {
-        let status = fleet.node(0).status().await.unwrap();
-        let n3 = status.nodes.iter().find(|node| node.name == "n3").unwrap().id.to_string();
-        eventually("n2 has written down how far n3 is", SOON, async || {
-            let known: Value = serde_json::from_str(&progress(fleet).unwrap_or_default()).unwrap_or_default();
-            (known["indexes"][&n3].as_u64() >= Some(status.commit)).then_some(()).ok_or(known)
-        })
-        .await;
-    };
     live_snapshot(&fleet, 2);
     fleet.apply(&app("first", 9000, &echo)).await.exits(0);
-    remembered(&fleet).await;
+    remembers(&fleet, 1, "n3").await;
     live_snapshot(&fleet, 1);
     fleet.apply(&app("second", 9001, &echo)).await.exits(0);
 
     fleet.node_mut(0).kill();
     (1..3).for_each(|node| restore(&mut fleet, node));
-    for node in 1..3 {
-        fleet.node_mut(node).start().await;
-    }
+    fleet.node_mut(1).start().await;
+    status_where(&fleet, 1, "n2 has opened its store", |status| status["health"] == "no quorum").await;
+    fleet.node_mut(2).start().await;
     let waits = |status: &Value| status["alarms"].to_string().contains("n3 has an outdated data directory");
     assert_eq!(status_where(&fleet, 1, "n2 reports n3 as outdated", waits).await["health"], "no quorum");
     fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.exits(1).says("E0525");
@@ -252,6 +256,7 @@ async fn after_a_recovery_nodes_join_with_empty_and_older_disks_and_keep_their_s
     let has_all =
         |status: &Value| member(status, "n3")["applied"].as_u64() >= commit && status["voters"] == 3;
     status_where(&fleet, 0, "n3 knows of the cordon", has_all).await;
+    remembers(&fleet, 2, "n2").await;
     fleet.node_mut(0).kill();
     fleet.node_mut(0).wipe();
     restore(&mut fleet, 1);
