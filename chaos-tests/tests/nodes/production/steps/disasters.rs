@@ -46,6 +46,8 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     .await;
     flotilla("--addr 10.0.0.11 cluster restore fra.flotilla --recovery-key recovery.key --yes").await;
     as_deployer("app plan -f apps/api.toml").await;
+    // A backup has the version that serves, and not the apply that failed after it.
+    deployment.expected.is_rolled_back = false;
 
     oracle::check(deployment).await;
     let ports = &deployment.placement["reports"];
