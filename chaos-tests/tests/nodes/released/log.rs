@@ -12,22 +12,29 @@ use super::{from_hex, surface, text};
 
 /// Later fields of messages that version 0.1 has, with the reason why its members never miss them. They ignore a field
 /// that they do not know, and would go on with another fleet than the rest.
-const LATER: [(&str, &str); 27] = [
+const LATER: [(&str, &str); 37] = [
     ("App 120", "comes from a `Change` that is refused until then"),
     ("Change 40", "refused until all members know it (`level.rs`)"),
     ("Change 41", "refused until all members know it"),
     ("Change 42", "refused until all members know it"),
     ("Change 43", "refused until all members know it"),
+    ("Change 44", "refused until all members know it"),
+    ("Change 45", "refused until all members know it"),
     ("Change 60", "refused until all members know it"),
+    ("Change 61", "refused until all members know it"),
     ("Change 90", "refused until all members know it"),
     ("Change 130", "refused until all members know it"),
     ("Change 120", "refused until all members know it"),
+    ("Change 121", "refused until all members know it"),
     ("Change 180", "refused until all members know it"),
     ("Change 200", "refused until all members know it"),
     ("Cluster 60", "names clusters that are gone, for nodes that knew them"),
     ("Cluster 70", "0 until all members know it, as in `TakeControl`"),
     ("Fleet 40", "comes from a `Change` that is refused until then"),
     ("Fleet 41", "comes from a `Change` that is refused until then"),
+    ("Fleet 42", "empty until all members know it"),
+    ("Fleet 61", "comes from a `Change` that is refused until then"),
+    ("Fleet 62", "comes from a `Change` that is refused until then"),
     ("Fleet 130", "comes from a `Change` that is refused until then"),
     ("Fleet 131", "comes from a `Change` that is refused until then"),
     ("Fleet 132", "comes from a `Change` that is refused until then"),
@@ -39,7 +46,10 @@ const LATER: [(&str, &str); 27] = [
     ("Kind 180", "answers a spec that is refused until then"),
     ("Kind 181", "answers a `Change` that is refused until then"),
     ("Member 90", "comes from a `Change` that is refused until then"),
+    ("Step 1", "belongs to the `Step` of a restore, which is refused until then"),
     ("TakeControl 70", "0 until all members know it"),
+    ("Transition 30", "refused until all members know it"),
+    ("Transition 31", "refused until all members know it"),
 ];
 
 /// A line has an entry of the log, and a checksum of its answers and the fleet after it. An empty line begins a new
