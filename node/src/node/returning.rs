@@ -71,8 +71,7 @@ impl Node {
             StoreFound::Expected(err, others) => {
                 error!(error = %err, "the store is damaged; rejoining the cluster under a new id");
                 let identity = self.identity().context("failed to find the identity of a damaged store")?;
-                let rejoin = Rejoin::begin(&config.data_dir, &identity, Destination::own(&identity, others))?;
-                return self.come_back_as_another(rejoin).await;
+                return self.begin_rejoin(&identity, Destination::own(&identity, others)).await;
             }
         };
         let (identity, status) = (opened.identity.clone(), opened.status.clone());
@@ -235,9 +234,17 @@ impl Node {
                 warn!(%cluster, "the cluster was recovered on another node; joining it under a new id")
             }
         }
-        let rejoin = Rejoin::begin(&self.shared.config.data_dir, &replica.identity, destination)?;
+        let identity = replica.identity.clone();
         replica.close().await?;
-        self.come_back_as_another(rejoin).await
+        self.begin_rejoin(&identity, destination).await
+    }
+
+    /// If the disk cannot record the rejoin, the node serves on, and checks its store again when that opens.
+    async fn begin_rejoin(&mut self, identity: &Identity, destination: Destination) -> anyhow::Result<()> {
+        match Rejoin::begin(&self.shared.config.data_dir, identity, destination) {
+            Ok(rejoin) => self.come_back_as_another(rejoin).await,
+            Err(err) => self.go_without_store(OpenError::Io(io::Error::other(format!("{err:#}")))).await,
+        }
     }
 
     /// Ends the membership, and returns the replica when its store is closed. `None`: there was no membership.
