@@ -40,8 +40,6 @@ const LEARNER_INTERVAL_HEARTBEATS: u32 = 20;
 const DUPLICATE_HEARTBEATS: u32 = 20;
 /// The pause after computing a digest is this many times as long as that took.
 const DIGEST_PAUSE_FACTOR: u32 = 20;
-/// From this many apps on, the digest is computed on a blocking thread: the control threads also carry heartbeats.
-const DIGEST_BLOCKING_APPS: usize = 64;
 
 /// What the checks have found. It is soft state: a restarted node finds it again.
 #[derive(Default)]
@@ -216,7 +214,10 @@ async fn refresh_digest(replica: &Replica) {
     }
     let digest_of =
         |fleet: &Fleet| v1::StateDigest { index: fleet.index, sha256: fleet.state_digest().into() };
-    let digest = match fleet.apps.len() < DIGEST_BLOCKING_APPS {
+    // The control threads also carry heartbeats. The simulation has one thread, and must stay deterministic.
+    let is_simulated =
+        tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::CurrentThread;
+    let digest = match is_simulated {
         true => Some(digest_of(&fleet)),
         false => tokio::task::spawn_blocking(move || digest_of(&fleet)).await.ok(),
     };
