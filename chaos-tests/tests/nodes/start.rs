@@ -240,6 +240,9 @@ async fn sh(script: &str) -> bool {
 
 #[tokio::test]
 async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_files() {
+    if flotilla_chaos_tests::peers::program("curl").is_none() {
+        return;
+    }
     let mut deployment = Deployment::start(NodeSettings::default(), NodeSettings::default()).await;
     deployment.add_acme().await;
     deployment.assert_serves("at first").await;
