@@ -16,6 +16,7 @@ use crate::{
     PROGRAM,
     faults::nft,
     machines::{HERE, address, machines, members, members_at, nodes},
+    recovery::serves,
 };
 
 /// Copies the data directory of a node that is stopped or paused.
@@ -82,16 +83,6 @@ async fn alarms(fleet: &TestFleet, count: usize) -> Vec<Value> {
     status["alarms"].as_array().unwrap().clone()
 }
 
-async fn all_serve(fleet: &TestFleet, port: u16, name: &str) {
-    for address in fleet.port(port) {
-        eventually(&format!("{address} is served by {name}"), SOON, async || match whoami(address).await {
-            Ok(found) if found == name => Ok(()),
-            other => Err(format!("{other:?}")),
-        })
-        .await;
-    }
-}
-
 #[tokio::test]
 async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_again() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
@@ -115,7 +106,7 @@ async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_a
     fleet.apply(&app("web", 9000, &new)).await.exits(0);
     fleet.node_mut(0).start().await;
     let raised = alarms(&fleet, 1).await;
-    all_serve(&fleet, 9000, "new").await;
+    serves(&fleet, 9000, "new").await;
     eventually("the app of the lost history is no longer served", SOON, async || {
         whoami(fleet.node(0).port(9001)).await.map_or(Ok(()), Err)
     })
@@ -133,8 +124,8 @@ async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_a
     fleet.cli_at(2, ["node", "diff", "n1", "--store", "../n2"]).await.says("E0526");
     let diff = fleet.cli_at(2, ["node", "diff", "n1"]).await.exits(0).says("has 2 apps");
     fleet.apply(&diff.stdout).await.exits(0);
-    all_serve(&fleet, 9000, "lost").await;
-    all_serve(&fleet, 9001, "lost").await;
+    serves(&fleet, 9000, "lost").await;
+    serves(&fleet, 9001, "lost").await;
     fleet.cli(["node", "diff", "n1"]).await.exits(0).says("has 0 apps");
     fleet.cli(["cluster", "alarm", "clear", &raised[0]["id"].to_string()]).await.exits(0);
     alarms(&fleet, 0).await;
@@ -160,7 +151,7 @@ async fn disks_of_three_ages_wait_for_the_newest_and_lose_nothing() {
     fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.exits(1).says("E0525");
     fleet.node_mut(0).start().await;
     alarms(&fleet, 0).await;
-    all_serve(&fleet, 9001, "echo").await;
+    serves(&fleet, 9001, "echo").await;
 }
 
 #[tokio::test]
@@ -190,7 +181,7 @@ async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
         has_rejoined(&fleet, "cordoned").await;
     }
 
-    all_serve(&fleet, 9000, "echo").await;
+    serves(&fleet, 9000, "echo").await;
     let load = Load::tcp([fleet.node(2).port(9000)]).per_second(100).start();
     fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.exits(0);
     has_rejoined(&fleet, "cordoned").await;

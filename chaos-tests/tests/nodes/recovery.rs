@@ -127,7 +127,8 @@ async fn fleet() -> TestFleet {
     fleet
 }
 
-async fn serves(fleet: &TestFleet, port: u16, name: &str) {
+/// Waits until the origin `name` answers on this port of every node.
+pub(crate) async fn serves(fleet: &TestFleet, port: u16, name: &str) {
     for address in fleet.port(port) {
         eventually(&format!("{address} is served by {name}"), SOON, async || match whoami(address).await {
             Ok(found) if found == name => Ok(()),
