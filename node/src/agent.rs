@@ -24,6 +24,7 @@ use crate::{
         plan::{Action, Assigned, Compiled},
         probe::Probes,
         records::{Known, Records, Refused, of_app},
+        startup::SharedPorts,
     },
     certificates,
     config::Config,
@@ -40,6 +41,7 @@ mod probe;
 mod proofs;
 mod records;
 mod report;
+mod startup;
 pub(crate) mod translate;
 mod trial;
 
@@ -110,6 +112,8 @@ pub(crate) struct Agent {
     due: BTreeSet<AppName>,
     /// Changed apps that the agent has not looked at yet.
     left: BTreeSet<AppName>,
+    /// Shared ports that stay closed until the agent has acted on all the apps that it started with.
+    starting: SharedPorts,
     /// Apps that the current audit has not looked at yet.
     to_audit: BTreeSet<AppName>,
     proxy: Proxy,
@@ -149,6 +153,7 @@ impl Agent {
                 acted_on: Arc::default(),
                 due: BTreeSet::new(),
                 left: BTreeSet::new(),
+                starting: SharedPorts::default(),
                 to_audit: BTreeSet::new(),
                 probes: Probes::new(proxy.clone(), probes),
                 inherited: BTreeSet::new(),
@@ -206,6 +211,9 @@ impl Agent {
                 probes.borrow_and_update();
                 let Served { identity, fleet } = self.asked.borrow_and_update().clone();
                 trust::open_secrets(&fleet);
+                if self.running.borrow().applied == 0 {
+                    self.defer_shared_ports(&fleet, identity.node);
+                }
                 self.proofs.follow(&fleet, identity.node, &self.proxy, &self.here).await;
                 self.left = self.touched(&fleet, proxy.take());
                 let before = std::mem::replace(&mut self.acted_on, fleet);
@@ -217,6 +225,8 @@ impl Agent {
             let mut apps: BTreeSet<AppName> =
                 std::iter::from_fn(|| self.left.pop_first()).take(APPS_AT_ONCE).collect();
             self.reconcile(&fleet, &apps).await;
+            self.starting.release(&self.left);
+            self.proxy.defer_listening(self.starting.waiting());
             apps.append(&mut self.audit_some(&fleet, std::mem::take(&mut audited), &apps).await);
             let wanted = leaving::leaving(fleet.members.get(&self.me).map(AsRef::as_ref));
             leaving::follow(&self.proxy, wanted, &mut self.leaving);
@@ -239,6 +249,12 @@ impl Agent {
                 () = tokio::task::yield_now(), if self.is_at_work() => {}
             }
         }
+    }
+
+    fn defer_shared_ports(&mut self, fleet: &Fleet, me: NodeId) {
+        let assigned = fleet.assignments.get(&me).into_iter().flatten();
+        self.starting = SharedPorts::new(assigned.map(|((app, _), assignment)| (app, &*assignment.ports)));
+        self.proxy.defer_listening(self.starting.waiting());
     }
 
     /// A new member may run apps already, and is asked for them one after the other.

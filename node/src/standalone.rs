@@ -1,7 +1,12 @@
 //! The data plane alone: one process, no cluster, apps from a file. Used to measure it, to test it from outside, and
 //! to run a single proxy.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use flotilla_proxy::{PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus, config::FilterModule};
@@ -82,6 +87,9 @@ impl Standalone {
         let prepared = self.prepare_all(changed, &applied.removed).await?;
         // An app whose targets are not known yet could only answer with 503.
         let _late = tokio::time::timeout(FIRST_CHECKS, self.know_targets(&prepared)).await;
+        // A new port accepts once all of its apps serve.
+        let ports = prepared.iter().flat_map(|(_, _, app)| &app.listen).map(|listen| listen.port);
+        self.proxy.defer_listening(ports.collect());
         for (name, generation, app) in prepared.into_iter().rev() {
             self.proxy.serve(name.as_str(), generation.0).expect("it was prepared above");
             if let Some((old, _)) = self.serving.insert(name.clone(), (generation, app)) {
@@ -89,6 +97,7 @@ impl Standalone {
             }
             applied.changed.push(name);
         }
+        self.proxy.defer_listening(BTreeSet::new());
         applied.changed.sort_unstable();
         for name in &applied.removed {
             if let Some((generation, app)) = self.serving.remove(name) {

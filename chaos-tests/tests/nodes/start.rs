@@ -10,7 +10,7 @@ use std::{
 };
 
 use flotilla_chaos_tests::{
-    client::get,
+    client::{get, get_of},
     network, origin,
     poll::eventually,
     process::{NodeSettings, Output, SOON, TestFleet},
@@ -384,6 +384,44 @@ async fn a_node_is_not_ready_while_a_remembered_port_is_closed() {
         if status == 200 { Ok(()) } else { Err(text) }
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_shared_port_accepts_only_when_all_of_its_apps_serve() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    let origin = origin::Http::start("origin");
+    // More apps than the agent acts on at once.
+    let app = |number| {
+        let hosts = format!("hosts = [\"app-{number}.test\"]\ncheck = \"none\"");
+        spec::app(&format!("app-{number}"), "\"http:9000\"", &[origin.address()], &hosts)
+    };
+    fleet.apply(&(100..180).map(app).collect::<String>()).await.exits(0);
+    let address = fleet.node(0).port(9000);
+    let status = async || get_of(address, "app-179.test", "/").await.map(|(status, _)| status.as_u16());
+
+    let file = fleet.directory().join(fleet.node(0).name()).join("node.toml");
+    let client = async {
+        loop {
+            assert_eq!(status().await, Ok(200), "during an upgrade");
+        }
+    };
+    // Cancel-safe: the client is not needed after the upgrade.
+    tokio::select! {
+        upgraded = fleet.cli_at(0, ["node", "upgrade", "-f", file.to_str().unwrap()]) => drop(upgraded.exits(0)),
+        () = client => {}
+    }
+
+    assert!(fleet.node_mut(0).stop().await.success());
+    let first_response = timeout(SOON, async {
+        loop {
+            match status().await {
+                Ok(status) => break status,
+                Err(_refused) => tokio::task::yield_now().await,
+            }
+        }
+    });
+    let (first, ()) = tokio::join!(first_response, fleet.node_mut(0).start());
+    assert_eq!(first, Ok(200), "after a restart");
 }
 
 /// The node's own log goes to a full disk, and it is stopped while the previous process is still exiting.

@@ -89,6 +89,8 @@ pub(crate) struct State {
     bound: BTreeSet<PortKey>,
     /// Ports that at least one app is about to leave.
     closing: BTreeSet<PortKey>,
+    /// Numbers of ports that do not start to listen for now.
+    deferred: BTreeSet<u16>,
     /// Apps whose status may have changed since the last [`State::take_changed`].
     changed: BTreeSet<Arc<str>>,
     /// TLS settings that depend on files; one that several generations share may be listed several times.
@@ -443,15 +445,22 @@ impl State {
         self.touched.extend(port.lead(serving, leading, lets_go));
         note_closing(&mut self.closing, key, port);
         metrics::listener(&app, key.port, true, false);
-        if port.stage != Stage::Bound {
-            return None;
+        if self.deferred.contains(&key.port) { None } else { port.listen() }
+    }
+
+    /// Replaces the ports that do not start to listen. Those that are no longer among them listen now, if an app serves
+    /// them.
+    pub(crate) fn defer_listening(&mut self, ports: BTreeSet<u16>) -> Vec<Effect> {
+        let before = std::mem::replace(&mut self.deferred, ports);
+        let released: BTreeSet<u16> = before.difference(&self.deferred).copied().collect();
+        let mut effects = Vec::new();
+        if !released.is_empty() {
+            for (_, port) in self.ports.iter_mut().filter(|(key, _)| released.contains(&key.port)) {
+                effects.extend(port.listen());
+                self.changed.extend(port.tenancies.keys().cloned());
+            }
         }
-        if let Err(error) = port.sockets.listen(options.backlog) {
-            tracing::error!(address = %key.address, port = key.port, %error, "listen");
-            return None;
-        }
-        port.stage = Stage::Listening;
-        Some(Effect::Listen { slot: Arc::clone(&port.slot), sockets: Arc::clone(&port.sockets) })
+        effects
     }
 
     pub(crate) fn drain(&mut self, app: &str, number: u64) -> Result<(), UnknownGeneration> {

@@ -330,6 +330,17 @@ impl Proxy {
         Ok(())
     }
 
+    /// Keeps ports of these numbers from starting to listen, until a later call leaves them out. This lets all apps of a
+    /// shared port serve before its first client is accepted. Ports that listen already are not affected.
+    pub fn defer_listening(&self, ports: BTreeSet<u16>) {
+        let mut state = self.0.state();
+        let effects = state.defer_listening(ports);
+        if !effects.is_empty() {
+            self.0.carry_out(effects);
+            self.0.settle(state);
+        }
+    }
+
     /// Lets two prepared generations share the clients of an app: `newer` takes `percent` of them (1 to 99), `older`
     /// the rest.
     ///

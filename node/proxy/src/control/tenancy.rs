@@ -10,6 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
+use super::Effect;
 use crate::{
     config::{PortConfig, SocketOptions},
     metrics,
@@ -322,6 +323,18 @@ impl Port {
         evicted
     }
 
+    /// Starts to listen, if an app serves the port and it does not listen yet.
+    pub(super) fn listen(&mut self) -> Option<Effect> {
+        let options = self.options.as_ref().filter(|_| self.stage == Stage::Bound && self.leading > 0)?;
+        if let Err(error) = self.sockets.listen(options.backlog) {
+            let Slot { address, port, .. } = *self.slot;
+            tracing::error!(%address, port, %error, "failed to listen");
+            return None;
+        }
+        self.stage = Stage::Listening;
+        Some(Effect::Listen { slot: Arc::clone(&self.slot), sockets: Arc::clone(&self.sockets) })
+    }
+
     /// Sets the options of the sockets. A change applies to connections that are accepted from then on.
     pub(super) fn set_options(&mut self, options: &SocketOptions) {
         if self.options.as_ref() == Some(options) {
@@ -347,7 +360,7 @@ impl Port {
             (Lease::Waiting, false) => {
                 self.tenancies.remove(app);
             }
-            // Listening on the port has failed.
+            // Listening on the port has failed or is deferred.
             (Lease::Serving | Lease::Closing { .. }, false) if self.stage == Stage::Bound => self.unlist(app),
             (Lease::Serving, false) if self.stage == Stage::Listening => {
                 self.set_stage(app, Lease::Closing { since: now, until: now + horizon });

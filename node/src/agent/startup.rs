@@ -1,0 +1,53 @@
+//! Which ports stay closed while an agent works through the apps that it starts with. PURE.
+//!
+//! The agent serves apps one after another, in the order of their names. A shared port that accepted from its first app on
+//! would answer the clients of the others with 404 or a TLS alert. While it stays closed, they reach the previous process
+//! of an upgrade, or another node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_spec::AppName;
+
+/// The ports that several apps share, each with the last of these apps.
+#[derive(Default)]
+pub(super) struct SharedPorts(BTreeMap<u16, AppName>);
+
+impl SharedPorts {
+    /// `assigned` has the ports of every generation, with its app.
+    pub(super) fn new<'a>(assigned: impl IntoIterator<Item = (&'a AppName, &'a [u16])>) -> Self {
+        let mut apps = BTreeMap::<u16, BTreeSet<&AppName>>::new();
+        for (app, ports) in assigned {
+            for port in ports {
+                apps.entry(*port).or_default().insert(app);
+            }
+        }
+        let shared = apps.into_iter().filter(|(_, apps)| apps.len() > 1);
+        Self(shared.filter_map(|(port, mut apps)| Some((port, apps.pop_last()?.clone()))).collect())
+    }
+
+    /// Releases the ports that wait for none of the `pending` apps, whether their apps serve or were rejected.
+    pub(super) fn release(&mut self, pending: &BTreeSet<AppName>) {
+        self.0.retain(|_, last| pending.contains(last));
+    }
+
+    pub(super) fn waiting(&self) -> BTreeSet<u16> {
+        self.0.keys().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_port_waits_for_its_last_app_and_a_port_of_one_app_for_none() {
+        let [a, b, c] = ["a", "b", "c"].map(|name| AppName::parse(name).unwrap());
+        let assigned: [(_, &[u16]); 4] = [(&a, &[25, 80, 443]), (&a, &[80, 81]), (&b, &[25]), (&c, &[443])];
+        let mut ports = SharedPorts::new(assigned);
+        assert_eq!(ports.waiting(), [25, 443].into());
+        ports.release(&[c].into());
+        assert_eq!(ports.waiting(), [443].into());
+        ports.release(&[].into());
+        assert_eq!(ports.waiting(), [].into());
+    }
+}
