@@ -45,12 +45,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         shell.output.emit("RecoveryPlan", || as_json(&found), |style| text(&found, style))?;
         return Ok(Exit::Done);
     }
-    if args.yes {
-        shell.output.note(text(&found, shell.output.stderr));
-    } else {
-        shell.output.complain(&text(&found, shell.output.stderr));
-        confirm(&found.cluster_name)?;
-    }
+    confirm(shell, &text(&found, shell.output.stderr), &found.cluster_name, args.yes)?;
     let done = ask(false).await?;
     shell.output.emit(
         "ClusterRecovered",

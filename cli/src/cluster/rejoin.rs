@@ -39,12 +39,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         shell.output.emit("RejoinPlan", || as_json(&plan), |_| text(&plan))?;
         return Ok(Exit::Done);
     }
-    if args.yes {
-        shell.output.note(text(&plan));
-    } else {
-        shell.output.complain(&text(&plan));
-        confirm(&plan.cluster_name)?;
-    }
+    confirm(shell, &text(&plan), &plan.cluster_name, args.yes)?;
     let done = call(false).await?;
     shell.output.emit(
         "NodeRejoining",

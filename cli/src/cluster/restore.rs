@@ -90,12 +90,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         plan.warnings.iter().for_each(|warning| shell.output.complain(&warning_text(warning)));
         return Ok(Exit::Done);
     }
-    if args.yes {
-        shell.output.note(text(shell.output.stderr));
-    } else {
-        shell.output.complain(&text(shell.output.stderr));
-        confirm(&plan.cluster_name)?;
-    }
+    confirm(shell, &text(shell.output.stderr), &plan.cluster_name, args.yes)?;
 
     let done = send(shell, &client, parts(false)).await?;
     let wait = if args.no_wait { Wait::Committed } else { Wait::Serving };
@@ -194,8 +189,14 @@ fn listed(names: &[String]) -> String {
     }
 }
 
-/// The name and not a "y": at night it is easily the wrong terminal.
-pub(super) fn confirm(cluster: &str) -> Result<(), Failure> {
+/// Prints what a command is about to do. Without `--yes` the user has to type the name of the cluster: a "y" is too easily
+/// typed into the wrong terminal.
+pub(super) fn confirm(shell: &Shell, plan: &str, cluster: &str, yes: bool) -> Result<(), Failure> {
+    if yes {
+        shell.output.note(plan);
+        return Ok(());
+    }
+    shell.output.complain(plan);
     confirm_from(cluster, io::stdin().is_terminal().then(|| io::stdin().lock()))
 }
 
