@@ -196,6 +196,80 @@ async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
     has_rejoined(&fleet, "draining").await;
 }
 
+/// Applies an app through `node`, as soon as that accepts changes.
+async fn apply_at(fleet: &TestFleet, node: usize, name: &str, port: &str, origin: &origin::Http) {
+    let file = fleet.file("app.toml", &spec::app(name, port, &[origin.address()], ""));
+    eventually(&format!("{name} is applied"), SOON, async || {
+        let said = fleet.cli_at(node, ["app", "apply", "--no-wait", "-f", &file]).await;
+        if said.code == Some(0) { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
+
+/// Drops all packets between `node` and the first two nodes.
+fn cut_off(node: usize) {
+    let others = format!("{}-{}", address(1), address(2));
+    for (hook, end) in [("input", "saddr"), ("output", "daddr")] {
+        let chain = format!("type filter hook {hook} priority 0; ip {end} {others} drop;");
+        nft(node, &format!("table ip cut {{ chain {hook} {{ {chain} }}; }}"));
+    }
+}
+
+#[tokio::test]
+async fn a_quorum_that_made_no_change_joins_the_recovered_node_without_an_alarm() {
+    if peers::program("nft").is_none() || !machines() {
+        return;
+    }
+    let fleet = nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
+    let origin = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
+    alarms(&fleet, 0).await;
+    cut_off(2);
+    recover(&fleet, 2).await;
+    apply_at(&fleet, 2, "alone", "9001", &origin).await;
+    nft(2, "delete table ip cut");
+
+    members_at(&fleet, 2, 3).await;
+    alarms(&fleet, 0).await;
+    fleet.cli_at(0, ["app", "list"]).await.exits(0).says("alone");
+}
+
+#[tokio::test]
+async fn the_nodes_of_a_side_that_is_given_up_rejoin_the_other_side() {
+    if peers::program("nft").is_none() || !machines() {
+        return;
+    }
+    let fleet = nodes(4).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
+    let origin = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
+    members(&fleet, 4).await;
+    fleet.cli(["cluster", "demote", "n4"]).await.exits(0);
+    alarms(&fleet, 0).await;
+    (2..4).for_each(cut_off);
+    recover(&fleet, 2).await;
+    members_at(&fleet, 2, 2).await;
+    apply_at(&fleet, 2, "minority", "9001", &origin).await;
+    apply_at(&fleet, 0, "quorum", "9002", &origin).await;
+    for node in 2..4 {
+        nft(node, "delete table ip cut");
+    }
+
+    for node in [3, 2] {
+        eventually("the node has found the other side", SOON, async || {
+            let said = fleet.cli_at(node, ["cluster", "rejoin", "--dry-run", "-o", "json"]).await;
+            (said.code == Some(0) && said.json()["otherCluster"] == true).then_some(()).ok_or(said)
+        })
+        .await;
+        fleet.cli_at(node, ["cluster", "rejoin", "--yes"]).await.exits(0);
+        eventually("the node has the apps of the other side", SOON, async || {
+            let said = fleet.cli_at(node, ["app", "list"]).await;
+            (said.stdout.contains("quorum") && !said.stdout.contains("minority")).then_some(()).ok_or(said)
+        })
+        .await;
+    }
+    members(&fleet, 4).await;
+}
+
 #[tokio::test]
 async fn a_node_that_was_recovered_while_only_cut_off_gives_way_to_the_quorum() {
     if peers::program("nft").is_none() || !machines() {
@@ -204,23 +278,11 @@ async fn a_node_that_was_recovered_while_only_cut_off_gives_way_to_the_quorum() 
     let mut fleet = nodes(3).await;
     fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
     let origin = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
-    let apply = async |fleet: &TestFleet, node, name: &str, port: &str| {
-        let file = fleet.file("app.toml", &spec::app(name, port, &[origin.address()], ""));
-        eventually(&format!("{name} is applied"), SOON, async || {
-            let said = fleet.cli_at(node, ["app", "apply", "--no-wait", "-f", &file]).await;
-            if said.code == Some(0) { Ok(()) } else { Err(said) }
-        })
-        .await;
-    };
     alarms(&fleet, 0).await;
-    let others = format!("{}-{}", address(1), address(2));
-    for (hook, end) in [("input", "saddr"), ("output", "daddr")] {
-        let chain = format!("type filter hook {hook} priority 0; ip {end} {others} drop;");
-        nft(2, &format!("table ip cut {{ chain {hook} {{ {chain} }}; }}"));
-    }
+    cut_off(2);
     recover(&fleet, 2).await;
-    apply(&fleet, 2, "alone", "9001").await;
-    apply(&fleet, 0, "quorum", "9002").await;
+    apply_at(&fleet, 2, "alone", "9001", &origin).await;
+    apply_at(&fleet, 0, "quorum", "9002", &origin).await;
     // A restart does not make the quorum forget that it has acknowledged a write.
     fleet.node_mut(1).kill();
     fleet.node_mut(1).start().await;

@@ -29,7 +29,6 @@ pub(super) static UPGRADE_FROM_RELEASE: Step = Step {
 
 const NO_STORE: &[&str] = &["the store cannot be opened", "store failed"];
 const DAMAGED: &[&str] = &["the store is damaged"];
-const OLDER: &[&str] = &["the data directory is older"];
 
 #[rustfmt::skip]
 pub(super) static RUNBOOK: [Step; 18] = [
@@ -48,7 +47,7 @@ pub(super) static RUNBOOK: [Step; 18] = [
     Step { name: "full-disk",          run: |d| Box::pin(disks::full(d)),                  expected_errors: NO_STORE },
     Step { name: "read-only-disk",     run: |d| Box::pin(disks::read_only(d)),             expected_errors: NO_STORE },
     Step { name: "damaged-disk",       run: |d| Box::pin(disks::damaged(d)),               expected_errors: DAMAGED },
-    Step { name: "older-disk",         run: |d| Box::pin(disks::older(d)),                 expected_errors: OLDER },
+    Step { name: "older-disk",         run: |d| Box::pin(disks::older(d)),                 expected_errors: &[] },
     Step { name: "recover",            run: |d| Box::pin(disasters::recover(d)),           expected_errors: &[] },
     Step { name: "restore",            run: |d| Box::pin(disasters::restore(d)),           expected_errors: &[] },
 ];
