@@ -502,6 +502,11 @@ pub(crate) const CODES: &[Explained] = &[
         "The spec says `insecure_accept_any_certificate`, so connections to the targets are encrypted, but whoever is on the way can pose as a target and read everything. Name the authority that signs the certificates of the targets instead: `upstream.tls.ca`, a file on each node or a name in its directory. A certificate that signs itself is its own authority, and can be named there as well.",
     ),
     explained(
+        "W0716",
+        "an app has a placeholder that is not expanded",
+        "An earlier version accepted the spec, and the app keeps serving: the placeholder is sent as literal text, and a missing group in `rewrite.replace` is empty. The next apply refuses it. Get the spec with `flotilla app get APP -o toml`, correct the field that the message names, and apply it.",
+    ),
+    explained(
         "W0720",
         "a node does not answer",
         "The node is down, or cannot be reached from the one that was asked. The others serve on. `flotilla node list` shows since when.",

@@ -132,6 +132,7 @@ fn fproxy(text: &str) -> Result<Converted, serde_json::Error> {
             limits: Default::default(),
             upstream: Default::default(),
             route: Vec::new(),
+            raw_paths: false,
             compression: None,
             error_page: Vec::new(),
             filter: Vec::new(),

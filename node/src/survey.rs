@@ -119,15 +119,22 @@ fn add_health(shared: &Shared, fleet: &Fleet, me: Option<NodeId>, survey: &mut v
     survey.findings = findings.into_iter().map(convert::finding_to_pb).collect();
 }
 
-/// What the spec of an app asks for although it is dangerous.
+/// Dangerous settings in the spec of an app, and placeholders that an earlier version accepted.
 fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
     let name = &spec.name;
-    flotilla_spec::warnings(spec).into_iter().map(move |warning| Finding {
+    let placeholders = flotilla_spec::unknown_placeholders(spec).into_iter().map(move |found| Finding {
+        is_problem: false,
+        code: "W0716",
+        message: format!("app {name}: {}: {}", found.path, found.message),
+        help: found.help.unwrap_or_default(),
+    });
+    let dangers = flotilla_spec::warnings(spec).into_iter().map(move |warning| Finding {
         is_problem: false,
         code: "W0715",
         message: format!("app {name}: {warning}"),
         help: format!("name the authority that signs them, as `ca`: flotilla app get {name}"),
-    })
+    });
+    dangers.chain(placeholders)
 }
 
 /// Lets the cluster agree on something that changes nothing: that a term leads which is over. Returns how long that took,

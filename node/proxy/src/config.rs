@@ -53,6 +53,9 @@ pub struct AppConfig {
     pub pools: BTreeMap<String, PoolConfig>,
     /// Routes for HTTP requests, in order; the first one that matches takes the request.
     pub routes: Vec<RouteConfig>,
+    /// Whether paths are matched, rewritten and forwarded exactly as the client sent them. Otherwise all decisions use the
+    /// normalised path, and a path that a target could read as belonging to another route is refused with 400.
+    pub raw_paths: bool,
     pub timeouts: Timeouts,
     pub limits: Limits,
     pub retry: RetryConfig,
@@ -104,6 +107,7 @@ impl AppConfig {
             ports: vec![port],
             pools: BTreeMap::from([("default".to_owned(), pool)]),
             routes: Vec::new(),
+            raw_paths: false,
             timeouts: Timeouts::default(),
             limits: Limits::default(),
             retry: RetryConfig::default(),

@@ -8,12 +8,14 @@ pub(crate) mod body;
 mod edge;
 mod head;
 mod meter;
+mod path;
 mod route;
 
 pub use body::chunked_body;
 pub use edge::{client_hello, proxy_header};
 pub use head::http_head;
 pub use meter::h2_meter;
+pub use path::http_path;
 pub use route::{http_route, route_rule};
 
 /// Choices that are made from the bytes of an input; zeroes once there are no more.
@@ -79,6 +81,11 @@ mod tests {
     #[test]
     fn a_route_is_the_one_that_trying_all_of_them_finds() {
         replay("http_route", 3_000, http_route);
+    }
+
+    #[test]
+    fn no_path_gets_past_a_route_or_out_of_a_prefix() {
+        replay("http_path", 3_000, http_path);
     }
 
     #[test]

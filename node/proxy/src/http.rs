@@ -39,11 +39,12 @@ pub(crate) mod head;
 pub(crate) mod headers;
 pub(crate) mod held;
 mod huffman;
+pub(crate) mod path;
 mod prefixed;
 mod raw;
 
 // The way of a request through its app.
-mod edit;
+pub(crate) mod edit;
 pub(crate) mod filter;
 pub(crate) mod forward;
 pub(crate) mod guard;

@@ -15,7 +15,7 @@ use crate::{
         head::Head,
         headers::{self, Onward, Outward, Seen},
         link::Link,
-        route::{Request, Router},
+        route::{PathForm, Request, Router},
     },
     metrics::{AppCells, Registry, TargetCells},
     upstream::{
@@ -63,7 +63,7 @@ pub fn route(hosts: usize) -> Step {
     let name = |number| format!("shop-{number}.example.com");
     let routes: Vec<RouteConfig> =
         (0..hosts).map(|number| RouteConfig::hosts(&name(number), [name(number)], "shops")).collect();
-    let router = Router::compile(&routes, &["shops".to_owned()]).expect("valid routes");
+    let router = Router::compile(&routes, &["shops".to_owned()], PathForm::Normalized).expect("valid routes");
     let host = name(hosts / 2);
     Box::new(move || {
         let request = Request { path: "/articles/4711", method: &Method::GET, ..Request::by_name(&host) };

@@ -118,7 +118,7 @@ always_a_table!(
 table!(AppSpec {
     name;
     description, labels, listen, hosts, tls, redirect_https, response_headers, targets, pool, resolve, balance, check, probe,
-    outlier, breaker, retry, timeouts, limits, upstream, route, access, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
+    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, access, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
 } this => Self {
     name: this.name.clone(),
     description: String::new(),
@@ -148,6 +148,7 @@ table!(AppSpec {
     log: None,
     trace: None,
     metrics: Default::default(),
+    raw_paths: false,
     layers: Vec::new(),
     placement: Default::default(),
     rollout: Default::default(),

@@ -53,5 +53,5 @@ pub use sharing::{ANY_HOST, HTTP3_TAKES_UDP, claims, differ};
 pub use spec::*;
 pub use text::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 pub use units::{parse_duration, parse_size};
-pub use validate::{Violation, validate};
+pub use validate::{Violation, unknown_placeholders, validate};
 pub use warnings::warnings;

@@ -101,6 +101,9 @@ pub struct AppSpec {
     /// Routes for HTTP requests, or for server names if all ports are TCP. The first one that matches counts.
     #[serde(default)]
     pub route: Vec<Route>,
+    /// Whether paths are matched, rewritten and forwarded exactly as the client sent them, without normalisation.
+    #[serde(default)]
+    pub raw_paths: bool,
     /// Redirect to https of all ports of plain HTTP that say no more. Only files have it, like `hosts`.
     #[serde(default)]
     pub redirect_https: RedirectHttps,

@@ -10,6 +10,7 @@ mod filter;
 mod findings;
 mod listen;
 mod log;
+mod placeholder;
 mod probe;
 mod resilience;
 mod rollout;
@@ -20,6 +21,7 @@ mod upstream;
 use std::{collections::BTreeSet, time::Duration};
 
 use self::findings::Findings;
+pub use self::placeholder::unknown_placeholders;
 use crate::{
     AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, Protocol, RedirectHttps, Replicas,
     Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,
@@ -100,6 +102,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         limits,
         upstream,
         route: _,
+        raw_paths,
         access: _,
         compression,
         error_page: _,
@@ -133,6 +136,14 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     upstream::validate(spec, &mut findings);
     udp::validate(spec, &mut findings);
     route::validate(spec, &mut findings);
+    placeholder::validate(spec, &mut findings);
+    if *raw_paths && !has_http && !listen.is_empty() {
+        findings.add(
+            "raw_paths",
+            CONTRADICTION,
+            "`raw_paths` applies to requests, and no port of this app is HTTP",
+        );
+    }
     if let Some(compression) = compression {
         codings(compression, &mut findings);
     }

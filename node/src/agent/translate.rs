@@ -87,6 +87,7 @@ pub(crate) fn translate(
             pending_timeout: app.limits.pending_timeout,
             rate: app.limits.rate.as_ref().map(rate),
         },
+        raw_paths: app.raw_paths,
         layers: app.layers.clone(),
         compression: app.compression.as_ref().map(|compression| proxy::CompressionConfig {
             level: compression.level,

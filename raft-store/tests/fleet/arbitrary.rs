@@ -34,6 +34,7 @@ pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
         limits: Default::default(),
         upstream: Default::default(),
         route: Vec::new(),
+        raw_paths: false,
         access: Default::default(),
         compression: None,
         error_page: Vec::new(),

@@ -27,7 +27,7 @@ use crate::{
     http::{
         error_page,
         guard::{GuardPools, Guards, Signers},
-        route::{DEFAULT_POOL, Router, is_host_pattern},
+        route::{DEFAULT_POOL, PathForm, Router, is_host_pattern},
     },
     port::Claims,
     serving::{
@@ -325,7 +325,8 @@ pub(crate) fn compile(
 
 fn router(config: &AppConfig) -> Result<Router, String> {
     let pools: Vec<String> = config.pools.keys().cloned().collect();
-    Router::compile(&config.routes, &pools).map_err(|error| error.to_string())
+    let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
+    Router::compile(&config.routes, &pools, form).map_err(|error| error.to_string())
 }
 
 /// The ports of an app that a target of the pool may lead back to. Those of HTTP are not among them: there a request may

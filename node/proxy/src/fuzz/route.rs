@@ -9,7 +9,7 @@ use crate::{
     http::{
         head::Head,
         headers::host_of,
-        route::{Request, Router},
+        route::{PathForm, Request, Router},
     },
 };
 
@@ -27,7 +27,7 @@ pub fn http_route(data: &[u8]) {
     let routes: Vec<RouteConfig> = (0..count).map(|number| route(number, &mut choices)).collect();
     let has_default = choices.one_in(2);
     let pools = [if has_default { "default" } else { "other" }, "web"].map(str::to_owned);
-    let Ok(router) = Router::compile(&routes, &pools) else { return };
+    let Ok(router) = Router::compile(&routes, &pools, PathForm::Raw) else { return };
     for _ in 0..4 {
         let text = request(&mut choices);
         let mut head = Head::default();
@@ -36,6 +36,8 @@ pub fn http_route(data: &[u8]) {
         let asked = Request {
             host: host_of(&head),
             path: head.path(),
+            is_encoded: false,
+            sent_path: None,
             method: &method,
             client: "192.0.2.7",
             head: Some(&head),
@@ -53,13 +55,15 @@ pub fn http_route(data: &[u8]) {
 pub fn route_rule(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let route = RouteConfig { expr: Some(text.to_owned()), ..RouteConfig::hosts("r", ["a"], "web") };
-    let Ok(router) = Router::compile(&[route], &["web".to_owned()]) else { return };
+    let Ok(router) = Router::compile(&[route], &["web".to_owned()], PathForm::Raw) else { return };
     let mut head = Head::default();
     let request = b"GET /v1/x?a=1&b=&a=2 HTTP/1.1\r\nHost: A:80\r\nx-beta: 1\r\nCookie: a=b\r\n\r\n";
     assert_eq!(head.parse_request(request, 64 * 1024), Ok(Some(request.len())));
     let asked = Request {
         host: host_of(&head),
         path: head.path(),
+        is_encoded: false,
+        sent_path: None,
         method: &Method::GET,
         client: "192.0.2.7",
         head: Some(&head),

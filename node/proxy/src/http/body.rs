@@ -17,7 +17,8 @@ use tokio::{
 };
 
 use super::{
-    head, headers,
+    head::{self, protected::ProtectedNames},
+    headers,
     held::Held,
     presence::{self, Departure, Presence},
     splice::{self, Rest},
@@ -173,6 +174,8 @@ pub(crate) struct Incoming {
     /// Where in the buffer the bytes without framing lie. What is still framed lies behind them.
     ready: Range<usize>,
     trailers: Vec<u8>,
+    /// Names that are removed from the trailers; `None` for a response.
+    protected: Option<ProtectedNames>,
     /// Bytes of the body read so far.
     bytes: u64,
     /// Largest body, in bytes.
@@ -208,9 +211,22 @@ impl Incoming {
         };
         self.ready = 0..0;
         self.trailers.clear();
+        self.protected = None;
         self.bytes = 0;
         self.bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
         self.sender = Presence::There;
+    }
+
+    /// Removes these names from the trailers of a request, whether those have arrived yet or not.
+    pub(crate) fn protect_trailers(&mut self, names: ProtectedNames) {
+        self.protected = Some(names);
+        self.filter_trailers();
+    }
+
+    fn filter_trailers(&mut self) {
+        if let Some(protected) = self.protected.as_ref().filter(|_| !self.trailers.is_empty()) {
+            protected.remove_from(&mut self.trailers);
+        }
     }
 
     /// Reads a body of known length on to the end of its frames, where trailers may follow. The frames check the length.
@@ -306,6 +322,7 @@ impl Incoming {
                 }
                 Stage::Trailers => {
                     let Some(used) = trailers(&buffer[*start..*end], &mut self.trailers)? else { break };
+                    self.filter_trailers();
                     *start += used;
                     self.stage = Stage::Done;
                     0
@@ -369,6 +386,7 @@ impl<R: Medium> Source for Arriving<'_, R> {
                 Ok(0) if self.body.stage == Stage::UntilClose => {
                     self.body.stage = Stage::Done;
                     self.from.take_trailers(&mut self.body.trailers);
+                    self.body.filter_trailers();
                 }
                 Ok(n) if n > 0 => self.received.add(n as u64),
                 ended => {

@@ -8,7 +8,8 @@ use regex::bytes::Regex;
 
 use super::{
     head::{self, Head, Tag},
-    headers::Seen,
+    headers::{BadRequest, Seen},
+    path::{self, OriginalPath},
     route::compile_pattern,
 };
 use crate::config::{EditConfig, RewriteConfig};
@@ -164,6 +165,8 @@ impl Edits {
     }
 
     pub(crate) fn apply_to_request(&self, request: &mut Head, seen: &Seen) {
+        self.gone.iter().for_each(|name| request.protect(name.as_str().as_bytes()));
+        self.put.iter().for_each(|(name, _)| request.protect(name.as_bytes()));
         if self.parts.is_empty() {
             return self.apply(request);
         }
@@ -269,7 +272,63 @@ impl Rewrite {
         self.strip.is_none() && self.add.is_none() && self.replace.is_none()
     }
 
-    /// Changes the path of a request. A target that is no path (`*`) stays as it is.
+    /// Rewrites a normalised path, and the client's spelling of it in `original`. That spelling is dropped if it would no
+    /// longer be equivalent. Refuses a path that some target would read as leading out of the new prefix.
+    pub(crate) fn apply_normalized(
+        &self,
+        head: &mut Head,
+        original: &mut Option<Box<OriginalPath>>,
+    ) -> Result<(), BadRequest> {
+        let current = head.path();
+        if !current.starts_with('/') {
+            return Ok(());
+        }
+        let is_plain = path::is_plain(current) && self.strip.as_deref().is_none_or(path::is_plain);
+        if is_plain && original.is_none() && self.replace.is_none() {
+            self.apply(head);
+            return Ok(());
+        }
+        let sent =
+            original.take().filter(|original| original.normalized == current).map(|original| original.sent);
+        let is_meant_as_sent = |sent: &&str| {
+            self.replace.as_ref().is_some_and(|(pattern, _)| {
+                path::names_spelling(pattern.as_str()) && !pattern.is_match(current.as_bytes())
+            }) && path::dot_segments(sent) == 0
+        };
+        let normalized = self.rewritten(sent.as_deref().filter(is_meant_as_sent).unwrap_or(current))?;
+        let sent = sent.and_then(|sent| self.rewritten(&sent).ok());
+        let sent = sent.filter(|sent| path::normalize(sent) == path::normalize(&normalized));
+        head.set_path_before_query(&normalized);
+        *original = sent.map(|sent| Box::new(OriginalPath { sent, normalized }));
+        Ok(())
+    }
+
+    fn rewritten(&self, current: &str) -> Result<String, BadRequest> {
+        let rest = self.strip.as_deref().and_then(|strip| {
+            path::strip_prefix(current, strip)
+                .or_else(|| path::strip_prefix(current, &path::normalize(strip)))
+        });
+        let rest = match rest {
+            Some("") => "/",
+            Some(rest) if rest.starts_with('/') => rest,
+            Some(_) | None => current,
+        };
+        if (self.strip.is_some() || self.add.is_some()) && path::leaves_root(rest) {
+            return Err(BadRequest::PathLeavesPrefix);
+        }
+        let prefixed = [self.add.as_deref().unwrap_or_default(), rest].concat();
+        let Some((pattern, text)) = &self.replace else { return Ok(prefixed) };
+        let Some(replaced) = replace(&prefixed, pattern, text) else { return Ok(prefixed) };
+        // A group may land anywhere in the new path, and may even form a dot segment there: `^/img(.*)` and `/files/$1`
+        // turn `/img../key` into `/files/../key`. So only the dot segments of the replacement itself are accepted.
+        let dots = path::dot_segments(&replaced);
+        if dots > 0 && dots > path::dot_segments(&String::from_utf8_lossy(text)) {
+            return Err(BadRequest::PathLeavesPrefix);
+        }
+        Ok(replaced)
+    }
+
+    /// Changes the path of a request byte by byte, without any check. A target that is no path (`*`) stays as it is.
     pub(crate) fn apply(&self, head: &mut Head) {
         let target = head.path_and_query();
         if !target.starts_with('/') {
@@ -282,23 +341,18 @@ impl Rewrite {
         if skip > 0 || !add.is_empty() {
             head.replace_path(skip, add);
         }
-        if let Some((part, text)) = &self.replace {
-            replace(head, part, text);
+        if let Some(path) = self.replace.as_ref().and_then(|(part, text)| replace(head.path(), part, text)) {
+            head.set_path_before_query(&path);
         }
     }
 }
 
-fn replace(head: &mut Head, part: &Regex, text: &[u8]) {
-    let std::borrow::Cow::Owned(path) = part.replace(head.path().as_bytes(), text) else { return };
+/// Replaces the first match in a path. `None`: the path stays as it is.
+fn replace(path: &str, part: &Regex, text: &[u8]) -> Option<String> {
+    let std::borrow::Cow::Owned(path) = part.replace(path.as_bytes(), text) else { return None };
     // Both are ASCII, and stay so unless a pattern takes a character of two bytes apart: then the request goes on as it was.
-    let Ok(path) = String::from_utf8(path) else { return };
-    let begin = if path.starts_with('/') { "" } else { "/" };
-    let query = match head.path_and_query().find('?') {
-        Some(at) => &head.path_and_query()[at..],
-        None => "",
-    };
-    let target = format!("{begin}{path}{query}");
-    head.set_path(&target);
+    let path = String::from_utf8(path).ok()?;
+    Some(if path.starts_with('/') { path } else { format!("/{path}") })
 }
 
 /// Whether this is a path as it stands in a request line (RFC 3986 §3.3), perhaps with a query.

@@ -29,6 +29,7 @@ use crate::{
 
 mod errand;
 mod local;
+mod local_response;
 mod view;
 
 use errand::{lines_of, pairs_of};
@@ -61,6 +62,8 @@ struct Link {
     id: i32,
     /// Whether the exchange goes past this filter, because it has failed and may.
     is_out: bool,
+    /// Whether the filter has been called with the request headers.
+    has_seen_request: bool,
     /// What the filter holds back, by [`Way`].
     holds: [Option<End>; 2],
 }
@@ -93,17 +96,14 @@ struct Body {
 }
 
 impl Filtered {
-    /// Shows the filters a request that is ready to be sent, and takes over their changes. `body`: how its body is
-    /// framed, which may change.
-    pub(super) async fn begin(
+    /// Creates a context for the request in each filter.
+    pub(super) fn open(
         worker: &Rc<Worker>,
         serving: &Rc<LocalServing>,
-        request: &mut Head,
+        request: &Head,
         facts: Facts,
-        body: &mut Framing,
-        deadline: &Deadline,
     ) -> Result<Filtered, Refusal> {
-        let view = Arc::new(View::new(facts, std::mem::take(request)));
+        let view = Arc::new(View::new(facts, request.clone()));
         let filters = &serving.local.filters;
         let mut filtered = Filtered {
             worker: Rc::clone(worker),
@@ -122,7 +122,14 @@ impl Filtered {
             match opened {
                 Some((running, Ok(id))) => {
                     let (local, holds) = (Rc::clone(local), [None; 2]);
-                    filtered.links.push(Link { local, running, id, is_out: false, holds });
+                    filtered.links.push(Link {
+                        local,
+                        running,
+                        id,
+                        is_out: false,
+                        has_seen_request: false,
+                        holds,
+                    });
                 }
                 Some((_, Err(crash))) => {
                     local.fail(&crash);
@@ -131,9 +138,21 @@ impl Filtered {
                 None => may_go_on(local)?,
             }
         }
-        filtered.head(Way::Request, *body == Framing::Length(0), deadline).await?;
-        let mut parts = filtered.view.parts();
+        Ok(filtered)
+    }
+
+    /// Passes the request headers through the filters, and copies the result to `request`. `body`: how its body is
+    /// framed, which may change.
+    pub(super) async fn request(
+        &mut self,
+        request: &mut Head,
+        body: &mut Framing,
+        deadline: &Deadline,
+    ) -> Result<(), Refusal> {
+        let passed = self.head(Way::Request, *body == Framing::Length(0), deadline).await;
+        let mut parts = self.view.parts();
         parts.is_open[Way::Request as usize] = false;
+        passed?;
         if let Framing::Length(1..) = body
             && !parts.request.iter().any(|field| field.tag == Tag::ContentLength)
         {
@@ -143,8 +162,8 @@ impl Filtered {
         }
         request.clone_from(&parts.request);
         drop(parts);
-        filtered.expect(Way::Request, *body);
-        Ok(filtered)
+        self.expect(Way::Request, *body);
+        Ok(())
     }
 
     /// Shows the filters the head of a response, and takes over their changes. `body`: how its body is framed. Returns
@@ -153,14 +172,14 @@ impl Filtered {
         &mut self,
         response: &mut Head,
         body: Framing,
-        endpoint: String,
+        endpoint: Option<String>,
         deadline: &Deadline,
     ) -> Result<bool, Refusal> {
         {
             let mut parts = self.view.parts();
             parts.response = Some(std::mem::take(response));
             parts.is_open[Way::Response as usize] = true;
-            parts.upstream = Some(endpoint);
+            parts.upstream = endpoint;
         }
         let shown = self.head(Way::Response, body == Framing::Length(0), deadline).await;
         let mut parts = self.view.parts();
@@ -216,6 +235,7 @@ impl Filtered {
             if self.links[at].is_out {
                 continue;
             }
+            self.links[at].has_seen_request = true;
             let count = {
                 let parts = self.view.parts();
                 match way {

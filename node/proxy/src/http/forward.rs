@@ -1,30 +1,32 @@
-//! One request of a client: checked, routed, sent to an endpoint by [`ask`], and answered.
+//! The request pipeline of HTTP/1, HTTP/2 and HTTP/3: [`exchange`] lists its phases, and `docs/pipeline.md` describes them.
 //!
 //! The task of the connection drives both directions. Nothing is allocated for a request: the worker lends what is
 //! needed as [`Parts`].
 
 use std::{rc::Rc, time::Duration};
 
-use http::Method;
 use tokio::time::Instant;
 
 use self::{
-    admit::{Goal, Routed, admit, is_idempotent, ready},
+    admit::{
+        Destination, Routed, authorize, limit_rate, match_route, normalize, parse, proxy_headers,
+        request_filters, rewrite,
+    },
     asking::Asking,
-    respond::{Behind, hand_over, refuse, stream},
+    respond::{Behind, refuse, response_filters, response_headers, stream, switch},
 };
 use super::{
-    ask::{Question, ask},
+    ask::{Answered, Question, ask},
     body::{Arriving, Encode, Framing, Incoming, Outgoing},
     connection::{Client, Close, Connection},
     deadline::Awaited,
-    filter::{Facts, Filtered, Way},
+    filter::{Filtered, Way},
     guard::Fields,
     head::Head,
-    headers,
     hedge::hedged,
     layered::Layered,
     mirror::Copy,
+    path::OriginalPath,
     refusal::Refusal,
     route::Treatment,
     turn,
@@ -94,6 +96,8 @@ struct Exchange {
     whole: Option<Duration>,
     /// The index of the route that took the request, in file order.
     route: Option<usize>,
+    /// The client's spelling of the path, if it is not the normalised one and is safe to send to the target.
+    original_path: Option<Box<OriginalPath>>,
     /// The status that is counted for the request.
     status: u16,
     /// Whether this is the last request that the connection may carry.
@@ -136,6 +140,7 @@ impl Exchange {
             first_byte: None,
             whole: None,
             route: None,
+            original_path: None,
             // The status that is counted if the client goes away before it is answered, as in nginx.
             status: 499,
             is_over,
@@ -154,6 +159,17 @@ impl Exchange {
 
     fn cells(&self) -> &AppCells {
         &self.serving.local.cells
+    }
+
+    /// Whether the app has anything that may check credentials.
+    fn checks_credentials(&self) -> bool {
+        let local = &self.serving.local;
+        local.generation.guards.is_some() || !local.filters.is_empty() || local.layers.is_some()
+    }
+
+    /// Whether this response turns the connection into a tunnel.
+    fn is_tunnel(&self, response: &Head) -> bool {
+        response.status() == 101 || self.connect && matches!(response.status(), 200..300)
     }
 
     fn sets_coding(&self) -> bool {
@@ -182,82 +198,76 @@ impl Drop for Exchange {
     }
 }
 
-/// Answers the request whose head is in `parts`, by forwarding it or with an answer of our own.
+/// Serves the request whose head is in `parts`. Every HTTP version calls this, once per request.
+///
+/// A phase that returns `Err` ends the request with a local response. Phases that few apps use are boxed, so that they
+/// do not enlarge every connection's task.
 pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &mut Parts) -> Then {
     let serving = match connection.choose(&parts.request) {
         Ok(serving) => serving,
         Err(close) => return Then::Close(close),
     };
-    let mut exchange = Exchange::new(connection, serving);
-    let Connection { worker, seen, at, .. } = connection;
-    exchange.draft =
-        Draft::of_request(worker, &exchange.serving, seen, at.port.slot.port, &parts.request, C::VERSION);
+    let exchange = &mut Exchange::new(connection, serving);
     parts.down.reset();
     parts.granted.clear();
-    let outcome = match admit(connection, &mut exchange, parts) {
-        Ok(goal) => C::lodge(go_on(connection, &mut exchange, parts, goal)).await,
-        Err(refusal) => Err(refusal),
-    };
-    match outcome {
-        Ok(Behind::Body(answered, reused)) => {
-            stream(connection, &mut exchange, parts, answered, reused).await
+    let outcome = C::lodge(async {
+        // Parse.
+        let parsed = parse(connection, exchange, parts)?;
+        // Normalise.
+        let path = normalize(exchange, &mut parts.request);
+        // Match route.
+        let mut destination = match_route(connection, exchange, &mut parts.request, parsed, path)?;
+        // Access.
+        limit_rate(connection, exchange, &parts.request)?;
+        if exchange.checks_credentials() {
+            Box::pin(authorize(connection, exchange, parts)).await?;
         }
-        Ok(Behind::Tunnel(then)) => then,
-        Err(refusal) => refuse(connection, &mut exchange, parts, &refusal).await,
-    }
-}
-
-/// Asks the guards about a request, and sends it on. Guards also stand before answers that the app gives itself, and
-/// before a 404, so whoever may not ask learns nothing of the routes.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-fn go_on<C: Client>(
-    connection: &mut Connection<C>,
-    exchange: &mut Exchange,
-    parts: &mut Parts,
-    goal: Goal,
-) -> impl Future<Output = Result<Behind, Refusal>> {
-    async move {
-        let serving = Rc::clone(&exchange.serving);
-        if let Some(guards) = &serving.local.generation.guards {
-            // On the heap: the futures of guards are large, and most apps have no guards.
-            let passed = Box::pin(guards.pass(connection, &serving, parts)).await;
-            if let (Err(_), Some(draft)) = (&passed, &mut exchange.draft) {
-                draft.is_unauthorized();
-            }
-            passed?;
+        // Filters, which see the forwarded headers and the request id.
+        proxy_headers(connection, exchange, &mut parts.request, &mut destination)?;
+        if !exchange.serving.local.filters.is_empty() {
+            Box::pin(request_filters(connection, exchange, &mut parts.request, &mut destination)).await?;
         }
-        let routed = match goal {
-            Goal::Endpoint(routed) => routed,
-            Goal::Answer(answer) => return Err(answer),
+        let routed = match destination {
+            Destination::Upstream(routed) => routed,
+            Destination::Local(response) => return Err(response),
         };
-        if let Some(answer) = headers::hops::count(&mut parts.request) {
-            return Err(Refusal::Answer(answer));
+        // Rewrite.
+        rewrite(exchange, &mut parts.request, &connection.seen)?;
+        // Upstream.
+        let (answered, layered) = upstream(connection, exchange, parts, routed).await?;
+        if exchange.is_tunnel(&parts.response) {
+            return switch(connection, exchange, parts, answered).await.map(Behind::Tunnel);
         }
-        if headers::hops::goes_in_circles(&mut parts.request) {
-            connection.worker.warn_of_circle(&serving.local.generation.config.app);
-            return Err(Refusal::Circle);
+        // Response filters.
+        if layered.is_some() || exchange.filtered.is_some() {
+            Box::pin(response_filters(connection, exchange, &mut parts.response, &answered, layered)).await?;
         }
-        ready(connection, exchange, &mut parts.request, &routed);
-        forward(connection, exchange, parts, routed).await
+        // Response headers.
+        response_headers(connection, exchange, parts, answered)
+    })
+    .await;
+    match outcome {
+        // Compress, while the body is streamed.
+        Ok(Behind::Body(answered, reused)) => stream(connection, exchange, parts, answered, reused).await,
+        Ok(Behind::Tunnel(then)) => then,
+        // A local response also passes the filters that have seen its request.
+        Err(refusal) => refuse(connection, exchange, parts, refusal).await,
     }
+    // Log: dropping the exchange counts and records it, also if the task is cancelled.
 }
 
-/// Sends a request to an endpoint and the head of its response to the client.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-fn forward<C: Client>(
+/// Sends the request through the layers and the signer to a target, and receives the response head. Also returns the
+/// layers, which wait for that head.
+#[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
+fn upstream<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
-    mut routed: Routed,
-) -> impl Future<Output = Result<Behind, Refusal>> {
+    routed: Routed,
+) -> impl Future<Output = Result<(Answered, Option<Layered>), Refusal>> {
     async move {
         let serving = Rc::clone(&exchange.serving);
         let worker = Rc::clone(&connection.worker);
-        if !serving.local.filters.is_empty() {
-            // On the heap, as all that few apps have.
-            let filtered = Box::pin(filter(connection, exchange, &mut parts.request, &mut routed)).await?;
-            exchange.filtered = Some(Box::new(filtered));
-        }
         let Connection { io, held, deadline, seen, .. } = connection;
         let Parts { request, response, upload, up, down, .. } = parts;
         let has_body = routed.body != Framing::Length(0);
@@ -269,8 +279,15 @@ fn forward<C: Client>(
                 Some(Box::pin(Layered::begin(stack, request, seen, deadline, &worker.clock)).await?)
             }
         };
+        // All decisions on the path are made. The signature must cover what the target receives.
+        if let Some(original) = exchange.original_path.take_if(|path| path.normalized == request.path()) {
+            request.set_path_before_query(&original.sent);
+        }
         if let Some(guards) = &serving.local.generation.guards {
             guards.sign(seen, request)?;
+        }
+        if has_body {
+            upload.protect_trailers(request.protected_names());
         }
         write_request(request, up, routed.body);
         let mut copy = copy_of(exchange, &worker, request, routed.body);
@@ -320,40 +337,11 @@ fn forward<C: Client>(
             (Err(refusal), Some(filtered)) => return Err(filtered.take_stop().unwrap_or(refusal)),
             (result, _) => result?,
         };
-        hand_over(connection, exchange, parts, answered, layered).await
+        if let Some(draft) = &exchange.draft {
+            draft.trail.reached(&answered.in_flight.0.address);
+        }
+        Ok((answered, layered))
     }
-}
-
-/// Shows a request to the filters of its app.
-async fn filter<C: Client>(
-    connection: &mut Connection<C>,
-    exchange: &Exchange,
-    request: &mut Head,
-    routed: &mut Routed,
-) -> Result<Filtered, Refusal> {
-    let Connection { worker, deadline, seen, at, .. } = connection;
-    let local = &exchange.serving.local;
-    deadline.enter(&worker.clock, Awaited::Upstream, local.generation.config.timeouts.response_header);
-    let facts = Facts {
-        source: seen.asker().address,
-        destination_port: at.port.slot.port,
-        is_secure: seen.is_secure(),
-        protocol: match C::VERSION {
-            // A version of HTTP/2 or HTTP/3 has no second number.
-            Some(version) => version.trim_end_matches(".0"),
-            None if request.is_http10() => "HTTP/1.0",
-            None => "HTTP/1.1",
-        },
-        start: exchange.start,
-        route: exchange.route.map(|route| local.generation.router.name(route).to_owned()),
-        pool: local.generation.pools[routed.pool].name.to_string(),
-    };
-    let filtered =
-        Filtered::begin(worker, &exchange.serving, request, facts, &mut routed.body, deadline).await?;
-    // A filter may have changed the method, and with it what can be done twice.
-    routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
-    routed.may_repeat &= routed.is_idempotent;
-    Ok(filtered)
 }
 
 fn write_request(request: &Head, up: &mut Outgoing, body: Framing) {

@@ -13,7 +13,7 @@ use super::{
     deadline::Awaited,
     forward::Parts,
     head::Head,
-    headers::Seen,
+    headers::{BadRequest, Seen},
     refusal::Refusal,
     reply::Answer,
 };
@@ -177,6 +177,11 @@ impl Guards {
             }
         }
         if let Some(tokens) = &self.tokens {
+            let name = tokens.config.header.as_bytes();
+            if parts.request.is_repeated(name) {
+                return Err(Refusal::Bad(BadRequest::RepeatedCredentials));
+            }
+            parts.request.protect(name);
             tokens.pass(connection, &parts.request, cells).await?;
         }
         let pools = serving.local.generation.guard_pools;
@@ -211,7 +216,7 @@ impl Guards {
         })?;
         for (name, value) in fields {
             if forward::may_be_copied(&name) && http::HeaderValue::from_str(&value).is_ok() {
-                request.retain(|field| !field.name.eq_ignore_ascii_case(name.as_bytes()));
+                request.remove(name.as_bytes());
                 request.add(&name, &[value.as_bytes()]);
             }
         }

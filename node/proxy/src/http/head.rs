@@ -11,6 +11,7 @@ use memchr::memchr;
 
 pub(crate) mod lines;
 pub(crate) mod list;
+pub(crate) mod protected;
 pub(crate) mod reading;
 
 /// Longest request line, in bytes. RFC 9112 §3 asks for at least 8,000.
@@ -164,6 +165,8 @@ pub(crate) struct Head {
     reason: Span,
     is_http10: bool,
     facts: Facts,
+    /// The names of the request headers that the proxy has set or removed, see [`protected`].
+    protected: Vec<Span>,
 }
 
 impl Head {
@@ -267,6 +270,14 @@ impl Head {
         let begin = self.bytes.len();
         self.bytes.extend_from_slice(path.as_bytes());
         self.path = span(begin, self.bytes.len());
+    }
+
+    /// Replaces the path of a request, and keeps its query.
+    pub(crate) fn set_path_before_query(&mut self, path: &str) {
+        let query = self.path.start as usize + self.path().len()..self.path.end as usize;
+        self.set_path(path);
+        self.bytes.extend_from_within(query);
+        self.path = span(self.path.start as usize, self.bytes.len());
     }
 
     /// Replaces the status of a response, and drops its reason phrase.
@@ -452,6 +463,7 @@ impl Head {
         self.bytes.clear();
         self.bytes.extend_from_slice(bytes);
         self.slots.clear();
+        self.protected.clear();
         self.authority = None;
         self.is_http10 = is_http10;
         self.facts = Facts::default();

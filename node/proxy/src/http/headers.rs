@@ -52,6 +52,14 @@ pub(crate) enum BadRequest {
     EncodingInHttp10,
     #[error("TRACE with a body")]
     TraceBody,
+    #[error(
+        "the path is ambiguous: servers read its encoded slashes, backslashes or parameters in different ways"
+    )]
+    AmbiguousPath,
+    #[error("the path leaves the prefix of its route")]
+    PathLeavesPrefix,
+    #[error("more than one header with credentials")]
+    RepeatedCredentials,
 }
 
 impl BadRequest {
@@ -71,7 +79,10 @@ impl BadRequest {
             | Self::Length
             | Self::Encoding
             | Self::EncodingInHttp10
-            | Self::TraceBody => 400,
+            | Self::TraceBody
+            | Self::AmbiguousPath
+            | Self::PathLeavesPrefix
+            | Self::RepeatedCredentials => 400,
         }
     }
 }
@@ -251,14 +262,13 @@ pub(crate) fn sanitize_request(head: &mut Head, seen: &Seen, onward: Onward<'_>)
     let trailers =
         head.has(Tag::Te) && head.tokens(Tag::Te).any(|token| token.eq_ignore_ascii_case(b"trailers"));
     let has_body = onward.body != Framing::Length(0);
-    let named = named_in_connection(head);
+    head.remove_connection_options();
     head.settle_host();
     let further = seen.is_told().then(|| Further::of(head, seen));
     head.retain(|field| match field.tag {
-        Tag::Other | Tag::Date => !names(&named, &field),
-        Tag::Host | Tag::ContentLength => true,
+        Tag::Other | Tag::Date | Tag::Host | Tag::ContentLength => true,
         // Without a body there is nothing to continue with, and an endpoint might wait for it.
-        Tag::Expect => has_body && !names(&named, &field),
+        Tag::Expect => has_body,
         Tag::Connection
         | Tag::KeepAlive
         | Tag::ProxyConnection
@@ -387,8 +397,7 @@ pub(crate) fn is_trailer(field: Tag) -> bool {
 /// The names of fields that `Connection` asks to remove, beyond those that are removed anyway. Nearly always empty, and
 /// then free.
 ///
-/// A client must not be able to remove what the next hop depends on: the framing, the host, and what the proxy says
-/// about the client. Callers therefore never look for those fields here.
+/// The framing of a response must not be removed this way, so callers never look for those headers here.
 fn named_in_connection(head: &Head) -> Vec<Vec<u8>> {
     if !head.facts().options.names {
         return Vec::new();

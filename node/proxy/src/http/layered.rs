@@ -63,7 +63,9 @@ impl Layered {
                     }
                     request.set_path(target);
                 }
+                let before = request.clone();
                 take_fields(request, changed.headers());
+                request.protect_changes(&before);
                 Ok(Layered { making, gate })
             }
             Err(made) => Err(answer(made.map_err(failed)?)),

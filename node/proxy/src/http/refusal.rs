@@ -127,6 +127,17 @@ impl Refusal {
         }
     }
 
+    /// The response that the client gets if no error page replaces it.
+    pub(crate) fn to_response(&self) -> Answer {
+        if let Refusal::Answer(answer) = self {
+            return Answer::clone(answer);
+        }
+        let (status, text) = self.answer();
+        let retry_after = self.retry_after().map(|seconds| format!("Retry-After: {seconds}\r\n"));
+        let fields = format!("Content-Type: text/plain\r\n{}", retry_after.unwrap_or_default());
+        Answer { status, fields: fields.into_bytes(), body: text.into_owned().into() }
+    }
+
     pub(crate) fn answer_with(answer: Answer) -> Refusal {
         Refusal::Answer(Arc::new(answer))
     }

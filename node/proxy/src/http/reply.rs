@@ -20,7 +20,7 @@ pub(crate) enum Reply {
 }
 
 /// Everything of a response except its framing.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
     /// The fields, as complete lines.
@@ -79,10 +79,11 @@ impl Reply {
     }
 
     /// The answer to a request. `None`: it would redirect to the request's host, and the request names none.
-    pub(crate) fn answer(&self, request: &Head, seen: &Seen) -> Option<Arc<Answer>> {
+    /// `sent_path`: the client's spelling of the path, which a redirect keeps; `None`: that in `request`.
+    pub(crate) fn answer(&self, request: &Head, sent_path: Option<&str>, seen: &Seen) -> Option<Arc<Answer>> {
         match self {
             Reply::Fixed(answer) => Some(Arc::clone(answer)),
-            Reply::Redirect(redirect) => redirect.answer(request, seen).map(Arc::new),
+            Reply::Redirect(redirect) => redirect.answer(request, sent_path, seen).map(Arc::new),
         }
     }
 }
@@ -100,7 +101,7 @@ impl Redirect {
 
     /// The answer to a request; `None` if no host is known. Nothing in it can end a line early: the host and the target
     /// were checked when the request was read.
-    pub(crate) fn answer(&self, request: &Head, seen: &Seen) -> Option<Answer> {
+    pub(crate) fn answer(&self, request: &Head, sent_path: Option<&str>, seen: &Seen) -> Option<Answer> {
         let RedirectConfig { status, scheme, host, port, path } = &self.0;
         let asked = headers::asked_host(request, seen);
         let name = host.as_deref().unwrap_or_else(|| headers::without_port(asked));
@@ -120,7 +121,7 @@ impl Redirect {
             Some(at) => target.split_at(at),
             None => (target, ""),
         };
-        let path = path.as_deref().unwrap_or(own_path);
+        let path = path.as_deref().or(sent_path).unwrap_or(own_path);
         let query = if path.contains('?') { "" } else { query };
         let mut fields = Vec::new();
         push(&mut fields, "Location", &format!("{scheme}://{name}{port}{path}{query}"));

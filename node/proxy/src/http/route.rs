@@ -1,7 +1,6 @@
 //! The routes of one app, compiled: they decide which pool takes a request.
 //!
-//! A path is compared exactly as it came, and forwarded in that same form. Nothing is decoded or normalised, so no two
-//! parties can read it differently. Pure.
+//! Routes match the normalised path (see `path`), unless the app has raw paths. Pure.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -12,14 +11,17 @@ use super::{
     edit::{EditError, Edits, Rewrite},
     headers::without_port,
     mirror::Mirror,
+    path,
     reply::Reply,
 };
 use crate::config::{MirrorConfig, PathMatch, RouteConfig, RouteTo};
 
+mod ambiguity;
 mod rule;
 mod split;
 mod when;
 
+pub(crate) use ambiguity::Deciders;
 pub(crate) use split::Split;
 pub(crate) use when::{Request, compile_pattern};
 use when::{When, pattern};
@@ -50,6 +52,8 @@ pub(crate) struct Router {
     /// The index of the pool for requests that no route claims, if there is one.
     default: Option<usize>,
     takes_connect: bool,
+    /// Whether any route has a condition that may depend on the path.
+    reads_paths: bool,
 }
 
 /// Where a request goes, and what is done with it.
@@ -108,13 +112,29 @@ pub(crate) enum CompileError {
 #[derive(Debug)]
 struct Rule {
     name: Box<str>,
-    path: Option<Path>,
+    path: Option<PathCondition>,
     methods: Vec<Method>,
     takes_connect: bool,
     /// Conditions beyond host, path and method. On the heap, because most routes have none.
     when: Option<Box<When>>,
     goal: Goal,
     treatment: Option<Box<Treatment>>,
+}
+
+#[derive(Debug)]
+struct PathCondition {
+    path: Path,
+    /// Whether the configured path has escapes, so that even a plain path may equal it in another spelling.
+    has_escapes: bool,
+    /// See [`path::names_spelling`].
+    names_spelling: bool,
+}
+
+/// The form of the paths that a router is given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PathForm {
+    Normalized,
+    Raw,
 }
 
 #[derive(Debug)]
@@ -132,7 +152,11 @@ enum Goal {
 }
 
 impl Router {
-    pub(crate) fn compile(routes: &[RouteConfig], pools: &[String]) -> Result<Self, CompileError> {
+    pub(crate) fn compile(
+        routes: &[RouteConfig],
+        pools: &[String],
+        form: PathForm,
+    ) -> Result<Self, CompileError> {
         let pool = |name: &str| pools.iter().position(|pool| pool == name);
         let mut router = Self {
             rules: Vec::with_capacity(routes.len()),
@@ -142,9 +166,10 @@ impl Router {
             any_host: Vec::new(),
             default: pool(DEFAULT_POOL),
             takes_connect: routes.iter().any(|route| route.connect),
+            reads_paths: routes.iter().any(|route| route.path.is_some() || route.expr.is_some()),
         };
         for (index, route) in routes.iter().enumerate() {
-            router.rules.push(Rule::compile(route, pool)?);
+            router.rules.push(Rule::compile(route, pool, form)?);
             if route.hosts.is_empty() {
                 router.any_host.push(index);
             }
@@ -244,7 +269,11 @@ impl Route<'_> {
 }
 
 impl Rule {
-    fn compile(route: &RouteConfig, pool: impl Fn(&str) -> Option<usize>) -> Result<Self, CompileError> {
+    fn compile(
+        route: &RouteConfig,
+        pool: impl Fn(&str) -> Option<usize>,
+        form: PathForm,
+    ) -> Result<Self, CompileError> {
         let methods = route.methods.iter().map(|method| {
             method
                 .parse()
@@ -272,7 +301,7 @@ impl Rule {
         };
         Ok(Self {
             name: route.name.as_str().into(),
-            path: route.path.as_ref().map(|path| Path::compile(route, path)).transpose()?,
+            path: route.path.as_ref().map(|path| PathCondition::compile(route, path, form)).transpose()?,
             methods: methods.collect::<Result<_, _>>()?,
             takes_connect: route.connect,
             when: When::compile(route)?.map(Box::new),
@@ -282,7 +311,7 @@ impl Rule {
     }
 
     fn matches(&self, request: &Request<'_>) -> bool {
-        self.path.as_ref().is_none_or(|path| path.matches(request.path))
+        self.path.as_ref().is_none_or(|path| path.matches(request))
             && (self.methods.is_empty() || self.methods.contains(request.method))
             && (self.takes_connect || !request.is_connect())
             && self.when.as_ref().is_none_or(|when| when.matches(request))
@@ -293,24 +322,41 @@ fn edit_of(route: &RouteConfig) -> impl Fn(EditError) -> CompileError {
     |why| CompileError::Edit { route: route.name.clone(), why }
 }
 
-impl Path {
-    fn compile(route: &RouteConfig, path: &PathMatch) -> Result<Path, CompileError> {
-        match path {
-            PathMatch::Exact(path) | PathMatch::Prefix(path) if !path.starts_with('/') => {
-                Err(CompileError::Path { route: route.name.clone(), path: path.clone() })
+impl PathCondition {
+    fn compile(route: &RouteConfig, condition: &PathMatch, form: PathForm) -> Result<Self, CompileError> {
+        let (PathMatch::Exact(text) | PathMatch::Prefix(text) | PathMatch::Regex(text)) = condition;
+        let literal = match form {
+            PathForm::Normalized => path::normalize(text),
+            PathForm::Raw => text.into(),
+        };
+        let path = match condition {
+            PathMatch::Exact(_) | PathMatch::Prefix(_) if !text.starts_with('/') => {
+                return Err(CompileError::Path { route: route.name.clone(), path: text.clone() });
             }
-            PathMatch::Exact(path) => Ok(Path::Exact(path.as_str().into())),
+            PathMatch::Exact(_) => Path::Exact((*literal).into()),
             // `/v1/` and `/v1` are the same segments; `/` has no segment and matches everything.
-            PathMatch::Prefix(path) => Ok(Path::Prefix(path.strip_suffix('/').unwrap_or(path).into())),
-            PathMatch::Regex(path) => Ok(Path::Regex(Box::new(pattern(route, path)?))),
-        }
+            PathMatch::Prefix(_) => Path::Prefix(literal.strip_suffix('/').unwrap_or(&literal).into()),
+            PathMatch::Regex(_) => Path::Regex(Box::new(pattern(route, text)?)),
+        };
+        let has_escapes = form == PathForm::Normalized && literal.contains('%');
+        Ok(Self { path, has_escapes, names_spelling: path::names_spelling(text) })
     }
 
-    fn matches(&self, path: &str) -> bool {
+    fn matches(&self, request: &Request<'_>) -> bool {
+        if !request.is_encoded && !self.has_escapes {
+            return self.path.matches(request.path, |path, prefix| path.strip_prefix(prefix));
+        }
+        let matches = |path| self.path.matches(path, path::strip_prefix);
+        matches(request.path) || self.names_spelling && request.sent_path.is_some_and(matches)
+    }
+}
+
+impl Path {
+    fn matches<'a>(&self, path: &'a str, strip: impl Fn(&'a str, &str) -> Option<&'a str>) -> bool {
         match self {
-            Path::Exact(exact) => path == &**exact,
+            Path::Exact(exact) => strip(path, exact).is_some_and(str::is_empty),
             Path::Prefix(prefix) => {
-                path.strip_prefix(&**prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+                strip(path, prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
             }
             Path::Regex(pattern) => pattern.is_match(path.as_bytes()),
         }

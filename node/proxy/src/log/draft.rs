@@ -215,8 +215,9 @@ impl Draft {
         let (mut id, mut trace) = (None, None);
         for field in request.iter().filter(|field| field.tag == Tag::Other) {
             match field.name.len() {
-                12 if id.is_none() && field.name.eq_ignore_ascii_case(REQUEST_ID.as_bytes()) => {
-                    id = Some(field.value);
+                12 if field.name.eq_ignore_ascii_case(REQUEST_ID.as_bytes()) => {
+                    // Repeated ids are replaced like an invalid one: the target could use another than the log.
+                    id = Some(if id.is_none() { field.value } else { &[] });
                 }
                 11 if trace.is_none() && field.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()) => {
                     trace = Some(field.value);

@@ -43,6 +43,7 @@ mod metrics;
 mod mixup;
 mod names;
 mod own_answers;
+mod pipeline;
 mod resilience;
 mod route;
 mod secure;

@@ -291,12 +291,7 @@ fn is_pattern(path: &str, pattern: &str, findings: &mut Findings) {
         findings.add(path, TOO_LARGE, message);
         return;
     }
-    let built = regex::bytes::RegexBuilder::new(pattern)
-        .unicode(false)
-        .size_limit(MAX_PROGRAM_BYTES)
-        .dfa_size_limit(MAX_PROGRAM_BYTES)
-        .build();
-    match built {
+    match compile_pattern(pattern) {
         Ok(_) => {}
         Err(regex::Error::CompiledTooBig(_)) => {
             findings
@@ -314,6 +309,14 @@ fn is_pattern(path: &str, pattern: &str, findings: &mut Findings) {
             findings.add(path, WRONG_VALUE, format!("`{pattern}` is not a pattern: {why}"));
         }
     }
+}
+
+pub(super) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex, regex::Error> {
+    regex::bytes::RegexBuilder::new(pattern)
+        .unicode(false)
+        .size_limit(MAX_PROGRAM_BYTES)
+        .dfa_size_limit(MAX_PROGRAM_BYTES)
+        .build()
 }
 
 /// Whether the name is valid for a metric label and as a word in commands.

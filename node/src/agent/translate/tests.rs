@@ -237,6 +237,7 @@ fn every_field_of_a_spec_arrives() {
             }),
         },
         compression: None,
+        raw_paths: false,
         error_pages: Vec::new(),
         filters: Vec::new(),
         log: None,

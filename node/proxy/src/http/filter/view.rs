@@ -168,7 +168,7 @@ fn set(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> bool {
         return same;
     }
     if replaces {
-        head.retain(|field| !field.name.eq_ignore_ascii_case(name));
+        head.remove(name);
     }
     head.add(parsed.as_str(), &[value]);
     true
@@ -176,19 +176,26 @@ fn set(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> bool {
 
 fn change(head: &mut Head, change: Change<'_>) -> bool {
     match change {
-        Change::Add(name, value) => set(head, name, value, false),
+        Change::Add(name, value) => {
+            head.protect(name);
+            set(head, name, value, false)
+        }
         Change::Replace(name, value) => set(head, name, value, true),
         Change::Remove(name) => {
             let is_gone = |field: &Field<'_>| is_shown(field) && field.name.eq_ignore_ascii_case(name);
             head.retain(|field| !is_gone(&field));
+            head.protect(name);
             true
         }
         Change::All(pairs) => {
+            let before = head.clone();
             let has_length = pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"content-length"));
             head.retain(|field| !is_shown(&field) || field.tag == Tag::ContentLength && has_length);
             let others = pairs.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(b"content-length"));
             // Each of them is set, even if one before it was refused.
-            others.fold(true, |done, (name, value)| set(head, name, value, false) && done)
+            let done = others.fold(true, |done, (name, value)| set(head, name, value, false) && done);
+            head.protect_changes(&before);
+            done
         }
     }
 }

@@ -1,35 +1,45 @@
-//! Checks a request and finds out where it goes. Nothing here waits.
+//! The phases of a request before it is sent upstream. [`super::exchange`] calls them in the order of this file.
 
-use std::sync::Arc;
+use std::{rc::Rc, sync::Arc};
 
 use http::Method;
 
 use super::{Exchange, Parts};
 use crate::{
-    accept::rate::{self, Rates},
+    accept::rate,
     config::{HashOn, RateKey},
     http::{
         body::Framing,
         compress,
         connection::{Client, Connection},
+        deadline::Awaited,
+        filter::{Facts, Filtered},
         head::{Field, Head, Tag},
-        headers::{self, Onward, Seen},
+        headers::{self, BadRequest, Onward, Seen},
+        path::{self, OriginalPath},
         refusal::Refusal,
         reply::Answer,
-        route::{Request, To},
+        route::{Deciders, Request, To},
     },
+    log::Draft,
     serving::generation::LocalServing,
     upstream::key,
 };
 
-/// The destination of a request once its guards let it pass.
-pub(super) enum Goal {
-    Endpoint(Routed),
-    /// The app answers the request itself, without an endpoint.
-    Answer(Refusal),
+/// What the request line and the framing headers say.
+pub(super) struct Parsed {
+    method: Method,
+    body: Framing,
 }
 
-/// A request that was checked and routed, and goes to an endpoint.
+/// Where a request goes if access checks and filters let it pass.
+pub(super) enum Destination {
+    Upstream(Routed),
+    /// The proxy responds itself: a `respond` or `redirect` route, no route, or an ambiguous path.
+    Local(Refusal),
+}
+
+/// A request that goes to a target.
 pub(super) struct Routed {
     /// The index of the pool that takes the request.
     pub(super) pool: usize,
@@ -43,14 +53,27 @@ pub(super) struct Routed {
     pub(super) expects: bool,
 }
 
-/// Checks a request and finds out where it goes.
-pub(super) fn admit<C: Client>(
+/// Whether a path needs more than byte comparisons.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PathKind {
+    /// The path has one reading, or the app has raw paths.
+    Plain,
+    /// The path has escapes, or targets may read it in several ways.
+    Encoded,
+}
+
+/// Validates the request head, and applies what holds for the whole listener: address lists and the HTTPS redirect.
+pub(super) fn parse<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
-) -> Result<Goal, Refusal> {
+) -> Result<Parsed, Refusal> {
     let Parts { request, upload, .. } = parts;
-    let limits = &connection.worker.limits;
+    let Connection { worker, seen, at, .. } = connection;
+    // First, so that nothing relies on a header that the target will not receive.
+    request.remove_connection_options();
+    exchange.draft =
+        Draft::of_request(worker, &exchange.serving, seen, at.port.slot.port, request, C::VERSION);
     let generation = &exchange.serving.local.generation;
     let max = generation.config.limits.max_body_bytes;
     let method = Method::from_bytes(request.method()).ok();
@@ -59,46 +82,91 @@ pub(super) fn admit<C: Client>(
     let (body, connect) = check::<C>(&exchange.serving, request, method.as_ref()).map_err(|why| {
         // Whether the request has a body is unknown; the connection ends anyway.
         upload.begin(Framing::Length(0), 0);
-        limits.framing.one();
+        worker.limits.framing.one();
         Refusal::Bad(why)
     })?;
     exchange.connect = connect;
     exchange.http3 = exchange.serving.serving.has_http3.then(|| headers::https_port_of(request));
     upload.begin(body, max);
     if max != 0 && matches!(body, Framing::Length(length) if length > max) {
-        limits.body_bytes.one();
+        worker.limits.body_bytes.one();
         return Err(Refusal::TooLarge);
     }
-    if generation.entry_rules.as_ref().is_some_and(|entry_rules| !entry_rules.admits(connection.seen.ip)) {
+    if generation.entry_rules.as_ref().is_some_and(|entry_rules| !entry_rules.admits(seen.ip)) {
         exchange.cells().rejected_access.one();
         return Err(Refusal::Denied);
     }
-    let method = method.unwrap_or_default();
     // Redirect before any guard asks for a password or a token, which must not travel unencrypted. A client that came
     // by https to a proxy in front is not redirected: it would be sent in circles.
-    if let Some(redirect) =
-        exchange.serving.serving.redirect.as_ref().filter(|_| !connection.seen.is_secure())
-    {
-        return Err(answer(redirect.answer(request, &connection.seen).map(Arc::new)));
+    if let Some(redirect) = exchange.serving.serving.redirect.as_ref().filter(|_| !seen.is_secure()) {
+        return Err(answer(redirect.answer(request, None, seen).map(Arc::new)));
     }
-    let rules_failed = &exchange.serving.local.cells.rules_failed;
-    let route = generation.router.route(&Request::new(request, &method, &connection.seen, rules_failed));
-    if route.is_none() && exchange.connect {
-        limits.framing.one();
-        return Err(Refusal::Bad(headers::BadRequest::Connect));
+    Ok(Parsed { method: method.unwrap_or_default(), body })
+}
+
+/// Puts the normalised path into the head, and removes aliases of the headers that the proxy sets.
+pub(super) fn normalize(exchange: &mut Exchange, request: &mut Head) -> PathKind {
+    request.remove_reserved_aliases();
+    let sent = request.path();
+    // The target of a CONNECT is a host, not a path.
+    if path::is_plain(sent) || exchange.connect || exchange.serving.local.generation.config.raw_paths {
+        return PathKind::Plain;
     }
-    exchange.route = route.and_then(|route| route.index);
-    if let Some(rates) = &generation.rates {
-        limit_rate(connection, exchange, rates, request)?;
+    let normalized = path::normalize(sent);
+    if normalized != sent {
+        let original = OriginalPath { sent: sent.to_owned(), normalized: normalized.into_owned() };
+        request.set_path_before_query(&original.normalized);
+        exchange.original_path = Some(Box::new(original));
     }
-    let Some(route) = route else { return Ok(Goal::Answer(Refusal::NoRoute)) };
+    PathKind::Encoded
+}
+
+/// Chooses the route and the pool. Refuses a path that a target could read as belonging to another route.
+pub(super) fn match_route<C: Client>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    request: &mut Head,
+    Parsed { method, body }: Parsed,
+    path_kind: PathKind,
+) -> Result<Destination, Refusal> {
+    let local = &exchange.serving.local;
+    let generation = &local.generation;
+    let mut input = Request::new(request, &method, &connection.seen, &local.cells.rules_failed);
+    if path_kind == PathKind::Encoded {
+        let sent = exchange.original_path.as_ref().map_or(input.path, |original| &original.sent);
+        input = input.encoded(sent);
+    }
+    let Some(route) = generation.router.route(&input) else {
+        if exchange.connect {
+            connection.worker.limits.framing.one();
+            return Err(Refusal::Bad(BadRequest::Connect));
+        }
+        return Ok(Destination::Local(Refusal::NoRoute));
+    };
+    exchange.route = route.index;
+    if path_kind == PathKind::Encoded {
+        let (router, deciders) = (&generation.router, deciders(&exchange.serving));
+        // Where no target reads the path, the decision on its normal form is final.
+        if !matches!(route.to, To::Reply(_))
+            && let Err(ambiguous) = router.check_readings(&input, route.index, deciders)
+        {
+            return Ok(Destination::Local(Refusal::Bad(ambiguous)));
+        }
+        let is_safe = |sent: &str| router.is_unambiguous(sent, &input, route.index, deciders);
+        if exchange.original_path.as_ref().is_some_and(|original| !is_safe(&original.sent)) {
+            exchange.original_path = None;
+        }
+    }
     let pool = match route.to {
         To::Pool(pool) => pool,
         To::Split(split) => {
             let key = split.sticky.as_ref().and_then(|on| key_of(on, &connection.seen, request));
             split.choose(key, connection.worker.random())
         }
-        To::Reply(reply) => return Ok(Goal::Answer(answer(reply.answer(request, &connection.seen)))),
+        To::Reply(reply) => {
+            let sent = exchange.original_path.as_ref().map(|original| original.sent.as_str());
+            return Ok(Destination::Local(answer(reply.answer(request, sent, &connection.seen))));
+        }
     };
     if let Some(timeout) = route.treatment.and_then(|treatment| treatment.timeout) {
         connection.deadline.bound(connection.worker.clock.after(timeout));
@@ -108,75 +176,21 @@ pub(super) fn admit<C: Client>(
         Some(config) if !exchange.connect => compress::preferred(request, &config.codings),
         Some(_) | None => None,
     };
-    let hash_on = exchange.serving.local.pools[pool].hash_on();
-    let key = hash_on.and_then(|on| key_of(on, &connection.seen, request));
+    let key = local.pools[pool].hash_on().and_then(|on| key_of(on, &connection.seen, request));
     let has_body = body != Framing::Length(0);
     let expects = has_body && !request.is_http10() && headers::expects_continue(request);
     let is_idempotent = is_idempotent(&method);
     let may_repeat = !has_body && is_idempotent;
-    Ok(Goal::Endpoint(Routed { pool, key, body, may_repeat, is_idempotent, expects }))
+    Ok(Destination::Upstream(Routed { pool, key, body, may_repeat, is_idempotent, expects }))
 }
 
-/// Checks the head of a request. Returns where its body ends, and whether it is a CONNECT that a route may take.
-fn check<C: Client>(
-    serving: &LocalServing,
-    request: &mut Head,
-    method: Option<&Method>,
-) -> Result<(Framing, bool), headers::BadRequest> {
-    let checked = match method {
-        Some(method) => headers::check_request(request, method),
-        None => Err(headers::BadRequest::Method),
-    };
-    let is_redirected = serving.serving.redirect.is_some();
-    match checked {
-        Err(headers::BadRequest::Connect)
-            if !C::IS_FRAMED && !is_redirected && serving.local.generation.router.takes_connect() =>
-        {
-            headers::check_connect(request)?;
-            request.take_authority_form();
-            Ok((Framing::Length(0), true))
-        }
-        checked => checked.map(|body| (body, false)),
-    }
-}
-
-/// The answer that a route gives. `None`: the answer needs a host, and the request names none.
-fn answer(answer: Option<Arc<Answer>>) -> Refusal {
-    answer.map_or(Refusal::Bad(headers::BadRequest::NoHost), Refusal::Answer)
-}
-
-/// Makes the head of a request ready for the endpoint.
-pub(super) fn ready<C: Client>(
+/// Refuses a request that exceeds the rate limit of its client or route.
+pub(super) fn limit_rate<C: Client>(
     connection: &Connection<C>,
     exchange: &Exchange,
-    request: &mut Head,
-    routed: &Routed,
-) {
-    let target = match request.has(Tag::Host) {
-        true => "",
-        false => exchange.serving.local.pools[routed.pool].host(),
-    };
-    let onward = Onward { upgrade: exchange.upgrade, body: routed.body, target };
-    headers::sanitize_request(request, &connection.seen, onward);
-    if let Some(draft) = &exchange.draft {
-        draft.name(&connection.worker, request);
-    }
-    if let Some(treatment) = exchange.treatment() {
-        treatment.request.apply_to_request(request, &connection.seen);
-        // The target of a CONNECT is a host, not a path.
-        if !exchange.connect {
-            treatment.rewrite.apply(request);
-        }
-    }
-}
-
-/// Refuses a request if its client, or its route, asks more often than the app allows.
-fn limit_rate<C: Client>(
-    connection: &Connection<C>,
-    exchange: &Exchange,
-    rates: &Rates,
     request: &Head,
 ) -> Result<(), Refusal> {
+    let Some(rates) = &exchange.serving.local.generation.rates else { return Ok(()) };
     let client = rate::Key::Client(connection.seen.ip);
     let is_client = connection.seen.client_address().is_some();
     let router = &exchange.serving.local.generation.router;
@@ -202,6 +216,153 @@ fn limit_rate<C: Client>(
     }
 }
 
+/// Runs the access checks. They also precede local responses and the 404, so that an unauthorized client learns nothing
+/// about the routes.
+pub(super) async fn authorize<C: Client>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    parts: &mut Parts,
+) -> Result<(), Refusal> {
+    // `Authorization` is no list (RFC 9110 §11.6.2). A check would verify one, and the target might use the other.
+    if parts.request.is_repeated(b"authorization") {
+        return Err(Refusal::Bad(BadRequest::RepeatedCredentials));
+    }
+    let Some(guards) = &exchange.serving.local.generation.guards else { return Ok(()) };
+    let passed = guards.pass(connection, &exchange.serving, parts).await;
+    if let (Err(_), Some(draft)) = (&passed, &mut exchange.draft) {
+        draft.is_unauthorized();
+    }
+    passed
+}
+
+/// Replaces the headers that describe the client's hop by those of the next one, and adds the request id.
+pub(super) fn proxy_headers<C: Client>(
+    connection: &Connection<C>,
+    exchange: &Exchange,
+    request: &mut Head,
+    destination: &mut Destination,
+) -> Result<(), Refusal> {
+    let local = &exchange.serving.local;
+    if matches!(destination, Destination::Upstream(_)) {
+        if let Some(answer) = headers::hops::count(request) {
+            *destination = Destination::Local(Refusal::Answer(answer));
+        } else if headers::hops::goes_in_circles(request) {
+            connection.worker.warn_of_circle(&local.generation.config.app);
+            return Err(Refusal::Circle);
+        }
+    }
+    let (body, target) = match destination {
+        Destination::Upstream(routed) if request.has(Tag::Host) => (routed.body, ""),
+        Destination::Upstream(routed) => (routed.body, local.pools[routed.pool].host()),
+        Destination::Local(_) if local.filters.is_empty() => return Ok(()),
+        Destination::Local(_) => (Framing::Length(0), ""),
+    };
+    headers::sanitize_request(request, &connection.seen, Onward { upgrade: exchange.upgrade, body, target });
+    if let Some(draft) = &exchange.draft {
+        draft.name(&connection.worker, request);
+    }
+    Ok(())
+}
+
+/// Passes the request headers through the app's filters. The body of a request with a local response is not read, so
+/// filters see none.
+pub(super) async fn request_filters<C: Client>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    request: &mut Head,
+    destination: &mut Destination,
+) -> Result<(), Refusal> {
+    let Connection { worker, deadline, seen, at, .. } = connection;
+    let serving = Rc::clone(&exchange.serving);
+    let local = &serving.local;
+    deadline.enter(&worker.clock, Awaited::Upstream, local.generation.config.timeouts.response_header);
+    let routed = match destination {
+        Destination::Upstream(routed) => Some(routed),
+        Destination::Local(_) => None,
+    };
+    let facts = Facts {
+        source: seen.asker().address,
+        destination_port: at.port.slot.port,
+        is_secure: seen.is_secure(),
+        protocol: match C::VERSION {
+            // A version of HTTP/2 or HTTP/3 has no second number.
+            Some(version) => version.trim_end_matches(".0"),
+            None if request.is_http10() => "HTTP/1.0",
+            None => "HTTP/1.1",
+        },
+        start: exchange.start,
+        route: exchange.route.map(|route| local.generation.router.name(route).to_owned()),
+        pool: routed
+            .as_ref()
+            .map_or_else(String::new, |routed| local.generation.pools[routed.pool].name.to_string()),
+    };
+    // Stored before the filters run, because they also see the response if one of them rejects the request.
+    let filtered = exchange.filtered.insert(Box::new(Filtered::open(worker, &serving, request, facts)?));
+    let Some(routed) = routed else {
+        return filtered.request(request, &mut Framing::Length(0), deadline).await;
+    };
+    filtered.request(request, &mut routed.body, deadline).await?;
+    // A filter may have changed the method, and with it what can be done twice.
+    routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
+    routed.may_repeat &= routed.is_idempotent;
+    Ok(())
+}
+
+/// Applies the route's `request_headers` and `rewrite`.
+pub(super) fn rewrite(exchange: &mut Exchange, request: &mut Head, seen: &Seen) -> Result<(), Refusal> {
+    let generation = &exchange.serving.local.generation;
+    let Some(treatment) = exchange.route.and_then(|route| generation.router.treatment(route)) else {
+        return Ok(());
+    };
+    treatment.request.apply_to_request(request, seen);
+    if exchange.connect || treatment.rewrite.is_none() {
+        return Ok(());
+    }
+    if generation.config.raw_paths {
+        treatment.rewrite.apply(request);
+        return Ok(());
+    }
+    treatment.rewrite.apply_normalized(request, &mut exchange.original_path).map_err(Refusal::Bad)
+}
+
+/// Checks the head of a request. Returns where its body ends, and whether it is a CONNECT that a route may take.
+fn check<C: Client>(
+    serving: &LocalServing,
+    request: &mut Head,
+    method: Option<&Method>,
+) -> Result<(Framing, bool), BadRequest> {
+    let checked = match method {
+        Some(method) => headers::check_request(request, method),
+        None => Err(BadRequest::Method),
+    };
+    let is_redirected = serving.serving.redirect.is_some();
+    match checked {
+        Err(BadRequest::Connect)
+            if !C::IS_FRAMED && !is_redirected && serving.local.generation.router.takes_connect() =>
+        {
+            headers::check_connect(request)?;
+            request.take_authority_form();
+            Ok((Framing::Length(0), true))
+        }
+        checked => checked.map(|body| (body, false)),
+    }
+}
+
+fn deciders(serving: &LocalServing) -> Deciders {
+    let local = &serving.local;
+    let access = &local.generation.config.access;
+    let has_service = access.forward.is_some() || access.grpc.is_some();
+    match has_service || !local.filters.is_empty() || local.layers.is_some() {
+        true => Deciders::External,
+        false => Deciders::Routes,
+    }
+}
+
+/// The answer that a route gives. `None`: the answer needs a host, and the request names none.
+fn answer(answer: Option<Arc<Answer>>) -> Refusal {
+    answer.map_or(Refusal::Bad(BadRequest::NoHost), Refusal::Answer)
+}
+
 /// The hash of what a request is known by, for choices that must be the same each time.
 fn key_of(on: &HashOn, seen: &Seen, request: &Head) -> Option<u64> {
     match on {
@@ -218,7 +379,7 @@ fn fields<'a>(head: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
 }
 
 /// Whether repeating a request does no more than sending it once (RFC 9110 §9.2.2).
-pub(super) fn is_idempotent(method: &Method) -> bool {
+fn is_idempotent(method: &Method) -> bool {
     matches!(
         *method,
         Method::GET | Method::HEAD | Method::OPTIONS | Method::PUT | Method::DELETE | Method::TRACE

@@ -13,11 +13,11 @@ use crate::{
         deadline::Awaited,
         error_page,
         filter::Way,
-        head::Tag,
+        head::{Head, Tag},
         headers::{self, Outward},
         layered::Layered,
         refusal::Refusal,
-        reply::is_bodiless,
+        reply::{Answer, is_bodiless},
         transfer::{self, Transfer},
     },
     log::Reason,
@@ -30,47 +30,44 @@ pub(super) enum Behind {
     Tunnel(Then),
 }
 
-/// Hands the head of an endpoint's response to the client, or lets the two talk as they like.
-#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-pub(super) fn hand_over<C: Client>(
+/// Passes the response head through the layers and the filters.
+pub(super) async fn response_filters<C: Client>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    response: &mut Head,
+    answered: &Answered,
+    layered: Option<Layered>,
+) -> Result<(), Refusal> {
+    if let Some(layered) = layered {
+        layered.end(response, &connection.deadline, &connection.worker.clock).await?;
+    }
+    if let Some(filtered) = &mut exchange.filtered {
+        let bodiless = exchange.is_head || is_bodiless(response.status());
+        let body = headers::check_response(response, bodiless).map_err(Refusal::Upstream)?;
+        let endpoint = answered.in_flight.0.address.to_string();
+        exchange.is_resized = filtered.respond(response, body, Some(endpoint), &connection.deadline).await?;
+    }
+    Ok(())
+}
+
+/// Applies error pages and the route's `response_headers`, and sends or queues the response head.
+pub(super) fn response_headers<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
     answered: Answered,
-    layered: Option<Layered>,
-) -> impl Future<Output = Result<Behind, Refusal>> {
-    async move {
-        let serving = Rc::clone(&exchange.serving);
-        let Parts { request, response, download, .. } = parts;
-        if let Some(draft) = &exchange.draft {
-            draft.trail.reached(&answered.in_flight.0.address);
-        }
-        let is_tunnel = exchange.connect && matches!(response.status(), 200..300);
-        if is_tunnel || response.status() == 101 {
-            return switch(connection, exchange, parts, answered).await.map(Behind::Tunnel);
-        }
-        if let Some(layered) = layered {
-            Box::pin(layered.end(response, &connection.deadline, &connection.worker.clock)).await?;
-        }
-        if let Some(filtered) = &mut exchange.filtered {
-            let bodiless = exchange.is_head || is_bodiless(response.status());
-            let body = headers::check_response(response, bodiless).map_err(Refusal::Upstream)?;
-            let endpoint = answered.in_flight.0.address.to_string();
-            let Connection { deadline, .. } = &*connection;
-            exchange.is_resized = Box::pin(filtered.respond(response, body, endpoint, deadline)).await?;
-        }
-        let pages = &serving.local.generation.config.error_pages;
-        if let Some(page) = error_page::instead_of(pages, request, response) {
-            let (is_head, cells) = (exchange.is_head, &serving.local.cells);
-            error_page::skip(answered, response, download, is_head, &connection.worker, cells);
-            return Err(Refusal::answer_with(page));
-        }
-        let reused = write_head(connection, exchange, parts, &answered)?;
-        if C::IS_FRAMED && connection.io.send_head(&parts.response, reused.is_whole).is_err() {
-            return Err(Refusal::Gone);
-        }
-        Ok(Behind::Body(answered, reused))
+) -> Result<Behind, Refusal> {
+    let Parts { request, response, download, .. } = parts;
+    let local = &exchange.serving.local;
+    if let Some(page) = error_page::instead_of(&local.generation.config.error_pages, request, response) {
+        error_page::skip(answered, response, download, exchange.is_head, &connection.worker, &local.cells);
+        return Err(Refusal::answer_with(page));
     }
+    let reused = write_head(connection, exchange, parts, &answered)?;
+    if C::IS_FRAMED && connection.io.send_head(&parts.response, reused.is_whole).is_err() {
+        return Err(Refusal::Gone);
+    }
+    Ok(Behind::Body(answered, reused))
 }
 
 /// Which connections can be used again after a response, and how its body goes out.
@@ -254,7 +251,7 @@ fn why(broken: Option<&Close>) -> Reason {
 }
 
 /// Passes on the 101, or the 2xx to a CONNECT, and turns both connections into a tunnel.
-async fn switch<C: Client>(
+pub(super) async fn switch<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
@@ -322,8 +319,14 @@ pub(super) async fn refuse<C: Client>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     parts: &mut Parts,
-    refusal: &Refusal,
+    mut refusal: Refusal,
 ) -> Then {
+    let ends_connection = refusal.ends_connection();
+    let pages = &exchange.serving.local.generation.config.error_pages;
+    let mut page = error_page::of_refusal(pages, &refusal, &parts.request);
+    if exchange.filtered.is_some() && !matches!(refusal, Refusal::Gone | Refusal::Cut) {
+        page = Box::pin(filter_local(connection, exchange, &parts.request, &mut refusal, page)).await;
+    }
     if let Some(draft) = &mut exchange.draft {
         draft.refuse(refusal.reason());
     }
@@ -335,12 +338,11 @@ pub(super) async fn refuse<C: Client>(
     let serving = Rc::clone(&exchange.serving);
     let Parts { request, upload, down, .. } = parts;
     // Bytes behind a CONNECT may be meant for the tunnel, so none of them are read as a request.
-    let has_heard_all = !refusal.ends_connection() && !exchange.connect && upload.skip(&mut connection.held);
+    let has_heard_all = !ends_connection && !exchange.connect && upload.skip(&mut connection.held);
     let goes_on = has_heard_all && !exchange.is_over && !exchange.is_last && !connection.is_unwanted();
     let out = down.begin(Encode::Plain);
     let again = refusal.retry_after();
-    let page = error_page::of_refusal(&serving.local.generation.config.error_pages, refusal, request);
-    let given = match refusal {
+    let given = match &refusal {
         Refusal::Answer(answer) => Some(&**answer),
         _ => None,
     };
@@ -364,4 +366,27 @@ pub(super) async fn refuse<C: Client>(
         return Then::Close(Close::Reset(end));
     }
     if goes_on { Then::Next } else { Then::Close(Close::Politely) }
+}
+
+/// Passes a local response through the filters: `page` if there is one, otherwise that of `refusal`. Returns what is sent
+/// instead of the latter. If a filter fails or responds itself, that replaces `refusal`.
+async fn filter_local<C: Client>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    request: &Head,
+    refusal: &mut Refusal,
+    page: Option<Answer>,
+) -> Option<Answer> {
+    let Some(filtered) = &mut exchange.filtered else { return page };
+    let config = &exchange.serving.local.generation.config;
+    let Connection { worker, deadline, .. } = connection;
+    deadline.enter(&worker.clock, Awaited::Upstream, config.timeouts.response_header);
+    let response = page.unwrap_or_else(|| refusal.to_response());
+    match filtered.local_response(&response, exchange.is_head, deadline).await {
+        Ok(changed) => Some(changed.unwrap_or(response)),
+        Err(replacement) => {
+            *refusal = replacement;
+            error_page::of_refusal(&config.error_pages, refusal, request)
+        }
+    }
 }

@@ -249,6 +249,7 @@ fn decide(verdict: CheckResponse, request: &mut Head, granted: &mut Fields) -> R
     let is_gone =
         |name: &[u8]| headers_to_remove.iter().any(|gone| name.eq_ignore_ascii_case(gone.as_bytes()));
     request.retain(|field| field.tag != Tag::Other || !is_gone(field.name));
+    headers_to_remove.iter().for_each(|name| request.protect(name.as_bytes()));
     response_headers_to_add.into_iter().for_each(|header| header.put_on(granted, Put::Add));
     if !query_parameters_to_set.is_empty() || !query_parameters_to_remove.is_empty() {
         let set: Vec<_> = query_parameters_to_set.into_iter().map(|one| (one.key, one.value)).collect();

@@ -34,6 +34,7 @@ impl Fields {
 
     pub(crate) fn apply(&self, head: &mut Head) {
         for (name, value, put) in &self.0 {
+            head.protect(name.as_bytes());
             let is_there = || head.iter().any(|field| field.name.eq_ignore_ascii_case(name.as_bytes()));
             let (is_put, replaces) = match put {
                 Put::Add => (true, false),

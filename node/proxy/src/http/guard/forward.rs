@@ -38,8 +38,8 @@ impl Forward {
         }
         let copied =
             |name: &[u8]| self.config.copy.iter().any(|copied| name.eq_ignore_ascii_case(copied.as_bytes()));
-        // Fields of these names that the client sent itself are removed: they are not the word of the service.
-        request.retain(|field| !copied(field.name));
+        // The client's own headers with these names are removed even if the service sends none.
+        self.config.copy.iter().for_each(|name| request.remove(name.as_bytes()));
         for field in response.iter().filter(|field| copied(field.name)) {
             let name = std::str::from_utf8(field.name).unwrap_or_default();
             request.add(name, &[field.value]);

@@ -9,7 +9,7 @@ fn location(config: RedirectConfig, request: &str, is_secure: bool) -> Option<St
     assert_eq!(head.parse_request(text.as_bytes(), 9999), Ok(Some(text.len())));
     let seen = Seen::new("192.0.2.1:1".parse().unwrap(), 80, is_secure);
     let reply = Reply::redirect(&config).unwrap();
-    let answer = reply.answer(&head, &seen)?;
+    let answer = reply.answer(&head, None, &seen)?;
     let text = String::from_utf8(answer.fields.clone()).unwrap();
     Some(text.strip_prefix("Location: ").unwrap().strip_suffix("\r\n").unwrap().to_owned())
 }

@@ -62,7 +62,7 @@ impl Rule {
     ///
     /// The expression cannot be evaluated, or its value is neither true nor false.
     pub(super) fn takes(&self, request: &Request<'_>) -> Result<bool, ExecutionError> {
-        let Request { host, path, method, client, head, failed: _ } = *request;
+        let Request { host, path, method, client, head, .. } = *request;
         let variables = Variables { host, path, method, client, head };
         let mut context = Context::with_env(FUNCTIONS.with(Arc::clone));
         context.set_variable_resolver(&variables);

@@ -34,7 +34,10 @@ fn router(lines: &[&str]) -> Named {
             ..RouteConfig::hosts(words[0], list(words[1]), words[0])
         });
     }
-    Named { router: Router::compile(&routes, &pools).unwrap(), names: pools.split_off(1) }
+    Named {
+        router: Router::compile(&routes, &pools, PathForm::Normalized).unwrap(),
+        names: pools.split_off(1),
+    }
 }
 
 #[track_caller]
@@ -94,7 +97,7 @@ fn hosts_match_exactly_or_by_whole_labels_at_either_end() {
 fn a_pattern_with_an_empty_label_is_refused() {
     for host in ["a..*", ".a.*", ".*", "*..a", "*.", "a..b", ".a", "a..", ""] {
         let route = RouteConfig::hosts("r", [host], "web");
-        let refused = Router::compile(&[route], &["web".to_owned()]);
+        let refused = Router::compile(&[route], &["web".to_owned()], PathForm::Normalized);
         assert!(matches!(refused, Err(CompileError::Host { .. })), "{host}: {refused:?}");
         assert!(!is_host_pattern(host), "{host}");
     }
@@ -199,7 +202,7 @@ fn the_answer_is_that_of_trying_every_route_in_order() {
 #[test]
 fn without_a_default_pool_an_unclaimed_request_has_no_route() {
     let route = RouteConfig::hosts("r", ["h"], "p");
-    let router = Router::compile(&[route], &["p".to_owned()]).unwrap();
+    let router = Router::compile(&[route], &["p".to_owned()], PathForm::Normalized).unwrap();
     let route = router.route(&Request::by_name("h")).unwrap();
     assert_eq!((route.index, route.pool()), (Some(0), Some(0)));
     assert!(router.route(&Request::by_name("i")).is_none());
@@ -220,7 +223,7 @@ fn a_pattern_is_found_anywhere_in_the_path_unless_it_is_anchored() {
     ] {
         let path_is = Some(PathMatch::Regex(pattern.to_owned()));
         let routes = [RouteConfig { path: path_is, ..RouteConfig::hosts("r", ["h"], "p") }];
-        let router = Router::compile(&routes, &["p".to_owned()]).unwrap();
+        let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
         let found = router.route(&Request { path, ..Request::by_name("h") }).is_some();
         assert_eq!(found, fits, "{pattern} {path}");
     }
@@ -276,7 +279,7 @@ fn fields_and_parameters_narrow_a_route() {
             query: list(query),
             ..RouteConfig::hosts("r", ["h"], "p")
         }];
-        let router = Router::compile(&routes, &["p".to_owned()]).unwrap();
+        let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
         let mut head = Head::default();
         let fields = if fields.is_empty() { String::new() } else { format!("{fields}\r\n") };
         let text = format!("GET {target} HTTP/1.1\r\nHost: h\r\n{fields}\r\n");
@@ -322,7 +325,7 @@ fn a_rule_takes_what_it_is_true_of_and_is_counted_where_it_cannot_be_evaluated()
             expr: Some(rule.to_owned()),
             ..RouteConfig::hosts("r", Vec::<String>::new(), "p")
         }];
-        let router = Router::compile(&routes, &["p".to_owned()]).unwrap();
+        let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
         let mut head = Head::default();
         let text = "GET /a/b?v=3&w=%20&v=4 HTTP/1.1\r\nHost: H.example:80\r\nX-Beta: 1\r\nX-Twice: 1\r\n\
             x-twice: 2\r\nCookie: a=1\r\ncookie: b=2\r\nx-word: two\r\n\r\n";
@@ -337,7 +340,8 @@ fn a_rule_takes_what_it_is_true_of_and_is_counted_where_it_cannot_be_evaluated()
             expr: Some(rule.to_owned()),
             ..RouteConfig::hosts("r", Vec::<String>::new(), "p")
         }];
-        let error = Router::compile(&routes, &["p".to_owned()]).unwrap_err().to_string();
+        let error =
+            Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap_err().to_string();
         assert!(error.starts_with("route `r`: the rule cannot be: "), "{error}");
     }
 }
@@ -366,7 +370,7 @@ fn a_connect_goes_only_where_a_route_asks_for_it() {
         (&with[1..], "GET b:443", Some(3)),
         (&without[..], "CONNECT a:443", None),
     ] {
-        let router = Router::compile(routes, &pools).unwrap();
+        let router = Router::compile(routes, &pools, PathForm::Normalized).unwrap();
         assert_eq!(router.takes_connect(), routes.len() > 2);
         let (method, host) = request.split_once(' ').unwrap();
         let target = if method == "CONNECT" { host } else { "/" };
@@ -385,11 +389,16 @@ fn a_connect_goes_only_where_a_route_asks_for_it() {
         RouteConfig { to: respond, ..tunnel.clone() },
         RouteConfig { mirror, ..tunnel },
     ] {
-        let why = Router::compile(std::slice::from_ref(&route), &pools).unwrap_err();
+        let why = Router::compile(std::slice::from_ref(&route), &pools, PathForm::Normalized).unwrap_err();
         assert_eq!(why, CompileError::Connect { route: route.name });
     }
     // The name that a TLS client asks for is no request.
-    assert!(Router::compile(&[any], &pools).unwrap().route(&Request::by_name("a")).is_some());
+    assert!(
+        Router::compile(&[any], &pools, PathForm::Normalized)
+            .unwrap()
+            .route(&Request::by_name("a"))
+            .is_some()
+    );
 }
 
 #[test]
@@ -398,7 +407,11 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
     let split = |weights: &[(&str, u32)]| {
         let pools_of = weights.iter().map(|(name, weight)| ((*name).to_owned(), *weight)).collect();
         let to = RouteTo::Split(SplitConfig { pools: pools_of, sticky: None });
-        Router::compile(&[RouteConfig { to, ..RouteConfig::hosts("r", ["h"], "") }], &pools)
+        Router::compile(
+            &[RouteConfig { to, ..RouteConfig::hosts("r", ["h"], "") }],
+            &pools,
+            PathForm::Normalized,
+        )
     };
     let spread = |router: &Router, keyed: bool| {
         let Some(Route { to: To::Split(split), .. }) = router.route(&Request::by_name("h")) else {
@@ -427,7 +440,9 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
 #[test]
 fn what_cannot_be_compiled_is_named() {
     let good = RouteConfig::hosts("r", Vec::<String>::new(), "p");
-    let fails = |route: RouteConfig| Router::compile(&[route], &["p".to_owned()]).unwrap_err().to_string();
+    let fails = |route: RouteConfig| {
+        Router::compile(&[route], &["p".to_owned()], PathForm::Normalized).unwrap_err().to_string()
+    };
     let pool = RouteConfig { to: RouteTo::Pool("q".to_owned()), ..good.clone() };
     assert_eq!(fails(pool), "route `r`: there is no pool `q`");
     let method = RouteConfig { methods: vec!["GE T".to_owned()], ..good.clone() };

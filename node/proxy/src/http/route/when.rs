@@ -10,6 +10,7 @@ use crate::{
     http::{
         head::Head,
         headers::{self, Seen},
+        path,
     },
     metrics::Count,
 };
@@ -27,6 +28,11 @@ pub(crate) struct Request<'a> {
     pub(crate) host: &'a str,
     /// The path without the query.
     pub(crate) path: &'a str,
+    /// Whether the path may have escapes, which equal the characters that they stand for.
+    pub(crate) is_encoded: bool,
+    /// The path as the client sent it, for conditions that name a spelling. `None` if it is plain, or has dot segments:
+    /// then it may stand for quite another path.
+    pub(crate) sent_path: Option<&'a str>,
     pub(crate) method: &'a Method,
     /// The address of the client.
     pub(crate) client: &'a str,
@@ -41,6 +47,8 @@ impl<'a> Request<'a> {
         Request {
             host: headers::host_of(head),
             path: head.path(),
+            is_encoded: false,
+            sent_path: None,
             method,
             client: seen.client(),
             head: Some(head),
@@ -48,9 +56,27 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// Marks the path as the normalised form of `sent`, which is not plain.
+    pub(crate) fn encoded(self, sent: &'a str) -> Request<'a> {
+        Request {
+            is_encoded: true,
+            sent_path: Some(sent).filter(|sent| path::dot_segments(sent) == 0),
+            ..self
+        }
+    }
+
     /// A TLS session, of which only the name that it asks for is known.
     pub(crate) fn by_name(name: &'a str) -> Request<'a> {
-        Request { host: name, path: "/", method: &Method::CONNECT, client: "", head: None, failed: None }
+        Request {
+            host: name,
+            path: "/",
+            is_encoded: false,
+            sent_path: None,
+            method: &Method::CONNECT,
+            client: "",
+            head: None,
+            failed: None,
+        }
     }
 
     pub(super) fn is_connect(&self) -> bool {

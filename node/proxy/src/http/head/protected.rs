@@ -1,0 +1,179 @@
+//! Keeps the client from forging or removing request headers that the proxy sets. Pure.
+//!
+//! CGI, WSGI and PHP read `X_User` and `X-User` as one variable (RFC 3875 §4.1.18), and some of them treat any
+//! punctuation that way. Such names are called aliases here. Some servers also merge trailers into the headers.
+//! Whoever sets, removes or verifies a header therefore protects its name, which removes both. Other headers with
+//! underscores are forwarded as they are.
+
+use super::{
+    Head, Tag, at,
+    lines::{fields_in, write_line},
+};
+
+/// Names that are protected in every request, in addition to those that begin with `X-Forwarded-`.
+const ALWAYS_PROTECTED: [&[u8]; 5] =
+    [b"x-real-ip", b"x-request-id", b"content-length", b"transfer-encoding", b"proxy-authorization"];
+
+/// The names that must not appear in the trailers of a request.
+#[derive(Default)]
+pub(crate) struct ProtectedNames(Vec<Box<[u8]>>);
+
+impl Head {
+    /// Removes the headers that `Connection` names (RFC 9110 §7.6.1). It refers to the message as received, so this
+    /// runs before the proxy adds a header, and has no effect a second time.
+    ///
+    /// Headers with a [`Tag`] that the next hop depends on, such as `Host` and `Content-Length`, stay.
+    pub(crate) fn remove_connection_options(&mut self) {
+        if !std::mem::take(&mut self.facts.options.names) {
+            return;
+        }
+        let options: Vec<Vec<u8>> = self.tokens(Tag::Connection).map(<[u8]>::to_vec).collect();
+        self.retain(|field| {
+            !matches!(field.tag, Tag::Other | Tag::Date | Tag::Expect)
+                || !options.iter().any(|option| option.eq_ignore_ascii_case(field.name))
+        });
+    }
+
+    /// Removes aliases of the headers that are protected in every request, such as `X_Forwarded_For`.
+    pub(crate) fn remove_reserved_aliases(&mut self) {
+        let Head { bytes, slots, .. } = self;
+        slots.retain(|slot| slot.tag != Tag::Other || !is_reserved_alias(at(bytes, slot.name)));
+    }
+
+    /// Removes the aliases of a request header, and bans its name from the trailers. Aliases that are protected
+    /// themselves stay. A response is not changed.
+    pub(crate) fn protect(&mut self, name: &[u8]) {
+        let Head { bytes, slots, protected, status: 0, .. } = self else { return };
+        let is_protected =
+            |name: &[u8]| protected.iter().any(|known| at(bytes, *known).eq_ignore_ascii_case(name));
+        slots.retain(|slot| {
+            let other = at(bytes, slot.name);
+            slot.tag != Tag::Other
+                || !is_same_variable(other, name)
+                || other.eq_ignore_ascii_case(name)
+                || is_protected(other)
+        });
+        if !is_protected(name) {
+            let name = self.put(name);
+            self.protected.push(name);
+        }
+    }
+
+    /// Removes all headers with this name, and protects it.
+    pub(crate) fn remove(&mut self, name: &[u8]) {
+        self.retain(|field| !field.name.eq_ignore_ascii_case(name));
+        self.protect(name);
+    }
+
+    /// Protects the headers that were set or removed since `before`, for callers that replace all headers at once.
+    pub(crate) fn protect_changes(&mut self, before: &Head) {
+        fn values<'a>(head: &'a Head, name: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+            head.iter().filter(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
+        }
+        let names = self.iter().chain(before.iter()).map(|field| field.name);
+        let changed = names.filter(|name| values(self, name).ne(values(before, name)));
+        let changed: Vec<Vec<u8>> = changed.map(<[u8]>::to_vec).collect();
+        // All are recorded first, so that none of them is removed as an alias of another.
+        for name in &changed {
+            let name = self.put(name);
+            self.protected.push(name);
+        }
+        changed.iter().for_each(|name| self.protect(name));
+    }
+
+    /// Whether there is more than one header with this name or an alias of it.
+    pub(crate) fn is_repeated(&self, name: &[u8]) -> bool {
+        self.iter().filter(|field| is_same_variable(field.name, name)).nth(1).is_some()
+    }
+
+    pub(crate) fn protected_names(&self) -> ProtectedNames {
+        ProtectedNames(self.protected.iter().map(|name| self.at(*name).into()).collect())
+    }
+}
+
+impl ProtectedNames {
+    /// Removes protected names, credentials and trace context from trailers that are written as field lines
+    /// (RFC 9110 §6.5.1).
+    pub(crate) fn remove_from(&self, trailers: &mut Vec<u8>) {
+        let is_protected = |name: &[u8]| {
+            let fixed = ALWAYS_PROTECTED.into_iter().chain([&b"authorization"[..], b"traceparent"]);
+            let mut all = fixed.chain(self.0.iter().map(|name| &**name));
+            is_reserved_alias(name) || all.any(|protected| is_same_variable(name, protected))
+        };
+        if fields_in(trailers).any(|(name, _)| is_protected(name)) {
+            let lines = std::mem::take(trailers);
+            for (name, value) in fields_in(&lines).filter(|(name, _)| !is_protected(name)) {
+                write_line(name, value, trailers);
+            }
+        }
+    }
+}
+
+/// Whether a name without a [`Tag`] is an alias of one that is always protected.
+fn is_reserved_alias(name: &[u8]) -> bool {
+    // This runs for every header of every request: the first letter and the length rule out nearly all.
+    let is_candidate = matches!(
+        (name.first().map(u8::to_ascii_lowercase), name.len()),
+        (Some(b'x'), 9 | 12..) | (Some(b'c'), 14) | (Some(b't'), 17) | (Some(b'p'), 19)
+    );
+    let is_alias =
+        |reserved: &&[u8]| is_same_variable(name, reserved) && !name.eq_ignore_ascii_case(reserved);
+    is_candidate
+        && (name.get(..12).is_some_and(|start| is_same_variable(start, b"x-forwarded-"))
+            || ALWAYS_PROTECTED.iter().any(is_alias))
+}
+
+/// Whether two names are equal if case is ignored and all punctuation counts as the same character.
+fn is_same_variable(one: &[u8], other: &[u8]) -> bool {
+    let fold = |byte: &u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'_' };
+    one.len() == other.len() && one.iter().map(fold).eq(other.iter().map(fold))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The header names that are left after `change`.
+    fn check(names: &str, change: impl FnOnce(&mut Head)) -> String {
+        let lines: String = names.split(' ').map(|name| format!("{name}: 1\r\n")).collect();
+        let mut head = Head::default();
+        head.parse_request(format!("GET / HTTP/1.1\r\n{lines}\r\n").as_bytes(), 4096).unwrap();
+        change(&mut head);
+        head.iter().map(|field| String::from_utf8_lossy(field.name)).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_aliases_of_reserved_headers_are_removed_from_every_request() {
+        let aliases = "X_Forwarded_For x-forwarded_host X.Real.IP x_request_id Content_Length \
+                       Transfer_Encoding Proxy_Authorization";
+        assert_eq!(check(aliases, Head::remove_reserved_aliases), "");
+        let others = "X-Forwarded-For X-Request-Id Content-Length api_key X_User x_forwardedness";
+        assert_eq!(check(others, Head::remove_reserved_aliases), others);
+    }
+
+    #[test]
+    fn a_protected_header_loses_its_aliases() {
+        let names = "X-User X_User x.user X-Users";
+        assert_eq!(check(names, |head| head.protect(b"x-user")), "X-User X-Users");
+        assert_eq!(check(names, |head| head.remove(b"x_user")), "X-Users");
+        assert_eq!(check("Content-Length", |head| head.remove(b"content_length")), "Content-Length");
+        let set_both = |head: &mut Head| {
+            for name in ["x-user", "x_user"] {
+                head.remove(name.as_bytes());
+                head.add(name, &[b"ann"]);
+            }
+        };
+        assert_eq!(check(names, set_both), "X-Users x-user x_user");
+    }
+
+    #[test]
+    fn protected_names_are_removed_from_trailers() {
+        let mut head = Head::default();
+        head.remove(b"x-user");
+        let mut trailers =
+            b"X_User: a\r\nchecksum: 7\r\nAuthorization: b\r\nx_forwarded_for: c\r\nx-request-id: d\r\n"
+                .to_vec();
+        head.protected_names().remove_from(&mut trailers);
+        assert_eq!(trailers, b"checksum: 7\r\n");
+    }
+}

@@ -1,0 +1,275 @@
+//! Path normalisation, and the other ways in which a target may read a path. Pure.
+//!
+//! Every decision on a path uses the form that [`normalize`] returns. Servers disagree about the rest: nginx decodes
+//! `%2F`, IIS and URL parsers take `\` for `/`, Tomcat drops `;parameters`, and many frameworks resolve no dot segments.
+//! [`readings`] lists what they would make of a path, so that the caller can verify that its decision holds for all.
+//!
+//! All functions take a path without its query. Paths are case-sensitive, and are decoded only once.
+
+use std::borrow::Cow;
+
+/// Most readings of one path, and most bytes in all of them. A path beyond either limit counts as ambiguous: each
+/// reading is routed, so a short request could otherwise cost as much as hundreds.
+const READINGS_MAX: usize = 64;
+const READING_BYTES_MAX: usize = 256 * 1024;
+
+/// Characters that may appear in a segment both encoded and not, and that are neither unreserved nor separators
+/// (RFC 3986 §3.3).
+const RESERVED: &[u8] = b"!$&'()*+,=:@";
+
+/// The path of a request as the client sent it, while the request head holds the normalised one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OriginalPath {
+    pub(crate) sent: String,
+    /// What `sent` stands for. If the head has another path later, a filter or a layer has replaced it.
+    pub(crate) normalized: String,
+}
+
+/// Whether a path is normalised and has only one reading. This one scan is all that most requests pay.
+pub(crate) fn is_plain(path: &str) -> bool {
+    let mut after_slash = false;
+    path.bytes().all(|byte| {
+        let is_special =
+            matches!(byte, b'%' | b'\\' | b';' | 0x80..) || after_slash && matches!(byte, b'/' | b'.');
+        after_slash = byte == b'/';
+        !is_special
+    })
+}
+
+/// Normalises a path as RFC 3986 §6.2.2 does, and merges repeated slashes.
+///
+/// Unreserved characters are decoded, other escapes get upper-case digits, and dot segments are resolved. Bytes outside
+/// ASCII and a `%` that begins no escape are encoded. A target that is no path (`*`) is returned unchanged.
+pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
+    if is_plain(path) || !path.starts_with('/') {
+        return Cow::Borrowed(path);
+    }
+    Cow::Owned(Reading::NORMAL.apply(&normalize_escapes(path)).path)
+}
+
+/// What targets may make of a path, with escapes in normal form. The first reading is the normalised path. `None`:
+/// there are too many to check.
+pub(crate) fn readings(path: &str) -> Option<impl Iterator<Item = String> + use<>> {
+    Some(resolve_all(path)?.map(|resolved| resolved.path))
+}
+
+/// Whether some reading of the path has a `..` that leads above its root, and thus out of any prefix put before it.
+pub(crate) fn leaves_root(path: &str) -> bool {
+    dot_segments(path) > 0 && resolve_all(path).is_none_or(|mut all| all.any(|resolved| resolved.leaves_root))
+}
+
+/// The number of segments that some target reads as `.` or `..`.
+pub(crate) fn dot_segments(path: &str) -> usize {
+    if path.starts_with('/') && is_plain(path) {
+        return 0;
+    }
+    finest_segments(&normalize_escapes(path)).filter(|segment| matches!(*segment, "." | "..")).count()
+}
+
+/// Whether some target reads the path as beginning with `//` and a name, which is either its first segment or a host.
+pub(crate) fn has_empty_first_segment(path: &str) -> bool {
+    let path = normalize_escapes(path);
+    let mut segments = finest_segments(&path);
+    segments.next() == Some("") && segments.any(|segment| !segment.is_empty())
+}
+
+/// Like [`str::strip_prefix`], but a character equals its escape. `%2F` does not equal `/`.
+pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+    let (mut rest, mut prefix) = (path.as_bytes(), prefix.as_bytes());
+    while let Some((expected, expected_len)) = next_byte(prefix) {
+        let (byte, len) = next_byte(rest)?;
+        if byte != expected || byte == b'/' && len != expected_len {
+            return None;
+        }
+        (rest, prefix) = (&rest[len..], &prefix[expected_len..]);
+    }
+    path.get(path.len() - rest.len()..)
+}
+
+/// Whether a configured path or pattern spells out something that normalisation or a reading changes, such as `%2f`.
+/// Its author means that spelling, so it is also compared with the path as the client sent it.
+pub(crate) fn names_spelling(pattern: &str) -> bool {
+    pattern.contains(['%', ';']) || pattern.contains("//") || !pattern.is_ascii()
+}
+
+/// One way to read a path: a set of deviations from [`normalize`].
+#[derive(Clone, Copy)]
+struct Reading(u16);
+
+/// A path after one reading.
+struct Resolved {
+    path: String,
+    leaves_root: bool,
+}
+
+impl Reading {
+    const NORMAL: Reading = Reading(0);
+
+    /// `%2F` separates segments.
+    const ENCODED_SLASH: u16 = 1;
+    /// `\` separates segments.
+    const BACKSLASH: u16 = 1 << 1;
+    /// `%5C` separates segments.
+    const ENCODED_BACKSLASH: u16 = 1 << 2;
+    /// Parameters are dropped before anything is decoded.
+    const PARAMETERS: u16 = 1 << 3;
+    /// Parameters are dropped after decoding, so `%3B` begins one too.
+    const DECODED_PARAMETERS: u16 = 1 << 4;
+    /// The characters of [`RESERVED`] are decoded.
+    const DECODE_RESERVED: u16 = 1 << 5;
+    /// `.` and `..` are ordinary segments.
+    const KEEP_DOTS: u16 = 1 << 6;
+    /// Repeated slashes are not merged.
+    const KEEP_EMPTY: u16 = 1 << 7;
+    /// Repeated slashes are merged only after dot segments are resolved, so `..` removes an empty segment.
+    const MERGE_LAST: u16 = 1 << 8;
+    /// In `//name/rest`, `name` is a host (RFC 3986 §4.2).
+    const AUTHORITY: u16 = 1 << 9;
+
+    /// The deviations that can make a difference to a path whose escapes are normalised.
+    fn relevant(path: &str) -> u16 {
+        let has_dots = finest_segments(path).any(|segment| matches!(segment, "." | ".."));
+        let first_empty = finest_segments(path).position(str::is_empty);
+        let has_empty = first_empty.is_some_and(|index| finest_segments(path).nth(index + 1).is_some());
+        let has_separator = ["%2F", "%5C", "\\"].iter().any(|separator| path.contains(separator));
+        [
+            (Self::ENCODED_SLASH, path.contains("%2F")),
+            (Self::BACKSLASH, path.contains('\\')),
+            (Self::ENCODED_BACKSLASH, path.contains("%5C")),
+            (Self::PARAMETERS, path.contains(';')),
+            (Self::DECODED_PARAMETERS, path.contains("%3B") || has_separator && path.contains(';')),
+            (Self::DECODE_RESERVED, bytes(path).any(|(byte, len)| len > 1 && RESERVED.contains(&byte))),
+            (Self::KEEP_DOTS, has_dots),
+            (Self::KEEP_EMPTY, has_empty),
+            (Self::MERGE_LAST, has_empty && has_dots),
+            (Self::AUTHORITY, has_empty && first_empty == Some(0)),
+        ]
+        .into_iter()
+        .filter_map(|(deviation, is_relevant)| is_relevant.then_some(deviation))
+        .sum()
+    }
+
+    fn has(self, deviation: u16) -> bool {
+        self.0 & deviation != 0
+    }
+
+    /// Reads a path whose escapes are normalised.
+    fn apply(self, path: &str) -> Resolved {
+        let path = self.decode(path);
+        let mut rest = path.strip_prefix('/').unwrap_or(&path);
+        if self.has(Self::AUTHORITY) && rest.starts_with('/') {
+            rest = rest.trim_start_matches('/').split_once('/').map_or("", |(_host, rest)| rest);
+        }
+        let (mut segments, mut leaves_root) = (Vec::new(), false);
+        let mut input = rest.split('/').peekable();
+        while let Some(segment) = input.next() {
+            let is_dot = matches!(segment, "." | "..") && !self.has(Self::KEEP_DOTS);
+            if is_dot && segment == ".." {
+                leaves_root |= segments.pop().is_none();
+            }
+            let is_merged = segment.is_empty() && !self.has(Self::KEEP_EMPTY | Self::MERGE_LAST);
+            if !is_dot && !is_merged {
+                segments.push(segment);
+            } else if input.peek().is_none() {
+                // The trailing slash stays (RFC 3986 §5.2.4).
+                segments.push("");
+            }
+        }
+        let mut path = String::with_capacity(rest.len() + 1);
+        for segment in segments {
+            if self.has(Self::KEEP_EMPTY) || !path.ends_with('/') {
+                path.push('/');
+            }
+            path.push_str(segment);
+        }
+        Resolved { path, leaves_root }
+    }
+
+    /// Drops parameters, and turns everything that separates segments into `/`.
+    fn decode(self, path: &str) -> String {
+        let mut out = String::with_capacity(path.len());
+        let (mut at, mut in_parameter, mut in_decoded_parameter) = (0, false, false);
+        for (byte, len) in bytes(path) {
+            let (text, is_escape) = (&path[at..at + len], len > 1);
+            at += len;
+            in_parameter = in_parameter && text != "/" || text == ";" && self.has(Self::PARAMETERS);
+            if in_parameter {
+                continue;
+            }
+            let is_separator = match (byte, is_escape) {
+                (b'/', false) => true,
+                (b'/', true) => self.has(Self::ENCODED_SLASH),
+                (b'\\', false) => self.has(Self::BACKSLASH),
+                (b'\\', true) => self.has(Self::ENCODED_BACKSLASH),
+                _ => false,
+            };
+            in_decoded_parameter =
+                in_decoded_parameter && !is_separator || byte == b';' && self.has(Self::DECODED_PARAMETERS);
+            match byte {
+                _ if in_decoded_parameter => {}
+                _ if is_separator => out.push('/'),
+                _ if self.has(Self::DECODE_RESERVED) && RESERVED.contains(&byte) => {
+                    out.push(char::from(byte))
+                }
+                _ => out.push_str(text),
+            }
+        }
+        out
+    }
+}
+
+fn resolve_all(path: &str) -> Option<impl Iterator<Item = Resolved> + use<>> {
+    let path = normalize_escapes(path);
+    let relevant = Reading::relevant(&path);
+    let count = 1_usize << relevant.count_ones();
+    let subsets = (0..=relevant).filter(move |deviations| deviations & !relevant == 0);
+    (count <= READINGS_MAX && count * path.len() <= READING_BYTES_MAX)
+        .then(|| subsets.map(move |deviations| Reading(deviations).apply(&path)))
+}
+
+/// The segments of a path whose escapes are normalised, split at everything that some target takes for a separator, and
+/// without parameters.
+fn finest_segments(path: &str) -> impl Iterator<Item = &str> {
+    let segments = path.strip_prefix('/').unwrap_or(path).split(['/', '\\']);
+    let segments = segments.flat_map(|part| part.split("%2F")).flat_map(|part| part.split("%5C"));
+    segments.map(|segment| {
+        let end = [segment.find(';'), segment.find("%3B")].into_iter().flatten().min();
+        &segment[..end.unwrap_or(segment.len())]
+    })
+}
+
+/// RFC 3986 §6.2.2.1 and §6.2.2.2. The result is ASCII. A stray `%` is encoded, because `%%32%46` would otherwise become
+/// `%2F`.
+fn normalize_escapes(path: &str) -> String {
+    const HEX: &[u8; 16] = b"0123456789ABCDEF";
+    let mut out = String::with_capacity(path.len());
+    for (byte, len) in bytes(path) {
+        let is_unreserved = byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~');
+        if is_unreserved || len == 1 && byte.is_ascii() && byte != b'%' {
+            out.push(char::from(byte));
+        } else {
+            out.extend([b'%', HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 0xf)]].map(char::from));
+        }
+    }
+    out
+}
+
+/// The decoded bytes of a path, each with the length of its spelling: 3 for an escape, otherwise 1.
+fn bytes(path: &str) -> impl Iterator<Item = (u8, usize)> {
+    let mut rest = path.as_bytes();
+    std::iter::from_fn(move || next_byte(rest).inspect(|(_, len)| rest = &rest[*len..]))
+}
+
+fn next_byte(text: &[u8]) -> Option<(u8, usize)> {
+    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    match *text {
+        [b'%', high, low, ..] => {
+            Some(digit(high).zip(digit(low)).map_or((b'%', 1), |(high, low)| (high << 4 | low, 3)))
+        }
+        [byte, ..] => Some((byte, 1)),
+        [] => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

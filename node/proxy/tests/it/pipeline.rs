@@ -1,0 +1,367 @@
+//! The phases of a request, in every HTTP version: paths, the order of filters and rewrites, and protected headers.
+
+use std::{net::SocketAddr, time::Duration};
+
+use bytes::Bytes;
+use flotilla_proxy::{
+    AppConfig, Extensions, Layers, Proxy, ProxyConfig,
+    config::{
+        EditConfig, FilterConfig, FilterFailure, FilterModule, ForwardAuthConfig, PathMatch, Protocol,
+        RedirectConfig, RespondConfig, RewriteConfig, RouteConfig, RouteTo,
+    },
+};
+use tokio::{task::JoinSet, time::timeout};
+use tower::util::MapRequestLayer;
+
+use crate::{
+    h3,
+    route::{Ask, BOTH, Version, ask, mirror, route, routed},
+    secure::Authority,
+    support::*,
+};
+
+/// Responds with 403 to paths that begin with `/adm`. Otherwise it replaces `x-user`, and copies the path to `x-seen`.
+/// Adds `x-user` to every response.
+const GUARD: &str = r#"(module
+    (import "env" "proxy_get_header_map_value" (func $get (param i32 i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_replace_header_map_value" (func $replace (param i32 i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_add_header_map_value" (func $add (param i32 i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_send_local_response" (func $respond (param i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
+    (memory (export "memory") 1)
+    (data (i32.const 64) ":path") (data (i32.const 80) "x-user") (data (i32.const 96) "x-seen") (data (i32.const 112) "ann")
+    (func (export "proxy_abi_version_0_2_1"))
+    (func (export "malloc") (param i32) (result i32) i32.const 4096)
+    (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
+        (drop (call $get (i32.const 0) (i32.const 64) (i32.const 5) (i32.const 8) (i32.const 12)))
+        (if (i32.eq (i32.load (i32.const 4096)) (i32.const 0x6d64612f)) (then
+            (drop (call $respond (i32.const 403) (i32.const 0) (i32.const 0) (i32.const 112) (i32.const 3)
+                (i32.const 0) (i32.const 0) (i32.const -1)))
+            (return (i32.const 1))))
+        (drop (call $replace (i32.const 0) (i32.const 96) (i32.const 6) (i32.const 4096) (i32.load (i32.const 12))))
+        (drop (call $replace (i32.const 0) (i32.const 80) (i32.const 6) (i32.const 112) (i32.const 3)))
+        i32.const 0)
+    (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32)
+        (drop (call $add (i32.const 2) (i32.const 80) (i32.const 6) (i32.const 112) (i32.const 3)))
+        i32.const 0))"#;
+
+/// Overwrites the first three bytes of every response body.
+const OVERWRITES: &str = r#"(module
+    (import "env" "proxy_set_buffer_bytes" (func $set (param i32 i32 i32 i32 i32) (result i32)))
+    (memory (export "memory") 1)
+    (data (i32.const 64) "new")
+    (func (export "proxy_abi_version_0_2_1"))
+    (func (export "malloc") (param i32) (result i32) i32.const 4096)
+    (func (export "proxy_on_response_body") (param i32 i32 i32) (result i32)
+        (drop (call $set (i32.const 1) (i32.const 0) (i32.const 3) (i32.const 64) (i32.const 3)))
+        i32.const 0))"#;
+
+fn filter(name: &str, text: &str) -> FilterConfig {
+    FilterConfig {
+        name: name.into(),
+        module: FilterModule::new(wat::parse_str(text).unwrap()),
+        settings: Bytes::new(),
+        failure: FilterFailure::Closed,
+        timeout: Duration::from_secs(5),
+        max_memory_bytes: 1 << 20,
+    }
+}
+
+fn respond(status: u16, body: &str) -> RouteTo {
+    RouteTo::Respond(RespondConfig { status, headers: Vec::new(), body: body.into() })
+}
+
+fn prefixes(strip: &str, add: &str) -> RewriteConfig {
+    RewriteConfig { strip_prefix: Some(strip.into()), add_prefix: Some(add.into()), replace: None }
+}
+
+fn routes() -> Vec<RouteConfig> {
+    let closed = |route| RouteConfig { to: respond(403, ""), ..route };
+    let regex = |name, pattern: &str| RouteConfig {
+        path: Some(PathMatch::Regex(pattern.into())),
+        ..route(name, "/")
+    };
+    let replace = Some(("^/img(.*)".into(), "/files/$1".into()));
+    vec![
+        closed(route("admin", "/admin")),
+        closed(route("staff", "/@staff")),
+        closed(regex("php", r"\.php$")),
+        closed(RouteConfig { expr: Some("request.path == '/rule'".into()), ..route("rule", "/") }),
+        RouteConfig { rewrite: prefixes("/v1", "/app"), ..route("v1", "/v1") },
+        RouteConfig { rewrite: prefixes("/", "/one"), ..route("project", "/p/group%2Fname") },
+        RouteConfig { rewrite: prefixes("/", "/npm"), ..regex("npm", "^/@corp%2f") },
+        RouteConfig {
+            rewrite: RewriteConfig { replace, ..RewriteConfig::default() },
+            ..regex("img", "^/img")
+        },
+    ]
+}
+
+/// The request target that reached [`mirror`], or the status of any other response.
+fn outcome(status: u16, body: &str) -> String {
+    if status == 200 { body.split(' ').nth(1).unwrap().to_owned() } else { status.to_string() }
+}
+
+async fn check(listen: SocketAddr, cases: &[(&str, &str)]) {
+    for version in BOTH {
+        for (path, expected) in cases {
+            let response = ask(version, listen, Ask::get(path)).await;
+            assert_eq!(outcome(response.status, response.text()), *expected, "{version:?} {path}");
+        }
+    }
+}
+
+const SPELLINGS: &[(&str, &str)] = &[
+    // The normalised path takes the route.
+    ("/%61dmin/x", "403"),
+    ("//admin", "403"),
+    ("/x/%2e%2E/./admin", "403"),
+    ("/%40staff", "403"),
+    ("/index.%70hp", "403"),
+    ("/x/../rul%65", "403"),
+    // Some target would read these as another route.
+    ("/admin%2fx", "400"),
+    ("/admin;v=1/x", "400"),
+    ("/admin\\x", "400"),
+    ("/x/..%5Cadmin", "400"),
+    ("/x/..;/admin", "400"),
+    ("/%2Fadmin", "400"),
+    ("/index.php;.png", "400"),
+    ("/rule;x", "400"),
+    // The target gets the client's bytes.
+    ("/bucket//a/../%7ekey%2b%20?x=/../%61", "/bucket//a/../%7ekey%2b%20?x=/../%61"),
+    ("/projects/group%2Fname/files/a%2f..%2fb", "/projects/group%2Fname/files/a%2f..%2fb"),
+    ("/@scope%2fname", "/@scope%2fname"),
+    ("/cart;jsessionid=1", "/cart;jsessionid=1"),
+    ("/%761/%7ea%2fb//c?q", "/app/%7ea%2fb//c?q"),
+    ("/p/group%2fname/x", "/one/p/group%2fname/x"),
+    ("/@corp%2fname", "/npm/@corp%2fname"),
+    ("/img%7ea", "/files/%7ea"),
+    // The client's bytes are not safe, but the normalised path is.
+    ("/admin/../public?q", "/public?q"),
+    ("//host/admin", "/host/admin"),
+    ("/v1/../v1/x", "/app/x"),
+    // These would leave the prefix.
+    ("/v1/..%2Fv1/x", "400"),
+    ("/v1/..;/secret", "400"),
+    ("/img../secret", "400"),
+];
+
+#[tokio::test]
+async fn no_spelling_of_a_path_gets_past_a_route_or_out_of_a_prefix() {
+    let origin = mirror().await;
+    let (_proxy, listen) = routed(&origin, |app| app.routes = routes()).await;
+    check(listen, SPELLINGS).await;
+    for (path, expected) in SPELLINGS {
+        let (status, body) = get(&mut connect(listen).await, &format!("http://web.test{path}")).await;
+        assert_eq!(outcome(status, &body), *expected, "absolute form of {path}");
+    }
+}
+
+#[tokio::test]
+async fn http3_has_the_same_paths() {
+    let (origin, authority, proxy) = (mirror().await, Authority::new(), proxy());
+    authority.issue("web", &["web.test"]);
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    serve(&proxy, &h3::with_http3(AppConfig { routes: routes(), ..app }, authority.tls(&["web"]))).await;
+    let client = h3::Client::new(&authority, listen).await;
+    for (path, expected) in SPELLINGS {
+        let (status, body) = client.get(path).await;
+        assert_eq!(outcome(status, &body), *expected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn raw_paths_are_matched_and_forwarded_as_sent() {
+    let origin = mirror().await;
+    let (_proxy, listen) = routed(&origin, |app| (app.routes, app.raw_paths) = (routes(), true)).await;
+    let cases = [
+        ("/admin", "403"),
+        ("/%61dmin", "/%61dmin"),
+        ("/admin%2fx", "/admin%2fx"),
+        ("/v1/../x", "/app/../x"),
+    ];
+    check(listen, &cases).await;
+}
+
+#[tokio::test]
+async fn filters_see_the_normalized_path_before_the_rewrite() {
+    let origin = mirror().await;
+    let (_proxy, listen) = routed(&origin, |app| {
+        app.filters = vec![filter("guard", GUARD)];
+        app.routes =
+            ["/admin", "/v1"].map(|at| RouteConfig { rewrite: prefixes(at, "/"), ..route(at, at) }).into();
+    })
+    .await;
+    let cases = [
+        ("/admin/users", "403"),
+        ("//%61dmin/users", "403"),
+        ("/open/..%2Fadmx", "400"),
+        ("/%2Fadmx", "400"),
+        ("/admx/../open", "/open"),
+        ("/queues/%2f/%7ea", "/queues/%2f/%7ea"),
+    ];
+    check(listen, &cases).await;
+    let received = ask(Version::Http1, listen, Ask::get("/v1/%7ea?q").with(&[("x_user", "boss")])).await;
+    assert_eq!(outcome(received.status, received.text()), "/%7ea?q");
+    assert_eq!(field(received.text(), "x-seen"), Some("/v1/~a?q"));
+    assert!(!received.text().contains("boss"), "{}", received.text());
+}
+
+#[tokio::test]
+async fn filters_see_local_responses() {
+    let origin = mirror().await;
+    let (_proxy, listen) = routed(&origin, |app| {
+        app.pools = [("down".to_owned(), pool(&[free()]))].into();
+        app.filters = vec![filter("first", GUARD), filter("second", GUARD), filter("body", OVERWRITES)];
+        let moved = RedirectConfig { host: Some("new.test".into()), ..RedirectConfig::default() };
+        app.routes = vec![
+            RouteConfig { to: respond(200, "old text"), ..route("text", "/text") },
+            RouteConfig { to: respond(200, "secret"), ..route("admin", "/admin") },
+            RouteConfig { to: RouteTo::Redirect(moved), ..route("moved", "/moved") },
+            RouteConfig { to: RouteTo::Pool("down".into()), ..route("down", "/down") },
+        ];
+    })
+    .await;
+    for version in BOTH {
+        // The filters behind one that rejects a request see neither the request nor the response.
+        for (path, status, filters, body) in [
+            ("/text", 200, 2, "new text"),
+            ("/admin", 403, 1, "ann"),
+            ("/moved/%7e", 302, 2, ""),
+            ("/none", 404, 2, "newroute"),
+            ("/down", 502, 2, "new"),
+        ] {
+            let response = ask(version, listen, Ask::get(path)).await;
+            assert_eq!(
+                (response.status, response.all("x-user").len()),
+                (status, filters),
+                "{version:?} {path}"
+            );
+            assert!(response.text().starts_with(body), "{version:?} {path}: {response:?}");
+            assert_eq!(response.all("content-length"), [response.body.len().to_string()]);
+            assert_eq!(response.all("location") == ["http://new.test/moved/%7e"], status == 302);
+            let head = ask(version, listen, Ask { method: "HEAD", ..Ask::get(path) }).await;
+            assert_eq!((head.status, head.all("x-user").len(), head.body.len()), (status, filters, 0));
+        }
+    }
+}
+
+#[tokio::test]
+async fn layers_see_the_normalized_path_and_their_headers_cannot_be_forged() {
+    let origin = mirror().await;
+    let mut layers = Layers::default();
+    let tag = |mut request: ::http::Request<()>| {
+        let path = request.uri().path().parse().unwrap();
+        request.headers_mut().insert("x-seen", path);
+        request
+    };
+    layers.register("tag", MapRequestLayer::new(tag));
+    let config = ProxyConfig { workers: 1, ..ProxyConfig::default() };
+    let proxy = Proxy::start_with(config, Extensions { layers, ..Extensions::default() }).unwrap();
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    serve(&proxy, &AppConfig { layers: vec!["tag".into()], ..app }).await;
+    let received = ask(Version::Http1, listen, Ask::get("/%61//b").with(&[("x_seen", "boss")])).await;
+    assert_eq!(outcome(received.status, received.text()), "/%61//b");
+    assert_eq!((field(received.text(), "x-seen"), field(received.text(), "x_seen")), (Some("/a/b"), None));
+}
+
+/// Sets `x-user` by forward auth and `x-tier` by a route, and removes `x-role` and `x-internal`. The service's copy of
+/// the URI is in `x-uri`.
+async fn with_identity(origin: &Origin) -> (Proxy, SocketAddr, Origin) {
+    let service = Origin::new(|mut stream| {
+        Box::pin(async move {
+            while let Ok(head) = head(&mut stream).await {
+                let uri = field(&head, "x-forwarded-uri").unwrap();
+                let status = if head.contains("forged") { 403 } else { 200 };
+                let headers = format!("x-user: ann\r\nx-uri: {uri}\r\ncontent-length: 0");
+                send(&mut stream, format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n")).await;
+            }
+        })
+    })
+    .await;
+    let (proxy, listen) = routed(origin, |app| {
+        app.pools.insert("auth".to_owned(), pool(&[service.address]));
+        let copy = ["x-user", "x-role", "x-uri"].map(str::to_owned).into();
+        app.access.forward =
+            Some(ForwardAuthConfig { pool: "auth".into(), path: "/".into(), copy, timeout: PATIENCE });
+        let set = vec![("x-tier".into(), "free".into())];
+        let request_headers = EditConfig { set, remove: vec!["x-internal".into()], add: Vec::new() };
+        app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
+    })
+    .await;
+    (proxy, listen, service)
+}
+
+#[tokio::test]
+async fn a_client_cannot_forge_or_remove_the_headers_of_the_proxy() {
+    let origin = mirror().await;
+    let (_proxy, listen, _service) = with_identity(&origin).await;
+    let aliases = [
+        ("x_user", "boss"),
+        ("x.role", "boss"),
+        ("x_tier", "boss"),
+        ("x_internal", "boss"),
+        ("x_forwarded_for", "forged"),
+        ("x_forwarded_uri", "forged"),
+        ("x_request_id", "forged"),
+        ("api_key", "7"),
+    ];
+    for version in BOTH {
+        let response = ask(version, listen, Ask::get("/a/%2e%2e/%62").with(&aliases)).await;
+        let received = response.text();
+        assert_eq!(outcome(response.status, received), "/b");
+        assert!(!received.contains("boss") && !received.contains("forged"), "{received}");
+        assert_eq!((field(received, "x-uri"), field(received, "api_key")), (Some("/b"), Some("7")));
+        let two = [("authorization", "Bearer checked"), ("authorization", "Bearer unchecked")];
+        assert_eq!(ask(version, listen, Ask::get("/").with(&two)).await.status, 400);
+    }
+    let options = [("connection", "x-user, x-tier, x-forwarded-for, x-hop"), ("x-hop", "1")];
+    let response = ask(Version::Http1, listen, Ask::get("/").with(&options)).await;
+    let received = ["x-user", "x-tier", "x-forwarded-for", "x-hop"].map(|name| field(response.text(), name));
+    assert_eq!(received, [Some("ann"), Some("free"), Some("127.0.0.1"), None]);
+}
+
+#[tokio::test]
+async fn trailers_cannot_carry_the_headers_of_the_proxy() {
+    const TRAILERS: [(&str, &str); 5] = [
+        ("x-user", "boss"),
+        ("x_role", "boss"),
+        ("x-internal", "boss"),
+        ("authorization", "boss"),
+        ("sum", "7"),
+    ];
+    // Responds with the chunked body, which ends with an empty line like a head.
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            while head(&mut stream).await.is_ok() {
+                let body = head(&mut stream).await.unwrap();
+                send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
+                    .await;
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen, _service) = with_identity(&origin).await;
+    let expected = "1\r\na\r\n0\r\nsum: 7\r\n\r\n";
+
+    let mut client = connect(listen).await;
+    let lines = TRAILERS.map(|(name, value)| format!("{name}: {value}\r\n")).concat();
+    send(
+        &mut client,
+        format!("POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n0\r\n{lines}\r\n"),
+    )
+    .await;
+    assert_eq!(response(&mut client).await.1, expected);
+
+    let (mut client, connection) = ::h2::client::handshake(connect(listen).await).await.unwrap();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(connection);
+    let (response, mut body) =
+        client.send_request(::http::Request::post("http://a/").body(()).unwrap(), false).unwrap();
+    body.send_data(Bytes::from_static(b"a"), false).unwrap();
+    let trailers =
+        TRAILERS.map(|(name, value)| (::http::HeaderName::from_static(name), value.parse().unwrap()));
+    body.send_trailers(trailers.into_iter().collect()).unwrap();
+    let mut response = timeout(PATIENCE, response).await.unwrap().unwrap().into_body();
+    assert_eq!(timeout(PATIENCE, response.data()).await.unwrap().unwrap().unwrap(), expected);
+}

@@ -1,0 +1,277 @@
+//! Finds placeholders that nothing expands, and that would be sent as literal text.
+//!
+//! Braces are a placeholder only around a name, so JSON such as `{"a":1}` is text.
+
+use super::{Findings, Violation};
+use crate::{AppSpec, REQUEST_FACTS, decode::likeness, diagnostic::UNKNOWN_NAME};
+
+/// The names that nginx, Caddy and HAProxy have for our placeholders.
+const SYNONYMS: [(&str, &[&str]); 5] = [
+    (
+        "{client_ip}",
+        &["remote_addr", "remote_host", "remote_ip", "remote", "src", "proxy_add_x_forwarded_for"],
+    ),
+    ("{host}", &["http_host", "hostname", "server_name", "hostport"]),
+    ("{method}", &["request_method"]),
+    ("{path}", &["uri", "request_uri", "document_uri", "url"]),
+    ("{scheme}", &["proto", "protocol"]),
+];
+
+/// Where a text is used, which decides what is expanded in it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    /// [`REQUEST_FACTS`] are expanded.
+    RequestHeader,
+    /// Nothing is expanded. URI templates such as `</users/{id}>` are common, so only known names are reported.
+    ResponseHeader,
+    /// Nothing is expanded.
+    Path,
+    /// Groups of `rewrite.regex` are expanded.
+    Replacement,
+}
+
+/// Returns the placeholders of a spec that are not expanded. [`validate`](super::validate) refuses them; a spec that an
+/// earlier version has stored keeps serving, and sends them as they are written.
+pub fn unknown_placeholders(spec: &AppSpec) -> Vec<Violation> {
+    let mut findings = Findings::default();
+    validate(spec, &mut findings);
+    findings.into()
+}
+
+pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
+    let all = &spec.response_headers;
+    let mut headers = vec![
+        ("response_headers.set".to_owned(), &all.set, Place::ResponseHeader),
+        ("response_headers.add".to_owned(), &all.add, Place::ResponseHeader),
+    ];
+    for (index, route) in spec.route.iter().enumerate() {
+        let at = |field: &str| format!("route[{index}].{field}");
+        headers.extend([
+            (at("request_headers.set"), &route.request_headers.set, Place::RequestHeader),
+            (at("request_headers.add"), &route.request_headers.add, Place::RequestHeader),
+            (at("response_headers.set"), &route.response_headers.set, Place::ResponseHeader),
+            (at("response_headers.add"), &route.response_headers.add, Place::ResponseHeader),
+        ]);
+        headers.extend(
+            route.respond.iter().map(|own| (at("respond.headers"), &own.headers, Place::ResponseHeader)),
+        );
+        for (field, text) in [
+            ("redirect.path", route.redirect.as_ref().and_then(|redirect| redirect.path.as_ref())),
+            ("rewrite.strip_prefix", route.rewrite.strip_prefix.as_ref()),
+            ("rewrite.add_prefix", route.rewrite.add_prefix.as_ref()),
+        ] {
+            check(&at(field), text.map_or("", String::as_str), Place::Path, findings);
+        }
+        if let Some(pattern) = &route.rewrite.regex {
+            check(&at("rewrite.replace"), &route.rewrite.replace, Place::Replacement, findings);
+            check_groups(&at("rewrite.replace"), pattern, &route.rewrite.replace, findings);
+        }
+    }
+    for (path, values, place) in headers {
+        for (name, value) in values {
+            check(&format!("{path}.{name}"), value, place, findings);
+        }
+    }
+}
+
+fn check(path: &str, text: &str, place: Place, findings: &mut Findings) {
+    let braced = text.match_indices('{').filter_map(|(at, _)| {
+        let (name, _) = text[at + 1..].split_once('}')?;
+        let written = &text[at..at + name.len() + 2];
+        let is_known = known(name).is_some();
+        let is_reported = match place {
+            // `variables` finds these.
+            _ if text[..at].ends_with('$') => false,
+            Place::RequestHeader => !REQUEST_FACTS.contains(&written) && (is_known || is_name(name)),
+            Place::ResponseHeader => is_known,
+            Place::Path | Place::Replacement => is_known || is_name(name),
+        };
+        is_reported.then_some((written, name))
+    });
+    let variables = variables(text).filter(|(written, name)| match place {
+        Place::Replacement => false,
+        // In a sentence, `$5` is a price.
+        _ if is_group_number(name) => !text.contains(' '),
+        Place::RequestHeader | Place::Path => {
+            known(name).is_some() || written.ends_with('}') || is_nginx_name(name)
+        }
+        Place::ResponseHeader => known(name).is_some(),
+    });
+    for (written, name) in braced.chain(variables) {
+        let (message, help) = match place {
+            _ if is_group_number(name) => (
+                format!("`{written}` refers to a group, but nothing is captured here"),
+                "groups are expanded only in `rewrite.replace`, from `rewrite.regex`".to_owned(),
+            ),
+            Place::RequestHeader => (
+                format!("unknown placeholder `{written}`"),
+                format!(
+                    "did you mean `{}`? The placeholders are {}",
+                    nearest(name),
+                    REQUEST_FACTS.join(", ")
+                ),
+            ),
+            Place::ResponseHeader | Place::Path | Place::Replacement => (
+                format!("the placeholder `{written}` is not expanded here"),
+                format!("placeholders such as `{}` work only in `request_headers`", nearest(name)),
+            ),
+        };
+        findings.add(path, UNKNOWN_NAME, message).help(&help);
+    }
+}
+
+/// Checks that every group in a replacement exists. One that does not would be replaced by nothing.
+fn check_groups(path: &str, pattern: &str, replacement: &str, findings: &mut Findings) {
+    if !replacement.contains('$') {
+        return;
+    }
+    // An invalid pattern is reported by the checks of its route.
+    let Ok(regex) = super::route::compile_pattern(pattern) else { return };
+    let numbers = (0..regex.captures_len()).map(|number| number.to_string());
+    let groups: Vec<String> = numbers.chain(regex.capture_names().flatten().map(str::to_owned)).collect();
+    for (written, name) in
+        variables(replacement).filter(|(_, name)| !groups.iter().any(|group| group == name))
+    {
+        let help = match groups.iter().rfind(|group| name.starts_with(*group)) {
+            Some(group) => format!("did you mean `${{{group}}}{}`?", &name[group.len()..]),
+            None => match groups[1..].iter().max_by(|a, b| likeness(name, a).total_cmp(&likeness(name, b))) {
+                Some(group) => format!("did you mean `${group}`?"),
+                None => "put a part of `regex` in parentheses to capture it, or write `$$` for a dollar sign"
+                    .to_owned(),
+            },
+        };
+        findings.add(path, UNKNOWN_NAME, format!("`regex` captures no group `{written}`")).help(&help);
+    }
+}
+
+/// Each `$name` and `${name}` as it is written, with its name. `$$` is a dollar sign.
+fn variables(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
+    std::iter::from_fn(move || {
+        loop {
+            let start = &text[text.find('$')?..];
+            let rest = &start[1..];
+            let (name, len) = match rest.strip_prefix('{').and_then(|rest| rest.split_once('}')) {
+                Some((name, _)) => (name, name.len() + 3),
+                None if rest.starts_with('$') => ("", 2),
+                None => {
+                    let end =
+                        rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
+                    (&rest[..end], end + 1)
+                }
+            };
+            text = &start[len..];
+            // Password hashes look like `$6$salt$hash`.
+            let is_hash = text.starts_with('$') && text[1..].starts_with(char::is_alphabetic);
+            if !name.is_empty() && !(is_hash && is_group_number(name)) {
+                return Some((&start[..len], name));
+            }
+        }
+    })
+}
+
+/// Whether the text between braces is a name, as opposed to JSON, a GUID or a tag such as `{SHA}`.
+fn is_name(text: &str) -> bool {
+    let is_guid = text.len() == 36 && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    text.starts_with(|c: char| c.is_ascii_lowercase())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
+        && !is_guid
+}
+
+/// Whether this looks like a variable of nginx, such as `http_upgrade`. OData's `$filter` does not.
+fn is_nginx_name(name: &str) -> bool {
+    name.contains('_') && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+}
+
+fn is_group_number(name: &str) -> bool {
+    matches!(name.as_bytes(), [b'1'..=b'9'])
+}
+
+/// The placeholder that a name stands for, in any case or in the words of another proxy.
+fn known(name: &str) -> Option<&'static str> {
+    let name = name.trim().to_ascii_lowercase().replace('-', "_");
+    let found = SYNONYMS.iter().find(|(ours, others)| bare(ours) == name || others.contains(&name.as_str()));
+    found.map(|(ours, _)| *ours)
+}
+
+fn nearest(name: &str) -> &'static str {
+    // Caddy writes `{http.request.host}`.
+    known(name.rsplit('.').next().unwrap_or(name)).unwrap_or_else(|| {
+        let score = |placeholder: &&str| likeness(name, bare(placeholder));
+        REQUEST_FACTS
+            .into_iter()
+            .max_by(|a, b| score(a).total_cmp(&score(b)))
+            .expect("there are placeholders")
+    })
+}
+
+fn bare(placeholder: &str) -> &str {
+    placeholder.trim_matches(['{', '}'])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Checks that a route has one finding whose help contains `help`, or none if that is empty.
+    #[track_caller]
+    fn check(mut route: Value, help: &str) {
+        route["name"] = "r".into();
+        let spec = json!({"name": "web", "listen": ["http:80"], "targets": ["a:1"], "route": [route]});
+        // Stored specs are read this way, without validation.
+        let spec = AppSpec::from_json(spec.to_string().as_bytes()).unwrap();
+        let found = unknown_placeholders(&spec);
+        assert_eq!(found.len(), usize::from(!help.is_empty()), "{route}: {found:?}");
+        assert!(found.iter().all(|one| one.help.as_ref().unwrap().contains(help)), "{route}: {found:?}");
+        assert_eq!(crate::validate(&spec), found, "{route}");
+    }
+
+    #[test]
+    fn unknown_placeholders_in_request_headers_are_refused_with_the_nearest_name() {
+        for (value, help) in [
+            ("{client_ip} {scheme}://{host}{path} {method}", ""),
+            (r#"{"ip":"{client_ip}","tags":{}}"#, ""),
+            ("{ a = 1 } {1,2} {SHA}x {d9428888-122b-11e1-b85c-61cd3cbb3210}", ""),
+            ("$2y$05$abc", ""),
+            ("$6$salt$hash", ""),
+            ("costs $5", ""),
+            ("{remote_addr}", "mean `{client_ip}`"),
+            ("for={clientip}", "mean `{client_ip}`"),
+            ("{HOST}", "mean `{host}`"),
+            ("{http.request.uri}", "mean `{path}`"),
+            (r#"{"at":"{shceme}"}"#, "mean `{scheme}`"),
+            ("$remote_addr", "mean `{client_ip}`"),
+            ("${host}", "mean `{host}`"),
+            ("$1", "only in `rewrite.replace`"),
+        ] {
+            check(json!({"request_headers": {"set": {"x": value}}}), help);
+        }
+    }
+
+    #[test]
+    fn placeholders_are_refused_where_nothing_is_expanded() {
+        let elsewhere = "only in `request_headers`";
+        check(json!({"response_headers": {"add": {"link": "</users/{id}>"}}}), "");
+        check(json!({"response_headers": {"add": {"x": "{client_ip}"}}}), elsewhere);
+        check(json!({"respond": {"status": 302, "headers": {"location": "https://$host/"}}}), elsewhere);
+        check(json!({"redirect": {"path": "/odata/$metadata"}}), "");
+        check(json!({"redirect": {"path": "/new{path}"}}), elsewhere);
+        check(json!({"redirect": {"path": "/new/$1"}}), "only in `rewrite.replace`");
+        check(json!({"rewrite": {"add_prefix": "/{tenant}"}}), elsewhere);
+    }
+
+    #[test]
+    fn a_replacement_names_only_groups_that_exist() {
+        for (regex, replace, help) in [
+            ("^/(a)(?<rest>.*)", "/$0/$1$2/${rest}x/$$3", ""),
+            ("^/old", "/new/$1", "parentheses"),
+            ("^/(a)", "/$2", "mean `$1`"),
+            ("^/(a)", "/$1_x", "mean `${1}_x`"),
+            ("^/(?<user>a)", "/$usr", "mean `$user`"),
+            ("^/(a)", "/{path}", "only in `request_headers`"),
+        ] {
+            check(json!({"rewrite": {"regex": regex, "replace": replace}}), help);
+        }
+    }
+}
