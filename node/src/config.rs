@@ -162,10 +162,10 @@ pub struct LimitsSection {
     pub hello_timeout: Option<Duration>,
     /// Largest number of requests that are open at the same time on one HTTP/2 connection.
     pub h2_streams: Option<u32>,
-    /// HTTP/2 flow-control window of one request's body, in bytes: how much the client may send before it is read.
+    /// Initial flow-control window of one request's body, in bytes: how much the client may send before it is read.
     #[serde(with = "bytes")]
     pub h2_stream_window_bytes: Option<u32>,
-    /// HTTP/2 flow-control window of all request bodies on a connection together, in bytes.
+    /// Initial flow-control window of all request bodies on a connection together, in bytes.
     #[serde(with = "bytes")]
     pub h2_connection_window_bytes: Option<u32>,
     /// Largest size of an HTTP/2 request's header list, in bytes.

@@ -65,6 +65,7 @@ pub(crate) mod rounds;
 pub(crate) mod slice;
 pub(crate) mod watchdog;
 pub(crate) mod watched;
+pub(crate) mod window_budget;
 
 /// Largest number of commands that may wait for one worker: several for each of the 65,536 possible ports. A full queue
 /// means that the thread has not run for long, which the watchdog has reported by then.

@@ -28,7 +28,10 @@ use crate::{
     accept::edge::{self, Entry, TlsSession, Visitor},
     config::{Http2Limits, TlsVersion},
     control::PortKey,
-    http::h3::{self, code},
+    http::h3::{
+        self, code,
+        windows::{self, StreamWindow},
+    },
     port::{At, LocalPort, Slot},
     serving::{
         generation::LocalServing,
@@ -54,8 +57,6 @@ pub(crate) use relay::{Before, listen, open as open_line};
 const HANDSHAKES: usize = 256;
 /// How many streams besides requests a client may have open: three that HTTP/3 needs, and some that nobody knows yet.
 const SIDE_STREAMS: u32 = 16;
-/// How much of all responses may wait on one connection to be sent or acknowledged, in bytes.
-const SEND_WINDOW: u64 = 1024 * 1024;
 /// How long a connection lives without a packet. HTTP/3 ends idle connections earlier; this is for a client that has
 /// vanished while its request was under way.
 const SILENCE: Duration = Duration::from_secs(600);
@@ -74,6 +75,8 @@ pub(crate) struct Common {
     ids: Arc<IdKey>,
     process: u8,
     server: ServerConfig,
+    /// The transport settings with [`StreamWindow::Large`].
+    large_windows: Arc<TransportConfig>,
     first_packets: Arc<QuicServerConfig>,
 }
 
@@ -85,11 +88,12 @@ impl Common {
         let mut server = ServerConfig::new(Arc::clone(&first_packets) as _, Arc::new(tokens));
         let [attempt, attempts] = ATTEMPT_BYTES;
         server
-            .transport_config(Arc::new(transport(limits)))
+            .transport_config(Arc::new(transport(limits, StreamWindow::Initial)))
             .incoming_buffer_size(attempt)
             .incoming_buffer_size_total(attempts);
         let [process] = secret(&random);
-        Common { ids: Arc::new(IdKey::new(secret(&random))), process, server, first_packets }
+        let large_windows = Arc::new(transport(limits, StreamWindow::Large));
+        Common { ids: Arc::new(IdKey::new(secret(&random))), process, server, large_windows, first_packets }
     }
 }
 
@@ -115,14 +119,14 @@ fn secret<const N: usize>(random: &SystemRandom) -> [u8; N] {
     secret
 }
 
-fn transport(limits: &Http2Limits) -> TransportConfig {
+fn transport(limits: &Http2Limits, stream_window: StreamWindow) -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport
         .max_concurrent_bidi_streams(limits.streams.into())
         .max_concurrent_uni_streams(SIDE_STREAMS.into())
-        .stream_receive_window(limits.stream_window_bytes.into())
-        .receive_window(limits.connection_window_bytes.into())
-        .send_window(SEND_WINDOW)
+        .stream_receive_window(stream_window.bytes(limits).into())
+        .receive_window(windows::initial_receive_window(limits))
+        .send_window(windows::SEND_BYTES)
         .max_idle_timeout(Some(SILENCE.try_into().expect("ten minutes fit")))
         // HTTP/3 needs datagrams only for extensions that are not offered.
         .datagram_receive_buffer_size(None);
@@ -338,7 +342,8 @@ async fn begin(
 ) -> Option<Session> {
     let timer = worker.clock.timer();
     let peer = incoming.remote_address();
-    let connecting = greet(&worker, &port, incoming);
+    let stream_window = StreamWindow::choose(&worker.shared.overload.windows);
+    let connecting = greet(&worker, &port, incoming, stream_window);
     let until = worker.clock.after(first.local.generation.config.timeouts.tls_handshake);
     let shaken = match connecting {
         Ok(connecting) => worker.clock.within(&timer, until, connecting).await,
@@ -389,12 +394,17 @@ async fn begin(
     let at = At { port, home: tenant };
     Some(Box::pin(async move {
         let mut admitted: Admitted = admitted;
-        admitted.end(h3::serve(worker, at, timer, seen, connection).await);
+        admitted.end(h3::serve(worker, at, timer, seen, connection, stream_window).await);
     }))
 }
 
 /// Begins the handshake. The hello chooses the settings, see [`hello`].
-fn greet(worker: &Worker, port: &LocalPort, incoming: Incoming) -> Result<Connecting, ConnectionError> {
+fn greet(
+    worker: &Worker,
+    port: &LocalPort,
+    incoming: Incoming,
+    stream_window: StreamWindow,
+) -> Result<Connecting, ConnectionError> {
     let common = worker.shared.quic();
     let greeter = Greeter {
         slot: Arc::clone(&port.slot),
@@ -404,6 +414,10 @@ fn greet(worker: &Worker, port: &LocalPort, incoming: Incoming) -> Result<Connec
     };
     let mut config = common.server.clone();
     config.crypto = Arc::new(greeter);
+    match stream_window {
+        StreamWindow::Initial => {}
+        StreamWindow::Large => config.transport = Arc::clone(&common.large_windows),
+    }
     incoming.accept_with(Arc::new(config))
 }
 

@@ -92,9 +92,11 @@ pub enum NamesPolicy {
 pub struct Http2Limits {
     /// Largest number of requests open at the same time.
     pub streams: u32,
-    /// Flow-control window of one request's body, in bytes: how much the client may send before it is read.
+    /// Initial flow-control window of one request's body, in bytes: how much the client may send before it is read.
+    /// Windows grow with the bandwidth-delay product, by up to an eighth of [`ProxyConfig::memory_budget`] in all.
     pub stream_window_bytes: u32,
-    /// Flow-control window of all request bodies on the connection together, in bytes.
+    /// Initial flow-control window of all request bodies on the connection together, in bytes. Buffered data does not
+    /// count against it: `streams` and `stream_window_bytes` bound that.
     pub connection_window_bytes: u32,
     /// Largest size of a request's header list, in bytes as RFC 9113 §6.5.2 counts them, CONTINUATION frames
     /// included.
@@ -102,7 +104,7 @@ pub struct Http2Limits {
     /// Size of the header compression table (HPACK), in bytes.
     pub header_table_bytes: u32,
     /// Largest number of requests that the client may cancel within ten seconds; one more ends the connection. Each
-    /// request that is answered, or that the client has waited for, allows one more.
+    /// request whose response has begun, or that the client has waited for, allows one more.
     pub resets: u32,
     /// Largest number of PING frames within ten seconds; one more ends the connection. PINGs that come with data are
     /// not counted, because clients measure the bandwidth by them.

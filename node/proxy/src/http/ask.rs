@@ -153,6 +153,10 @@ pub(crate) fn ask<F: Front>(
                 // Nothing of this answer went to the client. The connection is closed with it.
                 Ok(_) => {}
                 Err(failure) => {
+                    if matches!(failure, Failure::Http1Required { .. }) {
+                        course.chosen.in_flight.0.requires_http1(worker.clock.now());
+                        course.need(UpstreamProtocol::Http1);
+                    }
                     // On a shared connection, what was sent has been kept and can be sent again.
                     let is_whole = question.is_whole() || link.is_shared() && front.is_whole();
                     let may_be_stale = is_reused && !course.is_retry;

@@ -46,6 +46,7 @@ pub(crate) mod meter;
 mod mux;
 mod receive;
 pub(crate) mod stream;
+mod window;
 
 use frame::{Fault, Frame, PREFACE};
 use meter::{Breach, Counted, Meter};
@@ -58,6 +59,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that has sent more bytes than this closes only after the client has acknowledged a last PING. Less fits
 /// into the initial window (RFC 9113 §6.9.2), and is on its way at once.
 const UNCONFIRMED_BYTES_MAX: u64 = 65_535;
+/// How many bytes the receive windows of one connection may grow by. Further streams keep their initial window.
+const WINDOW_GROWTH_MAX: u64 = 2 * window::GROWN_BYTES_MAX;
 
 /// Serves one HTTP/2 connection to its end. `begun`: bytes that were read of it already.
 pub(crate) async fn serve(
@@ -70,13 +73,16 @@ pub(crate) async fn serve(
 ) -> End {
     let limits = worker.shared.early.http2;
     let streams = Rc::new(Streams::new(timer));
+    let mut mux = Mux::new(Peer::Client, limits, Rc::clone(&worker.queues));
+    mux.allow_growth(worker.shared.overload.windows.reservation(WINDOW_GROWTH_MAX));
+    let mux = Rc::new(RefCell::new(mux));
     let mut session = Session {
         begun,
         io,
         held: Held::default(),
         meter: Meter::new(&limits),
         receiver: Receiver::new(limits),
-        mux: Rc::new(RefCell::new(Mux::new(Peer::Client, limits, Rc::clone(&worker.queues)))),
+        mux,
         leaving: Leaving::No,
         ending: None,
         is_graceful: true,
@@ -280,6 +286,8 @@ impl Session {
         if let Some(linger) = linger {
             linger.received(worker.clock.now());
         }
+        // Cancelling a response that has begun is no rapid reset: the client has waited for the work to be done.
+        meter.earn(Counted::Resets, mux.borrow_mut().take_responses());
         meter.earn(Counted::Resets, streams.well_ended.take());
         meter.earn(Counted::Pings, mux.borrow_mut().take_pings());
         let bytes = held.bytes();
@@ -407,7 +415,8 @@ fn answer(
         connection.worker.exchanges.give(parts);
         let Connection { mut io, held, worker, deadline, .. } = connection;
         let is_answered = conclude(&mut io, then, &worker, &deadline).await;
-        if is_answered || open.0.is_old(io.number(), worker.clock.now()) {
+        // A complete response was counted when it began.
+        if !is_answered && (io.has_responded() || open.0.is_old(io.number(), worker.clock.now())) {
             open.0.well_ended.update(|ended| ended.saturating_add(1));
         }
         held.give_back(&worker.buffers);

@@ -39,9 +39,11 @@ mod frames;
 mod side;
 mod stream;
 mod table;
+pub(crate) mod windows;
 
 use side::Sides;
 use stream::{Fault, StreamIo};
+use windows::{Share, StreamWindow, Windows};
 
 /// How long cancelled requests are counted before the count begins at zero again, in milliseconds.
 const WINDOW_MILLIS: u64 = 10_000;
@@ -54,12 +56,22 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const LAST_CALL: Duration = Duration::from_millis(200);
 
 /// Serves one HTTP/3 connection to its end.
-pub(crate) async fn serve(worker: Rc<Worker>, at: At, timer: Timer, seen: Seen, quic: Quic) -> End {
+pub(crate) async fn serve(
+    worker: Rc<Worker>,
+    at: At,
+    timer: Timer,
+    seen: Seen,
+    quic: Quic,
+    stream_window: StreamWindow,
+) -> End {
     let streams = Rc::new(Streams::new(timer));
     let limits = worker.shared.early.http2;
     let cancelled = Rc::new(Cancelled::default());
+    let windows =
+        Rc::new(Windows::new(quic.clone(), &limits, stream_window, &worker.shared.overload.windows));
     Session {
         quic,
+        windows,
         limits,
         cancelled,
         unread: Rc::default(),
@@ -73,6 +85,7 @@ pub(crate) async fn serve(worker: Rc<Worker>, at: At, timer: Timer, seen: Seen, 
 /// One HTTP/3 connection of a client.
 struct Session {
     quic: Quic,
+    windows: Rc<Windows>,
     limits: Http2Limits,
     cancelled: Rc<Cancelled>,
     unread: Rc<ReadEstimate>,
@@ -186,7 +199,7 @@ impl Session {
         let Life { worker, at, seen, streams, .. } = &self.life;
         let list_max = usize::try_from(self.limits.header_list_bytes).unwrap_or(usize::MAX);
         self.next = 4 * (recv.id().index() + 1);
-        let io = StreamIo::new(self.quic.clone(), send, recv, list_max);
+        let io = StreamIo::new(self.quic.clone(), send, recv, list_max, Share::new(&self.windows));
         let serving = at.home.choose(worker, seen.asker());
         let deadline = streams.deadline(worker);
         streams.mark(io.number(), worker.clock.now());
@@ -240,10 +253,11 @@ struct Ending {
 }
 
 impl Ending {
-    /// Notes how a request has ended, and closes the connection of a client that keeps cancelling.
-    fn note(&self, worker: &Worker, number: u32, is_answered: bool) {
+    /// Notes how a request has ended, and closes the connection of a client that keeps cancelling requests
+    /// before their responses begin.
+    fn note(&self, worker: &Worker, number: u32, has_responded: bool) {
         let (streams, now) = (&self.open.0, worker.clock.now());
-        if is_answered || streams.is_old(number, now) {
+        if has_responded || streams.is_old(number, now) {
             streams.well_ended.update(|ended| ended.saturating_add(1));
         } else if self.cancelled.is_flood(now, self.max, &streams.well_ended) {
             worker.limits.h3_resets.one();
@@ -268,7 +282,7 @@ fn answer(mut connection: Connection<StreamIo>, ending: Ending) -> impl Future<O
         connection.worker.exchanges.give(parts);
         let Connection { mut io, held, worker, deadline, .. } = connection;
         let is_answered = conclude(&mut io, then, &worker, &deadline).await;
-        ending.note(&worker, number, is_answered);
+        ending.note(&worker, number, is_answered || io.has_responded());
         if is_answered && !io.is_over() {
             Box::pin(io.finish(&worker, &deadline.timer)).await;
         }

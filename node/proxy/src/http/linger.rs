@@ -27,7 +27,7 @@ pub(super) const CHECK: Duration = Duration::from_millis(500);
 /// How long a client that has received everything may be silent before its connection is closed.
 const QUIET: Duration = Duration::from_secs(2);
 /// How long a client that has received everything may continue to send.
-const SENDING_MAX: Duration = Duration::from_secs(30);
+pub(super) const SENDING_MAX: Duration = Duration::from_secs(30);
 /// Rate at which a slow client is assumed to read acknowledged data, from its own buffers or those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
 /// Longest time that a client gets to read acknowledged data.

@@ -65,6 +65,10 @@ pub(crate) enum HeadError {
     Refused,
     /// The endpoint has refused the request on a connection where it has answered others: that one may only be full.
     Crowded,
+    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have acted on it.
+    Http1Required {
+        is_unprocessed: bool,
+    },
     /// The connection ended in the middle of the head.
     BrokeOff,
     Malformed(Malformed),

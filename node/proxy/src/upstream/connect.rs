@@ -576,7 +576,7 @@ async fn connect(
     let cells = &endpoint.cells;
     let start = Instant::now();
     let is_framed = needs == UpstreamProtocol::Http1 && endpoint.is_framed(clock.now());
-    let needs = if is_framed { UpstreamProtocol::Auto } else { needs };
+    let needs = if is_framed { UpstreamProtocol::Auto } else { endpoint.negotiates(needs, clock.now()) };
     let dialed = async {
         match dial(endpoint, options, needs).await {
             Err(error) if is_version_refused(needs, &error) && endpoint.refuses_http1(clock.now()) => {

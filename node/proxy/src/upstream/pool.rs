@@ -151,6 +151,8 @@ pub(crate) struct LocalEndpoint {
     plain_until: Cell<u64>,
     /// Time until which changes of protocol go in HTTP/2 as well, because the endpoint knows nothing else.
     framed_until: Cell<u64>,
+    /// Time until which requests use HTTP/1.1 if they can, because the endpoint has sent HTTP_1_1_REQUIRED.
+    http1_required_until: Cell<u64>,
     /// Time until which another address of the same host is preferred, because it was faster.
     slow_until: Cell<u64>,
     /// Number of connections that are being opened in advance.
@@ -188,6 +190,7 @@ impl LocalEndpoint {
             is_http2: Cell::new(false),
             plain_until: Cell::new(0),
             framed_until: Cell::new(0),
+            http1_required_until: Cell::new(0),
             slow_until: Cell::new(0),
             opening: Cell::new(0),
             cold_until: Cell::new(0),
@@ -237,8 +240,24 @@ impl LocalEndpoint {
         }
         match self.settings.protocol(wanted) {
             UpstreamProtocol::Http2 if now < self.plain_until.get() => UpstreamProtocol::Http1,
+            UpstreamProtocol::Auto if self.negotiates(wanted, now) == UpstreamProtocol::Http1 => {
+                UpstreamProtocol::Http1
+            }
             protocol => protocol,
         }
+    }
+
+    /// Returns the version to negotiate in TLS for a request that needs `wanted`.
+    pub(crate) fn negotiates(&self, wanted: UpstreamProtocol, now: u64) -> UpstreamProtocol {
+        let has_choice = wanted == UpstreamProtocol::Auto && self.settings.protocol == UpstreamProtocol::Auto;
+        let is_required = now < self.http1_required_until.get() && !self.is_framed(now);
+        if has_choice && is_required { UpstreamProtocol::Http1 } else { wanted }
+    }
+
+    /// Records that the endpoint has rejected a request with HTTP_1_1_REQUIRED. The next requests start in HTTP/1.1,
+    /// because one with a large body cannot be sent twice.
+    pub(crate) fn requires_http1(&self, now: u64) {
+        self.http1_required_until.set(now + PLAIN_MILLIS);
     }
 
     /// Whether the endpoint has refused HTTP/1.1 inside TLS a moment ago.

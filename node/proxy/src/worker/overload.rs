@@ -5,9 +5,14 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
+
+use super::window_budget::WindowBudget;
 
 /// Pause between two samples. A sample costs some ten microseconds.
 pub(crate) const SAMPLE: Duration = Duration::from_millis(100);
@@ -21,13 +26,15 @@ pub(crate) struct Overload {
     is_on: AtomicBool,
     /// Memory that connections may use, in bytes; `None` = no limit.
     pub(crate) budget: Option<u64>,
+    /// The part of it that flow-control windows may grow by.
+    pub(crate) windows: Arc<WindowBudget>,
 }
 
 impl Overload {
     /// Makes the state for a budget in bytes; 0 = no limit, `None` = the memory that this process may use.
     pub(crate) fn new(budget: Option<u64>) -> Overload {
         let budget = budget.or_else(available).filter(|budget| *budget > 0);
-        Overload { is_on: AtomicBool::new(false), budget }
+        Overload { is_on: AtomicBool::new(false), budget, windows: WindowBudget::new(budget) }
     }
 
     pub(crate) fn is_on(&self) -> bool {

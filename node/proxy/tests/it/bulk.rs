@@ -13,7 +13,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::support::*;
+use crate::{
+    network::{Network, WAN},
+    support::*,
+};
 
 /// Random bytes of which every part differs from every other, so that a lost, doubled or displaced byte shows.
 pub(crate) fn stream(bytes: usize, seed: u64) -> Vec<u8> {
@@ -62,10 +65,16 @@ async fn exchange(bytes: Vec<u8>) -> (Origin, tokio::sync::mpsc::Receiver<Vec<u8
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bulk_arrives_byte_for_byte_in_both_directions_at_once() {
-    let (up, down) = (stream(24 << 20, 1), stream((24 << 20) + 13, 2));
+    check_both_directions(Network::Loopback, 24 << 20).await;
+    check_both_directions(WAN, 3 << 20).await;
+}
+
+async fn check_both_directions(network: Network, bytes: usize) {
+    let (up, down) = (stream(bytes, 1), stream(bytes + 13, 2));
     let (origin, mut told) = exchange(down.clone()).await;
     let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
-    let (read, write) = connect(listen).await.into_split();
+    let link = network.tcp(listen);
+    let (read, write) = connect(link.address).await.into_split();
     let ((), received) = tokio::join!(write_all(write, up.clone()), read_all(read));
     assert_same(&received, &down, "down");
     assert_same(&told.recv().await.unwrap(), &up, "up");

@@ -31,7 +31,11 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::{Service, service_fn};
 
-use crate::{secure::*, support::*};
+use crate::{
+    network::{Network, WAN},
+    secure::*,
+    support::*,
+};
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Note {
@@ -255,8 +259,10 @@ async fn unary(
 
 #[tokio::test]
 async fn calls_of_every_kind_go_through_with_their_status() {
-    for is_secure in [false, true] {
-        let stage = Stage::new(is_secure).await;
+    for (is_secure, network) in [(false, Network::Loopback), (true, Network::Loopback), (true, WAN)] {
+        let mut stage = Stage::new(is_secure).await;
+        let link = network.tcp(stage.listen);
+        stage.listen = link.address;
         let mut client = stage.client().await;
         // Unary, with fields both ways.
         let mut request = Request::new(note(1, "hello"));

@@ -15,6 +15,7 @@ use tokio::{
 
 use crate::{
     frames::{self, Outcome, Raw},
+    network::{Network, on_each_network},
     secure::*,
     support::*,
 };
@@ -24,14 +25,21 @@ fn https(authority: &Authority) -> TlsConfig {
 }
 
 /// A client's connection, driven until the handle is gone.
-struct Client {
+pub(crate) struct Client {
     send: SendRequest<Bytes>,
     connection: JoinSet<Result<(), h2::Error>>,
 }
 
 impl Client {
-    async fn over<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(io: S) -> Client {
-        let (send, connection) = h2::client::handshake(io).await.unwrap();
+    pub(crate) async fn over<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(io: S) -> Client {
+        Client::with(&h2::client::Builder::new(), io).await
+    }
+
+    pub(crate) async fn with<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+        builder: &h2::client::Builder,
+        io: S,
+    ) -> Client {
+        let (send, connection) = builder.handshake(io).await.unwrap();
         let mut tasks = JoinSet::new();
         tasks.spawn(connection);
         Client { send, connection: tasks }
@@ -42,7 +50,7 @@ impl Client {
     }
 
     /// Begins a request whose body is still to come.
-    async fn begin(
+    pub(crate) async fn begin(
         &self,
         request: Request<()>,
         is_end: bool,
@@ -77,7 +85,7 @@ async fn whole(
     Ok((Response::from_parts(parts, ()), String::from_utf8(body).unwrap(), trailers))
 }
 
-async fn read(mut body: RecvStream) -> Result<(Vec<u8>, Option<HeaderMap>), h2::Error> {
+pub(crate) async fn read(mut body: RecvStream) -> Result<(Vec<u8>, Option<HeaderMap>), h2::Error> {
     let mut bytes = Vec::new();
     while let Some(data) = timeout(PATIENCE, body.data()).await.expect("data in time") {
         let data = data?;
@@ -91,7 +99,9 @@ async fn write(send: &mut h2::SendStream<Bytes>, mut bytes: Bytes) {
     while !bytes.is_empty() {
         send.reserve_capacity(bytes.len());
         let room = std::future::poll_fn(|cx| send.poll_capacity(cx));
-        let room = timeout(PATIENCE, room).await.expect("room in time").unwrap().unwrap();
+        let Some(Ok(room)) = timeout(PATIENCE, room).await.expect("room in time") else {
+            panic!("the stream was reset: {:?}", std::future::poll_fn(|cx| send.poll_reset(cx)).await);
+        };
         send.send_data(bytes.split_to(room.min(bytes.len())), false).unwrap();
     }
     send.send_data(Bytes::new(), true).unwrap();
@@ -176,6 +186,10 @@ async fn a_plain_port_takes_both_versions_of_http() {
 
 #[tokio::test]
 async fn large_bodies_go_both_ways_whole_on_many_streams_at_once() {
+    on_each_network(check_large_bodies).await;
+}
+
+async fn check_large_bodies(network: Network) {
     let authority = Authority::new();
     authority.issue("web", &["web.test"]);
     // Sends back what it gets, in chunks.
@@ -207,8 +221,10 @@ async fn large_bodies_go_both_ways_whole_on_many_streams_at_once() {
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.ports[0].tls = Some(https(&authority));
     serve(&proxy, &app).await;
-    let stream = tls(&authority.client().alpn(&["h2"]).connector(), listen, "web.test").await.unwrap();
-    let client = Client::over(stream).await;
+    let link = network.tcp(listen);
+    let stream = tls(&authority.client().alpn(&["h2"]).connector(), link.address, "web.test").await.unwrap();
+    let client =
+        Client::with(h2::client::Builder::new().initial_connection_window_size(1 << 20), stream).await;
     let mut tasks = JoinSet::new();
     for number in 0..8u32 {
         let (response, mut send) = client.begin(request("POST", "/"), false).await;

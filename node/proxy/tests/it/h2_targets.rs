@@ -856,3 +856,82 @@ async fn an_endpoint_in_http_2_that_takes_no_websockets_answers_as_it_likes() {
     send(&mut client, WEBSOCKET).await;
     assert_eq!(status(&head(&mut client).await.unwrap()), 418);
 }
+
+#[tokio::test]
+async fn unusual_but_unambiguous_response_headers_are_accepted() {
+    let origin = Origin::new(|stream| {
+        Box::pin(async move {
+            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
+            let mut headers = vec![(":status", "200"), ("x-padded", "\t a b "), ("x-blank", " ")];
+            headers.extend([("content-length", "2"), ("content-length", "2 "), ("content-length", "2, 2")]);
+            headers.extend([("set-cookie", "a=b"); 300]);
+            let trailers = list(&[("grpc-status", "5"), ("grpc-message", "no such user: ")]);
+            while let Some((stream, _)) = peer.request().await {
+                peer.send(&frame(HEADERS, END_HEADERS, stream, &list(&headers))).await;
+                peer.send(&frame(DATA, 0, stream, b"hi")).await;
+                peer.send(&frame(HEADERS, END_HEADERS | END_STREAM, stream, &trailers)).await;
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let client = crate::h2::Client::over(connect(listen).await).await;
+    let (response, _) = client.begin(http::Request::get("http://a/").body(()).unwrap(), true).await;
+    let (head, body) = response.await.unwrap().into_parts();
+    let values =
+        |name| head.headers.get_all(name).iter().map(|value| value.to_str().unwrap()).collect::<Vec<_>>();
+    assert_eq!(head.status, 200);
+    assert_eq!(["x-padded", "x-blank", "content-length"].map(values), [["a b"], [""], ["2"]]);
+    assert_eq!(values("set-cookie").len(), 300);
+    let (body, trailers) = crate::h2::read(body).await.unwrap();
+    assert_eq!(
+        (&body[..], trailers.unwrap()["grpc-message"].as_bytes()),
+        (&b"hi"[..], &b"no such user:"[..])
+    );
+}
+
+#[tokio::test]
+async fn a_target_that_requires_http_1_1_gets_the_request_again_with_its_body() {
+    const REQUIRED: h2::Reason = h2::Reason::HTTP_1_1_REQUIRED;
+    let authority = Authority::new();
+    authority.issue("web", &["web.test"]);
+    // A GOAWAY that covers the request leaves open whether the target has acted on it.
+    for (is_goaway, method, expected) in [(false, "POST", 200), (true, "PUT", 200), (true, "POST", 502)] {
+        let acceptor = authority.acceptor_with("web", &["h2", "http/1.1"]);
+        let origin = Origin::new(move |stream| {
+            let acceptor = acceptor.clone();
+            Box::pin(async move {
+                let mut stream = acceptor.accept(stream).await.unwrap();
+                if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+                    let mut connection = h2::server::handshake(stream).await.unwrap();
+                    while let Some(Ok((_request, mut respond))) = connection.accept().await {
+                        if is_goaway {
+                            connection.abrupt_shutdown(REQUIRED)
+                        } else {
+                            respond.send_reset(REQUIRED)
+                        }
+                    }
+                    return;
+                }
+                let mut request = Vec::new();
+                while !request.ends_with(b"\r\n\r\nbody") {
+                    request.push(stream.read_u8().await.unwrap());
+                }
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+                stream.write_all(response).await.unwrap();
+            })
+        })
+        .await;
+        let (_root, ca) = authority.root_file();
+        let (_proxy, listen) = serving_with(origin.address, |app| {
+            let pool = app.pools.get_mut("default").unwrap();
+            pool.protocol = Auto;
+            pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
+        })
+        .await;
+        assert_eq!(ask(&mut connect(listen).await, method, "body").await, expected, "{method} {is_goaway}");
+        let before = origin.accepted();
+        assert_eq!(ask(&mut connect(listen).await, "POST", "body").await, 200);
+        assert_eq!(origin.accepted(), before + 1, "the next request starts in HTTP/1.1");
+    }
+}

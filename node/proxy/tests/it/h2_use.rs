@@ -3,7 +3,7 @@
 
 use flotilla_proxy::config::Protocol;
 
-use crate::{frames::*, support::*};
+use crate::{frames::*, network::on_each_network, support::*};
 
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
 
@@ -110,4 +110,32 @@ async fn a_malformed_request_is_nothing_to_the_others_on_its_connection() {
         outcomes.sort_unstable();
         assert_eq!(outcomes, [(good, HEADERS), (bad, RST_STREAM)], "{field:?}");
     }
+}
+
+/// Starts a long response to every request, and never finishes it.
+pub(crate) async fn endless_downloads() -> Origin {
+    Origin::once("HTTP/1.1 200 OK\r\ncontent-length: 9000000\r\n\r\n", After::Hold).await
+}
+
+#[tokio::test]
+async fn a_client_may_cancel_any_number_of_responses_that_have_begun() {
+    let origin = endless_downloads().await;
+    on_each_network(async |network| {
+        let proxy = proxy_with(|config| config.http2.resets = 10);
+        let (app, listen) = app(Protocol::Http, &[origin.address]);
+        serve(&proxy, &app).await;
+        let link = network.tcp(listen);
+        let mut raw = Raw::connect(link.address).await;
+        for round in 0..4 {
+            let streams = || (0..30).map(|n| 60 * round + 2 * n + 1);
+            raw.send(&streams().flat_map(|id| whole(id, &get_list("/", &[]))).collect::<Vec<_>>()).await;
+            for _ in streams() {
+                while raw.frame().await.expect("the connection stays open").0 != HEADERS {}
+            }
+            raw.send(&streams().flat_map(|id| frame(RST_STREAM, 0, id, &CANCEL)).collect::<Vec<_>>()).await;
+        }
+        raw.send(&whole(1001, &get_list("/", &[]))).await;
+        assert!(answered(&mut raw, 1001).await);
+    })
+    .await;
 }

@@ -22,6 +22,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
 
 use crate::{
+    network::on_each_network,
     peers::{program, python_with},
     secure::*,
     support::*,
@@ -50,8 +51,18 @@ pub(crate) async fn quic(
     address: SocketAddr,
     name: &str,
 ) -> Result<(Endpoint, Connection), ConnectionError> {
+    quic_with(client, address, name, quinn::TransportConfig::default()).await
+}
+
+pub(crate) async fn quic_with(
+    client: crate::secure::Client,
+    address: SocketAddr,
+    name: &str,
+    transport: quinn::TransportConfig,
+) -> Result<(Endpoint, Connection), ConnectionError> {
     let config = client.alpn(&["h3"]).config();
-    let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
+    let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
+    config.transport_config(Arc::new(transport));
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let connecting = endpoint.connect_with(config, address, name).unwrap();
     let connection = timeout(PATIENCE, connecting).await.expect("a handshake in time")?;
@@ -250,13 +261,45 @@ async fn echoes(client: &Client, bytes: usize) {
 async fn large_bodies_go_both_ways_whole_on_many_requests_at_once() {
     let origin = echo().await;
     let (_proxy, listen, authority) = serving_http3(&origin).await;
+    on_each_network(async |network| {
+        let link = network.udp(listen);
+        let client = Client::new(&authority, link.address).await;
+        futures_util::future::join_all([3_000_000, 700_000, 12, 80_000].map(|bytes| echoes(&client, bytes)))
+            .await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn request_headers_may_have_64_kib() {
+    let origin = mirror().await;
+    let (_proxy, listen, authority) = serving_http3(&origin).await;
     let client = Client::new(&authority, listen).await;
-    tokio::join!(
-        echoes(&client, 3_000_000),
-        echoes(&client, 700_000),
-        echoes(&client, 12),
-        echoes(&client, 80_000)
-    );
+    let cookie = format!("a={}", "x".repeat(3_000));
+    let request =
+        (0..20).fold(Request::get("https://web.test/"), |request, _| request.header("cookie", &cookie));
+    let (response, body, _) = client.ask(request.body(()).unwrap(), &[]).await.unwrap();
+    assert_eq!(response.status(), 200);
+    assert_eq!(String::from_utf8(body).unwrap().matches(&cookie).count(), 20);
+}
+
+#[tokio::test]
+async fn a_client_that_reads_the_response_only_after_its_upload_gets_an_early_413() {
+    let origin = Origin::http("x").await;
+    let authority = Authority::new();
+    authority.issue("web", &["web.test"]);
+    let proxy = proxy();
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    app.limits.max_body_bytes = 10;
+    serve(&proxy, &with_http3(app, authority.tls(&["web"]))).await;
+    on_each_network(async |network| {
+        let link = network.udp(listen);
+        let client = Client::new(&authority, link.address).await;
+        let body = vec![0; 3 << 20];
+        let post = Request::post("https://web.test/").header("content-length", body.len()).body(()).unwrap();
+        assert_eq!(client.ask(post, &body).await.unwrap().0.status(), 413);
+    })
+    .await;
 }
 
 /// Carries datagrams between clients and the proxy, and loses some.
@@ -534,13 +577,16 @@ async fn limits_and_access_rules_of_an_app_hold_in_http3() {
 }
 
 #[tokio::test]
-async fn chromium_loads_a_page() {
+async fn chromium_loads_a_page_and_gets_an_early_413() {
     let Some(chromium) = program("chromium") else { return };
-    /// Says by which protocol the page came, and what a request from it is answered with.
-    const PAGE: &str = "<body><script>fetch('/more').then(more => more.text()).then(more => {
+    /// Shows the protocol of the page, the response to a request with large cookies, and the status of a large upload.
+    const PAGE: &str = "<body><script>(async () => {
+        for (const name of 'abcd') document.cookie = name + '=' + 'x'.repeat(3000);
+        let more = await (await fetch('/more')).text();
+        let upload = await fetch('/upload', { method: 'POST', body: new Uint8Array(6e6) });
         let came = performance.getEntriesByType('navigation')[0].nextHopProtocol;
-        document.body.textContent = `came by ${came}, ${more}`;
-    })</script></body>";
+        document.body.textContent = `came by ${came}, ${more}, ${upload.status}`;
+    })()</script></body>";
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
             while let Ok(head) = head(&mut stream).await {
@@ -557,7 +603,8 @@ async fn chromium_loads_a_page() {
     let authority = Authority::new();
     let certificate = authority.issue("web", &["web.test"]);
     let proxy = proxy();
-    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    app.limits.max_body_bytes = 1 << 20;
     serve(&proxy, &with_http3(app, authority.tls(&["web"]))).await;
     let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();
     let key = STANDARD.encode(Sha256::digest(parsed.public_key().raw));
@@ -580,7 +627,7 @@ async fn chromium_loads_a_page() {
     let said =
         timeout(PATIENCE * 6, browser.kill_on_drop(true).output()).await.expect("an end in time").unwrap();
     let page = String::from_utf8_lossy(&said.stdout);
-    assert!(page.contains("came by h3, and more"), "{page}\n{}", String::from_utf8_lossy(&said.stderr));
+    assert!(page.contains("came by h3, and more, 413"), "{page}\n{}", String::from_utf8_lossy(&said.stderr));
 }
 
 #[tokio::test]

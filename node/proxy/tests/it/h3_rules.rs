@@ -233,3 +233,14 @@ async fn one_address_has_as_many_connections_as_it_may() {
     eventually("there is room again", || proxy.connections() < 2).await;
     quic(authority.client(), listen, "web.test").await.unwrap();
 }
+
+#[tokio::test]
+async fn a_client_may_cancel_any_number_of_responses_that_have_begun() {
+    let origin = crate::h2_use::endless_downloads().await;
+    let (_proxy, listen, authority) = serving_http3(&origin).await;
+    let (_endpoint, connection) = quic(authority.client(), listen, "web.test").await.unwrap();
+    for _ in 0..250 {
+        // The response is cancelled when its stream is dropped.
+        assert_eq!(ask(&connection, &get()).await, Ok(200));
+    }
+}

@@ -12,7 +12,8 @@ use tokio::{
 
 use crate::{
     frames::*,
-    h3::{Client, request, serving_http3, whole},
+    h3::{Client, request, whole, with_http3},
+    network::{Network, on_each_network},
     secure::{Authority, tls_over},
     support::*,
 };
@@ -98,7 +99,7 @@ enum Cause {
     IdleTimeout,
 }
 
-async fn check_http2(cause: Cause) {
+async fn check_http2(cause: Cause, network: Network) {
     let origin = download().await;
     let proxy = proxy();
     let (mut app, listen) = with_send_buffer(app(Protocol::Http, &[origin.address]), 4 * SIZE);
@@ -108,7 +109,8 @@ async fn check_http2(cause: Cause) {
     serve(&proxy, &app).await;
     let balancer = buffering_balancer(listen).await;
     let address = if cause == Cause::ShutdownBehindBalancer { balancer.address } else { listen };
-    let mut client = Raw(connect_slowly(address).await);
+    let link = network.tcp(address);
+    let mut client = Raw(connect_slowly(link.address).await);
     let more =
         |stream, bytes: usize| frame(WINDOW_UPDATE, 0, stream, &u32::try_from(bytes).unwrap().to_be_bytes());
     let get = frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_list("/", &[]));
@@ -136,7 +138,7 @@ async fn check_http2(cause: Cause) {
             _ => {}
         }
     }
-    assert_eq!(received, SIZE, "{cause:?}");
+    assert_eq!(received, SIZE, "{cause:?} {network:?}");
     drop(client);
     timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
@@ -144,19 +146,39 @@ async fn check_http2(cause: Cause) {
 #[tokio::test]
 async fn an_http2_download_survives_every_graceful_close() {
     let causes = [Cause::Shutdown, Cause::ShutdownBehindBalancer, Cause::ClientGoaway, Cause::IdleTimeout];
-    causes.map(check_http2).into_iter().collect::<JoinSet<_>>().join_all().await;
+    on_each_network(async |network| {
+        causes.map(|cause| check_http2(cause, network)).into_iter().collect::<JoinSet<_>>().join_all().await;
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn an_http3_download_that_was_acknowledged_is_read_before_the_connection_closes() {
+    on_each_network(async |network| {
+        tokio::join!(check_http3(Cause::Shutdown, network), check_http3(Cause::IdleTimeout, network));
+    })
+    .await;
+}
+
+async fn check_http3(cause: Cause, network: Network) {
     let origin = download().await;
-    let (proxy, listen, authority) = serving_http3(&origin).await;
-    let client = Client::new(&authority, listen).await;
+    let authority = Authority::new();
+    authority.issue("web", &["web.test"]);
+    let proxy = proxy();
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    if cause == Cause::IdleTimeout {
+        app.timeouts.idle = Duration::from_millis(500);
+    }
+    serve(&proxy, &with_http3(app, authority.tls(&["web"]))).await;
+    let link = network.udp(listen);
+    let client = Client::new(&authority, link.address).await;
     let mut stream = client.begin(request("GET", "/")).await.unwrap();
     stream.finish().await.unwrap();
     eventually("the response has arrived", || client.quic.stats().udp_rx.bytes >= SIZE as u64).await;
     let mut shutdown = JoinSet::new();
-    shutdown.spawn(proxy.shutdown(DRAIN));
+    if cause == Cause::Shutdown {
+        shutdown.spawn(proxy.clone().shutdown(DRAIN));
+    }
     sleep(PAUSE).await;
     assert_eq!(client.quic.close_reason(), None);
     assert_eq!(whole(&mut stream).await.unwrap().1.len(), SIZE);
@@ -204,6 +226,50 @@ async fn a_shutdown_waits_until_http1_and_tcp_clients_have_their_data() {
         check_shutdown_waits(Protocol::Http, "connection: close\r\n", ""),
         check_shutdown_waits(Protocol::Tcp, "", ""),
     );
+}
+
+/// The target sends a download through a tunnel and closes, during a shutdown. The client keeps sending as it reads.
+async fn check_tunnel(protocol: Protocol, network: Network) {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            head(&mut stream).await.unwrap();
+            send(
+                &mut stream,
+                "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: tcp\r\n\r\n",
+            )
+            .await;
+            receive(&mut stream, 1).await;
+            send(&mut stream, vec![b'x'; SIZE]).await;
+            stream.shutdown().await.unwrap();
+            hold(stream).await;
+        })
+    })
+    .await;
+    let proxy = proxy();
+    let (app, listen) = with_send_buffer(app(protocol, &[origin.address]), 4 * SIZE);
+    serve(&proxy, &app).await;
+    let link = network.tcp(listen);
+    let mut client = connect_slowly(link.address).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: tcp\r\n\r\n").await;
+    assert_eq!(status(&head(&mut client).await.unwrap()), 101);
+    let mut shutdown = JoinSet::new();
+    shutdown.spawn(proxy.clone().shutdown(DRAIN));
+    eventually("the shutdown has begun", || !proxy.is_listening(listen.port())).await;
+    for _ in 0..64 {
+        send(&mut client, "+").await;
+        pace(receive(&mut client, SIZE / 64).await.len()).await;
+    }
+    assert_eq!(rest(&mut client).await.unwrap(), b"", "{protocol:?} {network:?}");
+    drop(client);
+    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+}
+
+#[tokio::test]
+async fn tunnels_and_tcp_sessions_deliver_everything_during_a_shutdown() {
+    on_each_network(async |network| {
+        tokio::join!(check_tunnel(Protocol::Http, network), check_tunnel(Protocol::Tcp, network));
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@
 mod frames;
 #[allow(dead_code, reason = "unit tests use the rest of it")]
 mod name_server;
+mod network;
 #[path = "../../../../chaos-tests/src/peers.rs"]
 #[allow(unreachable_pub, clippy::print_stderr, reason = "it is in the library there")]
 mod peers;
@@ -24,6 +25,7 @@ mod edge;
 mod ends;
 mod files;
 mod filters;
+mod flow_control;
 mod grpc;
 mod h2;
 mod h2_conformance;

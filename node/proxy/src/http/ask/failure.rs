@@ -23,6 +23,10 @@ pub(super) enum Failure {
     Refused,
     /// The endpoint has refused the request on a connection that may only be full.
     Crowded,
+    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have acted on it.
+    Http1Required {
+        is_unprocessed: bool,
+    },
     /// The endpoint broke off after the beginning of a response, or sent interim responses without end.
     BrokeOff,
     /// The endpoint answered with something that is no response.
@@ -48,6 +52,9 @@ impl Failure {
             Failure::Unseen | Failure::Crowded => unseen < UNSEEN_MAX,
             // Another connection may have room for the request.
             Failure::Refused => may_be_stale,
+            Failure::Http1Required { is_unprocessed } => {
+                (*is_unprocessed || is_idempotent) && unseen < UNSEEN_MAX
+            }
             Failure::BrokeOff
             | Failure::Malformed
             | Failure::Body(_)
@@ -64,6 +71,8 @@ impl Failure {
             // There is no byte of a response, but the endpoint may still have acted on the request.
             Failure::Stale { .. } | Failure::BrokeOff | Failure::Malformed => Some(Trouble::Reset),
             Failure::Unseen | Failure::Refused | Failure::Crowded => Some(Trouble::Refused),
+            Failure::Http1Required { is_unprocessed: true } => Some(Trouble::Refused),
+            Failure::Http1Required { is_unprocessed: false } => Some(Trouble::Reset),
             Failure::ResponseTimeout => Some(Trouble::Timeout),
             Failure::Body(_) | Failure::Gone | Failure::UploadTimeout | Failure::Cut => None,
         }
@@ -79,6 +88,7 @@ impl Failure {
             | Failure::ResponseTimeout => true,
             // The endpoint is up, and only says that it has enough to do.
             Failure::Refused | Failure::Crowded => false,
+            Failure::Http1Required { .. } => false,
             Failure::Body(_) | Failure::Gone | Failure::UploadTimeout | Failure::Cut => false,
         }
     }
@@ -91,6 +101,7 @@ impl From<HeadError> for Failure {
             HeadError::Unseen => Failure::Unseen,
             HeadError::Refused => Failure::Refused,
             HeadError::Crowded => Failure::Crowded,
+            HeadError::Http1Required { is_unprocessed } => Failure::Http1Required { is_unprocessed },
             HeadError::BrokeOff => Failure::BrokeOff,
             HeadError::Malformed(_) => Failure::Malformed,
         }
@@ -102,6 +113,9 @@ impl From<Failure> for Refusal {
         match failure {
             Failure::Stale { .. } | Failure::BrokeOff => Refusal::Upstream(BROKE_OFF),
             Failure::Malformed => Refusal::Upstream(MALFORMED),
+            Failure::Http1Required { .. } => {
+                Refusal::Upstream("the endpoint requires HTTP/1.1, and the request could not be sent again\n")
+            }
             Failure::Unseen | Failure::Refused | Failure::Crowded => Refusal::Refused,
             Failure::Body(BodyError::TooLarge) => Refusal::TooLarge,
             Failure::Body(BodyError::Framing) => Refusal::Framing,
@@ -126,6 +140,8 @@ mod tests {
             (Failure::Unseen, true, true),
             (Failure::Refused, true, true),
             (Failure::Crowded, true, true),
+            (Failure::Http1Required { is_unprocessed: true }, true, true),
+            (Failure::Http1Required { is_unprocessed: false }, true, false),
             (Failure::BrokeOff, false, false),
             (Failure::Malformed, false, false),
             (Failure::ResponseTimeout, false, false),

@@ -12,7 +12,10 @@ use super::{
     hpack::{Decoder, Unread},
     mux::{Mux, Peer},
 };
-use crate::{config::Http2Limits, http::head::reading::take_trailer};
+use crate::{
+    config::Http2Limits,
+    http::head::reading::{take_trailer, trim_value},
+};
 
 /// How often the largest list of fields may be exceeded before the whole connection ends.
 const EXCESS_MAX: usize = 4;
@@ -129,6 +132,7 @@ impl Follower {
             return Err(Reason::PROTOCOL_ERROR.into());
         }
         self.decoder.limit(self.limits.header_table_bytes as usize);
+        mux.on_settings_ack();
         Ok(())
     }
 
@@ -183,7 +187,9 @@ impl Follower {
         // RFC 9113 §8.1: trailers end their message.
         let (mut lines, mut is_fit) = (Vec::new(), list.is_end && !mux.has_ended(place));
         let max = self.limits.header_list_bytes as usize;
+        let is_response = mux.peer == Peer::Endpoint;
         self.decoder.read(&list.bytes, |name, value| {
+            let value = if is_response { trim_value(value) } else { value };
             is_fit &= lines.len() <= max && take_trailer(name, value, &mut lines).is_ok();
         })?;
         if is_fit {

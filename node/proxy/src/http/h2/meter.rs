@@ -90,8 +90,9 @@ pub(crate) struct Meter {
     counts: [u32; 3],
     /// How many resets, pings and settings are allowed in [`WINDOW_MILLIS`].
     max: [u32; 3],
-    /// How many more resets, pings and settings are free because of work that was done; never more than `max`.
+    /// How many more resets, pings and settings are free because of work that was done, and how many can be saved up.
     earned: [u32; 3],
+    earned_max: [u32; 3],
 }
 
 impl Meter {
@@ -104,13 +105,15 @@ impl Meter {
             counts: [0; 3],
             max: [limits.resets, limits.pings, limits.settings],
             earned: [0; 3],
+            // A client may cancel all of its open responses at once.
+            earned_max: [limits.resets.max(limits.streams), limits.pings, limits.settings],
         }
     }
 
     /// Allows `more` frames of a kind without counting them, because of work that was done.
     pub(crate) fn earn(&mut self, what: Counted, more: u32) {
         let at = what as usize;
-        self.earned[at] = self.earned[at].saturating_add(more).min(self.max[at]);
+        self.earned[at] = self.earned[at].saturating_add(more).min(self.earned_max[at]);
     }
 
     /// Looks at bytes from the client. `now`: the time in milliseconds.

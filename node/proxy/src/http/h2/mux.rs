@@ -10,17 +10,22 @@ use std::{
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, Waker, ready},
+    time::Duration,
 };
 
 use h2::Reason;
 use slab::Slab;
-use tokio::io::AsyncWrite;
+use tokio::{io::AsyncWrite, time::Instant};
 
 use super::{
     frame::{self, ACK, Fault, GOAWAY, PING, PREFACE, RST_STREAM, SETTINGS, WINDOW_UPDATE},
     hpack::Encoder,
+    window::INITIAL_RTT,
 };
-use crate::{config::Http2Limits, worker::buffers::Queues};
+use crate::{
+    config::Http2Limits,
+    worker::{buffers::Queues, window_budget::Reservation},
+};
 
 mod inward;
 mod outward;
@@ -62,6 +67,8 @@ pub(super) struct Mux {
     queues: Rc<Queues>,
     /// How many PINGs the peer may send because of these frames.
     pings: u32,
+    /// How many final responses have begun since this was last taken.
+    responses: u32,
     encoder: Encoder,
     streams: Slab<Stream>,
     /// The numbers of the open streams in ascending order, each with its place in `streams`.
@@ -82,9 +89,13 @@ pub(super) struct Mux {
     /// Streams that wait for room in the buffer or on the connection: those that got none in this turn, and the others.
     hungry: Vec<usize>,
     fed: Vec<usize>,
-    /// How many bytes of bodies the peer may send on all streams together, and how many more once it is told.
+    /// How many bytes of bodies the peer may send on all streams together.
     window: i64,
-    owed: i64,
+    /// How many bytes the receive windows of all streams have grown by.
+    growth: Reservation,
+    /// When this side sent its SETTINGS frame, and the round-trip time that the acknowledgement took.
+    opened_at: Instant,
+    rtt: Duration,
     limits: Http2Limits,
     faults: u32,
     /// The task of the connection.
@@ -107,9 +118,13 @@ struct Stream {
     rest_sent: usize,
     /// Bytes of the peer's body that were not read yet.
     data: VecDeque<u8>,
-    /// How many bytes the peer may send, and how many more once it is told.
+    /// How many bytes the peer may send.
     window: i64,
-    owed: i64,
+    /// How many bytes were read since the last window update, and when that was.
+    unannounced: i64,
+    updated_at: Option<Instant>,
+    /// How many bytes the receive window has grown by.
+    growth: u32,
     /// How many bytes the peer has announced and not sent.
     announced: Option<u64>,
     /// The peer's trailers, as field lines.
@@ -152,6 +167,7 @@ impl Mux {
             sent: 0,
             queues,
             pings: 0,
+            responses: 0,
             encoder: Encoder::new(),
             streams: Slab::new(),
             open: Vec::new(),
@@ -165,8 +181,9 @@ impl Mux {
             hungry: Vec::new(),
             fed: Vec::new(),
             window: own.max(WINDOW),
-            // A window can only be made smaller by not giving back what was used of it.
-            owed: (own - WINDOW).min(0),
+            growth: Reservation::default(),
+            opened_at: Instant::now(),
+            rtt: INITIAL_RTT,
             limits,
             faults: 0,
             task: None,
@@ -188,6 +205,11 @@ impl Mux {
             mux.put_window(0, own - WINDOW);
         }
         mux
+    }
+
+    /// Lets the receive windows grow within `reservation`. Without this they keep their initial size.
+    pub(super) fn allow_growth(&mut self, reservation: Reservation) {
+        self.growth = reservation;
     }
 
     // The task of the connection.
@@ -265,6 +287,11 @@ impl Mux {
     /// How many PINGs the peer may send because of what it got since this was last asked.
     pub(super) fn take_pings(&mut self) -> u32 {
         std::mem::take(&mut self.pings)
+    }
+
+    /// Returns how many final responses have begun since the last call.
+    pub(super) fn take_responses(&mut self) -> u32 {
+        std::mem::take(&mut self.responses)
     }
 
     pub(super) fn has_streams(&self) -> bool {
@@ -368,7 +395,9 @@ impl Mux {
             rest_sent: 0,
             data: VecDeque::new(),
             window: i64::from(self.limits.stream_window_bytes).max(WINDOW),
-            owed: 0,
+            unannounced: 0,
+            updated_at: None,
+            growth: 0,
             announced,
             trailers: Vec::new(),
             has_ended: is_whole,
@@ -407,6 +436,11 @@ impl Mux {
         stream.is_gone = true;
         stream.wake();
         let is_left = stream.is_left;
+        if self.peer == Peer::Client {
+            // The stream no longer counts towards the limit on streams, so it must not keep its buffer.
+            stream.data = VecDeque::new();
+            self.release_if_drained(place);
+        }
         self.close(place);
         if is_left {
             self.remove(place);
@@ -444,6 +478,11 @@ impl Mux {
 
     pub(super) fn acknowledge(&mut self) {
         self.put(SETTINGS, ACK, 0, &[]);
+    }
+
+    /// Measures the round-trip time, now that the peer has acknowledged the settings of this side.
+    pub(super) fn on_settings_ack(&mut self) {
+        self.rtt = self.opened_at.elapsed();
     }
 
     // What the streams do.
@@ -509,8 +548,10 @@ impl Mux {
     }
 
     fn remove(&mut self, place: usize) {
-        let stream = self.streams.remove(place);
-        self.give_back(stream.data.len() as i64);
+        let growth = self.streams.remove(place).growth;
+        if growth > 0 {
+            self.growth.resize(self.growth.bytes() - u64::from(growth));
+        }
     }
 
     /// Takes a stream out of the open ones.

@@ -36,6 +36,7 @@ pub(crate) struct StreamIo {
     stage: Stage,
     /// Whether the method is HEAD, so that the response has no body.
     is_head: bool,
+    has_responded: bool,
 }
 
 /// The part of the response that comes next.
@@ -50,12 +51,17 @@ impl StreamIo {
     pub(super) fn new(mux: &Rc<RefCell<Mux>>, begun: &Begun) -> StreamIo {
         let is_head = begun.parts.request.method() == b"HEAD";
         let Begun { number, place, .. } = *begun;
-        StreamIo { mux: Rc::clone(mux), place, number, stage: Stage::Head, is_head }
+        StreamIo { mux: Rc::clone(mux), place, number, stage: Stage::Head, is_head, has_responded: false }
     }
 
     /// The number of the stream.
     pub(super) fn number(&self) -> u32 {
         self.number
+    }
+
+    /// Whether the head of the final response was sent.
+    pub(super) fn has_responded(&self) -> bool {
+        self.has_responded
     }
 
     /// Refuses a malformed request with a reset (RFC 9113 §8.1.1).
@@ -94,6 +100,7 @@ impl Client for StreamIo {
         let is_whole = is_final && (is_whole || self.is_head || matches!(head.status(), 204 | 304));
         self.mux.borrow_mut().put_head(self.place, head, is_whole)?;
         if is_final {
+            self.has_responded = true;
             self.stage = if is_whole { Stage::Done } else { Stage::Body };
         }
         Ok(())

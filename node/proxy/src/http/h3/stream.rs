@@ -13,21 +13,29 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, Method, request};
 use quinn::{Connection, RecvStream, SendStream, VarInt, WriteError};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    time::timeout,
+};
 
 use super::{
     super::{
         body::Medium,
         connection::Client,
         head::{Head, list},
+        linger::SENDING_MAX,
     },
     code,
     fields::{self, Unread},
     frames::{self, Frames},
+    windows::Share,
 };
 use crate::{
-    tcp::stream::Stream,
-    worker::{Worker, clock::Timer},
+    tcp::{delivery::STANDSTILL, stream::Stream},
+    worker::{
+        Worker,
+        clock::{Expired, Timer},
+    },
 };
 
 /// Largest piece that is taken from a stream at once, in bytes.
@@ -38,8 +46,8 @@ const COPY_MAX: usize = 4 * 1024;
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
 /// Longest head of an answer that the proxy gives itself, in bytes as text.
 const ANSWER_HEAD_BYTES_MAX: usize = 64 * 1024;
-/// How long a response may take to be delivered after its last byte was written.
-const DELIVERY: Duration = Duration::from_secs(30);
+/// How long a client may pause in a request body that is being discarded. Then it is asked to stop sending.
+const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Largest response whose delivery is not waited for: it leaves at once, and is repeated at once if it is lost.
 const SMALL_BYTES: u64 = 12 * 1024;
 /// How long a broken response may take to be delivered before the reset, which overtakes what was not sent yet.
@@ -51,6 +59,8 @@ pub(crate) struct StreamIo {
     output: Output,
     /// Whether the method is HEAD, so that the response has no body.
     is_head: bool,
+    has_responded: bool,
+    share: Share,
 }
 
 /// Why a request cannot be read on.
@@ -151,6 +161,7 @@ impl StreamIo {
         send: SendStream,
         recv: RecvStream,
         list_max: usize,
+        share: Share,
     ) -> StreamIo {
         let input = Input {
             recv,
@@ -172,7 +183,7 @@ impl StreamIo {
             bytes: 0,
             gone: None,
         };
-        StreamIo { input, output, is_head: false }
+        StreamIo { input, output, is_head: false, has_responded: false, share }
     }
 
     /// The place of the request among those of the connection.
@@ -193,6 +204,7 @@ impl StreamIo {
                 return Poll::Ready(Err(Fault::Malformed));
             };
             let parts = fields::request(&list, input.list_max).map_err(|unread| input.refuse(unread))?;
+            input.list_max = input.list_max.min(TRAILER_BYTES_MAX);
             input.owed = fields::length(&parts.headers);
             self.is_head = parts.method == Method::HEAD;
             *head = Some(parts);
@@ -200,16 +212,21 @@ impl StreamIo {
         // Nearly always the end comes with the head. If it does not, a method that rarely has a body waits for it: an
         // endpoint might not like a request that only might have one.
         let waits = head.as_ref().is_some_and(|head| matches!(head.method, Method::GET | Method::HEAD));
-        let end = match input.poll_next(cx) {
-            Poll::Pending if !waits => return Poll::Ready(Ok(true)),
-            Poll::Pending => return Poll::Pending,
-            Poll::Ready(end) => end?,
+        let has_body = match input.poll_next(cx)? {
+            Poll::Pending if waits => return Poll::Pending,
+            Poll::Pending | Poll::Ready(Found::Data) => true,
+            Poll::Ready(Found::End) => false,
+            Poll::Ready(Found::List(list)) => input.take_trailers(&list).map(|()| true)?,
         };
-        Poll::Ready(match end {
-            Found::Data => Ok(true),
-            Found::End => Ok(false),
-            Found::List(list) => input.take_trailers(&list).map(|()| true),
-        })
+        if has_body {
+            self.share.begin_upload(input.owed.map(|unframed| unframed.saturating_add(input.frames.left)));
+        }
+        Poll::Ready(Ok(has_body))
+    }
+
+    /// Whether the head of the final response was sent.
+    pub(super) fn has_responded(&self) -> bool {
+        self.has_responded
     }
 
     /// Ends a malformed request (RFC 9114 §4.1.2).
@@ -219,14 +236,15 @@ impl StreamIo {
         let _gone = self.input.recv.stop(code);
     }
 
-    /// Whether nothing has to be waited for: the response was sent, and is so small that the client has it, and the
-    /// client has ended its request or will be told to.
+    /// Whether nothing has to be waited for: the request has ended, and the response was sent and is so small that the
+    /// client has it.
     pub(super) fn is_over(&mut self) -> bool {
-        let has_heard_all = !self.input.awaits_end() || {
+        if self.input.awaits_end() {
             let _end = self.input.poll_next(&mut Context::from_waker(Waker::noop()));
-            !self.input.awaits_end()
-        };
-        has_heard_all && self.output.stage == Writing::Done && self.output.bytes <= SMALL_BYTES
+        }
+        self.input.stage == Reading::Done
+            && self.output.stage == Writing::Done
+            && self.output.bytes <= SMALL_BYTES
     }
 
     /// Returns the number of bytes of the response body that were written.
@@ -234,20 +252,47 @@ impl StreamIo {
         self.output.bytes
     }
 
-    /// Waits until what is left of the response was sent and, if it is large, until the client has it. An idle
-    /// connection may be closed, and that would take away what is still under way. Also waits for the end of a request
-    /// that has come whole, because a client that is told to stop there may take that for a failure.
+    /// Waits until the client has the whole response, for as long as it makes progress: closing an idle connection
+    /// discards what is still in flight. Meanwhile the rest of the request is discarded.
     pub(super) async fn finish(&mut self, worker: &Worker, timer: &Timer) {
-        let StreamIo { input, output, .. } = self;
-        let done = async {
+        let StreamIo { input, output, share, .. } = self;
+        let connection = input.connection.clone();
+        let progress = || {
+            let stats = connection.stats();
+            (stats.frame_tx.stream, stats.frame_rx.acks)
+        };
+        let deliver = async {
             if poll_fn(|cx| output.poll_flush(cx)).await.is_ok() && output.stage == Writing::Done {
                 let _done_or_gone = output.send.stopped().await;
             }
-            if input.awaits_end() {
-                let _end = poll_fn(|cx| input.poll_next(cx)).await;
+        };
+        let discard = async {
+            if input.stage != Reading::Done {
+                let _done_or_late = Box::pin(timeout(SENDING_MAX, input.discard(share))).await;
             }
         };
-        let _done_or_late = worker.clock.within(timer, worker.clock.after(DELIVERY), done).await;
+        let mut done = pin!(async { tokio::join!(deliver, discard) });
+        let mut before = progress();
+        while worker.clock.within(timer, worker.clock.after(STANDSTILL), &mut done).await
+            == Err(Expired::Deadline)
+        {
+            let (sent, acknowledged) = progress();
+            if sent == before.0 || acknowledged == before.1 {
+                return;
+            }
+            before = (sent, acknowledged);
+        }
+    }
+
+    fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+        end: Option<&[u8]>,
+    ) -> Poll<io::Result<usize>> {
+        let sent = self.output.poll_frame(cx, bytes, end);
+        self.share.on_written(self.output.bytes);
+        sent
     }
 }
 
@@ -301,6 +346,18 @@ impl Input {
         }
     }
 
+    /// Reads and discards the rest of a request that already has its response. RFC 9114 §4.1 also allows STOP_SENDING,
+    /// but Chromium then never finishes its upload, and never reports the response.
+    async fn discard(&mut self, share: &mut Share) {
+        while let Ok(read) = timeout(DISCARD_PAUSE_MAX, self.recv.read_chunk(PIECE_BYTES, true)).await {
+            let Ok(Some(chunk)) = read else {
+                self.stage = Reading::Done;
+                return;
+            };
+            share.on_read(chunk.bytes.len());
+        }
+    }
+
     /// Whether all that the client has announced is here, but not the end of the stream.
     fn awaits_end(&self) -> bool {
         self.stage == Reading::Body && self.owed == Some(0)
@@ -337,7 +394,6 @@ impl Input {
 
     fn end_list(&mut self) -> Found {
         self.stage = if self.stage == Reading::Head { Reading::Body } else { Reading::End };
-        self.list_max = self.list_max.min(TRAILER_BYTES_MAX);
         Found::List(std::mem::take(&mut self.list))
     }
 
@@ -504,7 +560,9 @@ impl Client for StreamIo {
             let is_whole = is_whole || self.is_head || matches!(head.status(), 204 | 304);
             self.output.stage = if is_whole { Writing::Ending } else { Writing::Body };
         }
-        self.output.flush()
+        self.output.flush()?;
+        self.has_responded |= head.status() >= 200;
+        Ok(())
     }
 
     fn send_continue(&mut self) -> io::Result<()> {
@@ -554,7 +612,7 @@ impl Medium for StreamIo {
         bytes: &[u8],
         end: Option<&[u8]>,
     ) -> Poll<io::Result<usize>> {
-        self.output.poll_frame(cx, bytes, end)
+        self.poll_send(cx, bytes, end)
     }
 
     fn take_trailers(&mut self, out: &mut Vec<u8>) {
@@ -583,7 +641,9 @@ impl AsyncRead for StreamIo {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        let before = buffer.filled().len();
         let read = ready!(this.input.poll_read(cx, buffer));
+        this.share.on_read(buffer.filled().len() - before);
         if read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
             this.output.reset(code::MESSAGE_ERROR);
         }
@@ -593,7 +653,7 @@ impl AsyncRead for StreamIo {
 
 impl AsyncWrite for StreamIo {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.get_mut().output.poll_frame(cx, bytes, None)
+        self.get_mut().poll_send(cx, bytes, None)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

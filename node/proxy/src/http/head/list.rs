@@ -85,6 +85,11 @@ impl Head {
         if self.slots.len() == FIELDS_MAX {
             return Err(Malformed::HeaderFields);
         }
+        self.append_field(name, value)
+    }
+
+    /// Adds a header regardless of how many there are.
+    pub(super) fn append_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), Malformed> {
         let tag = tag(name);
         if !may_stand(tag, value) {
             return Err(Malformed::Syntax);

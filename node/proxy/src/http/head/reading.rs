@@ -184,13 +184,14 @@ impl Head {
         value: &[u8],
         max: usize,
     ) -> Result<(), Malformed> {
+        let value = trim_value(value);
         match (self.status, name) {
             // RFC 9113 §8.3.2: the status comes first, and is the only pseudo field.
             (0, b":status") => {
                 self.status = StatusCode::from_bytes(value).map_err(|_| Malformed::Syntax)?.as_u16()
             }
-            (1.., b"content-length") => self.put_length(value)?,
-            (1.., _) if is_field(name, value) => self.put_field(name, value)?,
+            (1.., b"content-length") => self.put_response_length(value)?,
+            (1.., _) if is_field(name, value) => self.append_field(name, value)?,
             _ => return Err(Malformed::Syntax),
         }
         if self.len() > max { Err(Malformed::HeaderBytes) } else { Ok(()) }
@@ -200,7 +201,20 @@ impl Head {
     /// 9113 §8.1.1).
     pub(crate) fn frame_response(&mut self, is_whole: bool) -> Result<(), Malformed> {
         self.facts.is_framed = !is_whole;
-        if is_whole && self.facts.length != Some(0) { self.put_length(b"0") } else { Ok(()) }
+        if is_whole && self.facts.length != Some(0) { self.put_response_length(b"0") } else { Ok(()) }
+    }
+
+    /// Adds the `Content-Length` of a response. Repetitions of the same value are dropped (RFC 9110 §8.6).
+    fn put_response_length(&mut self, value: &[u8]) -> Result<(), Malformed> {
+        for value in value.split(|byte| *byte == b',').map(trim_value) {
+            let length = number(value).ok_or(Malformed::Syntax)?;
+            match self.facts.length {
+                None => self.append_field(b"content-length", value)?,
+                Some(first) if first == length => {}
+                Some(_) => return Err(Malformed::Syntax),
+            }
+        }
+        Ok(())
     }
 
     /// Adds a `Content-Length`, which must be a number and agree with those before it.
@@ -211,6 +225,15 @@ impl Head {
         }
         self.put_field(b"content-length", value)
     }
+}
+
+/// Removes the spaces and tabs around a value in a response. RFC 9113 §8.2.1 forbids them, but gRPC servers send them in
+/// `grpc-message`, and they are not part of the value (RFC 9110 §5.5).
+pub(crate) fn trim_value(mut value: &[u8]) -> &[u8] {
+    while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = value {
+        value = rest;
+    }
+    value
 }
 
 /// Takes a trailer. Those that may be passed on are written as field lines.

@@ -29,7 +29,7 @@ use crate::{
 /// Most requests on one connection at the same time, if the endpoint allows that many. Further requests get another
 /// connection.
 pub(super) const STREAMS_MAX: u32 = 1000;
-/// How many bytes of one answer an endpoint may send before they are read.
+/// The initial receive window of a response, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 /// The highest number of a stream. Later requests get another connection (RFC 9113 §5.1.1).
 const NUMBER_MAX: u32 = u32::MAX >> 1;
@@ -51,6 +51,8 @@ pub(super) struct Calls {
     unheard: u32,
     /// Whether any request has had its answer.
     has_answered: bool,
+    /// Whether the endpoint has sent GOAWAY with HTTP_1_1_REQUIRED.
+    requires_http1: bool,
     /// Whether a request has found the connection fuller than its settings say, since this was last reset.
     pub(super) is_crowded: bool,
     /// Whether the connection takes no further requests.
@@ -83,7 +85,6 @@ impl Calls {
     pub(super) fn new(queues: Rc<Queues>, spare_heads: Rc<Spares<Head>>) -> Calls {
         let limits = Http2Limits {
             stream_window_bytes: STREAM_WINDOW_BYTES,
-            // Clients who read nothing never keep the others waiting.
             connection_window_bytes: STREAMS_MAX * STREAM_WINDOW_BYTES,
             // A head beyond this ends the connection, and one beyond `HEAD_BYTES_MAX` only its stream.
             header_list_bytes: 1024 * 1024,
@@ -98,6 +99,7 @@ impl Calls {
             next: 1,
             unheard: 0,
             has_answered: false,
+            requires_http1: false,
             is_crowded: false,
             is_closing: false,
         }
@@ -142,8 +144,12 @@ impl Calls {
                 Answer::Read => return Poll::Pending,
                 Answer::Awaited => {
                     call.answer = Answer::Awaited;
-                    let why =
-                        if call.offset < self.mux.written() { HeadError::Stale } else { HeadError::Unseen };
+                    let is_sent = call.offset < self.mux.written();
+                    let why = match (self.requires_http1, is_sent) {
+                        (true, _) => HeadError::Http1Required { is_unprocessed: !is_sent },
+                        (false, true) => HeadError::Stale,
+                        (false, false) => HeadError::Unseen,
+                    };
                     return self.mux.poll_gone(place, cx).map(|()| Err(why));
                 }
             },
@@ -194,16 +200,22 @@ impl Calls {
                 let error = match reason {
                     Reason::REFUSED_STREAM if self.has_answered => HeadError::Crowded,
                     Reason::REFUSED_STREAM => HeadError::Refused,
+                    Reason::HTTP_1_1_REQUIRED => HeadError::Http1Required { is_unprocessed: true },
                     _ => HeadError::Stale,
                 };
                 self.is_crowded |= error == HeadError::Crowded;
                 self.fail(frame.number, error);
                 self.mux.given_up(frame.number);
             }
-            Said::Goodbye { last, .. } => {
+            Said::Goodbye { last, reason } => {
                 self.is_closing = true;
+                self.requires_http1 |= reason == Reason::HTTP_1_1_REQUIRED;
+                let error = match self.requires_http1 {
+                    true => HeadError::Http1Required { is_unprocessed: true },
+                    false => HeadError::Unseen,
+                };
                 while let Some(number) = self.mux.latest().filter(|number| *number > last) {
-                    self.fail(number, HeadError::Unseen);
+                    self.fail(number, error);
                     self.mux.given_up(number);
                 }
             }

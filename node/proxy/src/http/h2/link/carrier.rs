@@ -6,7 +6,7 @@ use std::{
     io,
     pin::Pin,
     rc::Rc,
-    task::{Context, Poll, Waker, ready},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -22,7 +22,10 @@ use super::{
 };
 use crate::{
     http::{
-        h2::frame::{ACK, Fault, Frame, SETTINGS},
+        h2::{
+            frame::{ACK, Fault, Frame, SETTINGS},
+            window::GROWN_BYTES_MAX,
+        },
         held::Held,
     },
     metrics::AppCells,
@@ -41,6 +44,8 @@ const STUCK_AFTER: Duration = Duration::from_millis(250);
 const CROWDED_FOR: Duration = Duration::from_millis(50);
 /// How long an endpoint may take to read the last bytes of a connection.
 const CLOSED_WITHIN: Duration = Duration::from_secs(10);
+/// How many bytes the receive windows of one connection may grow by. Further responses keep their initial window.
+const WINDOW_GROWTH_MAX: u64 = 16 * GROWN_BYTES_MAX;
 
 /// The pool's hold on a connection. Once it is dropped, the connection ends with its last request.
 pub(crate) struct Carrier {
@@ -91,8 +96,10 @@ impl Carrier {
         io: Stream,
         opening: Option<Opening>,
     ) -> Carrier {
+        let mut calls = Calls::new(Rc::clone(&worker.queues), Rc::clone(&worker.heads));
+        calls.mux.allow_growth(worker.shared.overload.windows.reservation(WINDOW_GROWTH_MAX));
         let state = Rc::new(RefCell::new(State {
-            calls: Calls::new(Rc::clone(&worker.queues), Rc::clone(&worker.heads)),
+            calls,
             is_secure: matches!(io, Stream::Tls(_)),
             links: 0,
             waiting: 0,
@@ -229,7 +236,7 @@ impl Mover {
         self.state.borrow_mut().calls.mux.put_end(reason);
         self.opening = None;
         if !self.is_broken {
-            let _unheard = timeout(CLOSED_WITHIN, poll_fn(|cx| self.poll_close(cx))).await;
+            let _closed_or_late = timeout(CLOSED_WITHIN, self.close()).await;
         }
     }
 
@@ -284,9 +291,17 @@ impl Mover {
         }
     }
 
-    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.state.borrow_mut().calls.mux.poll_flush(cx, &mut self.io))?;
-        Pin::new(&mut self.io).poll_shutdown(cx)
+    /// Sends what is left, and discards input until the endpoint closes too. If the socket were closed before that, a
+    /// WINDOW_UPDATE of the endpoint would reset it and discard the end of an upload or a tunnel.
+    async fn close(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.state.borrow_mut().calls.mux.poll_flush(cx, &mut self.io)).await?;
+        poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await?;
+        loop {
+            self.held.consume(self.held.bytes().len());
+            if poll_fn(|cx| self.held.poll_fill(cx, &self.buffers, &mut self.io)).await? == 0 {
+                return Ok(());
+            }
+        }
     }
 }
 

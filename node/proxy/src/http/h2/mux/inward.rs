@@ -1,4 +1,7 @@
 //! The messages of the peer: how they arrive, how they are read, and how much more it may send.
+//!
+//! The window of a stream reopens as its body is read, and bounds the memory. The window of the connection reopens as
+//! data arrives, so streams that are not being read cannot block the others (RFC 9113 §5.2).
 
 use std::{
     io,
@@ -6,10 +9,13 @@ use std::{
 };
 
 use h2::Reason;
-use tokio::io::ReadBuf;
+use tokio::{io::ReadBuf, time::Instant};
 
-use super::{Mux, Peer};
-use crate::http::h2::frame::Fault;
+use super::{Mux, Peer, WINDOW_MAX};
+use crate::http::h2::{
+    frame::Fault,
+    window::{self, Sample, UPDATE_INTERVAL_MAX, UPDATES_PER_WINDOW},
+};
 
 impl Mux {
     /// Takes note of the head of a final response. `announced`: the length of its body, if that is known.
@@ -36,8 +42,8 @@ impl Mux {
         if self.window < 0 {
             return Err(Reason::FLOW_CONTROL_ERROR.into());
         }
+        self.update_connection_window();
         let Some(place) = self.find(number) else {
-            self.give_back(length);
             return match (self.is_idle(number), self.is_skipped(number)) {
                 (true, _) => Err(Reason::PROTOCOL_ERROR.into()),
                 (false, true) => Ok(()),
@@ -58,19 +64,22 @@ impl Mux {
             _ => None,
         };
         if let Some(reason) = fault {
-            self.give_back(length);
             return Err(Fault::Stream(number, reason));
         }
         stream.announced = left.flatten();
+        if stream.growth > 0 && stream.data.capacity() - stream.data.len() < data.len() {
+            // Doubling alone could allocate twice the window.
+            let window_left = usize::try_from(stream.window).unwrap_or(0);
+            stream.data.reserve_exact(data.len() + stream.data.len().min(window_left));
+        }
         stream.data.extend(data);
-        let padding = length - data.len() as i64;
-        stream.owed += padding;
+        // Padding counts as read.
+        stream.unannounced += length - data.len() as i64;
         if is_end {
             self.end_inward(place);
         } else {
             stream.wake();
         }
-        self.give_back(padding);
         Ok(())
     }
 
@@ -96,6 +105,7 @@ impl Mux {
         if stream.is_sent {
             self.close(place);
         }
+        self.release_if_drained(place);
     }
 
     /// Reads bytes of the peer's body; none at its end.
@@ -107,9 +117,13 @@ impl Mux {
     ) -> Poll<io::Result<()>> {
         let stream = &mut self.streams[place];
         let data = stream.data.as_slices().0;
-        // What an endpoint has sent before its reset is still the response (RFC 9113 §8.1).
-        let is_readable = self.peer == Peer::Endpoint && (stream.has_ended || !data.is_empty());
-        if stream.is_gone && !is_readable {
+        let is_readable = || match self.peer {
+            // What an endpoint has sent before its reset is still the response (RFC 9113 §8.1).
+            Peer::Endpoint => stream.has_ended || !data.is_empty(),
+            // A client that has sent its request and received an early response may close the connection.
+            Peer::Client => stream.has_ended && stream.is_sent,
+        };
+        if stream.is_gone && !is_readable() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         if data.is_empty() {
@@ -122,28 +136,66 @@ impl Mux {
         let n = data.len().min(buffer.remaining());
         buffer.put_slice(&data[..n]);
         stream.data.drain(..n);
-        let (number, n) = (stream.number, n as i64);
-        stream.owed += n;
-        if !stream.has_ended
-            && !stream.is_gone
-            && 2 * stream.owed >= i64::from(self.limits.stream_window_bytes)
-        {
-            let more = std::mem::take(&mut stream.owed);
-            stream.window += more;
-            self.put_window(number, more);
+        stream.unannounced += n as i64;
+        if stream.has_ended {
+            self.release_if_drained(place);
+        } else if self.is_update_due(place) {
+            self.update_stream_window(place);
         }
-        self.give_back(n);
         Poll::Ready(Ok(()))
     }
 
-    /// Lets the peer send `n` more bytes on the connection. It is told once that doubles what it may send, so
-    /// streams that nobody reads do not hold up the others.
-    pub(super) fn give_back(&mut self, n: i64) {
-        self.owed += n;
-        if self.owed > 0 && self.owed >= self.window {
-            let more = std::mem::take(&mut self.owed);
+    fn is_update_due(&self, place: usize) -> bool {
+        let stream = &self.streams[place];
+        let size = i64::from(self.limits.stream_window_bytes) + i64::from(stream.growth);
+        let is_late = || stream.updated_at.is_some_and(|at| at.elapsed() >= UPDATE_INTERVAL_MAX);
+        !stream.is_gone && (UPDATES_PER_WINDOW * stream.unannounced >= size || stream.growth > 0 && is_late())
+    }
+
+    /// Returns the credit for what was read from a stream, and resizes its window.
+    fn update_stream_window(&mut self, place: usize) {
+        let stream = &mut self.streams[place];
+        let (now, initial) = (Instant::now(), u64::from(self.limits.stream_window_bytes));
+        let (read, before) = (std::mem::take(&mut stream.unannounced), stream.growth);
+        if let Some(since) = stream.updated_at.replace(now) {
+            let remaining = stream.announced.map(|unsent| unsent.saturating_add(stream.data.len() as u64));
+            let sample =
+                Sample { bytes: read.unsigned_abs(), elapsed: now - since, rtt: self.rtt, remaining };
+            let wanted = window::next_size(initial + u64::from(before), initial, sample) - initial;
+            let others = self.growth.bytes() - u64::from(before);
+            let granted = self.growth.resize(others + wanted) - others;
+            stream.growth = u32::try_from(granted).expect("it is part of a window");
+            let size = usize::try_from(initial + granted).unwrap_or(usize::MAX);
+            if stream.data.capacity() / 2 > size {
+                stream.data.shrink_to(size);
+            }
+        }
+        let more = read + i64::from(stream.growth) - i64::from(before);
+        stream.window += more;
+        let number = stream.number;
+        if more > 0 {
+            self.put_window(number, more);
+        }
+        self.update_connection_window();
+    }
+
+    /// Reopens the window of the connection, which is larger by as much as its streams have grown.
+    fn update_connection_window(&mut self) {
+        let size =
+            i64::from(self.limits.connection_window_bytes).saturating_add_unsigned(self.growth.bytes());
+        let more = size.min(WINDOW_MAX) - self.window;
+        if more > 0 && UPDATES_PER_WINDOW * more >= size.min(WINDOW_MAX) {
             self.window += more;
             self.put_window(0, more);
+        }
+    }
+
+    /// Frees the grown window of a body that has ended, once it was read. The stream may stay open for much longer.
+    pub(super) fn release_if_drained(&mut self, place: usize) {
+        let stream = &mut self.streams[place];
+        if stream.growth > 0 && stream.data.is_empty() {
+            stream.data.shrink_to_fit();
+            self.growth.resize(self.growth.bytes() - u64::from(std::mem::take(&mut stream.growth)));
         }
     }
 
@@ -155,10 +207,10 @@ impl Mux {
 
 #[cfg(test)]
 mod tests {
-    use std::{rc::Rc, task::Waker};
+    use std::{rc::Rc, task::Waker, time::Duration};
 
     use super::*;
-    use crate::config::Http2Limits;
+    use crate::{config::Http2Limits, worker::window_budget::WindowBudget};
 
     const PIECE: [u8; 1024] = [0; 1024];
 
@@ -198,10 +250,58 @@ mod tests {
         assert!(mux.streams[0].data.capacity() <= 4 * PIECE.len());
     }
 
-    #[test]
-    fn a_stream_that_nobody_reads_leaves_the_rest_of_the_window_to_others() {
+    /// Sends as much as the windows allow.
+    fn fill(mux: &mut Mux, number: u32) {
+        while let Ok(n @ 1..) = usize::try_from(mux.streams[mux.find(number).unwrap()].window) {
+            let piece = &PIECE[..n.min(PIECE.len())];
+            assert_eq!(mux.data(number, piece, piece.len(), false), Ok(()));
+        }
+    }
+
+    fn read(mux: &mut Mux, place: usize, bytes: usize) {
+        let mut buffer = vec![0; bytes];
+        let mut buffer = ReadBuf::new(&mut buffer);
+        while buffer.remaining() > 0 {
+            assert!(mux.poll_read(place, &Context::from_waker(Waker::noop()), &mut buffer).is_ready());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn windows_grow_within_the_budget_and_return_it() {
+        const BUDGET: u64 = 1 << 20;
+        let budget = WindowBudget::new(Some(8 * BUDGET));
+        let free = || budget.reservation(u64::MAX).resize(u64::MAX);
         let mut mux = connection();
-        (0..60).for_each(|_| mux.data(1, &PIECE, PIECE.len(), false).unwrap());
+        mux.allow_growth(budget.reservation(u64::MAX));
+        for (place, number) in [(0, 1), (1, 3)] {
+            fill(&mut mux, number);
+            (0..4).for_each(|_| read(&mut mux, place, 16_384));
+            fill(&mut mux, number);
+        }
+        assert_eq!([0, 1].map(|place| mux.streams[place].data.len() as u64), [65_536 + BUDGET, 65_536]);
+        assert!(mux.streams[0].data.capacity() as u64 <= 65_536 + BUDGET);
+        assert_eq!(free(), 0);
+
+        // A slow reader returns half of what it reads to the sender, and half to the budget.
+        tokio::time::advance(Duration::from_secs(2)).await;
+        read(&mut mux, 0, 2_000);
+        assert!(mux.streams[0].window > 0 && free() > 0);
+
+        mux.data(1, &[], 0, true).unwrap();
+        let buffered = mux.streams[0].data.len();
+        read(&mut mux, 0, buffered);
+        assert_eq!((free(), mux.streams[0].data.capacity()), (BUDGET, 0));
+
+        (0..4).for_each(|_| read(&mut mux, 1, 16_384));
+        assert_eq!(free(), 0);
+        mux.leave(1);
+        assert_eq!(free(), BUDGET);
+    }
+
+    #[test]
+    fn a_stream_that_is_not_read_does_not_block_the_others() {
+        let mut mux = connection();
+        fill(&mut mux, 1);
         pass_a_thousand(&mut mux, 3);
     }
 }

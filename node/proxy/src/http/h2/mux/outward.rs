@@ -23,7 +23,9 @@ const SHARE_BYTES: usize = 64 * 1024;
 impl Mux {
     /// Sends the head of a response. `is_whole`: no body follows.
     pub(in super::super) fn put_head(&mut self, place: usize, head: &Head, is_whole: bool) -> io::Result<()> {
-        self.put_list(place, is_whole, |encoder, out| encoder.put_response(head, out))
+        self.put_list(place, is_whole, |encoder, out| encoder.put_response(head, out))?;
+        self.responses = self.responses.saturating_add((head.status() >= 200).into());
+        Ok(())
     }
 
     pub(in super::super) fn put_continue(&mut self, place: usize) -> io::Result<()> {

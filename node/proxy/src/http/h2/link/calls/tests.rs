@@ -67,6 +67,7 @@ fn whatever_comes_on_one_stream_leaves_the_next_one_whole() {
         ("POST", &[OK, part, (RST_STREAM, 0, &[0; 4])], "200 a breaks"),
         ("POST", &[(RST_STREAM, 0, &[0, 0, 0, 7])], "Refused"),
         ("POST", &[(RST_STREAM, 0, &[0, 0, 0, 2]), OK, last], "Stale"),
+        ("POST", &[(RST_STREAM, 0, &[0, 0, 0, 13])], "Http1Required { is_unprocessed: true }"),
         ("POST", &[TWO_BYTES, last], "200 breaks"),
         ("POST", &[TWO_BYTES, part, part, last], "200 aa breaks"),
         ("POST", &[OK, last, last, OK], "200 b ends"),

@@ -1,0 +1,215 @@
+//! The flow-control windows of an HTTP/3 connection (RFC 9000 §4), within the memory budget of the process.
+//!
+//! quinn fixes the receive window of all streams at the handshake, so that one is large from the start, and the window
+//! of the connection bounds the memory. It grows by what each upload can buffer, so uploads that wait for their target
+//! never block the others. The send window follows the congestion window, which is quinn's estimate of the
+//! bandwidth-delay product.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    sync::Arc,
+};
+
+use quinn::{Connection, VarInt};
+
+use crate::{
+    config::Http2Limits,
+    worker::window_budget::{Reservation, WindowBudget},
+};
+
+/// The receive window of a stream while the budget has headroom, in bytes: 150 Mbit/s at a round-trip time of 100 ms.
+const STREAM_BYTES: u32 = 2 << 20;
+/// How many bytes of all responses may wait to be sent or acknowledged, at first and at most.
+pub(crate) const SEND_BYTES: u64 = 1 << 20;
+const SEND_BYTES_MAX: u64 = 16 << 20;
+/// How many bytes a stream reads or writes between two adjustments of a window.
+const STEP_BYTES: u64 = 64 << 10;
+
+/// The receive window of the streams of a connection.
+#[derive(Clone, Copy)]
+pub(crate) enum StreamWindow {
+    /// The configured size, which needs nothing of the budget.
+    Initial,
+    Large,
+}
+
+impl StreamWindow {
+    /// Chooses the window for a new connection. Half of the budget is left to the connections that are already open.
+    pub(crate) fn choose(budget: &WindowBudget) -> StreamWindow {
+        if budget.has_headroom() { StreamWindow::Large } else { StreamWindow::Initial }
+    }
+
+    pub(crate) fn bytes(self, limits: &Http2Limits) -> u32 {
+        match self {
+            StreamWindow::Initial => limits.stream_window_bytes,
+            StreamWindow::Large => limits.stream_window_bytes.max(STREAM_BYTES),
+        }
+    }
+}
+
+/// Returns the initial receive window of a connection, in which every stream can buffer the configured size.
+pub(crate) fn initial_receive_window(limits: &Http2Limits) -> VarInt {
+    let buffered = u64::from(limits.streams) * u64::from(limits.stream_window_bytes);
+    let bytes = window_for(buffered).max(limits.connection_window_bytes.into());
+    VarInt::from_u64(bytes).unwrap_or(VarInt::MAX)
+}
+
+/// Returns the connection window that stays open with this many unread bytes. quinn announces credit only when it
+/// amounts to an eighth of the window.
+fn window_for(buffered: u64) -> u64 {
+    buffered.saturating_add(buffered.div_ceil(7))
+}
+
+/// The windows of one connection.
+pub(super) struct Windows {
+    quic: Connection,
+    initial_receive_window: u64,
+    /// How many bytes a stream may buffer without the budget, and with it.
+    stream_initial: u64,
+    stream_max: u64,
+    /// How many bytes all uploads can buffer beyond `stream_initial` each.
+    claimed: Cell<u64>,
+    receive_growth: RefCell<Reservation>,
+    /// The number of open streams that have adjusted the send window.
+    downloads: Cell<u32>,
+    send_growth: RefCell<Reservation>,
+}
+
+impl Windows {
+    pub(super) fn new(
+        quic: Connection,
+        limits: &Http2Limits,
+        stream_window: StreamWindow,
+        budget: &Arc<WindowBudget>,
+    ) -> Windows {
+        Windows {
+            quic,
+            initial_receive_window: initial_receive_window(limits).into_inner(),
+            stream_initial: limits.stream_window_bytes.into(),
+            stream_max: stream_window.bytes(limits).into(),
+            claimed: Cell::new(0),
+            // The limit on streams bounds it.
+            receive_growth: RefCell::new(budget.reservation(u64::MAX)),
+            downloads: Cell::new(0),
+            send_growth: RefCell::new(budget.reservation(SEND_BYTES_MAX - SEND_BYTES)),
+        }
+    }
+
+    /// Adjusts the receive window to the claims. Announced credit cannot be revoked, so the window shrinks by no more
+    /// than the `read` bytes that have just used it.
+    fn adjust_receive_window(&self, read: u64) {
+        let mut growth = self.receive_growth.borrow_mut();
+        let before = growth.bytes();
+        let after = growth.resize(window_for(self.claimed.get()).max(before.saturating_sub(read)));
+        if after != before {
+            let window = VarInt::from_u64(self.initial_receive_window + after);
+            self.quic.set_receive_window(window.unwrap_or(VarInt::MAX));
+        }
+    }
+
+    fn set_send_window(&self, wanted: u64) {
+        let mut growth = self.send_growth.borrow_mut();
+        let before = growth.bytes();
+        let after = growth.resize(wanted.saturating_sub(SEND_BYTES));
+        if after != before {
+            self.quic.set_send_window(SEND_BYTES + after);
+        }
+    }
+}
+
+/// One stream's share of the [`Windows`], which it holds until this is dropped.
+pub(super) struct Share {
+    windows: Rc<Windows>,
+    /// Bytes of the request body that had not been read at the last adjustment; `u64::MAX` if the length is unknown.
+    remaining: u64,
+    /// Bytes that were read since then.
+    read: u64,
+    /// This stream's part of [`Windows::claimed`].
+    claimed: u64,
+    /// Bytes of the response that had been written at the last adjustment.
+    written: u64,
+}
+
+impl Share {
+    pub(super) fn new(windows: &Rc<Windows>) -> Share {
+        Share { windows: Rc::clone(windows), remaining: 0, read: 0, claimed: 0, written: 0 }
+    }
+
+    /// Extends the connection's window for a request body of `length` bytes, or of unknown length.
+    pub(super) fn begin_upload(&mut self, length: Option<u64>) {
+        self.remaining = length.unwrap_or(u64::MAX);
+        if self.remaining > self.windows.stream_initial {
+            self.claim();
+        }
+    }
+
+    /// Records that `n` bytes of the request body were read; 0 at its end.
+    pub(super) fn on_read(&mut self, n: usize) {
+        self.read += n as u64;
+        if n == 0 {
+            self.remaining = 0;
+        }
+        if self.read >= STEP_BYTES || n == 0 && self.claimed > 0 {
+            self.claim();
+        }
+    }
+
+    fn claim(&mut self) {
+        let windows = &self.windows;
+        let read = std::mem::take(&mut self.read);
+        self.remaining = self.remaining.saturating_sub(read);
+        let claimed = self.remaining.min(windows.stream_max).saturating_sub(windows.stream_initial);
+        let before = std::mem::replace(&mut self.claimed, claimed);
+        windows.claimed.update(|all| all - before + claimed);
+        windows.adjust_receive_window(read);
+    }
+
+    /// Records that the response has reached `total` bytes.
+    pub(super) fn on_written(&mut self, total: u64) {
+        if total - self.written < STEP_BYTES {
+            return;
+        }
+        let windows = &self.windows;
+        if std::mem::replace(&mut self.written, total) == 0 {
+            windows.downloads.update(|n| n + 1);
+        }
+        // The congestion window can double within one round trip.
+        windows.set_send_window(windows.quic.stats().path.cwnd.saturating_mul(2));
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let windows = &self.windows;
+        windows.claimed.update(|all| all - self.claimed);
+        if self.written > 0 {
+            windows.downloads.update(|n| n - 1);
+            if windows.downloads.get() == 0 {
+                windows.set_send_window(SEND_BYTES);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_eighth_of_the_window_is_free_when_all_uploads_are_buffered() {
+        for buffered in [1, 65_535, 100 << 16, 200 << 20] {
+            let window = window_for(buffered);
+            assert!(window - buffered >= window / 8, "{buffered}");
+        }
+    }
+
+    #[test]
+    fn new_connections_get_the_configured_window_while_the_budget_is_short() {
+        let (budget, limits) = (WindowBudget::new(Some(1 << 30)), Http2Limits::default());
+        assert_eq!(StreamWindow::choose(&budget).bytes(&limits), STREAM_BYTES);
+        let mut others = budget.reservation(u64::MAX);
+        others.resize(100 << 20);
+        assert_eq!(StreamWindow::choose(&budget).bytes(&limits), limits.stream_window_bytes);
+    }
+}

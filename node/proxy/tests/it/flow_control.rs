@@ -1,0 +1,295 @@
+//! Flow control in HTTP/2 and HTTP/3: windows grow on a long link, and no stream blocks another.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use flotilla_proxy::{
+    AppConfig, Proxy,
+    config::{Protocol, UpstreamProtocol},
+};
+use futures_util::future::join_all;
+use http::{Request, Response};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::Barrier,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
+
+use crate::{
+    h2, h3,
+    network::{Link, Network, Shape, WAN, on_each_network},
+    secure::{Authority, tls},
+    support::*,
+};
+
+/// More than a link carries at once with the initial window of 64 KiB.
+const GROWN: usize = 128 << 10;
+/// The window of the test's own peers, which never limits a transfer.
+const PEER_WINDOW: u32 = 32 << 20;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Version {
+    Http1,
+    Http2,
+    Http3,
+}
+
+/// A proxy that serves all versions of HTTP with TLS.
+struct Server {
+    _proxy: Proxy,
+    listen: SocketAddr,
+    authority: Authority,
+}
+
+impl Server {
+    async fn new(proxy: Proxy, target: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> Server {
+        let authority = Authority::new();
+        authority.issue("web", &["web.test"]);
+        let (mut app, listen) = app(Protocol::Http, &[target]);
+        change(&mut app);
+        serve(&proxy, &h3::with_http3(app, authority.tls(&["web"]))).await;
+        Server { _proxy: proxy, listen, authority }
+    }
+
+    async fn connect(&self, version: Version, network: Network) -> (Client, Link) {
+        if version == Version::Http3 {
+            let link = network.udp(self.listen);
+            let mut transport = quinn::TransportConfig::default();
+            transport.stream_receive_window(PEER_WINDOW.into());
+            let quic = h3::quic_with(self.authority.client(), link.address, "web.test", transport).await;
+            return (Client::Http3(h3::Client::over(quic.unwrap()).await), link);
+        }
+        let link = network.tcp(self.listen);
+        let alpn = if version == Version::Http2 { "h2" } else { "http/1.1" };
+        let connector = self.authority.client().alpn(&[alpn]).connector();
+        let stream = tls(&connector, link.address, "web.test").await.unwrap();
+        stream.get_ref().0.set_nodelay(true).unwrap();
+        if version == Version::Http1 {
+            return (Client::Http1(Box::new(stream.into())), link);
+        }
+        let mut builder = ::h2::client::Builder::new();
+        builder.initial_window_size(PEER_WINDOW).initial_connection_window_size(PEER_WINDOW);
+        (Client::Http2(h2::Client::with(&builder, stream).await), link)
+    }
+}
+
+enum Client {
+    Http1(Box<tokio::sync::Mutex<tokio_rustls::client::TlsStream<TcpStream>>>),
+    Http2(h2::Client),
+    Http3(h3::Client),
+}
+
+impl Client {
+    /// Uploads `up` bytes, and downloads a response of `down` bytes.
+    async fn transfer(&self, up: usize, down: usize) {
+        let request = Request::post(format!("https://web.test/{down}")).header("content-length", up);
+        let (request, body) = (request.body(()).unwrap(), Bytes::from(vec![0; up]));
+        let transfer = async {
+            match self {
+                Client::Http1(stream) => {
+                    let mut stream = stream.lock().await;
+                    let head =
+                        format!("POST /{down} HTTP/1.1\r\nhost: web.test\r\ncontent-length: {up}\r\n\r\n");
+                    stream.write_all(&[head.as_bytes(), &body].concat()).await.unwrap();
+                    stream.flush().await.unwrap();
+                    let mut head = String::new();
+                    while !head.ends_with("\r\n\r\n") {
+                        head.push(stream.read_u8().await.unwrap().into());
+                    }
+                    assert_eq!(status(&head), 200);
+                    (200, stream.read_exact(&mut vec![0; down]).await.unwrap())
+                }
+                Client::Http2(client) => {
+                    let (response, mut send) = client.begin(request, false).await;
+                    send.send_data(body, true).unwrap();
+                    let response = response.await.unwrap();
+                    (response.status().as_u16(), h2::read(response.into_body()).await.unwrap().0.len())
+                }
+                Client::Http3(client) => {
+                    let (response, body, _) = client.ask(request, &body).await.unwrap();
+                    (response.status().as_u16(), body.len())
+                }
+            }
+        };
+        assert_eq!(
+            timeout(TRANSFER_TIMEOUT, transfer).await.expect("the transfer ends in time"),
+            (200, down)
+        );
+    }
+}
+
+/// Reads a request body, and responds with as many bytes as the path says.
+async fn respond(stream: &mut TcpStream, head: &str) {
+    let length = field(head, "content-length").map_or(0, |length| length.parse().unwrap());
+    stream.read_exact(&mut vec![0; length]).await.unwrap();
+    let down: usize = head.split([' ', '/']).nth(2).unwrap().parse().unwrap();
+    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {down}\r\n\r\n");
+    send(stream, [head.into_bytes(), vec![0; down]].concat()).await;
+}
+
+async fn http1_target() -> Origin {
+    Origin::new(|mut stream| {
+        Box::pin(async move {
+            while let Ok(head) = head(&mut stream).await {
+                respond(&mut stream, &head).await;
+            }
+        })
+    })
+    .await
+}
+
+/// Responds like [`respond`], in HTTP/2.
+async fn http2_target() -> Origin {
+    Origin::new(|stream| {
+        Box::pin(async move {
+            stream.set_nodelay(true).unwrap();
+            let mut builder = ::h2::server::Builder::new();
+            builder.initial_window_size(PEER_WINDOW).initial_connection_window_size(PEER_WINDOW);
+            let mut connection = builder.handshake::<_, Bytes>(stream).await.unwrap();
+            let mut requests = JoinSet::new();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                requests.spawn(async move {
+                    let down: usize = request.uri().path()[1..].parse().unwrap();
+                    h2::read(request.into_body()).await.unwrap();
+                    let response = Response::builder().header("content-length", down).body(()).unwrap();
+                    let mut send = respond.send_response(response, false).unwrap();
+                    send.send_data(vec![0; down].into(), true).unwrap();
+                });
+            }
+        })
+    })
+    .await
+}
+
+fn use_http2(app: &mut AppConfig) {
+    app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+}
+
+#[tokio::test]
+async fn the_window_of_an_upload_grows_on_a_long_link() {
+    let target = http1_target().await;
+    let server = Server::new(proxy(), target.address, |_| ()).await;
+    for version in [Version::Http2, Version::Http3] {
+        let (client, link) = server.connect(version, WAN).await;
+        client.transfer(3 << 20, 0).await;
+        assert!(link.to_server.peak() > GROWN, "{version:?}: {}", link.to_server.peak());
+    }
+}
+
+#[tokio::test]
+async fn the_window_of_a_distant_target_grows_and_a_client_that_stops_reading_blocks_no_other() {
+    let target = http2_target().await;
+    let link = WAN.tcp(target.address);
+    let server = Server::new(proxy_with(|config| config.workers = 1), link.address, use_http2).await;
+    let connector = server.authority.client().alpn(&["h2"]).connector();
+    let stalled = h2::Client::over(tls(&connector, server.listen, "web.test").await.unwrap()).await;
+    let (client, _loopback) = server.connect(Version::Http1, Network::Loopback).await;
+    client.transfer(0, 3 << 20).await;
+    assert!(link.to_client.peak() > GROWN, "{}", link.to_client.peak());
+    let mut unread = Vec::new();
+    for _ in 0..3 {
+        let request = Request::get("https://web.test/12000000").body(()).unwrap();
+        unread.push(stalled.begin(request, true).await.0.await.unwrap());
+    }
+    client.transfer(1 << 20, 3 << 20).await;
+    assert_eq!(target.accepted(), 1);
+}
+
+/// The target reads no upload before all have started, and then one to its end before the others.
+async fn check_unread_uploads(version: Version, network: Network, uploads: usize, bytes: usize) {
+    let (started, last_done) = (Arc::new(Barrier::new(uploads)), Arc::new(Barrier::new(uploads)));
+    let target = Origin::new(move |mut stream| {
+        let (started, last_done) = (Arc::clone(&started), Arc::clone(&last_done));
+        Box::pin(async move {
+            let head = head(&mut stream).await.unwrap();
+            if started.wait().await.is_leader() {
+                respond(&mut stream, &head).await;
+                last_done.wait().await;
+            } else {
+                last_done.wait().await;
+                respond(&mut stream, &head).await;
+            }
+        })
+    })
+    .await;
+    let server = Server::new(proxy(), target.address, |_| ()).await;
+    let (client, _link) = server.connect(version, network).await;
+    join_all((0..uploads).map(|_| client.transfer(bytes, 1))).await;
+}
+
+/// The proxy forwards one upload at a time, and reads nothing of the others meanwhile.
+async fn check_queued_uploads(version: Version, network: Network, uploads: usize, bytes: usize) {
+    let target = http1_target().await;
+    let server = Server::new(proxy(), target.address, |app| {
+        (app.limits.target_hard, app.limits.pending_timeout) = (1, TRANSFER_TIMEOUT);
+    })
+    .await;
+    let (client, _link) = server.connect(version, network).await;
+    join_all((0..uploads).map(|_| client.transfer(bytes, 1))).await;
+}
+
+#[tokio::test]
+async fn queued_uploads_do_not_block_the_one_that_is_forwarded() {
+    on_each_network(async |network| {
+        check_queued_uploads(Version::Http2, network, 24, 150_000).await;
+        // Together they are twice the initial window of the connection.
+        check_queued_uploads(Version::Http3, network, 24, 600_000).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn uploads_that_a_target_does_not_read_do_not_block_the_one_that_it_reads() {
+    // Each is larger than the socket buffers on the way to the target.
+    for version in [Version::Http2, Version::Http3] {
+        check_unread_uploads(version, Network::Loopback, 6, 6 << 20).await;
+    }
+}
+
+/// Prints the table of docs/benchmarks.md.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a measurement"]
+#[allow(clippy::print_stdout, reason = "the figures are its result")]
+async fn measure_8_mb_at_100_ms() {
+    const BYTES: usize = 8_000_000;
+    let gigabit = Network::Link(Shape { rtt: Duration::from_millis(100), bytes_per_second: 125_000_000 });
+    let (http1, http2) = (http1_target().await, http2_target().await);
+    let measure = async |version, target_version, client_network: Network, target_network: Network| {
+        let mut medians = Vec::new();
+        for (up, down) in [(BYTES, 0), (0, BYTES)] {
+            let mut times = Vec::new();
+            for _ in 0..3 {
+                let is_http2 = target_version == Version::Http2;
+                let link = target_network.tcp(if is_http2 { http2.address } else { http1.address });
+                let change = if is_http2 { use_http2 } else { |_: &mut AppConfig| () };
+                let server = Server::new(proxy(), link.address, change).await;
+                let (client, _link) = server.connect(version, client_network).await;
+                client.transfer(0, 0).await;
+                let start = Instant::now();
+                client.transfer(up, down).await;
+                times.push(start.elapsed());
+            }
+            times.sort();
+            medians.push(times[1]);
+        }
+        format!("upload {:.2?}, download {:.2?}", medians[0], medians[1])
+    };
+    for network in [WAN, gigabit] {
+        println!("{network:?}");
+        for version in [Version::Http1, Version::Http2, Version::Http3] {
+            println!(
+                "  client {version:?}: {}",
+                measure(version, Version::Http1, network, Network::Loopback).await
+            );
+        }
+        for version in [Version::Http1, Version::Http2] {
+            println!(
+                "  target {version:?}: {}",
+                measure(Version::Http1, version, Network::Loopback, network).await
+            );
+        }
+    }
+}

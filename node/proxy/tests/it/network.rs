@@ -1,0 +1,249 @@
+//! A simulated link with delay and limited bandwidth, for TCP and UDP. It is a relay in user space and needs no root.
+//!
+//! The TCP relay acknowledges data itself, so it has no slow start and no loss. The UDP relay drops datagrams when its
+//! queue is full, as a router does.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use socket2::SockRef;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{
+        TcpListener, TcpSocket, UdpSocket,
+        tcp::{ReadHalf, WriteHalf},
+    },
+    runtime::{Builder, Runtime},
+    sync::{Semaphore, mpsc},
+    task::JoinSet,
+    time::{Instant, sleep_until},
+};
+
+/// The path between two peers of a test.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Network {
+    Loopback,
+    Link(Shape),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shape {
+    pub(crate) rtt: Duration,
+    /// The bandwidth of each direction.
+    pub(crate) bytes_per_second: u32,
+}
+
+/// 100 Mbit/s with a round-trip time of 100 ms.
+pub(crate) const WAN: Network =
+    Network::Link(Shape { rtt: Duration::from_millis(100), bytes_per_second: 12_500_000 });
+
+/// The size of one read from a TCP sender, and of the socket buffer that it is read from.
+const SEGMENT_BYTES: usize = 64 << 10;
+/// How far a TCP sender may be ahead of the bandwidth. Timers are too coarse to pace each segment.
+const BURST: Duration = Duration::from_millis(5);
+const QUEUE_PACKETS: usize = 1 << 16;
+
+/// Runs a test over loopback and over [`WAN`] at the same time.
+pub(crate) async fn on_each_network(test: impl AsyncFn(Network)) {
+    tokio::join!(test(Network::Loopback), test(WAN));
+}
+
+/// An address that leads to a server over a [`Network`], until this is dropped.
+pub(crate) struct Link {
+    pub(crate) address: SocketAddr,
+    pub(crate) to_server: Arc<InFlight>,
+    pub(crate) to_client: Arc<InFlight>,
+    /// The relay has a thread of its own, so that a busy test does not stall it.
+    runtime: Option<Runtime>,
+}
+
+/// The bytes that are on a link in one direction. Flow control keeps them below the receiver's window.
+#[derive(Default)]
+pub(crate) struct InFlight {
+    now: AtomicUsize,
+    peak: AtomicUsize,
+}
+
+impl InFlight {
+    pub(crate) fn peak(&self) -> usize {
+        self.peak.load(SeqCst)
+    }
+
+    fn add(&self, bytes: usize) {
+        self.peak.fetch_max(self.now.fetch_add(bytes, SeqCst) + bytes, SeqCst);
+    }
+
+    fn remove(&self, bytes: usize) {
+        self.now.fetch_sub(bytes, SeqCst);
+    }
+}
+
+impl Link {
+    fn at(address: SocketAddr) -> Link {
+        Link { address, to_server: Arc::default(), to_client: Arc::default(), runtime: None }
+    }
+
+    fn start(&mut self, relay: impl Future<Output = ()> + Send + 'static) {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        self.runtime.insert(runtime).spawn(relay);
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Network {
+    /// Opens a link for any number of TCP connections, each with the full bandwidth.
+    pub(crate) fn tcp(self, server: SocketAddr) -> Link {
+        let Network::Link(shape) = self else { return Link::at(server) };
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let mut link = Link::at(listener.local_addr().unwrap());
+        let in_flight = [Arc::clone(&link.to_server), Arc::clone(&link.to_client)];
+        link.start(async move {
+            let listener = TcpListener::from_std(listener).unwrap();
+            let mut connections = JoinSet::new();
+            loop {
+                let (mut client, _) = listener.accept().await.unwrap();
+                let [to_server, to_client] = in_flight.clone();
+                connections.spawn(async move {
+                    // What the link has not taken yet stays in the sender's socket, where a reset discards it.
+                    let socket = TcpSocket::new_v4().unwrap();
+                    socket.set_recv_buffer_size(u32::try_from(4 * SEGMENT_BYTES).unwrap()).unwrap();
+                    let Ok(mut server) = socket.connect(server).await else { return };
+                    for stream in [&client, &server] {
+                        stream.set_nodelay(true).unwrap();
+                    }
+                    let ((client_read, client_write), (server_read, server_write)) =
+                        (client.split(), server.split());
+                    let relayed = tokio::try_join!(
+                        relay_stream(shape, client_read, server_write, &to_server),
+                        relay_stream(shape, server_read, client_write, &to_client),
+                    );
+                    if relayed.is_err() {
+                        for stream in [&client, &server] {
+                            let _closed = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+                        }
+                    }
+                });
+            }
+        });
+        link
+    }
+
+    /// Opens a link for the datagrams of one client.
+    pub(crate) fn udp(self, server: SocketAddr) -> Link {
+        let Network::Link(shape) = self else { return Link::at(server) };
+        let [front, back] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+        for socket in [&front, &back] {
+            socket.set_nonblocking(true).unwrap();
+            // The system may grant less, which only causes more loss.
+            let _limited = SockRef::from(socket).set_recv_buffer_size(4 << 20);
+        }
+        let mut link = Link::at(front.local_addr().unwrap());
+        let (to_server, to_client) = (Arc::clone(&link.to_server), Arc::clone(&link.to_client));
+        link.start(async move {
+            let [front, back] = [front, back].map(|socket| UdpSocket::from_std(socket).unwrap());
+            let (client, server) = (OnceLock::new(), OnceLock::from(server));
+            tokio::join!(
+                relay_datagrams(shape, (&front, &client), (&back, &server), &to_server),
+                relay_datagrams(shape, (&back, &server), (&front, &client), &to_client),
+            );
+        });
+        link
+    }
+}
+
+impl Shape {
+    fn transmission_time(self, bytes: usize) -> Duration {
+        Duration::from_secs(bytes as u64) / self.bytes_per_second
+    }
+}
+
+/// Relays one direction of a connection. Its end or reset arrives after its data.
+async fn relay_stream(
+    shape: Shape,
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    in_flight: &InFlight,
+) -> std::io::Result<()> {
+    let product = u128::from(shape.bytes_per_second) * shape.rtt.as_millis() / 1000;
+    let window = Semaphore::new(usize::try_from(product).unwrap() + SEGMENT_BYTES);
+    let (queue, mut queued) = mpsc::channel(QUEUE_PACKETS);
+    let receive = async {
+        let (mut buffer, mut busy_until) = (vec![0; SEGMENT_BYTES], Instant::now());
+        loop {
+            let read = from.read(&mut buffer).await;
+            let n = *read.as_ref().unwrap_or(&0);
+            window.acquire_many(u32::try_from(n).unwrap()).await.unwrap().forget();
+            in_flight.add(n);
+            busy_until = busy_until.max(Instant::now()) + shape.transmission_time(n);
+            queue.send((busy_until + shape.rtt / 2, read.map(|n| buffer[..n].to_vec()))).await.unwrap();
+            if n == 0 {
+                return Ok(());
+            }
+            if busy_until > Instant::now() + BURST {
+                sleep_until(busy_until - BURST).await;
+            }
+        }
+    };
+    let deliver = async {
+        loop {
+            let (due, segment) = queued.recv().await.unwrap();
+            let segment: std::io::Result<Vec<u8>> = segment;
+            sleep_until(due).await;
+            let segment = segment?;
+            if segment.is_empty() {
+                return to.shutdown().await;
+            }
+            in_flight.remove(segment.len());
+            to.write_all(&segment).await?;
+            window.add_permits(segment.len());
+        }
+    };
+    tokio::try_join!(receive, deliver).map(drop)
+}
+
+/// Relays one direction of datagrams. Each side is a socket and its peer. The queue holds one round-trip time of data.
+async fn relay_datagrams(
+    shape: Shape,
+    (from, sender): (&UdpSocket, &OnceLock<SocketAddr>),
+    (to, receiver): (&UdpSocket, &OnceLock<SocketAddr>),
+    in_flight: &InFlight,
+) {
+    let (queue, mut queued) = mpsc::channel(QUEUE_PACKETS);
+    let receive = async {
+        let (mut buffer, mut busy_until) = (vec![0; 1 << 16], Instant::now());
+        loop {
+            let (n, address) = from.recv_from(&mut buffer).await.unwrap();
+            sender.get_or_init(|| address);
+            let now = Instant::now();
+            if busy_until <= now + shape.rtt {
+                in_flight.add(n);
+                busy_until = busy_until.max(now) + shape.transmission_time(n);
+                queue.send((busy_until + shape.rtt / 2, buffer[..n].to_vec())).await.unwrap();
+            }
+        }
+    };
+    let deliver = async {
+        while let Some((due, datagram)) = queued.recv().await {
+            if due > Instant::now() {
+                sleep_until(due).await;
+            }
+            in_flight.remove(datagram.len());
+            let _lost = to.send_to(&datagram, receiver.get().unwrap()).await;
+        }
+    };
+    tokio::join!(receive, deliver);
+}
