@@ -48,6 +48,7 @@ use crate::{
     },
     worker::{
         Worker,
+        buffers::Buffer,
         clock::{Expired, NEVER, Timer},
     },
 };
@@ -497,7 +498,7 @@ impl Ending {
 struct Half<'a> {
     first: Bytes,
     /// Held only while there are bytes in it, or while there may be more to read.
-    buffer: Option<Box<[u8]>>,
+    buffer: Option<Buffer>,
     filled: Range<usize>,
     /// Held like the buffer. Nothing is read while the buffer, the pipe or `first` have bytes, so only one of them has
     /// any.
@@ -587,12 +588,14 @@ impl<'a> Half<'a> {
             return Ok(());
         }
         let buffer = self.buffer.get_or_insert_with(|| worker.buffers.take());
-        match direct::receive(from, buffer) {
+        buffer.clear();
+        self.filled = 0..0;
+        match buffer.read_with(|memory| direct::receive(from, memory)) {
             Ok(0) => self.progress = Progress::Draining,
             Ok(n) => {
                 self.filled = 0..n;
                 self.received.add(n as u64);
-                self.is_bulk = n == buffer.len();
+                self.is_bulk = buffer.is_full();
                 if !self.is_bulk {
                     forget_readiness(from, Interest::READABLE);
                 }

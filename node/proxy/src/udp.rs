@@ -175,6 +175,7 @@ impl Relay {
     fn carry(&mut self, cx: &mut Context<'_>) {
         let mut batch = self.worker.datagrams.take().unwrap_or_default();
         let has_more = [self.take_requests(cx, &mut batch), self.take_answers(cx, &mut batch)];
+        batch.clear();
         self.worker.datagrams.set(Some(batch));
         self.look_at_time(cx);
         if has_more.contains(&true) {

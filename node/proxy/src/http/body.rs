@@ -26,7 +26,7 @@ use super::{
 use crate::{
     metrics::Count,
     tcp::{pipe::Pipe, socket::Socket, stream::Stream},
-    worker::buffers::Buffers,
+    worker::buffers::{Buffers, Recycle, emptied},
 };
 
 /// Longest line with the size of a chunk and its extensions, in bytes. Known extensions have about a hundred.
@@ -200,21 +200,23 @@ enum Stage {
     UntilClose,
 }
 
+impl Recycle for Incoming {
+    fn recycle(&mut self) {
+        *self = Incoming { trailers: emptied(&mut self.trailers), ..Incoming::default() };
+    }
+}
+
 impl Incoming {
     /// Begins a new body. `bytes_max`: the largest body, in bytes; 0 = no limit.
     pub(crate) fn begin(&mut self, framing: Framing, bytes_max: u64) {
-        self.stage = match framing {
+        let stage = match framing {
             Framing::Length(0) => Stage::Done,
             Framing::Length(bytes) => Stage::Left(bytes),
             Framing::Chunked => Stage::ChunkSize,
             Framing::UntilClose => Stage::UntilClose,
         };
-        self.ready = 0..0;
-        self.trailers.clear();
-        self.protected = None;
-        self.bytes = 0;
-        self.bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
-        self.sender = Presence::There;
+        let bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
+        *self = Incoming { stage, bytes_max, trailers: emptied(&mut self.trailers), ..Incoming::default() };
     }
 
     /// Removes these names from the trailers of a request, whether those have arrived yet or not.
@@ -234,11 +236,6 @@ impl Incoming {
         if let Stage::Left(_) = self.stage {
             self.stage = Stage::UntilClose;
         }
-    }
-
-    /// Closes the descriptor that watches the sender's connection, if there is one.
-    pub(crate) fn forget_sender(&mut self) {
-        self.sender = Presence::There;
     }
 
     /// Whether the whole body has been read, though maybe not used.
@@ -287,27 +284,29 @@ impl Incoming {
     /// Takes the framing off what was read. The bytes of the body then lie in one piece.
     fn decode(&mut self, held: &mut Held) -> Result<(), BodyError> {
         debug_assert!(self.ready.is_empty(), "what was read before is still wanted");
-        let Held { buffer: Some(buffer), start, end } = held else { return Ok(()) };
+        let Held { buffer: Some(buffer), start } = held else { return Ok(()) };
+        let buffer: &mut [u8] = buffer;
+        let end = buffer.len();
         self.ready = *start..*start;
-        while start < end {
+        while *start < end {
             match self.stage {
                 Stage::Done => break,
-                Stage::UntilClose => self.take(buffer, start, *end, u64::MAX),
+                Stage::UntilClose => self.take(buffer, start, end, u64::MAX),
                 Stage::Left(left) => {
-                    let left = left - self.take(buffer, start, *end, left);
+                    let left = left - self.take(buffer, start, end, left);
                     self.stage = if left == 0 { Stage::Done } else { Stage::Left(left) };
                     0
                 }
                 Stage::Chunk(left) => {
-                    let left = left - self.take(buffer, start, *end, left);
+                    let left = left - self.take(buffer, start, end, left);
                     self.stage = if left == 0 { Stage::ChunkEnd } else { Stage::Chunk(left) };
                     0
                 }
                 Stage::ChunkEnd => {
-                    if !b"\r\n".starts_with(&buffer[*start..(*start + 2).min(*end)]) {
+                    if !b"\r\n".starts_with(&buffer[*start..(*start + 2).min(end)]) {
                         return Err(BodyError::Framing);
                     }
-                    if *end - *start < 2 {
+                    if end - *start < 2 {
                         break;
                     }
                     *start += 2;
@@ -315,13 +314,13 @@ impl Incoming {
                     0
                 }
                 Stage::ChunkSize => {
-                    let Some((size, used)) = chunk_size(&buffer[*start..*end])? else { break };
+                    let Some((size, used)) = chunk_size(&buffer[*start..end])? else { break };
                     *start += used;
                     self.stage = if size == 0 { Stage::Trailers } else { Stage::Chunk(size) };
                     0
                 }
                 Stage::Trailers => {
-                    let Some(used) = trailers(&buffer[*start..*end], &mut self.trailers)? else { break };
+                    let Some(used) = trailers(&buffer[*start..end], &mut self.trailers)? else { break };
                     self.filter_trailers();
                     *start += used;
                     self.stage = Stage::Done;
@@ -398,7 +397,10 @@ impl<R: Medium> Source for Arriving<'_, R> {
     }
 
     fn bytes(&self) -> &[u8] {
-        self.held.buffer.as_ref().map_or(&[], |buffer| &buffer[self.body.ready.clone()])
+        match &self.held.buffer {
+            Some(buffer) if !self.body.ready.is_empty() => &buffer[self.body.ready.clone()],
+            Some(_) | None => &[],
+        }
     }
 
     fn consume(&mut self, n: usize) {
@@ -521,6 +523,16 @@ pub(crate) struct Outgoing {
 pub(crate) enum MoveError {
     Source(BodyError),
     Target,
+}
+
+impl Recycle for Outgoing {
+    fn recycle(&mut self) {
+        *self = Outgoing {
+            front: emptied(&mut self.front),
+            back: emptied(&mut self.back),
+            ..Outgoing::default()
+        };
+    }
 }
 
 impl Outgoing {

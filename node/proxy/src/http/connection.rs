@@ -276,7 +276,6 @@ impl<C: Client> Connection<C> {
             // On the heap, so that an idle connection does not carry it: allocating again what was freed a moment ago
             // costs next to nothing, but 900 bytes for each of 50,000 connections do.
             let then = Box::pin(exchange(self, &mut parts)).await;
-            parts.shrink();
             self.worker.exchanges.give(parts);
             match then {
                 Then::Next => {

@@ -64,9 +64,10 @@ impl Deadline {
 
     /// Resets the deadline so that another request can use it. False if it was cut: then it must not be used again.
     pub(crate) fn clear(&mut self) -> bool {
-        self.timer.uses(0);
-        (self.awaited, self.window, self.latest) = (Awaited::NextRequest, NEVER, NEVER);
-        self.timer.clear()
+        let Deadline { timer, awaited, window, latest } = self;
+        (*awaited, *window, *latest) = (Awaited::NextRequest, NEVER, NEVER);
+        timer.uses(0);
+        timer.clear()
     }
 
     pub(crate) fn poll_expired(&self, clock: &Clock, cx: &Context<'_>) -> Poll<Expired> {

@@ -37,15 +37,12 @@ use crate::{
     metrics::AppCells,
     serving::generation::{LocalServing, Pin},
     upstream::room::Berth,
-    worker::Worker,
+    worker::{Worker, buffers::Recycle},
 };
 
 mod admit;
 mod asking;
 mod respond;
-
-/// How many bytes an unusually large message may leave allocated for the next one.
-const KEPT_BYTES_MAX: usize = 16 * 1024;
 
 /// The buffers and heads that one request needs. The worker lends them for as long as the request lasts.
 #[derive(Default)]
@@ -64,14 +61,16 @@ pub(crate) struct Parts {
     pub(super) granted: Fields,
 }
 
-impl Parts {
-    /// Frees what an unusually large message needed, before the parts are kept for another request.
-    pub(crate) fn shrink(&mut self) {
-        self.request.shrink();
-        self.response.shrink();
-        self.upload.forget_sender();
-        self.up.shrink(KEPT_BYTES_MAX);
-        self.down.shrink(KEPT_BYTES_MAX);
+impl Recycle for Parts {
+    fn recycle(&mut self) {
+        let Parts { request, response, upload, up, download, down, granted } = self;
+        request.recycle();
+        response.recycle();
+        upload.recycle();
+        up.recycle();
+        download.recycle();
+        down.recycle();
+        granted.clear();
     }
 }
 
@@ -208,8 +207,6 @@ pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &
         Err(close) => return Then::Close(close),
     };
     let exchange = &mut Exchange::new(connection, serving);
-    parts.down.reset();
-    parts.granted.clear();
     let outcome = C::lodge(async {
         // Parse.
         let parsed = parse(connection, exchange, parts)?;

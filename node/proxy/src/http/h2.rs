@@ -411,7 +411,6 @@ fn answer(
 ) -> impl Future<Output = ()> {
     async move {
         let then = exchange(&mut connection, &mut parts).await;
-        parts.shrink();
         connection.worker.exchanges.give(parts);
         let Connection { mut io, held, worker, deadline, .. } = connection;
         let is_answered = conclude(&mut io, then, &worker, &deadline).await;

@@ -278,7 +278,6 @@ fn answer(mut connection: Connection<StreamIo>, ending: Ending) -> impl Future<O
             Ok(()) => exchange(&mut connection, &mut parts).await,
             Err(then) => then,
         };
-        parts.shrink();
         connection.worker.exchanges.give(parts);
         let Connection { mut io, held, worker, deadline, .. } = connection;
         let is_answered = conclude(&mut io, then, &worker, &deadline).await;

@@ -9,6 +9,8 @@ use std::{borrow::Cow, mem::MaybeUninit};
 use httparse::{Header, Status};
 use memchr::memchr;
 
+use crate::worker::buffers::{Recycle, emptied};
+
 pub(crate) mod lines;
 pub(crate) mod list;
 pub(crate) mod protected;
@@ -20,8 +22,6 @@ pub(crate) const REQUEST_LINE_MAX: usize = 16 * 1024;
 pub(crate) const FIELDS_MAX: usize = 100;
 /// How many empty lines before a request are ignored (RFC 9112 §2.2).
 const EMPTY_LINES_MAX: usize = 2;
-/// How many bytes a head may keep allocated for the next message.
-const KEPT_BYTES_MAX: usize = 16 * 1024;
 
 /// Why a head was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,6 +167,17 @@ pub(crate) struct Head {
     facts: Facts,
     /// The names of the request headers that the proxy has set or removed, see [`protected`].
     protected: Vec<Span>,
+}
+
+impl Recycle for Head {
+    fn recycle(&mut self) {
+        *self = Head {
+            bytes: emptied(&mut self.bytes),
+            slots: emptied(&mut self.slots),
+            protected: emptied(&mut self.protected),
+            ..Head::default()
+        };
+    }
 }
 
 impl Head {
@@ -451,22 +462,11 @@ impl Head {
         out.extend_from_slice(&self.bytes[run]);
     }
 
-    /// Frees the memory that an unusually large head needed.
-    pub(crate) fn shrink(&mut self) {
-        if self.bytes.capacity() > KEPT_BYTES_MAX {
-            self.bytes = Vec::new();
-        }
-    }
-
     /// Begins a new message with a copy of `bytes`.
     fn start(&mut self, bytes: &[u8], is_http10: bool) {
-        self.bytes.clear();
+        self.recycle();
         self.bytes.extend_from_slice(bytes);
-        self.slots.clear();
-        self.protected.clear();
-        self.authority = None;
         self.is_http10 = is_http10;
-        self.facts = Facts::default();
     }
 
     /// Takes a target in absolute form apart (RFC 9112 §3.2.2). A target that is neither that nor a path is left for

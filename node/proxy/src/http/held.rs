@@ -2,30 +2,29 @@
 
 use std::{
     io,
-    pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
 };
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::AsyncRead;
 
-use crate::worker::buffers::Buffers;
+use crate::worker::buffers::{Buffer, Buffers};
 
 /// Bytes read ahead from one connection.
 #[derive(Default)]
 pub(crate) struct Held {
-    pub(super) buffer: Option<Box<[u8]>>,
+    pub(super) buffer: Option<Buffer>,
+    /// How many bytes at the front of the buffer were consumed.
     pub(super) start: usize,
-    pub(super) end: usize,
 }
 
 impl Held {
     pub(crate) fn bytes(&self) -> &[u8] {
-        self.buffer.as_ref().map_or(&[], |buffer| &buffer[self.start..self.end])
+        self.buffer.as_ref().map_or(&[], |buffer| &buffer[self.start..])
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.start == self.end
+        self.buffer.as_ref().is_none_or(|buffer| self.start == buffer.len())
     }
 
     pub(crate) fn consume(&mut self, n: usize) {
@@ -34,7 +33,7 @@ impl Held {
 
     /// Whether the buffer has no room for another read.
     pub(crate) fn is_full(&self) -> bool {
-        self.buffer.as_ref().is_some_and(|buffer| self.end - self.start == buffer.len())
+        self.buffer.as_ref().is_some_and(|buffer| self.start == 0 && buffer.is_full())
     }
 
     /// Reads once and returns how many bytes came; 0 at the end of the stream. The buffer must not be full.
@@ -56,23 +55,15 @@ impl Held {
         max: usize,
     ) -> Poll<io::Result<usize>> {
         let buffer = self.buffer.get_or_insert_with(|| buffers.take());
-        if self.start == self.end {
-            (self.start, self.end) = (0, 0);
-        } else if self.end == buffer.len() {
-            buffer.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+        if self.start == buffer.len() || buffer.is_full() {
+            buffer.discard(std::mem::take(&mut self.start));
         }
-        debug_assert!(self.end < buffer.len(), "a read into nothing looks like the end");
-        let until = buffer.len().min(self.end.saturating_add(max));
-        let mut room = ReadBuf::new(&mut buffer[self.end..until]);
-        let read = Pin::new(from).poll_read(cx, &mut room);
-        let n = room.filled().len();
+        debug_assert!(!buffer.is_full(), "a read into nothing looks like the end");
+        let read = buffer.poll_read(cx, from, max);
         if read.is_pending() {
             self.release(buffers);
         }
-        ready!(read)?;
-        self.end += n;
-        Poll::Ready(Ok(n))
+        read
     }
 
     /// Moves the bytes to a buffer of twice the size, up to `max` bytes. False if there are `max` bytes already.
@@ -81,25 +72,22 @@ impl Held {
         if bytes.len() >= max {
             return false;
         }
-        let mut larger = vec![0; (2 * bytes.len()).min(max)].into_boxed_slice();
-        larger[..bytes.len()].copy_from_slice(bytes);
-        (self.start, self.end) = (0, bytes.len());
-        self.buffer = Some(larger);
+        *self = Held { buffer: Some(Buffer::copy_of(bytes, (2 * bytes.len()).min(max))), start: 0 };
         true
     }
 
     /// Takes all bytes out and gives the buffer back.
-    pub(crate) fn into_bytes(mut self, buffers: &Buffers) -> Bytes {
+    pub(crate) fn into_bytes(self, buffers: &Buffers) -> Bytes {
         let bytes = Bytes::copy_from_slice(self.bytes());
-        self.consume(bytes.len());
-        self.release(buffers);
+        self.give_back(buffers);
         bytes
     }
 
     /// Throws the bytes away and gives the buffer back.
-    pub(crate) fn give_back(mut self, buffers: &Buffers) {
-        self.start = self.end;
-        self.release(buffers);
+    pub(crate) fn give_back(self, buffers: &Buffers) {
+        if let Some(buffer) = self.buffer {
+            buffers.give(buffer);
+        }
     }
 
     /// Gives the buffer back if it is empty.
@@ -107,7 +95,7 @@ impl Held {
         if self.is_empty()
             && let Some(buffer) = self.buffer.take()
         {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
             buffers.give(buffer);
         }
     }

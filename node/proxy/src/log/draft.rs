@@ -23,7 +23,10 @@ use crate::{
         headers::{self, Seen},
     },
     serving::generation::LocalServing,
-    worker::{Worker, buffers::Spares},
+    worker::{
+        Worker,
+        buffers::{Recycle, Spares, emptied},
+    },
 };
 
 /// Texts of a batch, in bytes, from which on it goes to the writer without waiting for the clock.
@@ -119,12 +122,20 @@ impl Local {
             batch.sources.len() - 1
         });
         entry.source = u32::try_from(index).expect("a batch has few records");
-        entry.text = u32::try_from(batch.text.len()).expect("a batch has few bytes");
+        let offset = |text: &[u8]| u32::try_from(text.len()).expect("a batch has few bytes");
+        let start = offset(&batch.text);
         batch.text.extend_from_slice(text);
+        entry.text = start..offset(&batch.text);
         batch.entries.push(entry);
         if batch.text.len() >= BATCH_BYTES || batch.len() >= BATCH_RECORDS {
             self.hand_over(&mut batch);
         }
+    }
+}
+
+impl Recycle for Draft {
+    fn recycle(&mut self) {
+        *self = Draft { text: emptied(&mut self.text), ..Draft::default() };
     }
 }
 
@@ -369,9 +380,6 @@ impl Draft {
         if entry.is_listed || entry.span.is_some() {
             log.add(&source, entry, &self.text);
         }
-        self.text.clear();
-        (self.start, self.is_unauthorized) = (None, false);
-        (self.id, self.trace) = (Given::Kept, Given::Kept);
         log.drafts.give(self);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     net::IpAddr,
+    ops::Range,
     sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -220,8 +221,8 @@ pub(super) struct Entry {
     pub(super) span: Option<Box<Span>>,
     /// Length of each text in bytes.
     pub(super) texts: [u16; TEXTS],
-    /// Where the texts begin.
-    pub(super) text: u32,
+    /// The part of the batch's text that belongs to this record.
+    pub(super) text: Range<u32>,
 }
 
 /// Records of one worker, in the order in which they ended.
@@ -256,6 +257,7 @@ impl Batch {
         let mut entry =
             Entry { kind: Kind::Note, at, reason: Reason::Done, is_listed: true, ..Entry::default() };
         entry.texts[Text::Path as usize] = length;
+        entry.text = 0..length.into();
         let text = text.as_bytes()[..usize::from(length)].to_vec();
         Batch { sources: vec![Arc::new(source)], entries: vec![entry], text, ..Batch::default() }
     }
@@ -408,7 +410,7 @@ impl<'a> Record<'a> {
 
     /// Header fields that the app logs, with their values. A field that the request did not have is empty.
     pub fn headers(&self) -> impl Iterator<Item = (&'a str, &'a [u8])> {
-        let mut rest = self.rest();
+        let mut rest = self.header_values();
         let names = if self.entry.kind == Kind::Request { self.source().headers.as_slice() } else { &[] };
         names.iter().map(move |name| {
             let Some((length, text)) = rest.split_first_chunk() else { return (name.as_str(), &[][..]) };
@@ -421,14 +423,17 @@ impl<'a> Record<'a> {
     fn text(&self, text: Text) -> &'a [u8] {
         let lengths = &self.entry.texts;
         let before: usize = lengths[..text as usize].iter().copied().map(usize::from).sum();
-        let start = self.entry.text as usize + before;
-        &self.batch.text[start..start + usize::from(lengths[text as usize])]
+        &self.own_text()[before..][..usize::from(lengths[text as usize])]
     }
 
-    /// The bytes behind the texts, which those of later records follow.
-    fn rest(&self) -> &'a [u8] {
-        let texts: usize = self.entry.texts.iter().copied().map(usize::from).sum();
-        &self.batch.text[self.entry.text as usize + texts..]
+    /// The values of the logged headers, each behind its length. Empty if the request could not be parsed.
+    fn header_values(&self) -> &'a [u8] {
+        &self.own_text()[self.entry.texts.iter().copied().map(usize::from).sum::<usize>()..]
+    }
+
+    /// All text of this record. This is the only access to the batch's text, which records of all apps share.
+    fn own_text(&self) -> &'a [u8] {
+        &self.batch.text[self.entry.text.start as usize..self.entry.text.end as usize]
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
     metrics::{AppCells, Count},
@@ -25,6 +25,7 @@ use crate::{
     },
     worker::{
         Worker,
+        buffers::Buffer,
         clock::{Expired, Timer},
     },
 };
@@ -146,7 +147,7 @@ pub(crate) async fn relay<U: Far>(
 struct Half<'a> {
     first: Bytes,
     /// Buffer for bytes that were read; held only while there are any.
-    buffer: Option<Box<[u8]>>,
+    buffer: Option<Buffer>,
     filled: std::ops::Range<usize>,
     progress: Progress,
     /// Whether something was written since the last flush, so that TLS may still hold it back.
@@ -222,12 +223,13 @@ impl<'a> Half<'a> {
         from: &mut (impl AsyncRead + Unpin),
     ) -> Poll<io::Result<()>> {
         let buffer = self.buffer.get_or_insert_with(|| worker.buffers.take());
-        let mut read = ReadBuf::new(buffer);
-        match ready!(Pin::new(from).poll_read(cx, &mut read)) {
+        buffer.clear();
+        self.filled = 0..0;
+        match ready!(buffer.poll_read(cx, from, usize::MAX)) {
             Err(error) if self.may_end_silently && error.kind() == io::ErrorKind::UnexpectedEof => {}
-            read => read?,
+            read => drop(read?),
         }
-        let n = read.filled().len();
+        let n = buffer.len();
         if n == 0 {
             self.progress = Progress::Draining;
         }

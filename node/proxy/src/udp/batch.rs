@@ -101,8 +101,15 @@ impl Batch {
         self.received[slot]
     }
 
+    /// Returns the first `length` bytes of the datagram in a slot. What older datagrams left behind it is out of bounds.
     pub(crate) fn bytes(&self, slot: usize, length: usize) -> &[u8] {
-        &self.bytes[slot * SLOT_BYTES..][..length]
+        let received = self.received[slot].map_or(0, |received| received.length);
+        &self.bytes[slot * SLOT_BYTES..][..received][..length]
+    }
+
+    /// Forgets all datagrams, before another port uses the batch.
+    pub(crate) fn clear(&mut self) {
+        self.received.fill(None);
     }
 
     /// Receives up to `count` datagrams into the slots from `first` on, and returns how many there were.
@@ -149,10 +156,9 @@ impl Batch {
         let addresses: Vec<SockAddr> = replies.iter().map(|reply| reply.to.into()).collect();
         for (at, reply) in replies.iter().enumerate() {
             // The headers are filled in order, whatever slots the datagrams are in.
-            self.vectors[at] = libc::iovec {
-                iov_base: self.bytes[reply.slot * SLOT_BYTES..].as_mut_ptr().cast(),
-                iov_len: reply.length,
-            };
+            let bytes = self.bytes(reply.slot, reply.length);
+            self.vectors[at] =
+                libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
             let header = &mut self.headers[at].msg_hdr;
             header.msg_iov = &raw mut self.vectors[at];
             header.msg_iovlen = 1;
@@ -463,7 +469,8 @@ mod tests {
         let server = socket("127.0.0.1:0");
         let clients: Vec<UdpSocket> = (0..5).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
         let mut batch = Batch::default();
-        batch.bytes[..3].copy_from_slice(b"all");
+        clients[0].send_to(b"all", server.local_addr().unwrap()).unwrap();
+        assert_eq!(receive(&mut batch, &server).len(), 1);
         let reply = |to| Reply { slot: 0, length: 3, segment: 3, to, from: None };
         let mut replies: Vec<Reply> =
             clients.iter().map(|client| reply(client.local_addr().unwrap())).collect();

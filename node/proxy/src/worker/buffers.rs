@@ -1,6 +1,17 @@
-//! Buffers and other objects that a worker lends to sessions and connections while they need them.
+//! Pools of buffers and other objects that a worker reuses from one request or session to the next.
+//!
+//! Nothing in a pool can be read by its next user. A [`Buffer`] exposes only the bytes that were read into it since it
+//! left the pool, and all other objects are rebuilt by [`Recycle`] on their way in.
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    io,
+    ops::{Deref, DerefMut},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use tokio::io::{AsyncRead, ReadBuf};
 
 /// Size of a buffer in bytes, which is the most that one direction of a session has in transit.
 pub(crate) const BUFFER_BYTES: usize = 32 * 1024;
@@ -9,19 +20,110 @@ const QUEUE_BYTES_MAX: usize = 512 * 1024;
 /// Largest number of free objects that are kept for later (8 MiB of buffers per worker). Further ones go back to the
 /// allocator.
 const FREE_MAX: usize = 256;
+/// Largest allocation that a vector of a pooled object keeps, in bytes.
+const RECYCLED_BYTES_MAX: usize = 16 * 1024;
 
+/// An object that can be pooled.
+pub(crate) trait Recycle: Default {
+    /// Makes the object equal to its default, except for the capacity of empty vectors.
+    ///
+    /// Never reset fields one by one. Assign `Self { vector: emptied(&mut self.vector), ..Self::default() }`, or
+    /// destructure without `..` and recycle each part. A new field is then either reset or a compile error.
+    fn recycle(&mut self);
+}
+
+/// Takes the allocation of a vector without its contents. An unusually large allocation is freed instead.
+#[inline]
+pub(crate) fn emptied<T>(vector: &mut Vec<T>) -> Vec<T> {
+    let mut vector = std::mem::take(vector);
+    vector.clear();
+    if vector.capacity() > RECYCLED_BYTES_MAX / size_of::<T>() { Vec::new() } else { vector }
+}
+
+/// A read buffer of fixed capacity. It dereferences to the bytes that were read into it, and never to older ones.
+pub(crate) struct Buffer {
+    memory: Box<[u8]>,
+    len: usize,
+}
+
+impl Buffer {
+    /// Copies `bytes` into a new buffer. `capacity` must be at least their length.
+    pub(crate) fn copy_of(bytes: &[u8], capacity: usize) -> Buffer {
+        let mut memory = vec![0; capacity].into_boxed_slice();
+        memory[..bytes.len()].copy_from_slice(bytes);
+        Buffer { memory, len: bytes.len() }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.len == self.memory.len()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.len = 0;
+    }
+
+    /// Drops the first `n` bytes, and moves the others to the front.
+    pub(crate) fn discard(&mut self, n: usize) {
+        if n < self.len {
+            self.copy_within(n.., 0);
+        }
+        self.len -= n;
+    }
+
+    /// Appends the bytes that `read` writes to the front of its argument, and returns their number.
+    pub(crate) fn read_with(
+        &mut self,
+        read: impl FnOnce(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        let n = read(&mut self.memory[self.len..])?;
+        self.len += n;
+        Ok(n)
+    }
+
+    /// Appends at most `max` bytes with one read, and returns their number.
+    pub(crate) fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut (impl AsyncRead + Unpin),
+        max: usize,
+    ) -> Poll<io::Result<usize>> {
+        let end = self.memory.len().min(self.len.saturating_add(max));
+        let mut unfilled = ReadBuf::new(&mut self.memory[self.len..end]);
+        ready!(Pin::new(from).poll_read(cx, &mut unfilled))?;
+        let n = unfilled.filled().len();
+        self.len += n;
+        Poll::Ready(Ok(n))
+    }
+}
+
+impl Deref for Buffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.memory[..self.len]
+    }
+}
+
+impl DerefMut for Buffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.memory[..self.len]
+    }
+}
+
+/// The pool of read buffers.
 #[derive(Default)]
 pub(crate) struct Buffers(Free<Box<[u8]>>);
 
 impl Buffers {
-    pub(crate) fn take(&self) -> Box<[u8]> {
-        self.0.take().unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice())
+    /// Returns an empty buffer.
+    pub(crate) fn take(&self) -> Buffer {
+        Buffer { memory: self.0.take().unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice()), len: 0 }
     }
 
-    /// Returns a buffer. One that was made larger than the others is not kept.
-    pub(crate) fn give(&self, buffer: Box<[u8]>) {
-        if buffer.len() == BUFFER_BYTES {
-            self.0.give(buffer);
+    /// Returns a buffer to the pool. One that was made larger than the others is not kept.
+    pub(crate) fn give(&self, buffer: Buffer) {
+        if buffer.memory.len() == BUFFER_BYTES {
+            self.0.give(buffer.memory);
         }
     }
 
@@ -52,7 +154,7 @@ impl Queues {
     }
 }
 
-/// Objects that are needed for a moment and worth keeping for the next time.
+/// A pool of objects whose allocations are worth keeping. Each one that it hands out behaves like `T::default()`.
 pub(crate) struct Spares<T>(Free<Box<T>>);
 
 impl<T> Default for Spares<T> {
@@ -61,12 +163,13 @@ impl<T> Default for Spares<T> {
     }
 }
 
-impl<T: Default> Spares<T> {
+impl<T: Recycle> Spares<T> {
     pub(crate) fn take(&self) -> Box<T> {
         self.0.take().unwrap_or_default()
     }
 
-    pub(crate) fn give(&self, spare: Box<T>) {
+    pub(crate) fn give(&self, mut spare: Box<T>) {
+        spare.recycle();
         self.0.give(spare);
     }
 
@@ -115,6 +218,19 @@ impl<T> Free<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_buffer_exposes_only_the_bytes_of_its_current_user() {
+        let buffers = Buffers::default();
+        let mut first = buffers.take();
+        first.read_with(|memory| io::Read::read(&mut &b"secret"[..], memory)).unwrap();
+        buffers.give(first);
+        let mut second = buffers.take();
+        assert_eq!(&*second, b"");
+        second.read_with(|memory| io::Read::read(&mut &b"abc"[..], memory)).unwrap();
+        second.discard(1);
+        assert_eq!(&*second, b"bc");
+    }
 
     #[test]
     fn what_is_needed_is_kept_and_the_rest_is_let_go_by_and_by() {

@@ -17,7 +17,7 @@ fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// A list of fields: numbers of the static table, and what is written out behind them.
-fn fields(known: &[u8], more: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn fields(known: &[u8], more: &[(&str, &str)]) -> Vec<u8> {
     let mut list = vec![0, 0];
     list.extend(known.iter().map(|number| 0xc0 | number));
     for (name, value) in more {

@@ -35,6 +35,7 @@ mod h3;
 mod h3_rules;
 mod http;
 mod in_front;
+mod isolation;
 mod layers;
 mod limits;
 #[cfg(target_os = "linux")]

@@ -174,7 +174,6 @@ impl Head {
     /// Begins a response whose fields follow one by one. Its status is 0 until one has come.
     pub(crate) fn begin_response(&mut self) {
         self.start(&[], false);
-        self.set_status(0);
     }
 
     /// Takes the next field of a response. `max`: the largest head, in bytes as text.

@@ -1,0 +1,362 @@
+//! Nothing of one request shows up in the outputs of another, although a worker reuses its buffers for all of them.
+//!
+//! Two apps share one worker. Clients send valid and malformed requests over HTTP/1.1, HTTP/2 and HTTP/3 at the same
+//! time, and every part of a request carries its marker: the name of its app and a number. Every output is then searched
+//! for other markers. `SEED=7` sends other requests.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::Read as _,
+    net::SocketAddr,
+    path::Path,
+    sync::{Arc, Mutex},
+};
+
+use bytes::Bytes;
+use flotilla_proxy::{
+    AppConfig,
+    config::{
+        CompressionConfig, ErrorPageConfig, LogConfig, LogFormat, LogTo, PathMatch, PoolConfig, PortConfig,
+        Protocol, RouteConfig, TraceConfig, UpstreamProtocol,
+    },
+    log::Record,
+};
+use futures_util::future::join_all;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    task::JoinSet,
+    time::timeout,
+};
+
+use crate::{frames::*, h3::with_http3, secure::Authority, support::*};
+
+const APPS: [&str; 2] = ["alpha", "bravo"];
+/// How many requests each client sends.
+const REQUESTS: usize = 100;
+/// How many digits follow the name of the app in a marker.
+const DIGITS: usize = 4;
+
+/// Checks that `output` has nothing of the other app, and no more than one marker. Returns that marker.
+fn only_marker(app: &str, what: &str, output: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(output);
+    for other in APPS.into_iter().filter(|other| *other != app) {
+        assert!(!text.contains(other), "{what} of {app} has text of {other}: {text:.2000}");
+    }
+    let markers = text.match_indices(app).filter_map(|(at, _)| text.get(at..at + app.len() + DIGITS));
+    let markers: BTreeSet<&str> =
+        markers.filter(|marker| marker.bytes().skip(app.len()).all(|byte| byte.is_ascii_digit())).collect();
+    assert!(markers.len() <= 1, "{what} of {app} mixes the requests {markers:?}: {text:.2000}");
+    markers.first().map(|marker| (*marker).to_owned())
+}
+
+/// A request as a header list of HTTP/2.
+struct Request {
+    headers: Vec<(String, String)>,
+    body: String,
+}
+
+impl Request {
+    fn random(marker: &str, random: &mut Random) -> Request {
+        let pool = random.pick(&["h1", "h2"]);
+        let behaviour =
+            random.pick(&["echo", "echo", "echo", "chunked", "error", "close", "truncate", "excess"]);
+        let body = marker.repeat(random.pick(&[0, 0, 1, 600]));
+        let mut headers = vec![
+            (":method", if body.is_empty() { random.pick(&["GET", "HEAD"]) } else { "POST" }.to_owned()),
+            (":scheme", "https".to_owned()),
+            (":authority", format!("{marker}.test")),
+            (":path", format!("/{pool}/{behaviour}/{marker}?token={marker}")),
+            ("content-length", body.len().to_string()),
+        ];
+        // Requests differ in their headers and in the lengths of the values, so that leftovers would not be overwritten.
+        for name in ["user-agent", "referer", "cookie", "x-request-id"] {
+            let copies = random.pick(&[0, 1, 12]);
+            headers.extend((copies > 0).then(|| (name, marker.repeat(copies))));
+        }
+        headers.extend((random.below(4) == 0).then(|| ("accept-encoding", "gzip".to_owned())));
+        match random.below(24) {
+            0 => headers[0].1 = format!("GE T{marker}"),
+            1 => headers[2].1 = format!("{marker} .test"),
+            2 => headers[3].1 = format!("/{marker} x"),
+            3 => headers[4].1 = marker.to_owned(),
+            4 => headers[4].1 = (body.len() + 7).to_string(),
+            5 => drop(headers.remove(random.pick(&[0, 2, 3]))),
+            6 => headers.push(("bad name", marker.to_owned())),
+            7 => headers.push(("x-control", format!("{marker}\0"))),
+            8 => headers.push(("transfer-encoding", "chunked".to_owned())),
+            9 => headers.extend((0..120).map(|_| ("x-many", marker.to_owned()))),
+            _ => {}
+        }
+        Request { headers: headers.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(), body }
+    }
+
+    fn list(&self) -> Vec<(&str, &str)> {
+        self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    }
+
+    fn as_http1(&self) -> String {
+        let list = self.list();
+        let value = |wanted| list.iter().find(|(name, _)| *name == wanted).map_or("", |(_, value)| *value);
+        let lines =
+            list.iter().map(|(name, value)| format!("{}: {value}\r\n", name.replace(":authority", "host")));
+        let lines: String = lines.filter(|line| !line.starts_with(':')).collect();
+        format!("{} {} HTTP/1.1\r\n{lines}\r\n{}", value(":method"), value(":path"), self.body)
+    }
+}
+
+enum Client {
+    Http1(SocketAddr),
+    Http2(Raw, u32),
+    Http3(quinn::Connection),
+}
+
+impl Client {
+    /// Sends a request, and returns all bytes that come back for it.
+    async fn exchange(&mut self, request: &Request) -> Vec<u8> {
+        let mut output = Vec::new();
+        match self {
+            Client::Http1(address) => {
+                let mut stream = connect(*address).await;
+                let _rejected = stream.write_all(request.as_http1().as_bytes()).await;
+                let _rejected = stream.shutdown().await;
+                let _reset = stream.read_to_end(&mut output).await;
+            }
+            Client::Http2(connection, number) => {
+                let headers = frame(HEADERS, END_HEADERS, *number, &list(&request.list()));
+                connection
+                    .send(&[headers, frame(DATA, END_STREAM, *number, request.body.as_bytes())].concat())
+                    .await;
+                let mut body = Vec::new();
+                loop {
+                    let (kind, flags, stream, payload) = connection.frame().await.expect("only streams fail");
+                    if stream == *number {
+                        if kind == DATA { &mut body } else { &mut output }.extend(payload);
+                        if kind == RST_STREAM || matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
+                            break;
+                        }
+                    }
+                }
+                let _not_compressed = flate2::read::GzDecoder::new(&body[..]).read_to_end(&mut output);
+                output.extend(body);
+                *number += 2;
+            }
+            Client::Http3(connection) => {
+                let frame = |kind: u8, payload: &[u8]| {
+                    let length = 0x4000 | u16::try_from(payload.len()).unwrap();
+                    [&[kind], &length.to_be_bytes()[..], payload].concat()
+                };
+                let headers = frame(HEADERS, &crate::h3_rules::fields(&[], &request.list()));
+                let (mut send, mut receive) = connection.open_bi().await.expect("only streams fail");
+                let _rejected =
+                    send.write_all(&[headers, frame(DATA, request.body.as_bytes())].concat()).await;
+                let _rejected = send.finish();
+                while let Ok(Some(chunk)) = receive.read_chunk(usize::MAX, true).await {
+                    output.extend(chunk.bytes);
+                }
+            }
+        }
+        output
+    }
+}
+
+/// The requests that the targets of one app have received.
+type Received = Arc<Mutex<Vec<String>>>;
+
+/// A target that echoes requests in HTTP/1.1, and misbehaves as their paths say.
+async fn http1_target(mut stream: TcpStream, received: Received) {
+    while let Ok(head) = head(&mut stream).await {
+        let mut echo = head.clone();
+        let length = field(&head, "content-length").map_or(0, |length| length.parse().unwrap());
+        let _broken = (&mut stream).take(length).read_to_string(&mut echo).await;
+        received.lock().unwrap().push(echo.clone());
+        let (path, length) = (head.split(' ').nth(1).unwrap(), echo.len());
+        let behaviour = path.split('/').nth(2).unwrap_or_default();
+        let status = if behaviour == "error" { 500 } else { 200 };
+        let begin = format!("HTTP/1.1 {status} {path}\r\nx-path: {path}\r\ncontent-type: text/plain\r\n");
+        let response = match behaviour {
+            "close" => return,
+            _ if head.starts_with("HEAD") => format!("{begin}\r\n"),
+            "chunked" => {
+                format!(
+                    "{begin}transfer-encoding: chunked\r\n\r\n{length:x}\r\n{echo}\r\n0\r\nx-end: {path}\r\n\r\n"
+                )
+            }
+            "truncate" => format!("{begin}content-length: {}\r\n\r\n{echo}", length + 1),
+            // A second response that nobody has requested.
+            "excess" => format!("{begin}content-length: 0\r\n\r\n").repeat(2),
+            _ => format!("{begin}content-length: {length}\r\n\r\n{echo}"),
+        };
+        if stream.write_all(response.as_bytes()).await.is_err() || behaviour == "truncate" {
+            return;
+        }
+    }
+}
+
+/// The same in HTTP/2.
+async fn http2_target(stream: TcpStream, received: Received) {
+    let Ok(mut connection) = h2::server::handshake(stream).await else { return };
+    let mut streams = JoinSet::new();
+    while let Some(Ok((request, mut respond))) = connection.accept().await {
+        let received = Arc::clone(&received);
+        streams.spawn(async move {
+            let (head, mut body) = request.into_parts();
+            let mut echo = format!("{head:?}");
+            while let Some(Ok(data)) = body.data().await {
+                body.flow_control().release_capacity(data.len()).ok()?;
+                echo += &String::from_utf8_lossy(&data);
+            }
+            received.lock().unwrap().push(echo.clone());
+            let path = head.uri.path();
+            let behaviour = path.split('/').nth(2).filter(|behaviour| *behaviour != "close")?;
+            let response = http::Response::builder().status(if behaviour == "error" { 500 } else { 200 });
+            let response =
+                response.header("x-path", path).header("content-type", "text/plain").body(()).unwrap();
+            let mut send = respond.send_response(response, head.method == "HEAD").ok()?;
+            send.send_data(Bytes::from(echo), !matches!(behaviour, "chunked" | "truncate")).ok()?;
+            let trailers = [(http::HeaderName::from_static("x-end"), path.parse().unwrap())];
+            (behaviour == "chunked").then(|| send.send_trailers(trailers.into_iter().collect()).ok())?
+        });
+    }
+}
+
+struct App {
+    name: &'static str,
+    config: AppConfig,
+    plain: SocketAddr,
+    secure: SocketAddr,
+    received: Received,
+    _targets: [Origin; 2],
+}
+
+impl App {
+    async fn new(name: &'static str, format: LogFormat, log: &Path, authority: &Authority) -> App {
+        let received = Received::default();
+        let (one, two) = (Arc::clone(&received), Arc::clone(&received));
+        let http1 = Origin::new(move |stream| Box::pin(http1_target(stream, Arc::clone(&one)))).await;
+        let http2 = Origin::new(move |stream| Box::pin(http2_target(stream, Arc::clone(&two)))).await;
+        let (config, secure) = app(Protocol::Http, &[http1.address]);
+        let (mut config, plain) = (with_http3(config, authority.tls(&["web"])), free());
+        config.app = name.into();
+        config.ports.push(PortConfig::new(plain, Protocol::Http));
+        config
+            .pools
+            .insert("h2".into(), PoolConfig { protocol: UpstreamProtocol::Http2, ..pool(&[http2.address]) });
+        let path = Some(PathMatch::Prefix("/h2".into()));
+        config.routes = vec![RouteConfig { path, ..RouteConfig::hosts("h2", [""; 0], "h2") }];
+        let headers = ["user-agent", "referer", "cookie"].map(str::to_owned).to_vec();
+        let to = LogTo::File(log.join(name));
+        config.log = Some(Arc::new(LogConfig { format, to, headers, ..LogConfig::default() }));
+        config.trace = Some(TraceConfig { sample: 1.0 });
+        config.compression = Some(CompressionConfig { bytes_min: 0, ..CompressionConfig::default() });
+        config.error_pages = vec![ErrorPageConfig {
+            statuses: vec![(400, 599)],
+            content_type: "text/plain".into(),
+            body: format!("error page of {name}").into(),
+            of_endpoints: true,
+        }];
+        App { name, config, plain, secure, received, _targets: [http1, http2] }
+    }
+
+    /// Sends the requests of one client, and checks their responses.
+    async fn run_client(&self, version: usize, mut random: Random, authority: &Authority) {
+        let (_endpoint, quic) = crate::h3::quic(authority.client(), self.secure, "web.test").await.unwrap();
+        let mut client = match version {
+            1 => Client::Http1(self.plain),
+            2 => {
+                let mut connection = Raw::connect(self.plain).await;
+                connection.send(&frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes())).await;
+                Client::Http2(connection, 1)
+            }
+            _ => Client::Http3(quic),
+        };
+        let (mut echoes, mut error_pages) = (0, 0);
+        for number in version * 1000..version * 1000 + REQUESTS {
+            let marker = format!("{}{number}", self.name);
+            let request = Request::random(&marker, &mut random);
+            let response = timeout(PATIENCE, client.exchange(&request)).await.expect("a response in time");
+            if let Some(found) = only_marker(self.name, "a response", &response) {
+                assert_eq!(found, marker, "a response to another request");
+                echoes += 1;
+            }
+            error_pages += usize::from(String::from_utf8_lossy(&response).contains("error page"));
+        }
+        assert!(echoes > 0 && error_pages > 0, "HTTP/{version}: {echoes} echoes, {error_pages} error pages");
+    }
+}
+
+/// Checks a record as `flotilla tap` and the trace exporter get it. Returns whether it is that of the last request.
+fn check_record(record: &Record<'_>) -> bool {
+    let texts = [record.method(), record.host(), record.path(), record.request_id(), record.trace_id()];
+    let texts: Vec<&[u8]> = texts.into_iter().chain(record.headers().map(|(_, value)| value)).collect();
+    let marker = only_marker(record.app(), "a record", &texts.join(&b' '));
+    assert!(
+        marker.is_none() || !record.method().is_empty(),
+        "an unparsed request has the text of {marker:?}"
+    );
+    record.path() == b"/last"
+}
+
+#[tokio::test]
+async fn no_output_has_text_of_another_request() {
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
+    #[expect(clippy::print_stderr, reason = "it is shown if the test fails")]
+    {
+        eprintln!("SEED={seed}");
+    }
+    let (mut random, logs, authority) = (Random(seed), tempfile::tempdir().unwrap(), Authority::new());
+    authority.issue("web", &["web.test"]);
+    let proxy = proxy_with(|config| config.workers = 1);
+    let (mut tap, mut traces) = (proxy.watch_log(""), proxy.traces());
+    let apps = [
+        App::new(APPS[0], LogFormat::Combined, logs.path(), &authority).await,
+        App::new(APPS[1], LogFormat::Json, logs.path(), &authority).await,
+    ];
+    let mut clients = Vec::new();
+    for app in &apps {
+        serve(&proxy, &app.config).await;
+        clients.extend(
+            [1, 2, 3].map(|version| app.run_client(version, Random(random.below(u64::MAX)), &authority)),
+        );
+    }
+    let traffic = async {
+        join_all(clients).await;
+        for app in &apps {
+            get(&mut connect(app.plain).await, "/last").await;
+        }
+    };
+    let tapped = async {
+        let mut last = 0;
+        while last < apps.len() {
+            let (lost, batch) = timeout(PATIENCE * 3, tap.next()).await.expect("records in time").unwrap();
+            assert_eq!(lost, 0);
+            last += batch.records().filter(check_record).count();
+        }
+    };
+    let traced = async {
+        let mut last = 0;
+        while last < apps.len() {
+            let batch = timeout(PATIENCE * 3, traces.next()).await.expect("traces in time").unwrap();
+            last += batch.traces().filter(|trace| check_record(&trace.record)).count();
+        }
+    };
+    tokio::join!(traffic, tapped, traced);
+
+    for app in &apps {
+        let received = app.received.lock().unwrap().clone();
+        let marked = received
+            .iter()
+            .filter_map(|text| only_marker(app.name, "a request at a target", text.as_bytes()));
+        assert!(marked.count() > REQUESTS);
+        let log = || fs::read_to_string(logs.path().join(app.name)).unwrap_or_default();
+        eventually("the last line of the log", || log().contains("/last")).await;
+        let log = log();
+        let marked =
+            log.lines().filter_map(|line| only_marker(app.name, "a log line", line.as_bytes())).count();
+        assert!(
+            marked > REQUESTS && marked + 1 < log.lines().count(),
+            "no lines of unparsed requests: {log}"
+        );
+    }
+}
