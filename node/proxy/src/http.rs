@@ -38,7 +38,7 @@ pub(crate) mod date;
 pub(crate) mod head;
 pub(crate) mod headers;
 pub(crate) mod held;
-mod huffman;
+pub(crate) mod huffman;
 pub(crate) mod path;
 mod prefixed;
 mod raw;

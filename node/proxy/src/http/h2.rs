@@ -40,6 +40,8 @@ use crate::{
 
 mod follow;
 mod frame;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod hpack;
 pub(crate) mod link;
 pub(crate) mod meter;

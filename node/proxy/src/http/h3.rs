@@ -36,6 +36,8 @@ use crate::{
 pub(crate) mod code;
 mod fields;
 mod frames;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod side;
 mod stream;
 mod table;

@@ -17,7 +17,7 @@ const TABLE_BYTES: usize = 4096;
 
 /// Entries that are always there, the first one with number 1 (RFC 7541 appendix A).
 #[rustfmt::skip]
-const FIXED: [(&str, &str); 61] = [
+pub(super) const FIXED: [(&str, &str); 61] = [
     (":authority", ""), (":method", "GET"), (":method", "POST"), (":path", "/"), (":path", "/index.html"),
     (":scheme", "http"), (":scheme", "https"), (":status", "200"), (":status", "204"), (":status", "206"),
     (":status", "304"), (":status", "400"), (":status", "404"), (":status", "500"), ("accept-charset", ""),

@@ -24,6 +24,8 @@ use crate::{
 
 mod calls;
 mod carrier;
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzz;
 mod websocket;
 
 pub(crate) use carrier::Carrier;

@@ -71,8 +71,10 @@ fn read(
     let mut left = Reader(list);
     // The list must not depend on entries that were inserted, because none can be.
     let inserted = left.number(8).ok_or(Unread::Compression)?;
+    // RFC 9204 §4.5.1.2: without insertions, the sign bit makes the base negative, which is invalid.
+    let is_base_negative = left.0.first().is_some_and(|first| first & 0x80 != 0);
     let _base = left.number(7).ok_or(Unread::Compression)?;
-    if inserted != 0 {
+    if inserted != 0 || is_base_negative {
         return Err(Unread::Compression);
     }
     let mut size = 0;
@@ -119,7 +121,9 @@ impl Pseudo {
         match name {
             b":method" => once(&mut self.method, Method::from_bytes(value).ok()),
             b":scheme" => once(&mut self.scheme, text()),
-            b":authority" => once(&mut self.authority, text()),
+            b":authority" => once(&mut self.authority, text().filter(|authority| !authority.is_empty())),
+            // The `http` crate would drop a fragment. HTTP/1.1 and HTTP/2 reject it.
+            b":path" if value.contains(&b'#') => Err(Unread::Malformed),
             b":path" => {
                 let stand_in = raw::value(value).map(|raw| {
                     self.raw = Some(raw);
@@ -151,7 +155,7 @@ impl Pseudo {
             return Err(Unread::Malformed);
         }
         let mut uri = Uri::builder();
-        if let Some(authority) = authority.filter(|authority| !authority.is_empty()) {
+        if let Some(authority) = authority {
             // A request without `:authority` has `Host`, and its target is a path alone.
             if let Some(scheme) = scheme {
                 uri = uri.scheme(scheme.as_str());
@@ -192,7 +196,10 @@ pub(super) fn trailers(list: &[u8], max: usize) -> Result<HeaderMap, Unread> {
 }
 
 fn put(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<(), Unread> {
-    // RFC 9114 §4.2: a name in capital letters is malformed.
+    // RFC 9114 §4.2: a name is a token in lower case. The `http` crate checks that, but also accepts `"`.
+    if name.contains(&b'"') {
+        return Err(Unread::Malformed);
+    }
     let name = HeaderName::from_lowercase(name).map_err(|_| Unread::Malformed)?;
     let value = HeaderValue::from_bytes(value).map_err(|_| Unread::Malformed)?;
     fields.try_append(name, value).map_err(|_| Unread::TooLong)?;
@@ -329,6 +336,8 @@ mod tests {
             &[0],
             // It depends on an insertion.
             &[2, 0, 0x80],
+            // Its base is negative.
+            &[0, 0x80, 0xd1],
             // Entries of the other table, before and behind the base.
             &[0, 0, 0x80],
             &[0, 0, 0x40, 0],

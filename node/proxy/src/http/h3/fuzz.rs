@@ -1,0 +1,99 @@
+//! Fuzz targets for HTTP/3 frames and QPACK.
+
+use bytes::Bytes;
+use quinn_proto::{VarInt, coding::Codec};
+
+use super::{
+    fields::{self, Unread},
+    frames::{self, Frames},
+    table::TABLE,
+};
+use crate::{
+    fuzz::{
+        Choices,
+        reference::{self, Header, is_valid, list_size, sorted},
+    },
+    http::head::Head,
+};
+
+/// The type of a frame, its declared length, and as much of its payload as the stream has.
+type Frame = (u64, u64, Vec<u8>);
+
+/// Checks that a stream has the same frames in chunks of any size as quinn's integer decoder finds in the whole input.
+pub fn h3_frames(data: &[u8]) {
+    let mut choices = Choices(data);
+    let (chunk_bytes, read_bytes) = (1 + choices.below(40), 1 + choices.below(256));
+    let stream = choices.0;
+    let (mut decoder, mut found) = (Frames::default(), Vec::<Frame>::new());
+    for chunk in stream.chunks(chunk_bytes) {
+        let mut chunk = Bytes::copy_from_slice(chunk);
+        while !chunk.is_empty() {
+            if decoder.left > 0 {
+                let payload = decoder.take(&mut chunk, read_bytes);
+                assert!((1..=read_bytes).contains(&payload.len()));
+                found.last_mut().expect("a payload follows a header").2.extend_from_slice(&payload);
+            } else if decoder.begin(&mut chunk) {
+                found.push((decoder.kind, decoder.left, Vec::new()));
+            }
+        }
+    }
+    assert_eq!((found, decoder.is_between()), split_frames(stream), "in chunks of {chunk_bytes}");
+}
+
+/// Returns the frames of a stream, and whether it ends on a frame boundary.
+fn split_frames(mut stream: &[u8]) -> (Vec<Frame>, bool) {
+    let mut found = Vec::new();
+    while !stream.is_empty() {
+        let (Some(kind), Some(length)) = (varint(&mut stream), varint(&mut stream)) else {
+            return (found, false);
+        };
+        let payload = usize::try_from(length).ok().and_then(|length| stream.split_off(..length));
+        found.push((kind, length, payload.unwrap_or(stream).to_vec()));
+        if payload.is_none() {
+            return (found, false);
+        }
+    }
+    (found, true)
+}
+
+/// Decodes an integer with quinn, and checks that both encoders write it alike.
+fn varint(stream: &mut &[u8]) -> Option<u64> {
+    let number = VarInt::decode(stream).ok()?;
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    frames::put_number(number.into_inner(), &mut ours);
+    number.encode(&mut theirs);
+    assert_eq!(ours, theirs);
+    Some(number.into_inner())
+}
+
+/// Compares the QPACK decoder with the reference decoder, on a field section as trailers and as a request. What was
+/// accepted must also survive our encoder.
+pub fn qpack(data: &[u8]) {
+    let mut choices = Choices(data);
+    let max = choices.pick(&[4096, 64 * 1024, 256]);
+    let section = choices.0;
+    let (request, trailers) = (fields::request(section, max), fields::trailers(section, max));
+    let Some(sent) = reference::qpack(&TABLE, section) else {
+        return assert!(request.is_err() && trailers.is_err(), "a compression error was accepted");
+    };
+    assert_ne!(request.as_ref().err(), Some(&Unread::Compression));
+    assert_ne!(trailers.as_ref().err(), Some(&Unread::Compression));
+    let fits = list_size(&sent) <= max;
+    assert_eq!(trailers.is_ok(), fits && sent.iter().all(is_valid), "{trailers:?}");
+    if let Ok(trailers) = trailers {
+        let found = trailers.iter().map(|(name, value)| (name.as_str().into(), value.as_bytes().into()));
+        assert_eq!(sorted(found.collect()), sorted(sent.clone()));
+        let trimmed: Vec<Header> =
+            sent.iter().map(|(name, value)| (name.clone(), value.trim_ascii().to_vec())).collect();
+        let mut encoded = Vec::new();
+        fields::put_trailers(&reference::lines(&trimmed), &mut encoded);
+        assert_eq!(reference::qpack(&TABLE, &encoded), Some(trimmed));
+    }
+    if let Ok(request) = request {
+        assert!(fits, "a header list over the limit was accepted");
+        let mut head = Head::default();
+        if head.take_request(&request, true, max).is_ok() {
+            reference::check_request(&head, &sent);
+        }
+    }
+}
