@@ -13,7 +13,7 @@
 
 use std::fmt;
 
-use flotilla_spec::{AppSpec, HeaderEdits, MaxParallel, Protocol};
+use flotilla_spec::{AppSpec, Balance, HeaderEdits, MaxParallel, Protocol};
 use serde_json::Value;
 
 use crate::{Availability, Change, Fleet, Member, Transition, TrustChange, fleet::targets_of};
@@ -74,6 +74,9 @@ pub const FIELDS: &[(&str, Option<&str>, Level)] = &[
     // An absent field means 30 s to the first version, so its members cannot tell the two apart.
     ("timeouts.response_header", Some("30s"), Level::V0_2),
 ];
+
+/// The default of `balance.panic_threshold` before 0.3. Older versions omit it from the canonical form.
+const OLD_PANIC_THRESHOLD: u32 = 30;
 
 /// The newest part of a change, which some members may not know yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,10 +139,14 @@ impl Fleet {
     /// Rewrites a spec into the form that every member stores identically, where that has the same effect.
     ///
     /// Before 0.3, `max_parallel = 1` was the default and was omitted. The default is still one node at a time while
-    /// such members remain.
+    /// such members remain. `panic_threshold = 30` was omitted in the same way: older members keep using 30, and newer
+    /// ones use 0 until the spec is applied again after the upgrade.
     pub fn normalize_for_members(&self, spec: &mut AppSpec) {
         if spec.rollout.parallelism() == MaxParallel::Nodes(1) && self.level() < Level::V0_3 {
             spec.rollout.max_parallel = MaxParallel::Auto.into();
+        }
+        if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD && self.level() < Level::V0_3 {
+            spec.balance.panic_threshold = Balance::PANIC_THRESHOLD_UNSET;
         }
     }
 
@@ -271,6 +278,12 @@ fn of_values(spec: &AppSpec) -> Option<News> {
             });
         }
         MaxParallel::Auto | MaxParallel::Nodes(_) => {}
+    }
+    if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD {
+        return Some(News {
+            since: Level::V0_3,
+            what: "an explicit `balance.panic_threshold = 30`".to_owned(),
+        });
     }
     if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
         return Some(News { since: Level::V0_2, what: "UDP ports".to_owned() });
@@ -416,6 +429,27 @@ mod tests {
         log.check(&Change::AddMember { member: member("n9", "0.2.0") }, "");
         let read = crate::codec::decode_fleet(&crate::codec::encode_fleet(&log.0)).unwrap();
         assert_eq!(read, log.0, "a snapshot remembers it");
+    }
+
+    #[test]
+    fn a_stored_panic_threshold_keeps_its_bytes_and_an_explicit_30_waits_for_all_members() {
+        let (mixed, upgraded) = (Log::new(&["0.3.0", "0.2.0"]), Log::new(&["0.3.0"]));
+        let stored = |balance: &str| format!(r#"{{"name":"db","listen":[80],"targets":["a:80"]{balance}}}"#);
+        for (balance, percent) in [
+            ("", 0),
+            (r#","balance":"random""#, 0),
+            (r#","balance":{"panic_threshold":0}"#, 0),
+            (r#","balance":{"panic_threshold":30}"#, 30),
+            (r#","balance":{"panic_threshold":50}"#, 50),
+        ] {
+            let mut spec = AppSpec::from_json(stored(balance).as_bytes()).unwrap();
+            upgraded.0.normalize_for_members(&mut spec);
+            assert_eq!(spec.balance.effective_panic_threshold(), percent);
+            assert_eq!(spec.to_json(), stored(balance).as_bytes());
+            assert_eq!(of_spec(&spec).map(|news| news.since), (percent == 30).then_some(Level::V0_3));
+            mixed.0.normalize_for_members(&mut spec);
+            assert_eq!(spec.to_json(), stored(if percent == 30 { "" } else { balance }).as_bytes());
+        }
     }
 
     #[test]

@@ -272,7 +272,7 @@ impl Upstream {
             own,
         });
         let keeper = Keeper::new(upstream.clone(), place, pool, layout, resolver);
-        // Addresses without checks never change, so 10,000 apps of that kind cost no task at all.
+        // A single address without checks never changes, so 10,000 apps of that kind cost no task at all.
         match keeper.is_settled() {
             true => upstream.is_settled.store(true, Relaxed),
             false => drop(tasks.spawn(keeper.run(stop, changed))),

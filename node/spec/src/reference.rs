@@ -38,6 +38,7 @@ mod tests {
         // A default and an explicit hour differ by a millisecond.
         for app in &mut file.app {
             app.timeouts.response_header = Duration::from_secs(app.timeouts.response_header.as_secs());
+            app.balance.panic_threshold = app.balance.effective_panic_threshold();
         }
         Ok(file)
     }

@@ -314,13 +314,13 @@ fn target(target: &spec::Target) -> proxy::TargetConfig {
 }
 
 fn balance(balance: &spec::Balance) -> proxy::BalanceConfig {
-    let spec::Balance { policy, hash_on, slow_start, zone_aware, panic_threshold } = balance;
+    let spec::Balance { policy, hash_on, slow_start, zone_aware, panic_threshold: _ } = balance;
     proxy::BalanceConfig {
         strategy: policy.name().to_owned(),
         hash_on: self::hash_on(hash_on),
         slow_start: *slow_start,
         zone_aware: *zone_aware,
-        panic_threshold: *panic_threshold,
+        panic_threshold: balance.effective_panic_threshold(),
     }
 }
 

@@ -42,11 +42,6 @@ impl PoolConfig {
         let targets = targets.into_iter().map(|address| TargetConfig::new(address, 100));
         Self { targets: targets.collect(), ..Self::default() }
     }
-
-    /// Whether the outcome of sessions and requests is watched, to eject endpoints that fail.
-    pub(crate) fn is_watched(&self) -> bool {
-        self.check.kind != CheckKind::None && self.outlier.consecutive_failures > 0
-    }
 }
 
 impl Default for PoolConfig {
@@ -125,8 +120,8 @@ pub struct BalanceConfig {
     pub slow_start: Duration,
     /// Whether targets in the zone of this proxy are preferred as long as they can carry the traffic.
     pub zone_aware: bool,
-    /// Percentage of the targets, by weight, that must be available; 0 = none. If fewer are, and there are no
-    /// backups, all endpoints are used, available or not: checks that fail everywhere say more about the checks.
+    /// Percentage of the targets, by weight, that must be available. If fewer are, and there are no backups, all
+    /// endpoints are used, available or not. With 0, the default, an endpoint that fails its check never gets traffic.
     pub panic_threshold: u32,
 }
 
@@ -137,13 +132,13 @@ impl Default for BalanceConfig {
             hash_on: HashOn::ClientIp,
             slow_start: Duration::ZERO,
             zone_aware: false,
-            panic_threshold: 30,
+            panic_threshold: 0,
         }
     }
 }
 
 /// Rules for ejecting endpoints that fail real sessions and requests: the endpoint is not reached, does not answer,
-/// breaks off, or answers with 502, 503 or 504. Does not apply to pools whose check is [`CheckKind::None`].
+/// breaks off, or answers with 502, 503 or 504. Applies with and without health checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutlierConfig {
     /// Number of failures in a row, over all workers, that eject an endpoint; 0 = off.

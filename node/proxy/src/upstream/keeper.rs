@@ -184,7 +184,11 @@ impl Keeper {
 
     /// Whether nothing can ever change, so that no task is needed.
     pub(super) fn is_settled(&self) -> bool {
+        let outlier = &self.config.outlier;
+        let may_eject =
+            outlier.consecutive_failures > 0 && outlier::may_eject(0, self.members.len(), outlier);
         self.due.is_empty()
+            && !may_eject
             && self.config.breaker.is_none()
             && self.targets.iter().all(|target| target.name.is_none())
     }
@@ -344,6 +348,7 @@ impl Keeper {
     /// anything changed.
     fn look(&mut self) -> bool {
         let (app, pool, now, all) = (&self.app, &self.pool, Instant::now(), self.members.len());
+        let mut usable = self.members.values().filter(|member| member.is_usable()).count();
         let told = &mut self.told;
         let mut is_news = false;
         for (address, member) in &mut self.members {
@@ -352,6 +357,7 @@ impl Keeper {
                 record.forget_failures();
                 member.fit_since = Some(now);
                 self.ejected -= 1;
+                usable += usize::from(member.is_usable());
                 is_news = true;
                 info!(%app, pool, %address, "endpoint may serve again");
                 told.push(format!("target {address} may serve again"));
@@ -359,8 +365,10 @@ impl Keeper {
             let outlier = &self.config.outlier;
             if record.has_failed()
                 && !member.ejection.is_out()
+                && usable > usize::from(member.is_usable())
                 && outlier::may_eject(self.ejected, all, outlier)
             {
+                usable -= usize::from(member.is_usable());
                 member.ejection.begin(outlier, now);
                 self.ejected += 1;
                 is_news = true;
@@ -590,6 +598,13 @@ impl Keeper {
             endpoints: target.spots.iter().map(|spot| endpoint(&spot.address)).collect(),
         });
         targets.collect()
+    }
+}
+
+impl Member {
+    /// Whether the endpoint passes its checks and is not ejected.
+    fn is_usable(&self) -> bool {
+        self.health.available() == Some(true) && !self.ejection.is_out()
     }
 }
 

@@ -37,7 +37,7 @@ struct Counts {
 impl Record {
     /// Makes the counts; `None` if the settings of the pool need none.
     pub(super) fn of(pool: &PoolConfig, workers: usize, alarm: &Arc<Notify>) -> Option<Arc<Record>> {
-        let failures_max = if pool.is_watched() { pool.outlier.consecutive_failures } else { 0 };
+        let failures_max = pool.outlier.consecutive_failures;
         let counts = if pool.breaker.is_some() { workers } else { 0 };
         (failures_max > 0 || counts > 0).then(|| {
             Arc::new(Record {

@@ -61,7 +61,11 @@ pub(super) fn select(all: &[Candidate], panic_threshold: u32) -> Selection {
         return Selection { chosen: weighed(&chosen), ..Selection::default() };
     }
     if !are_few {
-        return Selection { chosen: weighed(&fit), ..Selection::default() };
+        // Ejection shifts traffic to better endpoints. Where there are none, it must not cause an outage.
+        let ejected = members().filter(|(_, one)| one.is_passing == Some(true) && !one.is_open);
+        let (backups, primaries): (Vec<_>, Vec<_>) = ejected.partition(|(_, one)| one.is_backup);
+        let chosen = if primaries.is_empty() { backups } else { primaries };
+        return Selection { chosen: weighed(&chosen), ..Selection::default() };
     }
     let everybody: Vec<_> = primaries().filter(|(_, one)| one.is_passing.is_some() && !one.is_open).collect();
     Selection { chosen: weighed(&everybody), reserve: Vec::new(), is_panic: true }
@@ -193,6 +197,25 @@ mod tests {
     #[test]
     fn a_threshold_of_zero_never_panics() {
         assert_eq!(select(&candidates("- - -"), 0), Selection::default());
+    }
+
+    #[test]
+    fn without_a_threshold_ejected_endpoints_are_the_last_resort_and_failing_ones_never_are() {
+        for (text, expected) in [
+            ("+ - - -", &[0][..]),
+            ("e - - -", &[0]),
+            ("e + -", &[1]),
+            ("e e -e", &[0, 1]),
+            ("e +b", &[1]),
+            ("e eb", &[0]),
+            ("- eb", &[1]),
+            ("e +0", &[0]),
+            ("eo -", &[]),
+        ] {
+            let chosen: Vec<u32> =
+                select(&candidates(text), 0).chosen.iter().map(|(index, _)| *index).collect();
+            assert_eq!(chosen, expected, "{text}");
+        }
     }
 
     #[test]

@@ -99,6 +99,9 @@ pub struct Balance {
     pub zone_aware: bool,
     /// Percentage of the targets that must be available; 0 = none. If fewer are, and there are no backups, all targets
     /// are used, available or not.
+    ///
+    /// [`Balance::PANIC_THRESHOLD_UNSET`] if the spec has no value; [`Balance::effective_panic_threshold`] resolves that.
+    #[serde(deserialize_with = "panic_threshold")]
     pub panic_threshold: u32,
 }
 
@@ -142,6 +145,26 @@ impl Target {
     }
 }
 
+impl Balance {
+    /// The `panic_threshold` of a spec that does not set it. It differs from an explicit 0, which is part of the
+    /// canonical form, and so of the digest, of specs that were stored while the default was 30.
+    pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
+
+    /// Returns the panic threshold in percent: 0 unless the spec sets it.
+    pub fn effective_panic_threshold(&self) -> u32 {
+        if self.panic_threshold == Self::PANIC_THRESHOLD_UNSET { 0 } else { self.panic_threshold }
+    }
+}
+
+fn panic_threshold<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    match u32::deserialize(deserializer)? {
+        Balance::PANIC_THRESHOLD_UNSET => {
+            Err(serde::de::Error::custom("expected a percentage from 0 to 100"))
+        }
+        percent => Ok(percent),
+    }
+}
+
 impl Default for Balance {
     fn default() -> Self {
         Self {
@@ -149,7 +172,7 @@ impl Default for Balance {
             hash_on: HashOn::ClientIp,
             slow_start: Duration::ZERO,
             zone_aware: false,
-            panic_threshold: 30,
+            panic_threshold: Self::PANIC_THRESHOLD_UNSET,
         }
     }
 }

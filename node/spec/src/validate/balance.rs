@@ -7,7 +7,7 @@ use crate::{
 };
 
 pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
-    let Balance { policy, hash_on, slow_start, zone_aware: _, panic_threshold } = balance;
+    let Balance { policy, hash_on, slow_start, zone_aware: _, panic_threshold: _ } = balance;
     if let Policy::Custom(name) = policy
         && !is_word(name)
     {
@@ -22,7 +22,7 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
             .help("write `policy = \"maglev\"`, `\"ring_hash\"` or `\"rendezvous\"`");
     }
     findings.duration_or_off("balance.slow_start", *slow_start, MAX_DURATION);
-    findings.number("balance.panic_threshold", *panic_threshold, 0..=100);
+    findings.number("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);
 }
 
 pub(super) fn hash_on(path: &str, hash_on: &HashOn, findings: &mut Findings) {
