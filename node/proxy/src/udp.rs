@@ -73,6 +73,8 @@ const EVENTS: usize = 64;
 const ANSWERS: usize = 4;
 /// Largest number of targets that a datagram is sent to, one after the other, because they refuse it.
 const TRIES_MAX: usize = 8;
+/// Number of errors that are skipped on one socket in one go. Reading resumes with its next event.
+const ICMP_ERRORS_MAX: usize = 8;
 
 /// The requests to end a port.
 pub(crate) struct Ends {
@@ -361,11 +363,19 @@ impl Relay {
         if life.takes(bytes, segment) {
             session.seen = self.worker.clock.now();
         }
-        match batch::send(session.socket.as_fd(), bytes, segment) {
+        let send = || batch::send(session.socket.as_fd(), bytes, segment);
+        // An ICMP error for an earlier datagram fails the next send, once.
+        let sent = send().or_else(|error| match error.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::ConnectionRefused => Err(error),
+            _ => send(),
+        });
+        match sent {
             Ok(()) => life.cells.sent_upstream.add(bytes.len() as u64),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => life.udp.lost_buffer.one(),
-            // The error is about an earlier datagram, and this one was not sent.
-            Err(_) => self.refused(id, bytes, segment),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                self.refused(id, bytes, segment)
+            }
+            // Only "port unreachable" means that the target is down. Any other error loses one datagram (RFC 8085 §5.2).
+            Err(_) => life.udp.lost_buffer.one(),
         }
     }
 
@@ -396,6 +406,7 @@ impl Relay {
 
     /// Takes everything that the target of a session has sent.
     fn answer(&mut self, id: usize, batch: &mut Batch, replies: &mut Replies) {
+        let mut errors = 0;
         loop {
             if replies.free == BATCH {
                 self.send(batch, replies);
@@ -405,7 +416,15 @@ impl Relay {
             let count = match batch.receive(session.socket.as_fd(), replies.free, wanted) {
                 Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(_) => return self.refused(id, &[], 0),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                    return self.refused(id, &[], 0);
+                }
+                // Another ICMP error, such as "fragmentation needed". Reading has cleared it, and datagrams may follow.
+                Err(_) if errors < ICMP_ERRORS_MAX => {
+                    errors += 1;
+                    continue;
+                }
+                Err(_) => return,
             };
             let slots = replies.free..replies.free + count;
             replies.free = slots.end;

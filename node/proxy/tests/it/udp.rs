@@ -139,6 +139,22 @@ async fn a_target_that_refuses_is_passed_over_and_nothing_is_lost() {
 }
 
 #[tokio::test]
+async fn a_datagram_that_cannot_be_sent_does_not_end_its_session() {
+    let target = Target::new("a").await;
+    let (mut app, listen) = udp(&[target.address], 0);
+    // IPv6 carries datagrams that are 20 bytes longer than those of IPv4.
+    let Ok(client) = UdpSocket::bind("[::1]:0").await else { return };
+    app.ports[0].address = client.local_addr().unwrap().ip();
+    let proxy = proxy();
+    serve(&proxy, &app).await;
+    client.connect((app.ports[0].address, listen.port())).await.unwrap();
+    assert_eq!(ask(&client, "1").await, "a1");
+    client.send(&vec![0; 65_520]).await.unwrap();
+    assert_eq!(ask(&client, "2").await, "a2");
+    assert_eq!(target.clients(), 1);
+}
+
+#[tokio::test]
 async fn where_every_target_refuses_the_session_ends() {
     let (app, listen) = udp(&[free(), free()], 0);
     let proxy = proxy();
