@@ -56,6 +56,7 @@ mod turn;
 pub(crate) mod ask;
 mod hedge;
 pub(crate) mod link;
+pub(crate) mod login;
 pub(crate) mod mirror;
 mod own;
 

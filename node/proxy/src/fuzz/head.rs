@@ -93,9 +93,10 @@ fn forwarded(head: &mut Head, came: &Message, is_secure: bool) {
 
     assert_eq!(went.line, line_of(&came.line), "{shown}");
     let named = named(came);
-    let kept = came.fields.iter().filter(|(name, _)| {
+    let kept = came.fields.iter().filter(|(name, value)| {
         let is_named = named.contains(name) && *name != b"host" && *name != b"content-length";
-        !is_named && stays(name) && (*name != b"expect" || body != Framing::Length(0))
+        let is_login = *name == b"proxy-authorization" && crate::http::login::is_connection_based(value);
+        !is_named && (stays(name) || is_login) && (*name != b"expect" || body != Framing::Length(0))
     });
     let kept = kept.cloned().map(|(name, value)| match &host {
         Some(host) if name == b"host" => (name, host.clone()),

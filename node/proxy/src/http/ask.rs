@@ -20,6 +20,7 @@ use super::{
     deadline::{Awaited, Deadline},
     h2::link::Carrier,
     head::Head,
+    headers,
     hedge::Met,
     link::Link,
     refusal::Refusal,
@@ -42,12 +43,15 @@ use crate::{
 mod failure;
 mod kept;
 mod needs;
+mod private;
 mod sending;
 
 pub(super) use needs::is_grpc;
+pub(crate) use private::{Owner, PrivateConnections};
 
 use failure::Failure;
 use kept::Kept;
+use private::Lease;
 use sending::send;
 
 /// The sender of a request, who also waits for its response.
@@ -86,6 +90,8 @@ pub(crate) struct Question<'a> {
     pub(crate) met: Option<&'a Met>,
     /// Where the log finds the endpoints that were asked.
     pub(crate) trail: Option<&'a Trail>,
+    /// The client that keeps the connection after an NTLM or Negotiate login; `None`: the connection is closed then.
+    pub(crate) owner: Option<Owner<'a>>,
 }
 
 /// An endpoint that has answered. The head of its response was read, and the body is next on the link.
@@ -94,17 +100,24 @@ pub(crate) struct Answered {
     pub(crate) in_flight: InFlight,
     /// How much of the request the endpoint has taken.
     pub(crate) upload: Upload,
+    /// Whether the rest of the request body is still forwarded after the response has ended.
+    pub(crate) finishes_upload: bool,
+    /// Present if the connection is private to the client.
+    lease: Option<Box<Lease>>,
 }
 
 impl Answered {
-    /// Gives the connection back to the pool if it may carry another request, and closes it otherwise. `goes_on`: the
-    /// response was read to its end and does not end the connection.
+    /// Returns the connection to its pool or owner if it may carry another request, and closes it otherwise. `goes_on`:
+    /// the response was read to its end and does not end the connection.
     pub(crate) fn release(self, worker: &Worker, goes_on: bool) {
-        let Answered { mut link, in_flight, upload } = self;
+        let Answered { mut link, in_flight, upload, lease, .. } = self;
         link.held.release(&worker.buffers);
         // Bytes behind the response belong to no request, so such a connection is closed.
-        if goes_on && upload == Upload::Done && link.held.is_empty() {
-            in_flight.0.put(link, worker.clock.now());
+        let is_reusable = goes_on && upload == Upload::Done && link.held.is_empty();
+        match lease {
+            Some(mut lease) => lease.release(&in_flight.0, (is_reusable || link.is_shared()).then_some(link)),
+            None if is_reusable => in_flight.0.put(link, worker.clock.now()),
+            None => {}
         }
     }
 }
@@ -133,6 +146,10 @@ pub(crate) fn ask<F: Front>(
 ) -> impl Future<Output = Result<Answered, Refusal>> {
     async move {
         let mut course = Course::begin(worker, serving, deadline, &question, front).await?;
+        if course.lease.is_some() && std::mem::take(&mut question.expects) {
+            // A challenge before the body would force both connections to close, and the login to fail.
+            front.go_on();
+        }
         let mut front = Kept::new(front);
         let (link, upload) = loop {
             let is_reused = course.pooled.is_some();
@@ -184,6 +201,8 @@ struct Course<'a> {
     chosen: Chosen,
     /// An open connection to the chosen endpoint; `None`: a new one is made.
     pooled: Option<Link>,
+    /// Present if the request needs a connection that is private to its client.
+    lease: Option<Box<Lease>>,
     needs: UpstreamProtocol,
     /// Number of the present attempt, from 1.
     made: u32,
@@ -203,12 +222,19 @@ impl<'a> Course<'a> {
     ) -> Result<Self, Refusal> {
         let local = &serving.local;
         let config = &local.generation.config;
+        let mut lease = match question.is_private(serving) {
+            true => Box::pin(Lease::acquire(worker, serving, deadline, question)).await?,
+            false => None,
+        };
         deadline.enter(&worker.clock, Awaited::Upstream, config.timeouts.connect);
         let pool = &local.pools[question.pool];
         let mut attempts = Attempts::new(worker, pool, question.key, deadline.timer.deadline());
         attempts.trail = question.trail;
         if let Some(met) = question.met {
             attempts.avoid(&met.borrow());
+        }
+        if let Some(endpoint) = lease.as_ref().and_then(|lease| lease.endpoint()) {
+            attempts.restrict_to(endpoint);
         }
         let chosen = match attempts.choose(worker) {
             Ok(chosen) => chosen,
@@ -220,9 +246,16 @@ impl<'a> Course<'a> {
         if let Some(met) = question.met {
             met.borrow_mut().push(chosen.in_flight.0.address.clone());
         }
-        let needs = needs::needs(question.request, question.has_body);
+        let mut needs = needs::needs(question.request, question.has_body);
+        if lease.is_some() {
+            attempts.lift_restriction();
+            if needs == UpstreamProtocol::Auto {
+                // Servers such as IIS accept these logins in HTTP/1.1 only.
+                needs = UpstreamProtocol::Http1;
+            }
+        }
         attempts.need(needs);
-        let pooled = joined(worker, &chosen, needs).await;
+        let pooled = joined(worker, &chosen, needs, lease.as_deref_mut()).await;
         let retries = Retries { config: &config.retry, budget: &local.retries, cells: &local.cells };
         let made = retries.begin(worker);
         Ok(Self {
@@ -232,6 +265,7 @@ impl<'a> Course<'a> {
             attempts,
             chosen,
             pooled,
+            lease,
             needs,
             made,
             is_retry: false,
@@ -265,11 +299,15 @@ impl<'a> Course<'a> {
     ) -> Result<Option<Link>, Refusal> {
         let (worker, cells) = (self.worker, &self.serving.local.cells);
         let endpoint = &self.chosen.in_flight.0;
-        let opening = endpoint.opens_for_all(endpoint.protocol(self.needs, worker.clock.now()));
+        let opening = match self.lease {
+            None => endpoint.opens_for_all(endpoint.protocol(self.needs, worker.clock.now())),
+            Some(_) => None,
+        };
         match self.attempts.connect(worker, &deadline.timer, &mut self.chosen).await {
             Ok(stream) => {
                 cells.pool_new.one();
-                Ok(begin(worker, cells, &self.chosen, self.needs, stream, opening).await)
+                Ok(begin(worker, cells, &self.chosen, self.needs, stream, opening, self.lease.as_deref_mut())
+                    .await)
             }
             Err(why) => {
                 drop(opening);
@@ -295,7 +333,7 @@ impl<'a> Course<'a> {
         (self.made, self.is_retry) = (self.made + 1, true);
         let until = self.enter(deadline);
         self.chosen = self.attempts.again(self.worker, &self.chosen, until).ok_or(Refusal::NoTarget)?;
-        self.pooled = joined(self.worker, &self.chosen, self.needs).await;
+        self.pooled = joined(self.worker, &self.chosen, self.needs, self.lease.as_deref_mut()).await;
         Ok(())
     }
 
@@ -305,13 +343,18 @@ impl<'a> Course<'a> {
         let until = self.enter(deadline);
         self.attempts.until(until);
         // Other idle connections may have been closed along with this one. Shared connections are known to be open.
-        self.pooled = if was_shared { joined(self.worker, &self.chosen, self.needs).await } else { None };
+        let lease = self.lease.as_deref_mut();
+        self.pooled =
+            if was_shared { joined(self.worker, &self.chosen, self.needs, lease).await } else { None };
     }
 
     /// Whether an answer is one for which the request is sent again.
     fn wants_another(&self, question: &Question<'_>) -> bool {
         let status = question.response.status();
-        let trouble = (status >= 400).then_some(Trouble::Status(status));
+        // A retry would abandon the connection that the client's login is on.
+        let has_login = |lease: &Lease| lease.is_reused() || matches!(status, 401 | 407);
+        let may_retry = status >= 400 && !self.lease.as_deref().is_some_and(has_login);
+        let trouble = may_retry.then_some(Trouble::Status(status));
         let wants = self.retries.allow(self.worker, question, question.is_whole(), self.made, trouble);
         if wants {
             self.attempts.report(self.worker, &self.chosen, Outcome::of(status));
@@ -341,15 +384,39 @@ impl<'a> Course<'a> {
             self.serving.local.cells.retries_ok.one();
         }
         self.attempts.report(self.worker, &self.chosen, Outcome::of(question.response.status()));
-        Answered { link, in_flight: self.chosen.in_flight, upload }
+        if let Some(lease) = &self.lease {
+            lease.record(question.response);
+        }
+        let finishes_upload = upload == Upload::Going && self.expects_rest_of_body(question.response);
+        Answered { link, in_flight: self.chosen.in_flight, upload, finishes_upload, lease: self.lease }
+    }
+
+    /// Whether an endpoint that has responded before the end of the request body still reads it (RFC 9112 §9.5).
+    fn expects_rest_of_body(&self, response: &Head) -> bool {
+        match response.status() {
+            // The end of its response ends a gRPC call.
+            _ if self.needs == UpstreamProtocol::Http2 => false,
+            200..=299 => true,
+            300..=399 => !headers::is_last(response),
+            401 | 407 => self.lease.is_some() && !headers::is_last(response),
+            _ => false,
+        }
     }
 }
 
 /// Takes a connection from the pool, or waits for one that another request is opening for all. `None`: a new one is
 /// needed.
-async fn joined(worker: &Worker, chosen: &Chosen, needs: UpstreamProtocol) -> Option<Link> {
+async fn joined(
+    worker: &Worker,
+    chosen: &Chosen,
+    needs: UpstreamProtocol,
+    lease: Option<&mut Lease>,
+) -> Option<Link> {
     let endpoint = &chosen.in_flight.0;
     let protocol = endpoint.protocol(needs, worker.clock.now());
+    if let Some(lease) = lease {
+        return poll_fn(|cx| Poll::Ready(lease.checkout(cx, endpoint, protocol))).await;
+    }
     let may_join = || protocol != UpstreamProtocol::Http1 && endpoint.shared.is_opening();
     match poll_fn(|cx| Poll::Ready(endpoint.take(cx, protocol))).await {
         None if may_join() => {}
@@ -367,6 +434,7 @@ async fn begin(
     needs: UpstreamProtocol,
     stream: Stream,
     opening: Option<Opening>,
+    lease: Option<&mut Lease>,
 ) -> Option<Link> {
     let endpoint = &chosen.in_flight.0;
     if !endpoint.speaks_http2(&stream, endpoint.protocol(needs, worker.clock.now())) {
@@ -376,6 +444,10 @@ async fn begin(
     if needs == UpstreamProtocol::Http1 {
         // The first that the endpoint says is whether it takes WebSockets.
         let _is_misunderstood = Box::pin(carrier.is_misunderstood()).await;
+    }
+    if let Some(lease) = lease {
+        let is_http2 = Box::pin(endpoint.confirm_http2(&carrier, worker.clock.now())).await;
+        return is_http2.then(|| lease.open_stream(carrier));
     }
     Box::pin(endpoint.share(carrier, worker.clock.now())).await
 }

@@ -32,9 +32,9 @@ use crate::{
 /// Longest line with the size of a chunk and its extensions, in bytes. Known extensions have about a hundred.
 const CHUNK_LINE_MAX: usize = 1024;
 /// Largest trailer section of a body, in bytes.
-const TRAILER_BYTES_MAX: usize = 8 * 1024;
+const TRAILER_BYTES_MAX: usize = 16 * 1024;
 /// Most trailers of a body.
-const TRAILERS_MAX: usize = 32;
+const TRAILERS_MAX: usize = 100;
 /// Largest piece of a body that is copied behind the head or chunk size before it, so that both leave in one plain
 /// write. A larger piece is written from where it lies: a gathering write costs the kernel about as much as copying
 /// this many bytes.
@@ -388,6 +388,14 @@ impl<R: Medium> Source for Arriving<'_, R> {
                     self.body.filter_trailers();
                 }
                 Ok(n) if n > 0 => self.received.add(n as u64),
+                // Many servers close a TLS connection without close_notify.
+                Err(error)
+                    if error.kind() == io::ErrorKind::UnexpectedEof
+                        && self.body.stage == Stage::UntilClose
+                        && !self.from.is_framed() =>
+                {
+                    self.body.stage = Stage::Done;
+                }
                 ended => {
                     self.body.sender = Presence::after(&ended);
                     return Poll::Ready(Err(BodyError::BrokeOff));
@@ -504,6 +512,8 @@ pub(crate) struct Outgoing {
     encode: Encode,
     /// Whether `front` holds only a head so far: the first bytes of the body then leave with it.
     is_fresh: bool,
+    /// Whether the latest move went to a stream of HTTP/2 or HTTP/3.
+    is_framed: bool,
     /// Whether the end of the message has been laid out or sent.
     is_complete: bool,
     /// Whether the connection ends with this message.
@@ -585,6 +595,13 @@ impl Outgoing {
         self.is_complete
     }
 
+    /// Whether a pending move waits for the receiver to accept data, and not for `source` to provide it.
+    pub(super) fn is_blocked(&self, source: &impl Source) -> bool {
+        // In frames, the head has been sent separately and stays in `front`.
+        let has_text = self.has_bytes() && !self.is_framed;
+        has_text || self.pipe.is_some() || !source.bytes().is_empty()
+    }
+
     /// Sets whether `splice` may move long stretches of the body.
     pub(super) fn let_splice(&mut self, may_splice: bool) {
         (self.may_splice, self.hands_over) = (may_splice, may_splice);
@@ -608,7 +625,8 @@ impl Outgoing {
         to: &mut W,
         sent: &Count,
     ) -> Poll<Result<(), MoveError>> {
-        if to.is_framed() {
+        self.is_framed = to.is_framed();
+        if self.is_framed {
             return self.poll_frames(cx, source, to, sent);
         }
         loop {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::{
     FORBIDDEN,
+    ask::PrivateConnections,
     body::Medium,
     deadline::{Awaited, Deadline},
     forward::{Parts, Then, exchange},
@@ -191,6 +192,8 @@ pub(crate) struct Connection<C> {
     pub(crate) seen: Seen,
     /// Counters of the app that took the latest request.
     pub(crate) cells: Rc<AppCells>,
+    /// Upstream connections on which this client has logged in with NTLM or Negotiate.
+    pub(crate) private: PrivateConnections,
     /// How long the connection may stay idle between two requests; zero = no limit.
     idle: Duration,
     /// How long the head of a request may take.
@@ -248,6 +251,7 @@ impl<C: Client> Connection<C> {
             at,
             seen,
             cells: Rc::clone(&serving.app_cells),
+            private: PrivateConnections::default(),
             idle: Duration::ZERO,
             header: Duration::ZERO,
             header_bytes_max: 0,

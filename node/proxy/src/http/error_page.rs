@@ -60,7 +60,8 @@ pub(super) fn of_refusal(pages: &[ErrorPageConfig], refusal: &Refusal, request: 
 pub(super) fn instead_of(pages: &[ErrorPageConfig], request: &Head, response: &Head) -> Option<Answer> {
     let status = response.status();
     let page = pages.iter().find(|page| page.of_endpoints && is_for(page, status))?;
-    if is_grpc(request) || is_grpc(response) {
+    // Browsers do not display a challenge, and skipping its body could close the connection that the login is on.
+    if is_grpc(request) || is_grpc(response) || super::login::is_challenge(response) {
         return None;
     }
     let is_about_body = |name: &[u8]| {

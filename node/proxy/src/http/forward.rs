@@ -3,7 +3,7 @@
 //! The task of the connection drives both directions. Nothing is allocated for a request: the worker lends what is
 //! needed as [`Parts`].
 
-use std::{rc::Rc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -16,7 +16,7 @@ use self::{
     respond::{Behind, refuse, response_filters, response_headers, stream, switch},
 };
 use super::{
-    ask::{Answered, Question, ask},
+    ask::{Answered, Owner, Question, ask},
     body::{Arriving, Encode, Framing, Incoming, Outgoing},
     connection::{Client, Close, Connection},
     deadline::Awaited,
@@ -28,7 +28,7 @@ use super::{
     mirror::Copy,
     path::OriginalPath,
     refusal::Refusal,
-    route::Treatment,
+    route::{PoolCookie, Treatment},
     turn,
 };
 use crate::{
@@ -97,6 +97,8 @@ struct Exchange {
     route: Option<usize>,
     /// The client's spelling of the path, if it is not the normalised one and is safe to send to the target.
     original_path: Option<Box<OriginalPath>>,
+    /// The cookie that names the chosen pool, if the route is sticky by cookie.
+    pool_cookie: Option<Arc<PoolCookie>>,
     /// The status that is counted for the request.
     status: u16,
     /// Whether this is the last request that the connection may carry.
@@ -140,6 +142,7 @@ impl Exchange {
             whole: None,
             route: None,
             original_path: None,
+            pool_cookie: None,
             // The status that is counted if the client goes away before it is answered, as in nginx.
             status: 499,
             is_over,
@@ -265,7 +268,7 @@ fn upstream<C: Client>(
     async move {
         let serving = Rc::clone(&exchange.serving);
         let worker = Rc::clone(&connection.worker);
-        let Connection { io, held, deadline, seen, .. } = connection;
+        let Connection { io, held, deadline, seen, private, .. } = connection;
         let Parts { request, response, upload, up, down, .. } = parts;
         let has_body = routed.body != Framing::Length(0);
         let layered = match &serving.local.layers {
@@ -320,6 +323,7 @@ fn upstream<C: Client>(
             expects: routed.expects,
             met: None,
             trail: exchange.draft.as_deref().map(|draft| &draft.trail),
+            owner: Some(Owner { connections: private, address: &seen.ip }),
         };
         let hedge = serving.local.generation.config.retry.hedge.as_ref().filter(|_| question.may_repeat);
         let result = match hedge.filter(|_| !exchange.upgrade) {
@@ -336,6 +340,9 @@ fn upstream<C: Client>(
         };
         if let Some(draft) = &exchange.draft {
             draft.trail.reached(&answered.in_flight.0.address);
+        }
+        if let Some(cookie) = &exchange.pool_cookie {
+            cookie.add_to(response);
         }
         Ok((answered, layered))
     }

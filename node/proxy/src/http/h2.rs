@@ -370,7 +370,8 @@ impl Session {
         let Begun { parts, taken, .. } = begun;
         let serving = at.home.choose(worker, seen.asker());
         let deadline = streams.deadline(worker);
-        let connection = Connection::on(io, deadline, Rc::clone(worker), at.clone(), &serving, *seen);
+        let mut connection = Connection::on(io, deadline, Rc::clone(worker), at.clone(), &serving, *seen);
+        connection.private = streams.private.clone();
         match taken.and_then(|()| connection.take_read(&parts.request)) {
             Ok(()) => {
                 streams.mark(connection.io.number(), worker.clock.now());

@@ -205,7 +205,8 @@ impl Session {
         let serving = at.home.choose(worker, seen.asker());
         let deadline = streams.deadline(worker);
         streams.mark(io.number(), worker.clock.now());
-        let connection = Connection::on(io, deadline, Rc::clone(worker), at.clone(), &serving, *seen);
+        let mut connection = Connection::on(io, deadline, Rc::clone(worker), at.clone(), &serving, *seen);
+        connection.private = streams.private.clone();
         let ending = Ending {
             quic: self.quic.clone(),
             cancelled: Rc::clone(&self.cancelled),

@@ -15,6 +15,7 @@ pub(crate) mod lines;
 pub(crate) mod list;
 pub(crate) mod protected;
 pub(crate) mod reading;
+pub(crate) mod response;
 
 /// Longest request line, in bytes. RFC 9112 §3 asks for at least 8,000.
 pub(crate) const REQUEST_LINE_MAX: usize = 16 * 1024;
@@ -213,32 +214,6 @@ impl Head {
         Ok(Some(skipped + used))
     }
 
-    /// Reads the response head at the front of `bytes`. Returns its length in bytes, or `None` if it is not complete
-    /// yet.
-    pub(crate) fn parse_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, Malformed> {
-        let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
-        let mut response = httparse::Response::new(&mut []);
-        let config = httparse::ParserConfig::default();
-        let used = match config.parse_response_with_uninit_headers(&mut response, bytes, &mut fields) {
-            Ok(Status::Complete(used)) => used,
-            Ok(Status::Partial) if bytes.len() >= max => return Err(Malformed::HeaderBytes),
-            Ok(Status::Partial) => return Ok(None),
-            Err(error) => return Err(malformed(error, bytes)),
-        };
-        if used > max {
-            return Err(Malformed::HeaderBytes);
-        }
-        self.start(&bytes[..used], response.version == Some(0));
-        self.status = response.code.expect("a whole response has a status");
-        let reason = response.reason.unwrap_or_default();
-        self.reason = if reason.is_empty() { Span::default() } else { span_in(bytes, reason.as_bytes()) };
-        // An origin may end lines with LF alone: they are written anew for the client, so nobody else has to read them.
-        for field in response.headers.iter() {
-            self.push(bytes, field)?;
-        }
-        Ok(Some(used))
-    }
-
     /// Checks a request against the app's own limits, which are narrower than those for every request.
     pub(crate) fn check_size(&self, line_bytes_max: u16, fields_max: u8) -> Result<(), Malformed> {
         // 10: two spaces and `HTTP/1.1`.
@@ -336,6 +311,11 @@ impl Head {
     /// Whether the head has, or had when it was read, a field of this kind.
     pub(crate) fn has(&self, tag: Tag) -> bool {
         self.facts.tags & tag.bit() != 0
+    }
+
+    /// Whether some header has a name of this length: a cheap way to rule out a header that has no [`Tag`].
+    pub(crate) fn has_name_of_length(&self, length: usize) -> bool {
+        self.slots.iter().any(|slot| (slot.name.end - slot.name.start) as usize == length)
     }
 
     /// The number of fields.

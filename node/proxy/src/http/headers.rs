@@ -11,6 +11,7 @@ use http::Method;
 use super::{
     body::Framing,
     head::{Facts, Field, Head, Tag, tokens},
+    login,
 };
 
 mod forwarded;
@@ -269,11 +270,12 @@ pub(crate) fn sanitize_request(head: &mut Head, seen: &Seen, onward: Onward<'_>)
         Tag::Other | Tag::Date | Tag::Host | Tag::ContentLength => true,
         // Without a body there is nothing to continue with, and an endpoint might wait for it.
         Tag::Expect => has_body,
+        // RFC 9110 §11.7.2: relayed for a login at a target that is a proxy itself.
+        Tag::ProxyAuthorization => login::is_connection_based(field.value),
         Tag::Connection
         | Tag::KeepAlive
         | Tag::ProxyConnection
         | Tag::ProxyAuthenticate
-        | Tag::ProxyAuthorization
         | Tag::Te
         | Tag::TransferEncoding
         | Tag::Upgrade
@@ -316,7 +318,7 @@ pub(crate) fn sanitize_request(head: &mut Head, seen: &Seen, onward: Onward<'_>)
 /// Settings for [`sanitize_response`]: how a response goes out to the client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outward<'a> {
-    /// Whether this is the 101 that changes the protocol.
+    /// Whether `Upgrade` is kept: in the 101 that changes the protocol, and in a 426.
     pub(crate) upgrade: bool,
     /// Whether the body goes out in chunks.
     pub(crate) chunked: bool,
@@ -358,10 +360,10 @@ pub(crate) fn sanitize_response(head: &mut Head, outward: &Outward<'_>) {
         Tag::Date => has_date && !names(&named, &field),
         Tag::ContentLength => !has_encoding,
         Tag::Upgrade => outward.upgrade,
+        Tag::ProxyAuthenticate => tokens(field.value).any(login::is_connection_based),
         Tag::Connection
         | Tag::KeepAlive
         | Tag::ProxyConnection
-        | Tag::ProxyAuthenticate
         | Tag::ProxyAuthorization
         | Tag::Te
         | Tag::TransferEncoding
@@ -373,10 +375,11 @@ pub(crate) fn sanitize_response(head: &mut Head, outward: &Outward<'_>) {
     if outward.chunked {
         head.add("Transfer-Encoding", &[b"chunked"]);
     }
-    if outward.upgrade {
-        head.add("Connection", &[b"upgrade"]);
-    } else if let Some(connection) = outward.connection {
-        head.add("Connection", &[connection.as_bytes()]);
+    match (outward.upgrade, outward.connection) {
+        (true, Some(connection)) => head.add("Connection", &[b"upgrade, ", connection.as_bytes()]),
+        (true, None) => head.add("Connection", &[b"upgrade"]),
+        (false, Some(connection)) => head.add("Connection", &[connection.as_bytes()]),
+        (false, None) => {}
     }
 }
 

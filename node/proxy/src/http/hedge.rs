@@ -36,6 +36,10 @@ pub(super) async fn hedged<F: Front>(
     config: &HedgeConfig,
     front: &mut F,
 ) -> Result<Answered, Refusal> {
+    if question.is_private(serving) {
+        // A login is valid on one connection only.
+        return Box::pin(ask(worker, serving, deadline, question, front)).await;
+    }
     let local = &serving.local;
     let (met, head) = (Met::default(), question.up.front().to_vec());
     if local.generation.config.retry.attempts <= 1 {
@@ -119,6 +123,7 @@ async fn leg(
         expects: false,
         met: Some(met),
         trail: question.trail,
+        owner: None,
     };
     // The leg does not watch the client: `hedged` does that for all legs.
     let mut nobody = Own::new(&[], |_| Poll::Pending);

@@ -120,6 +120,7 @@ impl Errand<'_> {
             expects: false,
             met: None,
             trail: None,
+            owner: None,
         };
         let mut answered = ask(worker, serving, &mut deadline, question, &mut nobody).await?;
         let is_bodiless = request.method() == b"HEAD" || matches!(response.status(), 204 | 304);

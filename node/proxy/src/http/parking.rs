@@ -24,6 +24,7 @@ use tokio::{
 };
 
 use super::{
+    ask::PrivateConnections,
     connection::{Client, Connection},
     deadline::Deadline,
     go_on,
@@ -71,6 +72,7 @@ struct Parked {
     requests: u32,
     /// Counters of the app that took the latest request.
     cells: Rc<AppCells>,
+    private: PrivateConnections,
     admitted: Admitted,
 }
 
@@ -80,14 +82,18 @@ pub(super) fn is_crowded(worker: &Worker) -> bool {
 
 /// Parks an idle connection that holds no bytes. A connection that cannot be watched goes on with a task.
 pub(super) fn park<C: Client>(connection: Connection<C>, admitted: Admitted) {
-    let Connection { io, worker, at, seen, deadline, cells, requests, lot, .. } = connection;
+    let Connection { io, worker, at, seen, deadline, cells, private, requests, lot, .. } = connection;
     let until = deadline.latest();
     drop(deadline);
     let stream = match io.into_std() {
         Ok(stream) => mio::net::TcpStream::from_std(stream),
         Err(error) => return tracing::warn!(%error, "park a connection"),
     };
-    let slot = Slot { until, lot, parked: Box::new(Parked { stream, at, seen, requests, cells, admitted }) };
+    let slot = Slot {
+        until,
+        lot,
+        parked: Box::new(Parked { stream, at, seen, requests, cells, private, admitted }),
+    };
     worker.parking.add(&worker, slot);
 }
 
@@ -175,7 +181,7 @@ async fn attend(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
 /// Gives a parked connection a task again.
 fn bring_back(worker: &Rc<Worker>, slot: Slot) {
     let Slot { until, lot, parked } = slot;
-    let Parked { stream, at, seen, requests, admitted, .. } = *parked;
+    let Parked { stream, at, seen, requests, private, admitted, .. } = *parked;
     let stream = match TcpStream::from_std(stream.into()) {
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(%error, "bring a parked connection back"),
@@ -189,6 +195,7 @@ fn bring_back(worker: &Rc<Worker>, slot: Slot) {
         &serving,
         seen,
     );
+    connection.private = private;
     connection.resume(requests, lot, until);
     spawn_local(go_on(connection, None, admitted));
 }

@@ -17,11 +17,13 @@ use super::{
 use crate::config::{MirrorConfig, PathMatch, RouteConfig, RouteTo};
 
 mod ambiguity;
+mod pool_cookie;
 mod rule;
 mod split;
 mod when;
 
 pub(crate) use ambiguity::Deciders;
+pub(crate) use pool_cookie::PoolCookie;
 pub(crate) use split::Split;
 pub(crate) use when::{Request, compile_pattern};
 use when::{When, pattern};

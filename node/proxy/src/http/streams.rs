@@ -8,6 +8,7 @@ use std::{
 };
 
 use super::{
+    ask::PrivateConnections,
     connection::{Client, Close},
     deadline::Deadline,
     forward::Then,
@@ -42,6 +43,8 @@ pub(super) struct Streams {
     pub(super) timer: Timer,
     /// Deadlines of streams that have ended, to be used again.
     spare: RefCell<Vec<Deadline>>,
+    /// Upstream connections on which this client has logged in with NTLM or Negotiate.
+    pub(super) private: PrivateConnections,
 }
 
 impl Streams {
@@ -52,6 +55,7 @@ impl Streams {
             marks: Cell::default(),
             timer,
             spare: RefCell::default(),
+            private: PrivateConnections::multiplexed(),
         }
     }
 

@@ -12,12 +12,13 @@ use super::{
     body::{Arriving, BodyError, Incoming, MoveError, Outgoing},
     compress::{Packer, Squeezed},
     connection::{Client, Close},
-    deadline::Deadline,
+    deadline::{Awaited, Deadline},
     filter::{Filtered, Sifted, Way},
     held::Held,
     splice,
 };
 use crate::{
+    config::Timeouts,
     metrics::AppCells,
     serving::session::End,
     worker::{Worker, clock::Expired},
@@ -42,6 +43,7 @@ pub(super) struct Transfer<'a, C> {
     pub(super) packer: Option<Box<Packer>>,
     /// The filters that the bodies go through; `None`: there are none.
     pub(super) filtered: Option<&'a mut Filtered>,
+    pub(super) timeouts: &'a Timeouts,
     pub(super) state: State,
 }
 
@@ -51,6 +53,8 @@ pub(super) struct State {
     pub(super) has_broken_off: bool,
     /// Whether the client had to be waited for.
     pub(super) has_waited: bool,
+    /// Set once the response is complete and only the upload is left: whether that waits for the endpoint.
+    is_upload_blocked: Option<bool>,
 }
 
 fn gone() -> Close {
@@ -60,11 +64,17 @@ fn gone() -> Close {
 impl<C: Client> Transfer<'_, C> {
     /// Ready when the response is complete, or with what becomes of the connection because it is not.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Close>> {
+        if self.state.is_upload_blocked.is_some() {
+            return self.poll_rest_of_upload(cx);
+        }
         let before = self.up.moved() + self.down.moved();
         if self.answered.upload == Upload::Going && self.poll_request(cx).is_err() {
             return Poll::Ready(Some(gone()));
         }
         if let Poll::Ready(ended) = self.poll_response(cx) {
+            if self.answered.finishes_upload && ended.is_none() {
+                return self.poll_rest_of_upload(cx);
+            }
             return Poll::Ready(ended);
         }
         self.state.has_waited = true;
@@ -79,6 +89,44 @@ impl<C: Client> Transfer<'_, C> {
                 self.worker.limits.body_idle.one();
             }
             Some(Close::Reset(expired.into()))
+        })
+    }
+
+    /// Forwards the rest of the request body after a complete response. A failure here does not reset the client's
+    /// connection, because that could destroy the response.
+    #[cold]
+    fn poll_rest_of_upload(&mut self, cx: &mut Context<'_>) -> Poll<Option<Close>> {
+        self.state.has_waited = true;
+        let before = self.up.moved();
+        if self.answered.upload == Upload::Going && self.poll_request(cx).is_err() {
+            return Poll::Ready(None);
+        }
+        // Nothing reads from the endpoint any more, so only a flush sends what TLS has buffered.
+        let flushed = Pin::new(&mut self.answered.link.stream).poll_flush(cx);
+        match (&flushed, self.answered.upload) {
+            (Poll::Pending, Upload::Done) | (Poll::Pending | Poll::Ready(Ok(())), Upload::Going) => {}
+            _ => return Poll::Ready(None),
+        }
+        let Self { io, held, upload, worker, cells, .. } = self;
+        let source = Arriving {
+            from: &mut **io,
+            held,
+            body: upload,
+            buffers: &worker.buffers,
+            received: &cells.received_client,
+        };
+        let is_blocked = flushed.is_pending() || self.up.is_blocked(&source);
+        if self.state.is_upload_blocked.replace(is_blocked) != Some(is_blocked) || self.up.moved() != before {
+            let window = if is_blocked { self.timeouts.stream_idle } else { self.timeouts.request_body };
+            self.deadline.enter(&self.worker.clock, Awaited::Body, window);
+        }
+        self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| match expired {
+            Expired::Cut => Some(Close::Reset(End::Cut)),
+            Expired::Deadline => {
+                self.worker.limits.body_idle.one();
+                self.answered.upload = Upload::Broken;
+                None
+            }
         })
     }
 

@@ -94,8 +94,6 @@ pub(crate) async fn relay<U: Far>(
     let mut has_begun = false;
     let mut up = Half::new(to_upstream, &cells.received_client, &cells.sent_upstream);
     let mut down = Half::new(to_client, &cells.received_upstream, &cells.sent_client);
-    // Many clients end their direction without the closing message of TLS, and go on reading.
-    up.may_end_silently = true;
     let mut ending = Ending::default();
     let mut queues = SendQueues::default();
     worker.clock.set(timer, worker.clock.after(idle));
@@ -152,8 +150,6 @@ struct Half<'a> {
     progress: Progress,
     /// Whether something was written since the last flush, so that TLS may still hold it back.
     is_unflushed: bool,
-    /// Whether the source may end without the closing message of TLS.
-    may_end_silently: bool,
     /// Whether the target accepts no more data.
     has_broken: bool,
     moved: u64,
@@ -169,7 +165,6 @@ impl<'a> Half<'a> {
             filled: 0..0,
             progress: Progress::Open,
             is_unflushed: false,
-            may_end_silently: false,
             has_broken: false,
             moved: 0,
             received,
@@ -226,7 +221,8 @@ impl<'a> Half<'a> {
         buffer.clear();
         self.filled = 0..0;
         match ready!(buffer.poll_read(cx, from, usize::MAX)) {
-            Err(error) if self.may_end_silently && error.kind() == io::ErrorKind::UnexpectedEof => {}
+            // Many clients and servers end their direction without close_notify.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             read => drop(read?),
         }
         let n = buffer.len();

@@ -268,6 +268,23 @@ impl<'a> Attempts<'a> {
         self.tried.extend(met.map(|(index, _)| index));
     }
 
+    /// Excludes all endpoints but this one, provided that it may still get traffic.
+    pub(crate) fn restrict_to(&mut self, endpoint: &LocalEndpoint) {
+        let View { set, endpoints, .. } = &*self.view;
+        let usable = || set.available.iter().chain(&set.reserve).copied();
+        let is_wanted = |index: &u32| {
+            endpoints[*index as usize].is_same_peer(endpoint) && !set.endpoints[*index as usize].is_on_trial
+        };
+        if let Some(wanted) = usable().find(is_wanted) {
+            self.tried = usable().filter(|&index| index != wanted).collect();
+        }
+    }
+
+    /// Undoes [`Attempts::restrict_to`] after the first choice, so that a failed connect can go elsewhere.
+    pub(crate) fn lift_restriction(&mut self) {
+        self.tried.clear();
+    }
+
     /// Chooses an endpoint. If others wait for room already, none is chosen, because they come first.
     pub(crate) fn choose(&self, worker: &Worker) -> Result<Chosen, Unchosen> {
         match self.pool.line() {

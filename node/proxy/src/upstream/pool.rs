@@ -348,15 +348,28 @@ impl LocalEndpoint {
     /// Shares a connection with other requests, and begins one request on it. `None`: HTTP/2 was a guess, and the
     /// endpoint has answered in HTTP/1.
     pub(crate) async fn share(&self, mut carrier: Carrier, now: u64) -> Option<Link> {
-        let Settings { protocol, is_grpc, .. } = self.settings;
-        let is_guess = protocol == UpstreamProtocol::Auto && !is_grpc && !self.settings.is_secure();
-        if is_guess && self.shared.is_empty() && carrier.is_misunderstood().await {
-            self.plain_until.set(now + PLAIN_MILLIS);
+        if !self.confirm_http2(&carrier, now).await {
             return None;
         }
         let link = carrier.request();
         self.shared.add(carrier);
         Some(Link::shared(link))
+    }
+
+    /// Returns false if HTTP/2 on this new connection was a guess, and the endpoint has responded in HTTP/1.
+    pub(crate) async fn confirm_http2(&self, carrier: &Carrier, now: u64) -> bool {
+        let Settings { protocol, is_grpc, .. } = self.settings;
+        let is_guess = protocol == UpstreamProtocol::Auto && !is_grpc && !self.settings.is_secure();
+        let is_wrong = is_guess && self.shared.is_empty() && carrier.is_misunderstood().await;
+        if is_wrong {
+            self.plain_until.set(now + PLAIN_MILLIS);
+        }
+        !is_wrong
+    }
+
+    /// Whether a connection to `other` is as good as one to this endpoint: same address, same TLS settings.
+    pub(crate) fn is_same_peer(&self, other: &LocalEndpoint) -> bool {
+        self.address == other.address && self.settings.transport == other.settings.transport
     }
 
     /// Keeps an idle connection, even beyond `max_idle` until the next sweep. Connections that come and go with the

@@ -125,7 +125,12 @@ async fn exchange(address: SocketAddr, send: &[u8], expect: &[u8], longest: Dura
         socket.send(send).await?;
         let mut answer = vec![0; ANSWER_BYTES_MAX];
         loop {
-            let length = socket.recv(&mut answer).await?;
+            let length = match socket.recv(&mut answer).await {
+                Ok(length) => length,
+                // "Fragmentation needed" is about the path, and not about the target.
+                Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => continue,
+                Err(error) => return Err(error),
+            };
             if expect.is_empty() || memchr::memmem::find(&answer[..length], expect).is_some() {
                 return io::Result::Ok(());
             }
@@ -166,8 +171,11 @@ where
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
         .map_err(|err| format!("cannot ask for `{path}` on `{host}`: {err}"))?;
+    // Only the status counts, and a response that traffic accepts must not fail the check.
+    let mut client = http1::Builder::new();
+    client.max_headers(crate::http::head::response::HEADERS_MAX).ignore_invalid_headers_in_responses(true);
     let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|err| http_reason(&err))?;
+        client.handshake(TokioIo::new(stream)).await.map_err(|err| http_reason(&err))?;
     let mut response = pin!(sender.send_request(request));
     // The connection makes progress only while it is polled. It may end in the same poll that delivers the response,
     // which can then still be picked up.

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod any_client;
 mod frames;
 #[allow(dead_code, reason = "unit tests use the rest of it")]
 mod name_server;
@@ -41,6 +42,7 @@ mod limits;
 #[cfg(target_os = "linux")]
 mod linger;
 mod log;
+mod login;
 mod machine_names;
 mod metrics;
 mod mixup;
@@ -52,6 +54,7 @@ mod route;
 mod secure;
 mod shift;
 mod smuggling;
+mod targets;
 mod tcp;
 mod tenants;
 #[cfg(target_os = "linux")]

@@ -55,6 +55,8 @@ async fn serving_all(origins: &[&Origin], change: impl FnOnce(&mut AppConfig)) -
     let addresses: Vec<_> = origins.iter().map(|origin| origin.address).collect();
     let (mut config, listen) = app(Http, &addresses);
     config.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+    // Ejection would hide what retries and circuits do.
+    config.pools.get_mut("default").unwrap().outlier.consecutive_failures = 0;
     change(&mut config);
     serve(&proxy, &config).await;
     (proxy, connect(listen).await)

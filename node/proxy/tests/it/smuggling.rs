@@ -106,7 +106,7 @@ async fn a_response_with_two_framings_is_not_forwarded() {
     for fields in [
         "content-length: 3\r\ntransfer-encoding: chunked",
         "transfer-encoding: gzip",
-        "content-length: 3\r\ncontent-length: 3",
+        "content-length: 3, 4",
         "content-length: 3\r\ncontent-length: 4",
         "content-length: x",
         "content-length: 9223372036854775808",

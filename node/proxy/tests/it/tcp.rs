@@ -205,6 +205,7 @@ async fn sessions_end_with_the_health_of_their_target_only_where_the_app_asks_fo
         let (mut config, listen) = app(Tcp, &[origin.address]);
         let pool = config.pools.get_mut("default").unwrap();
         pool.closes_sessions = closes_sessions;
+        pool.balance.panic_threshold = 30;
         pool.check = CheckConfig {
             kind: CheckKind::Tcp,
             port: Some(health.local_addr().unwrap().port()),
@@ -225,7 +226,7 @@ async fn sessions_end_with_the_health_of_their_target_only_where_the_app_asks_fo
             eventually("the session ended", || proxy.status()[0].pins == 0).await;
         }
         eventually("it is down", || is_up(false)).await;
-        // There is no other target, so this one is used all the same, and its new sessions are left alone.
+        // Below the panic threshold this target is used all the same, and its new sessions are left alone.
         let mut later = connect(listen).await;
         for client in if closes_sessions { vec![&mut later] } else { vec![&mut client, &mut later] } {
             send(client, "two").await;

@@ -1,6 +1,6 @@
 //! Why a request that was sent has no response, and whether it may be sent again. Pure.
 
-use super::super::{body::BodyError, link::HeadError, refusal::Refusal};
+use super::super::{body::BodyError, head::Malformed, link::HeadError, refusal::Refusal};
 use crate::upstream::retry::Trouble;
 
 /// How many connections in a row may end, or be full, before the endpoint looked at the request. The request goes over
@@ -9,6 +9,7 @@ const UNSEEN_MAX: u32 = 3;
 
 const BROKE_OFF: &str = "the endpoint broke off\n";
 const MALFORMED: &str = "the endpoint sent a malformed response\n";
+const HEAD_TOO_LARGE: &str = "the response of the target has more than 1000 headers or 64 KiB of them\n";
 
 /// Why a request that was sent has no response.
 pub(super) enum Failure {
@@ -31,6 +32,8 @@ pub(super) enum Failure {
     BrokeOff,
     /// The endpoint answered with something that is no response.
     Malformed,
+    /// The response has too many headers, or too large ones.
+    HeadTooLarge,
     /// The body of the request could not be read to its end.
     Body(BodyError),
     /// The client no longer waits for a response.
@@ -57,6 +60,7 @@ impl Failure {
             }
             Failure::BrokeOff
             | Failure::Malformed
+            | Failure::HeadTooLarge
             | Failure::Body(_)
             | Failure::Gone
             | Failure::ResponseTimeout
@@ -69,7 +73,9 @@ impl Failure {
     pub(super) fn trouble(&self) -> Option<Trouble> {
         match self {
             // There is no byte of a response, but the endpoint may still have acted on the request.
-            Failure::Stale { .. } | Failure::BrokeOff | Failure::Malformed => Some(Trouble::Reset),
+            Failure::Stale { .. } | Failure::BrokeOff | Failure::Malformed | Failure::HeadTooLarge => {
+                Some(Trouble::Reset)
+            }
             Failure::Unseen | Failure::Refused | Failure::Crowded => Some(Trouble::Refused),
             Failure::Http1Required { is_unprocessed: true } => Some(Trouble::Refused),
             Failure::Http1Required { is_unprocessed: false } => Some(Trouble::Reset),
@@ -89,6 +95,8 @@ impl Failure {
             // The endpoint is up, and only says that it has enough to do.
             Failure::Refused | Failure::Crowded => false,
             Failure::Http1Required { .. } => false,
+            // The endpoint works; the limit is the proxy's.
+            Failure::HeadTooLarge => false,
             Failure::Body(_) | Failure::Gone | Failure::UploadTimeout | Failure::Cut => false,
         }
     }
@@ -103,6 +111,7 @@ impl From<HeadError> for Failure {
             HeadError::Crowded => Failure::Crowded,
             HeadError::Http1Required { is_unprocessed } => Failure::Http1Required { is_unprocessed },
             HeadError::BrokeOff => Failure::BrokeOff,
+            HeadError::Malformed(Malformed::HeaderBytes | Malformed::HeaderFields) => Failure::HeadTooLarge,
             HeadError::Malformed(_) => Failure::Malformed,
         }
     }
@@ -116,6 +125,7 @@ impl From<Failure> for Refusal {
             Failure::Http1Required { .. } => {
                 Refusal::Upstream("the endpoint requires HTTP/1.1, and the request could not be sent again\n")
             }
+            Failure::HeadTooLarge => Refusal::Upstream(HEAD_TOO_LARGE),
             Failure::Unseen | Failure::Refused | Failure::Crowded => Refusal::Refused,
             Failure::Body(BodyError::TooLarge) => Refusal::TooLarge,
             Failure::Body(BodyError::Framing) => Refusal::Framing,

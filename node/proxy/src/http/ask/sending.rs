@@ -23,9 +23,14 @@ use crate::{
 
 /// How long to wait for an endpoint's `100 Continue`. Then the body is sent anyway (RFC 9110 §10.1.1).
 const EXPECT_WAIT: Duration = Duration::from_secs(1);
-/// How many interim responses may come before the final one (RFC 9110 §15.2). Without a limit, they could keep a client
-/// waiting for ever.
-const INTERIM_MAX: u32 = 16;
+/// How many bytes of interim responses may precede the final one (RFC 9110 §15.2). They are buffered for a client that
+/// does not read. The limit is not a count, because a long operation may send `102 Processing` every few seconds.
+const INTERIM_BYTES_MAX: usize = 256 * 1024;
+/// What an interim response counts for besides its headers, in bytes.
+const INTERIM_OVERHEAD: usize = 32;
+/// How long an endpoint may accept nothing of a request body. This is below the `TCP_USER_TIMEOUT` of the connection,
+/// which would look like a reset and cause a 502 instead of a 504.
+const SEND_TIMEOUT: Duration = Duration::from_secs(55);
 
 struct Sending<'a, F> {
     worker: &'a Worker,
@@ -40,9 +45,13 @@ struct Sending<'a, F> {
     has_body: bool,
     /// What of the request had moved before.
     begun: u64,
-    interim: u32,
+    interim_bytes: usize,
+    /// Whether the upload waits for the endpoint to accept data, and not for the sender to provide it.
+    is_blocked: bool,
     /// How long the sender may pause.
     idle: Duration,
+    /// How long the endpoint may accept nothing of the body.
+    send: Duration,
     /// How long the endpoint may take once it has the request.
     answer: Duration,
 }
@@ -79,7 +88,12 @@ pub(super) fn send<F: Front>(
             begun: up.moved(),
             upload: if *expects { Upload::Waiting } else { Upload::Going },
             has_body: *has_body,
-            interim: 0,
+            interim_bytes: 0,
+            is_blocked: false,
+            send: match is_stream {
+                true => config.timeouts.stream_idle,
+                false => shorter(config.timeouts.response_header, SEND_TIMEOUT),
+            },
             idle: if is_stream { config.timeouts.stream_idle } else { config.timeouts.request_body },
             answer: shorter(config.timeouts.response_header, config.retry.per_try_timeout),
             deadline,
@@ -163,8 +177,15 @@ impl<F: Front> Sending<'_, F> {
                     self.has_body = false;
                     self.deadline.enter(&self.worker.clock, Awaited::Upstream, self.answer);
                 }
-                Upload::Going if self.up.moved() != before => self.deadline.extend(&self.worker.clock),
-                Upload::Going | Upload::Waiting => {}
+                Upload::Going => {
+                    let is_blocked = self.up.is_blocked(self.front);
+                    if self.up.moved() != before || is_blocked != self.is_blocked {
+                        self.is_blocked = is_blocked;
+                        let window = if is_blocked { self.send } else { self.idle };
+                        self.deadline.enter(&self.worker.clock, Awaited::Upstream, window);
+                    }
+                }
+                Upload::Waiting => {}
             }
         }
         Ok(())
@@ -183,8 +204,8 @@ impl<F: Front> Sending<'_, F> {
             100 if self.upload == Upload::Waiting => self.go_on(),
             101 | 200.. => return Poll::Ready(Ok(true)),
             status => {
-                self.interim += 1;
-                if self.interim > INTERIM_MAX {
+                self.interim_bytes += self.response.len() + INTERIM_OVERHEAD;
+                if self.interim_bytes > INTERIM_BYTES_MAX {
                     return Poll::Ready(Err(Failure::BrokeOff));
                 }
                 if status > 101 {
@@ -209,7 +230,7 @@ impl<F: Front> Sending<'_, F> {
                 self.go_on();
                 Ok(())
             }
-            (Expired::Deadline, Upload::Going) if self.has_body => {
+            (Expired::Deadline, Upload::Going) if self.has_body && !self.is_blocked => {
                 self.worker.limits.body_idle.one();
                 Err(Failure::UploadTimeout)
             }

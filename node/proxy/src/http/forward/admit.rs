@@ -9,6 +9,7 @@ use crate::{
     accept::rate,
     config::{HashOn, RateKey},
     http::{
+        ask::Owner,
         body::Framing,
         compress,
         connection::{Client, Connection},
@@ -19,7 +20,7 @@ use crate::{
         path::{self, OriginalPath},
         refusal::Refusal,
         reply::Answer,
-        route::{Deciders, Request, To},
+        route::{Deciders, Request, Split, To},
     },
     log::Draft,
     serving::generation::LocalServing,
@@ -160,8 +161,9 @@ pub(super) fn match_route<C: Client>(
     let pool = match route.to {
         To::Pool(pool) => pool,
         To::Split(split) => {
-            let key = split.sticky.as_ref().and_then(|on| key_of(on, &connection.seen, request));
-            split.choose(key, connection.worker.random())
+            let pool = choose_pool(connection, &exchange.serving, split, request);
+            exchange.pool_cookie = split.cookie(pool);
+            pool
         }
         To::Reply(reply) => {
             let sent = exchange.original_path.as_ref().map(|original| original.sent.as_str());
@@ -361,6 +363,22 @@ fn deciders(serving: &LocalServing) -> Deciders {
 /// The answer that a route gives. `None`: the answer needs a host, and the request names none.
 fn answer(answer: Option<Arc<Answer>>) -> Refusal {
     answer.map_or(Refusal::Bad(BadRequest::NoHost), Refusal::Answer)
+}
+
+/// Chooses the pool of a split: the one that the client has logged in to, else the one of its session, else by weight.
+fn choose_pool<C: Client>(
+    connection: &Connection<C>,
+    serving: &LocalServing,
+    split: &Split,
+    request: &Head,
+) -> usize {
+    let owner = Owner { connections: &connection.private, address: &connection.seen.ip };
+    let key = split.sticky.as_ref().and_then(|on| key_of(on, &connection.seen, request));
+    split
+        .pools()
+        .find(|&pool| owner.has_connection(&serving.local.generation, pool))
+        .or_else(|| key.and_then(|_| split.pool_in_cookie(request)))
+        .unwrap_or_else(|| split.choose(key, connection.worker.random()))
 }
 
 /// The hash of what a request is known by, for choices that must be the same each time.

@@ -122,7 +122,8 @@ fn write_head<C: Client>(
     let link = !headers::is_last(response) && framing != Framing::UntilClose;
     let date = connection.worker.date.at(connection.worker.clock.now());
     let outward = Outward {
-        upgrade: false,
+        // RFC 9110 §15.5.22: a 426 names the protocols that it requires. HTTP/2 and HTTP/3 have no such header.
+        upgrade: !C::IS_FRAMED && response.status() == 426 && response.has(Tag::Upgrade),
         chunked,
         connection: match (closes, is_http10) {
             (true, _) if C::IS_FRAMED => None,
@@ -194,6 +195,7 @@ pub(super) fn stream<C: Client>(
             down,
             packer,
             filtered: exchange.filtered.as_deref_mut(),
+            timeouts: &local.generation.config.timeouts,
             state: transfer::State::default(),
         };
         let broken = poll_fn(|cx| {

@@ -4,7 +4,7 @@
 use std::{future::poll_fn, task::Poll};
 
 use super::super::{
-    ask::{Question, ask},
+    ask::{Owner, Question, ask},
     body::{Arriving, Encode, Framing, Source},
     connection::{Client, Connection},
     forward::Parts,
@@ -41,7 +41,7 @@ pub(super) async fn call<C: Client>(
     parts: &mut Parts,
     call: Call<'_>,
 ) -> Result<Called, Refusal> {
-    let Connection { io, held, worker, deadline, .. } = connection;
+    let Connection { io, held, worker, deadline, seen, private, .. } = connection;
     let Parts { response, upload, download, up, .. } = parts;
     let cells = &serving.local.cells;
     up.reset();
@@ -64,6 +64,7 @@ pub(super) async fn call<C: Client>(
         expects: false,
         met: None,
         trail: None,
+        owner: Some(Owner { connections: private, address: &seen.ip }),
     };
     let mut answered = ask(worker, serving, deadline, question, &mut caller).await?;
     let is_bodiless = matches!(response.status(), 204 | 304);

@@ -1,8 +1,11 @@
 //! A route to several pools: chooses one of them for each request, by weight.
 
-use super::CompileError;
+use std::sync::Arc;
+
+use super::{CompileError, PoolCookie};
 use crate::{
     config::{HashOn, RouteConfig, SplitConfig},
+    http::head::Head,
     upstream::{self, key::mix},
 };
 
@@ -17,6 +20,8 @@ pub(crate) struct Split {
     ends: Vec<(u64, usize)>,
     /// The part of a request that ties it to one pool, such as a cookie; `None`: every request is drawn anew.
     pub(crate) sticky: Option<HashOn>,
+    /// The index and the cookie of each pool; empty unless the split is sticky by cookie.
+    cookies: Vec<(usize, Arc<PoolCookie>)>,
 }
 
 impl Split {
@@ -32,11 +37,39 @@ impl Split {
             end += u64::from(*weight);
             Ok((end, pool(name)?))
         });
-        let ends = ends.collect::<Result<Vec<_>, _>>()?;
+        let mut ends = ends.collect::<Result<Vec<_>, _>>()?;
         if end == 0 {
             return Err(CompileError::NoWeight { route: route.name.clone() });
         }
-        Ok(Split { ends, sticky: config.sticky.clone() })
+        // A pool of weight 0 gets nothing, not even the sessions that began there.
+        let mut is_weighted = weights.iter().map(|(_, weight)| *weight > 0);
+        ends.retain(|_| is_weighted.next() == Some(true));
+        weights.retain(|(_, weight)| *weight > 0);
+        let cookies = match &config.sticky {
+            Some(HashOn::Cookie(session)) => {
+                let pools = ends.iter().zip(&weights);
+                pools
+                    .map(|((_, pool), (name, _))| (*pool, Arc::new(PoolCookie::new(session, name))))
+                    .collect()
+            }
+            Some(HashOn::ClientIp | HashOn::Header(_) | HashOn::Path) | None => Vec::new(),
+        };
+        Ok(Split { ends, sticky: config.sticky.clone(), cookies })
+    }
+
+    /// The indexes of the pools that get requests.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = usize> {
+        self.ends.iter().map(|(_, pool)| *pool)
+    }
+
+    /// The cookie that names a pool; `None` unless the split is sticky by cookie.
+    pub(crate) fn cookie(&self, pool: usize) -> Option<Arc<PoolCookie>> {
+        self.cookies.iter().find(|(index, _)| *index == pool).map(|(_, cookie)| Arc::clone(cookie))
+    }
+
+    /// The pool that the cookie of a request names.
+    pub(crate) fn pool_in_cookie(&self, request: &Head) -> Option<usize> {
+        self.cookies.iter().find(|(_, cookie)| cookie.is_in(request)).map(|(pool, _)| *pool)
     }
 
     /// The index of the pool for a request. Equal keys get the same pool as long as the weights stay; `random` decides

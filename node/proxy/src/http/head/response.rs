@@ -1,0 +1,186 @@
+//! Parses the head of an HTTP/1 response. Pure.
+//!
+//! Responses are read more leniently than requests: the target is the operator's own server, and every head is
+//! serialised again for the client. Deviations that leave no doubt about the framing are repaired. Conflicting lengths,
+//! folded lines, invalid header names, NUL and a bare CR are rejected.
+
+use std::mem::MaybeUninit;
+
+use httparse::{Header, ParserConfig, Status};
+use memchr::memchr;
+
+use super::{FIELDS_MAX, Head, Malformed, Span, Tag, malformed, number, span_in, tag};
+
+/// Most headers in a response. More cause a 502.
+pub(crate) const HEADERS_MAX: usize = 1000;
+
+impl Head {
+    /// Reads the response head at the front of `bytes`. Returns its length in bytes, or `None` if it is not complete
+    /// yet.
+    pub(crate) fn parse_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, Malformed> {
+        let mut headers = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        self.parse_response_with(&ParserConfig::default(), bytes, max, &mut headers)
+            .or_else(|_| self.parse_irregular_response(bytes, max))
+    }
+
+    #[cold]
+    fn parse_irregular_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, Malformed> {
+        let mut repaired = bytes.to_vec();
+        repair(&mut repaired);
+        let mut config = ParserConfig::default();
+        config.allow_multiple_spaces_in_response_status_delimiters(true);
+        self.parse_response_with(&config, &repaired, max, &mut Box::new_uninit_slice(HEADERS_MAX))
+    }
+
+    fn parse_response_with<'b>(
+        &mut self,
+        config: &ParserConfig,
+        bytes: &'b [u8],
+        max: usize,
+        headers: &mut [MaybeUninit<Header<'b>>],
+    ) -> Result<Option<usize>, Malformed> {
+        let mut response = httparse::Response::new(&mut []);
+        let used = match config.parse_response_with_uninit_headers(&mut response, bytes, headers) {
+            Ok(Status::Complete(used)) => used,
+            Ok(Status::Partial) if bytes.len() >= max => return Err(Malformed::HeaderBytes),
+            Ok(Status::Partial) => return Ok(None),
+            Err(error) => return Err(malformed(error, bytes)),
+        };
+        if used > max {
+            return Err(Malformed::HeaderBytes);
+        }
+        self.start(&bytes[..used], response.version == Some(0));
+        self.status = response.code.expect("a whole response has a status");
+        let reason = response.reason.unwrap_or_default();
+        self.reason = if reason.is_empty() { Span::default() } else { span_in(bytes, reason.as_bytes()) };
+        // Lines may end with LF alone: the client gets them with CR LF.
+        for header in response.headers.iter() {
+            self.push(bytes, header)?;
+        }
+        if self.facts.lengths > u8::from(self.facts.length.is_some()) {
+            self.merge_content_lengths();
+        }
+        Ok(Some(used))
+    }
+
+    /// Replaces a repeated `Content-Length` by a single one if all values are equal (RFC 9110 §8.6).
+    #[cold]
+    fn merge_content_lengths(&mut self) {
+        let common = {
+            let values = self.all(Tag::ContentLength).flat_map(|line| line.split(|&byte| byte == b','));
+            let mut lengths = values.map(|value| number(value.trim_ascii()));
+            lengths.next().flatten().filter(|&first| lengths.all(|length| length == Some(first)))
+        };
+        let Some(length) = common else { return };
+        self.retain(|header| header.tag != Tag::ContentLength);
+        self.add("Content-Length", &[length.to_string().as_bytes()]);
+        (self.facts.lengths, self.facts.length) = (1, Some(length));
+    }
+}
+
+/// Overwrites harmless deviations in a head, which may be incomplete. All offsets stay the same.
+fn repair(message: &mut [u8]) {
+    let is_empty = |line: &&mut [u8]| matches!(**line, [b'\n'] | [b'\r', b'\n']);
+    let mut lines = message.split_inclusive_mut(|&byte| byte == b'\n').skip_while(is_empty);
+    if let Some(line) = lines.next() {
+        repair_status_line(line);
+    }
+    for line in lines.take_while(|line| !is_empty(line)) {
+        // Headers that the proxy itself acts on are not guessed at.
+        if let Some(colon) = memchr(b':', line)
+            && tag(&line[..colon]) == Tag::Other
+        {
+            blank_control_characters(&mut line[colon..]);
+        }
+    }
+}
+
+fn repair_status_line(line: &mut [u8]) {
+    let [b'H', b'T', b'T', b'P', b'/', b'1', b'.', minor, rest @ ..] = line else { return };
+    // RFC 9110 §2.5: a higher minor version is read as the highest known one.
+    if matches!(minor, b'2'..=b'9') {
+        *minor = b'1';
+    }
+    let spaces = rest.iter().take_while(|&&byte| byte == b' ').count();
+    let Some(after_status) = rest.get_mut(spaces + 3..) else { return };
+    // IIS appends a substatus, as in `403.1`.
+    if after_status.first() == Some(&b'.') {
+        let digits = after_status[1..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+        after_status[..=digits].fill(b' ');
+    }
+    blank_control_characters(after_status);
+}
+
+/// Replaces control characters, which HTTP/2 and HTTP/3 clients reject, by spaces.
+fn blank_control_characters(text: &mut [u8]) {
+    for byte in text {
+        if byte.is_ascii_control() && !matches!(byte, 0 | b'\t' | b'\r' | b'\n') {
+            *byte = b' ';
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses a head, also every prefix of it, and serialises it again.
+    fn forwarded(text: &str) -> Result<String, Malformed> {
+        let (mut head, message) = (Head::default(), format!("{text}\r\n\r\n\x01body"));
+        let length = text.len() + 4;
+        assert_eq!(head.parse_response(message.as_bytes(), 64 * 1024)?, Some(length));
+        let mut out = Vec::new();
+        head.write_status_line(&mut out);
+        head.write_fields(&mut out);
+        for end in 0..length.min(200) {
+            assert_eq!(
+                head.parse_response(&message.as_bytes()[..end], 64 * 1024),
+                Ok(None),
+                "{text:?} {end}"
+            );
+        }
+        Ok(String::from_utf8(out).unwrap().trim_end().to_owned())
+    }
+
+    #[test]
+    fn harmless_deviations_are_repaired() {
+        for (text, expected) in [
+            ("HTTP/1.2 200 OK", "HTTP/1.1 200 OK"),
+            ("HTTP/1.1  200  OK", "HTTP/1.1 200 OK"),
+            ("\r\nHTTP/1.1 403.14 a\x01b", "HTTP/1.1 403 a b"),
+            ("HTTP/1.1 200 OK\r\nX: a\x1bb\x7f \t", "HTTP/1.1 200 OK\r\nX: a b"),
+            (
+                "HTTP/1.1 200 OK\r\ncontent-length: 2, 2\r\ncontent-length: 02",
+                "HTTP/1.1 200 OK\r\nContent-Length: 2",
+            ),
+        ] {
+            assert_eq!(forwarded(text).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn ambiguous_heads_are_rejected() {
+        for header in [
+            "X: a\0",
+            "X: a\rb",
+            "X: a\r\n b",
+            "X : a",
+            "Content-Length: \x0b1",
+            "Transfer-Encoding: chunked\x0c",
+        ] {
+            assert_eq!(
+                forwarded(&format!("HTTP/1.1 200 OK\r\n{header}")),
+                Err(Malformed::Syntax),
+                "{header:?}"
+            );
+        }
+        assert!(Head::default().parse_response(b"SSH-2.0-", 1024).is_err(), "without waiting for more");
+    }
+
+    #[test]
+    fn the_number_of_headers_is_bounded() {
+        let with = |count| forwarded(&format!("HTTP/1.1 200 OK{}", "\r\na: b".repeat(count)));
+        assert_eq!(with(HEADERS_MAX).unwrap().lines().count(), HEADERS_MAX + 1);
+        assert_eq!(with(HEADERS_MAX + 1), Err(Malformed::HeaderFields));
+    }
+}

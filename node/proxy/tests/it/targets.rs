@@ -1,0 +1,374 @@
+//! Targets that are sloppy, early, slow or unhealthy.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flotilla_proxy::config::{
+    CheckConfig, CheckKind, HashOn, Protocol, RouteConfig, RouteTo, SplitConfig, UpstreamProtocol,
+    UpstreamTls,
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+
+use crate::{any_client::*, secure::Authority, support::*};
+
+const MIB: usize = 1024 * 1024;
+/// More than the socket buffers towards a target hold.
+const LARGE: usize = 12 * MIB;
+
+/// A body that is all there from the start.
+fn body_of(length: usize) -> mpsc::Receiver<Bytes> {
+    let (body, chunks) = mpsc::channel(1);
+    body.try_send(vec![0; length].into()).unwrap();
+    chunks
+}
+
+fn tls_with(ca: &std::path::Path) -> Option<UpstreamTls> {
+    Some(UpstreamTls { server_name: Some("target.test".into()), ca: ca.to_owned(), identity: None })
+}
+
+async fn skip_head<S: AsyncRead + Unpin>(stream: S) -> BufReader<S> {
+    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
+    stream
+}
+
+#[tokio::test]
+async fn sloppy_responses_reach_clients_of_every_version() {
+    let cookies = "set-cookie: a=b\r\n".repeat(150);
+    let response = format!(
+        "HTTP/1.2  200  OK\r\nx-a: b \t\r\nx-c: d\x1be\r\n{cookies}content-length: 2\r\nContent-Length: 2, 2\r\nconnection: close\r\n\r\nok"
+    );
+    let origin = Origin::once(response, After::Close).await;
+    let site = Site::new(&[origin.address], |_| ()).await;
+    for version in VERSIONS {
+        let Response { status, headers, body } = site.client(version).await.get("/", &[]).await;
+        assert_eq!((status, &*body), (200, "ok"), "{version:?}");
+        assert_eq!([&headers["x-a"], &headers["x-c"]], ["b", "d e"]);
+        assert_eq!(
+            ["set-cookie", "content-length"].map(|name| headers.get_all(name).iter().count()),
+            [150, 1]
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_502_for_too_many_headers_names_the_limit() {
+    let origin =
+        Origin::once(format!("HTTP/1.1 200 OK\r\n{}\r\n", "a: b\r\n".repeat(1001)), After::Hold).await;
+    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let (status, body) = get(&mut connect(listen).await, "/").await;
+    assert!(status == 502 && body.contains("1000 headers"), "{status} {body}");
+}
+
+#[tokio::test]
+async fn many_interim_responses_and_many_trailers_are_forwarded() {
+    let (interim, trailers) = ("HTTP/1.1 102 Processing\r\n\r\n".repeat(50), "t: v\r\n".repeat(50));
+    let response =
+        format!("{interim}HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n0\r\n{trailers}\r\n");
+    let origin = Origin::once(response, After::Hold).await;
+    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+    let received = String::from_utf8(rest(&mut client).await.unwrap()).unwrap();
+    assert!(
+        received.starts_with(&interim) && received.ends_with(&format!("0\r\n{trailers}\r\n")),
+        "{received}"
+    );
+}
+
+#[tokio::test]
+async fn a_426_names_its_protocol_to_http1_clients() {
+    let response =
+        "HTTP/1.1 426 x\r\nupgrade: websocket\r\nconnection: upgrade, close\r\ncontent-length: 0\r\n\r\n";
+    let origin = Origin::once(response, After::Close).await;
+    let site = Site::new(&[origin.address], |_| ()).await;
+    for version in VERSIONS {
+        let Response { status, headers, .. } = site
+            .client(version)
+            .await
+            .get("/", &[("connection", "close")][..usize::from(version == Version::Http1)])
+            .await;
+        let got =
+            ["upgrade", "connection"].map(|name| headers.get(name).map(|value| value.to_str().unwrap()));
+        let expected =
+            if version == Version::Http1 { [Some("websocket"), Some("upgrade, close")] } else { [None; 2] };
+        assert_eq!((status, got), (426, expected), "{version:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_target_may_close_tls_without_close_notify_unless_its_body_is_incomplete() {
+    let ca = Authority::new();
+    ca.issue("target", &["target.test"]);
+    let (_directory, root) = ca.root_file();
+    for (request, response, ending) in [
+        ("connection: upgrade\r\nupgrade: x", "101 x\r\nconnection: upgrade\r\nupgrade: x", Some("bye")),
+        ("connection: close", "200 x", Some("bye\r\n0\r\n\r\n")),
+        ("connection: close", "200 x\r\ncontent-length: 4", None),
+    ] {
+        let acceptor = ca.acceptor("target");
+        let origin = Origin::new(move |stream| {
+            let acceptor = acceptor.clone();
+            Box::pin(async move {
+                let mut stream = skip_head(acceptor.accept(stream).await.unwrap()).await;
+                stream.write_all(format!("HTTP/1.1 {response}\r\n\r\nbye").as_bytes()).await.unwrap();
+                stream.flush().await.unwrap();
+            })
+        })
+        .await;
+        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
+        app.pools.get_mut("default").unwrap().tls = tls_with(&root);
+        serve(&proxy, &app).await;
+        let mut client = connect(listen).await;
+        send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{request}\r\n\r\n")).await;
+        match ending {
+            Some(ending) => {
+                assert!(rest(&mut client).await.unwrap().ends_with(ending.as_bytes()), "{response}")
+            }
+            None => assert_reset(&mut client).await,
+        }
+    }
+}
+
+/// Responds with 202 at once, and then reports how much of the body has arrived.
+async fn accept_early(stream: impl AsyncRead + AsyncWrite + Unpin, length: usize, report: mpsc::Sender<u64>) {
+    let mut stream = skip_head(stream).await;
+    stream.write_all(b"HTTP/1.1 202 x\r\nconnection: close\r\ncontent-length: 2\r\n\r\nok").await.unwrap();
+    stream.flush().await.unwrap();
+    let received = tokio::io::copy(&mut stream.take(length as u64), &mut tokio::io::sink()).await;
+    report.try_send(received.unwrap_or(0)).unwrap();
+}
+
+#[tokio::test]
+async fn an_upload_continues_after_an_early_success() {
+    let ca = Authority::new();
+    ca.issue("target", &["target.test"]);
+    let (_directory, root) = ca.root_file();
+    let (report, mut reports) = mpsc::channel(1);
+    for acceptor in [None, Some(ca.acceptor("target"))] {
+        let (tls, report) = (acceptor.as_ref().and(tls_with(&root)), report.clone());
+        let origin = Origin::new(move |stream| {
+            let (acceptor, report) = (acceptor.clone(), report.clone());
+            Box::pin(async move {
+                match acceptor {
+                    Some(acceptor) => accept_early(acceptor.accept(stream).await.unwrap(), MIB, report).await,
+                    None => accept_early(stream, MIB, report).await,
+                }
+            })
+        })
+        .await;
+        let site = Site::new(&[origin.address], |app| app.pools.get_mut("default").unwrap().tls = tls).await;
+        for version in VERSIONS {
+            let (client, (body, chunks)) = (site.client(version).await, mpsc::channel(1));
+            assert_eq!(client.post(&[], MIB, chunks).await.body, "ok");
+            body.try_send(vec![0; MIB].into()).unwrap();
+            drop(body);
+            assert_eq!(timeout(PATIENCE, reports.recv()).await, Ok(Some(MIB as u64)), "{version:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_stalls_after_an_early_success_is_closed_without_a_reset() {
+    let (report, mut reports) = mpsc::channel(1);
+    let origin = Origin::new(move |stream| Box::pin(accept_early(stream, 9, report.clone()))).await;
+    let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
+    app.timeouts.request_body = Duration::from_millis(500);
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nabc").await;
+    assert!(rest(&mut client).await.unwrap().ends_with(b"ok"));
+    assert_eq!(timeout(PATIENCE, reports.recv()).await, Ok(Some(3)));
+}
+
+#[tokio::test]
+async fn an_upload_that_the_target_does_not_read_is_a_504_and_one_that_the_client_does_not_send_a_408() {
+    let http1 = Origin::new(|stream| {
+        Box::pin(async move {
+            let _unread = stream;
+            std::future::pending::<()>().await;
+        })
+    });
+    let http2 = Origin::new(|stream| {
+        Box::pin(async move {
+            let (mut connection, mut unread) = (h2::server::handshake(stream).await.unwrap(), Vec::new());
+            while let Some(request) = connection.accept().await {
+                unread.push(request);
+            }
+        })
+    });
+    for (origin, protocol, length) in
+        [(http1.await, UpstreamProtocol::Http1, LARGE), (http2.await, UpstreamProtocol::Http2, MIB)]
+    {
+        let mut site = Site::new(&[origin.address], |app| {
+            app.pools.get_mut("default").unwrap().protocol = protocol;
+            app.timeouts.response_header = Duration::from_millis(300);
+        })
+        .await;
+        for version in VERSIONS {
+            let response = site.client(version).await.post(&[], length, body_of(length)).await;
+            assert_eq!(response.status, 504, "{version:?} to {protocol:?}");
+        }
+        site.roll_out(|app| app.timeouts.request_body = Duration::from_millis(100)).await;
+        for version in VERSIONS {
+            let (_stalled, chunks) = mpsc::channel(1);
+            assert_eq!(
+                site.client(version).await.post(&[], 1, chunks).await.status,
+                408,
+                "{version:?} to {protocol:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_busy_target_may_pause_for_longer_than_a_client() {
+    let pause = Duration::from_secs(1);
+    let origin = Origin::new(move |stream| {
+        Box::pin(async move {
+            let mut stream = skip_head(stream).await;
+            sleep(2 * pause).await;
+            stream.read_exact(&mut vec![0; LARGE]).await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        })
+    })
+    .await;
+    let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
+    app.timeouts.request_body = pause;
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(
+        &mut client,
+        [
+            format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {LARGE}\r\n\r\n").into_bytes(),
+            vec![0; LARGE],
+        ]
+        .concat(),
+    )
+    .await;
+    assert_eq!(status(&response(&mut client).await.0), 200);
+}
+
+/// A target whose check passes or fails, and that responds to other requests with its name, or with 503 while it is down.
+async fn server(name: &'static str, check: u16, is_down: &Arc<AtomicBool>) -> Origin {
+    let is_down = Arc::clone(is_down);
+    Origin::new(move |mut stream| {
+        let is_down = Arc::clone(&is_down);
+        Box::pin(async move {
+            while let Ok(head) = head(&mut stream).await {
+                let usual = if is_down.load(SeqCst) { 503 } else { 200 };
+                let status = if head.starts_with("GET /check ") { check } else { usual };
+                let more = "a: b\r\n".repeat(120);
+                send(
+                    &mut stream,
+                    format!("HTTP/1.1 {status} x\r\n{more}content-length: {}\r\n\r\n{name}", name.len()),
+                )
+                .await;
+            }
+        })
+    })
+    .await
+}
+
+#[tokio::test]
+async fn targets_that_fail_their_check_get_nothing_even_if_the_only_other_one_fails_requests() {
+    let is_down = Arc::default();
+    let mut servers = vec![server("primary", 200, &is_down).await];
+    for _ in 0..3 {
+        servers.push(server("replica", 503, &is_down).await);
+    }
+    let addresses: Vec<_> = servers.iter().map(|server| server.address).collect();
+    let site = Site::new(&addresses, |app| {
+        let kind = CheckKind::Http { path: "/check".into(), host: None, expect: vec![(200, 200)] };
+        app.pools.get_mut("default").unwrap().check =
+            CheckConfig { kind, timeout: PATIENCE, ..CheckConfig::default() };
+    })
+    .await;
+    let is_checked =
+        || site.proxy.status()[0].targets.iter().all(|target| target.endpoints[0].available.is_some());
+    eventually("all are checked", is_checked).await;
+    let client = site.client(Version::Http1).await;
+    for status in [200, 503, 200] {
+        is_down.store(status == 503, SeqCst);
+        for _ in 0..20 {
+            let response = client.get("/", &[]).await;
+            assert_eq!((response.status, &*response.body), (status, "primary"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn outliers_are_ejected_without_a_health_check() {
+    let bad = server("bad", 200, &Arc::new(AtomicBool::new(true))).await;
+    let good = server("good", 200, &Arc::default()).await;
+    let site = Site::new(&[bad.address, good.address], |_| ()).await;
+    let client = site.client(Version::Http1).await;
+    for _ in 0..10 {
+        client.get("/", &[]).await;
+    }
+    eventually("it is ejected", || site.proxy.status()[0].targets[0].endpoints[0].ejected).await;
+    for _ in 0..4 {
+        assert_eq!(client.get("/", &[]).await.body, "good");
+    }
+}
+
+/// A target that responds with its name, and gives a session cookie to clients that have none.
+async fn with_sessions(name: &'static str) -> Origin {
+    static SESSIONS: AtomicUsize = AtomicUsize::new(0);
+    Origin::new(move |mut stream| {
+        Box::pin(async move {
+            while let Ok(head) = head(&mut stream).await {
+                let cookie = match field(&head, "cookie") {
+                    Some(_) => "set-cookie: other=1".to_owned(),
+                    None => format!("set-cookie: sid={}; Path=/; Max-Age=60", SESSIONS.fetch_add(1, SeqCst)),
+                };
+                send(&mut stream, format!("HTTP/1.1 200 OK\r\n{cookie}\r\ncontent-length: 3\r\n\r\n{name}"))
+                    .await;
+            }
+        })
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_new_session_stays_in_its_pool_on_every_node_until_that_has_no_weight() {
+    let (old, new) = (with_sessions("old").await, with_sessions("new").await);
+    let node = async |weight| {
+        Site::new(&[old.address], |app| {
+            app.pools.insert("canary".into(), pool(&[new.address]));
+            let pools = vec![("default".to_owned(), 50), ("canary".to_owned(), weight)];
+            let to = RouteTo::Split(SplitConfig { pools, sticky: Some(HashOn::Cookie("sid".into())) });
+            app.routes = vec![RouteConfig { to, ..crate::route::route("all", "/") }];
+        })
+        .await
+    };
+    let (even, reweighted, drained) = (node(50).await, node(1).await, node(0).await);
+    let even = even.client(Version::Http1).await;
+    let (reweighted, drained) =
+        (reweighted.client(Version::Http2).await, drained.client(Version::Http3).await);
+    let mut in_canary = 0;
+    for _ in 0..40 {
+        let first = even.get("/", &[]).await;
+        let cookies = first.headers.get_all("set-cookie").iter().map(|cookie| cookie.to_str().unwrap());
+        let pairs: Vec<_> =
+            cookies.map(|cookie| cookie.strip_suffix("; Path=/; Max-Age=60").unwrap()).collect();
+        let cookie = [("cookie", &*pairs.join("; "))];
+        for client in [&even, &reweighted] {
+            let next = client.get("/", &cookie).await;
+            assert_eq!((&next.body, next.headers.get_all("set-cookie").iter().count()), (&first.body, 1));
+        }
+        assert_eq!(drained.get("/", &cookie).await.body, "old");
+        in_canary += usize::from(first.body == "new");
+    }
+    assert!((1..40).contains(&in_canary), "{in_canary}");
+}
