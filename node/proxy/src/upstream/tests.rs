@@ -100,7 +100,7 @@ async fn origin() -> (TcpListener, SocketAddr) {
 }
 
 #[tokio::test]
-async fn addresses_that_nobody_checks_are_there_at_once_and_cost_no_task() {
+async fn unchecked_addresses_are_there_at_once_and_need_a_task_only_for_ejection() {
     let targets = ["10.0.0.2:80", "[fd00::1]:81", "10.0.0.1:80", "10.0.0.2:80"].map(str::to_owned);
     let running = Running::start(&pool(&targets, CheckKind::None), None);
     let set = running.upstream.set().load();
@@ -112,7 +112,11 @@ async fn addresses_that_nobody_checks_are_there_at_once_and_cost_no_task() {
     assert!(status.iter().all(|target| target.pool == "default"
         && target.resolution == Resolution::Resolved
         && target.endpoints[0].available == Some(true)));
-    assert!(running.tasks.is_empty());
+    assert_eq!(running.tasks.len(), 1);
+    assert!(Running::start(&pool(&targets[..1], CheckKind::None), None).tasks.is_empty());
+    let mut without_ejection = pool(&targets, CheckKind::None);
+    without_ejection.outlier.consecutive_failures = 0;
+    assert!(Running::start(&without_ejection, None).tasks.is_empty());
 }
 
 #[tokio::test]
@@ -436,6 +440,8 @@ async fn a_target_gets_nothing_while_it_is_drained_and_backups_take_over() {
     let addresses = ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"];
     let mut pool = pool(&addresses.map(str::to_owned), CheckKind::None);
     pool.targets[2].backup = true;
+    // The pool then has no task, and weights apply at once.
+    pool.outlier.consecutive_failures = 0;
     let running = Running::start(&pool, None);
     let check = |set: &[(&str, u32)], expected: &[&str]| {
         running.upstream.weigh(&weights(set), &pool, PLACE, None);

@@ -378,7 +378,9 @@ fn a_response_says_one_thing_about_its_length_or_is_refused() {
         ("Transfer-Encoding: chunked\nContent-Length: 3", false, Err(())),
         ("Transfer-Encoding: gzip", false, Err(())),
         ("Transfer-Encoding: chunked\nTransfer-Encoding: chunked", false, Err(())),
-        ("Content-Length: 3\nContent-Length: 3", false, Err(())),
+        ("Content-Length: 3\nContent-Length: 3", false, Ok(Framing::Length(3))),
+        ("Content-Length: 3\nContent-Length: 4", false, Err(())),
+        ("Content-Length: 3,", false, Err(())),
         ("Content-Length: x", false, Err(())),
         ("Content-Length: x", true, Err(())),
     ] {
