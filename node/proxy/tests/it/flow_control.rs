@@ -249,6 +249,46 @@ async fn uploads_that_a_target_does_not_read_do_not_block_the_one_that_it_reads(
     }
 }
 
+/// The target responds completely before it reads the upload.
+async fn check_early_success(version: Version, target_version: Version, network: Network) {
+    const BYTES: usize = 1 << 20;
+    let (report, mut received) = tokio::sync::mpsc::channel(1);
+    let target = Origin::new(move |mut stream| {
+        let report = report.clone();
+        Box::pin(async move {
+            if target_version == Version::Http1 {
+                head(&mut stream).await.unwrap();
+                send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+                return report.send(receive(&mut stream, BYTES).await.len()).await.unwrap();
+            }
+            let mut connection = ::h2::server::handshake(stream).await.unwrap();
+            let (request, mut respond) = connection.accept().await.unwrap().unwrap();
+            respond.send_response(Response::new(()), true).unwrap();
+            let read =
+                async { report.send(h2::read(request.into_body()).await.unwrap().0.len()).await.unwrap() };
+            tokio::join!(read, connection.accept());
+        })
+    })
+    .await;
+    let change = if target_version == Version::Http2 { use_http2 } else { |_: &mut AppConfig| () };
+    let server = Server::new(proxy(), target.address, change).await;
+    let (client, _link) = server.connect(version, network).await;
+    client.transfer(BYTES, 0).await;
+    let received = timeout(TRANSFER_TIMEOUT, received.recv()).await;
+    assert_eq!(received, Ok(Some(BYTES)), "{version:?} to {target_version:?} over {network:?}");
+}
+
+#[tokio::test]
+async fn an_upload_continues_after_an_early_success() {
+    use Version::{Http1, Http2, Http3};
+    on_each_network(async |network| {
+        for (version, target_version) in [(Http1, Http2), (Http2, Http1), (Http2, Http2), (Http3, Http2)] {
+            check_early_success(version, target_version, network).await;
+        }
+    })
+    .await;
+}
+
 /// Prints the table of docs/benchmarks.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]

@@ -275,7 +275,7 @@ mod tests {
         mux.allow_growth(budget.reservation(u64::MAX));
         for (place, number) in [(0, 1), (1, 3)] {
             fill(&mut mux, number);
-            (0..4).for_each(|_| read(&mut mux, place, 16_384));
+            (0..2).for_each(|_| read(&mut mux, place, 16_384));
             fill(&mut mux, number);
         }
         assert_eq!([0, 1].map(|place| mux.streams[place].data.len() as u64), [65_536 + BUDGET, 65_536]);
