@@ -71,6 +71,8 @@ pub const FIELDS: &[(&str, Option<&str>, Level)] = &[
     ("error_page", None, Level::V0_2),
     ("filter", None, Level::V0_2),
     ("raw_paths", None, Level::V0_3),
+    ("filter.root_id", None, Level::V0_3),
+    ("filter.vm_config", None, Level::V0_3),
     // An absent field means 30 s to the first version, so its members cannot tell the two apart.
     ("timeouts.response_header", Some("30s"), Level::V0_2),
 ];

@@ -64,6 +64,28 @@ async fn a_request_waits_for_the_answer_of_another_service() {
 }
 
 #[tokio::test]
+async fn a_filter_sets_content_length_and_reads_a_missing_response() {
+    plays("framing", &[("framing", "")], async |stage| {
+        stage.sees(post("/length", &["hello"])).await;
+        stage.sees(post("/length", &["in two ", "parts"])).await;
+        stage.sees(post("/copy", &["hello"])).await;
+        stage.sees(get("/no-length")).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_filter_makes_grpc_calls_and_rejects_them() {
+    plays("grpc", &[("grpc", "")], async |stage| {
+        stage.sees(get("/").with(&[("x-pool", "calls")])).await;
+        stage.sees(get("/").with(&[("x-pool", "gone")])).await;
+        stage.sees(get("/").with(&[("x-pool", "unknown")])).await;
+        stage.calls("/test.Echo/Say").await;
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_filter_has_its_configuration() {
     plays("greeting", &[("greeting", "greeting = hello")], async |stage| {
         stage.sees(get("/echo")).await;

@@ -14,7 +14,6 @@ pub(crate) enum Status {
     Empty = 7,
     CasMismatch = 8,
     InternalFailure = 10,
-    Unimplemented = 12,
 }
 
 /// Code for success, which is no [`Status`].
@@ -27,11 +26,20 @@ pub enum Way {
     Response,
 }
 
-impl Way {
-    pub(crate) fn of(stream_type: i32) -> Result<Way, Status> {
+/// The `proxy_stream_type_t` of the ABI.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamType {
+    Http(Way),
+    /// Either side of a TCP connection, which an HTTP filter does not have.
+    Tcp,
+}
+
+impl StreamType {
+    pub(crate) fn of(stream_type: i32) -> Result<StreamType, Status> {
         match stream_type {
-            0 => Ok(Way::Request),
-            1 => Ok(Way::Response),
+            0 => Ok(StreamType::Http(Way::Request)),
+            1 => Ok(StreamType::Http(Way::Response)),
+            2 | 3 => Ok(StreamType::Tcp),
             _ => Err(Status::BadArgument),
         }
     }
@@ -55,6 +63,8 @@ pub(crate) enum Fields {
     /// The header fields of the answer to a call that the filter has made.
     CallHeaders,
     CallTrailers,
+    /// The metadata of a gRPC stream. It is always empty, because only unary calls are supported.
+    GrpcMetadata,
 }
 
 impl Fields {
@@ -64,8 +74,7 @@ impl Fields {
             1 => Ok(Fields::Exchange(Map::RequestTrailers)),
             2 => Ok(Fields::Exchange(Map::ResponseHeaders)),
             3 => Ok(Fields::Exchange(Map::ResponseTrailers)),
-            // Metadata of gRPC calls, which are not offered.
-            4 | 5 => Err(Status::NotFound),
+            4 | 5 => Ok(Fields::GrpcMetadata),
             6 => Ok(Fields::CallHeaders),
             7 => Ok(Fields::CallTrailers),
             _ => Err(Status::BadArgument),
@@ -77,10 +86,11 @@ impl Fields {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Buffer {
     Body(Way),
+    /// The body of the response to an HTTP call, or the response message of a gRPC call.
     CallBody,
     /// The settings of the filter.
     Settings,
-    /// Settings of the virtual machine, which are always empty.
+    /// The VM configuration.
     Machine,
 }
 
@@ -89,10 +99,10 @@ impl Buffer {
         match buffer_type {
             0 => Ok(Buffer::Body(Way::Request)),
             1 => Ok(Buffer::Body(Way::Response)),
-            4 => Ok(Buffer::CallBody),
+            4 | 5 => Ok(Buffer::CallBody),
             6 => Ok(Buffer::Machine),
             7 => Ok(Buffer::Settings),
-            2 | 3 | 5 | 8 => Err(Status::NotFound),
+            2 | 3 | 8 => Err(Status::NotFound),
             _ => Err(Status::BadArgument),
         }
     }
@@ -100,7 +110,7 @@ impl Buffer {
 
 /// Writes fields as the ABI has them: their number, the lengths of all names and values, then each name and value with
 /// a zero behind it.
-pub(crate) fn write_pairs(pairs: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
+pub fn write_pairs(pairs: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
     if pairs.is_empty() {
         return Vec::new();
     }

@@ -13,7 +13,7 @@ use wasmtime::{Config, Engine, InstancePre, Linker, Module};
 
 use crate::{
     host,
-    state::{State, Subject},
+    state::{PluginOptions, State, Subject},
     wasi,
 };
 
@@ -41,11 +41,16 @@ pub enum Unfit {
 pub struct Program<S: Subject> {
     pub(crate) ready: InstancePre<State<S>>,
     pub(crate) ticker: Arc<Ticker>,
+    pub(crate) options: Arc<PluginOptions>,
 }
 
 impl<S: Subject> Clone for Program<S> {
     fn clone(&self) -> Self {
-        Program { ready: self.ready.clone(), ticker: Arc::clone(&self.ticker) }
+        Program {
+            ready: self.ready.clone(),
+            ticker: Arc::clone(&self.ticker),
+            options: Arc::clone(&self.options),
+        }
     }
 }
 
@@ -64,11 +69,17 @@ impl<S: Subject> Program<S> {
         }
         let mut linker = Linker::new(engine);
         host::link(&mut linker).map_err(invalid)?;
-        wasi::link(&mut linker).map_err(invalid)?;
+        wasi::link(&mut linker, &module).map_err(invalid)?;
         // Modules often import more than they use, because a library of theirs does.
         linker.define_unknown_imports_as_traps(&module).map_err(invalid)?;
         let ready = linker.instantiate_pre(&module).map_err(invalid)?;
-        Ok(Program { ready, ticker: Ticker::get() })
+        Ok(Program { ready, ticker: Ticker::get(), options: Arc::default() })
+    }
+
+    /// Returns the same code with other options for the instances that are started from it.
+    #[must_use]
+    pub fn with_options(self, options: PluginOptions) -> Program<S> {
+        Program { options: Arc::new(options), ..self }
     }
 }
 

@@ -1,18 +1,21 @@
-//! The functions that the ABI gives to filters, under the names that it gives them.
+//! The host functions of the ABI.
+//!
+//! SDKs abort on a status that they do not expect, which fails every request of the instance. A function therefore returns
+//! an error only where Envoy does.
 
 use std::{sync::Arc, time::Duration};
 
 use wasmtime::{Caller, Linker};
 
 use crate::{
-    abi::{Buffer, Fields, Map, Pairs, Status, Way, read_pairs, size_of_pairs, write_pairs},
+    abi::{Buffer, Fields, Map, Pairs, Status, StreamType, Way, read_pairs, size_of_pairs, write_pairs},
     memory::{Done, Place, Range, code, give, read, write_size, write_u32, write_u64},
-    state::{Call, Change, OfContext, Reply, Setup, State, Subject},
+    state::{Change, OfContext, ROOT, Reply, Setup, State, Subject},
     wasi::{nanoseconds, time_of_day},
 };
 
-/// Most calls of one instance that may wait for their answers.
-const CALLS_MAX: usize = 1000;
+mod call;
+
 /// Most bytes of a body that a filter may make of it.
 const BODY_BYTES_MAX: usize = 64 << 20;
 
@@ -23,7 +26,7 @@ type Host<'a, S> = Caller<'a, State<S>>;
 type Returned = wasmtime::Result<i32>;
 
 pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Result<()> {
-    let unimplemented = Status::Unimplemented as i32;
+    call::link(linker)?;
     linker
         .func_wrap("env", "proxy_log", proxy_log)?
         .func_wrap("env", "proxy_get_log_level", get_log_level)?
@@ -41,9 +44,7 @@ pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Resul
         .func_wrap("env", "proxy_remove_header_map_value", remove_field)?
         .func_wrap("env", "proxy_continue_stream", continue_stream)?
         .func_wrap("env", "proxy_close_stream", close_stream)?
-        .func_wrap("env", "proxy_get_status", get_status)?
         .func_wrap("env", "proxy_send_local_response", send_local_response)?
-        .func_wrap("env", "proxy_http_call", http_call)?
         .func_wrap("env", "proxy_set_shared_data", set_shared_data)?
         .func_wrap("env", "proxy_get_shared_data", get_shared_data)?
         .func_wrap("env", "proxy_register_shared_queue", register_queue)?
@@ -61,30 +62,9 @@ pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Resul
         .func_wrap("env", "proxy_call_foreign_function", |_: i32, _: i32, _: i32, _: i32, _: i32, _: i32| {
             Status::NotFound as i32
         })?
-        .func_wrap(
-            "env",
-            "proxy_grpc_call",
-            move |_: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32,
-                  _: i32| { unimplemented },
-        )?
-        .func_wrap(
-            "env",
-            "proxy_grpc_stream",
-            move |_: i32, _: i32, _: i32, _: i32, _: i32, _: i32, _: i32, _: i32, _: i32| unimplemented,
-        )?
-        .func_wrap("env", "proxy_grpc_send", move |_: i32, _: i32, _: i32, _: i32| unimplemented)?
-        .func_wrap("env", "proxy_grpc_cancel", move |_: i32| unimplemented)?
-        .func_wrap("env", "proxy_grpc_close", move |_: i32| unimplemented)?;
+        // Emscripten, the compiler of the C++ SDK, imports these two.
+        .func_wrap("env", "emscripten_notify_memory_growth", |_: i32| {})?
+        .func_wrap("env", "pthread_equal", |left: i32, right: i32| i32::from(left == right))?;
     Ok(())
 }
 
@@ -138,17 +118,13 @@ fn set_period<S: Subject>(mut caller: Host<'_, S>, milliseconds: i32) -> i32 {
     crate::abi::OK
 }
 
-/// Works on the bytes that a filter names. `None`: they are not there at the moment.
-fn with_buffer<S: Subject, R>(
-    state: &mut State<S>,
-    buffer: Buffer,
-    work: impl FnOnce(&mut Vec<u8>) -> R,
-) -> Option<R> {
+/// Returns a buffer. `None`: it is not available in this context.
+fn buffer_of<S: Subject>(state: &mut State<S>, buffer: Buffer) -> Option<&[u8]> {
     match buffer {
-        Buffer::Body(way) => state.context().map(|context| work(context.body(way))),
-        Buffer::CallBody => Some(work(&mut state.answer.body)),
-        Buffer::Settings => Some(work(&mut state.setup.settings.clone())),
-        Buffer::Machine => Some(work(&mut Vec::new())),
+        Buffer::Body(way) => state.context().map(|context| context.body(way).as_slice()),
+        Buffer::CallBody => Some(&state.answer.body),
+        Buffer::Settings => Some(&state.setup.settings),
+        Buffer::Machine => Some(&state.options.vm_config),
     }
 }
 
@@ -162,11 +138,9 @@ fn get_buffer<S: Subject>(
 ) -> Returned {
     let mut get = || -> Done {
         let (start, max) = (start.cast_unsigned() as usize, max.cast_unsigned() as usize);
-        let part = |bytes: &mut Vec<u8>| {
-            let end = start.saturating_add(max).min(bytes.len());
-            bytes.get(start..end).map(<[u8]>::to_vec).unwrap_or_default()
-        };
-        let part = with_buffer(caller.data_mut(), Buffer::of(buffer)?, part).ok_or(Status::NotFound)?;
+        let bytes = buffer_of(caller.data_mut(), Buffer::of(buffer)?).ok_or(Status::NotFound)?;
+        let end = start.saturating_add(max).min(bytes.len());
+        let part = bytes.get(start..end).unwrap_or_default().to_vec();
         give(&mut caller, &part, Place(data, size))
     };
     code(get())
@@ -200,7 +174,7 @@ fn set_buffer<S: Subject>(
 
 fn get_buffer_status<S: Subject>(mut caller: Host<'_, S>, buffer: i32, size: i32, unused: i32) -> Returned {
     let mut get = || -> Done {
-        let length = with_buffer(caller.data_mut(), Buffer::of(buffer)?, |bytes| bytes.len());
+        let length = buffer_of(caller.data_mut(), Buffer::of(buffer)?).map(<[u8]>::len);
         write_size(&mut caller, size, length.ok_or(Status::NotFound)?)?;
         Ok(write_u32(&mut caller, unused, 0)?)
     };
@@ -210,11 +184,10 @@ fn get_buffer_status<S: Subject>(mut caller: Host<'_, S>, buffer: i32, size: i32
 /// Returns the fields that a filter names. Those that are not there are empty.
 fn fields_of<S: Subject>(state: &State<S>, map: i32) -> Result<Pairs, Status> {
     Ok(match Fields::of(map)? {
-        Fields::Exchange(map) => {
-            state.subject().ok_or(Status::BadArgument)?.fields(map).ok_or(Status::BadArgument)?
-        }
+        Fields::Exchange(map) => state.subject().and_then(|subject| subject.fields(map)).unwrap_or_default(),
         Fields::CallHeaders => state.answer.fields.clone(),
         Fields::CallTrailers => state.answer.trailers.clone(),
+        Fields::GrpcMetadata => Pairs::new(),
     })
 }
 
@@ -243,7 +216,7 @@ fn change<S: Subject>(state: &State<S>, map: Map, change: Change<'_>) -> Done {
 fn changeable(map: i32) -> Result<Map, Status> {
     match Fields::of(map)? {
         Fields::Exchange(map) => Ok(map),
-        Fields::CallHeaders | Fields::CallTrailers => Err(Status::BadArgument),
+        Fields::CallHeaders | Fields::CallTrailers | Fields::GrpcMetadata => Err(Status::BadArgument),
     }
 }
 
@@ -270,9 +243,10 @@ fn get_field<S: Subject>(
             fields.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.clone())
         };
         let value = match Fields::of(map)? {
-            Fields::Exchange(map) => state.subject().ok_or(Status::BadArgument)?.field(map, name),
+            Fields::Exchange(map) => state.subject().and_then(|subject| subject.field(map, name)),
             Fields::CallHeaders => of_answer(&state.answer.fields),
             Fields::CallTrailers => of_answer(&state.answer.trailers),
+            Fields::GrpcMetadata => None,
         };
         give(&mut caller, &value.ok_or(Status::NotFound)?, Place(data, size))
     };
@@ -324,16 +298,17 @@ fn remove_field<S: Subject>(caller: Host<'_, S>, map: i32, name: i32, name_size:
     code(remove())
 }
 
+/// Acts on the HTTP stream of the current context. Without one there is nothing to do, which is no error.
 fn with_context<S: Subject>(
     mut caller: Host<'_, S>,
     way: i32,
     work: impl FnOnce(&mut OfContext<S>, Way),
 ) -> Returned {
     let decide = || -> Done {
-        let way = Way::of(way)?;
-        let context = caller.data_mut().context().ok_or(Status::BadArgument)?;
-        work(context, way);
-        context.wake();
+        if let (StreamType::Http(way), Some(context)) = (StreamType::of(way)?, caller.data_mut().context()) {
+            work(context, way);
+            context.wake();
+        }
         Ok(())
     };
     code(decide())
@@ -345,18 +320,6 @@ fn continue_stream<S: Subject>(caller: Host<'_, S>, way: i32) -> Returned {
 
 fn close_stream<S: Subject>(caller: Host<'_, S>, way: i32) -> Returned {
     with_context(caller, way, |context, _| context.is_closed = true)
-}
-
-/// The status of a call that has no answer yet, or none in time, is 0.
-fn get_status<S: Subject>(mut caller: Host<'_, S>, status: i32, data: i32, size: i32) -> Returned {
-    let mut get = || -> Done {
-        let fields = &caller.data().answer.fields;
-        let value = fields.iter().find(|(name, _)| name == b":status").map(|(_, value)| value.as_slice());
-        let value = value.and_then(|value| std::str::from_utf8(value).ok()?.parse().ok());
-        write_u32(&mut caller, status, value.unwrap_or(0))?;
-        give(&mut caller, b"", Place(data, size))
-    };
-    code(get())
 }
 
 #[expect(clippy::too_many_arguments, reason = "the ABI has them")]
@@ -374,55 +337,20 @@ fn send_local_response<S: Subject>(
     let mut send = || -> Done {
         let status = u16::try_from(status).ok().filter(|status| (200..1000).contains(status));
         let reply = Reply {
-            status: status.ok_or(Status::BadArgument)?,
+            // No final response can have another status.
+            status: status.unwrap_or(500),
             fields: read_pairs(read(&caller, Range(fields, fields_size))?).ok_or(Status::ParseFailure)?,
             body: read(&caller, Range(body, body_size))?.to_vec(),
             grpc_status: u32::try_from(grpc_status).ok(),
         };
-        let context = caller.data_mut().context().ok_or(Status::BadArgument)?;
-        context.reply = Some(reply);
-        context.wake();
+        if let Some(context) = caller.data_mut().context() {
+            // The first of several local responses is sent.
+            context.reply.get_or_insert(reply);
+            context.wake();
+        }
         Ok(())
     };
     code(send())
-}
-
-#[expect(clippy::too_many_arguments, reason = "the ABI has them")]
-fn http_call<S: Subject>(
-    mut caller: Host<'_, S>,
-    pool: i32,
-    pool_size: i32,
-    fields: i32,
-    fields_size: i32,
-    body: i32,
-    body_size: i32,
-    _trailers: i32,
-    _trailers_size: i32,
-    timeout: i32,
-    id: i32,
-) -> Returned {
-    let mut call = || -> Done {
-        let name = read(&caller, Range(pool, pool_size))?;
-        let pool = caller.data().setup.pools.iter().find(|known| known.as_bytes() == name);
-        let pool = pool.ok_or(Status::BadArgument)?.clone();
-        let fields = read_pairs(read(&caller, Range(fields, fields_size))?).ok_or(Status::ParseFailure)?;
-        let has = |name: &[u8]| fields.iter().any(|(known, _)| known == name);
-        if !has(b":method") || !has(b":path") || !has(b":authority") {
-            return Err(Status::BadArgument.into());
-        }
-        let body = read(&caller, Range(body, body_size))?.to_vec();
-        let state = caller.data_mut();
-        if state.callers.len() >= CALLS_MAX {
-            return Err(Status::InternalFailure.into());
-        }
-        state.last_call = state.last_call.wrapping_add(1);
-        let number = state.last_call;
-        state.callers.insert(number, state.current);
-        let timeout = Duration::from_millis(timeout.cast_unsigned().into());
-        state.calls.push(Call { id: number, pool, fields, body, timeout });
-        Ok(write_u32(&mut caller, id, number)?)
-    };
-    code(call())
 }
 
 fn set_shared_data<S: Subject>(
@@ -548,7 +476,8 @@ fn get_property<S: Subject>(
         let state = caller.data();
         let value = match path[..] {
             [b"plugin_name"] => Some(state.setup.filter.as_bytes().to_vec()),
-            [b"plugin_root_id"] | [b"plugin_vm_id"] => Some(Vec::new()),
+            [b"plugin_root_id"] => Some(state.options.root_id.as_bytes().to_vec()),
+            [b"plugin_vm_id"] => Some(Vec::new()),
             _ => state.subject().and_then(|subject| subject.property(&path)),
         };
         give(&mut caller, &value.ok_or(Status::NotFound)?, Place(data, size))
@@ -575,10 +504,9 @@ fn set_property<S: Subject>(
 /// The filter is done with an exchange for which it had asked for more time.
 fn done<S: Subject>(mut caller: Host<'_, S>) -> i32 {
     let state = caller.data_mut();
-    let current = state.current;
-    match state.context().filter(|context| context.is_over) {
-        Some(_) => {
-            state.done.push(current);
+    match state.lingering.iter().position(|id| *id == state.current) {
+        Some(index) => {
+            state.done.extend(state.lingering.remove(index));
             crate::abi::OK
         }
         None => Status::NotFound as i32,
@@ -588,7 +516,7 @@ fn done<S: Subject>(mut caller: Host<'_, S>) -> i32 {
 fn set_context<S: Subject>(mut caller: Host<'_, S>, id: i32) -> i32 {
     let state = caller.data_mut();
     // The context of the filter itself has no exchange.
-    if id != 1 && !state.contexts.contains_key(&id) {
+    if id != ROOT && !state.contexts.contains_key(&id) {
         return Status::BadArgument as i32;
     }
     state.current = id;

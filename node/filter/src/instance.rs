@@ -6,16 +6,21 @@ use std::{
     time::Duration,
 };
 
-use wasmtime::{Store, StoreLimitsBuilder, TypedFunc, WasmParams, WasmResults};
+use wasmtime::{Store, TypedFunc, WasmParams, WasmResults};
 
 use crate::{
     abi::Way,
     engine::{Program, TICK, Ticker},
-    state::{Answer, Call, OfContext, Setup, State, Subject, Verdict},
+    grpc,
+    state::{Answer, Call, CallProtocol, OfContext, PendingCall, ROOT, Setup, State, Subject, Verdict},
 };
 
-/// The context of everything that is not about one exchange.
-const ROOT: i32 = 1;
+/// Most contexts that may wait for `proxy_done`. Beyond that the oldest is deleted: Envoy never waits, so some filters
+/// never call it.
+const LINGERING_MAX: usize = 1024;
+
+/// The action by which the C++ SDK discards a chunk of a body (`StopIterationNoBuffer`).
+const DISCARD: i32 = 3;
 
 /// A filter has failed: it broke off, or took too long. The instance cannot be used any more.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -44,6 +49,8 @@ struct Exports {
     tick: Export<i32, ()>,
     queue: Export<(i32, i32), ()>,
     answer: Export<(i32, i32, i32, i32, i32), ()>,
+    grpc_receive: Export<(i32, i32, i32), ()>,
+    grpc_close: Export<(i32, i32, i32), ()>,
     /// The filter's callbacks for header fields, indexed by [`Way`] like `body` and `trailers`.
     headers: [Export<(i32, i32, i32), i32>; 2],
     body: [Export<(i32, i32, i32), i32>; 2],
@@ -63,16 +70,13 @@ fn ticks(time: Duration) -> u64 {
 impl<S: Subject> Instance<S> {
     /// Starts a module and gives it its settings.
     pub fn start(program: &Program<S>, setup: &Arc<Setup>) -> Result<Self, Crash> {
-        let limits =
-            StoreLimitsBuilder::new().memory_size(setup.memory_bytes).memories(1).instances(1).build();
-        let state = State::new(Arc::clone(setup), limits);
+        let state = State::new(Arc::clone(setup), Arc::clone(&program.options));
         let mut store = Store::new(program.ready.module().engine(), state);
-        store.limiter(|state| &mut state.limits);
+        store.limiter(|state| &mut state.limiter);
         let limit = ticks(setup.start_timeout);
         store.set_epoch_deadline(limit);
-        let crash = |error: wasmtime::Error| Crash(explain(&error));
         let ticker = Arc::clone(&program.ticker);
-        let module = program.ready.instantiate(&mut store).map_err(crash)?;
+        let module = program.ready.instantiate(&mut store).map_err(|error| explain(&store, &error))?;
         let memory = module.get_memory(&mut store, "memory");
         store.data_mut().memory = memory;
         let allocate = module
@@ -81,12 +85,12 @@ impl<S: Subject> Instance<S> {
         store.data_mut().allocate = allocate.ok();
         // A module for a library has `_initialize`, and `main` behind it; one for a program has `_start`.
         if let Ok(initialize) = module.get_typed_func::<(), ()>(&mut store, "_initialize") {
-            initialize.call(&mut store, ()).map_err(crash)?;
+            initialize.call(&mut store, ()).map_err(|error| explain(&store, &error))?;
             if let Ok(main) = module.get_typed_func::<(i32, i32), i32>(&mut store, "main") {
-                main.call(&mut store, (0, 0)).map_err(crash)?;
+                main.call(&mut store, (0, 0)).map_err(|error| explain(&store, &error))?;
             }
         } else if let Ok(start) = module.get_typed_func::<(), ()>(&mut store, "_start") {
-            start.call(&mut store, ()).map_err(crash)?;
+            start.call(&mut store, ()).map_err(|error| explain(&store, &error))?;
         }
         let mut export = Finder { module, store: &mut store };
         let exports = Exports {
@@ -97,6 +101,8 @@ impl<S: Subject> Instance<S> {
             tick: export.find("proxy_on_tick"),
             queue: export.find("proxy_on_queue_ready"),
             answer: export.find("proxy_on_http_call_response"),
+            grpc_receive: export.find("proxy_on_grpc_receive"),
+            grpc_close: export.find("proxy_on_grpc_close"),
             headers: [export.find("proxy_on_request_headers"), export.find("proxy_on_response_headers")],
             body: [export.find("proxy_on_request_body"), export.find("proxy_on_response_body")],
             trailers: [export.find("proxy_on_request_trailers"), export.find("proxy_on_response_trailers")],
@@ -113,7 +119,9 @@ impl<S: Subject> Instance<S> {
             _ticker: ticker,
         };
         instance.run(limit, ROOT, create.as_ref(), (ROOT, 0))?;
-        if instance.run(limit, ROOT, start.as_ref(), (ROOT, 0))? == Some(0) {
+        if instance.run(limit, ROOT, start.as_ref(), (ROOT, count(program.options.vm_config.len())))?
+            == Some(0)
+        {
             return Err(instance.refusal("it refuses to start"));
         }
         if instance.run(limit, ROOT, configure.as_ref(), (ROOT, count(setup.settings.len())))? == Some(0) {
@@ -144,7 +152,7 @@ impl<S: Subject> Instance<S> {
         self.store.data_mut().current = context;
         self.store.set_epoch_deadline(limit);
         function.call(&mut self.store, arguments).map(Some).map_err(|error| {
-            let crash = Crash(explain(&error));
+            let crash = explain(&self.store, &error);
             self.crash = Some(crash.clone());
             let state = self.store.data_mut();
             state.contexts.values_mut().for_each(OfContext::wake);
@@ -161,9 +169,9 @@ impl<S: Subject> Instance<S> {
         self.crash.is_some()
     }
 
-    /// Whether the filter looks at bodies that take this way.
+    /// Whether the filter has a callback for the body or the trailers of this direction.
     pub fn reads_body(&self, way: Way) -> bool {
-        self.exports.body[way as usize].is_some()
+        self.exports.body[way as usize].is_some() || self.exports.trailers[way as usize].is_some()
     }
 
     /// Tells the filter of a new exchange, and returns the id by which it knows it.
@@ -183,6 +191,7 @@ impl<S: Subject> Instance<S> {
     /// Tells the filter of the head of a request or response. `fields`: how many there are. `is_end`: there is neither a
     /// body nor a trailer.
     pub fn head(&mut self, id: i32, way: Way, fields: usize, is_end: bool) -> Result<Verdict, Crash> {
+        self.forget_continue(id, way);
         let function = self.exports.headers[way as usize].clone();
         let action = self.run(self.limit(), id, function.as_ref(), (id, count(fields), i32::from(is_end)))?;
         Ok(self.verdict(id, way, action))
@@ -197,9 +206,24 @@ impl<S: Subject> Instance<S> {
             }
             None => 0,
         };
+        self.forget_continue(id, way);
         let function = self.exports.body[way as usize].clone();
         let action = self.run(self.limit(), id, function.as_ref(), (id, count(held), i32::from(is_end)))?;
+        // As in Envoy, a chunk that was appended to buffered data stays.
+        if action == Some(DISCARD)
+            && held == bytes.len()
+            && let Some(context) = self.store.data_mut().contexts.get_mut(&id)
+        {
+            context.body(way).clear();
+        }
         Ok(self.verdict(id, way, action))
+    }
+
+    /// Drops a `proxy_continue_stream` that came while nothing was paused, so that it does not undo a later pause.
+    fn forget_continue(&mut self, id: i32, way: Way) {
+        if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
+            context.goes_on[way as usize] = false;
+        }
     }
 
     /// Returns how many bytes of a body the filter holds.
@@ -216,6 +240,7 @@ impl<S: Subject> Instance<S> {
 
     /// Tells the filter of trailers.
     pub fn trailers(&mut self, id: i32, way: Way, fields: usize) -> Result<Verdict, Crash> {
+        self.forget_continue(id, way);
         let function = self.exports.trailers[way as usize].clone();
         let action = self.run(self.limit(), id, function.as_ref(), (id, count(fields)))?;
         Ok(self.verdict(id, way, action))
@@ -237,26 +262,49 @@ impl<S: Subject> Instance<S> {
         }
     }
 
+    /// Ready once the filter has sent a local response or closed the stream from outside the callbacks of the request,
+    /// such as from a timer.
+    pub fn poll_interrupt(&mut self, id: i32, cx: &Context<'_>) -> Poll<Verdict> {
+        let Some(context) = self.store.data_mut().contexts.get_mut(&id) else { return Poll::Pending };
+        if let Some(reply) = context.reply.take() {
+            return Poll::Ready(Verdict::Reply(reply));
+        }
+        if context.is_closed {
+            return Poll::Ready(Verdict::Close);
+        }
+        context.waker = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
     /// Tells the filter that an exchange is over. As in Envoy, it may log before it is asked whether it is done.
     pub fn close(&mut self, id: i32) -> Result<(), Crash> {
         let (log, done) = (self.exports.log.clone(), self.exports.done.clone());
         self.run(self.limit(), id, log.as_ref(), id)?;
         let is_done = self.run(self.limit(), id, done.as_ref(), id)? != Some(0);
         if is_done {
-            return self.forget(id);
+            self.forget(id)?;
+        } else {
+            let state = self.store.data_mut();
+            state.lingering.push_back(id);
+            if state.lingering.len() > LINGERING_MAX {
+                state.done.extend(state.lingering.pop_front());
+            }
         }
-        if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
-            context.is_over = true;
-        }
-        Ok(())
+        self.settle()
+    }
+
+    /// Ends the plugin context, so that the filter can log or store what it has collected. Its calls are not sent any more.
+    pub fn shut_down(&mut self) -> Result<(), Crash> {
+        let (done, delete) = (self.exports.done.clone(), self.exports.delete.clone());
+        self.store.data_mut().lingering.push_back(ROOT);
+        self.run(self.limit(), ROOT, done.as_ref(), ROOT)?;
+        self.run(self.limit(), ROOT, delete.as_ref(), ROOT).map(drop)
     }
 
     fn forget(&mut self, id: i32) -> Result<(), Crash> {
         let delete = self.exports.delete.clone();
         let deleted = self.run(self.limit(), id, delete.as_ref(), id);
-        let state = self.store.data_mut();
-        state.contexts.remove(&id);
-        state.callers.retain(|_, caller| *caller != id);
+        self.store.data_mut().contexts.remove(&id);
         deleted.map(drop)
     }
 
@@ -289,19 +337,47 @@ impl<S: Subject> Instance<S> {
         std::mem::take(&mut self.store.data_mut().calls)
     }
 
-    /// Tells the filter of the answer to one of its calls.
+    /// Passes the response to one of its calls to the filter.
+    ///
+    /// The ABI addresses it to the plugin context, also if the request that has made the call is over: SDKs free their
+    /// record of the call only then.
     pub fn answer(&mut self, call: u32, answer: Answer) -> Result<(), Crash> {
         let state = self.store.data_mut();
-        // The exchange for which the filter has asked may be over.
-        let Some(caller) = state.callers.remove(&call) else { return Ok(()) };
-        let sizes = (count(answer.fields.len()), count(answer.body.len()), count(answer.trailers.len()));
-        state.answer = answer;
-        let function = self.exports.answer.clone();
-        let arguments = (caller, call.cast_signed(), sizes.0, sizes.1, sizes.2);
-        let told = self.run(self.limit(), caller, function.as_ref(), arguments);
-        self.store.data_mut().answer = Answer::default();
-        told?;
+        let Some(PendingCall { context, protocol }) = state.pending_calls.remove(&call) else {
+            return Ok(());
+        };
+        // A filter that does not call `proxy_set_effective_context` still reaches its request.
+        let context = if state.contexts.contains_key(&context) { context } else { ROOT };
+        let delivered = match protocol {
+            CallProtocol::Http => self.deliver_http(context, call.cast_signed(), answer),
+            CallProtocol::Grpc => self.deliver_grpc(context, call.cast_signed(), &answer),
+        };
+        let state = self.store.data_mut();
+        (state.answer, state.grpc_failure) = (Answer::default(), None);
+        delivered?;
         self.settle()
+    }
+
+    fn deliver_http(&mut self, context: i32, call: i32, response: Answer) -> Result<(), Crash> {
+        let Answer { fields, body, trailers } = &response;
+        let arguments = (ROOT, call, count(fields.len()), count(body.len()), count(trailers.len()));
+        self.store.data_mut().answer = response;
+        let function = self.exports.answer.clone();
+        self.run(self.limit(), context, function.as_ref(), arguments).map(drop)
+    }
+
+    fn deliver_grpc(&mut self, context: i32, call: i32, response: &Answer) -> Result<(), Crash> {
+        let state = self.store.data_mut();
+        let (function, argument) = match grpc::response(response) {
+            Ok(message) => {
+                state.answer.body = message.to_vec();
+                (self.exports.grpc_receive.clone(), count(message.len()))
+            }
+            Err(failure) => {
+                (self.exports.grpc_close.clone(), state.grpc_failure.insert(failure).code.cast_signed())
+            }
+        };
+        self.run(self.limit(), context, function.as_ref(), (ROOT, call, argument)).map(drop)
     }
 
     /// Forgets exchanges that the filter is done with at last.
@@ -334,14 +410,20 @@ struct Finder<'a, S: Subject> {
 impl<S: Subject> Finder<'_, S> {
     /// Returns a function, if there is one of this name and type.
     fn find<P: WasmParams, R: WasmResults>(&mut self, name: &str) -> Option<TypedFunc<P, R>> {
-        self.module.get_typed_func(&mut *self.store, name).ok()
+        let function = self.module.get_func(&mut *self.store, name)?.typed(&*self.store);
+        if let Err(error) = &function {
+            let Setup { app, filter, .. } = &*self.store.data().setup;
+            tracing::warn!(%app, %filter, callback = name, %error, "ignoring a callback whose signature is not that of the ABI");
+        }
+        function.ok()
     }
 }
 
 /// Says why a call failed, and where in the module.
-fn explain(error: &wasmtime::Error) -> String {
-    match error.downcast_ref::<wasmtime::Trap>() {
+fn explain<S>(store: &Store<State<S>>, error: &wasmtime::Error) -> Crash {
+    Crash(match error.downcast_ref::<wasmtime::Trap>() {
         Some(wasmtime::Trap::Interrupt) => "it took too long".to_owned(),
+        _ if store.data().limiter.is_exhausted => "it ran out of memory: raise its `max_memory`".to_owned(),
         Some(_) | None => format!("{error:#}"),
-    }
+    })
 }

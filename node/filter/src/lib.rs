@@ -7,15 +7,17 @@
 
 mod abi;
 mod engine;
+mod grpc;
 mod host;
 mod instance;
+mod limiter;
 mod memory;
 mod shared;
 mod state;
 mod wasi;
 
-pub use abi::{Map, Pairs, Way};
+pub use abi::{Map, Pairs, Way, write_pairs};
 pub use engine::{Program, Unfit};
 pub use instance::{Crash, Instance};
 pub use shared::Shared;
-pub use state::{Answer, Call, Change, Reply, Setup, Subject, Verdict};
+pub use state::{Answer, Call, Change, PluginOptions, Reply, Setup, Subject, Verdict};

@@ -12,9 +12,13 @@ use crate::abi::Status;
 
 /// Most bytes that the filters of an app may keep in shared data and queues together.
 const BYTES_MAX: usize = 64 << 20;
-/// Most metrics that the filters of an app may define.
+/// Most metrics that the filters of an app may define, and the longest name. Others become [`DISCARDED_METRIC`].
 const METRICS_MAX: usize = 1000;
-const NAME_BYTES_MAX: usize = 200;
+const NAME_BYTES_MAX: usize = 1024;
+/// The id of a metric that is not recorded. SDKs abort if a definition fails, and names may depend on requests.
+const DISCARDED_METRIC: u32 = u32::MAX;
+/// Most queues that the filters of an app may register.
+const QUEUES_MAX: usize = 1000;
 
 /// Data, queues and metrics that the filters of an app share over all threads and versions.
 pub struct Shared {
@@ -31,6 +35,7 @@ struct Inner {
     bytes: usize,
     /// Those who wait for items in queues.
     waiting: Vec<Waker>,
+    has_discarded_metrics: bool,
 }
 
 struct Datum {
@@ -59,6 +64,17 @@ enum Kind {
     Histogram { count: Counter, sum: Counter },
 }
 
+impl Kind {
+    /// The `proxy_metric_type_t` of the ABI.
+    fn code(&self) -> i32 {
+        match self {
+            Kind::Counter(_) => 0,
+            Kind::Gauge(_) => 1,
+            Kind::Histogram { .. } => 2,
+        }
+    }
+}
+
 impl Shared {
     pub fn new(app: Arc<str>) -> Shared {
         Shared { app, inner: Mutex::default() }
@@ -73,12 +89,12 @@ impl Shared {
         self.inner().data.get(key).map(|datum| (datum.value.clone(), datum.version))
     }
 
-    /// Sets a value. `version`: the one that it must have; 0 = any.
+    /// Sets a value. `version`: the one that it must have if the key exists; 0 = any.
     pub(crate) fn set(&self, key: &[u8], value: &[u8], version: u32) -> Result<(), Status> {
         let mut inner = self.inner();
         let before = inner.data.get(key);
         let now = before.map_or(0, |datum| datum.version);
-        if version != 0 && version != now {
+        if before.is_some() && version != 0 && version != now {
             return Err(Status::CasMismatch);
         }
         let freed = before.map_or(0, |datum| datum.value.len() + key.len());
@@ -94,11 +110,11 @@ impl Shared {
 
     /// Returns the id of a queue, which is made if there is none by this name.
     pub(crate) fn register_queue(&self, name: &[u8]) -> Result<u32, Status> {
-        if let Some(queue) = self.find_queue(name) {
+        let mut inner = self.inner();
+        if let Some(queue) = inner.find_queue(name) {
             return Ok(queue);
         }
-        let mut inner = self.inner();
-        if inner.queues.len() >= METRICS_MAX {
+        if inner.queues.len() >= QUEUES_MAX {
             return Err(Status::InternalFailure);
         }
         inner.queues.push(Queue { name: name.to_vec(), items: VecDeque::new(), untold: 0 });
@@ -107,8 +123,7 @@ impl Shared {
 
     /// Returns the id of a queue, from 1.
     pub(crate) fn find_queue(&self, name: &[u8]) -> Option<u32> {
-        let at = self.inner().queues.iter().position(|queue| queue.name == name)?;
-        u32::try_from(at + 1).ok()
+        self.inner().find_queue(name)
     }
 
     pub(crate) fn enqueue(&self, queue: u32, item: &[u8]) -> Result<(), Status> {
@@ -150,14 +165,24 @@ impl Shared {
 
     /// Returns the id of a metric, which is made if the filter has none by this name.
     pub(crate) fn define_metric(&self, filter: &Arc<str>, kind: i32, name: &[u8]) -> Result<u32, Status> {
-        let name = std::str::from_utf8(name).map_err(|_| Status::BadArgument)?;
+        let name = &*String::from_utf8_lossy(name);
         let mut inner = self.inner();
-        let known = inner.metrics.iter().position(|metric| metric.filter == *filter && metric.name == name);
+        let known = inner
+            .metrics
+            .iter()
+            .position(|metric| metric.filter == *filter && metric.name == name && metric.kind.code() == kind);
         if let Some(known) = known {
             return u32::try_from(known).map_err(|_| Status::InternalFailure);
         }
         if inner.metrics.len() >= METRICS_MAX || name.len() > NAME_BYTES_MAX {
-            return Err(Status::InternalFailure);
+            if !std::mem::replace(&mut inner.has_discarded_metrics, true) {
+                tracing::warn!(
+                    app = %self.app,
+                    %filter,
+                    "discarding filter metrics: an app may have {METRICS_MAX}, with names of up to {NAME_BYTES_MAX} bytes"
+                );
+            }
+            return Ok(DISCARDED_METRIC);
         }
         let labels =
             [("app", self.app.to_string()), ("filter", filter.to_string()), ("name", name.to_owned())];
@@ -177,7 +202,7 @@ impl Shared {
     /// Adds to a counter or gauge.
     pub(crate) fn increment(&self, metric: u32, by: i64) -> Result<(), Status> {
         let mut inner = self.inner();
-        let metric = inner.metric(metric)?;
+        let Some(metric) = inner.metric(metric)? else { return Ok(()) };
         match &metric.kind {
             Kind::Counter(counter) => counter.increment(u64::try_from(by).map_err(|_| Status::BadArgument)?),
             Kind::Gauge(gauge) => gauge.set(as_number(metric.value.wrapping_add(by))),
@@ -190,7 +215,7 @@ impl Shared {
     /// Sets a gauge, adds to a counter, or notes an observation in a histogram.
     pub(crate) fn record(&self, metric: u32, value: i64) -> Result<(), Status> {
         let mut inner = self.inner();
-        let metric = inner.metric(metric)?;
+        let Some(metric) = inner.metric(metric)? else { return Ok(()) };
         match &metric.kind {
             Kind::Counter(counter) => {
                 counter.increment(value.cast_unsigned());
@@ -209,7 +234,7 @@ impl Shared {
 
     pub(crate) fn value(&self, metric: u32) -> Result<i64, Status> {
         let mut inner = self.inner();
-        let metric = inner.metric(metric)?;
+        let Some(metric) = inner.metric(metric)? else { return Ok(0) };
         match metric.kind {
             Kind::Counter(_) | Kind::Gauge(_) => Ok(metric.value),
             Kind::Histogram { .. } => Err(Status::BadArgument),
@@ -223,12 +248,21 @@ fn as_number(value: i64) -> f64 {
 }
 
 impl Inner {
+    fn find_queue(&self, name: &[u8]) -> Option<u32> {
+        let at = self.queues.iter().position(|queue| queue.name == name)?;
+        u32::try_from(at + 1).ok()
+    }
+
     fn queue(&mut self, id: u32) -> Result<&mut Queue, Status> {
         let at = id.checked_sub(1).ok_or(Status::NotFound)?;
         self.queues.get_mut(at as usize).ok_or(Status::NotFound)
     }
 
-    fn metric(&mut self, id: u32) -> Result<&mut Metric, Status> {
-        self.metrics.get_mut(id as usize).ok_or(Status::NotFound)
+    /// Returns a metric; `None` for [`DISCARDED_METRIC`].
+    fn metric(&mut self, id: u32) -> Result<Option<&mut Metric>, Status> {
+        if id == DISCARDED_METRIC {
+            return Ok(None);
+        }
+        self.metrics.get_mut(id as usize).map(Some).ok_or(Status::NotFound)
     }
 }

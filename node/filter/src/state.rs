@@ -1,13 +1,23 @@
 //! What an instance knows while it runs, and the plain data that goes in and out.
 
-use std::{collections::HashMap, sync::Arc, task::Waker, time::Duration};
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    task::Waker,
+    time::Duration,
+};
 
-use wasmtime::{Memory, StoreLimits, TypedFunc};
+use wasmtime::{Memory, TypedFunc};
 
 use crate::{
     abi::{Map, Pairs, Way},
+    grpc::Failure,
+    limiter::Limiter,
     shared::Shared,
 };
+
+/// The id of the plugin context (root context), which belongs to no request.
+pub(crate) const ROOT: i32 = 1;
 
 /// An exchange as its filters see it: the fields of request and response, and facts about them.
 ///
@@ -18,7 +28,7 @@ pub trait Subject: Send + Sync + 'static {
     fn fields(&self, map: Map) -> Option<Pairs>;
     /// Returns the first value of a field.
     fn field(&self, map: Map, name: &[u8]) -> Option<Vec<u8>>;
-    /// Changes fields. False: that is not possible, or not any more.
+    /// Changes headers. Returns false only if the map does not exist or can no longer be changed: SDKs treat that as fatal.
     fn change(&self, map: Map, change: Change<'_>) -> bool;
     /// Returns a fact by its path, such as `source`, `address`.
     fn property(&self, path: &[&[u8]]) -> Option<Vec<u8>>;
@@ -50,6 +60,15 @@ pub struct Setup {
     /// The longest that the module may take to start.
     pub start_timeout: Duration,
     pub memory_bytes: usize,
+}
+
+/// Options that Envoy passes to a module besides its plugin configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PluginOptions {
+    /// Selects one of the plugins that a module has registered; the property `plugin_root_id`.
+    pub root_id: String,
+    /// The VM configuration, which a module reads in `proxy_on_vm_start`.
+    pub vm_config: Vec<u8>,
 }
 
 /// What becomes of the part of an exchange that a filter was told of.
@@ -95,13 +114,28 @@ pub struct Answer {
     pub trailers: Pairs,
 }
 
+/// A call whose response the filter has not received yet.
+#[derive(Clone, Copy)]
+pub(crate) struct PendingCall {
+    /// The context that has made the call. It may be deleted before the response arrives.
+    pub(crate) context: i32,
+    pub(crate) protocol: CallProtocol,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CallProtocol {
+    Http,
+    Grpc,
+}
+
 /// The data of an instance that the functions of the host work on.
 pub(crate) struct State<S> {
     pub(crate) setup: Arc<Setup>,
+    pub(crate) options: Arc<PluginOptions>,
     pub(crate) memory: Option<Memory>,
     /// Allocates memory inside the filter.
     pub(crate) allocate: Option<TypedFunc<i32, i32>>,
-    pub(crate) limits: StoreLimits,
+    pub(crate) limiter: Limiter,
     /// The exchanges in progress, by the ids that the filter knows them by.
     pub(crate) contexts: HashMap<i32, OfContext<S>>,
     /// The context that functions of the host are about.
@@ -110,11 +144,13 @@ pub(crate) struct State<S> {
     pub(crate) period: Option<Duration>,
     /// Calls that nobody has taken out to make them.
     pub(crate) calls: Vec<Call>,
-    /// The contexts that wait for the answers of calls, by the ids of the calls.
-    pub(crate) callers: HashMap<u32, i32>,
+    /// The calls in progress, by id.
+    pub(crate) pending_calls: HashMap<u32, PendingCall>,
     pub(crate) last_call: u32,
     /// The answer that the filter is being told of.
     pub(crate) answer: Answer,
+    /// The status of the gRPC call whose failure is being reported.
+    pub(crate) grpc_failure: Option<Failure>,
     /// The queues whose items the filter wants to be told of.
     pub(crate) queues: Vec<u32>,
     pub(crate) is_starting: bool,
@@ -122,6 +158,8 @@ pub(crate) struct State<S> {
     pub(crate) complaint: Option<String>,
     /// Contexts that the filter has declared done after it had asked for more time.
     pub(crate) done: Vec<i32>,
+    /// Contexts of finished requests that wait for `proxy_done`, oldest first.
+    pub(crate) lingering: VecDeque<i32>,
 }
 
 /// What an instance knows of one exchange.
@@ -133,8 +171,6 @@ pub(crate) struct OfContext<S> {
     pub(crate) goes_on: [bool; 2],
     pub(crate) reply: Option<Reply>,
     pub(crate) is_closed: bool,
-    /// Whether the exchange is over, and the filter has asked for more time with it.
-    pub(crate) is_over: bool,
     /// The task that waits for the filter to decide.
     pub(crate) waker: Option<Waker>,
 }
@@ -147,7 +183,6 @@ impl<S> OfContext<S> {
             goes_on: [false; 2],
             reply: None,
             is_closed: false,
-            is_over: false,
             waker: None,
         }
     }
@@ -164,23 +199,26 @@ impl<S> OfContext<S> {
 }
 
 impl<S> State<S> {
-    pub(crate) fn new(setup: Arc<Setup>, limits: StoreLimits) -> Self {
+    pub(crate) fn new(setup: Arc<Setup>, options: Arc<PluginOptions>) -> Self {
         State {
+            limiter: Limiter::new(setup.memory_bytes),
             setup,
+            options,
             memory: None,
             allocate: None,
-            limits,
             contexts: HashMap::new(),
             current: 0,
             period: None,
             calls: Vec::new(),
-            callers: HashMap::new(),
+            pending_calls: HashMap::new(),
             last_call: 0,
             answer: Answer::default(),
+            grpc_failure: None,
             queues: Vec::new(),
             is_starting: true,
             complaint: None,
             done: Vec::new(),
+            lingering: VecDeque::new(),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use wasmtime::{Caller, Linker};
+use wasmtime::{Caller, ExternType, Linker, Module, Val, ValType};
 
 use crate::{
     host::log,
@@ -15,6 +15,7 @@ const SUCCESS: i32 = 0;
 const BAD_DESCRIPTOR: i32 = 8;
 const FAULT: i32 = 21;
 const INVALID: i32 = 28;
+const NO_ENTRY: i32 = 44;
 const NOT_SUPPORTED: i32 = 58;
 
 const STDOUT: i32 = 1;
@@ -23,6 +24,14 @@ const STDERR: i32 = 2;
 /// Most random bytes that are made at once.
 const RANDOM_BYTES_MAX: usize = 64 * 1024;
 
+/// Sizes of `subscription` and `event`, in bytes, and the type of both that is a clock.
+const SUBSCRIPTION_BYTES: usize = 48;
+const EVENT_BYTES: usize = 32;
+const EVENT_CLOCK: u8 = 0;
+
+/// The right to call `fd_write`.
+const RIGHT_TO_WRITE: u8 = 1 << 6;
+
 /// Both names of the interface that compilers use.
 const MODULES: [&str; 2] = ["wasi_snapshot_preview1", "wasi_unstable"];
 
@@ -30,7 +39,10 @@ fn code<E>(done: Result<(), E>) -> i32 {
     if done.is_ok() { SUCCESS } else { FAULT }
 }
 
-pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Result<()> {
+pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>, module: &Module) -> wasmtime::Result<()> {
+    // The functions that are implemented replace the failing ones.
+    linker.allow_shadowing(true);
+    link_failing(linker, module)?;
     for module in MODULES {
         linker
             .func_wrap(module, "fd_write", fd_write)?
@@ -41,17 +53,78 @@ pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Resul
             .func_wrap(module, "args_sizes_get", nothing)?
             .func_wrap(module, "args_get", |_: i32, _: i32| SUCCESS)?
             .func_wrap(module, "sched_yield", || SUCCESS)?
-            .func_wrap(module, "fd_close", |_: i32| BAD_DESCRIPTOR)?
-            .func_wrap(module, "fd_fdstat_get", |_: i32, _: i32| BAD_DESCRIPTOR)?
-            .func_wrap(module, "fd_seek", |_: i32, _: i64, _: i32, _: i32| BAD_DESCRIPTOR)?
-            .func_wrap(module, "fd_prestat_get", |_: i32, _: i32| BAD_DESCRIPTOR)?
-            .func_wrap(module, "fd_prestat_dir_name", |_: i32, _: i32, _: i32| BAD_DESCRIPTOR)?
-            .func_wrap(module, "poll_oneoff", |_: i32, _: i32, _: i32, _: i32| NOT_SUPPORTED)?
+            .func_wrap(module, "clock_res_get", clock_res_get)?
+            .func_wrap(module, "fd_fdstat_get", fd_fdstat_get)?
+            .func_wrap(module, "poll_oneoff", poll_oneoff)?
             .func_wrap(module, "proc_exit", |code: i32| -> wasmtime::Result<()> {
                 Err(wasmtime::Error::msg(format!("it has ended itself with code {code}")))
             })?;
     }
     Ok(())
+}
+
+/// Defines every WASI function that the module imports as one that returns an error. Standard libraries probe for files,
+/// such as time zones, and continue without them.
+fn link_failing<S: Subject>(linker: &mut Linker<State<S>>, module: &Module) -> wasmtime::Result<()> {
+    for import in module.imports().filter(|import| MODULES.contains(&import.module())) {
+        let ExternType::Func(signature) = import.ty() else { continue };
+        if !matches!(signature.results().collect::<Vec<_>>()[..], [ValType::I32]) {
+            continue;
+        }
+        let errno = match import.name().split_once('_') {
+            Some(("fd" | "sock", _)) => BAD_DESCRIPTOR,
+            Some(("path", _)) => NO_ENTRY,
+            _ => NOT_SUPPORTED,
+        };
+        linker.func_new(import.module(), import.name(), signature, move |_, _, results| {
+            results.fill(Val::I32(errno));
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Describes stdout and stderr: of unknown type, and writable.
+fn fd_fdstat_get<S: Subject>(mut caller: Caller<'_, State<S>>, descriptor: i32, result: i32) -> i32 {
+    if !matches!(descriptor, STDOUT | STDERR) {
+        return BAD_DESCRIPTOR;
+    }
+    let mut fdstat = [0; 24];
+    fdstat[8] = RIGHT_TO_WRITE;
+    code(write(&mut caller, result, &fdstat))
+}
+
+/// Reports every subscription at once, because a worker must not sleep: a clock has expired, a descriptor is bad.
+fn poll_oneoff<S: Subject>(
+    mut caller: Caller<'_, State<S>>,
+    subscriptions: i32,
+    events: i32,
+    count: i32,
+    written: i32,
+) -> i32 {
+    let size = i32::try_from(count.cast_unsigned() as usize * SUBSCRIPTION_BYTES).unwrap_or(-1);
+    let Ok(subscriptions) = read(&caller, Range(subscriptions, size)) else { return FAULT };
+    let mut fired = Vec::new();
+    for subscription in subscriptions.chunks_exact(SUBSCRIPTION_BYTES) {
+        let (userdata, kind) = (&subscription[..8], subscription[8]);
+        let errno = if kind == EVENT_CLOCK { SUCCESS } else { BAD_DESCRIPTOR };
+        let mut event = [0; EVENT_BYTES];
+        event[..8].copy_from_slice(userdata);
+        event[8..10].copy_from_slice(&errno.to_le_bytes()[..2]);
+        event[10] = kind;
+        fired.extend_from_slice(&event);
+    }
+    code(
+        write(&mut caller, events, &fired)
+            .and_then(|()| write_size(&mut caller, written, fired.len() / EVENT_BYTES)),
+    )
+}
+
+fn clock_res_get<S: Subject>(mut caller: Caller<'_, State<S>>, clock: i32, resolution: i32) -> i32 {
+    match clock {
+        0 | 1 => code(write_u64(&mut caller, resolution, 1)),
+        _ => NOT_SUPPORTED,
+    }
 }
 
 /// Says that there are no elements, and that they need no memory.
@@ -83,7 +156,10 @@ fn fd_write<S: Subject>(
         Ok::<_, crate::abi::Status>(text)
     })();
     let Ok(text) = gathered else { return FAULT };
-    log(&caller.data().setup, level, text.trim_ascii_end());
+    let line = text.trim_ascii_end();
+    if !line.is_empty() {
+        log(&caller.data().setup, level, line);
+    }
     code(write_size(&mut caller, written, text.len()))
 }
 

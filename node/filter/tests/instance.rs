@@ -8,7 +8,8 @@ use std::{
 };
 
 use flotilla_filter::{
-    Answer, Change, Instance, Map, Pairs, Program, Reply, Setup, Shared, Subject, Unfit, Verdict, Way,
+    Answer, Change, Instance, Map, Pairs, PluginOptions, Program, Reply, Setup, Shared, Subject, Unfit,
+    Verdict, Way,
 };
 
 /// The request headers of an exchange, and nothing else.
@@ -192,4 +193,121 @@ fn a_request_waits_for_the_answer_to_a_call() {
         assert_eq!(decided.unwrap(), then);
         instance.close(id).unwrap();
     }
+}
+
+/// Starts a filter whose request headers callback runs `checks`. `$is` traps unless its arguments are equal.
+fn check_host(imports: &str, data: &str, checks: &str) {
+    let functions = format!(
+        r#"{data} (func $is (param i32 i32) (if (i32.ne (local.get 0) (local.get 1)) (then unreachable)))
+        (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) (local $i i32) {checks} i32.const 0)"#
+    );
+    let setup = Setup { timeout: Duration::from_secs(30), ..setup() };
+    let mut instance = Instance::start(&program(imports, &functions).unwrap(), &Arc::new(setup)).unwrap();
+    assert_eq!(ask(&mut instance, &Arc::default()), Ok(Verdict::Go));
+}
+
+#[test]
+fn wasi_and_emscripten_imports_return_instead_of_trapping() {
+    check_host(
+        r#"(import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "path_open"
+            (func $open (param i32 i32 i32 i32 i32 i64 i64 i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_prestat_get" (func $prestat (param i32 i32) (result i32)))
+        (import "wasi_snapshot_preview1" "fd_fdstat_get" (func $stat (param i32 i32) (result i32)))
+        (import "env" "emscripten_notify_memory_growth" (func $grown (param i32)))"#,
+        // A subscription with the user data 7, for a clock that expires in centuries.
+        r#"(data (i32.const 0) "\07") (data (i32.const 31) "\7f")"#,
+        "(call $is (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)) (i32.const 0))
+        (call $is (i32.load (i32.const 128)) (i32.const 1))
+        (call $is (i32.load (i32.const 64)) (i32.const 7))
+        (call $is (call $poll (i32.const 0) (i32.const 64) (i32.const -1) (i32.const 128)) (i32.const 21))
+        (call $is (call $open (i32.const 3) (i32.const 0) (i32.const 0) (i32.const 1) (i32.const 0) (i64.const 0)
+            (i64.const 0) (i32.const 0) (i32.const 64)) (i32.const 44))
+        (call $is (call $prestat (i32.const 3) (i32.const 64)) (i32.const 8))
+        (call $is (call $stat (i32.const 1) (i32.const 64)) (i32.const 0))
+        (call $grown (i32.const 0))",
+    );
+}
+
+#[test]
+fn metrics_beyond_the_limit_are_discarded_without_an_error() {
+    check_host(
+        r#"(import "env" "proxy_define_metric" (func $define (param i32 i32 i32 i32) (result i32)))
+        (import "env" "proxy_increment_metric" (func $add (param i32 i64) (result i32)))"#,
+        "",
+        "(loop $next
+            (i32.store8 (i32.const 0) (i32.and (local.get $i) (i32.const 63)))
+            (i32.store8 (i32.const 1) (i32.shr_u (local.get $i) (i32.const 6)))
+            (call $is (call $define (i32.const 0) (i32.const 0) (i32.const 2) (i32.const 8)) (i32.const 0))
+            (call $is (call $add (i32.load (i32.const 8)) (i64.const 1)) (i32.const 0))
+            (br_if $next (i32.lt_u (local.tee $i (i32.add (local.get $i) (i32.const 1))) (i32.const 1100))))
+        (call $is (i32.load (i32.const 8)) (i32.const -1))",
+    );
+}
+
+#[test]
+fn a_module_reads_its_root_id_and_vm_configuration() {
+    let imports = r#"(import "env" "proxy_get_property" (func $property (param i32 i32 i32 i32) (result i32)))
+        (import "env" "proxy_get_buffer_bytes" (func $buffer (param i32 i32 i32 i32 i32) (result i32)))"#;
+    let functions = r#"(data (i32.const 16) "plugin_root_id") (data (i32.const 32) "gatevm!!")
+        (func (export "proxy_on_vm_start") (param i32 i32) (result i32)
+            (drop (call $property (i32.const 16) (i32.const 14) (i32.const 0) (i32.const 4)))
+            (i32.eq (i32.load (i32.const 4096)) (i32.load (i32.const 32)))
+            (drop (call $buffer (i32.const 6) (i32.const 0) (local.get 1) (i32.const 0) (i32.const 4)))
+            (i32.and (i32.eq (i32.load (i32.const 4096)) (i32.load (i32.const 36)))))"#;
+    let program = program(imports, functions).unwrap();
+    for (root_id, vm_config, starts) in [("gate", "vm!!", true), ("", "vm!!", false), ("gate", "", false)] {
+        let options = PluginOptions { root_id: root_id.to_owned(), vm_config: vm_config.into() };
+        let started = Instance::start(&program.clone().with_options(options), &Arc::new(setup()));
+        assert_eq!(started.is_ok(), starts, "{root_id:?} {vm_config:?}");
+    }
+}
+
+#[test]
+fn a_call_response_goes_to_the_plugin_context_even_after_its_request() {
+    let imports = r#"(import "env" "proxy_http_call" (func $call (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
+        (import "env" "proxy_set_tick_period_milliseconds" (func $period (param i32) (result i32)))"#;
+    // `Host` stands for `:authority`. The tick period shows which context id the callback has got.
+    let functions = r#"(data (i32.const 0) "default")
+        (data (i32.const 16) "\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\04\00\00\00\01\00\00\00"
+            ":method\00GET\00:path\00/\00Host\00a\00")
+        (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
+            (call $call (i32.const 0) (i32.const 7) (i32.const 16) (i32.const 55) (i32.const 0) (i32.const 0)
+                (i32.const 0) (i32.const 0) (i32.const 1000) (i32.const 256)))
+        (func (export "proxy_on_http_call_response") (param i32 i32 i32 i32 i32) (drop (call $period (local.get 0))))"#;
+    let program = program(imports, functions).unwrap();
+    for is_over in [false, true] {
+        let mut instance = Instance::start(&program, &Arc::new(setup())).unwrap();
+        let id = instance.open(Arc::default()).unwrap();
+        assert_eq!(instance.head(id, Way::Request, 0, true).unwrap(), Verdict::Go);
+        let call = instance.take_calls().remove(0);
+        assert_eq!(call.fields[2], (b":authority".to_vec(), b"a".to_vec()));
+        if is_over {
+            instance.close(id).unwrap();
+        }
+        instance.answer(call.id, Answer::default()).unwrap();
+        assert_eq!(instance.period(), Some(Duration::from_millis(1)));
+    }
+}
+
+#[test]
+fn an_earlier_continue_does_not_undo_a_pause() {
+    let imports = r#"(import "env" "proxy_continue_stream" (func $continue (param i32) (result i32)))
+        (import "env" "proxy_set_effective_context" (func $switch (param i32) (result i32)))"#;
+    let functions = r#"
+        (func (export "proxy_on_tick") (param i32) (drop (call $switch (i32.const 2))) (drop (call $continue (i32.const 0))))
+        (func (export "proxy_on_request_body") (param i32 i32 i32) (result i32) i32.const 1)"#;
+    let mut instance = Instance::start(&program(imports, functions).unwrap(), &Arc::new(setup())).unwrap();
+    let id = instance.open(Arc::default()).unwrap();
+    instance.tick().unwrap();
+    assert_eq!(instance.body(id, Way::Request, b"unchecked", false).unwrap(), Verdict::Wait);
+    instance.tick().unwrap();
+    let cx = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(instance.poll(id, Way::Request, &cx).is_ready());
+}
+
+#[test]
+fn a_filter_that_runs_out_of_memory_is_reported_as_such() {
+    let grows = r#"(func (export "_initialize") (drop (memory.grow (i32.const 16))) unreachable)"#;
+    assert_eq!(start(grows).err().as_deref(), Some("it ran out of memory: raise its `max_memory`"));
 }

@@ -6,6 +6,7 @@ pub(crate) mod address;
 pub(crate) mod admission;
 pub(crate) mod client_hello;
 pub(crate) mod edge;
+pub(crate) mod info;
 pub(crate) mod listener;
 pub(crate) mod proxy_protocol;
 pub(crate) mod quic;

@@ -24,7 +24,7 @@ use crate::{
     config::{AppConfig, Carrier, Limits, NamesPolicy, PortConfig, Protocol},
     http::guard::{Around, Guards},
     metrics,
-    port::{Claim, Claims, Slot},
+    port::{Claim, Claims, Slot, Tenant},
     serving::{
         generation::{Generation, Serving, Split},
         tally::Tally,
@@ -69,6 +69,8 @@ impl PortKey {
 pub(crate) enum Effect {
     /// Workers must accept connections on the slot.
     Listen { slot: Arc<Slot>, sockets: Arc<PortSockets> },
+    /// Workers must start the filters of an app on the slot.
+    StartFilters { slot: u64, tenant: Arc<Tenant> },
     /// Workers must release the slot, and then [`State::closed`] must be called.
     Close { key: PortKey, slot: u64 },
     /// The sessions that keep a UDP port from closing must end.
@@ -421,7 +423,12 @@ impl State {
         if let Some(entry) = record.generations.get(&numbers[0]) {
             metrics::generation(&entry.generation.config.app, numbers[0]);
         }
-        Ok(ports.into_iter().filter_map(|port| self.shift(app, port)).collect())
+        let mut effects = Vec::new();
+        for key in ports {
+            effects.extend(self.shift(app, key));
+            effects.extend(self.ports.get(&key).and_then(|port| port.start_filters(app)));
+        }
+        Ok(effects)
     }
 
     /// The shift itself: makes a port lead to what should serve it, with one store.
@@ -457,6 +464,7 @@ impl State {
         if !released.is_empty() {
             for (_, port) in self.ports.iter_mut().filter(|(key, _)| released.contains(&key.port)) {
                 effects.extend(port.listen());
+                effects.extend(port.tenancies.keys().filter_map(|app| port.start_filters(app)));
                 self.changed.extend(port.tenancies.keys().cloned());
             }
         }

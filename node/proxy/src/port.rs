@@ -8,7 +8,7 @@
 use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     rc::{Rc, Weak},
     sync::{
         Arc, OnceLock,
@@ -19,10 +19,10 @@ use std::{
 use arc_swap::{ArcSwapOption, Cache};
 
 use crate::{
-    accept::{admission::Gate, quic::Post},
+    accept::{admission::Gate, info::ConnectionInfo, quic::Post},
     config::Carrier,
     control::PortKey,
-    http::{head::Head, headers::Seen},
+    http::{filter, head::Head, headers::Seen},
     serving::{
         crowd::Crowds,
         generation::{LocalServing, Serving, Split},
@@ -160,6 +160,15 @@ pub(crate) struct LocalTenant {
 pub(crate) struct At {
     pub(crate) port: Rc<LocalPort>,
     pub(crate) home: Rc<LocalTenant>,
+    /// `None` for a connection without TLS to an app that had no filters when it was accepted.
+    pub(crate) info: Option<Arc<ConnectionInfo>>,
+}
+
+impl At {
+    /// Returns what filters can read about the connection of the client `peer`.
+    pub(crate) fn connection_info(&self, peer: SocketAddr) -> Arc<ConnectionInfo> {
+        self.info.clone().unwrap_or_else(|| Arc::new(ConnectionInfo::unrecorded(&self.port.slot, peer)))
+    }
 }
 
 impl LocalPort {
@@ -211,6 +220,11 @@ impl LocalPort {
         Some(self.meet(tenants.any.as_ref().unwrap_or(&tenants.first)))
     }
 
+    /// Starts this worker's instances of the filters of an app. From then on the regular upkeep keeps them running.
+    pub(crate) fn start_filters(self: &Rc<Self>, worker: &Rc<Worker>, tenant: &Arc<Tenant>) {
+        self.meet(tenant).start_filters(worker);
+    }
+
     fn meet(self: &Rc<Self>, tenant: &Arc<Tenant>) -> Rc<LocalTenant> {
         let mut met = self.met.borrow_mut();
         let fresh = || {
@@ -234,9 +248,11 @@ impl LocalPort {
 
     /// Releases the old generations of one tenant. Returns false, and forgets the tenant, if it has left the port and
     /// nothing uses it any more.
-    pub(crate) fn forget_old_of(&self, tenant: u64) -> bool {
+    pub(crate) fn forget_old_of(&self, worker: &Rc<Worker>, tenant: u64) -> bool {
         let mut met = self.met.borrow_mut();
         let Some(local) = met.get(&tenant) else { return false };
+        // First, so that an instance passes from the old generation to the new one.
+        local.start_filters(worker);
         local.forget_old();
         let is_used = !local.tenant.is_gone.load(Relaxed) || Rc::strong_count(local) > 1;
         if !is_used {
@@ -250,6 +266,14 @@ impl LocalTenant {
     fn new(tenant: Arc<Tenant>, slot: Arc<Slot>) -> LocalTenant {
         let serving = RefCell::new(Cache::new(Arc::clone(&tenant.serving)));
         LocalTenant { tenant, slot, serving, current: RefCell::default() }
+    }
+
+    fn start_filters(&self, worker: &Rc<Worker>) {
+        let has_filters =
+            self.serving.borrow_mut().load().as_ref().is_some_and(|serving| serving.has_filters());
+        if has_filters && !self.tenant.is_gone.load(Relaxed) {
+            filter::start_all(worker, &self.look(worker));
+        }
     }
 
     fn forget_old(&self) {

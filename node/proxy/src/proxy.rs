@@ -439,7 +439,10 @@ impl Proxy {
                 Effect::Listen { slot, sockets } => {
                     self.0.command(worker, Command::Listen { slot, sockets });
                 }
-                Effect::Close { .. } | Effect::Cut { .. } | Effect::Hurry { .. } => {}
+                Effect::StartFilters { .. }
+                | Effect::Close { .. }
+                | Effect::Cut { .. }
+                | Effect::Hurry { .. } => {}
             }
         }
         if !drifts.is_empty() {
@@ -644,6 +647,9 @@ impl Inner {
                     slot: Arc::clone(&slot),
                     sockets: Arc::clone(&sockets),
                 }),
+                Effect::StartFilters { slot, tenant } => {
+                    self.command_all(|| Command::StartFilters { slot, tenant: Arc::clone(&tenant) });
+                }
                 Effect::Cut { generation } => self.command_all(|| Command::Cut { generation }),
                 Effect::Hurry { slot } => self.command_all(|| Command::Hurry { slot }),
                 Effect::Close { key, slot } => {

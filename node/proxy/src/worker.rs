@@ -33,7 +33,7 @@ use crate::{
     http::{date::Date, filter::LocalFilter, forward::Parts, head::Head, mirror::Copies, parking::Parking},
     log::{self, Log},
     metrics::{AppCells, FilterCells, LimitCells, Registry, TargetCells},
-    port::{LocalPort, Met, Slot},
+    port::{LocalPort, Met, Slot, Tenant},
     proof,
     secret::Secret,
     serving::{
@@ -84,6 +84,8 @@ pub(crate) enum Command {
     Listen { slot: Arc<Slot>, sockets: Arc<PortSockets> },
     /// Accept what is left in the backlog, release the socket, and then answer.
     Close { slot: u64, done: oneshot::Sender<()> },
+    /// Start the filters of an app that serves a port.
+    StartFilters { slot: u64, tenant: Arc<Tenant> },
     /// End the sessions of a closing UDP port.
     Hurry { slot: u64 },
     /// End everything that still uses a generation.
@@ -274,6 +276,7 @@ async fn run(worker: Rc<Worker>, mut inbox: mpsc::Receiver<Command>) {
                     yield_now().await;
                 }
                 Some(Command::Close { slot, done }) => listeners.close(slot, done),
+                Some(Command::StartFilters { slot, tenant }) => listeners.start_filters(slot, &tenant),
                 Some(Command::Hurry { slot }) => listeners.hurry(slot),
                 Some(Command::Cut { generation }) => worker.clock.cut(generation),
                 Some(Command::Leave { over }) => {
@@ -492,7 +495,7 @@ impl Worker {
         self.shared.heartbeats[self.index].store(self.clock.now(), Relaxed);
     }
 
-    async fn look_around(&self) {
+    async fn look_around(self: &Rc<Self>) {
         // Idle connections are woken, because the turn of some to close has come since the last round.
         if let Some(Leaving { since, over }) = self.leaving.get()
             && self.clock.now() <= since.saturating_add(over).saturating_add(millis(UPKEEP * 2))
@@ -508,7 +511,7 @@ impl Worker {
         self.registry.flush().await;
         self.upkeep.ports.go(|port| port.upgrade().inspect(|port| port.forget_old()).is_some()).await;
         let forget_old = |(port, tenant): &(Weak<LocalPort>, u64)| {
-            port.upgrade().is_some_and(|port| port.forget_old_of(*tenant))
+            port.upgrade().is_some_and(|port| port.forget_old_of(self, *tenant))
         };
         self.upkeep.tenants.go(forget_old).await;
         self.upkeep.generations.go(|uid| self.has_generation(*uid)).await;

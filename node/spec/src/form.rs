@@ -165,7 +165,7 @@ table!(ErrorPage {
     ; status: StatusesText, media_type ["type"], body, file, targets
 } _this => Self::default());
 table!(Filter {
-    name, wasm; config, fail, timeout: DurationText, max_memory: SizeText
+    name, wasm; config, root_id, vm_config, fail, timeout: DurationText, max_memory: SizeText
 } _this => Self::default());
 table!(Log { ; format, output, fields, headers, sample, query } _this => Self::default());
 table!(Trace { ; sample } _this => Self::default());

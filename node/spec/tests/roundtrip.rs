@@ -551,11 +551,13 @@ fn filters() -> impl Strategy<Value = Vec<Filter>> {
         "[a-z0-9./]{0,12}".prop_map(Wasm::File),
         any::<[u8; 32]>().prop_map(|digest| Wasm::Module(ModuleDigest(digest)))
     ];
-    let one = (text(), wasm, text(), any::<bool>(), duration(), any::<u64>()).prop_map(
-        |(name, wasm, config, open, timeout, max_memory)| Filter {
+    let one = (text(), wasm, (text(), text(), text()), any::<bool>(), duration(), any::<u64>()).prop_map(
+        |(name, wasm, (config, root_id, vm_config), open, timeout, max_memory)| Filter {
             name,
             wasm,
             config,
+            root_id,
+            vm_config,
             fail: if open { FilterFailure::Open } else { FilterFailure::Closed },
             timeout,
             max_memory,

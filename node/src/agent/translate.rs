@@ -122,7 +122,10 @@ fn filter(filter: &spec::Filter, code: &Code) -> proxy::FilterConfig {
     let module = filter.module().and_then(|digest| code.get(&digest)).cloned();
     proxy::FilterConfig {
         name: filter.name.as_str().into(),
-        module: module.unwrap_or_else(|| proxy::FilterModule::new(Vec::new())),
+        module: module
+            .unwrap_or_else(|| proxy::FilterModule::new(Vec::new()))
+            .with_root_id(&*filter.root_id)
+            .with_vm_config(&*filter.vm_config),
         settings: filter.config.clone().into(),
         failure: match filter.fail {
             spec::FilterFailure::Closed => proxy::FilterFailure::Closed,

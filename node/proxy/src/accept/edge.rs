@@ -86,6 +86,8 @@ pub(crate) struct TlsSession {
     pub(crate) version: Option<TlsVersion>,
     /// Server name that the client asked for.
     pub(crate) name: Option<String>,
+    /// The verified client certificate, in DER.
+    pub(crate) peer_certificate: Option<Arc<[u8]>>,
 }
 
 impl Visitor {
@@ -193,7 +195,15 @@ async fn begin(
             }
         };
     }
-    Some(session(worker, At { port, home: tenant }, serving, timer, stream.into(), client, admitted))
+    Some(session(
+        worker,
+        At { port, home: tenant, info: None },
+        serving,
+        timer,
+        stream.into(),
+        client,
+        admitted,
+    ))
 }
 
 /// Does the same as [`begin`] on a port that several apps share, where the name that a client asks for tells the app.
@@ -215,7 +225,9 @@ async fn begin_shared(
     match serving.serving.protocol {
         Protocol::Http | Protocol::Http3 => {
             let seen = client.seen(&worker, &serving, port.slot.port);
-            let at = At { port, home: tenant };
+            // Any app of a shared port may have filters.
+            let info = Some(client.info(&port.slot, || stream.local_addr().ok()));
+            let at = At { port, home: tenant, info };
             Some(Box::pin(http::serve_shared(worker, at, serving, stream, seen, client.peer, ticket)))
         }
         Protocol::Tcp | Protocol::Udp => {
@@ -265,7 +277,7 @@ async fn begin_tls(
     let agreed = shake_hands(&worker, &timer, &port, &first, &client, stream, entry).await;
     let Agreed { tenant, serving, stream, tls, admitted } = agreed?;
     client.tls = Some(tls);
-    Some(session(worker, At { port, home: tenant }, serving, timer, stream, client, admitted))
+    Some(session(worker, At { port, home: tenant, info: None }, serving, timer, stream, client, admitted))
 }
 
 /// Chooses the generation again, once a header has named the client. If two generations share the clients, the client
@@ -283,7 +295,7 @@ fn known(
 
 fn session(
     worker: Rc<Worker>,
-    at: At,
+    mut at: At,
     serving: Rc<LocalServing>,
     timer: Timer,
     stream: Stream,
@@ -299,6 +311,9 @@ fn session(
         }
         Protocol::Http | Protocol::Http3 => {
             let seen = client.seen(&worker, &serving, at.port.slot.port);
+            if client.tls.is_some() || serving.serving.has_filters() {
+                at.info = Some(client.info(&at.port.slot, || stream.tcp().local_addr().ok()));
+            }
             match stream {
                 Stream::Plain(stream) => {
                     let stream = Socket::from(stream);

@@ -29,7 +29,7 @@ use crate::{
     config::{Carrier, Protocol},
     http::{self, headers::Seen},
     metrics,
-    port::{At, LocalPort, Slot},
+    port::{At, LocalPort, Slot, Tenant},
     socket::PortSockets,
     tcp::{self, socket::Socket},
     worker::Worker,
@@ -96,6 +96,12 @@ impl Listeners {
         if let Some(listening) = self.ports.get_mut(&slot) {
             listening.done = Some(done);
             listening.close.cancel();
+        }
+    }
+
+    pub(crate) fn start_filters(&self, slot: u64, tenant: &Arc<Tenant>) {
+        if let Some(listening) = self.ports.get(&slot) {
+            listening.port.start_filters(&self.worker, tenant);
         }
     }
 
@@ -357,7 +363,11 @@ fn start(
         }
         Protocol::Http | Protocol::Http3 => {
             let seen = Seen::of(peer, asker.whose, port.slot.port, false);
-            let at = At { port: Rc::clone(port), home: tenant };
+            let info = serving
+                .serving
+                .has_filters()
+                .then(|| edge::Visitor::new(peer).info(&port.slot, || stream.local_addr().ok()));
+            let at = At { port: Rc::clone(port), home: tenant, info };
             let stream = Socket::fresh(stream, Rc::clone(worker));
             spawn_local(http::serve(Rc::clone(worker), at, serving, stream, seen, admitted));
         }

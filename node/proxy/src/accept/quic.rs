@@ -388,10 +388,17 @@ async fn begin(
             }
         },
     };
-    let tls = TlsSession { alpn: None, version: Some(TlsVersion::V13), name };
+    let tls = TlsSession {
+        alpn: None,
+        version: Some(TlsVersion::V13),
+        name,
+        peer_certificate: peer_certificate(&connection),
+    };
     let client = Visitor { tls: Some(tls), ..Visitor::new(peer) };
     let seen = client.seen(&worker, &serving, port.slot.port);
-    let at = At { port, home: tenant };
+    let local_address = || Some((connection.local_ip()?, port.slot.port).into());
+    let info = Some(client.info(&port.slot, local_address));
+    let at = At { port, home: tenant, info };
     Some(Box::pin(async move {
         let mut admitted: Admitted = admitted;
         admitted.end(h3::serve(worker, at, timer, seen, connection, stream_window).await);
@@ -424,6 +431,12 @@ fn greet(
 fn server_name(connection: &Connection) -> Option<String> {
     let known = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     known.server_name
+}
+
+fn peer_certificate(connection: &Connection) -> Option<Arc<[u8]>> {
+    let chain =
+        connection.peer_identity()?.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>().ok()?;
+    Some(chain.first()?.as_ref().into())
 }
 
 /// Counts a failed handshake.

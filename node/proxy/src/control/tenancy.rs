@@ -335,6 +335,13 @@ impl Port {
         Some(Effect::Listen { slot: Arc::clone(&self.slot), sockets: Arc::clone(&self.sockets) })
     }
 
+    /// Returns the effect that starts the filters of an app, if it has any.
+    pub(super) fn start_filters(&self, app: &str) -> Option<Effect> {
+        let tenant = &self.of(app)?.tenant;
+        let has_filters = tenant.serving.load().as_ref()?.has_filters();
+        has_filters.then(|| Effect::StartFilters { slot: self.slot.id, tenant: Arc::clone(tenant) })
+    }
+
     /// Sets the options of the sockets. A change applies to connections that are accepted from then on.
     pub(super) fn set_options(&mut self, options: &SocketOptions) {
         if self.options.as_ref() == Some(options) {

@@ -51,7 +51,10 @@ impl Table {
         let effects = self.state.settle(self.now, HORIZON);
         let closes = effects.into_iter().filter_map(|effect| match effect {
             Effect::Close { key, .. } => Some(key),
-            Effect::Listen { .. } | Effect::Cut { .. } | Effect::Hurry { .. } => None,
+            Effect::Listen { .. }
+            | Effect::StartFilters { .. }
+            | Effect::Cut { .. }
+            | Effect::Hurry { .. } => None,
         });
         closes.collect()
     }

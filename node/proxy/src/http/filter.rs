@@ -4,6 +4,7 @@
 
 use std::{
     future::poll_fn,
+    pin::pin,
     rc::Rc,
     sync::Arc,
     task::{Context, Poll},
@@ -30,11 +31,12 @@ use crate::{
 mod errand;
 mod local;
 mod local_response;
+mod properties;
 mod view;
 
 use errand::{lines_of, pairs_of};
-pub(crate) use local::LocalFilter;
 use local::Running;
+pub(crate) use local::{LocalFilter, start_all};
 pub(crate) use view::{Facts, View};
 
 pub(crate) type Instance = flotilla_filter::Instance<View>;
@@ -96,12 +98,13 @@ struct Body {
 }
 
 impl Filtered {
-    /// Creates a context for the request in each filter.
-    pub(super) fn open(
+    /// Creates a context for the request in each filter, after waiting for those that are being restarted.
+    pub(super) async fn open(
         worker: &Rc<Worker>,
         serving: &Rc<LocalServing>,
         request: &Head,
         facts: Facts,
+        deadline: &Deadline,
     ) -> Result<Filtered, Refusal> {
         let view = Arc::new(View::new(facts, request.clone()));
         let filters = &serving.local.filters;
@@ -114,7 +117,10 @@ impl Filtered {
             stop: None,
         };
         for local in filters {
-            let running = local.running(worker, serving);
+            let running = match local.running(worker, serving) {
+                Some(running) => Some(running),
+                None => Box::pin(within(worker, deadline, local.wait_until_running(worker, serving))).await?,
+            };
             let opened = running.map(|running| {
                 let opened = running.borrow_mut().open(Arc::clone(&filtered.view));
                 (running, opened)
@@ -153,16 +159,10 @@ impl Filtered {
         let mut parts = self.view.parts();
         parts.is_open[Way::Request as usize] = false;
         passed?;
-        if let Framing::Length(1..) = body
-            && !parts.request.iter().any(|field| field.tag == Tag::ContentLength)
-        {
-            // A filter that removes the length may change the body.
-            *body = Framing::Chunked;
-            parts.request.add("Transfer-Encoding", &[b"chunked"]);
-        }
+        *body = frame_request(&mut parts.request, *body, self.has_reader(Way::Request));
         request.clone_from(&parts.request);
         drop(parts);
-        self.expect(Way::Request, *body);
+        self.expect(Way::Request, *body, *body);
         Ok(())
     }
 
@@ -175,6 +175,7 @@ impl Filtered {
         endpoint: Option<String>,
         deadline: &Deadline,
     ) -> Result<bool, Refusal> {
+        let (status, length) = (response.status(), view::content_length(response));
         {
             let mut parts = self.view.parts();
             parts.response = Some(std::mem::take(response));
@@ -184,25 +185,44 @@ impl Filtered {
         let shown = self.head(Way::Response, body == Framing::Length(0), deadline).await;
         let mut parts = self.view.parts();
         parts.is_open[Way::Response as usize] = false;
+        let is_head = parts.request.method() == b"HEAD";
         if let Some(head) = &parts.response {
             response.clone_from(head);
         }
         drop(parts);
         shown?;
-        let has_length = response.iter().any(|field| field.tag == Tag::ContentLength);
+        if !is_head && is_bodiless(status) != is_bodiless(response.status()) {
+            // The new status contradicts the framing of the target's response, so only its headers are used.
+            let mut fields = view::pairs(response, false);
+            fields.retain(|(name, _)| name != b"date");
+            return Err(self.answer(Reply { status: response.status(), fields, ..Reply::default() }));
+        }
+        let received = body;
         let body = match body {
-            Framing::Length(1..) if !has_length => Framing::UntilClose,
-            body => body,
+            // Here `content-length` describes a body that is not sent (RFC 9110 §8.6).
+            _ if is_head || status == 304 => body,
+            Framing::Length(1..) if self.has_reader(Way::Response) => {
+                view::content_length(response).map_or(Framing::UntilClose, Framing::Length)
+            }
+            // The body cannot get another length, or is streamed without one.
+            Framing::Length(_) | Framing::Chunked | Framing::UntilClose => {
+                view::set_content_length(response, length);
+                body
+            }
         };
-        self.expect(Way::Response, body);
+        self.expect(Way::Response, received, body);
         Ok(body == Framing::UntilClose)
     }
 
-    fn expect(&mut self, way: Way, body: Framing) {
-        let has_body = body != Framing::Length(0);
-        let reads = |link: &Link| !link.is_out && link.running.borrow().reads_body(way);
+    /// Whether a filter has a callback for the body of this direction.
+    fn has_reader(&self, way: Way) -> bool {
+        self.links.iter().any(|link| !link.is_out && link.running.borrow().reads_body(way))
+    }
+
+    /// Prepares for a body that arrives with the framing `received` and leaves with the framing `body`.
+    fn expect(&mut self, way: Way, received: Framing, body: Framing) {
         self.bodies[way as usize] = Body {
-            is_read: has_body && self.links.iter().any(reads),
+            is_read: received != Framing::Length(0) && self.has_reader(way),
             left: match body {
                 Framing::Length(length) => Some(length),
                 Framing::Chunked | Framing::UntilClose => None,
@@ -219,6 +239,24 @@ impl Filtered {
     /// Why the exchange does not go on, once a body has broken off with [`BodyError::Filter`].
     pub(super) fn take_stop(&mut self) -> Option<Refusal> {
         self.stop.take()
+    }
+
+    /// Ready once a filter has responded or closed the stream on its own, such as after a call that did not pause the
+    /// request. [`Filtered::take_stop`] then returns the outcome.
+    pub(super) fn poll_interrupt(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if self.stop.is_none() {
+            let verdict = self.links.iter().filter(|link| !link.is_out).find_map(|link| {
+                match link.running.borrow_mut().poll_interrupt(link.id, cx) {
+                    Poll::Ready(verdict) => Some(verdict),
+                    Poll::Pending => None,
+                }
+            });
+            self.stop = verdict.map(|verdict| match verdict {
+                Verdict::Reply(reply) => self.answer(reply),
+                Verdict::Close | Verdict::Go | Verdict::Wait => Refusal::Gone,
+            });
+        }
+        if self.stop.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// The index of the filter that sees what goes this way as the `turn`-th one, from 0.
@@ -239,22 +277,15 @@ impl Filtered {
             let count = {
                 let parts = self.view.parts();
                 match way {
-                    Way::Request => parts.request.count(),
-                    Way::Response => parts.response.as_ref().map_or(0, Head::count),
+                    Way::Request => view::count(&parts.request),
+                    Way::Response => parts.response.as_ref().map_or(0, view::count),
                 }
             };
             let mut verdict = self.tell(at, |instance, id| instance.head(id, way, count, is_end))?;
             if verdict == Verdict::Wait {
-                let clock = &self.worker.clock;
                 let link = &self.links[at];
-                let decided = poll_fn(|cx| match link.running.borrow_mut().poll(link.id, way, cx) {
-                    Poll::Ready(decided) => Poll::Ready(Ok(decided)),
-                    Poll::Pending => deadline.poll_expired(clock, cx).map(|expired| match expired {
-                        Expired::Deadline => Err(Refusal::ResponseTimeout),
-                        Expired::Cut => Err(Refusal::Cut),
-                    }),
-                });
-                let decided = decided.await?;
+                let decided = poll_fn(|cx| link.running.borrow_mut().poll(link.id, way, cx));
+                let decided = within(&self.worker, deadline, decided).await?;
                 verdict = self.judge(at, decided)?;
             }
             match verdict {
@@ -285,6 +316,12 @@ impl Filtered {
 
     /// Decides what a failure of a filter means for the exchange.
     fn judge(&mut self, at: usize, told: Result<Verdict, Crash>) -> Result<Verdict, Refusal> {
+        let rejected = self.view.parts().rejected.take();
+        if let Some(name) = rejected {
+            let local = &self.links[at].local;
+            local.fail(&Crash(format!("it set the header `{name}` to something that cannot be sent")));
+            may_go_on(local)?;
+        }
         told.or_else(|_crash| {
             may_go_on(&self.links[at].local)?;
             self.links[at].is_out = true;
@@ -294,7 +331,8 @@ impl Filtered {
 
     /// The answer that a filter gives itself.
     fn answer(&self, reply: Reply) -> Refusal {
-        let Reply { mut status, fields, mut body, grpc_status } = reply;
+        let reply = if is_grpc(&self.view.parts().request) { reply.into_grpc() } else { reply };
+        let Reply { status, fields, mut body, grpc_status: _ } = reply;
         let mut lines = Vec::new();
         let mut add = |name: &[u8], value: &[u8]| write_line(name, value.trim_ascii(), &mut lines);
         let is_proper = |name: &[u8], value: &[u8]| {
@@ -305,16 +343,6 @@ impl Filtered {
             .iter()
             .filter(|(name, value)| is_proper(name, value))
             .for_each(|(name, value)| add(name, value));
-        if is_grpc(&self.view.parts().request) {
-            // gRPC clients read the status of the call, and the reason as its message.
-            let code = grpc_status.unwrap_or(if status == 200 { 0 } else { 2 });
-            let message =
-                String::from_utf8_lossy(&body).replace(|letter: char| !letter.is_ascii_graphic(), " ");
-            add(b"content-type", b"application/grpc");
-            add(b"grpc-status", code.to_string().as_bytes());
-            add(b"grpc-message", message.as_bytes());
-            (status, body) = (200, Vec::new());
-        }
         if is_bodiless(status) {
             body.clear();
         }
@@ -328,6 +356,10 @@ impl Filtered {
     /// Takes bytes of a body through the filters, from the one at `from` in their order.
     fn pass(&mut self, way: Way, from: usize, mut bytes: Vec<u8>, end: End) -> Result<(), Refusal> {
         for turn in from..self.links.len() {
+            // Without a callback there is no verdict, and what the next filter holds must stay held.
+            if bytes.is_empty() && end == End::More {
+                return Ok(());
+            }
             let at = self.at(way, turn);
             if self.links[at].is_out || !self.links[at].running.borrow().reads_body(way) {
                 continue;
@@ -370,7 +402,7 @@ impl Filtered {
             let Some(now) = fits else {
                 tracing::warn!(
                     app = %self.serving.local.generation.config.app,
-                    "a filter has changed the length of a body and left `content-length` as it was"
+                    "a filter has produced a body whose length is not its `content-length`"
                 );
                 return Err(Refusal::Filter);
             };
@@ -438,6 +470,7 @@ impl Filtered {
                 }
                 let bytes = source.bytes().to_vec();
                 source.consume(bytes.len());
+                self.view.parts().body_bytes[way as usize] += bytes.len() as u64;
                 let end = match source.is_end() {
                     false => End::More,
                     true if source.trailers().is_empty() => End::Nothing,
@@ -473,6 +506,41 @@ impl Filtered {
     pub(super) fn trailers(&self, way: Way) -> &[u8] {
         &self.bodies[way as usize].trailers
     }
+}
+
+/// Waits for a filter until the deadline of the request.
+async fn within<T>(
+    worker: &Worker,
+    deadline: &Deadline,
+    future: impl Future<Output = T>,
+) -> Result<T, Refusal> {
+    let mut future = pin!(future);
+    poll_fn(|cx| match future.as_mut().poll(cx) {
+        Poll::Ready(output) => Poll::Ready(Ok(output)),
+        Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expired| match expired {
+            Expired::Deadline => Err(Refusal::ResponseTimeout),
+            Expired::Cut => Err(Refusal::Cut),
+        }),
+    })
+    .await
+}
+
+/// Makes the framing headers of a request agree with the `content-length` that the filters have left, and returns the framing
+/// towards the target. `may_change`: a filter can change the body.
+fn frame_request(request: &mut Head, received: Framing, may_change: bool) -> Framing {
+    let announced = request.facts().length;
+    if received == Framing::Length(0) || !may_change || view::content_length(request) == announced {
+        view::set_content_length(request, announced);
+        return received;
+    }
+    // With a length of 0 the client's body would not be read at all, so that one is sent chunked too.
+    let length = view::content_length(request).filter(|length| *length > 0);
+    view::set_content_length(request, length);
+    request.retain(|field| field.tag != Tag::TransferEncoding);
+    if length.is_none() {
+        request.add("Transfer-Encoding", &[b"chunked"]);
+    }
+    length.map_or(Framing::Chunked, Framing::Length)
 }
 
 /// Whether exchanges go on without a filter that has failed.

@@ -20,7 +20,7 @@ use super::{
     body::{Arriving, Encode, Framing, Incoming, Outgoing},
     connection::{Client, Close, Connection},
     deadline::Awaited,
-    filter::{Filtered, Way},
+    filter::Filtered,
     guard::Fields,
     head::Head,
     hedge::hedged,
@@ -303,7 +303,7 @@ fn upstream<C: Client>(
             sent: &serving.local.cells.sent_client,
             is_http10: request.is_http10(),
             copy: copy.as_mut(),
-            filtered: exchange.filtered.as_deref_mut().filter(|filtered| filtered.reads(Way::Request)),
+            filtered: exchange.filtered.as_deref_mut(),
         };
         if let Some(draft) = &exchange.draft {
             draft.trail.choose();

@@ -318,11 +318,6 @@ impl Head {
         self.slots.iter().any(|slot| (slot.name.end - slot.name.start) as usize == length)
     }
 
-    /// The number of fields.
-    pub(crate) fn count(&self) -> usize {
-        self.slots.len()
-    }
-
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Field<'_>> {
         self.slots.iter().map(|slot| Field {
             tag: slot.tag,

@@ -1,14 +1,12 @@
 //! Filters as generations have them: their compiled modules, and instances that are ready for the workers.
 
 use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
 use flotilla_filter::{Program, Setup, Shared};
+use tokio::sync::watch;
 
 use crate::{
     config::{AppConfig, FilterConfig},
@@ -17,9 +15,6 @@ use crate::{
 
 /// The longest that a filter may take to start. Some read thousands of rules.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Instances that should be ready in case that others fail.
-const SPARES_MIN: usize = 2;
 
 /// The filters that are in use. Generations with the same filter share it, and with it what it has learned.
 #[derive(Default)]
@@ -30,9 +25,21 @@ pub(crate) struct Filter {
     pub(crate) config: FilterConfig,
     program: Program<View>,
     setup: Arc<Setup>,
-    /// Instances that no worker has taken yet.
-    spares: Mutex<Vec<Instance>>,
-    is_starting: AtomicBool,
+    spares: Mutex<Spares>,
+    /// The outcome of the latest attempt to start a spare.
+    started: watch::Sender<StartOutcome>,
+}
+
+/// Instances that no worker has taken yet.
+struct Spares {
+    ready: Vec<Instance>,
+    is_starting: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StartOutcome {
+    Started,
+    Failed,
 }
 
 impl Filters {
@@ -61,11 +68,12 @@ impl Filters {
         if let Some(same) = same {
             return Ok(Arc::clone(same));
         }
-        let same_code = known.iter().find(|known| known.config.module == config.module);
+        let same_code = known.iter().find(|known| known.config.module.digest() == config.module.digest());
         let program = match same_code {
             Some(known) => known.program.clone(),
             None => Program::compile(config.module.bytes()).map_err(|error| error.to_string())?,
         };
+        let program = program.with_options(config.module.options().clone());
         let shared = known.iter().find(of_app).map(|known| Arc::clone(&known.setup.shared));
         let setup = Arc::new(Setup {
             filter: Arc::clone(&config.name),
@@ -79,13 +87,13 @@ impl Filters {
         });
         // One more than there are workers, so that the first one to fail goes on at once.
         let spares = (0..=workers).map(|_| Instance::start(&program, &setup));
-        let spares = spares.collect::<Result<_, _>>().map_err(|crash| crash.to_string())?;
+        let ready = spares.collect::<Result<_, _>>().map_err(|crash| crash.to_string())?;
         let filter = Arc::new(Filter {
             config: config.clone(),
             program,
             setup,
-            spares: Mutex::new(spares),
-            is_starting: AtomicBool::new(false),
+            spares: Mutex::new(Spares { ready, is_starting: false }),
+            started: watch::Sender::new(StartOutcome::Started),
         });
         let mut known = self.known();
         known.retain(|known| known.strong_count() > 0);
@@ -99,31 +107,37 @@ impl Filter {
         &self.setup.shared
     }
 
-    fn spares(&self) -> MutexGuard<'_, Vec<Instance>> {
+    fn spares(&self) -> MutexGuard<'_, Spares> {
         self.spares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes an instance for a worker. `None`: the last ones have failed, and the next is being started.
+    /// Returns a receiver that changes whenever an attempt to start a spare has ended.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<StartOutcome> {
+        self.started.subscribe()
+    }
+
+    /// Takes an instance for a worker, and starts the next spare. `None`: there is none until that one has started.
     ///
-    /// Starting one can take long, so it is done on another thread, and one after the other: a filter that always fails
-    /// costs no more than that thread.
+    /// A start can take long, so it runs on another thread, one at a time: a filter that always fails costs no more than
+    /// that thread.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Instance> {
-        let (instance, is_short) = {
-            let mut spares = self.spares();
-            (spares.pop(), spares.len() < SPARES_MIN)
-        };
-        if is_short && !self.is_starting.swap(true, Relaxed) {
+        let mut spares = self.spares();
+        let instance = spares.ready.pop();
+        if spares.ready.is_empty() && !std::mem::replace(&mut spares.is_starting, true) {
             let filter = Arc::clone(self);
-            tokio::task::spawn_blocking(move || {
-                match Instance::start(&filter.program, &filter.setup) {
-                    Ok(instance) => filter.spares().push(instance),
-                    Err(error) => {
-                        tracing::warn!(app = %filter.setup.app, filter = %filter.config.name, %error, "start a filter");
-                    }
-                }
-                filter.is_starting.store(false, Relaxed);
-            });
+            tokio::task::spawn_blocking(move || filter.start_spare());
         }
         instance
+    }
+
+    fn start_spare(&self) {
+        let instance = Instance::start(&self.program, &self.setup).inspect_err(|error| {
+            tracing::warn!(app = %self.setup.app, filter = %self.config.name, %error, "failed to start a filter");
+        });
+        let outcome = if instance.is_ok() { StartOutcome::Started } else { StartOutcome::Failed };
+        let mut spares = self.spares();
+        spares.ready.extend(instance);
+        spares.is_starting = false;
+        self.started.send_replace(outcome);
     }
 }

@@ -439,6 +439,12 @@ impl Serving {
         self.edge.as_ref().is_some_and(|edge| edge.trusted.contains(sender))
     }
 
+    /// Whether this generation, or the other one of a split, has filters.
+    pub(crate) fn has_filters(&self) -> bool {
+        !self.generation.filters.is_empty()
+            || self.split.as_ref().is_some_and(|split| split.rest.has_filters())
+    }
+
     /// Whether some clients go to this generation.
     pub(crate) fn leads_to(&self, generation: &Generation) -> bool {
         let rest = self.split.as_ref().map(|split| split.rest.generation.uid);

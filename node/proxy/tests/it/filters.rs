@@ -5,12 +5,13 @@ use std::{net::SocketAddr, time::Duration};
 use bytes::Bytes;
 use flotilla_proxy::{
     AppConfig, Proxy,
-    config::{FilterConfig, FilterFailure, FilterModule},
+    config::{FilterConfig, FilterFailure, FilterModule, Protocol, TlsConfig},
 };
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::{
     route::{Answer, Ask, BOTH, ask, mirror, routed},
+    secure::{Authority, tls},
     support::*,
 };
 
@@ -21,6 +22,12 @@ const COMMON: &str = r#"
     (import "env" "proxy_set_buffer_bytes" (func $set (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_get_header_map_value" (func $get (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_replace_header_map_value" (func $replace (param i32 i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_get_property" (func $property (param i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_get_current_time_nanoseconds" (func $now (param i32) (result i32)))
+    (import "env" "proxy_set_tick_period_milliseconds" (func $period (param i32) (result i32)))
+    (import "env" "proxy_http_call" (func $call (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_send_local_response" (func $reply (param i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_set_effective_context" (func $switch (param i32) (result i32)))
     (memory (export "memory") 1)
     (data (i32.const 0) "x-word") (data (i32.const 16) "content-length") (data (i32.const 32) "changed")
     (func (export "proxy_abi_version_0_2_1"))
@@ -166,9 +173,268 @@ async fn a_filter_that_breaks_off_fails_its_request_or_lets_it_go_on_and_the_nex
 async fn a_module_that_is_no_filter_is_refused_before_anything_serves() {
     let origin = mirror().await;
     let proxy = proxy();
-    let (mut config, _) = app(flotilla_proxy::config::Protocol::Http, &[origin.address]);
+    let (mut config, _) = app(Protocol::Http, &[origin.address]);
     let module = FilterModule::new(&b"\0asm\x01\0\0\0"[..]);
     config.filters = vec![FilterConfig { module, ..filter("guard", "", FilterFailure::Open) }];
     let error = proxy.prepare(config).await.unwrap_err().to_string();
     assert!(error.contains("filter `guard`: it is no filter"), "{error}");
+}
+
+/// A headers callback that sets one header, and traps on an error as the Rust SDK does. `side`: `request` or `response`.
+fn sets(side: &str, name: &str, value: &str) -> String {
+    let (map, at) = if side == "request" { (0, 256) } else { (2, 512) };
+    let escaped: String = [name, value].concat().bytes().map(|byte| format!("\\{byte:02x}")).collect();
+    let (name, value) = (name.len(), value.len());
+    format!(
+        r#"(data (i32.const {at}) "{escaped}")
+        (func (export "proxy_on_{side}_headers") (param i32 i32 i32) (result i32)
+            (if (call $replace (i32.const {map}) (i32.const {at}) (i32.const {name}) (i32.const {}) (i32.const {value}))
+                (then unreachable))
+            i32.const 0)"#,
+        at + name
+    )
+}
+
+/// The body callbacks of [`CHANGES`].
+fn replaces_bodies() -> &'static str {
+    &CHANGES[CHANGES.find("(func $body").unwrap()..]
+}
+
+async fn with_filter(origin: &Origin, functions: &str) -> (Proxy, SocketAddr) {
+    filtered(origin, vec![filter("test", functions, FilterFailure::Closed)]).await
+}
+
+fn post(body: &[u8]) -> Ask<'_> {
+    Ask { method: "POST", path: "/", fields: &[], body }
+}
+
+#[tokio::test]
+async fn a_filter_sets_the_content_length_of_the_body_that_it_writes() {
+    let origin = echo().await;
+    let lengths = sets("request", "content-length", "7") + &sets("response", "Content-Length", "7");
+    let (_proxy, listen) = with_filter(&origin, &(lengths + replaces_bodies())).await;
+    for version in BOTH {
+        for body in [&b"a"[..], &[b'x'; 300_000]] {
+            let response = ask(version, listen, post(body)).await;
+            assert_eq!((response.all("x-got"), response.text()), (vec!["changed"], "changed"), "{version:?}");
+            assert_eq!(response.all("content-length"), ["7"], "{version:?}");
+        }
+    }
+    let mut stream = connect(listen).await;
+    send(&mut stream, "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n")
+        .await;
+    assert_eq!(field(&response(&mut stream).await.0, "x-got"), Some("changed"));
+}
+
+#[tokio::test]
+async fn a_new_content_length_suits_every_framing_of_the_response() {
+    for message in [
+        "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi",
+        "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
+        "HTTP/1.1 200 OK\r\n\r\nhi",
+    ] {
+        let origin = Origin::new(move |mut stream| {
+            Box::pin(async move {
+                head(&mut stream).await.unwrap();
+                send(&mut stream, message.replacen("\r\n", "\r\nConnection: close\r\n", 1)).await;
+            })
+        })
+        .await;
+        let (_proxy, listen) =
+            with_filter(&origin, &(sets("response", "content-length", "7") + replaces_bodies())).await;
+        for version in BOTH {
+            let response = ask(version, listen, Ask::get("/")).await;
+            assert_eq!(response.text(), "changed", "{version:?} {message:?}");
+            assert!(
+                response.all("content-length").is_empty() || response.all("transfer-encoding").is_empty()
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_content_length_never_breaks_the_framing() {
+    let origin = echo().await;
+    // Without a body callback the body cannot change, so the true length stays.
+    let lengths = sets("request", "content-length", "2") + &sets("response", "content-length", "99");
+    let (_proxy, unchanged) = with_filter(&origin, &lengths).await;
+    let announces = |length| {
+        sets("request", "content-length", length)
+            + &sets("response", "content-length", "7")
+            + replaces_bodies()
+    };
+    let (_proxy, zero) = with_filter(&origin, &announces("0")).await;
+    for version in BOTH {
+        assert_eq!(ask(version, unchanged, post(b"a body")).await.text(), "a body");
+        assert_eq!(ask(version, zero, post(b"a body")).await.all("x-got"), ["7|changed|0||"]);
+    }
+    let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
+    let (_proxy, short) = with_filter(&silent, &announces("2")).await;
+    let (_proxy, long) = with_filter(&silent, &announces("9")).await;
+    for version in BOTH {
+        for listen in [short, long] {
+            assert_eq!(ask(version, listen, post(b"a body")).await.status, 500, "{version:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_header_that_cannot_be_sent_fails_its_request_or_is_left_out() {
+    let origin = mirror().await;
+    for (failure, status) in [(FilterFailure::Closed, 500), (FilterFailure::Open, 200)] {
+        let injects = sets("request", "x-name", "a\r\nx-admin: 1");
+        let (_proxy, listen) = filtered(&origin, vec![filter("injects", &injects, failure)]).await;
+        let response = ask(BOTH[0], listen, Ask::get("/")).await;
+        assert_eq!(response.status, status);
+        assert!(!response.text().contains("x-admin"), "{response:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_filter_may_set_hop_by_hop_headers_and_a_status_without_a_body() {
+    let origin = Origin::http("hello").await;
+    let functions = sets("request", "transfer-encoding", "chunked") + &sets("response", ":status", "204");
+    let (_proxy, listen) = with_filter(&origin, &functions).await;
+    for version in BOTH {
+        for _ in 0..2 {
+            let response = ask(version, listen, Ask::get("/")).await;
+            assert_eq!((response.status, response.text()), (204, ""), "{version:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_held_body_stays_held_when_the_filter_before_emits_nothing() {
+    // Passes on only its first chunk.
+    let first_chunk = r#"(global $seen (mut i32) (i32.const 0))
+        (func (export "proxy_on_request_body") (param i32 i32 i32) (result i32)
+            (if (global.get $seen)
+                (then (drop (call $set (i32.const 0) (i32.const 0) (i32.const -1) (i32.const 0) (i32.const 0)))))
+            (global.set $seen (i32.const 1))
+            i32.const 0)"#;
+    let origin = echo().await;
+    let closed = FilterFailure::Closed;
+    let (_proxy, listen) =
+        filtered(&origin, vec![filter("first", first_chunk, closed), filter("holds", CHANGES, closed)]).await;
+    let response = ask(BOTH[1], listen, post(&[b'x'; 300_000])).await;
+    assert_eq!(response.all("x-got"), ["7|changed|0||"]);
+}
+
+#[tokio::test]
+async fn requests_wait_for_a_slow_filter_to_start_again_and_are_filtered() {
+    let slow = r#"(func (export "proxy_on_configure") (param i32 i32) (result i32)
+        (drop (call $now (i32.const 128)))
+        (loop $wait (drop (call $now (i32.const 136)))
+            (br_if $wait (i64.lt_u (i64.sub (i64.load (i32.const 136)) (i64.load (i32.const 128))) (i64.const 50000000))))
+        i32.const 1)"#;
+    let functions = [slow, BREAKS, &sets("response", "x-filtered", "yes")].concat();
+    let origin = mirror().await;
+    for (failure, status) in [(FilterFailure::Closed, 500), (FilterFailure::Open, 200)] {
+        let (_proxy, listen) = filtered(&origin, vec![filter("slow", &functions, failure)]).await;
+        for version in BOTH {
+            for _ in 0..4 {
+                assert_eq!(
+                    ask(version, listen, Ask::get("/").with(&[("x-word", "crash")])).await.status,
+                    status
+                );
+            }
+            let next = ask(version, listen, Ask::get("/")).await;
+            assert_eq!((next.status, next.all("x-filtered")), (200, vec!["yes"]), "{version:?} {failure:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn timers_run_without_requests_also_after_a_failure_and_a_shift() {
+    // Calls the pool on a timer, and traps at the response. Each connection to the origin is thus another instance.
+    let functions = r#"(data (i32.const 128) "default")
+        (data (i32.const 144) "\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\0a\00\00\00\01\00\00\00"
+            ":method\00GET\00:path\00/\00:authority\00a\00")
+        (func (export "proxy_on_configure") (param i32 i32) (result i32) (i32.eqz (call $period (i32.const 1))))
+        (func (export "proxy_on_tick") (param i32)
+            (drop (call $period (i32.const 0)))
+            (drop (call $call (i32.const 128) (i32.const 7) (i32.const 144) (i32.const 61) (i32.const 0) (i32.const 0)
+                (i32.const 0) (i32.const 0) (i32.const 5000) (i32.const 256))))
+        (func (export "proxy_on_http_call_response") (param i32 i32 i32 i32 i32) unreachable)"#;
+    let closes = |mut stream| -> Task {
+        Box::pin(async move {
+            if head(&mut stream).await.is_ok() {
+                send(&mut stream, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await;
+            }
+        })
+    };
+    let (old, new) = (Origin::new(closes).await, Origin::new(closes).await);
+    let proxy = proxy_with(|config| config.workers = 1);
+    let (mut config, _) = app(Protocol::Http, &[old.address]);
+    config.filters = vec![filter("polls", functions, FilterFailure::Closed)];
+    serve(&proxy, &config).await;
+    eventually("a second instance calls", || old.accepted() >= 2).await;
+    config.generation += 1;
+    config.pools.insert("default".to_owned(), pool(&[new.address]));
+    serve(&proxy, &config).await;
+    eventually("the filter calls the new target", || new.accepted() >= 1).await;
+}
+
+#[tokio::test]
+async fn a_filter_reads_the_properties_of_a_connection_with_mtls() {
+    // Responds with the property that the header `x-word` names, with `.` between the two parts of its path.
+    let functions = r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) (local $at i32)
+        (drop (call $get (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 64) (i32.const 68)))
+        (loop $scan (br_if $scan
+            (i32.ne (i32.load8_u offset=4096 (local.tee $at (i32.add (local.get $at) (i32.const 1)))) (i32.const 46))))
+        (i32.store8 offset=4096 (local.get $at) (i32.const 0))
+        (if (call $property (i32.const 4096) (i32.load (i32.const 68)) (i32.const 64) (i32.const 68)) (then unreachable))
+        (call $reply (i32.const 200) (i32.const 0) (i32.const 0) (i32.const 4096) (i32.load (i32.const 68))
+            (i32.const 0) (i32.const 0) (i32.const -1)))"#;
+    let ca = Authority::new();
+    ca.issue("web", &["web.test"]);
+    ca.issue("client", &["client.test"]);
+    let (_root, client_ca) = ca.root_file();
+    let origin = mirror().await;
+    let (_proxy, listen) = routed(&origin, |app| {
+        app.ports[0].tls = Some(TlsConfig { client_ca: Some(client_ca), ..ca.tls(&["web"]) });
+        app.filters = vec![filter("properties", functions, FilterFailure::Closed)];
+    })
+    .await;
+    let connector = ca.client().shows(&ca, "client").connector();
+    let read = async |name: &str| {
+        let mut stream = tls(&connector, listen, "web.test").await.unwrap();
+        let request =
+            format!("GET / HTTP/1.1\r\nhost: web.test\r\nx-word: {name}\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        assert!(response.starts_with(b"HTTP/1.1 200 "), "{name}");
+        response.split_off(response.windows(4).position(|window| window == b"\r\n\r\n").unwrap() + 4)
+    };
+    for (name, value) in [
+        ("connection.mtls", "\x01"),
+        ("connection.tls_version", "TLSv1.3"),
+        ("connection.requested_server_name", "web.test"),
+        ("connection.dns_san_peer_certificate", "client.test"),
+        ("destination.address", &listen.to_string()),
+    ] {
+        assert_eq!(read(name).await, value.as_bytes(), "{name}");
+    }
+    assert!(read("connection.subject_peer_certificate").await.starts_with(b"CN="));
+    assert_ne!(read("connection.id").await, read("connection.id").await);
+}
+
+#[tokio::test]
+async fn a_filter_responds_from_a_timer_while_the_target_is_silent() {
+    let functions = r#"(global $request (mut i32) (i32.const 0))
+        (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
+            (global.set $request (local.get 0))
+            (call $period (i32.const 20)))
+        (func (export "proxy_on_tick") (param i32)
+            (drop (call $switch (global.get $request)))
+            (drop (call $period (i32.const 0)))
+            (drop (call $reply (i32.const 429) (i32.const 0) (i32.const 0) (i32.const 32) (i32.const 7)
+                (i32.const 0) (i32.const 0) (i32.const -1))))"#;
+    let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
+    let (_proxy, listen) = with_filter(&silent, functions).await;
+    for version in BOTH {
+        let response = ask(version, listen, Ask::get("/")).await;
+        assert_eq!((response.status, response.text()), (429, "changed"), "{version:?}");
+    }
 }

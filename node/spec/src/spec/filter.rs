@@ -15,6 +15,10 @@ pub struct Filter {
     pub wasm: Wasm,
     /// Text that the module gets as its configuration. Its form is the module's business.
     pub config: String,
+    /// Selects the plugin that the module has registered under this id, as Envoy's `root_id` does.
+    pub root_id: String,
+    /// Text that the module gets as its VM configuration.
+    pub vm_config: String,
     pub fail: FilterFailure,
     /// The longest that one call into the module may take.
     #[serde(deserialize_with = "units::duration")]
@@ -50,6 +54,8 @@ impl Default for Filter {
             name: String::new(),
             wasm: Wasm::File(String::new()),
             config: String::new(),
+            root_id: String::new(),
+            vm_config: String::new(),
             fail: FilterFailure::Closed,
             timeout: Duration::from_millis(100),
             max_memory: 64 << 20,

@@ -387,7 +387,7 @@ fn every_field_of_a_route_arrives() {
         "log": {"format":"logfmt","output":"file:web.log","fields":["status","time"],"headers":["X-User"],
                 "sample":0.5,"query":false},
         "filter": [{"name":"guard","wasm":"sha256:93a44bbb96c751218e4c00d479e4c14358122a389acca16205b1e4d0dc5f9476",
-                    "config":"{}","fail":"open","timeout":"7ms","max_memory":"2MiB"},
+                    "config":"{}","root_id":"gate","vm_config":"vm","fail":"open","timeout":"7ms","max_memory":"2MiB"},
                    {"name":"lost","wasm":"sha256:0000000000000000000000000000000000000000000000000000000000000000"}],
         "error_page": [{"status":[404,"500-503"],"type":"text/plain","body":"sorry","targets":true}],
         "metrics": {"detail":"target"},
@@ -421,7 +421,7 @@ fn every_field_of_a_route_arrives() {
     assert_eq!(app.error_pages, [page]);
     let filter = proxy::FilterConfig {
         name: "guard".into(),
-        module: code().into_values().next().unwrap(),
+        module: code().into_values().next().unwrap().with_root_id("gate").with_vm_config("vm"),
         settings: "{}".into(),
         failure: proxy::FilterFailure::Open,
         timeout: millis(7),

@@ -196,6 +196,7 @@ async fn agree(
             _ => TlsVersion::V12,
         }),
         name: session.server_name().map(str::to_owned),
+        peer_certificate: session.peer_certificates().and_then(<[_]>::first).map(|leaf| leaf.as_ref().into()),
     };
     Ok((tenant, serving, Stream::Tls(Box::new(stream.into())), about, version))
 }

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use flotilla_filter::{Answer, Call, Pairs};
-use http::{HeaderName, HeaderValue};
+use http::{HeaderName, HeaderValue, header::TE};
 
 use crate::{
     http::{
@@ -34,7 +34,8 @@ fn write(call: &Call) -> Option<Vec<u8>> {
     for (name, value) in call.fields.iter().filter(|(name, _)| !name.starts_with(b":")) {
         let parsed = HeaderName::from_bytes(name).ok()?;
         HeaderValue::from_bytes(value).ok()?;
-        if is_editable(&parsed) {
+        // gRPC servers require `te: trailers`.
+        if is_editable(&parsed) || parsed == TE && value == b"trailers" {
             write_line(name, value, &mut out);
         }
     }

@@ -3,19 +3,24 @@
 use std::{
     borrow::Cow,
     net::SocketAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use flotilla_filter::{Change, Map, Pairs, Subject, Way};
 use http::{HeaderName, HeaderValue};
 use tokio::time::Instant;
 
-use crate::http::{
-    edit::{is_editable, is_path},
-    head::{Field, Head, Tag, encoded},
-    headers,
-    reply::is_bodiless,
+use super::properties;
+use crate::{
+    accept::info::ConnectionInfo,
+    http::{
+        head::{Field, Head, Tag, encoded, tag},
+        headers,
+    },
 };
+
+/// Longest `:path` that a filter may set, in bytes.
+const PATH_BYTES_MAX: usize = 64 * 1024;
 
 /// An exchange for its filters. They may ask for it as long as it lasts.
 pub(crate) struct View {
@@ -27,7 +32,7 @@ pub(crate) struct View {
 pub(crate) struct Facts {
     /// The client, and the port that it uses with the proxy or one in front.
     pub(crate) source: SocketAddr,
-    pub(crate) destination_port: u16,
+    pub(crate) connection: Arc<ConnectionInfo>,
     pub(crate) is_secure: bool,
     pub(crate) protocol: &'static str,
     pub(crate) start: Instant,
@@ -47,7 +52,11 @@ pub(super) struct Parts {
     /// The endpoint that was chosen.
     pub(super) upstream: Option<String>,
     /// Values that one filter has left for the others.
-    own: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(super) own: Pairs,
+    /// How many bytes of each body have entered the filters, by [`Way`].
+    pub(super) body_bytes: [u64; 2],
+    /// The name of a header that a filter has tried to set to something that cannot be sent.
+    pub(super) rejected: Option<String>,
 }
 
 impl View {
@@ -59,13 +68,6 @@ impl View {
     pub(super) fn parts(&self) -> MutexGuard<'_, Parts> {
         self.parts.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Returns the time of day at `start`, in nanoseconds since 1970.
-fn time_of(start: Instant) -> i64 {
-    #[expect(clippy::disallowed_methods, reason = "filters want the time of day")]
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.saturating_sub(start.elapsed()).as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// Pairs for the first line of a message, in the order in which HTTP/2 has them.
@@ -86,19 +88,63 @@ fn line(head: &Head, is_secure: bool) -> Vec<(&'static [u8], Cow<'_, [u8]>)> {
     ]
 }
 
-/// Whether filters are shown a field. What is about one connection is the proxy's own business.
-fn is_shown(field: &Field<'_>) -> bool {
-    field.tag == Tag::ContentLength
-        || field.tag != Tag::Host && HeaderName::from_bytes(field.name).is_ok_and(|name| is_editable(&name))
+/// Whether filters may add and remove a header. The others concern one connection, or have a pseudo-header.
+pub(super) fn is_end_to_end(tag: Tag, name: &[u8]) -> bool {
+    match tag {
+        Tag::Other => !name.eq_ignore_ascii_case(b"trailer"),
+        Tag::ContentLength | Tag::Date | Tag::XForwarded | Tag::Forwarded | Tag::XRealIp => true,
+        Tag::Host
+        | Tag::TransferEncoding
+        | Tag::Connection
+        | Tag::KeepAlive
+        | Tag::ProxyConnection
+        | Tag::ProxyAuthenticate
+        | Tag::ProxyAuthorization
+        | Tag::Te
+        | Tag::Upgrade
+        | Tag::Http2Settings
+        | Tag::Expect => false,
+    }
 }
 
-fn pairs(head: &Head, is_secure: bool) -> Pairs {
+/// Whether filters can read a header. They recognize WebSocket and gRPC by `upgrade` and `te`.
+fn is_shown(field: &Field<'_>) -> bool {
+    is_end_to_end(field.tag, field.name) || matches!(field.tag, Tag::Upgrade | Tag::Te)
+}
+
+/// Returns the length of [`pairs`].
+pub(super) fn count(head: &Head) -> usize {
+    let pseudo_headers = if head.status() == 0 { 4 } else { 1 };
+    pseudo_headers + head.iter().filter(is_shown).count()
+}
+
+/// Returns the `content-length` that a message has now, after any changes by filters.
+pub(super) fn content_length(head: &Head) -> Option<u64> {
+    parse_length(head.all(Tag::ContentLength).next()?)
+}
+
+fn parse_length(value: &[u8]) -> Option<u64> {
+    std::str::from_utf8(value).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
+}
+
+/// Sets or removes `content-length`, unless it has that value already.
+pub(super) fn set_content_length(head: &mut Head, length: Option<u64>) {
+    if content_length(head) == length {
+        return;
+    }
+    head.retain(|field| field.tag != Tag::ContentLength);
+    if let Some(length) = length {
+        head.add("content-length", &[length.to_string().as_bytes()]);
+    }
+}
+
+pub(super) fn pairs(head: &Head, is_secure: bool) -> Pairs {
     let line = line(head, is_secure).into_iter().map(|(name, value)| (name.to_vec(), value.into_owned()));
     let fields = head.iter().filter(is_shown);
     line.chain(fields.map(|field| (field.name.to_ascii_lowercase(), field.value.to_vec()))).collect()
 }
 
-fn value(head: &Head, is_secure: bool, name: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn value(head: &Head, is_secure: bool, name: &[u8]) -> Option<Vec<u8>> {
     if name.starts_with(b":") {
         let found = line(head, is_secure).into_iter().find(|(known, _)| *known == name);
         return found.map(|(_, value)| value.into_owned());
@@ -115,17 +161,36 @@ fn is_special(method: &[u8]) -> bool {
     matches!(method, b"HEAD" | b"CONNECT")
 }
 
+/// Percent-encodes the bytes that a request target cannot have. `None`: it is no path.
+fn escape_path(path: &[u8]) -> Option<String> {
+    if !path.starts_with(b"/") || path.len() > PATH_BYTES_MAX || path.iter().any(u8::is_ascii_control) {
+        return None;
+    }
+    let mut escaped = String::with_capacity(path.len());
+    for &byte in path {
+        match byte {
+            b' ' | b'#' | b'<' | b'>' | b'`' | 0x80.. => escaped.push_str(&format!("%{byte:02X}")),
+            _ => escaped.push(byte.into()),
+        }
+    }
+    Some(escaped)
+}
+
 /// Changes what stands in the first line of a message. False: such a message could not be sent.
 fn change_line(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(value) else { return false };
+    if self::value(head, false, name).is_some_and(|current| current == value) {
+        return true;
+    }
     let is_request = head.status() == 0;
     match name {
-        b":path" if is_request && is_path(text) => head.set_path(text),
+        b":path" if is_request => match escape_path(value) {
+            Some(path) => head.set_path(&path),
+            None => return false,
+        },
         b":authority" if is_request && headers::is_host(value) => {
             head.retain(|field| field.tag != Tag::Host);
             head.add("Host", &[value]);
         }
-        b":method" if is_request && value == head.method() => {}
         // What the client reads behind the head of a response depends on the method that it has sent.
         b":method" if is_request && !is_special(value) && !is_special(head.method()) => {
             if http::Method::from_bytes(value).is_err() {
@@ -133,91 +198,91 @@ fn change_line(head: &mut Head, name: &[u8], value: &[u8]) -> bool {
             }
             head.set_method(value);
         }
-        // The pool decides how its endpoints are reached.
-        b":scheme" => return is_request,
         b":status" if !is_request => {
-            let Ok(status @ 200..600) = text.parse::<u16>() else { return false };
-            if status != head.status() {
-                if is_bodiless(status) || is_bodiless(head.status()) {
-                    return false;
-                }
-                head.set_status(status);
-            }
+            let Some(Ok(status @ 200..1000)) = parse_length(value).map(u16::try_from) else { return false };
+            head.set_status(status);
         }
-        _ => return false,
+        b":path" | b":authority" | b":method" if is_request => return false,
+        // The pool decides on `:scheme`, and other pseudo-headers are not sent.
+        _ => {}
     }
     true
 }
 
-/// Adds a field, in place of others of its name if `replaces`.
+/// Adds a header, in place of others of its name if `replaces`. False: such a message could not be sent.
 fn set(head: &mut Head, name: &[u8], value: &[u8], replaces: bool) -> bool {
     if name.starts_with(b":") {
         return change_line(head, name, value);
     }
-    if name.eq_ignore_ascii_case(b"host") {
-        return change_line(head, b":authority", value);
+    let (tag, value) = (tag(name), value.trim_ascii());
+    match tag {
+        Tag::Host if head.status() == 0 => return change_line(head, b":authority", value),
+        // A value that is no number, such as an empty one, removes it.
+        Tag::ContentLength => set_content_length(head, parse_length(value)),
+        // The proxy manages each connection itself.
+        _ if !is_end_to_end(tag, name) => {}
+        _ => {
+            let (Ok(parsed), Ok(_)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) else {
+                return false;
+            };
+            if replaces {
+                head.remove(name);
+            }
+            head.add(parsed.as_str(), &[value]);
+        }
     }
-    let value = value.trim_ascii();
-    let Ok(parsed) = HeaderName::from_bytes(name) else { return false };
-    if HeaderValue::from_bytes(value).is_err() {
-        return false;
-    }
-    if !is_editable(&parsed) {
-        // The proxy frames messages itself. Filters may say what is true anyway.
-        let same = head.iter().any(|field| field.name.eq_ignore_ascii_case(name) && field.value == value);
-        return same;
-    }
-    if replaces {
-        head.remove(name);
-    }
-    head.add(parsed.as_str(), &[value]);
     true
 }
 
-fn change(head: &mut Head, change: Change<'_>) -> bool {
+/// Applies a change to a head. Returns the name of a header that was left out because it could not be sent.
+fn change(head: &mut Head, change: Change<'_>) -> Option<Vec<u8>> {
     match change {
         Change::Add(name, value) => {
             head.protect(name);
-            set(head, name, value, false)
+            (!set(head, name, value, false)).then(|| name.to_vec())
         }
-        Change::Replace(name, value) => set(head, name, value, true),
+        Change::Replace(name, value) => (!set(head, name, value, true)).then(|| name.to_vec()),
         Change::Remove(name) => {
-            let is_gone = |field: &Field<'_>| is_shown(field) && field.name.eq_ignore_ascii_case(name);
-            head.retain(|field| !is_gone(&field));
+            head.retain(|field| {
+                !(field.name.eq_ignore_ascii_case(name) && is_end_to_end(field.tag, field.name))
+            });
             head.protect(name);
-            true
+            None
         }
         Change::All(pairs) => {
             let before = head.clone();
-            let has_length = pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"content-length"));
-            head.retain(|field| !is_shown(&field) || field.tag == Tag::ContentLength && has_length);
-            let others = pairs.iter().filter(|(name, _)| !name.eq_ignore_ascii_case(b"content-length"));
-            // Each of them is set, even if one before it was refused.
-            let done = others.fold(true, |done, (name, value)| set(head, name, value, false) && done);
+            head.retain(|field| !is_end_to_end(field.tag, field.name));
+            let rejected = pairs.into_iter().fold(None, |rejected, (name, value)| {
+                if set(head, &name, &value, false) { rejected } else { Some(name) }
+            });
             head.protect_changes(&before);
-            done
+            rejected
         }
     }
 }
 
-fn change_trailers(trailers: &mut Pairs, change: Change<'_>) -> bool {
-    let is_proper = |name: &[u8], value: &[u8]| {
-        headers::is_trailer(crate::http::head::tag(name))
-            && HeaderName::from_bytes(name).is_ok()
-            && HeaderValue::from_bytes(value).is_ok()
-    };
-    match change {
-        Change::Add(name, value) | Change::Replace(name, value) if !is_proper(name, value) => return false,
-        Change::Add(name, value) => trailers.push((name.to_vec(), value.to_vec())),
-        Change::Replace(name, value) => {
-            trailers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
-            trailers.push((name.to_vec(), value.to_vec()));
+/// Like [`change`], for trailers. Those that must be known before the body are ignored (RFC 9110 §6.5.1).
+fn change_trailers(trailers: &mut Pairs, change: Change<'_>) -> Option<Vec<u8>> {
+    let add = |trailers: &mut Pairs, name: &[u8], value: &[u8]| {
+        if HeaderName::from_bytes(name).is_err() || HeaderValue::from_bytes(value).is_err() {
+            return Some(name.to_vec());
         }
-        Change::Remove(name) => trailers.retain(|(known, _)| !known.eq_ignore_ascii_case(name)),
-        Change::All(pairs) if !pairs.iter().all(|(name, value)| is_proper(name, value)) => return false,
-        Change::All(pairs) => *trailers = pairs,
+        if headers::is_trailer(tag(name)) {
+            trailers.push((name.to_ascii_lowercase(), value.trim_ascii().to_vec()));
+        }
+        None
+    };
+    if let Change::Replace(name, _) | Change::Remove(name) = change {
+        trailers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
     }
-    true
+    match change {
+        Change::Add(name, value) | Change::Replace(name, value) => add(trailers, name, value),
+        Change::Remove(_) => None,
+        Change::All(pairs) => {
+            trailers.clear();
+            pairs.iter().fold(None, |rejected, (name, value)| add(trailers, name, value).or(rejected))
+        }
+    }
 }
 
 impl Subject for View {
@@ -251,54 +316,24 @@ impl Subject for View {
     fn change(&self, map: Map, wanted: Change<'_>) -> bool {
         let mut parts = self.parts();
         let Parts { request, response, trailers, is_open, .. } = &mut *parts;
-        match (map, response) {
-            (Map::RequestHeaders, _) => is_open[Way::Request as usize] && change(request, wanted),
-            (Map::ResponseHeaders, Some(response)) => {
-                is_open[Way::Response as usize] && change(response, wanted)
+        let rejected = match (map, response) {
+            (Map::RequestHeaders, _) if is_open[Way::Request as usize] => change(request, wanted),
+            (Map::ResponseHeaders, Some(response)) if is_open[Way::Response as usize] => {
+                change(response, wanted)
             }
-            (Map::ResponseHeaders, None) => false,
+            (Map::RequestHeaders | Map::ResponseHeaders, _) => return false,
             (Map::RequestTrailers, _) => change_trailers(&mut trailers[Way::Request as usize], wanted),
             (Map::ResponseTrailers, _) => change_trailers(&mut trailers[Way::Response as usize], wanted),
+        };
+        // An error status would abort the module, and with it the requests of other clients.
+        if let Some(name) = rejected {
+            parts.rejected = Some(name.escape_ascii().take(100).map(char::from).collect());
         }
+        true
     }
 
     fn property(&self, path: &[&[u8]]) -> Option<Vec<u8>> {
-        let parts = self.parts();
-        let joined = path.join(&b'.');
-        if let Some((_, value)) = parts.own.iter().find(|(known, _)| *known == joined) {
-            return Some(value.clone());
-        }
-        let Facts { source, destination_port, is_secure, protocol, start, route, pool } = &self.facts;
-        let number = |number: i64| Some(number.to_le_bytes().to_vec());
-        let text = |text: &str| Some(text.as_bytes().to_vec());
-        let request = |name: &[u8]| value(&parts.request, *is_secure, name);
-        match path {
-            [b"request", b"headers", name] => request(name),
-            [b"response", b"headers", name] => value(parts.response.as_ref()?, false, name),
-            [b"request", b"path"] => request(b":path"),
-            [b"request", b"url_path"] => text(parts.request.path()),
-            [b"request", b"query"] => text(parts.request.query()),
-            [b"request", b"host"] => request(b":authority"),
-            [b"request", b"scheme"] => request(b":scheme"),
-            [b"request", b"method"] => request(b":method"),
-            [b"request", b"referer"] => request(b"referer"),
-            [b"request", b"useragent"] => request(b"user-agent"),
-            [b"request", b"id"] => request(b"x-request-id"),
-            [b"request", b"protocol"] => text(protocol),
-            [b"request", b"time"] => number(time_of(*start)),
-            [b"response", b"code"] => number(parts.response.as_ref()?.status().into()),
-            [b"source", b"address"] => text(&source.to_string()),
-            [b"source", b"port"] => number(source.port().into()),
-            [b"destination", b"port"] => number((*destination_port).into()),
-            [b"upstream", b"address"] => parts.upstream.as_deref().and_then(text),
-            [b"upstream", b"port"] => {
-                let port = parts.upstream.as_deref()?.rsplit(':').next()?;
-                number(port.parse().ok()?)
-            }
-            [b"route_name"] | [b"xds", b"route_name"] => route.as_deref().and_then(text),
-            [b"cluster_name"] | [b"xds", b"cluster_name"] => text(pool),
-            _ => None,
-        }
+        properties::get(&self.facts, &self.parts(), path)
     }
 
     fn set_property(&self, path: &[&[u8]], value: &[u8]) {

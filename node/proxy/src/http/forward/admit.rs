@@ -284,7 +284,7 @@ pub(super) async fn request_filters<C: Client>(
     };
     let facts = Facts {
         source: seen.asker().address,
-        destination_port: at.port.slot.port,
+        connection: at.connection_info(seen.asker().address),
         is_secure: seen.is_secure(),
         protocol: match C::VERSION {
             // A version of HTTP/2 or HTTP/3 has no second number.
@@ -298,8 +298,9 @@ pub(super) async fn request_filters<C: Client>(
             .as_ref()
             .map_or_else(String::new, |routed| local.generation.pools[routed.pool].name.to_string()),
     };
+    let filtered = Filtered::open(worker, &serving, request, facts, deadline).await?;
     // Stored before the filters run, because they also see the response if one of them rejects the request.
-    let filtered = exchange.filtered.insert(Box::new(Filtered::open(worker, &serving, request, facts)?));
+    let filtered = exchange.filtered.insert(Box::new(filtered));
     let Some(routed) = routed else {
         return filtered.request(request, &mut Framing::Length(0), deadline).await;
     };

@@ -25,43 +25,50 @@ pub(super) struct Asking<'a, C> {
     pub(super) is_http10: bool,
     /// The copy of the request for a mirror, if there is one.
     pub(super) copy: Option<&'a mut Copy>,
-    /// The filters that the body goes through; `None`: it goes on as it is.
+    /// The filters of the request; `None`: the app has none.
     pub(super) filtered: Option<&'a mut Filtered>,
+}
+
+impl<C> Asking<'_, C> {
+    /// The filters, if the body goes through them.
+    fn body_filters(&self) -> Option<&Filtered> {
+        self.filtered.as_deref().filter(|filtered| filtered.reads(Way::Request))
+    }
 }
 
 impl<C: Client> Source for Asking<'_, C> {
     fn poll_bytes(&mut self, cx: &mut std::task::Context<'_>) -> Poll<Result<(), BodyError>> {
         match &mut self.filtered {
-            Some(filtered) => filtered.poll(Way::Request, cx, &mut self.body),
-            None => self.body.poll_bytes(cx),
+            Some(filtered) if filtered.reads(Way::Request) => filtered.poll(Way::Request, cx, &mut self.body),
+            Some(_) | None => self.body.poll_bytes(cx),
         }
     }
 
     fn bytes(&self) -> &[u8] {
-        self.filtered.as_ref().map_or_else(|| self.body.bytes(), |filtered| filtered.bytes(Way::Request))
+        self.body_filters().map_or_else(|| self.body.bytes(), |filtered| filtered.bytes(Way::Request))
     }
 
     fn consume(&mut self, n: usize) {
         if let Some(copy) = &mut self.copy {
             let bytes = match &self.filtered {
-                Some(filtered) => filtered.bytes(Way::Request),
-                None => self.body.bytes(),
+                Some(filtered) if filtered.reads(Way::Request) => filtered.bytes(Way::Request),
+                Some(_) | None => self.body.bytes(),
             };
             copy.take(&bytes[..n]);
         }
         match &mut self.filtered {
-            Some(filtered) => filtered.consume(Way::Request, n),
-            None => self.body.consume(n),
+            Some(filtered) if filtered.reads(Way::Request) => filtered.consume(Way::Request, n),
+            Some(_) | None => self.body.consume(n),
         }
     }
 
     fn is_end(&self) -> bool {
-        self.filtered.as_ref().map_or_else(|| self.body.is_end(), |filtered| filtered.is_end(Way::Request))
+        self.body_filters().map_or_else(|| self.body.is_end(), |filtered| filtered.is_end(Way::Request))
     }
 
     fn is_long(&self) -> bool {
         // Filters and mirrors see every byte.
-        self.filtered.is_none() && self.copy.is_none() && self.body.is_long()
+        self.body_filters().is_none() && self.copy.is_none() && self.body.is_long()
     }
 
     fn rest(&mut self) -> Option<Rest<'_>> {
@@ -69,14 +76,15 @@ impl<C: Client> Source for Asking<'_, C> {
     }
 
     fn trailers(&self) -> &[u8] {
-        self.filtered
-            .as_ref()
-            .map_or_else(|| self.body.trailers(), |filtered| filtered.trailers(Way::Request))
+        self.body_filters().map_or_else(|| self.body.trailers(), |filtered| filtered.trailers(Way::Request))
     }
 }
 
 impl<C: Client> Front for Asking<'_, C> {
     fn poll_gone(&mut self, cx: &mut std::task::Context<'_>) -> Poll<()> {
+        if self.filtered.as_mut().is_some_and(|filtered| filtered.poll_interrupt(cx).is_ready()) {
+            return Poll::Ready(());
+        }
         self.body.poll_gone(cx)
     }
 

@@ -285,7 +285,7 @@ mod tests {
         let mut head = Head::default();
         let strange = request(&list(&[get[0], get[1], get[2], (":path", "/?q=<\"b\">")]), MAX).unwrap();
         head.take_request(&strange, true, MAX).unwrap();
-        assert_eq!((head.path_and_query(), head.count()), ("/?q=<\"b\">", 1));
+        assert_eq!((head.path_and_query(), head.iter().count()), ("/?q=<\"b\">", 1));
         let by_host = [(":method", "GET"), (":scheme", "https"), (":path", "/"), ("host", "a.test")];
         assert_eq!(check(&by_host).unwrap(), "GET / host=a.test");
         let connect = [(":method", "CONNECT"), (":authority", "a.test:443")];

@@ -1,0 +1,37 @@
+//! Limits the memory of an instance, and remembers whether it has reached the limit.
+
+use wasmtime::ResourceLimiter;
+
+/// Most entries of a table. The function table of a large module has some ten thousand.
+const TABLE_ENTRIES_MAX: usize = 1 << 22;
+
+pub(crate) struct Limiter {
+    memory_bytes_max: usize,
+    /// Whether the last attempt to grow the memory was denied. A module then traps without naming the cause.
+    pub(crate) is_exhausted: bool,
+}
+
+impl Limiter {
+    pub(crate) fn new(memory_bytes_max: usize) -> Limiter {
+        Limiter { memory_bytes_max, is_exhausted: false }
+    }
+}
+
+impl ResourceLimiter for Limiter {
+    fn memory_growing(&mut self, _: usize, desired: usize, _: Option<usize>) -> wasmtime::Result<bool> {
+        self.is_exhausted = desired > self.memory_bytes_max;
+        Ok(!self.is_exhausted)
+    }
+
+    fn table_growing(&mut self, _: usize, desired: usize, _: Option<usize>) -> wasmtime::Result<bool> {
+        Ok(desired <= TABLE_ENTRIES_MAX)
+    }
+
+    fn instances(&self) -> usize {
+        1
+    }
+
+    fn memories(&self) -> usize {
+        1
+    }
+}

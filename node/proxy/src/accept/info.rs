@@ -1,0 +1,48 @@
+//! What is kept about a client connection so that filters can read it as properties.
+
+use std::{
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use super::edge::{TlsSession, Visitor};
+use crate::port::Slot;
+
+pub(crate) struct ConnectionInfo {
+    /// Unique among the connections of this process.
+    pub(crate) id: u64,
+    /// The address that the client has connected to.
+    pub(crate) local: SocketAddr,
+    pub(crate) tls: Option<TlsSession>,
+}
+
+impl Visitor {
+    /// Records a connection. `local_address` reads the socket's address, and is called only on a wildcard listener.
+    pub(crate) fn info(
+        &self,
+        slot: &Slot,
+        local_address: impl FnOnce() -> Option<SocketAddr>,
+    ) -> Arc<ConnectionInfo> {
+        static LAST_ID: AtomicU64 = AtomicU64::new(0);
+        let local = self.local.or_else(|| slot.address.is_unspecified().then(local_address).flatten());
+        let local = local.unwrap_or(SocketAddr::new(slot.address, slot.port));
+        Arc::new(ConnectionInfo {
+            id: LAST_ID.fetch_add(1, Relaxed) + 1,
+            local: SocketAddr::new(local.ip().to_canonical(), local.port()),
+            tls: self.tls.clone(),
+        })
+    }
+}
+
+impl ConnectionInfo {
+    /// Describes a plain connection that is older than the first filter of its app, from the listener and the client.
+    pub(crate) fn unrecorded(slot: &Slot, peer: SocketAddr) -> ConnectionInfo {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((slot.id, peer));
+        // Above all counted ids, and positive for filters that read a signed number.
+        ConnectionInfo { id: hash >> 2 | 1 << 62, local: SocketAddr::new(slot.address, slot.port), tls: None }
+    }
+}
