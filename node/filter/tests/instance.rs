@@ -267,8 +267,9 @@ fn a_module_reads_its_root_id_and_vm_configuration() {
 fn a_call_response_goes_to_the_plugin_context_even_after_its_request() {
     let imports = r#"(import "env" "proxy_http_call" (func $call (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
         (import "env" "proxy_set_tick_period_milliseconds" (func $period (param i32) (result i32)))"#;
-    // `Host` stands for `:authority`. The tick period shows which context id the callback has got.
-    let functions = r#"(data (i32.const 0) "default")
+    // `Host` stands for `:authority`, and `My_pool` for `my-pool`. The tick period shows which context id the callback
+    // has got.
+    let functions = r#"(data (i32.const 0) "My_pool")
         (data (i32.const 16) "\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\04\00\00\00\01\00\00\00"
             ":method\00GET\00:path\00/\00Host\00a\00")
         (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
@@ -277,10 +278,12 @@ fn a_call_response_goes_to_the_plugin_context_even_after_its_request() {
         (func (export "proxy_on_http_call_response") (param i32 i32 i32 i32 i32) (drop (call $period (local.get 0))))"#;
     let program = program(imports, functions).unwrap();
     for is_over in [false, true] {
-        let mut instance = Instance::start(&program, &Arc::new(setup())).unwrap();
+        let setup = Setup { pools: vec!["my-pool".to_owned()], ..setup() };
+        let mut instance = Instance::start(&program, &Arc::new(setup)).unwrap();
         let id = instance.open(Arc::default()).unwrap();
         assert_eq!(instance.head(id, Way::Request, 0, true).unwrap(), Verdict::Go);
         let call = instance.take_calls().remove(0);
+        assert_eq!(call.pool, "my-pool");
         assert_eq!(call.fields[2], (b":authority".to_vec(), b"a".to_vec()));
         if is_over {
             instance.close(id).unwrap();

@@ -34,8 +34,15 @@ pub(super) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Resul
     Ok(())
 }
 
-fn find_pool<S>(state: &State<S>, name: &[u8]) -> Option<String> {
-    state.setup.pools.iter().find(|known| known.as_bytes() == name).cloned()
+/// Finds the pool for a cluster name of Envoy. Characters that a pool name cannot have match `-`, because modules have
+/// names such as `web_service` compiled in.
+fn find_pool<S>(state: &State<S>, cluster: &[u8]) -> Option<String> {
+    let pools = &state.setup.pools;
+    let as_pool_name = || {
+        cluster.iter().map(|byte| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' })
+    };
+    let exact = pools.iter().find(|pool| pool.as_bytes() == cluster);
+    exact.or_else(|| pools.iter().find(|pool| pool.bytes().eq(as_pool_name()))).cloned()
 }
 
 /// Queues a call under a new id, and writes that id to the address `id`.
