@@ -33,7 +33,9 @@ pub(crate) async fn answer(stream: TcpStream, seen: Seen) {
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         let seen = seen.clone();
         calls.spawn(async move {
-            let (head, body) = request.into_parts();
+            let (mut head, body) = request.into_parts();
+            // It is optional in gRPC, and only Flotilla sends it with the call of a filter.
+            head.headers.remove("content-length");
             let Ok((size, trailing)) = rest(body).await else { return };
             let fields = lines(&head.headers);
             seen.note(&format!("calls: {}\n{fields}\n{size} bytes\n{}", head.uri.path(), lines(&trailing)));
