@@ -264,8 +264,9 @@ async fn a_wrong_content_length_never_breaks_the_framing() {
             + replaces_bodies()
     };
     let (_proxy, zero) = with_filter(&origin, &announces("0")).await;
-    for version in BOTH {
-        assert_eq!(ask(version, unchanged, post(b"a body")).await.text(), "a body");
+    // The HTTP/2 client announces no length, so its body is forwarded chunked.
+    for (version, echoed) in BOTH.into_iter().zip(["a body", "6\r\na body\r\n0\r\n\r\n"]) {
+        assert_eq!(ask(version, unchanged, post(b"a body")).await.text(), echoed);
         assert_eq!(ask(version, zero, post(b"a body")).await.all("x-got"), ["7|changed|0||"]);
     }
     let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
