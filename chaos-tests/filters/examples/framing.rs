@@ -28,7 +28,9 @@ impl HttpContext for Framing {
             "/length" => self.set_http_request_header("content-length", Some(&BODY.len().to_string())),
             "/copy" => {
                 let headers = self.get_http_request_headers();
-                self.set_http_request_headers(headers.iter().map(|(name, value)| (&**name, &**value)).collect());
+                self.set_http_request_headers(
+                    headers.iter().map(|(name, value)| (&**name, &**value)).collect(),
+                );
             }
             _ => {}
         }

@@ -21,7 +21,9 @@ impl HttpContext for Grpc {
         };
         let metadata = vec![("x-text", &b"plain"[..])];
         let timeout = Duration::from_secs(20);
-        if let Err(status) = self.dispatch_grpc_call(&pool, "test.Echo", "Say", metadata, Some(b"hi"), timeout) {
+        if let Err(status) =
+            self.dispatch_grpc_call(&pool, "test.Echo", "Say", metadata, Some(b"hi"), timeout)
+        {
             self.send_http_response(500, vec![], Some(format!("{status:?}\n").as_bytes()));
         }
         Action::Pause
@@ -32,6 +34,10 @@ impl Context for Grpc {
     fn on_grpc_call_response(&mut self, _: u32, status: u32, size: usize) {
         let message = if size > 0 { self.get_grpc_call_response_body(0, size) } else { None };
         let message = String::from_utf8_lossy(message.as_deref().unwrap_or_default());
-        self.send_http_response(200, vec![], Some(format!("status {status}, message {message:?}\n").as_bytes()));
+        self.send_http_response(
+            200,
+            vec![],
+            Some(format!("status {status}, message {message:?}\n").as_bytes()),
+        );
     }
 }
