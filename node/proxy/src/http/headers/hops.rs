@@ -112,7 +112,7 @@ mod tests {
         let request = |text: &str| counted(&format!("GET / HTTP/1.1\nHost: a{text}")).0;
         let mut from_client = request("\nCDN-Loop: flotilla");
         assert!(!goes_in_circles(&mut from_client));
-        assert_eq!(from_client.count(), 2, "nothing is added");
+        assert_eq!(from_client.iter().count(), 2, "nothing is added");
         let mut behind_another = request("\nX-Forwarded-For: 192.0.2.1\nCDN-Loop: other; loops=90, Flotilla");
         let passes = std::iter::from_fn(|| (!goes_in_circles(&mut behind_another)).then_some(()));
         assert_eq!(passes.count(), PASSED_MAX - 1);
