@@ -7,6 +7,10 @@
 #![allow(clippy::unwrap_used, reason = "whatever goes wrong here, the test that asked for it fails")]
 #![allow(clippy::print_stderr, reason = "a test that fails or skips says why on stderr")]
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 mod background;
 pub mod client;
 pub mod estimate;

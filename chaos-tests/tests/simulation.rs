@@ -16,6 +16,9 @@
     reason = "what goes wrong fails the test, and a run says how it went"
 )]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
     ops::Range,
     path::{Path, PathBuf},

@@ -6,6 +6,10 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "printing is what a command line does")]
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 // From what was typed to a node.
 mod args;
 mod client;

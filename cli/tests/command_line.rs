@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on panics")]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
     io::{Read as _, Write as _},
     net::TcpListener,
@@ -19,7 +22,9 @@ fn flotilla(args: &[&str]) -> Command {
 }
 
 fn run(args: &[&str]) -> Output {
-    flotilla(args).output().unwrap()
+    let output = flotilla(args).output().unwrap();
+    flotilla_panics::check_output(&stderr(&output));
+    output
 }
 
 fn stdout(output: &Output) -> String {

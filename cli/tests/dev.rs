@@ -7,8 +7,11 @@
 )]
 #![cfg(target_os = "linux")]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
-    fs,
+    fs::{self, File},
     io::{Read as _, Write as _},
     net::{SocketAddr, TcpListener, TcpStream},
     path::{Path, PathBuf},
@@ -31,6 +34,8 @@ struct Dev {
     temporary: TempDir,
     api: String,
     banner: Value,
+    /// The logs of the command and of its nodes. They stay readable after the command has deleted them.
+    logs: Vec<File>,
 }
 
 impl Dev {
@@ -41,11 +46,13 @@ impl Dev {
     fn start_at(api_port: u16, args: &[&str]) -> Self {
         let temporary = tempfile::tempdir().unwrap();
         let port = free_port(1);
+        let stderr = tempfile::NamedTempFile::new().unwrap();
         let mut process = flotilla(&["dev", "-o", "json"])
             .args(["--api-port", &api_port.to_string(), "--port", &port.to_string()])
             .args(args)
             .env("TMPDIR", temporary.path())
             .stdout(Stdio::piped())
+            .stderr(stderr.reopen().unwrap())
             .spawn()
             .unwrap();
         // The document ends with the line that closes its outermost brace.
@@ -55,8 +62,11 @@ impl Dev {
         while !text.ends_with("\n}\n") && stdout.read(&mut byte).unwrap() > 0 {
             text.push(char::from(byte[0]));
         }
-        let banner = serde_json::from_str(&text).unwrap_or_else(|_| panic!("no banner: {text}"));
-        Self { process, temporary, api: format!("127.0.0.1:{api_port}"), banner }
+        let banner = serde_json::from_str(&text)
+            .unwrap_or_else(|_| panic!("no banner: {text}{}", fs::read_to_string(&stderr).unwrap()));
+        let mut logs = node_logs(temporary.path());
+        logs.push(stderr.into_file());
+        Self { process, temporary, api: format!("127.0.0.1:{api_port}"), banner, logs }
     }
 
     fn pids(&self) -> Vec<i32> {
@@ -77,6 +87,7 @@ impl Dev {
 
     fn ask(&self, args: &[&str]) -> (Option<i32>, String) {
         let output = flotilla(args).env("FLOTILLA_ADDR", &self.api).output().unwrap();
+        flotilla_panics::check_output(&String::from_utf8_lossy(&output.stderr));
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     }
 
@@ -90,7 +101,17 @@ impl Drop for Dev {
         // Its nodes die with it.
         drop(self.process.kill());
         drop(self.process.wait());
+        for log in &self.logs {
+            flotilla_panics::check_output(&std::io::read_to_string(log).unwrap());
+        }
     }
+}
+
+/// Opens all logs of nodes below a directory.
+fn node_logs(directory: &Path) -> Vec<File> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let logs = entries.flat_map(|entry| node_logs(&entry.path()));
+    logs.chain(File::open(directory.join("node.log"))).collect()
 }
 
 fn flotilla(args: &[&str]) -> Command {

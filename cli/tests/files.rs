@@ -6,6 +6,9 @@
     reason = "a test that cannot go on panics; clocks are real"
 )]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -20,6 +23,7 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::Value;
+use tempfile::NamedTempFile;
 
 fn offline(args: &[&str], stdin: &[u8]) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_flotilla"))
@@ -30,7 +34,9 @@ fn offline(args: &[&str], stdin: &[u8]) -> Output {
         .spawn()
         .unwrap();
     child.stdin.take().unwrap().write_all(stdin).unwrap();
-    child.wait_with_output().unwrap()
+    let output = child.wait_with_output().unwrap();
+    flotilla_panics::check_output(&String::from_utf8_lossy(&output.stderr));
+    output
 }
 
 fn said(output: &Output) -> String {
@@ -110,12 +116,25 @@ fn a_log_level_that_is_none_is_refused_wherever_it_is_said() {
     }
 }
 
-struct Proxy(Child);
+/// A `flotilla proxy` process, and the file with its log.
+struct Proxy(Child, NamedTempFile);
+
+impl Proxy {
+    fn start(command: &mut Command) -> Proxy {
+        let log = NamedTempFile::new().unwrap();
+        Proxy(command.stderr(log.reopen().unwrap()).spawn().unwrap(), log)
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(&self.1).unwrap()
+    }
+}
 
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.0.kill().ok();
         self.0.wait().ok();
+        flotilla_panics::check_output(&self.log());
     }
 }
 
@@ -160,14 +179,8 @@ fn a_folder_that_is_served_takes_what_is_changed_added_and_taken_away() {
     let write = |name: &str, text: &str| fs::write(Path::new(dir.path()).join(name), text).unwrap();
     let (first, second) = (free_port(), free_port());
     write("a.toml", &answers("a", first, 201));
-    let log = dir.path().join("log");
-    let proxy = Proxy(
-        Command::new(env!("CARGO_BIN_EXE_flotilla"))
-            .args(["proxy", "--workers", "1", "-f", &dir.path().display().to_string()])
-            .stderr(fs::File::create(&log).unwrap())
-            .spawn()
-            .unwrap(),
-    );
+    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
+    let proxy = Proxy::start(command.args(["proxy", "--workers", "1", "-f"]).arg(dir.path()));
     becomes(first, 201);
     write("a.toml", &answers("a", first, 202));
     becomes(first, 202);
@@ -175,7 +188,7 @@ fn a_folder_that_is_served_takes_what_is_changed_added_and_taken_away() {
     becomes(second, 203);
     fs::remove_file(dir.path().join("B.TOML")).unwrap();
     // Its port stays open for a while, for those who were told of it.
-    let log_has = |text: &str| fs::read_to_string(&log).unwrap().matches(text).count();
+    let log_has = |text: &str| proxy.log().matches(text).count();
     wait(|| log_has("removed=[b]") == 1, "the app goes with its file");
     // A mistake changes nothing, and is told again when somebody asks for it.
     write("a.toml", "[[app]]\nnme = 1\n");
@@ -195,7 +208,7 @@ fn a_proxy_serves_a_crowd_although_its_shell_allows_few_open_files() {
         r#"ulimit -Sn 128; exec "$0" -q proxy --workers 1 -f "$1""#,
         env!("CARGO_BIN_EXE_flotilla"),
     ]);
-    let _proxy = Proxy(shell.arg(dir.path()).spawn().unwrap());
+    let _proxy = Proxy::start(shell.arg(dir.path()));
     becomes(port, 204);
     let ask = |mut client: &TcpStream, requests: usize| {
         client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();

@@ -6,6 +6,10 @@
     reason = "a test that cannot go on panics; clocks are real"
 )]
 
+#[allow(unused_imports, reason = "all tests here are async so far")]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 mod fake_fleet;
 
 use std::{

@@ -4,6 +4,10 @@
 //! contract of a node (`flotilla-api`) and the data plane (`flotilla-proxy`). Start with [`run`]; read `node.rs`,
 //! `rollout/plan.rs` and `agent/plan.rs`.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 // A process, from its settings to its parts.
 mod check;
 pub mod config;

@@ -4,6 +4,10 @@
 //! `level` says which members know it. `log`, `disk` and `state_machine` are the durable half: openraft's storage
 //! over sled and files. `propose` is the way into the log. Nothing here knows sockets, nodes' clocks or the proxy.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 // The replicated value, and what changes it.
 mod command;
 mod fleet;

@@ -2,6 +2,9 @@
 //! `store_kill.rs`, `store_damage.rs` and `store_disk.rs`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use flotilla_raft_store::{
     ClusterId, Identity, LogStore, NodeId, StateMachine, Store, StoreOptions,
     types::{StorageError, TypeConfig},

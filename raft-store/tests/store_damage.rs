@@ -3,6 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 #![allow(clippy::print_stdout, reason = "a test may speak")]
 
+#[allow(unused_imports, reason = "all tests here are async so far")]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
     fs::{self, OpenOptions},
     os::unix::fs::FileExt,
@@ -41,6 +45,8 @@ enum Outcome {
 
 /// Opens a copy of `store` after `damage`. Panics on any outcome that is not allowed.
 async fn outcome(store: &TempDir, what: impl std::fmt::Display, damage: impl FnOnce(&Path)) -> Outcome {
+    // sled panics on some kinds of damage, which the store catches.
+    flotilla_panics::allow("/sled-");
     let copy = tempfile::tempdir().unwrap();
     copy_dir(store.path(), copy.path());
     damage(copy.path());

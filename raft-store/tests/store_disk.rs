@@ -2,6 +2,10 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 #![allow(clippy::print_stdout, reason = "a test may speak")]
 
+#[allow(unused_imports, reason = "all tests here are async so far")]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{path::Path, process::Command, time::Duration};
 
 use flotilla_raft_store::{

@@ -5,6 +5,9 @@
 #![allow(clippy::print_stdout, reason = "a test may speak")]
 #![allow(clippy::disallowed_methods, reason = "real processes need real time")]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
     io::{BufRead, Write},
     path::PathBuf,

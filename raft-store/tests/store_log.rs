@@ -1,6 +1,10 @@
 //! The log and the snapshots over their whole life: reopening, purging, truncating, installing.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+#[allow(unused_imports, reason = "all tests here are async so far")]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use flotilla_raft_store::{
     Batch, Change, ClusterId, Command, Opened, RequestId, Store, StoreOptions, Timestamp,
     types::{Entry, SnapshotMeta},

@@ -1,6 +1,10 @@
 //! The proposer in front of a real Raft and a real store.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+#[allow(unused_imports, reason = "all tests here are async so far")]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
     collections::BTreeSet,
     sync::{

@@ -25,6 +25,7 @@ fn sleep_for_ever() {
 }
 
 fn main() -> ExitCode {
+    flotilla_panics::report_to_parent();
     // A test that is killed cannot stop its nodes, so the kernel ends them with it.
     if std::env::var_os("FLOTILLA_UNDER_TEST").is_some() {
         // A process that takes over from another one outlives it, and ends with the process that stays.

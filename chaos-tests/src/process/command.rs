@@ -76,6 +76,7 @@ impl Cli {
             .current_dir(directory)
             .env("FLOTILLA_ADDR", addresses)
             .env("FLOTILLA_UNDER_TEST", "1")
+            .envs(flotilla_panics::child_environment())
             .env("HOME", directory)
             .env_remove("XDG_CONFIG_HOME")
             .stdin(Stdio::null())

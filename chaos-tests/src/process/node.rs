@@ -176,6 +176,7 @@ impl Node {
         let clock = self.settings.clock.iter().flat_map(WrongClock::environment);
         let child = command
             .envs(clock)
+            .envs(flotilla_panics::child_environment())
             .args(["node", "run", "-f"])
             .arg(&file)
             .env("FLOTILLA_UNDER_TEST", "1")
@@ -333,5 +334,7 @@ impl Drop for Node {
             drop(child.kill());
             drop(child.wait());
         }
+        // Only `flotilla-under-test` reports its panics by itself.
+        flotilla_panics::check_output(&self.log());
     }
 }

@@ -10,7 +10,9 @@ use std::{
 use flotilla_chaos_tests::peers;
 
 /// What each of our crates may import of the others.
-const MAY_IMPORT: [(&str, &[&str]); 8] = [
+const MAY_IMPORT: [(&str, &[&str]); 10] = [
+    ("flotilla-panics-macros", &[]),
+    ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-spec", &[]),
     ("flotilla-api", &[]),
     ("flotilla-filter", &[]),
@@ -27,6 +29,7 @@ const MAY_IMPORT: [(&str, &[&str]); 8] = [
             "flotilla-raft-store",
             "flotilla-node",
             "flotilla-cli",
+            "flotilla-panics",
         ],
     ),
 ];
@@ -35,7 +38,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
 
-/// Returns which of our crates each of them depends on, for whatever purpose.
+/// Returns which of our crates each of them depends on, for whatever purpose. Only the panic guard is for the tests of all.
 fn imports() -> BTreeMap<String, BTreeSet<String>> {
     let metadata = Command::new(env!("CARGO"))
         .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
@@ -47,11 +50,14 @@ fn imports() -> BTreeMap<String, BTreeSet<String>> {
     let name = |value: &serde_json::Value| value["name"].as_str().unwrap().to_owned();
     let packages = metadata["packages"].as_array().unwrap();
     let ours: BTreeSet<_> = packages.iter().map(name).collect();
+    let is_panic_guard =
+        |import: &&serde_json::Value| import["kind"] == "dev" && import["name"] == "flotilla-panics";
     let imports = |package: &serde_json::Value| {
         package["dependencies"]
             .as_array()
             .unwrap()
             .iter()
+            .filter(|import| !is_panic_guard(import))
             .map(name)
             .filter(|name| ours.contains(name))
             .collect()
@@ -89,6 +95,20 @@ fn crates_import_only_those_they_may_know() {
         }
     }
     assert_eq!(imports.len(), rules.len(), "a rule names a crate that is gone: {:?}", imports.keys());
+}
+
+#[test]
+fn every_test_program_with_tasks_or_threads_has_the_panic_guard() {
+    for package in ["raft-store", "node", "node/proxy", "cli", "chaos-tests"].map(|name| root().join(name)) {
+        let tests =
+            fs::read_dir(package.join("tests")).into_iter().flatten().map(|entry| entry.unwrap().path());
+        let programs = tests.map(|path| if path.is_dir() { path.join("main.rs") } else { path });
+        for path in programs.filter(|path| path.exists()).chain([package.join("src/lib.rs")]) {
+            let has_guard =
+                fs::read_to_string(&path).unwrap().contains("extern crate flotilla_panics as tokio;");
+            assert!(has_guard, "{} lacks the panic guard: see chaos-tests/panics", path.display());
+        }
+    }
 }
 
 #[test]

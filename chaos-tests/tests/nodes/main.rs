@@ -3,6 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 #![allow(clippy::print_stderr, reason = "what was counted or skipped is said")]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 mod apps;
 mod architecture;
 mod backup;

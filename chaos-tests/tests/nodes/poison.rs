@@ -129,6 +129,7 @@ async fn a_generation_that_stalls_a_node_costs_one_node_once() {
 
 #[tokio::test]
 async fn a_generation_that_cannot_be_compiled_in_time_or_at_all_is_a_clear_rejection() {
+    flotilla_panics::allow("asked to");
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let good = origin::Echo::start("good");
     fleet.apply(&spec::app("web", "9000", &[good.address()], "")).await.exits(0);

@@ -78,6 +78,7 @@ pub(crate) struct Ran {
 
 impl From<Output> for Ran {
     fn from(output: Output) -> Self {
+        flotilla_panics::check_output(&String::from_utf8_lossy(&output.stderr));
         Self {
             code: output.status.code(),
             stdout: String::from_utf8(output.stdout).unwrap(),

@@ -8,6 +8,10 @@
 //!
 //! The proxy knows nothing of clusters, and waits for nothing but clients and targets.
 
+#[cfg(test)]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 // Parts that a connection passes through, in that order.
 mod accept;
 pub mod http;

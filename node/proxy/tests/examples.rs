@@ -2,6 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[allow(unused_imports, reason = "all tests here are async so far")]
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 use std::{
     collections::BTreeMap,
     env,

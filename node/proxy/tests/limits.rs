@@ -4,6 +4,9 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![cfg(target_os = "linux")]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 #[path = "it/frames.rs"]
 #[allow(dead_code, reason = "each program uses what it needs")]
 mod frames;

@@ -132,6 +132,7 @@ impl Step {
         let child = shell
             .current_dir(home)
             .env_clear()
+            .envs(flotilla_panics::child_environment())
             .env("PATH", format!("{}/bin:/usr/sbin:/usr/bin:/sbin:/bin", home.display()))
             .envs([
                 ("HOME", home),

@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[macro_use(test)]
+extern crate flotilla_panics as tokio;
+
 mod any_client;
 mod frames;
 #[allow(dead_code, reason = "unit tests use the rest of it")]

@@ -324,6 +324,7 @@ async fn preparing_twice_is_preparing_once_and_another_content_is_refused() {
 
 #[tokio::test]
 async fn a_dead_listener_is_started_again_alone() {
+    flotilla_panics::allow("asked to fail");
     let origin = Origin::echo().await;
     let proxy = proxy_with(|config| config.workers = 1);
     let (config, listen) = app(Tcp, &[origin.address]);

@@ -129,6 +129,10 @@ impl Origin {
         listener: TcpListener,
         script: impl Fn(TcpStream) -> Task + Send + Sync + 'static,
     ) -> Origin {
+        // A script may unwrap the errors of a connection that the proxy has closed. Any other panic fails the test.
+        ["kind: BrokenPipe", "kind: ConnectionReset", "UnexpectedEof"]
+            .into_iter()
+            .for_each(flotilla_panics::allow);
         let address = listener.local_addr().unwrap();
         let accepted = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&accepted);

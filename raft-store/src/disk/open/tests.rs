@@ -75,6 +75,7 @@ fn a_store_that_has_forgotten_something_is_lost() {
 
 #[tokio::test]
 async fn an_opening_that_panics_or_hangs_is_a_lost_store() {
+    flotilla_panics::allow("page 3 is odd");
     let long = Duration::from_secs(10);
     let panicked = in_thread(long, || panic!("page {} is odd", 3)).await.unwrap_err().to_string();
     assert!(panicked.starts_with("the store is lost: opening it panicked: page 3 is odd"), "{panicked}");
