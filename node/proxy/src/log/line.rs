@@ -338,7 +338,8 @@ mod tests {
         };
         let texts = texts.map(|text| u16::try_from(text.len()).unwrap());
         let day: SystemTime = UNIX_EPOCH + Duration::from_micros(1_709_210_096_789_012);
-        let entry = Entry { at: Some(now), texts, is_listed: true, ..entry };
+        let range = 0..u32::try_from(text.len()).unwrap();
+        let entry = Entry { at: Some(now), texts, text: range, is_listed: true, ..entry };
         let (sources, now) = (vec![source.into()], Some((now, day)));
         Batch { entries: vec![entry], text, sources, now, ..Batch::default() }
     }
