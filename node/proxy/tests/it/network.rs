@@ -51,7 +51,7 @@ const QUEUE_PACKETS: usize = 1 << 16;
 
 /// Runs a test over loopback and over [`WAN`] at the same time.
 pub(crate) async fn on_each_network(test: impl AsyncFn(Network)) {
-    tokio::join!(test(Network::Loopback), test(WAN));
+    tokio::join!(Box::pin(test(Network::Loopback)), Box::pin(test(WAN)));
 }
 
 /// An address that leads to a server over a [`Network`], until this is dropped.
