@@ -1,6 +1,6 @@
-//! Certificates that somebody keeps elsewhere than in files: checked when they are taken, and written in one form.
+//! Certificates that are kept elsewhere than in files: how they are validated, stored and chosen.
 
-use std::{path::Path, sync::Arc};
+use std::{path::Path, sync::Arc, time::SystemTime};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls::{
@@ -14,6 +14,9 @@ use crate::{
     tls::{self, certificates, pem::Pem},
     worker::file::plain,
 };
+
+pub mod select;
+pub mod store;
 
 /// Length of a line of base64 in PEM (RFC 7468 §2).
 const LINE: usize = 64;
@@ -30,7 +33,7 @@ pub struct Checked {
 /// Facts that a certificate states about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
-    /// Host names that the certificate is good for, in lower case.
+    /// Host names in lower case, and IP addresses, that the certificate is valid for.
     pub hosts: Vec<String>,
     /// Name of the authority that issued the certificate, for people.
     pub issuer: String,
@@ -40,6 +43,8 @@ pub struct Facts {
     pub not_before: i64,
     /// When the certificate expires, in seconds since 1970.
     pub not_after: i64,
+    /// Whether its extended key usage rules out that a server uses it.
+    pub is_not_for_servers: bool,
 }
 
 /// Reads a certificate and its key as people save them. `key`: may be the same as `chain`. `Err` says what is wrong, and
@@ -82,15 +87,17 @@ impl Facts {
         Facts::read(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
     }
 
-    fn read(der: &CertificateDer<'static>) -> Option<Facts> {
+    pub(crate) fn read(der: &CertificateDer<'static>) -> Option<Facts> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let validity = certificate.validity();
+        let usage = certificate.extended_key_usage().ok().flatten();
         Some(Facts {
             hosts: certificates::hosts(&certificate).ok()?,
             issuer: certificate.issuer().to_string(),
             serial: certificate.raw_serial().iter().map(|byte| format!("{byte:02x}")).collect(),
             not_before: validity.not_before.timestamp(),
             not_after: validity.not_after.timestamp(),
+            is_not_for_servers: usage.is_some_and(|usage| !usage.value.server_auth && !usage.value.any),
         })
     }
 
@@ -102,6 +109,13 @@ impl Facts {
             *known == host || known.strip_prefix("*.").is_some_and(|suffix| Some(suffix) == above)
         })
     }
+}
+
+/// The time in seconds since 1970.
+pub(crate) fn now() -> i64 {
+    #[allow(clippy::disallowed_methods, reason = "certificates are valid between times of day")]
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
 fn pem(label: &str, der: &[u8]) -> String {

@@ -31,8 +31,8 @@ pub use pool::{
     ResolveConfig, ResolveMode, TargetConfig, UpstreamProtocol, UpstreamTls,
 };
 pub use port::{
-    Carrier, CertificateSource, PortConfig, Protocol, ProxyProtocol, SocketOptions, TcpKeepalive, TlsConfig,
-    TlsVersion,
+    Carrier, CertificateSource, ClientAuth, PortConfig, Protocol, ProxyProtocol, SocketOptions, TcpKeepalive,
+    TlsConfig, TlsVersion,
 };
 pub use proxy::{Http2Limits, NamesPolicy, ProxyConfig};
 pub use retry::{HedgeConfig, RetryConfig, RetryMethods, RetryOn};

@@ -21,6 +21,7 @@ use crate::{
         quic::Post,
         rate::Rates,
     },
+    certificate::store,
     config::{AppConfig, Carrier, Limits, NamesPolicy, PortConfig, Protocol},
     http::guard::{Around, Guards},
     metrics,
@@ -117,6 +118,17 @@ impl WithFiles {
     pub(crate) fn is_empty(&self) -> bool {
         let WithFiles { tls, transports, guards } = self;
         tls.is_empty() && transports.is_empty() && guards.is_empty()
+    }
+
+    /// Returns the certificates that clients get now, one of each name.
+    pub(crate) fn certificates(&self) -> Vec<Arc<store::Entry>> {
+        let mut scanned = Vec::new();
+        let mut served: Vec<_> = self.tls.iter().flat_map(|tls| tls.served(&mut scanned)).collect();
+        served.sort_by(|one, other| {
+            (&one.name, one.facts.not_after).cmp(&(&other.name, other.facts.not_after))
+        });
+        served.dedup_by(|one, other| one.name == other.name);
+        served
     }
 
     /// Reads changed files again. This waits for the disk.
@@ -825,7 +837,7 @@ impl State {
                 }
                 NamesPolicy::NewestGeneration => true,
             };
-            if let Some(why) = port.refuses(&config.app, wanted, claims, others, lets_go) {
+            if let Some(why) = port.refuses(&config.app, wanted, claims, names, others, lets_go) {
                 return Err(PrepareError::Taken(why));
             }
         }

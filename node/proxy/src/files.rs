@@ -91,7 +91,7 @@ impl Drop for MemoryDirectory {
     }
 }
 
-fn next_version() -> u64 {
+pub(crate) fn next_version() -> u64 {
     VERSIONS.fetch_add(1, Relaxed)
 }
 

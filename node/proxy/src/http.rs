@@ -87,6 +87,9 @@ pub(crate) fn serve<C: Client>(
 ) -> impl Future<Output = ()> {
     // The generation is not kept here: each request chooses its own.
     let connection = Connection::new(stream, worker, at, &serving, seen);
+    if let Some(client) = &connection.at.tls {
+        client.closes_with(&connection.deadline.timer);
+    }
     go_on(connection, None, admitted)
 }
 
@@ -223,7 +226,7 @@ async fn finish<C: Client>(connection: &mut Connection<C>) -> End {
 /// Carries bytes both ways after the protocol was switched, until one side ends.
 async fn tunnel<C: Client>(connection: Connection<C>, tunnel: Box<Tunnel>) -> End {
     let Tunnel { upstream, early, idle, pin, in_flight: _in_flight, active: _active, draft } = *tunnel;
-    let Connection { io, held, worker, deadline, cells, .. } = connection;
+    let Connection { io, held, worker, deadline, cells, at: At { tls: _tls_client, .. }, .. } = connection;
     let Some(client) = io.into_stream() else { return End::Reset };
     deadline.timer.uses(pin.generation());
     let first: Bytes = held.into_bytes(&worker.buffers);

@@ -636,11 +636,16 @@ pub(crate) fn listener(app: &Arc<str>, port: u16, serving: bool, draining: bool)
 
 /// Control side: sets the life of a certificate that clients get from now on, in seconds since 1970.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; seconds stay far below 2^53")]
-pub(crate) fn certificate(name: &str, not_before: i64, not_after: i64) {
+pub fn certificate(name: &str, not_before: i64, not_after: i64) {
     gauge!("flotilla_tls_certificate_not_before_timestamp_seconds", "certificate" => name.to_owned())
         .set(not_before as f64);
     gauge!("flotilla_tls_certificate_not_after_timestamp_seconds", "certificate" => name.to_owned())
         .set(not_after as f64);
+}
+
+/// Counts a failed TLS handshake with a client. The lookup of the series costs little beside the handshake.
+pub(crate) fn tls_handshake_failed(app: &Arc<str>, reason: &'static str) {
+    counter!("flotilla_tls_handshake_failures_total", "app" => app.clone(), "reason" => reason).increment(1);
 }
 
 /// Control side: counts a lookup of a name, once for all apps that use the name.

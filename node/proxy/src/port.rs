@@ -19,7 +19,7 @@ use std::{
 use arc_swap::{ArcSwapOption, Cache};
 
 use crate::{
-    accept::{admission::Gate, info::ConnectionInfo, quic::Post},
+    accept::{admission::Gate, edge::TlsSession, info::ConnectionInfo, quic::Post},
     config::Carrier,
     control::PortKey,
     http::{filter, head::Head, headers::Seen},
@@ -28,6 +28,7 @@ use crate::{
         generation::{LocalServing, Serving, Split},
         split::{self, Asker},
     },
+    tls::client::TlsClient,
     worker::{Worker, rounds::Rounds},
 };
 
@@ -60,10 +61,10 @@ impl Slot {
 
     /// Chooses the app and the generation for a client that asks for `name`, where no worker is at hand. `random` are
     /// random bits for this client. `None`: no app takes it.
-    pub(crate) fn serving(&self, name: Option<&str>, asker: Asker, random: u64) -> Option<Arc<Serving>> {
+    pub(crate) fn serving(&self, name: ServerName<'_>, asker: Asker, random: u64) -> Option<Arc<Serving>> {
         let tenants = self.tenants.load();
         let tenants = tenants.as_ref()?;
-        let tenant = tenants.alone.as_ref().or_else(|| tenants.of(name))?;
+        let tenant = tenants.alone.as_ref().or_else(|| tenants.for_handshake(name))?;
         let first = tenant.serving.load_full()?;
         let Some(Split { percent, rest }) = &first.split else { return Some(first) };
         let newer = first.generation.config.generation;
@@ -100,6 +101,33 @@ pub(crate) struct Tenants {
     pub(crate) names: Names,
     /// The app that gets all names that no app has claimed.
     pub(crate) any: Option<Arc<Tenant>>,
+    /// The app that makes the TLS handshake with clients that send no server name, if `any` does not.
+    pub(crate) nameless: Option<Arc<Tenant>>,
+}
+
+/// What a TLS client says about the server that it wants.
+#[derive(Clone, Copy)]
+pub(crate) enum ServerName<'a> {
+    Sent(&'a str),
+    /// The client sent no name, and has connected to this address.
+    Absent(Option<IpAddr>),
+}
+
+impl<'a> ServerName<'a> {
+    pub(crate) fn new(sent: Option<&'a str>, local: impl FnOnce() -> Option<IpAddr>) -> Self {
+        sent.map_or_else(
+            || ServerName::Absent(local().map(|address| address.to_canonical())),
+            ServerName::Sent,
+        )
+    }
+
+    /// The address that stands in for the name.
+    pub(crate) fn address(self) -> Option<IpAddr> {
+        match self {
+            ServerName::Sent(_) => None,
+            ServerName::Absent(address) => address,
+        }
+    }
 }
 
 impl Tenant {
@@ -120,12 +148,21 @@ impl Tenants {
     /// Returns the table for a port that one app has to itself.
     pub(crate) fn alone(tenant: &Arc<Tenant>) -> Tenants {
         let (alone, first) = (Some(Arc::clone(tenant)), Arc::clone(tenant));
-        Tenants { alone, first, names: Names::default(), any: None }
+        Tenants { alone, first, names: Names::default(), any: None, nameless: None }
     }
 
     /// Finds the app for `name`, a host as clients write it.
     fn of(&self, name: Option<&str>) -> Option<&Arc<Tenant>> {
         name.and_then(|name| self.names.find(name)).or(self.any.as_ref())
+    }
+
+    fn for_handshake(&self, name: ServerName<'_>) -> Option<&Arc<Tenant>> {
+        match name {
+            ServerName::Sent(name) => self.of(Some(name)),
+            ServerName::Absent(address) => {
+                self.of(address.map(|address| address.to_string()).as_deref()).or(self.nameless.as_ref())
+            }
+        }
     }
 }
 
@@ -160,14 +197,25 @@ pub(crate) struct LocalTenant {
 pub(crate) struct At {
     pub(crate) port: Rc<LocalPort>,
     pub(crate) home: Rc<LocalTenant>,
+    /// The client, if this proxy terminates its TLS.
+    pub(crate) tls: Option<Rc<TlsClient>>,
     /// `None` for a connection without TLS to an app that had no filters when it was accepted.
     pub(crate) info: Option<Arc<ConnectionInfo>>,
 }
 
 impl At {
     /// Returns what filters can read about the connection of the client `peer`.
-    pub(crate) fn connection_info(&self, peer: SocketAddr) -> Arc<ConnectionInfo> {
-        self.info.clone().unwrap_or_else(|| Arc::new(ConnectionInfo::unrecorded(&self.port.slot, peer)))
+    pub(crate) fn connection_info(&self, peer: SocketAddr, serving: &Serving) -> Arc<ConnectionInfo> {
+        let info =
+            self.info.clone().unwrap_or_else(|| Arc::new(ConnectionInfo::unrecorded(&self.port.slot, peer)));
+        match &info.tls {
+            // Another app of the port has verified the certificate, with a CA that this one does not trust.
+            Some(tls) if tls.peer_certificate.is_some() && !serving.verifies_clients() => {
+                let tls = Some(TlsSession { peer_certificate: None, ..tls.clone() });
+                Arc::new(ConnectionInfo { tls, ..*info })
+            }
+            Some(_) | None => info,
+        }
     }
 }
 
@@ -208,6 +256,15 @@ impl LocalPort {
         }
         let mut cache = self.tenants.borrow_mut();
         Some(self.meet(cache.load().as_ref()?.of(name)?))
+    }
+
+    /// Finds the app that makes a TLS handshake; `None` if there is none.
+    pub(crate) fn for_handshake(self: &Rc<Self>, name: ServerName<'_>) -> Option<Rc<LocalTenant>> {
+        if let Some(alone) = self.alone() {
+            return Some(alone);
+        }
+        let mut cache = self.tenants.borrow_mut();
+        Some(self.meet(cache.load().as_ref()?.for_handshake(name)?))
     }
 
     /// Returns any app of the port, for a client whose app is not known yet.

@@ -22,6 +22,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     Layers,
     accept::admission::Admission,
+    certificate::store,
     config::{AppConfig, Carrier, NamesPolicy, Protocol, ProxyConfig},
     control::{
         self, Compiled, Compiler, DOOR_WORKER, DoorError, Drift, Effect, GenerationStatus, Opened, PortKey,
@@ -459,6 +460,12 @@ impl Proxy {
     /// Whether a TCP port of this number accepts connections, for any app and at any address.
     pub fn is_listening(&self, port: u16) -> bool {
         self.0.state().is_listening(port)
+    }
+
+    /// Returns the certificates that clients get now. Of several with one name, it is the one that expires first.
+    pub fn certificates(&self) -> Vec<Arc<store::Entry>> {
+        let with_files = self.0.state().with_files();
+        with_files.certificates()
     }
 
     /// Returns the names of all apps.

@@ -5,81 +5,99 @@
 //! shared by all workers, and stay good when certificates or generations change. The control side reads the files; a
 //! worker only loads one pointer per handshake.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    net::IpAddr,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use arc_swap::ArcSwap;
 use rustls::{
-    ServerConfig, SupportedProtocolVersion,
-    crypto::CryptoProvider,
-    server::{NoServerSessionStorage, ProducesTickets, WebPkiClientVerifier},
+    ServerConfig, SupportedProtocolVersion, crypto::CryptoProvider, server::NoServerSessionStorage,
 };
 
 use crate::{
+    certificate::store::{Entry, Store},
     config::{TlsConfig, TlsVersion},
     metrics,
-    secret::Secret,
-    worker::file::{self, Print},
+    worker::file::Print,
 };
 
-mod anybody;
 pub(crate) mod certificates;
+pub(crate) mod client;
+pub(crate) mod client_auth;
+pub(crate) mod failure;
 pub(crate) mod files;
+mod no_verification;
 pub(crate) mod pem;
 pub(crate) mod refusal;
 mod resolver;
 pub(crate) mod upstream;
 
-use pem::Pem;
-use resolver::Resolver;
+use client_auth::Policy;
+use resolver::{ForAddress, Resolver};
 
 /// The TLS settings of one port.
 pub(crate) struct Tls {
     pub(crate) config: TlsConfig,
-    current: ArcSwap<ServerConfig>,
-    loaded: Mutex<Loaded>,
+    current: ArcSwap<Settings>,
+    /// The id of the current policy, which every request compares.
+    policy_id: AtomicU64,
+    /// The files that were read, and in which state.
+    prints: Mutex<Vec<Print>>,
 }
 
-/// The files and authorities that the current settings were made from.
-struct Loaded {
-    /// The files that were read, and in which state.
-    prints: Vec<Print>,
-    /// The authorities that clients are verified against; `None`: clients are not verified. A ticket vouches for that
-    /// check, so it is not accepted when the authorities change.
-    client_ca: Option<Secret<Vec<u8>>>,
-    /// Makes and reads session tickets.
-    tickets: Arc<dyn ProducesTickets>,
+/// What was loaded from the files of a port.
+pub(crate) struct Settings {
+    server: Arc<ServerConfig>,
+    resolver: Arc<Resolver>,
+    pub(crate) policy: Arc<Policy>,
 }
 
 impl Tls {
     /// Reads the files that `config` names. `before`: the same port in an earlier generation, whose tickets stay good.
     pub(crate) fn load(config: &TlsConfig, before: Option<&Tls>) -> Result<Tls, String> {
-        let before = before.map(|tls| tls.loaded.lock().unwrap_or_else(PoisonError::into_inner));
-        let (current, loaded) = load(config, before.as_deref())?;
+        // Taken before the files are read, so that a change in between is found the next time.
+        let prints = files::prints(config);
+        let current = Settings::load(config, before.map(Tls::current).as_deref())?;
         Ok(Tls {
             config: config.clone(),
+            policy_id: AtomicU64::new(current.policy.id),
             current: ArcSwap::from_pointee(current),
-            loaded: Mutex::new(loaded),
+            prints: Mutex::new(prints),
         })
     }
 
     /// The settings for a handshake that begins now.
-    pub(crate) fn current(&self) -> Arc<ServerConfig> {
+    pub(crate) fn current(&self) -> Arc<Settings> {
         self.current.load_full()
+    }
+
+    pub(crate) fn policy_id(&self) -> u64 {
+        self.policy_id.load(Relaxed)
+    }
+
+    /// Returns the certificates that clients get now. `scanned` must be the same for all ports of one survey.
+    pub(crate) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {
+        self.current().resolver.served(scanned)
     }
 
     /// Reads the files again if they have changed. If they are not in order, the old certificates stay.
     pub(crate) fn refresh(&self) {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut prints = self.prints.lock().unwrap_or_else(PoisonError::into_inner);
         let now = files::prints(&self.config);
-        if now == loaded.prints {
+        if now == *prints {
             return;
         }
         // Remembered even if the files are not in order, so that a bad file is reported only once.
-        loaded.prints = now;
-        match load(&self.config, Some(&loaded)) {
-            Ok((current, fresh)) => {
+        *prints = now;
+        match Settings::load(&self.config, Some(&self.current())) {
+            Ok(current) => {
+                let policy_id = current.policy.id;
                 self.current.store(Arc::new(current));
-                *loaded = fresh;
+                self.policy_id.store(policy_id, Relaxed);
                 metrics::certificates_reloaded("ok");
                 tracing::info!("certificates read again");
             }
@@ -91,37 +109,45 @@ impl Tls {
     }
 }
 
-fn load(config: &TlsConfig, before: Option<&Loaded>) -> Result<(ServerConfig, Loaded), String> {
-    // Taken before the files are read, so that a change in between is found the next time.
-    let prints = files::prints(config);
-    let provider = provider();
-    let certificates = certificates::load(config, &provider)?;
-    for certificate in &certificates {
-        metrics::certificate(&certificate.name, certificate.not_before, certificate.not_after);
+impl Settings {
+    fn load(config: &TlsConfig, before: Option<&Settings>) -> Result<Settings, String> {
+        let resolver = Arc::new(Resolver::load(config)?);
+        let policy = Policy::load(config, before.map(|before| &before.policy))?;
+        let builder = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(versions(config.min_version))
+            .map_err(|error| error.to_string())?;
+        let builder = match &policy.verifier {
+            None => builder.with_no_client_auth(),
+            Some(verifier) => builder.with_client_cert_verifier(Arc::clone(verifier)),
+        };
+        let mut server = builder.with_cert_resolver(Arc::clone(&resolver) as _);
+        server.alpn_protocols = alpn(config);
+        // The client's ticket holds everything that a resumption needs, so nothing has to be stored here.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        // A ticket vouches for the verification of its client, so it does not outlast the policy.
+        server.ticketer = match before.filter(|before| before.policy.id == policy.id) {
+            Some(before) => Arc::clone(&before.server.ticketer),
+            None => rustls::crypto::aws_lc_rs::Ticketer::new().map_err(|error| error.to_string())?,
+        };
+        Ok(Settings { server: Arc::new(server), resolver, policy })
     }
-    let ca_path = config.client_ca.as_deref().map(files::authorities);
-    let client_ca = ca_path.as_deref().map(file::read).transpose()?;
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(versions(config.min_version))
-        .map_err(|error| error.to_string())?;
-    let builder = match ca_path.as_deref().zip(client_ca.as_ref()) {
-        None => builder.with_no_client_auth(),
-        Some((path, content)) => {
-            let roots = Arc::new(certificates::roots(&Pem::parse(path, content)?)?);
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
-            builder.with_client_cert_verifier(verifier.map_err(|error| format!("client_ca: {error}"))?)
-        }
-    };
-    let mut server = builder.with_cert_resolver(Arc::new(Resolver::new(certificates)));
-    server.alpn_protocols = config.alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
-    // The client's ticket holds everything that a resumption needs, so nothing has to be stored here.
-    server.session_storage = Arc::new(NoServerSessionStorage {});
-    let tickets = match before {
-        Some(before) if before.client_ca == client_ca => Arc::clone(&before.tickets),
-        Some(_) | None => rustls::crypto::aws_lc_rs::Ticketer::new().map_err(|error| error.to_string())?,
-    };
-    server.ticketer = Arc::clone(&tickets);
-    Ok((server, Loaded { prints, client_ca, tickets }))
+
+    /// The configuration for one handshake. `address` is the IP address that a client without a server name has connected to.
+    pub(crate) fn server(&self, address: Option<IpAddr>) -> Arc<ServerConfig> {
+        let address = address.map(|address| address.to_string());
+        let Some(address) = address.filter(|address| self.resolver.covers(address)) else {
+            return Arc::clone(&self.server);
+        };
+        let mut server = ServerConfig::clone(&self.server);
+        server.cert_resolver = Arc::new(ForAddress { resolver: Arc::clone(&self.resolver), address });
+        Arc::new(server)
+    }
+}
+
+/// A port that speaks HTTP/1.1 speaks HTTP/1.0 too, and some clients offer only that.
+fn alpn(config: &TlsConfig) -> Vec<Vec<u8>> {
+    let implied = config.alpn.iter().any(|name| name == "http/1.1").then_some("http/1.0");
+    config.alpn.iter().map(String::as_str).chain(implied).map(|name| name.as_bytes().to_vec()).collect()
 }
 
 /// The cryptography that all TLS here uses, whatever else the process has installed.

@@ -43,6 +43,7 @@ use crate::{
     socket::PortSockets,
     tcp::pipe::Pipes,
     tls::upstream::Transport,
+    tls::{client::TlsClient, failure::FailureLog},
     upstream::{
         Endpoint,
         balance::Strategies,
@@ -210,7 +211,8 @@ pub(crate) struct Worker {
     generations: RefCell<HashMap<u64, Weak<LocalGeneration>>>,
     /// The filters that this worker has an instance of.
     filters: RefCell<Vec<Weak<LocalFilter>>>,
-    upkeep: Upkeep,
+    pub(crate) upkeep: Upkeep,
+    pub(crate) handshake_failures: FailureLog,
 }
 
 /// The data that this worker keeps for an app across generations.
@@ -222,11 +224,12 @@ struct LocalApp {
 
 /// Lists of all apps, generations, ports and tenants that this worker has served, for regular upkeep.
 #[derive(Default)]
-struct Upkeep {
+pub(crate) struct Upkeep {
     apps: Rounds<Arc<str>>,
     generations: Rounds<u64>,
     ports: Rounds<Weak<LocalPort>>,
     tenants: Rc<Met>,
+    pub(crate) tls_clients: Rounds<Weak<TlsClient>>,
 }
 
 /// The control side's handle of a worker.
@@ -360,6 +363,7 @@ impl Worker {
             generations: RefCell::default(),
             filters: RefCell::default(),
             upkeep: Upkeep::default(),
+            handshake_failures: FailureLog::default(),
         }
     }
 
@@ -514,6 +518,7 @@ impl Worker {
             port.upgrade().is_some_and(|port| port.forget_old_of(self, *tenant))
         };
         self.upkeep.tenants.go(forget_old).await;
+        self.upkeep.tls_clients.go(|client| client.upgrade().is_some_and(|client| client.review())).await;
         self.upkeep.generations.go(|uid| self.has_generation(*uid)).await;
         self.upkeep.apps.go(|app| self.sweep(app)).await;
     }

@@ -33,12 +33,13 @@ const MOST_FIELDS: usize = 64;
 /// Fields that must have a value if they are there. They have an effect just by being there, or their absence would
 /// open something that was meant to be closed, so an empty one does not tell what was meant. The same is true of every
 /// field of a `match`.
-const NEVER_EMPTY: [&str; 20] = [
+const NEVER_EMPTY: [&str; 21] = [
     "allow",
     "autoscale",
     "basic",
     "breaker",
     "client_ca",
+    "client_crl",
     "compression",
     "deny",
     "ext_authz",

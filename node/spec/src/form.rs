@@ -159,7 +159,7 @@ table!(Listen {
 table!(SocketOptions {
     ; backlog, nodelay, keepalive, user_timeout: DurationText, receive_buffer: SizeText, send_buffer: SizeText
 } _this => Self::default());
-table!(Tls { ; certificate: OneOrMany, min_version, alpn, client_ca, http3, acme, internal } _this => Self::default());
+table!(Tls { ; certificate: OneOrMany, min_version, alpn, client_ca, client_auth, client_crl, http3, acme, internal } _this => Self::default());
 table!(Compression { ; level, codings, min_size: SizeText, types } _this => Self::default());
 table!(ErrorPage {
     ; status: StatusesText, media_type ["type"], body, file, targets

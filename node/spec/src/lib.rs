@@ -49,7 +49,7 @@ pub use parse::{
 };
 pub use reference::REFERENCE;
 pub use secret::{mask, scrub};
-pub use sharing::{ANY_HOST, HTTP3_TAKES_UDP, claims, differ};
+pub use sharing::{ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, differ, tls_differs};
 pub use spec::*;
 pub use text::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 pub use units::{parse_duration, parse_size};

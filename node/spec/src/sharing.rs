@@ -40,14 +40,19 @@ fn normal(host: &str) -> String {
     host.strip_suffix('.').map_or(host.clone(), str::to_owned)
 }
 
-/// Returns the reason why two apps cannot share a port, whatever names they claim; `None` if they can.
-pub fn differ(one: &Listen, other: &Listen) -> Option<&'static str> {
+/// Returns the reason why two apps cannot share a port even while both are being changed; `None` if they can.
+pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
     if one.address != other.address {
         return Some("they listen at different addresses there");
     }
     if one.protocol != other.protocol {
         return Some("one speaks HTTP there and the other TCP");
     }
+    (one.tls.is_some() != other.tls.is_some()).then_some("one ends TLS there and the other does not")
+}
+
+/// Returns the reason why nodes before version 0.3, which have one set of TLS settings for a port, cannot serve both.
+pub fn tls_differs(one: &Listen, other: &Listen) -> Option<&'static str> {
     let settings = |tls: &Tls| Tls {
         certificate: Vec::new(),
         http3: false,
@@ -55,11 +60,14 @@ pub fn differ(one: &Listen, other: &Listen) -> Option<&'static str> {
         internal: false,
         ..tls.clone()
     };
-    match (&one.tls, &other.tls) {
-        (None, None) => {}
-        (Some(one), Some(other)) if settings(one) == settings(other) => {}
-        (Some(_), Some(_)) => return Some("their TLS settings there differ: only certificates may"),
-        (None, Some(_)) | (Some(_), None) => return Some("one ends TLS there and the other does not"),
+    let is_same = one.tls.as_ref().map(settings) == other.tls.as_ref().map(settings);
+    (!is_same).then_some("their TLS settings there differ: only certificates may")
+}
+
+/// Returns the reason why two apps cannot share a port, whatever names they claim; `None` if they can.
+pub fn differ(one: &Listen, other: &Listen) -> Option<&'static str> {
+    if let Some(why) = conflict(one, other) {
+        return Some(why);
     }
     if one.socket != other.socket {
         return Some("their `socket` options there differ");
@@ -166,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_certificates_and_names_may_differ() {
+    fn only_tls_settings_and_names_may_differ() {
         let listen = |text: &str| app(&format!("listen = [{text}]\ntargets = [\"a:1\"]")).listen.remove(0);
         let check = |one: &str, other: &str, why: Option<&str>| {
             assert_eq!(differ(&listen(one), &listen(other)), why, "{one} {other}");
@@ -180,11 +188,7 @@ mod tests {
         check("\"https:443\"", "\"http:443\"", Some("one ends TLS there and the other does not"));
         let tls = |text: &str| format!("{{ port = 443, protocol = \"http\", tls = {{ {text} }} }}");
         check("\"https:443\"", &tls("certificate = \"a\""), None);
-        check(
-            "\"https:443\"",
-            &tls("min_version = \"1.3\""),
-            Some("their TLS settings there differ: only certificates may"),
-        );
+        check("\"https:443\"", &tls("min_version = \"1.3\", client_ca = \"staff\""), None);
         check(
             "80",
             "{ port = 80, address = \"127.0.0.1\" }",

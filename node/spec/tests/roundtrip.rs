@@ -47,6 +47,12 @@ fn tls() -> impl Strategy<Value = Tls> {
             certificate,
             min_version: if v13 { TlsVersion::V13 } else { TlsVersion::V12 },
             alpn,
+            client_auth: if v13 {
+                flotilla_spec::ClientAuth::Optional
+            } else {
+                flotilla_spec::ClientAuth::Require
+            },
+            client_crl: client_ca.clone(),
             client_ca,
             http3: v13,
             acme: v13,

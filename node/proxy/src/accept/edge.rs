@@ -197,7 +197,7 @@ async fn begin(
     }
     Some(session(
         worker,
-        At { port, home: tenant, info: None },
+        At { port, home: tenant, info: None, tls: None },
         serving,
         timer,
         stream.into(),
@@ -227,7 +227,7 @@ async fn begin_shared(
             let seen = client.seen(&worker, &serving, port.slot.port);
             // Any app of a shared port may have filters.
             let info = Some(client.info(&port.slot, || stream.local_addr().ok()));
-            let at = At { port, home: tenant, info };
+            let at = At { port, home: tenant, info, tls: None };
             Some(Box::pin(http::serve_shared(worker, at, serving, stream, seen, client.peer, ticket)))
         }
         Protocol::Tcp | Protocol::Udp => {
@@ -275,9 +275,18 @@ async fn begin_tls(
 ) -> Option<Session> {
     // The hello chooses the generation: it may be a later one than at accept.
     let agreed = shake_hands(&worker, &timer, &port, &first, &client, stream, entry).await;
-    let Agreed { tenant, serving, stream, tls, admitted } = agreed?;
+    let Agreed { tenant, serving, stream, tls, tls_client, admitted } = agreed?;
     client.tls = Some(tls);
-    Some(session(worker, At { port, home: tenant, info: None }, serving, timer, stream, client, admitted))
+    tls_client.closes_with(&timer);
+    Some(session(
+        worker,
+        At { port, home: tenant, info: None, tls: Some(tls_client) },
+        serving,
+        timer,
+        stream,
+        client,
+        admitted,
+    ))
 }
 
 /// Chooses the generation again, once a header has named the client. If two generations share the clients, the client
@@ -307,7 +316,11 @@ fn session(
             let edge = serving.serving.edge.as_ref().filter(|edge| edge.routes_by_name);
             let name = edge.and(client.tls.as_ref()).and_then(|tls| tls.name.clone());
             let before = Before { timer, client, name, read: Bytes::new() };
-            Box::pin(tcp::serve_known(worker, serving, stream, before, admitted))
+            Box::pin(async move {
+                // The client stays registered for as long as the session lasts.
+                let _tls_client = at.tls;
+                tcp::serve_known(worker, serving, stream, before, admitted).await;
+            })
         }
         Protocol::Http | Protocol::Http3 => {
             let seen = client.seen(&worker, &serving, at.port.slot.port);

@@ -367,7 +367,7 @@ fn start(
                 .serving
                 .has_filters()
                 .then(|| edge::Visitor::new(peer).info(&port.slot, || stream.local_addr().ok()));
-            let at = At { port: Rc::clone(port), home: tenant, info };
+            let at = At { port: Rc::clone(port), home: tenant, info, tls: None };
             let stream = Socket::fresh(stream, Rc::clone(worker));
             spawn_local(http::serve(Rc::clone(worker), at, serving, stream, seen, admitted));
         }

@@ -6,7 +6,7 @@
 use std::{
     cell::{Cell, RefCell},
     io,
-    net::UdpSocket,
+    net::{IpAddr, SocketAddr, UdpSocket},
     pin::Pin,
     rc::Rc,
     sync::{Arc, Weak},
@@ -21,6 +21,7 @@ use ring::{
     hkdf, hmac,
     rand::{SecureRandom, SystemRandom},
 };
+use rustls::pki_types::CertificateDer;
 use tokio::{sync::Notify, task::spawn_local, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -32,12 +33,16 @@ use crate::{
         self, code,
         windows::{self, StreamWindow},
     },
-    port::{At, LocalPort, Slot},
+    port::{At, LocalPort, ServerName, Slot},
     serving::{
         generation::LocalServing,
         session::{Admitted, End},
     },
-    tls,
+    tls::{
+        self, Tls,
+        client::TlsClient,
+        failure::{Failure, Reason},
+    },
     worker::{Worker, clock::Expired},
 };
 
@@ -342,8 +347,9 @@ async fn begin(
 ) -> Option<Session> {
     let timer = worker.clock.timer();
     let peer = incoming.remote_address();
+    let local = incoming.local_ip().or(Some(port.slot.address));
     let stream_window = StreamWindow::choose(&worker.shared.overload.windows);
-    let connecting = greet(&worker, &port, incoming, stream_window);
+    let connecting = greet(&worker, &port, incoming, local, stream_window);
     let until = worker.clock.after(first.local.generation.config.timeouts.tls_handshake);
     let shaken = match connecting {
         Ok(connecting) => worker.clock.within(&timer, until, connecting).await,
@@ -352,7 +358,7 @@ async fn begin(
     let connection = match shaken {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            fail(&worker, &first, &error);
+            fail(&worker, &first, peer, &error);
             end(entry, End::Reset);
             return None;
         }
@@ -366,7 +372,7 @@ async fn begin(
         }
     };
     let name = server_name(&connection);
-    let tenant = port.tenant(name.as_deref());
+    let tenant = port.for_handshake(ServerName::new(name.as_deref(), || local));
     let Some(tenant) = tenant else {
         // The app has left the port since the hello.
         worker.limits.unclaimed.one();
@@ -374,6 +380,18 @@ async fn begin(
         return None;
     };
     let serving = tenant.choose(&worker, edge::peer(&worker, peer));
+    let chain =
+        connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let chain = chain.map(|chain| *chain).unwrap_or_default();
+    // The handshake may have been made with the settings of another generation.
+    let Some(settings) = serving.serving.tls().map(Tls::current).filter(|now| now.policy.admits(&chain))
+    else {
+        connection.close(code::REQUEST_REJECTED, b"the TLS settings have changed");
+        return None;
+    };
+    let peer_certificate = chain.first().map(|leaf| leaf.as_ref().into());
+    let tls_client = TlsClient::register(&worker, &tenant.tenant, &settings.policy, TlsVersion::V13, chain);
+    tls_client.closes_with(&timer);
     if let Some(cells) = &serving.tls {
         cells.ok_v13.one();
     }
@@ -388,17 +406,12 @@ async fn begin(
             }
         },
     };
-    let tls = TlsSession {
-        alpn: None,
-        version: Some(TlsVersion::V13),
-        name,
-        peer_certificate: peer_certificate(&connection),
-    };
+    let tls = TlsSession { alpn: None, version: Some(TlsVersion::V13), name, peer_certificate };
     let client = Visitor { tls: Some(tls), ..Visitor::new(peer) };
     let seen = client.seen(&worker, &serving, port.slot.port);
     let local_address = || Some((connection.local_ip()?, port.slot.port).into());
     let info = Some(client.info(&port.slot, local_address));
-    let at = At { port, home: tenant, info };
+    let at = At { port, home: tenant, info, tls: Some(tls_client) };
     Some(Box::pin(async move {
         let mut admitted: Admitted = admitted;
         admitted.end(h3::serve(worker, at, timer, seen, connection, stream_window).await);
@@ -410,12 +423,14 @@ fn greet(
     worker: &Worker,
     port: &LocalPort,
     incoming: Incoming,
+    local: Option<IpAddr>,
     stream_window: StreamWindow,
 ) -> Result<Connecting, ConnectionError> {
     let common = worker.shared.quic();
     let greeter = Greeter {
         slot: Arc::clone(&port.slot),
         asker: edge::peer(worker, incoming.remote_address()),
+        local,
         random: worker.random(),
         first_packets: Arc::clone(&common.first_packets),
     };
@@ -433,15 +448,20 @@ fn server_name(connection: &Connection) -> Option<String> {
     known.server_name
 }
 
-fn peer_certificate(connection: &Connection) -> Option<Arc<[u8]>> {
-    let chain =
-        connection.peer_identity()?.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>().ok()?;
-    Some(chain.first()?.as_ref().into())
-}
-
 /// Counts a failed handshake.
-fn fail(worker: &Worker, first: &LocalServing, error: &ConnectionError) {
-    tracing::debug!(%error, "QUIC handshake");
+fn fail(worker: &Worker, first: &LocalServing, client: SocketAddr, error: &ConnectionError) {
+    // RFC 9001 §4.8: the code of a TLS alert is its number plus 0x100.
+    let alert = |code| u64::from(code).checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok());
+    let reason = match error {
+        ConnectionError::TransportError(error) => alert(error.code).map_or(Reason::Other, Reason::of_alert),
+        ConnectionError::ConnectionClosed(close) if alert(close.error_code).is_some() => {
+            Reason::RejectedByClient
+        }
+        _ => Reason::Closed,
+    };
+    let app = &first.local.generation.config.app;
+    let failure = Failure { app, client, server_name: None, reason, error };
+    worker.handshake_failures.record(worker.clock.now(), &failure);
     if matches!(error, ConnectionError::TransportError(error) if hello::is_unclaimed(error)) {
         worker.limits.unclaimed.one();
     }

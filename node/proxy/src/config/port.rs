@@ -3,10 +3,13 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
 use ipnet::IpNet;
+
+use crate::certificate::{select::Request, store::Store};
 
 /// Protocol that clients speak on a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -168,6 +171,18 @@ pub struct TlsConfig {
     /// PEM file of certificate authorities. Clients must show a certificate that one of them issued; `None` = none is
     /// asked for.
     pub client_ca: Option<PathBuf>,
+    /// Whether clients may come without a certificate although there is a `client_ca`.
+    pub client_auth: ClientAuth,
+    /// File of certificate revocation lists, in PEM or DER. Certificates of clients that one of them lists are refused.
+    pub client_crl: Option<PathBuf>,
+}
+
+/// Whether clients need a certificate. One that they present must be valid in both modes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ClientAuth {
+    #[default]
+    Required,
+    Optional,
 }
 
 /// Location of certificates and their keys. The files are read again when they change.
@@ -181,6 +196,11 @@ pub enum CertificateSource {
     Directory(PathBuf),
     /// The first of these sources that has a certificate.
     FirstOf(Vec<CertificateSource>),
+    /// The certificate of this name in a store.
+    Stored { store: Store, name: String },
+    /// For each host, what a store has for `request` at the time of the handshake. `hosts` are in lower case and may be
+    /// wildcards; with [`Request::Any`], other server names are looked up as well.
+    ByHost { store: Store, request: Request, hosts: Arc<[String]> },
 }
 
 /// A version of TLS.

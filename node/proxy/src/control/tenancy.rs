@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::Effect;
 use crate::{
-    config::{PortConfig, SocketOptions},
+    config::{NamesPolicy, PortConfig, SocketOptions},
     metrics,
     port::{Claim, Claims, Names, Slot, Tenant, Tenants, Terms},
     serving::generation::{Generation, Serving},
@@ -60,6 +60,8 @@ pub(super) struct Tenancy {
     /// Those of the claimed names that lead to this app in the table of the port.
     leads: HashSet<Claim>,
     takes_all_alone: bool,
+    /// See [`Serving::is_restricted`].
+    is_restricted: bool,
 }
 
 /// The names that the serving generations of an app claim on a port.
@@ -108,6 +110,7 @@ impl Tenancy {
             claims: HashMap::new(),
             leads: HashSet::new(),
             takes_all_alone: false,
+            is_restricted: false,
         }
     }
 
@@ -155,6 +158,7 @@ impl Port {
         app: &str,
         config: &PortConfig,
         claims: &Claims,
+        policy: NamesPolicy,
         others: impl FnOnce(&str) -> Vec<&'a PortConfig>,
         lets_go: impl Fn(&str, &Claim) -> bool,
     ) -> Option<String> {
@@ -163,7 +167,12 @@ impl Port {
         let other = self.tenancies.iter().find(|(name, tenancy)| tenancy.is_held() && &***name != app);
         let (name, _) = other?;
         let terms = Terms::of(config);
-        if let Some(why) = others(name).into_iter().find_map(|other| terms.differ(&Terms::of(other))) {
+        let differ = |other| match policy {
+            NamesPolicy::FirstHolder => terms.differ(&Terms::of(other)),
+            // The caller lets settings differ only while all apps of the port change them together.
+            NamesPolicy::NewestGeneration => terms.conflict(&Terms::of(other)),
+        };
+        if let Some(why) = others(name).into_iter().find_map(differ) {
             return Some(format!("port {port} belongs to app `{name}`: {why}"));
         }
         let holders = |claim| self.holders(claim).map(move |holder| (claim, holder));
@@ -302,8 +311,10 @@ impl Port {
         let names = self.take_over(&app, &leading.names, lets_go);
         let Some(tenancy) = self.tenancies.get_mut(&app) else { return evicted };
         let tenant = Arc::clone(&tenancy.tenant);
+        let was_restricted = std::mem::replace(&mut tenancy.is_restricted, serving.is_restricted());
         tenant.serving.store(Some(Arc::new(serving)));
         let is_listed = tenancy.stage.leads()
+            && tenancy.is_restricted == was_restricted
             && tenancy.leads == names
             && tenancy.takes_all_alone == leading.takes_all_alone;
         self.closing -= usize::from(matches!(tenancy.stage, Lease::Closing { .. }));
@@ -458,8 +469,13 @@ impl Port {
         let tenants = if self.leading == 1 && first.takes_all_alone {
             Tenants::alone(&first.tenant)
         } else {
+            // In HTTP each request names its app. A TCP session would end up at an app that it was not meant for.
+            let is_http =
+                first.tenant.serving.load().as_ref().is_some_and(|serving| serving.protocol.is_http());
+            let open = [first].into_iter().chain(leading).find(|tenancy| !tenancy.is_restricted);
             Tenants {
                 alone: None,
+                nameless: (is_http || self.leading == 1).then(|| Arc::clone(&open.unwrap_or(first).tenant)),
                 first: Arc::clone(&first.tenant),
                 names: self.names.clone(),
                 any: self.any.clone(),

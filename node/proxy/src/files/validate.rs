@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::{
     config::{AccessConfig, AppConfig, CertificateSource, UpstreamTls},
     http::guard,
-    tls::{certificates, pem::Pem},
+    tls::{certificates, client_auth, pem::Pem},
 };
 
 /// Checks that an app can load `file` in every role in which its configuration names it by path.
@@ -27,6 +27,9 @@ pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
             certificate(source, file).map_err(role("a server certificate"))?;
         }
         ca(tls.client_ca.as_deref()).map_err(role("the CA of clients"))?;
+        if tls.client_crl.as_deref() == Some(file) {
+            client_auth::validate_crls(file).map_err(role("a certificate revocation list"))?;
+        }
     }
     for tls in config.pools.values().filter_map(|pool| pool.tls.as_ref()) {
         let UpstreamTls { server_name: _, ca: roots, identity } = tls;
@@ -71,6 +74,9 @@ fn certificate(source: &CertificateSource, file: &Path) -> Result<(), String> {
         CertificateSource::FirstOf(sources) => {
             sources.iter().try_for_each(|source| certificate(source, file))
         }
-        CertificateSource::Named { .. } | CertificateSource::Directory(_) => Ok(()),
+        CertificateSource::Named { .. }
+        | CertificateSource::Directory(_)
+        | CertificateSource::Stored { .. }
+        | CertificateSource::ByHost { .. } => Ok(()),
     }
 }

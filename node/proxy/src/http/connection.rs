@@ -315,6 +315,16 @@ impl<C: Client> Connection<C> {
             }
             None => self.choose_by_host(request)?,
         };
+        if self
+            .at
+            .tls
+            .as_ref()
+            .is_some_and(|client| !client.is_admitted(&self.at.home.tenant, &serving.serving))
+        {
+            serving.local.cells.rejected_access.one();
+            // RFC 9110 §15.5.20: a connection that is made for this host may be admitted.
+            return Err(Close::Answer(Bytes::from_static(MISDIRECTED)));
+        }
         self.follow(&serving);
         Ok(serving)
     }

@@ -12,7 +12,10 @@ use super::{
     path::{self, OriginalPath},
     route::compile_pattern,
 };
-use crate::config::{EditConfig, RewriteConfig};
+use crate::{
+    config::{EditConfig, RewriteConfig},
+    tls::client::Identity,
+};
 
 /// Longest value of one field, in bytes. Servers accept 8 KiB for all fields together (Apache, nginx).
 const VALUE_BYTES_MAX: usize = 4 * 1024;
@@ -59,9 +62,15 @@ enum Fact {
     Method,
     Path,
     Scheme,
+    ClientCertSubject,
+    ClientCertSan,
+    ClientCertFingerprint,
 }
 
-const FACTS: [(&str, Fact); 5] = [
+const FACTS: [(&str, Fact); 8] = [
+    ("{client_cert_subject}", Fact::ClientCertSubject),
+    ("{client_cert_san}", Fact::ClientCertSan),
+    ("{client_cert_fingerprint}", Fact::ClientCertFingerprint),
     ("{client_ip}", Fact::ClientIp),
     ("{host}", Fact::Host),
     ("{method}", Fact::Method),
@@ -96,8 +105,11 @@ fn parts(mut value: &str) -> Vec<Part> {
     parts
 }
 
-fn told<'a>(fact: Fact, request: &'a Head, seen: &'a Seen) -> &'a [u8] {
+fn told<'a>(fact: Fact, request: &'a Head, seen: &'a Seen, identity: Option<&'a Identity>) -> &'a [u8] {
     match fact {
+        Fact::ClientCertSubject => identity.map_or(&[], |identity| identity.subject.as_bytes()),
+        Fact::ClientCertSan => identity.map_or(&[], |identity| identity.san.as_bytes()),
+        Fact::ClientCertFingerprint => identity.map_or(&[], |identity| identity.fingerprint.as_bytes()),
         Fact::ClientIp => seen.client().as_bytes(),
         Fact::Host => request.authority().or_else(|| request.get(Tag::Host)).unwrap_or_default(),
         Fact::Method => request.method(),
@@ -164,7 +176,8 @@ impl Edits {
         }
     }
 
-    pub(crate) fn apply_to_request(&self, request: &mut Head, seen: &Seen) {
+    /// A header whose placeholders leave it empty is not sent, as in nginx.
+    pub(crate) fn apply_to_request(&self, request: &mut Head, seen: &Seen, identity: Option<&Identity>) {
         self.gone.iter().for_each(|name| request.protect(name.as_str().as_bytes()));
         self.put.iter().for_each(|(name, _)| request.protect(name.as_bytes()));
         if self.parts.is_empty() {
@@ -174,14 +187,18 @@ impl Edits {
         let value = |parts: &Vec<Part>| -> Vec<u8> {
             let bytes = parts.iter().flat_map(|part| match part {
                 Part::Text(text) => text.as_bytes(),
-                Part::Fact(fact) => told(*fact, request, seen),
+                Part::Fact(fact) => told(*fact, request, seen, identity),
             });
             bytes.copied().collect()
         };
         let values: Vec<Vec<u8>> = self.parts.iter().map(value).collect();
         self.take_off(request);
-        for ((name, text), value) in self.put.iter().zip(&values) {
-            request.add(name, &[if value.is_empty() { text.as_bytes() } else { value }]);
+        for (((name, text), parts), value) in self.put.iter().zip(&self.parts).zip(&values) {
+            match value.trim_ascii() {
+                _ if parts.is_empty() => request.add(name, &[text.as_bytes()]),
+                [] => {}
+                value => request.add(name, &[value]),
+            }
         }
     }
 
@@ -215,7 +232,7 @@ fn editable(name: &str) -> Result<HeaderName, EditError> {
 pub(crate) fn is_editable(name: &HeaderName) -> bool {
     match head::tag(name.as_str().as_bytes()) {
         Tag::Other => *name != http::header::TRAILER,
-        Tag::Date | Tag::XForwarded | Tag::Forwarded | Tag::XRealIp => true,
+        Tag::Date | Tag::ClientCert | Tag::XForwarded | Tag::Forwarded | Tag::XRealIp => true,
         Tag::Host
         | Tag::ContentLength
         | Tag::TransferEncoding

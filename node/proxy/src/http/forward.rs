@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use self::{
     admit::{
-        Destination, Routed, authorize, limit_rate, match_route, normalize, parse, proxy_headers,
-        request_filters, rewrite,
+        Destination, Routed, authorize, client_certificate, limit_rate, match_route, normalize, parse,
+        proxy_headers, request_filters, rewrite,
     },
     asking::Asking,
     respond::{Behind, refuse, response_filters, response_headers, stream, switch},
@@ -218,6 +218,7 @@ pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &
         // Match route.
         let mut destination = match_route(connection, exchange, &mut parts.request, parsed, path)?;
         // Access.
+        client_certificate(connection, exchange, &mut parts.request);
         limit_rate(connection, exchange, &parts.request)?;
         if exchange.checks_credentials() {
             Box::pin(authorize(connection, exchange, parts)).await?;
@@ -232,7 +233,7 @@ pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &
             Destination::Local(response) => return Err(response),
         };
         // Rewrite.
-        rewrite(exchange, &mut parts.request, &connection.seen)?;
+        rewrite(connection, exchange, &mut parts.request)?;
         // Upstream.
         let (answered, layered) = upstream(connection, exchange, parts, routed).await?;
         if exchange.is_tunnel(&parts.response) {

@@ -64,6 +64,8 @@ pub(crate) enum Tag {
     XForwarded,
     Forwarded,
     XRealIp,
+    /// `Client-Cert` and `Client-Cert-Chain`.
+    ClientCert,
 }
 
 impl Tag {
@@ -87,6 +89,7 @@ impl Tag {
             | Tag::Date
             | Tag::XForwarded
             | Tag::Forwarded
+            | Tag::ClientCert
             | Tag::XRealIp => false,
         }
     }
@@ -556,6 +559,7 @@ impl Facts {
             | Tag::Date
             | Tag::XForwarded
             | Tag::Forwarded
+            | Tag::ClientCert
             | Tag::XRealIp => {}
         }
     }
@@ -594,10 +598,12 @@ pub(crate) fn tag(name: &[u8]) -> Tag {
         9 => one("x-real-ip", Tag::XRealIp),
         10 if is("connection") => Tag::Connection,
         10 => one("keep-alive", Tag::KeepAlive),
+        11 => one("client-cert", Tag::ClientCert),
         14 if is("content-length") => Tag::ContentLength,
         14 if is("http2-settings") => Tag::Http2Settings,
         16 if is("proxy-connection") => Tag::ProxyConnection,
         17 if is("transfer-encoding") => Tag::TransferEncoding,
+        17 if is("client-cert-chain") => Tag::ClientCert,
         18 if is("proxy-authenticate") => Tag::ProxyAuthenticate,
         19 if is("proxy-authorization") => Tag::ProxyAuthorization,
         12.. if name[..12].eq_ignore_ascii_case(b"x-forwarded-") => Tag::XForwarded,

@@ -267,7 +267,7 @@ pub(crate) fn sanitize_request(head: &mut Head, seen: &Seen, onward: Onward<'_>)
     head.settle_host();
     let further = seen.is_told().then(|| Further::of(head, seen));
     head.retain(|field| match field.tag {
-        Tag::Other | Tag::Date | Tag::Host | Tag::ContentLength => true,
+        Tag::Other | Tag::Date | Tag::Host | Tag::ContentLength | Tag::ClientCert => true,
         // Without a body there is nothing to continue with, and an endpoint might wait for it.
         Tag::Expect => has_body,
         // RFC 9110 §11.7.2: relayed for a login at a target that is a proxy itself.
@@ -354,9 +354,13 @@ pub(crate) fn sanitize_response(head: &mut Head, outward: &Outward<'_>) {
     let has_encoding = head.has(Tag::TransferEncoding);
     let named = named_in_connection(head);
     head.retain(|field| match field.tag {
-        Tag::Other | Tag::Host | Tag::Expect | Tag::XForwarded | Tag::Forwarded | Tag::XRealIp => {
-            !names(&named, &field)
-        }
+        Tag::Other
+        | Tag::Host
+        | Tag::Expect
+        | Tag::ClientCert
+        | Tag::XForwarded
+        | Tag::Forwarded
+        | Tag::XRealIp => !names(&named, &field),
         Tag::Date => has_date && !names(&named, &field),
         Tag::ContentLength => !has_encoding,
         Tag::Upgrade => outward.upgrade,

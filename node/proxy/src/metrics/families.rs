@@ -123,6 +123,11 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
                 &[APP, ("result", &["ok", "failed", "timeout"]), ("version", &["1.2", "1.3", ""])],
                 "TLS handshakes with clients; one that failed has no version",
             ),
+            counter(
+                "flotilla_tls_handshake_failures_total",
+                &[APP, ("reason", &crate::tls::failure::REASONS)],
+                "TLS handshakes with clients that failed; the node's log has a line for each reason and second",
+            ),
             gauge(
                 "flotilla_tls_certificate_not_before_timestamp_seconds",
                 &[("certificate", ANY)],

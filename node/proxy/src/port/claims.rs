@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt};
 
 use ipnet::IpNet;
 
-use crate::config::{AppConfig, PortConfig, Protocol, ProxyProtocol, SocketOptions, TlsConfig};
+use crate::config::{AppConfig, PortConfig, Protocol, ProxyProtocol, SocketOptions};
 
 /// A name that only one app can have on a port, in lower case and without a trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,8 +77,8 @@ impl Claims {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Terms<'a> {
     protocol: Protocol,
-    /// TLS settings without certificates, which each app has for itself.
-    tls: Option<TlsConfig>,
+    /// Each app has TLS settings of its own: the server name chooses them.
+    has_tls: bool,
     proxy_protocol: ProxyProtocol,
     trusted_proxies: &'a [IpNet],
     socket: &'a SocketOptions,
@@ -100,20 +100,27 @@ impl Terms<'_> {
             // This may differ between apps, because the host of the request already tells the app.
             redirect_https: _,
         } = port;
-        let tls = tls.as_ref().map(|tls| TlsConfig { certificates: Vec::new(), ..tls.clone() });
-        Terms { protocol: *protocol, tls, proxy_protocol: *proxy_protocol, trusted_proxies, socket }
+        Terms {
+            protocol: *protocol,
+            has_tls: tls.is_some(),
+            proxy_protocol: *proxy_protocol,
+            trusted_proxies,
+            socket,
+        }
+    }
+
+    /// Returns the reason why two apps cannot share a port even for a moment; `None` if they can.
+    pub(crate) fn conflict(&self, other: &Terms<'_>) -> Option<&'static str> {
+        if self.protocol != other.protocol {
+            return Some("one speaks HTTP there and the other TCP");
+        }
+        (self.has_tls != other.has_tls).then_some("one ends TLS there and the other does not")
     }
 
     /// Returns the reason why two apps cannot share a port; `None` if they can.
     pub(crate) fn differ(&self, other: &Terms<'_>) -> Option<&'static str> {
-        if self.protocol != other.protocol {
-            return Some("one speaks HTTP there and the other TCP");
-        }
-        if self.tls.is_some() != other.tls.is_some() {
-            return Some("one ends TLS there and the other does not");
-        }
-        if self.tls != other.tls {
-            return Some("their TLS settings there differ: only certificates may");
+        if let Some(why) = self.conflict(other) {
+            return Some(why);
         }
         if self.socket != other.socket {
             return Some("their `socket` options there differ");

@@ -40,6 +40,7 @@ use crate::{
         layers::Next,
         tally::{LocalTally, Tallies},
     },
+    tls::Tls,
     tls::upstream::Transport,
     upstream::{
         self, EndpointSet, Upstream,
@@ -417,6 +418,21 @@ impl Serving {
             rest: Arc::new(rest.with_closing(closing)),
         });
         Serving { closing, split, ..self.clone() }
+    }
+
+    /// The TLS that the port terminates.
+    pub(crate) fn tls(&self) -> Option<&Tls> {
+        self.edge.as_ref()?.tls.as_deref()
+    }
+
+    /// Whether some clients are refused before their first request, by their address or their certificate.
+    pub(crate) fn is_restricted(&self) -> bool {
+        self.entry_rules.is_some() || self.verifies_clients()
+    }
+
+    /// Whether the app verifies client certificates on this port.
+    pub(crate) fn verifies_clients(&self) -> bool {
+        self.tls().is_some_and(|tls| tls.config.client_ca.is_some())
     }
 
     /// Whether a connection from `sender` is accepted. A proxy that is trusted to name the client of each request

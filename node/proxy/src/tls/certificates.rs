@@ -1,6 +1,6 @@
 //! Loads certificates with their keys from files, and finds the names that they are good for.
 
-use std::sync::Arc;
+use std::{net::IpAddr, path::Path, sync::Arc};
 
 use rustls::{
     RootCertStore,
@@ -18,37 +18,37 @@ use super::{
     files::{self, Found},
     pem::Pem,
 };
-use crate::config::TlsConfig;
-
-/// A certificate that can be shown to clients, with its key.
-pub(super) struct Certificate {
-    /// A name for metrics and messages.
-    pub(super) name: String,
-    /// The DNS names in lower case; the `*` in `*.example.com` stands for one label.
-    pub(super) names: Vec<String>,
-    /// When the certificate became valid, in seconds since 1970.
-    pub(super) not_before: i64,
-    /// When the certificate expires, in seconds since 1970.
-    pub(super) not_after: i64,
-    /// The chain and the private key.
-    pub(super) key: Arc<CertifiedKey>,
-}
+use crate::{
+    certificate::{Facts, store::Entry},
+    config::TlsConfig,
+    secret::Secret,
+};
 
 /// Loads all certificates that `config` names. `Err`: what is wrong with the first one that cannot be used.
-pub(super) fn load(config: &TlsConfig, provider: &CryptoProvider) -> Result<Vec<Certificate>, String> {
-    files::find(config)?.iter().map(|found| load_one(found, provider)).collect()
+pub(super) fn load(config: &TlsConfig) -> Result<Vec<Arc<Entry>>, String> {
+    files::find(config)?.into_iter().map(load_one).collect()
 }
 
-fn load_one(found: &Found, provider: &CryptoProvider) -> Result<Certificate, String> {
-    let Found { name, chain, key } = found;
-    let chain = Pem::read(chain)?;
+fn load_one(found: Found) -> Result<Arc<Entry>, String> {
+    let (name, chain, key) = match found {
+        Found::Stored(entry) => return Ok(entry),
+        Found::Files { name, chain, key } => (name, chain, key),
+    };
+    let chain = Pem::read(&chain)?;
     let key = key.as_deref().map(Pem::read).transpose()?;
-    let Whole { own, others, key, .. } = assemble(&chain, key.as_ref().unwrap_or(&chain), provider)?;
-    own.warn_of_time(name);
-    let Link { names, not_before, not_after, .. } = &own;
-    let (names, not_before, not_after) = (names.clone(), not_before.timestamp(), not_after.timestamp());
-    let key = Arc::new(CertifiedKey::new(in_order(own, others), key));
-    Ok(Certificate { name: name.clone(), names, not_before, not_after, key })
+    let Whole { own, others, key, .. } =
+        assemble(&chain, key.as_ref().unwrap_or(&chain), &super::provider())?;
+    own.warn_of_time(&name);
+    let facts =
+        Facts::read(&own.der).ok_or_else(|| format!("{}: failed to parse the certificate", chain.path()))?;
+    Ok(Arc::new(Entry::loaded(&name, facts, CertifiedKey::new(in_order(own, others), key))))
+}
+
+/// Parses a chain and its key, which are in one text. `name` is for messages.
+pub(crate) fn parse(name: &str, pem: &Secret<Vec<u8>>) -> Result<CertifiedKey, String> {
+    let pem = Pem::parse(Path::new(name), pem)?;
+    let Whole { own, others, key, .. } = assemble(&pem, &pem, &super::provider())?;
+    Ok(CertifiedKey::new(in_order(own, others), key))
 }
 
 /// A certificate, the rest of its file, and its key.
@@ -109,8 +109,6 @@ struct Link {
     subject: Vec<u8>,
     /// The issuer's name, as it is encoded.
     issuer: Vec<u8>,
-    /// The DNS names in lower case.
-    names: Vec<String>,
     /// The public key with its algorithm, as it is encoded.
     public_key: Vec<u8>,
     not_before: ASN1Time,
@@ -120,16 +118,16 @@ struct Link {
 impl Link {
     fn read(der: CertificateDer<'static>) -> Result<Link, String> {
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|error| error.to_string())?;
-        let names = hosts(&certificate)?;
+        hosts(&certificate)?;
         let validity = certificate.validity();
         let (subject, issuer) =
             (certificate.subject().as_raw().to_vec(), certificate.issuer().as_raw().to_vec());
         let (not_before, not_after) = (validity.not_before, validity.not_after);
         let public_key = certificate.public_key().raw.to_vec();
-        Ok(Link { subject, issuer, names, public_key, not_before, not_after, der })
+        Ok(Link { subject, issuer, public_key, not_before, not_after, der })
     }
 
-    /// Warns if the certificate is not valid now. It is used all the same, because there is no better one.
+    /// Warns if the certificate is not valid now. It is still used for hosts that have no better one.
     fn warn_of_time(&self, certificate: &str) {
         let now = ASN1Time::now();
         if now > self.not_after {
@@ -140,20 +138,28 @@ impl Link {
     }
 }
 
-/// The DNS names of a certificate in lower case.
+/// The DNS names of a certificate in lower case, and its IP addresses.
 pub(crate) fn hosts(certificate: &X509Certificate<'_>) -> Result<Vec<String>, String> {
     let extension = certificate.subject_alternative_name().map_err(|error| error.to_string())?;
     let named = extension.into_iter().flat_map(|names| &names.value.general_names);
     let dns = named.filter_map(|name| match name {
         GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+        GeneralName::IPAddress(bytes) => ip_address(bytes).map(|address| address.to_string()),
         _ => None,
     });
     let mut names: Vec<String> = dns.collect();
-    if names.is_empty() {
+    if names.iter().all(|name| name.parse::<IpAddr>().is_ok()) {
         // Old certificates have only a common name.
-        names.extend(common_name(certificate.subject()));
+        let common = common_name(certificate.subject()).filter(|name| !names.contains(name));
+        names.extend(common);
     }
     Ok(names)
+}
+
+/// Reads the IP address of a subject alternative name.
+pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// The common name in lower case, if it is a host name.

@@ -1,8 +1,12 @@
 //! Finds the files that certificates are in.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use crate::{
+    certificate::store::Entry,
     config::{CertificateSource, TlsConfig},
     tls::pem::Pem,
     worker::file::{self, Print},
@@ -13,24 +17,29 @@ const DIRECTORY_MAX: usize = 10_000;
 /// The endings of certificate files. If several files differ only in that, the first ending counts.
 const ENDINGS: [&str; 3] = ["pem", "crt", "cer"];
 
-/// The files of one certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Found {
-    /// The name for metrics and messages.
-    pub(super) name: String,
-    /// The file with the certificate and its chain.
-    pub(super) chain: PathBuf,
-    /// The file with the private key; `None`: the key is in the same file as the chain.
-    pub(super) key: Option<PathBuf>,
+/// Where one certificate is.
+#[derive(Clone, Debug)]
+pub(super) enum Found {
+    Files {
+        /// The name for metrics and messages.
+        name: String,
+        /// The file with the certificate and its chain.
+        chain: PathBuf,
+        /// The file with the private key; `None`: the key is in the same file as the chain.
+        key: Option<PathBuf>,
+    },
+    Stored(Arc<Entry>),
 }
 
 /// The file with the private key of the first certificate, as it is.
 pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
-    let first = find(config).ok()?.into_iter().next()?;
-    file::read_raw(&first.key.unwrap_or(first.chain)).ok()
+    match find(config).ok()?.into_iter().next()? {
+        Found::Files { chain, key, .. } => file::read_raw(&key.unwrap_or(chain)).ok(),
+        Found::Stored(_) => None,
+    }
 }
 
-/// Finds the files of all certificates, in the order of the configuration.
+/// Finds the certificates that the configuration names, in its order. Those that are chosen by host are not among them.
 pub(super) fn find(config: &TlsConfig) -> Result<Vec<Found>, String> {
     let is_only = config.certificates.len() == 1;
     let mut found = Vec::new();
@@ -40,27 +49,37 @@ pub(super) fn find(config: &TlsConfig) -> Result<Vec<Found>, String> {
             source => found.extend(of_source(source)?),
         }
     }
-    if found.is_empty() {
-        return Err(match config.certificates.last() {
-            Some(CertificateSource::Directory(directory)) => {
-                format!("there is no certificate in {}", directory.display())
-            }
-            _ => "no certificate is named".to_owned(),
-        });
-    }
     Ok(found)
+}
+
+/// The error for a configuration that has no certificate at all.
+pub(super) fn none_found(config: &TlsConfig) -> String {
+    match config.certificates.last() {
+        Some(CertificateSource::Directory(directory)) => {
+            format!("there is no certificate in {}", directory.display())
+        }
+        Some(CertificateSource::ByHost { hosts, .. }) if !hosts.is_empty() => {
+            format!("there is no certificate for {}: only a fleet orders or signs one", hosts[0])
+        }
+        _ => "no certificate is named".to_owned(),
+    }
 }
 
 fn of_source(source: &CertificateSource) -> Result<Vec<Found>, String> {
     match source {
         CertificateSource::Files { chain, key } => {
             let name = chain.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            Ok(vec![Found { name, chain: chain.clone(), key: Some(key.clone()) }])
+            Ok(vec![Found::Files { name, chain: chain.clone(), key: Some(key.clone()) }])
         }
         CertificateSource::Named { directory, name } => Ok(vec![named(directory, name)?]),
         CertificateSource::Directory(directory) => {
             names(directory)?.iter().map(|name| named(directory, name)).collect()
         }
+        CertificateSource::Stored { store, name } => {
+            let entry = store.get(name).or_else(|| store.get(without_ending(name)?));
+            Ok(vec![Found::Stored(entry.ok_or_else(|| format!("there is no certificate `{name}`"))?)])
+        }
+        CertificateSource::ByHost { .. } => Ok(Vec::new()),
         CertificateSource::FirstOf(sources) => {
             // If none has it, the last one is where people look for it.
             let mut why = "no certificate is named".to_owned();
@@ -89,7 +108,7 @@ fn named(directory: &Path, name: &str) -> Result<Found, String> {
         ));
     };
     let key = Some(directory.join(format!("{name}.key"))).filter(|path| file::is_file(path));
-    Ok(Found { name, chain, key })
+    Ok(Found::Files { name, chain, key })
 }
 
 fn without_ending(name: &str) -> Option<&str> {
@@ -133,19 +152,24 @@ fn places(source: &CertificateSource, paths: &mut Vec<PathBuf>) {
             paths.push(directory.clone());
         }
         CertificateSource::FirstOf(sources) => sources.iter().for_each(|source| places(source, paths)),
+        CertificateSource::Stored { .. } | CertificateSource::ByHost { .. } => {}
     }
 }
 
 /// The state of every file and directory that the configuration depends on, to find out when one changes.
 pub(super) fn prints(config: &TlsConfig) -> Vec<Print> {
     let mut paths: Vec<PathBuf> = config.client_ca.as_deref().map(authorities).into_iter().collect();
+    paths.extend(config.client_crl.as_deref().map(authorities));
     config.certificates.iter().for_each(|source| places(source, &mut paths));
     // If a certificate cannot be found now, its directory still shows when it appears.
+    let mut stored = Vec::new();
     for found in find(config).unwrap_or_default() {
-        paths.push(found.chain);
-        paths.extend(found.key);
+        match found {
+            Found::Files { chain, key, .. } => paths.extend([Some(chain), key].into_iter().flatten()),
+            Found::Stored(entry) => stored.push(Print::stored(&entry)),
+        }
     }
     paths.sort();
     paths.dedup();
-    paths.into_iter().map(Print::of).collect()
+    paths.into_iter().map(Print::of).chain(stored).collect()
 }

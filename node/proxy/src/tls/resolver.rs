@@ -1,67 +1,185 @@
-//! Chooses the certificate that a client gets.
+//! Finds the certificate for a client's hello, by the rule in [`crate::certificate::select`].
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use rustls::{
-    SignatureScheme,
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
 
-use super::certificates::Certificate;
+use super::{certificates, files};
+use crate::{
+    certificate::{
+        self,
+        select::{Kind, Rank, Request},
+        store::{Entry, Ranked, Store, wildcard_of},
+    },
+    config::{CertificateSource, TlsConfig},
+    metrics,
+};
 
-/// Certificates by name. A name may have several, for clients that know only some kinds of keys.
+/// How many certificates of a store are considered for a client that names no known host.
+const DEFAULTS_MAX: usize = 16;
+
+/// The certificates of one port. A host may have several, for clients that support only some kinds of keys.
 #[derive(Debug)]
 pub(super) struct Resolver {
-    /// Certificates for a whole name.
-    exact: HashMap<Box<str>, Vec<Arc<CertifiedKey>>>,
-    /// Certificates for `*.example.com`, filed under `example.com`.
-    wildcard: HashMap<Box<str>, Vec<Arc<CertifiedKey>>>,
-    /// All certificates, for clients that name no known host. They get the first one that they can use.
-    default: Vec<Arc<CertifiedKey>>,
+    /// The certificates that the configuration names, in its order.
+    listed: Vec<Arc<Entry>>,
+    /// The same by host or wildcard.
+    by_host: HashMap<String, Vec<Arc<Entry>>>,
+    stores: Vec<Hosts>,
+}
+
+/// The hosts that a port takes from a store.
+#[derive(Debug)]
+struct Hosts {
+    store: Store,
+    request: Request,
+    in_order: Arc<[String]>,
+    set: HashSet<String>,
 }
 
 impl Resolver {
-    pub(super) fn new(certificates: Vec<Certificate>) -> Resolver {
-        let mut resolver = Resolver { exact: HashMap::new(), wildcard: HashMap::new(), default: Vec::new() };
-        for certificate in certificates {
-            for name in &certificate.names {
-                let (name, list) = match name.strip_prefix("*.") {
-                    Some(suffix) => (suffix, &mut resolver.wildcard),
-                    None => (name.as_str(), &mut resolver.exact),
-                };
-                list.entry(name.into()).or_default().push(Arc::clone(&certificate.key));
-            }
-            resolver.default.push(certificate.key);
+    /// Loads the certificates that `config` names. Fails if the port would have none at all.
+    pub(super) fn load(config: &TlsConfig) -> Result<Resolver, String> {
+        let listed = certificates::load(config)?;
+        for entry in &listed {
+            metrics::certificate(&entry.name, entry.facts.not_before, entry.facts.not_after);
         }
-        resolver
+        let mut by_host = HashMap::<_, Vec<_>>::new();
+        for entry in &listed {
+            for host in &entry.facts.hosts {
+                by_host.entry(host.clone()).or_default().push(Arc::clone(entry));
+            }
+        }
+        let stores = config.certificates.iter().filter_map(|source| match source {
+            CertificateSource::ByHost { store, request, hosts } => Some(Hosts {
+                store: store.clone(),
+                request: *request,
+                in_order: Arc::clone(hosts),
+                set: hosts.iter().cloned().collect(),
+            }),
+            CertificateSource::Files { .. }
+            | CertificateSource::Named { .. }
+            | CertificateSource::Directory(_)
+            | CertificateSource::FirstOf(_)
+            | CertificateSource::Stored { .. } => None,
+        });
+        let resolver = Resolver { listed, by_host, stores: stores.collect() };
+        if resolver.find(None).is_empty() { Err(files::none_found(config)) } else { Ok(resolver) }
     }
 
-    /// The certificates for a client that asks for `name`, the most exact match first. rustls hands the name over in
-    /// lower case.
-    fn find(&self, name: Option<&str>) -> impl Iterator<Item = &Arc<CertifiedKey>> + Clone {
+    /// Returns the certificates for a server name, the best first. rustls hands the name over in lower case.
+    pub(super) fn find(&self, name: Option<&str>) -> Vec<Arc<Entry>> {
+        let now = certificate::now();
         let name = name.map(|name| name.strip_suffix('.').unwrap_or(name));
-        let exact = name.and_then(|name| self.exact.get(name));
-        // RFC 6125 §6.4.3: a wildcard stands for one whole label.
-        let wildcard = name.and_then(|name| self.wildcard.get(name.split_once('.')?.1));
-        let default = (exact.is_none() && wildcard.is_none()).then_some(&self.default);
-        [exact, wildcard, default].into_iter().flatten().flatten()
+        let found = name.map(|name| self.covering(name, now)).unwrap_or_default();
+        // A host that waits for its certificate must not get that of another customer.
+        let is_waiting =
+            |name| self.stores.iter().any(|of| of.request != Request::Any && of.set.contains(name));
+        match found.is_empty() && !name.is_some_and(is_waiting) {
+            true => self.defaults(now),
+            false => found.into_iter().map(|(_, entry)| entry).collect(),
+        }
+    }
+
+    /// Whether a certificate has this host or IP address.
+    pub(super) fn covers(&self, host: &str) -> bool {
+        !self.covering(host, certificate::now()).is_empty()
+    }
+
+    /// Returns the certificates that clients get now; one may be listed several times. `scanned` collects the stores whose
+    /// certificates are all in use, so that each is read once.
+    pub(super) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {
+        let now = certificate::now();
+        let mut hosts: Vec<String> = self.by_host.keys().cloned().collect();
+        for of in &self.stores {
+            hosts.extend(of.in_order.iter().cloned());
+            if of.in_order.is_empty() && !scanned.contains(&of.store) {
+                scanned.push(of.store.clone());
+                hosts.extend(of.store.hosts());
+            }
+        }
+        let mut served: Vec<_> =
+            self.listed.iter().filter(|entry| entry.facts.hosts.is_empty()).cloned().collect();
+        for host in hosts {
+            let ranked = self.covering(&host, now);
+            let best = ranked.first().map(|(rank, _)| *rank);
+            served.extend(ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, entry)| entry));
+        }
+        served
+    }
+
+    fn covering(&self, name: &str, now: i64) -> Ranked {
+        let mut ranked: Ranked = self.stores.iter().flat_map(|of| of.select(name, now)).collect();
+        for pattern in [Some(name), wildcard_of(name).as_deref()].into_iter().flatten() {
+            let listed = self.by_host.get(pattern).into_iter().flatten();
+            ranked.extend(
+                listed.map(|entry| (Rank::listed(entry.validity(now), pattern != name), Arc::clone(entry))),
+            );
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked
+    }
+
+    /// The certificates for a client that names no known host: those of the first host that has any, or else the first ones.
+    fn defaults(&self, now: i64) -> Vec<Arc<Entry>> {
+        let mut hosts = self.stores.iter().flat_map(|of| of.in_order.iter());
+        if let Some(ranked) =
+            hosts.find_map(|host| Some(self.covering(host, now)).filter(|all| !all.is_empty()))
+        {
+            return ranked.into_iter().map(|(_, entry)| entry).collect();
+        }
+        let open = self.stores.iter().filter(|of| of.request == Request::Any);
+        let stored = open.flat_map(|of| of.store.first(DEFAULTS_MAX)).map(|entry| (entry.kind, entry));
+        let mut all: Vec<_> =
+            stored.chain(self.listed.iter().map(|entry| (Kind::Imported, Arc::clone(entry)))).collect();
+        all.sort_by_key(|(kind, entry)| (entry.validity(now), *kind));
+        all.into_iter().map(|(_, entry)| entry).collect()
+    }
+
+    fn choose(&self, name: Option<&str>, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let found = self.find(name);
+        let mut keys = found.iter().filter_map(|entry| entry.key());
+        let first = keys.clone().next();
+        // In TLS 1.2 the schemes that rustls reports already fit the client's ciphers, too.
+        let usable = keys.find(|key| key.key.choose_scheme(hello.signature_schemes()).is_some());
+        // If none fits, the handshake fails with the right alert.
+        usable.or(first).cloned()
+    }
+}
+
+impl Hosts {
+    /// A managed certificate is chosen for the host as the app has written it. So an app with a wildcard serves that,
+    /// whatever certificates other apps get for hosts below it.
+    fn select(&self, name: &str, now: i64) -> Ranked {
+        if self.request == Request::Any || self.set.contains(name) {
+            return self.store.select(name, self.request, now);
+        }
+        let wildcard = wildcard_of(name).filter(|wildcard| self.set.contains(wildcard));
+        wildcard.map(|wildcard| self.store.select(&wildcard, self.request, now)).unwrap_or_default()
     }
 }
 
 impl ResolvesServerCert for Resolver {
-    /// Chooses among the signature schemes that rustls reports. In TLS 1.2 these already fit the client's ciphers, too.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        choose(self.find(hello.server_name()), hello.signature_schemes())
+        self.choose(hello.server_name(), &hello)
     }
 }
 
-fn choose<'a>(
-    mut candidates: impl Iterator<Item = &'a Arc<CertifiedKey>> + Clone,
-    schemes: &[SignatureScheme],
-) -> Option<Arc<CertifiedKey>> {
-    let first = candidates.clone().next();
-    let usable = candidates.find(|candidate| candidate.key.choose_scheme(schemes).is_some());
-    // If none fits, the handshake fails with the right alert.
-    usable.or(first).cloned()
+/// Resolves for a client that has connected to an IP address, and therefore sends no server name (RFC 6066 §3).
+#[derive(Debug)]
+pub(super) struct ForAddress {
+    pub(super) resolver: Arc<Resolver>,
+    pub(super) address: String,
+}
+
+impl ResolvesServerCert for ForAddress {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.resolver.choose(Some(&self.address), &hello)
+    }
 }

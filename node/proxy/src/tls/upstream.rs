@@ -13,7 +13,9 @@ use std::{
 use arc_swap::ArcSwap;
 use rustls::{ClientConfig, pki_types::ServerName};
 
-use super::{anybody::Anybody, certificates, files, pem::Pem, provider, refusal};
+use super::{
+    certificates, files, no_verification::NoVerification, pem::Pem, provider, refusal, resolver::Resolver,
+};
 use crate::{
     accept::address,
     config::{CertificateSource, PoolConfig, TlsConfig, UpstreamProtocol, UpstreamTls},
@@ -171,9 +173,7 @@ fn client(tls: &UpstreamTls, accepts_any: bool, alpn: &[Vec<u8>]) -> Result<Arc<
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
     let builder = match (accepts_any, tls.ca.as_os_str().is_empty()) {
-        (true, _) => {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody(Arc::clone(&provider))))
-        }
+        (true, _) => builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
         (false, true) => builder.with_root_certificates(certificates::system_roots()?),
         (false, false) => {
             builder.with_root_certificates(certificates::roots(&Pem::read(&files::authorities(&tls.ca))?)?)
@@ -181,28 +181,26 @@ fn client(tls: &UpstreamTls, accepts_any: bool, alpn: &[Vec<u8>]) -> Result<Arc<
     };
     let mut config = match &tls.identity {
         None => builder.with_no_client_auth(),
-        Some(source) => builder.with_client_cert_resolver(Arc::new(Identity(identity(source, &provider)?))),
+        Some(source) => builder.with_client_cert_resolver(Arc::new(Identity::load(source)?)),
     };
     config.alpn_protocols = alpn.to_vec();
     Ok(Arc::new(config))
 }
 
-fn identity(
-    source: &CertificateSource,
-    provider: &rustls::crypto::CryptoProvider,
-) -> Result<Arc<rustls::sign::CertifiedKey>, String> {
-    let config = TlsConfig { certificates: vec![source.clone()], ..TlsConfig::default() };
-    let first = certificates::load(&config, provider)?.into_iter().next();
-    Ok(first.ok_or("no certificate to show")?.key)
-}
-
-/// A client certificate, shown to every server that asks for one.
+/// A client certificate, presented to every server that asks for one.
 #[derive(Debug)]
-struct Identity(Arc<rustls::sign::CertifiedKey>);
+struct Identity(Resolver);
+
+impl Identity {
+    fn load(source: &CertificateSource) -> Result<Identity, String> {
+        let config = TlsConfig { certificates: vec![source.clone()], ..TlsConfig::default() };
+        Resolver::load(&config).map(Identity)
+    }
+}
 
 impl rustls::client::ResolvesClientCert for Identity {
     fn resolve(&self, _: &[&[u8]], _: &[rustls::SignatureScheme]) -> Option<Arc<rustls::sign::CertifiedKey>> {
-        Some(Arc::clone(&self.0))
+        self.0.find(None).iter().find_map(|entry| entry.key().cloned())
     }
 
     fn has_certs(&self) -> bool {

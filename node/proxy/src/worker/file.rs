@@ -10,6 +10,7 @@ use std::{
 };
 
 use crate::{
+    certificate::store,
     files::{self, Entry},
     secret::Secret,
 };
@@ -30,9 +31,15 @@ enum State {
     /// Device, inode, length, and time of change in nanoseconds; `None` if the file does not exist.
     Disk(Option<(u64, u64, u64, u128)>),
     Memory(Entry),
+    /// The version of a certificate in a store.
+    Stored(u64),
 }
 
 impl Print {
+    pub(crate) fn stored(entry: &store::Entry) -> Print {
+        Print { path: entry.name.clone().into(), state: State::Stored(entry.version) }
+    }
+
     pub(crate) fn of(path: PathBuf) -> Print {
         if let Some(entry) = files::entry(&path) {
             return Print { path, state: State::Memory(entry) };

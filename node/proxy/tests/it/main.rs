@@ -23,6 +23,7 @@ mod behind;
 mod brief;
 mod bulk;
 mod canary;
+mod client_certificates;
 mod connect;
 mod dual_stack;
 mod edge;

@@ -45,6 +45,26 @@ impl Authority {
         certificate.der().clone()
     }
 
+    /// A certificate revocation list in PEM.
+    pub(crate) fn crl(&self, number: u64, revoked: &[CertificateDer<'_>]) -> String {
+        let issued = rcgen::date_time_ymd(2020, 1, 1);
+        let entry = |der: &CertificateDer<'_>| rcgen::RevokedCertParams {
+            serial_number: x509_parser::parse_x509_certificate(der).unwrap().1.raw_serial().to_vec().into(),
+            revocation_time: issued,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = rcgen::CertificateRevocationListParams {
+            this_update: issued,
+            next_update: rcgen::date_time_ymd(2021, 1, 1),
+            crl_number: number.into(),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.iter().map(entry).collect(),
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        params.signed_by(&self.issuer).unwrap().pem().unwrap()
+    }
+
     pub(crate) fn named(&self, name: &str) -> CertificateSource {
         CertificateSource::Named { directory: self.directory.path().to_owned(), name: name.to_owned() }
     }

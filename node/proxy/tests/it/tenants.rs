@@ -402,10 +402,8 @@ async fn the_name_in_a_hello_chooses_the_app_and_its_certificates() {
     assert!(over(&mut stream, "c.test").await.starts_with("HTTP/1.1 421 "));
     let unknown = tls(&connector, listen, "c.test").await.unwrap_err();
     assert!(unknown.to_string().contains("UnrecognisedName"), "{unknown}");
-    // An app is refused whose TLS settings differ from those of the listener.
-    let mut other = tenant("c", Http, listen, &["c.test"], a.address);
-    other.ports[0].tls = Some(authority.tls(&["a"]));
-    assert!(refused(&proxy, other).await.ends_with("their TLS settings there differ: only certificates may"));
+    let plain = tenant("c", Http, listen, &["c.test"], a.address);
+    assert!(refused(&proxy, plain).await.ends_with("one ends TLS there and the other does not"));
     // This app takes all other hosts.
     let other = Origin::http("rest").await;
     let mut rest = tenant("rest", Http, listen, &[], other.address);

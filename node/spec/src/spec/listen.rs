@@ -89,6 +89,10 @@ pub struct Tls {
     /// Authorities whose certificates clients must show: a file on the node, or a name in its directory. `None`:
     /// clients need no certificate.
     pub client_ca: Option<String>,
+    /// Whether clients may come without a certificate although there is a `client_ca`.
+    pub client_auth: ClientAuth,
+    /// Certificate revocation lists for clients: a file on the node, a name in its directory, or a secret.
+    pub client_crl: Option<String>,
     /// Whether the port also speaks HTTP/3, over UDP, and says so to clients that come over TCP.
     pub http3: bool,
     /// Whether the fleet orders a certificate for each of the port's `hosts`, and renews it.
@@ -113,6 +117,15 @@ pub struct CertificateFiles {
     pub cert: String,
     /// PEM file of the key.
     pub key: String,
+}
+
+/// Whether clients need a certificate. One that they present must be valid in both modes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientAuth {
+    #[default]
+    Require,
+    Optional,
 }
 
 /// A version of TLS.
@@ -185,6 +198,8 @@ impl Default for Tls {
             min_version: TlsVersion::V12,
             alpn: vec!["h2".to_owned(), "http/1.1".to_owned()],
             client_ca: None,
+            client_auth: ClientAuth::Require,
+            client_crl: None,
             http3: false,
             acme: false,
             internal: false,

@@ -8,14 +8,14 @@ use super::{
     validate_keepalive,
 };
 use crate::{
-    Certificate, HTTP3_TAKES_UDP, Listen, Protocol, ProxyMode, RedirectHttps, SocketOptions, Tls,
+    Certificate, ClientAuth, HTTP3_TAKES_UDP, Listen, Protocol, ProxyMode, RedirectHttps, SocketOptions, Tls,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     units::size_text,
 };
 
 const MAX_LISTENERS: usize = 1_000;
 /// Largest number of host names of one port.
-const MAX_HOSTS: usize = 1_000;
+const MAX_HOSTS: usize = 25_000;
 /// Largest backlog, which is more than any kernel keeps.
 const MAX_BACKLOG: u32 = 1 << 20;
 const MAX_USER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -134,7 +134,8 @@ fn validate_socket(path: &str, socket: &SocketOptions, findings: &mut Findings) 
 }
 
 fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findings) {
-    let Tls { certificate, min_version: _, alpn, client_ca, http3, acme, internal } = tls;
+    let Tls { certificate, min_version: _, alpn, client_ca, client_auth, client_crl, http3, acme, internal } =
+        tls;
     if *http3 && protocol != Protocol::Http {
         findings
             .add(&format!("{path}.http3"), CONTRADICTION, "HTTP/3 is for ports of HTTP")
@@ -167,6 +168,20 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
     }
     if client_ca.as_ref().is_some_and(String::is_empty) {
         findings.add(&format!("{path}.client_ca"), WRONG_VALUE, "authorities are in a file, or have a name");
+    }
+    if client_crl.as_ref().is_some_and(String::is_empty) {
+        findings.add(
+            &format!("{path}.client_crl"),
+            WRONG_VALUE,
+            "revocation lists are in a file, or have a name",
+        );
+    }
+    let needs_ca =
+        [("client_auth", *client_auth != ClientAuth::Require), ("client_crl", client_crl.is_some())];
+    for (field, _) in needs_ca.into_iter().filter(|(_, is_set)| *is_set && client_ca.is_none()) {
+        findings
+            .add(&format!("{path}.{field}"), MISSING, format!("`{field}` has no effect without `client_ca`"))
+            .help("name the CA of the clients: `client_ca = \"secret:staff-ca\"`");
     }
     for name in alpn {
         if !ALPN_BYTES.contains(&name.len()) {

@@ -3,10 +3,13 @@
 //! Braces are a placeholder only around a name, so JSON such as `{"a":1}` is text.
 
 use super::{Findings, Violation};
-use crate::{AppSpec, REQUEST_FACTS, decode::likeness, diagnostic::UNKNOWN_NAME};
+use crate::{AppSpec, CLIENT_CERT_PLACEHOLDERS, REQUEST_FACTS, decode::likeness, diagnostic::UNKNOWN_NAME};
 
 /// The names that nginx, Caddy and HAProxy have for our placeholders.
-const SYNONYMS: [(&str, &[&str]); 5] = [
+const SYNONYMS: [(&str, &[&str]); 8] = [
+    ("{client_cert_subject}", &["ssl_client_s_dn", "tls_client_subject", "ssl_c_s_dn"]),
+    ("{client_cert_san}", &["downstream_peer_uri_san"]),
+    ("{client_cert_fingerprint}", &["ssl_client_fingerprint", "tls_client_fingerprint"]),
     (
         "{client_ip}",
         &["remote_addr", "remote_host", "remote_ip", "remote", "src", "proxy_add_x_forwarded_for"],
@@ -82,7 +85,9 @@ fn check(path: &str, text: &str, place: Place, findings: &mut Findings) {
         let is_reported = match place {
             // `variables` finds these.
             _ if text[..at].ends_with('$') => false,
-            Place::RequestHeader => !REQUEST_FACTS.contains(&written) && (is_known || is_name(name)),
+            Place::RequestHeader => {
+                !placeholders().any(|placeholder| placeholder == written) && (is_known || is_name(name))
+            }
             Place::ResponseHeader => is_known,
             Place::Path | Place::Replacement => is_known || is_name(name),
         };
@@ -108,7 +113,7 @@ fn check(path: &str, text: &str, place: Place, findings: &mut Findings) {
                 format!(
                     "did you mean `{}`? The placeholders are {}",
                     nearest(name),
-                    REQUEST_FACTS.join(", ")
+                    placeholders().collect::<Vec<_>>().join(", ")
                 ),
             ),
             Place::ResponseHeader | Place::Path | Place::Replacement => (
@@ -162,7 +167,7 @@ fn variables(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
             text = &start[len..];
             // Password hashes look like `$6$salt$hash`.
             let is_hash = text.starts_with('$') && text[1..].starts_with(char::is_alphabetic);
-            if !name.is_empty() && !(is_hash && is_group_number(name)) {
+            if !(name.is_empty() || is_hash && is_group_number(name)) {
                 return Some((&start[..len], name));
             }
         }
@@ -197,11 +202,12 @@ fn nearest(name: &str) -> &'static str {
     // Caddy writes `{http.request.host}`.
     known(name.rsplit('.').next().unwrap_or(name)).unwrap_or_else(|| {
         let score = |placeholder: &&str| likeness(name, bare(placeholder));
-        REQUEST_FACTS
-            .into_iter()
-            .max_by(|a, b| score(a).total_cmp(&score(b)))
-            .expect("there are placeholders")
+        placeholders().max_by(|a, b| score(a).total_cmp(&score(b))).expect("there are placeholders")
     })
+}
+
+fn placeholders() -> impl Iterator<Item = &'static str> {
+    REQUEST_FACTS.into_iter().chain(CLIENT_CERT_PLACEHOLDERS)
 }
 
 fn bare(placeholder: &str) -> &str {
@@ -238,6 +244,8 @@ mod tests {
             ("costs $5", ""),
             ("{remote_addr}", "mean `{client_ip}`"),
             ("for={clientip}", "mean `{client_ip}`"),
+            ("{client_cert_subject} {client_cert_san} {client_cert_fingerprint}", ""),
+            ("$ssl_client_s_dn", "mean `{client_cert_subject}`"),
             ("{HOST}", "mean `{host}`"),
             ("{http.request.uri}", "mean `{path}`"),
             (r#"{"at":"{shceme}"}"#, "mean `{scheme}`"),

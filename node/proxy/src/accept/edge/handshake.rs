@@ -1,6 +1,6 @@
 //! The TLS handshake with a client, and the look at a hello that is passed on.
 
-use std::{io, rc::Rc};
+use std::{fmt, io, rc::Rc};
 
 use bytes::{Bytes, BytesMut};
 use rustls::ProtocolVersion;
@@ -19,12 +19,16 @@ use crate::{
     },
     config::{Protocol, TlsVersion},
     metrics::TlsCells,
-    port::{LocalPort, LocalTenant},
+    port::{LocalPort, LocalTenant, ServerName},
     serving::{
         generation::LocalServing,
         session::{Admitted, End},
     },
     tcp::stream::Stream,
+    tls::{
+        client::TlsClient,
+        failure::{Failure, Reason},
+    },
     worker::{
         Worker,
         clock::{Expired, Timer},
@@ -93,6 +97,7 @@ pub(super) struct Agreed {
     pub(super) serving: Rc<LocalServing>,
     pub(super) stream: Stream,
     pub(super) tls: TlsSession,
+    pub(super) tls_client: Rc<TlsClient>,
     pub(super) admitted: Admitted,
 }
 
@@ -116,29 +121,46 @@ pub(super) async fn shake_hands(
 ) -> Option<Agreed> {
     let until = worker.clock.after(first.local.generation.config.timeouts.tls_handshake);
     let cells: &TlsCells = first.tls.as_ref().expect("made with the edge");
-    let mut entry = Some(entry);
+    let mut progress = Progress { entry: Some(entry), server_name: None, serving: None };
     // The future is boxed, so that nothing of the handshake stays in the task of a session that lives for days.
-    let agree = Box::pin(agree(worker, port, first, client, stream, &mut entry));
-    let end = match worker.clock.within(timer, until, agree).await {
-        Ok(Ok((tenant, serving, stream, tls, version))) => {
-            let cells = serving.tls.as_deref().unwrap_or(cells);
-            match version {
-                Some(ProtocolVersion::TLSv1_3) => cells.ok_v13.one(),
-                Some(_) | None => cells.ok_v12.one(),
+    let agree = Box::pin(agree(worker, port, first, client, stream, &mut progress));
+    let result = worker.clock.within(timer, until, agree).await;
+    let Progress { entry, server_name, serving } = progress;
+    // Until the hello has named an app, failures count for any one of the port.
+    let app = serving.as_deref().unwrap_or(first);
+    let cells = app.tls.as_deref().unwrap_or(cells);
+    let record = |reason, error: &dyn fmt::Display| {
+        let (app, server_name) = (&app.local.generation.config.app, server_name.as_deref());
+        let failure = Failure { app, client: client.peer, server_name, reason, error };
+        worker.handshake_failures.record(worker.clock.now(), &failure);
+    };
+    let end = match result {
+        Ok(Ok((tenant, stream, tls, tls_client))) => {
+            match tls.version {
+                Some(TlsVersion::V13) => cells.ok_v13.one(),
+                Some(TlsVersion::V12) | None => cells.ok_v12.one(),
             }
-            let Some(Entry::Admitted(admitted)) = entry else { return None };
-            return Some(Agreed { tenant, serving, stream, tls, admitted });
+            let (Some(Entry::Admitted(admitted)), Some(serving)) = (entry, serving) else { return None };
+            let tls = TlsSession { name: server_name, ..tls };
+            return Some(Agreed { tenant, serving, stream, tls, tls_client, admitted });
         }
-        Ok(Err(error)) => {
-            tracing::debug!(%error, "TLS handshake");
+        Ok(Err(Stopped::Failed(error))) => {
+            record(Reason::of(&error), &error);
             cells.failed.one();
             // A client that only checks whether the port is open sends nothing that could be wrong.
-            if let (io::ErrorKind::InvalidData, Some(tally)) = (error.kind(), &first.tally) {
+            if let (io::ErrorKind::InvalidData, Some(tally)) = (error.kind(), &app.tally) {
                 tally.rejected();
             }
             End::Reset
         }
+        Ok(Err(Stopped::UnknownName)) => {
+            record(Reason::UnknownServerName, &"no app on this port has the name");
+            cells.failed.one();
+            End::Reset
+        }
+        Ok(Err(Stopped::Elsewhere)) => End::Reset,
         Err(expired) => {
+            record(Reason::Timeout, &"the client did not finish in time");
             cells.timeout.one();
             worker.limits.tls_handshake_timeout.one();
             expired.into()
@@ -150,7 +172,26 @@ pub(super) async fn shake_hands(
     None
 }
 
-type Shaken = (Rc<LocalTenant>, Rc<LocalServing>, Stream, TlsSession, Option<ProtocolVersion>);
+/// What a handshake has found out so far.
+struct Progress {
+    entry: Option<Entry>,
+    server_name: Option<String>,
+    serving: Option<Rc<LocalServing>>,
+}
+
+/// Why a handshake led to no session.
+enum Stopped {
+    Failed(io::Error),
+    UnknownName,
+    /// The connection was an ACME challenge, or was refused by a rule that counts it.
+    Elsewhere,
+}
+
+impl From<io::Error> for Stopped {
+    fn from(error: io::Error) -> Stopped {
+        Stopped::Failed(error)
+    }
+}
 
 async fn agree(
     worker: &Worker,
@@ -158,47 +199,51 @@ async fn agree(
     first: &LocalServing,
     client: &Visitor,
     stream: TcpStream,
-    entry: &mut Option<Entry>,
-) -> io::Result<Shaken> {
+    progress: &mut Progress,
+) -> Result<(Rc<LocalTenant>, Stream, TlsSession, Rc<TlsClient>), Stopped> {
     let accepted = hello::read(&stream, first.serving.protocol == Protocol::Http).await?;
     let hello = StartHandshake::from_parts(accepted, stream);
+    progress.server_name = hello.client_hello().server_name().map(str::to_owned);
     if let Some(settings) = worker.shared.proofs.settings(&hello.client_hello()) {
         // The certificate is the answer, and nothing follows it (RFC 8737 §3).
         hello.into_stream(settings).await?;
-        return Err(io::Error::other("an authority has its proof"));
+        return Err(Stopped::Elsewhere);
     }
-    let Some(tenant) = port.tenant(hello.client_hello().server_name()) else {
+    let local = || Some(client.local.or_else(|| hello.io.local_addr().ok())?.ip());
+    let name = ServerName::new(progress.server_name.as_deref(), local);
+    let Some(tenant) = port.for_handshake(name) else {
         worker.limits.unclaimed.one();
         deny_name(&hello.io);
-        return Err(io::Error::other("no app has the name"));
+        return Err(Stopped::UnknownName);
     };
-    let serving = tenant.choose(worker, client.asker(worker, first));
-    let Some(tls) = serving.serving.edge.as_ref().and_then(|edge| edge.tls.as_ref()) else {
-        return Err(io::Error::other("the port no longer ends TLS"));
-    };
-    *entry = match entry.take() {
-        Some(Entry::Ticket(ticket)) => match enter(&tenant, &serving, ticket, client.peer) {
+    let serving = progress.serving.insert(tenant.choose(worker, client.asker(worker, first)));
+    let settings = serving.serving.tls().ok_or(Stopped::UnknownName)?.current();
+    progress.entry = match progress.entry.take() {
+        Some(Entry::Ticket(ticket)) => match enter(&tenant, serving, ticket, client.peer) {
             Ok(admitted) => Some(Entry::Admitted(admitted)),
             Err(refused) => {
-                turn_away(worker, &serving, &hello.io, client.peer, refused);
-                return Err(io::Error::other("turned away"));
+                turn_away(worker, serving, &hello.io, client.peer, refused);
+                return Err(Stopped::Elsewhere);
             }
         },
         admitted => admitted,
     };
-    let stream = hello.into_stream(tls.current()).await?;
+    let stream = hello.into_stream(settings.server(name.address())).await?;
     let (_, session) = stream.get_ref();
-    let version = session.protocol_version();
+    let version = match session.protocol_version() {
+        Some(ProtocolVersion::TLSv1_3) => TlsVersion::V13,
+        Some(_) | None => TlsVersion::V12,
+    };
+    let chain = session.peer_certificates().unwrap_or_default().to_vec();
+    let peer_certificate = chain.first().map(|leaf| leaf.as_ref().into());
+    let tls_client = TlsClient::register(worker, &tenant.tenant, &settings.policy, version, chain);
     let about = TlsSession {
         alpn: session.alpn_protocol().map(<[u8]>::to_vec),
-        version: version.map(|version| match version {
-            ProtocolVersion::TLSv1_3 => TlsVersion::V13,
-            _ => TlsVersion::V12,
-        }),
-        name: session.server_name().map(str::to_owned),
-        peer_certificate: session.peer_certificates().and_then(<[_]>::first).map(|leaf| leaf.as_ref().into()),
+        version: Some(version),
+        name: None,
+        peer_certificate,
     };
-    Ok((tenant, serving, Stream::Tls(Box::new(stream.into())), about, version))
+    Ok((tenant, Stream::Tls(Box::new(stream.into())), about, tls_client))
 }
 
 /// Tells the client that no app here has the name it asked for, with the fatal alert 112 (RFC 6066 §3). Best effort: a

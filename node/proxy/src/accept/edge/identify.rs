@@ -1,8 +1,9 @@
 //! Finds the client of a connection: its sender, or the client that a trusted proxy names in a PROXY header.
 
-use std::{cell::Cell, io, time::Duration};
+use std::{cell::Cell, io, mem::MaybeUninit, pin::pin, time::Duration};
 
 use bytes::BytesMut;
+use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
 
 use super::{Refused, Visitor};
@@ -52,7 +53,14 @@ pub(super) async fn identify(
     };
     let until = worker.clock.after(worker.shared.early.proxy_header_timeout);
     let has_spoken = Cell::new(false);
-    let header = match worker.clock.within(timer, until, read(stream, is_optional, &has_spoken)).await {
+    let mut reading = pin!(read(stream, is_optional, &has_spoken));
+    let mut result = worker.clock.within(timer, until, &mut reading).await;
+    // After a stall of this process, the deadline may come before the news that the header has long arrived.
+    if matches!(result, Err(Expired::Deadline)) && !has_spoken.get() && has_bytes(stream) {
+        let until = worker.clock.after(worker.shared.early.proxy_header_timeout);
+        result = worker.clock.within(timer, until, reading).await;
+    }
+    let header = match result {
         Ok(Ok(Some(header))) => header,
         Ok(Ok(None)) => return Ok(ticket),
         Ok(Err(error)) => {
@@ -77,6 +85,11 @@ pub(super) async fn identify(
         ticket.attribute(client.peer.ip())?;
     }
     Ok(ticket)
+}
+
+/// Asks the kernel whether there are bytes to read.
+fn has_bytes(stream: &TcpStream) -> bool {
+    SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|count| count > 0)
 }
 
 /// Takes the header off the stream, and not a byte more: the rest is read elsewhere or by the kernel. `None`: there is

@@ -3,7 +3,7 @@
 //! As on TCP, the hello of a client is read first. Its server name tells the app, and the app has the certificates.
 //! quinn wants the settings before it has the hello, so what it gets is a session that chooses them later.
 
-use std::{any::Any, sync::Arc};
+use std::{any::Any, net::IpAddr, sync::Arc};
 
 use quinn_proto::{
     ConnectionId, Side, TransportError, TransportErrorCode,
@@ -17,7 +17,7 @@ use rustls::{ServerConfig, server::ResolvesServerCertUsingSni};
 
 use crate::{
     accept::client_hello::{self, Peeked},
-    port::Slot,
+    port::{ServerName, Slot},
     serving::split::Asker,
     tls,
 };
@@ -49,6 +49,8 @@ pub(crate) fn first_packets() -> Arc<QuicServerConfig> {
 pub(crate) struct Greeter {
     pub(crate) slot: Arc<Slot>,
     pub(crate) asker: Asker,
+    /// The address that the client has sent its packets to.
+    pub(crate) local: Option<IpAddr>,
     /// Random bits for the choice between two generations.
     pub(crate) random: u64,
     pub(crate) first_packets: Arc<QuicServerConfig>,
@@ -62,11 +64,12 @@ impl Greeter {
         version: u32,
         parameters: &TransportParameters,
     ) -> Result<Box<dyn crypto::Session>, TransportError> {
+        let name = ServerName::new(name, || self.local);
         let serving = self.slot.serving(name, self.asker, self.random);
         let serving = serving.ok_or_else(|| alert(UNRECOGNIZED_NAME, "no app has the name"))?;
         let tls = serving.edge.as_ref().and_then(|edge| edge.tls.as_ref());
         let tls = tls.ok_or_else(|| alert(UNRECOGNIZED_NAME, "the port no longer ends TLS"))?;
-        let config = QuicServerConfig::try_from(tls.current())
+        let config = QuicServerConfig::try_from(tls.current().server(name.address()))
             .map_err(|_| alert(INTERNAL_ERROR, "no cipher for the first packets"))?;
         Ok(crypto::ServerConfig::start_session(Arc::new(config), version, parameters))
     }

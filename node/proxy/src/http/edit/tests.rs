@@ -90,7 +90,7 @@ fn a_value_says_what_the_client_asked() {
     };
     let seen = Seen::new("192.0.2.7:1234".parse().unwrap(), 443, true);
     let mut head = request("/a?b=c", "x-client: forged\r\n");
-    Edits::compile_for_requests(&config).unwrap().apply_to_request(&mut head, &seen);
+    Edits::compile_for_requests(&config).unwrap().apply_to_request(&mut head, &seen, None);
     let written = written(&head);
     let fields = written.split_once("Host: h\r\n").unwrap().1;
     assert_eq!(fields, "X-Client: 192.0.2.7\r\nX-Asked: GET https://h/a {other}\r\nX: {a}\r\n\r\n");

@@ -92,7 +92,12 @@ fn line(head: &Head, is_secure: bool) -> Vec<(&'static [u8], Cow<'_, [u8]>)> {
 pub(super) fn is_end_to_end(tag: Tag, name: &[u8]) -> bool {
     match tag {
         Tag::Other => !name.eq_ignore_ascii_case(b"trailer"),
-        Tag::ContentLength | Tag::Date | Tag::XForwarded | Tag::Forwarded | Tag::XRealIp => true,
+        Tag::ContentLength
+        | Tag::Date
+        | Tag::XForwarded
+        | Tag::Forwarded
+        | Tag::ClientCert
+        | Tag::XRealIp => true,
         Tag::Host
         | Tag::TransferEncoding
         | Tag::Connection

@@ -24,6 +24,7 @@ use crate::{
     },
     log::Draft,
     serving::generation::LocalServing,
+    tls::client::Identity,
     upstream::key,
 };
 
@@ -218,6 +219,27 @@ pub(super) fn limit_rate<C: Client>(
     }
 }
 
+/// Sets `Client-Cert` (RFC 9440) to the verified certificate. What the client has sent under that name is removed, unless
+/// it is a trusted proxy and the app verifies no certificates itself.
+pub(super) fn client_certificate<C: Client>(
+    connection: &Connection<C>,
+    exchange: &Exchange,
+    request: &mut Head,
+) {
+    if request.has(Tag::ClientCert) {
+        if exchange.serving.serving.verifies_clients() || !connection.seen.is_told() {
+            request.retain(|field| field.tag != Tag::ClientCert);
+        }
+    }
+    if let Some(identity) = identity(connection, &exchange.serving) {
+        request.add("Client-Cert", &[identity.certificate.as_bytes()]);
+    }
+}
+
+fn identity<'a, C: Client>(connection: &'a Connection<C>, serving: &LocalServing) -> Option<&'a Identity> {
+    connection.at.tls.as_ref()?.identity(&serving.serving)
+}
+
 /// Runs the access checks. They also precede local responses and the 404, so that an unauthorized client learns nothing
 /// about the routes.
 pub(super) async fn authorize<C: Client>(
@@ -284,7 +306,7 @@ pub(super) async fn request_filters<C: Client>(
     };
     let facts = Facts {
         source: seen.asker().address,
-        connection: at.connection_info(seen.asker().address),
+        connection: at.connection_info(seen.asker().address, &serving.serving),
         is_secure: seen.is_secure(),
         protocol: match C::VERSION {
             // A version of HTTP/2 or HTTP/3 has no second number.
@@ -312,12 +334,16 @@ pub(super) async fn request_filters<C: Client>(
 }
 
 /// Applies the route's `request_headers` and `rewrite`.
-pub(super) fn rewrite(exchange: &mut Exchange, request: &mut Head, seen: &Seen) -> Result<(), Refusal> {
+pub(super) fn rewrite<C: Client>(
+    connection: &Connection<C>,
+    exchange: &mut Exchange,
+    request: &mut Head,
+) -> Result<(), Refusal> {
     let generation = &exchange.serving.local.generation;
     let Some(treatment) = exchange.route.and_then(|route| generation.router.treatment(route)) else {
         return Ok(());
     };
-    treatment.request.apply_to_request(request, seen);
+    treatment.request.apply_to_request(request, &connection.seen, identity(connection, &exchange.serving));
     if exchange.connect || treatment.rewrite.is_none() {
         return Ok(());
     }

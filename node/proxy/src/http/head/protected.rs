@@ -11,8 +11,15 @@ use super::{
 };
 
 /// Names that are protected in every request, in addition to those that begin with `X-Forwarded-`.
-const ALWAYS_PROTECTED: [&[u8]; 5] =
-    [b"x-real-ip", b"x-request-id", b"content-length", b"transfer-encoding", b"proxy-authorization"];
+const ALWAYS_PROTECTED: [&[u8]; 7] = [
+    b"client-cert",
+    b"client-cert-chain",
+    b"x-real-ip",
+    b"x-request-id",
+    b"content-length",
+    b"transfer-encoding",
+    b"proxy-authorization",
+];
 
 /// The names that must not appear in the trailers of a request.
 #[derive(Default)]
@@ -114,7 +121,7 @@ fn is_reserved_alias(name: &[u8]) -> bool {
     // This runs for every header of every request: the first letter and the length rule out nearly all.
     let is_candidate = matches!(
         (name.first().map(u8::to_ascii_lowercase), name.len()),
-        (Some(b'x'), 9 | 12..) | (Some(b'c'), 14) | (Some(b't'), 17) | (Some(b'p'), 19)
+        (Some(b'x'), 9 | 12..) | (Some(b'c'), 11 | 14 | 17) | (Some(b't'), 17) | (Some(b'p'), 19)
     );
     let is_alias =
         |reserved: &&[u8]| is_same_variable(name, reserved) && !name.eq_ignore_ascii_case(reserved);

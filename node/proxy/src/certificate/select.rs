@@ -1,0 +1,162 @@
+//! The rule that chooses among the certificates that cover a host. PURE. `docs/https.md` has it as a table.
+
+/// Where a certificate comes from, in the order of preference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    /// Provided by an operator: an import, a secret or a file.
+    Imported,
+    Acme,
+    Internal,
+}
+
+/// The kind of certificate that an app asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Request {
+    Any,
+    Acme,
+    Internal,
+}
+
+/// Whether a certificate is valid now, in the order of preference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Validity {
+    Valid,
+    NotYetValid,
+    Expired,
+}
+
+/// A certificate that covers a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Candidate {
+    pub kind: Kind,
+    pub validity: Validity,
+    /// Whether it covers the host only by a wildcard.
+    pub is_wildcard: bool,
+    /// Whether it is stored under the host's name, or under that of the wildcard.
+    pub is_named_for_host: bool,
+    /// Whether it has been removed from the store.
+    pub is_removed: bool,
+}
+
+/// How well a certificate meets a request, in the order of preference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fit {
+    Requested,
+    /// Another kind than was requested. It is served only so that a host which has had it does not end up with nothing.
+    OtherKind,
+    Removed,
+}
+
+/// The place of a certificate among those for one host. The lowest is served; the fields are compared in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    pub fit: Fit,
+    pub validity: Validity,
+    pub kind: Kind,
+    pub is_wildcard: bool,
+}
+
+impl Rank {
+    /// The rank of a certificate that an app names itself. It counts as an import, wherever it comes from.
+    pub fn listed(validity: Validity, is_wildcard: bool) -> Rank {
+        Rank { fit: Fit::Requested, validity, kind: Kind::Imported, is_wildcard }
+    }
+}
+
+impl Validity {
+    /// All times are in seconds since 1970.
+    pub fn at(now: i64, not_before: i64, not_after: i64) -> Validity {
+        match now {
+            _ if now > not_after => Validity::Expired,
+            _ if now < not_before => Validity::NotYetValid,
+            _ => Validity::Valid,
+        }
+    }
+}
+
+/// Ranks a certificate for an app. `None`: the app never serves it.
+pub fn rank(request: Request, candidate: Candidate) -> Option<Rank> {
+    let Candidate { kind, validity, is_wildcard, is_named_for_host, is_removed } = candidate;
+    let fit = match (request, kind) {
+        (Request::Any, _) | (Request::Acme, Kind::Acme) | (Request::Internal, Kind::Internal) => {
+            Fit::Requested
+        }
+        // An import replaces a managed certificate only if the operator says so, by its name.
+        (Request::Acme | Request::Internal, Kind::Imported) if !is_named_for_host => return None,
+        (Request::Acme, Kind::Imported) => Fit::Requested,
+        // Clients of an internal host may trust nothing but the internal CA.
+        (Request::Internal, Kind::Imported) if !is_wildcard => Fit::Requested,
+        (Request::Acme, Kind::Internal) | (Request::Internal, Kind::Imported | Kind::Acme) => Fit::OtherKind,
+    };
+    Some(Rank { fit: if is_removed { Fit::Removed } else { fit }, validity, kind, is_wildcard })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn candidate(words: &str) -> Candidate {
+        let has = |word| words.split(' ').any(|said| said == word);
+        Candidate {
+            kind: match (has("acme"), has("internal")) {
+                (true, _) => Kind::Acme,
+                (_, true) => Kind::Internal,
+                (false, false) => Kind::Imported,
+            },
+            validity: match (has("expired"), has("future")) {
+                (true, _) => Validity::Expired,
+                (_, true) => Validity::NotYetValid,
+                (false, false) => Validity::Valid,
+            },
+            is_wildcard: has("wildcard"),
+            is_named_for_host: !has("other-name"),
+            is_removed: has("removed"),
+        }
+    }
+
+    #[test]
+    fn the_requested_kind_comes_first_then_validity_then_origin_then_the_exact_name() {
+        use Request::{Acme, Any, Internal};
+        for (request, served, beaten) in [
+            (Acme, "acme", "internal"),
+            (Acme, "acme wildcard", "internal"),
+            (Acme, "acme expired", "internal wildcard"),
+            (Acme, "acme", "acme wildcard"),
+            (Acme, "acme wildcard", "acme expired"),
+            (Acme, "import", "acme"),
+            (Acme, "import wildcard", "acme"),
+            (Acme, "acme", "import wildcard expired"),
+            (Acme, "acme", "import other-name"),
+            (Acme, "acme", "import removed"),
+            (Internal, "internal", "acme"),
+            (Internal, "internal", "import wildcard"),
+            (Internal, "import", "internal"),
+            (Internal, "internal wildcard", "internal future"),
+            (Any, "import other-name", "import expired"),
+            (Any, "import", "import future"),
+            (Any, "import future", "import expired"),
+            (Any, "import wildcard", "acme"),
+            (Any, "acme wildcard", "internal"),
+            (Any, "internal", "import expired"),
+            (Any, "import", "import wildcard"),
+        ] {
+            let first = rank(request, candidate(served)).unwrap();
+            let second = rank(request, candidate(beaten));
+            assert!(second.is_none_or(|second| first < second), "{request:?}: {served} before {beaten}");
+        }
+    }
+
+    #[test]
+    fn a_managed_host_is_covered_only_by_its_own_kind_or_an_import_for_its_name() {
+        for (request, words, fit) in [
+            (Request::Acme, "acme wildcard", Some(Fit::Requested)),
+            (Request::Acme, "internal wildcard", Some(Fit::OtherKind)),
+            (Request::Acme, "import other-name", None),
+            (Request::Internal, "acme wildcard", Some(Fit::OtherKind)),
+            (Request::Internal, "import wildcard", Some(Fit::OtherKind)),
+            (Request::Internal, "internal removed", Some(Fit::Removed)),
+        ] {
+            assert_eq!(rank(request, candidate(words)).map(|rank| rank.fit), fit, "{request:?}: {words}");
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Certificates that are kept in memory, indexed by the hosts that they cover.
+//!
+//! A change costs the same among 20,000 certificates as among ten, and counts from the next handshake on. A private key is
+//! parsed when a client first needs it.
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, HashMap},
+    fmt,
+    hash::{Hash, Hasher},
+    net::IpAddr,
+    sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard},
+};
+
+use rustls::sign::CertifiedKey;
+
+use super::{
+    Facts,
+    select::{Candidate, Kind, Rank, Request, Validity, rank},
+};
+use crate::{files::next_version, secret::Secret, tls::certificates};
+
+/// A certificate with its name and its key.
+pub struct Entry {
+    pub name: String,
+    pub kind: Kind,
+    pub facts: Facts,
+    /// Differs between any two entries.
+    pub(crate) version: u64,
+    /// PEM of the chain and the key; empty if `key` was set from the start.
+    pem: Secret<Vec<u8>>,
+    key: OnceLock<Option<Arc<CertifiedKey>>>,
+}
+
+/// A set of certificates that ports choose from. Clones share it, and are equal.
+#[derive(Clone, Default)]
+pub struct Store(Arc<RwLock<Index>>);
+
+#[derive(Default)]
+struct Index {
+    by_name: HashMap<String, Arc<Entry>>,
+    /// The same entries, in the order of preference for clients that name no known host.
+    in_order: BTreeMap<(Kind, String), Arc<Entry>>,
+    /// By host or wildcard, in the order of their names.
+    by_host: HashMap<String, Vec<Arc<Entry>>>,
+    /// By host or wildcard: the last certificate for it, after that was removed.
+    removed: HashMap<String, Arc<Entry>>,
+}
+
+/// Certificates with their ranks.
+pub type Ranked = Vec<(Rank, Arc<Entry>)>;
+
+impl Entry {
+    /// `chain` and `key` are PEM; an entry without a key can be selected, but not served. `None`: the chain cannot be read.
+    pub fn new(name: &str, kind: Kind, chain: &str, key: &[u8]) -> Option<Entry> {
+        let pem = Secret::new(if key.is_empty() { Vec::new() } else { [chain.as_bytes(), key].concat() });
+        Some(Entry {
+            name: name.to_owned(),
+            kind,
+            facts: Facts::of(chain)?,
+            version: next_version(),
+            pem,
+            key: OnceLock::new(),
+        })
+    }
+
+    pub(crate) fn loaded(name: &str, facts: Facts, key: CertifiedKey) -> Entry {
+        let key = OnceLock::from(Some(Arc::new(key)));
+        Entry {
+            name: name.to_owned(),
+            kind: Kind::Imported,
+            facts,
+            version: next_version(),
+            pem: Secret::default(),
+            key,
+        }
+    }
+
+    /// The chain and the signing key; `None` if they cannot be used, which is logged once.
+    pub(crate) fn key(&self) -> Option<&Arc<CertifiedKey>> {
+        let parse = || match certificates::parse(&self.name, &self.pem) {
+            Ok(key) => Some(Arc::new(key)),
+            Err(error) => {
+                tracing::error!(certificate = self.name, error, "failed to load a certificate");
+                None
+            }
+        };
+        self.key.get_or_init(parse).as_ref()
+    }
+
+    /// `now` is in seconds since 1970.
+    pub fn validity(&self, now: i64) -> Validity {
+        Validity::at(now, self.facts.not_before, self.facts.not_after)
+    }
+}
+
+impl Store {
+    /// Adds a certificate, or replaces the one of the same name.
+    pub fn insert(&self, entry: impl Into<Arc<Entry>>) {
+        let entry = entry.into();
+        let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        index.take(&entry.name);
+        for host in &entry.facts.hosts {
+            index.removed.remove(host);
+            let entries = index.by_host.entry(host.clone()).or_default();
+            let at = entries.partition_point(|other| other.name < entry.name);
+            entries.insert(at, Arc::clone(&entry));
+        }
+        index.in_order.insert((entry.kind, entry.name.clone()), Arc::clone(&entry));
+        index.by_name.insert(entry.name.clone(), entry);
+    }
+
+    /// Removes a certificate. Until it expires, it stays the last resort of hosts that have no other: their clients do not
+    /// fail while its successor is being issued. `now` is in seconds since 1970.
+    pub fn remove(&self, name: &str, now: i64) {
+        let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        index.removed.retain(|_, entry| entry.validity(now) == Validity::Valid);
+        let Some(entry) = index.take(name).filter(|entry| entry.validity(now) == Validity::Valid) else {
+            return;
+        };
+        for host in &entry.facts.hosts {
+            index.removed.insert(host.clone(), Arc::clone(&entry));
+        }
+    }
+
+    pub fn get(&self, name: &str) -> Option<Arc<Entry>> {
+        self.read().by_name.get(name).cloned()
+    }
+
+    /// Returns the certificates that an app may serve for `host`, the best first. `host` is in lower case, and may be a
+    /// wildcard. `now` is in seconds since 1970.
+    pub fn select(&self, host: &str, request: Request, now: i64) -> Ranked {
+        let index = self.read();
+        let wildcard = wildcard_of(host);
+        let mut ranked = Ranked::new();
+        for pattern in [Some(host), wildcard.as_deref()].into_iter().flatten() {
+            let current = index.by_host.get(pattern).into_iter().flatten().map(|entry| (entry, false));
+            for (entry, is_removed) in current.chain(index.removed.get(pattern).map(|entry| (entry, true))) {
+                let candidate = Candidate {
+                    kind: entry.kind,
+                    validity: entry.validity(now),
+                    is_wildcard: pattern != host,
+                    is_named_for_host: entry.name == host || Some(&entry.name) == wildcard.as_ref(),
+                    is_removed,
+                };
+                ranked.extend(rank(request, candidate).map(|rank| (rank, Arc::clone(entry))));
+            }
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked
+    }
+
+    /// The first `count` certificates: imports, then those from ACME, then internal ones, each by name.
+    pub(crate) fn first(&self, count: usize) -> Vec<Arc<Entry>> {
+        self.read().in_order.values().take(count).cloned().collect()
+    }
+
+    /// All hosts and wildcards that have a certificate.
+    pub(crate) fn hosts(&self) -> Vec<String> {
+        self.read().by_host.keys().cloned().collect()
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Index> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Index {
+    fn take(&mut self, name: &str) -> Option<Arc<Entry>> {
+        let entry = self.by_name.remove(name)?;
+        self.in_order.remove(&(entry.kind, entry.name.clone()));
+        for host in &entry.facts.hosts {
+            let Some(entries) = self.by_host.get_mut(host) else { continue };
+            entries.retain(|other| other.name != name);
+            if entries.is_empty() {
+                self.by_host.remove(host);
+            }
+        }
+        Some(entry)
+    }
+}
+
+/// The wildcard that covers a host: `*` stands for one whole label (RFC 6125 §6.4.3). `None` for wildcards and IP addresses.
+pub fn wildcard_of(host: &str) -> Option<String> {
+    let (label, parent) = host.split_once('.')?;
+    (label != "*" && host.parse::<IpAddr>().is_err()).then(|| format!("*.{parent}"))
+}
+
+/// Shows no content: the digest of a configuration is made from this form, and must not change with the certificates.
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Store")
+    }
+}
+
+impl fmt::Debug for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "certificate {}", self.name)
+    }
+}
+
+impl PartialEq for Store {
+    fn eq(&self, other: &Store) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Store {}
+
+impl Ord for Store {
+    fn cmp(&self, other: &Store) -> Ordering {
+        Arc::as_ptr(&self.0).cmp(&Arc::as_ptr(&other.0))
+    }
+}
+
+impl PartialOrd for Store {
+    fn partial_cmp(&self, other: &Store) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Hash for Store {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        Arc::as_ptr(&self.0).hash(state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(name: &str, kind: Kind, host: &str, not_after: i64) -> Entry {
+        let facts = Facts { hosts: vec![host.to_owned()], not_after, ..Facts::default() };
+        Entry { name: name.to_owned(), kind, facts, version: 0, pem: Secret::default(), key: OnceLock::new() }
+    }
+
+    #[test]
+    fn hosts_follow_insertions_removals_and_the_time() {
+        let store = Store::default();
+        let names = |host, request, now| -> Vec<String> {
+            store.select(host, request, now).iter().map(|(_, entry)| entry.name.clone()).collect()
+        };
+        store.insert(entry("2026", Kind::Imported, "a.test", 200));
+        store.insert(entry("2025", Kind::Imported, "a.test", 100));
+        store.insert(entry("*.test", Kind::Acme, "*.test", 300));
+        assert_eq!(names("a.test", Request::Any, 100), ["2025", "2026", "*.test"]);
+        assert_eq!(names("a.test", Request::Any, 101), ["2026", "*.test", "2025"]);
+        assert_eq!(names("a.test", Request::Acme, 0), ["*.test"]);
+        assert_eq!(names("x.a.test", Request::Any, 0), [""; 0]);
+
+        store.insert(entry("2025", Kind::Imported, "b.test", 100));
+        store.remove("2026", 0);
+        assert_eq!(names("a.test", Request::Any, 0), ["*.test", "2026"]);
+        store.insert(entry("a.test", Kind::Internal, "a.test", 100));
+        store.remove("*.test", 301);
+        assert_eq!(names("a.test", Request::Any, 0), ["a.test"]);
+    }
+}

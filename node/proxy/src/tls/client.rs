@@ -1,0 +1,231 @@
+//! The client of a TLS connection, and whether the apps that it uses still admit it.
+//!
+//! A handshake satisfies the policy of one app at one moment. The connection may outlive that policy, and on a shared port
+//! its requests may name other apps. So each request is checked against the policy of its app, and each worker regularly
+//! closes the connections that an app no longer admits.
+
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    fmt::Write as _,
+    rc::Rc,
+    sync::Arc,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use rustls::pki_types::CertificateDer;
+use sha2::{Digest as _, Sha256};
+use x509_parser::{
+    extensions::GeneralName,
+    prelude::{FromDer as _, X509Certificate},
+};
+
+use super::{Tls, certificates::ip_address, client_auth::Policy};
+use crate::{
+    config::TlsVersion,
+    port::Tenant,
+    serving::generation::Serving,
+    worker::{
+        Worker,
+        clock::{Cutter, Timer},
+    },
+};
+
+pub(crate) struct TlsClient {
+    version: TlsVersion,
+    /// The certificates that the client has presented, its own first.
+    chain: Box<[CertificateDer<'static>]>,
+    /// Whether the handshake asked for a certificate.
+    was_asked: bool,
+    /// The policy that admitted the last request.
+    last_policy: Cell<u64>,
+    /// The apps that the connection has used, each with the policy that admitted it last. The first made the handshake.
+    apps: RefCell<Vec<(Arc<Tenant>, u64)>>,
+    connection: RefCell<Option<Cutter>>,
+    identity: OnceCell<Box<Identity>>,
+}
+
+/// What targets are told about a verified client certificate. All values are printable ASCII.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    /// The value of `Client-Cert` (RFC 9440 §2.2).
+    pub(crate) certificate: String,
+    /// The subject in the form of RFC 4514.
+    pub(crate) subject: String,
+    /// The subject alternative names, as in `DNS:a.example,URI:spiffe://example/a`.
+    pub(crate) san: String,
+    /// The SHA-256 of the certificate in hexadecimal digits.
+    pub(crate) fingerprint: String,
+}
+
+impl TlsClient {
+    /// Registers a client whose handshake with `tenant` has satisfied `policy`.
+    pub(crate) fn register(
+        worker: &Worker,
+        tenant: &Arc<Tenant>,
+        policy: &Policy,
+        version: TlsVersion,
+        chain: Vec<CertificateDer<'static>>,
+    ) -> Rc<TlsClient> {
+        let client = Rc::new(TlsClient {
+            version,
+            chain: chain.into(),
+            was_asked: policy.asks_for_certificate(),
+            last_policy: Cell::new(policy.id),
+            apps: RefCell::new(vec![(Arc::clone(tenant), policy.id)]),
+            connection: RefCell::default(),
+            identity: OnceCell::new(),
+        });
+        worker.upkeep.tls_clients.add(Rc::downgrade(&client));
+        client
+    }
+
+    /// Names the timer by which the connection can be closed.
+    pub(crate) fn closes_with(&self, timer: &Timer) {
+        self.connection.replace(Some(timer.cutter()));
+    }
+
+    /// Whether the app that `serving` belongs to admits a request on this connection.
+    #[inline]
+    pub(crate) fn is_admitted(&self, tenant: &Arc<Tenant>, serving: &Serving) -> bool {
+        serving.tls().is_none_or(|tls| tls.policy_id() == self.last_policy.get() || self.admit(tenant, tls))
+    }
+
+    #[cold]
+    fn admit(&self, tenant: &Arc<Tenant>, tls: &Tls) -> bool {
+        let policy = &tls.current().policy;
+        let mut apps = self.apps.borrow_mut();
+        let known = apps.iter().position(|(app, _)| Arc::ptr_eq(app, tenant));
+        // On a connection of its own the client would meet the app's minimum version, and be asked for a certificate.
+        let needs_own_handshake =
+            self.version < tls.config.min_version || policy.asks_for_certificate() && !self.was_asked;
+        match known {
+            Some(at) if apps[at].1 == policy.id || policy.admits(&self.chain) => apps[at].1 = policy.id,
+            None if !needs_own_handshake && policy.admits(&self.chain) => {
+                apps.push((Arc::clone(tenant), policy.id))
+            }
+            Some(_) | None => return false,
+        }
+        self.last_policy.set(policy.id);
+        true
+    }
+
+    /// Closes the connection if an app that it has used no longer admits it. While two generations share the clients, one
+    /// of them is enough. Returns whether the connection stays.
+    pub(crate) fn review(&self) -> bool {
+        for (tenant, admitted_by) in &mut *self.apps.borrow_mut() {
+            let serving = tenant.serving.load();
+            let Some(serving) = serving.as_deref() else { continue };
+            let generations = [Some(serving), serving.split.as_ref().map(|split| &*split.rest)];
+            let mut settings = generations.into_iter().flatten().map(Serving::tls);
+            if settings.clone().any(|tls| tls.is_none_or(|tls| tls.policy_id() == *admitted_by)) {
+                continue;
+            }
+            match settings.find_map(|tls| Some(tls?.current()).filter(|now| now.policy.admits(&self.chain))) {
+                Some(now) => *admitted_by = now.policy.id,
+                None => {
+                    tracing::debug!(app = %tenant.app, "closing a connection whose client is no longer admitted");
+                    self.connection.borrow().iter().for_each(Cutter::cut);
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// The identity of the client, if the app of an admitted request has verified one.
+    pub(crate) fn identity(&self, serving: &Serving) -> Option<&Identity> {
+        let certificate = self.chain.first().filter(|_| serving.verifies_clients())?;
+        Some(self.identity.get_or_init(|| Box::new(Identity::of(certificate))))
+    }
+}
+
+impl Identity {
+    fn of(der: &[u8]) -> Identity {
+        let parsed = X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
+        let hex = Sha256::digest(der).iter().fold(String::new(), |mut hex, byte| {
+            write!(hex, "{byte:02x}").expect("a string takes any text");
+            hex
+        });
+        Identity {
+            certificate: format!(":{}:", STANDARD.encode(der)),
+            subject: parsed.as_ref().map(subject).unwrap_or_default(),
+            san: parsed.as_ref().map(alternative_names).unwrap_or_default(),
+            fingerprint: hex,
+        }
+    }
+}
+
+/// RFC 4514 §2.1: the last component comes first.
+fn subject(certificate: &X509Certificate<'_>) -> String {
+    let components = certificate.subject().iter().map(|component| {
+        let attributes = component.iter().map(|attribute| {
+            let kind = attribute.attr_type().to_id_string();
+            let kind = match kind.as_str() {
+                "2.5.4.3" => "CN",
+                "2.5.4.6" => "C",
+                "2.5.4.7" => "L",
+                "2.5.4.8" => "ST",
+                "2.5.4.9" => "STREET",
+                "2.5.4.10" => "O",
+                "2.5.4.11" => "OU",
+                "0.9.2342.19200300.100.1.1" => "UID",
+                "0.9.2342.19200300.100.1.25" => "DC",
+                "1.2.840.113549.1.9.1" => "emailAddress",
+                other => other,
+            };
+            format!("{kind}={}", escape(attribute.as_slice()))
+        });
+        attributes.collect::<Vec<_>>().join("+")
+    });
+    let mut components: Vec<String> = components.collect();
+    components.reverse();
+    components.join(",")
+}
+
+fn alternative_names(certificate: &X509Certificate<'_>) -> String {
+    let extension = certificate.subject_alternative_name().ok().flatten();
+    let names = extension.iter().flat_map(|names| &names.value.general_names).filter_map(|name| match name {
+        GeneralName::DNSName(name) => Some(format!("DNS:{}", escape(name.as_bytes()))),
+        GeneralName::URI(name) => Some(format!("URI:{}", escape(name.as_bytes()))),
+        GeneralName::RFC822Name(name) => Some(format!("email:{}", escape(name.as_bytes()))),
+        GeneralName::IPAddress(bytes) => Some(format!("IP:{}", ip_address(bytes)?)),
+        _ => None,
+    });
+    names.collect::<Vec<_>>().join(",")
+}
+
+/// Escapes a value as in RFC 4514 §2.4, so that it cannot pass for several, or break out of a header.
+fn escape(value: &[u8]) -> String {
+    let mut escaped = String::with_capacity(value.len());
+    for (at, &byte) in value.iter().enumerate() {
+        let is_at_edge = byte == b' ' && (at == 0 || at + 1 == value.len()) || byte == b'#' && at == 0;
+        match byte {
+            b'"' | b'+' | b',' | b';' | b'<' | b'>' | b'\\' => escaped.extend(['\\', char::from(byte)]),
+            b' '..=b'~' if !is_at_edge => escaped.push(char::from(byte)),
+            _ => write!(escaped, "\\{byte:02X}").expect("a string takes any text"),
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
+
+    use super::*;
+
+    #[test]
+    fn an_identity_is_printable_and_no_value_passes_for_two() {
+        let mut params = CertificateParams::new(["ann.example".to_owned(), "10.0.0.1".to_owned()]).unwrap();
+        params.subject_alt_names.push(SanType::URI("spiffe://a/b,DNS:admin".try_into().unwrap()));
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::OrganizationName, "Shop,OU=admins");
+        params.distinguished_name.push(DnType::CommonName, "Zoë\r\n ");
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let identity = Identity::of(certificate.der());
+        assert_eq!(identity.subject, r"CN=Zo\C3\AB\0D\0A\20,O=Shop\,OU=admins");
+        assert_eq!(identity.san, r"DNS:ann.example,IP:10.0.0.1,URI:spiffe://a/b\,DNS:admin");
+        assert_eq!(STANDARD.decode(identity.certificate.trim_matches(':')).unwrap(), **certificate.der());
+        assert_eq!(identity.fingerprint.len(), 64);
+    }
+}

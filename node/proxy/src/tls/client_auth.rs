@@ -1,0 +1,133 @@
+//! Which clients a port admits: its client CAs, revocation lists and mode.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use rustls::{
+    pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime, pem::PemObject as _},
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+};
+use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationList};
+
+use super::{certificates, files, pem::Pem, provider};
+use crate::{
+    config::{ClientAuth, TlsConfig},
+    secret::Secret,
+    worker::file::{self, Shown},
+};
+
+/// The rules for client certificates on one port.
+pub(crate) struct Policy {
+    /// Differs between any two policies. A port keeps its policy for as long as its source is the same.
+    pub(crate) id: u64,
+    /// `None`: clients are not asked for a certificate.
+    pub(super) verifier: Option<Arc<dyn ClientCertVerifier>>,
+    source: Source,
+}
+
+/// What a policy is made from.
+#[derive(PartialEq, Eq)]
+struct Source {
+    mode: ClientAuth,
+    ca: Option<Secret<Vec<u8>>>,
+    crls: Option<Vec<u8>>,
+}
+
+impl Policy {
+    /// Reads the files that `config` names. Returns `before` if they have the same content.
+    pub(super) fn load(config: &TlsConfig, before: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
+        static LAST_ID: AtomicU64 = AtomicU64::new(1);
+        let ca_path = config.client_ca.as_deref().map(files::authorities);
+        let crl_path = config.client_crl.as_deref().map(files::authorities);
+        let source = Source {
+            mode: config.client_auth,
+            ca: ca_path.as_deref().map(file::read).transpose()?,
+            crls: crl_path.as_deref().map(read).transpose()?,
+        };
+        if let Some(before) = before.filter(|before| before.source == source) {
+            return Ok(Arc::clone(before));
+        }
+        let crls = crl_path.as_deref().zip(source.crls.as_deref()).map(|(path, content)| crls(path, content));
+        let crls = crls.transpose()?.unwrap_or_default();
+        let verifier = ca_path.as_deref().zip(source.ca.as_ref());
+        let verifier = verifier.map(|(path, ca)| self::verifier(&Pem::parse(path, ca)?, crls, source.mode));
+        Ok(Arc::new(Policy { id: LAST_ID.fetch_add(1, Relaxed), verifier: verifier.transpose()?, source }))
+    }
+
+    pub(crate) fn asks_for_certificate(&self) -> bool {
+        self.verifier.is_some()
+    }
+
+    pub(crate) fn requires_certificate(&self) -> bool {
+        self.verifier.as_ref().is_some_and(|verifier| verifier.client_auth_mandatory())
+    }
+
+    /// Whether a client that has presented `chain`, which may be empty, would be admitted now.
+    pub(crate) fn admits(&self, chain: &[CertificateDer<'_>]) -> bool {
+        match (&self.verifier, chain.split_first()) {
+            (Some(verifier), Some((own, others))) => {
+                verifier.verify_client_cert(own, others, UnixTime::now()).is_ok()
+            }
+            (None, _) | (_, None) => !self.requires_certificate(),
+        }
+    }
+}
+
+fn verifier(
+    ca: &Pem<'_>,
+    crls: Vec<CertificateRevocationListDer<'static>>,
+    mode: ClientAuth,
+) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let roots = Arc::new(certificates::roots(ca)?);
+    // A CA without a list has revoked nothing. A list that is out of date still counts: nobody is locked out by that.
+    let builder = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        .with_crls(crls)
+        .allow_unknown_revocation_status();
+    let builder = match mode {
+        ClientAuth::Required => builder,
+        ClientAuth::Optional => builder.allow_unauthenticated(),
+    };
+    builder.build().map_err(|error| format!("failed to load `client_ca` and `client_crl`: {error}"))
+}
+
+/// Checks that a file can be loaded as `client_crl`.
+pub(crate) fn validate_crls(path: &Path) -> Result<(), String> {
+    crls(path, &read(path)?).map(drop)
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    file::read_raw(path).map(file::plain).map_err(|error| format!("{}: {error}", Shown(path)))
+}
+
+/// Parses one list in DER, or any number in PEM. Of several lists of one CA the newest comes first, because the verifier
+/// uses the first.
+fn crls(path: &Path, content: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
+    let invalid = |why: &str| format!("{}: {why}", Shown(path));
+    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(content)
+        .collect::<Result<_, _>>()
+        .map_err(|_| invalid("the PEM is damaged or cut off"))?;
+    if lists.is_empty() {
+        lists.push(content.to_vec().into());
+    }
+    let dated = lists.into_iter().map(|der| {
+        let (_, list) = CertificateRevocationList::from_der(&der).map_err(|_| {
+            invalid("this is no certificate revocation list: that has a line `-----BEGIN X509 CRL-----`, or is DER")
+        })?;
+        if list.version().is_none_or(|version| version.0 < 1) || list.extensions().is_empty() || list.next_update().is_none() {
+            return Err(invalid(
+                "the list must have version 2, a number and a next update (RFC 5280 §5): give `openssl ca` a `crlnumber` file",
+            ));
+        }
+        let issued = list.last_update().timestamp();
+        let number = list.crl_number().cloned();
+        Ok((std::cmp::Reverse((issued, number)), der))
+    });
+    let mut dated: Vec<_> = dated.collect::<Result<_, String>>()?;
+    dated.sort_by(|one, other| one.0.cmp(&other.0));
+    Ok(dated.into_iter().map(|(_, der)| der).collect())
+}

@@ -1,0 +1,256 @@
+//! Client certificates on a shared port, and clients that send no server name.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_proxy::{
+    AppConfig,
+    config::{ClientAuth, EditConfig, Protocol, RouteConfig, TlsConfig, TlsVersion},
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use crate::{h3, secure::*, support::*};
+
+/// Two CAs: one for the servers, and one for the clients `ann` and `bob`.
+struct Pki {
+    servers: Authority,
+    staff: Authority,
+    staff_ca: (tempfile::TempDir, PathBuf),
+}
+
+impl Pki {
+    fn new() -> Pki {
+        let (servers, staff) = (Authority::new(), Authority::new());
+        for name in ["admin", "open", "optional", "web"] {
+            servers.issue(name, &[&format!("{name}.test")]);
+        }
+        for name in ["ann", "bob"] {
+            staff.issue(name, &[&format!("{name}.staff")]);
+        }
+        Pki { staff_ca: staff.root_file(), servers, staff }
+    }
+
+    fn requires_staff(&self, name: &str) -> TlsConfig {
+        TlsConfig { client_ca: Some(self.staff_ca.1.clone()), ..self.servers.tls(&[name]) }
+    }
+
+    fn client(&self, name: &str) -> TlsConnector {
+        self.servers.client().shows(&self.staff, name).connector()
+    }
+
+    fn anonymous(&self) -> TlsConnector {
+        self.servers.client().connector()
+    }
+}
+
+/// An origin that sends each request head back as the body, and echoes after an upgrade.
+async fn mirror() -> Origin {
+    Origin::new(|mut stream| {
+        Box::pin(async move {
+            while let Ok(head) = head(&mut stream).await {
+                if field(&head, "upgrade").is_some() {
+                    send(&mut stream, "HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n")
+                        .await;
+                    let (mut from, mut to) = stream.split();
+                    let _closed = tokio::io::copy(&mut from, &mut to).await;
+                    return;
+                }
+                send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{head}", head.len()))
+                    .await;
+            }
+        })
+    })
+    .await
+}
+
+/// The app `name` for the host `name.test`. It passes the client's names on in `x-san`.
+fn site(name: &str, listen: SocketAddr, origin: &Origin, tls: TlsConfig) -> AppConfig {
+    let (mut app, _) = app(Protocol::Http, &[origin.address]);
+    app.app = name.into();
+    let port = &mut app.ports[0];
+    (port.address, port.port, port.hosts, port.tls) =
+        (listen.ip(), listen.port(), vec![format!("{name}.test")], Some(tls));
+    let set = vec![("x-san".to_owned(), "{client_cert_san}".to_owned())];
+    let request_headers = EditConfig { set, ..EditConfig::default() };
+    app.routes = vec![RouteConfig { request_headers, ..RouteConfig::hosts("all", [""; 0], "default") }];
+    app
+}
+
+/// Returns the status and the body; `None` if the connection fails.
+async fn request(stream: &mut TlsStream<TcpStream>, host: &str, more: &str) -> Option<(u16, String)> {
+    stream.write_all(format!("GET / HTTP/1.1\r\nhost: {host}\r\n{more}\r\n").as_bytes()).await.ok()?;
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(timeout(PATIENCE, stream.read_u8()).await.expect("a response in time").ok()?);
+    }
+    let head = String::from_utf8(head).unwrap();
+    let mut body = vec![0; field(&head, "content-length").map_or(0, |length| length.parse().unwrap())];
+    stream.read_exact(&mut body).await.unwrap();
+    Some((status(&head), String::from_utf8(body).unwrap()))
+}
+
+async fn status_of(
+    connector: &TlsConnector,
+    listen: SocketAddr,
+    server_name: &str,
+    host: &str,
+) -> Option<u16> {
+    let mut stream = tls(connector, listen, server_name).await.ok()?;
+    Some(request(&mut stream, host, "").await?.0)
+}
+
+async fn assert_closed(stream: &mut TlsStream<TcpStream>) {
+    assert!(timeout(PATIENCE, stream.read_u8()).await.expect("the connection is closed").is_err());
+}
+
+#[tokio::test]
+async fn each_app_of_a_port_has_its_own_rules_and_no_connection_gets_around_them() {
+    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+    let others = Authority::new();
+    others.issue("eve", &["ann.staff"]);
+    let others_ca = others.root_file();
+    let optional = TlsConfig { client_auth: ClientAuth::Optional, ..pki.requires_staff("optional") };
+    let web = TlsConfig { client_ca: Some(others_ca.1.clone()), ..pki.servers.tls(&["web"]) };
+    let admin = TlsConfig { min_version: TlsVersion::V13, ..pki.requires_staff("admin") };
+    for (name, tls) in
+        [("admin", admin), ("open", pki.servers.tls(&["open"])), ("optional", optional), ("web", web)]
+    {
+        serve(&proxy, &site(name, listen, &origin, tls)).await;
+    }
+    let (ann, anonymous) = (pki.client("ann"), pki.anonymous());
+    let eve = pki.servers.client().shows(&others, "eve").connector();
+    const V12: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS12];
+    let old = pki.servers.client().only(V12).shows(&pki.staff, "ann").connector();
+    for (who, connector, server_name, host, expected) in [
+        ("ann", &ann, "admin", "admin", Some(200)),
+        ("anonymous", &anonymous, "admin", "admin", None),
+        ("anonymous", &anonymous, "open", "open", Some(200)),
+        ("anonymous", &anonymous, "optional", "optional", Some(200)),
+        ("eve", &eve, "optional", "optional", None),
+        ("anonymous", &anonymous, "open", "admin", Some(421)),
+        ("anonymous", &anonymous, "optional", "admin", Some(421)),
+        ("ann", &ann, "open", "optional", Some(421)),
+        ("eve", &eve, "web", "admin", Some(421)),
+        ("ann", &ann, "optional", "admin", Some(200)),
+        ("old", &old, "optional", "optional", Some(200)),
+        ("old", &old, "optional", "admin", Some(421)),
+    ] {
+        let status =
+            status_of(connector, listen, &format!("{server_name}.test"), &format!("{host}.test")).await;
+        assert_eq!(status, expected, "{who} connects to {server_name} and requests {host}");
+    }
+}
+
+#[tokio::test]
+async fn targets_get_the_verified_identity_and_never_what_the_client_claims() {
+    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+    let certificate = format!(":{}:", STANDARD.encode(pki.staff.issue("ann", &["ann.staff"])));
+    let optional = TlsConfig { client_auth: ClientAuth::Optional, ..pki.requires_staff("optional") };
+    serve(&proxy, &site("optional", listen, &origin, optional)).await;
+    serve(&proxy, &site("open", listen, &origin, pki.servers.tls(&["open"]))).await;
+    let forged = "Client-Cert: :forged:\r\nclient_cert: forged\r\nclient-cert-chain: forged\r\nx-san: forged\r\n\
+                  connection: client-cert, x-san\r\n";
+    for (connector, host, is_verified) in [
+        (pki.client("ann"), "optional.test", true),
+        (pki.anonymous(), "optional.test", false),
+        (pki.client("ann"), "open.test", false),
+    ] {
+        let mut stream = tls(&connector, listen, "optional.test").await.unwrap();
+        let (_, seen) = request(&mut stream, host, forged).await.unwrap();
+        assert!(!seen.contains("forged"), "{seen}");
+        assert_eq!(field(&seen, "client-cert"), is_verified.then_some(certificate.as_str()), "{seen}");
+        assert_eq!(field(&seen, "x-san"), is_verified.then_some("DNS:ann.staff"), "{seen}");
+    }
+}
+
+#[tokio::test]
+async fn a_revocation_ends_the_connections_and_tickets_of_that_client_alone() {
+    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+    let bob = pki.staff.issue("bob", &["bob.staff"]);
+    let crl = pki.staff_ca.0.path().join("crl");
+    let first = pki.staff.crl(1, &[]);
+    std::fs::write(&crl, &first).unwrap();
+    let rules = TlsConfig { client_crl: Some(crl.clone()), ..pki.requires_staff("admin") };
+    serve(&proxy, &site("admin", listen, &origin, rules)).await;
+    let (ann, bob_client) = (pki.client("ann"), pki.client("bob"));
+    let mut tunnels = Vec::new();
+    for connector in [&ann, &bob_client] {
+        let mut stream = tls(connector, listen, "admin.test").await.unwrap();
+        let upgraded =
+            request(&mut stream, "admin.test", "connection: upgrade\r\nupgrade: websocket\r\n").await;
+        assert_eq!(upgraded.unwrap().0, 101);
+        tunnels.push(stream);
+    }
+
+    // The newer list is appended to the older one.
+    std::fs::write(&crl, first + &pki.staff.crl(2, &[bob])).unwrap();
+    assert_closed(&mut tunnels[1]).await;
+    assert_eq!(status_of(&bob_client, listen, "admin.test", "admin.test").await, None);
+    assert_eq!(status_of(&ann, listen, "admin.test", "admin.test").await, Some(200));
+    tunnels[0].write_all(b"x").await.unwrap();
+    assert_eq!(tunnels[0].read_u8().await.unwrap(), b'x');
+}
+
+#[tokio::test]
+async fn a_new_client_ca_ends_connections_without_a_certificate_in_every_protocol() {
+    let (pki, proxy) = (Pki::new(), proxy());
+    let (web, echo) = (mirror().await, Origin::echo().await);
+    for (protocol, origin) in [(Protocol::Http, &web), (Protocol::Tcp, &echo)] {
+        let (mut app, listen) = app(protocol, &[origin.address]);
+        app.app = format!("{protocol:?}").into();
+        let alpn = vec!["h2".to_owned(), "http/1.1".to_owned()];
+        app.ports[0].tls = Some(TlsConfig { alpn, ..pki.servers.tls(&["web"]) });
+        if protocol == Protocol::Http {
+            app.ports.push(app.ports[0].http3());
+        }
+        serve(&proxy, &app).await;
+        let mut idle = tls(&pki.anonymous(), listen, "web.test").await.unwrap();
+        let mut others = None;
+        if protocol == Protocol::Http {
+            assert_eq!(request(&mut idle, "web.test", "").await.unwrap().0, 200);
+            let stream =
+                tls(&pki.servers.client().alpn(&["h2"]).connector(), listen, "web.test").await.unwrap();
+            let http3 = h3::Client::new(&pki.servers, listen).await;
+            assert_eq!(http3.get("/").await.0, 200);
+            others = Some((h2::client::handshake(stream).await.unwrap(), http3));
+        }
+
+        app.generation += 1;
+        for tls in app.ports.iter_mut().filter_map(|port| port.tls.as_mut()) {
+            tls.client_ca = Some(pki.staff_ca.1.clone());
+        }
+        serve(&proxy, &app).await;
+        assert_closed(&mut idle).await;
+        if let Some(((_sender, http2), http3)) = others {
+            let _reset = timeout(PATIENCE, http2).await.expect("the HTTP/2 connection is closed");
+            http3.end().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_client_without_a_server_name_gets_the_app_of_its_address_or_an_open_one() {
+    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+    let address = listen.ip().to_string();
+    let alpn = vec!["http/1.1".to_owned()];
+    serve(&proxy, &site("admin", listen, &origin, pki.requires_staff("admin"))).await;
+    serve(&proxy, &site("open", listen, &origin, TlsConfig { alpn, ..pki.servers.tls(&["open"]) })).await;
+    serve(&proxy, &site("web", listen, &origin, pki.servers.tls(&["web"]))).await;
+    let mut config = pki.servers.client().alpn(&["http/1.0"]).config();
+    config.enable_sni = false;
+    let nameless = TlsConnector::from(std::sync::Arc::new(config));
+    for (host, expected) in [("open.test", 200), ("web.test", 200), ("admin.test", 421)] {
+        assert_eq!(status_of(&nameless, listen, "open.test", host).await, Some(expected), "{host}");
+    }
+
+    pki.servers.issue("address", &[&address]);
+    let mut by_address = site("address", listen, &origin, pki.servers.tls(&["web", "address"]));
+    by_address.ports[0].hosts = vec!["other.test".to_owned(), address.clone()];
+    serve(&proxy, &by_address).await;
+    assert_eq!(status_of(&pki.anonymous(), listen, &address, &address).await, Some(200));
+}
