@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use flotilla_api::v1::{
-    Certificate, ImportCertificateRequest, ListCertificatesRequest, NameIssuerRequest,
-    RemoveCertificateRequest, RenewCertificateRequest, RootRequest,
+    Certificate, HostCertificate, ImportCertificateRequest, ListCertificatesReply, ListCertificatesRequest,
+    NameIssuerRequest, RemoveCertificateRequest, RenewCertificateRequest, RootRequest,
 };
 use flotilla_spec::Acme;
 use jiff::tz::TimeZone;
@@ -16,13 +16,13 @@ use crate::{
     json,
     output::Style,
     table,
-    view::{moment, rfc3339},
+    view::{moment, printable, rfc3339},
 };
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     Import(ImportArgs),
-    /// List the certificates, with their hosts, when they expire, and which apps use them
+    /// List the certificates, and for each host which one is served and why
     #[command(after_help = "Examples:
   flotilla cert list
   flotilla cert list -o json")]
@@ -56,7 +56,7 @@ pub(crate) enum Verb {
     Remove {
         /// Name of the certificate, as `cert list` shows it
         name: String,
-        /// Remove the certificate although apps use it: they go on with it until their node starts again
+        /// Remove the certificate although apps use it: they keep it until they have another, or their node restarts
         #[arg(long)]
         force: bool,
     },
@@ -85,15 +85,24 @@ pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
     match verb {
         Verb::Import(args) => import(args, shell).await?,
         Verb::List => {
-            let known = ask(shell, String::new()).await?;
+            let ListCertificatesReply { certificates, hosts } =
+                list(shell, ListCertificatesRequest::default()).await?;
             shell.output.emit(
                 "CertificateList",
-                || json!({ "items": json::list(&known, of) }),
-                |style| render(style, shell.output.headers, &known),
+                || json!({ "items": json::list(&certificates, of), "hosts": json::list(&hosts, host_json) }),
+                |style| {
+                    let table = render(style, shell.output.headers, &certificates);
+                    // Without headings, a script expects the rows of one table.
+                    match shell.output.headers && !hosts.is_empty() {
+                        true => format!("{table}\n\n{}", render_hosts(style, &hosts).trim_end()),
+                        false => table,
+                    }
+                },
             )?;
         }
         Verb::Inspect { name, pem } => {
-            let known = ask(shell, name).await?.pop().unwrap_or_default();
+            let request = ListCertificatesRequest { name, ..Default::default() };
+            let known = list(shell, request).await?.certificates.pop().unwrap_or_default();
             if pem {
                 shell.output.print(&known.chain)?;
             } else {
@@ -139,7 +148,12 @@ async fn import(args: ImportArgs, shell: &Shell) -> Result<(), Failure> {
     let key = key.as_deref().map(crate::secret::read).transpose()?.unwrap_or_default();
     let request = ImportCertificateRequest { request: Some(client.request_id()), name, chain, key };
     let call = async |channel| certificates(channel).import_certificate(request.clone()).await;
-    let known = client.write(shell.answer_within(), call).await?.certificate.unwrap_or_default();
+    let reply = client.write(shell.answer_within(), call).await?;
+    reply
+        .warnings
+        .iter()
+        .for_each(|warning| shell.output.complain(&format!("warning: {}", printable(warning))));
+    let known = reply.certificate.unwrap_or_default();
     shell.output.emit(
         "Certificate",
         || of(&known),
@@ -151,10 +165,37 @@ async fn import(args: ImportArgs, shell: &Shell) -> Result<(), Failure> {
     )
 }
 
-async fn ask(shell: &Shell, name: String) -> Result<Vec<Certificate>, Failure> {
-    let request = ListCertificatesRequest { name };
+pub(crate) async fn list(
+    shell: &Shell,
+    request: ListCertificatesRequest,
+) -> Result<ListCertificatesReply, Failure> {
     let call = async |channel| certificates(channel).list_certificates(request.clone()).await;
-    Ok(shell.client().read(call).await?.certificates)
+    shell.client().read(call).await
+}
+
+pub(crate) fn host_json(host: &HostCertificate) -> Value {
+    json!({
+        "app": host.app,
+        "host": host.host,
+        "certificate": (!host.certificate.is_empty()).then_some(&host.certificate),
+        "reason": host.reason,
+        "problem": host.has_problem,
+    })
+}
+
+/// A table of hosts and their certificates. Those with a problem come first.
+pub(crate) fn render_hosts(style: Style, hosts: &[HostCertificate]) -> String {
+    let (bad, good): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.has_problem);
+    let rows = bad.into_iter().chain(good).map(|host| {
+        let mark = if host.has_problem { "! " } else { "" };
+        vec![
+            table::text(&host.host),
+            table::text(&host.app),
+            table::text(table::or_dash(&host.certificate)),
+            table::text(format!("{mark}{}", printable(&host.reason))),
+        ]
+    });
+    table::render(style, Some(&["HOST", "APP", "CERTIFICATE", "WHY"]), rows.collect())
 }
 
 fn of(known: &Certificate) -> Value {

@@ -507,6 +507,11 @@ pub(crate) const CODES: &[Explained] = &[
         "An earlier version accepted the spec, and the app keeps serving: the placeholder is sent as literal text, and a missing group in `rewrite.replace` is empty. The next apply refuses it. Get the spec with `flotilla app get APP -o toml`, correct the field that the message names, and apply it.",
     ),
     explained(
+        "W0717",
+        "the fleet fails to get or renew a certificate",
+        "The message has the URL, the status and the CA's own text. The order is retried with growing pauses, and the app's other hosts are not affected. After a fix, `flotilla cert renew HOST` retries at once.",
+    ),
+    explained(
         "W0720",
         "a node does not answer",
         "The node is down, or cannot be reached from the one that was asked. The others serve on. `flotilla node list` shows since when.",

@@ -114,6 +114,8 @@ pub(crate) struct Agent {
     left: BTreeSet<AppName>,
     /// Shared ports that stay closed until the agent has acted on all the apps that it started with.
     starting: SharedPorts,
+    /// Apps that run here although some of their hosts have no certificate yet.
+    lack_certificates: BTreeSet<AppName>,
     /// Apps that the current audit has not looked at yet.
     to_audit: BTreeSet<AppName>,
     proxy: Proxy,
@@ -154,6 +156,7 @@ impl Agent {
                 due: BTreeSet::new(),
                 left: BTreeSet::new(),
                 starting: SharedPorts::default(),
+                lack_certificates: BTreeSet::new(),
                 to_audit: BTreeSet::new(),
                 probes: Probes::new(proxy.clone(), probes),
                 inherited: BTreeSet::new(),
@@ -309,6 +312,7 @@ impl Agent {
         if !is_same {
             let waiting = self.records.all().filter(|(_, record)| record.waiting.is_some());
             apps.extend(waiting.map(|((app, _), _)| app.clone()));
+            apps.extend(self.lack_certificates.iter().cloned());
         }
         // Suspects are tried again by and by.
         apps.extend(self.trials.suspects().map(|((app, _), _)| app.clone()));
@@ -428,7 +432,7 @@ impl Agent {
     /// Leaves out what cannot be prepared before a certificate comes. The generation before serves on.
     fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assigned) {
         self.records.update(apps, |_, record| record.waiting = None);
-        let missing = |key: &Key| certificates::missing(fleet, &fleet.generations.get(key)?.spec);
+        let missing = |key: &Key| certificates::waits_for(fleet, self.me, key);
         let waits: Vec<_> = desired.keys().filter_map(|key| Some((key.clone(), missing(key)?))).collect();
         if waits.is_empty() {
             return;
@@ -638,6 +642,11 @@ impl Agent {
         let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
         let spec = |key: &Key| fleet.generations.get(key).map(|generation| &*generation.spec);
         self.probes.keep(apps, plan::probes(&assigned, &phases, spec));
+        let warning =
+            |key: &'_ Key| certificates::warning(fleet, spec(key)?).map(|warning| (key.clone(), warning));
+        let warnings: BTreeMap<Key, String> = running.keys().filter_map(warning).collect();
+        self.lack_certificates.retain(|app| !apps.contains(app));
+        self.lack_certificates.extend(warnings.keys().map(|(app, _)| app.clone()));
         let said = |key: &Key| {
             let (record, refused) = (self.records.get(key), self.records.refused(key));
             let known = record.map(|record| record.known).unwrap_or_default();
@@ -656,6 +665,7 @@ impl Agent {
             if let Some(why) = record.and_then(|record| record.waiting.as_ref()) {
                 report.detail.clone_from(why);
             }
+            report.warnings.extend(warnings.get(key).cloned());
             report.taken_ports = refused.map_or(Vec::new(), |refused| refused.taken_ports.clone());
             Some(report)
         };

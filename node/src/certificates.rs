@@ -1,38 +1,63 @@
-//! Certificates that all nodes serve with: taking them from people, ordering them, and saying what they are used for.
+//! The certificates that all nodes serve: importing, ordering and signing them, and reporting what they are used for.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use flotilla_api::v1;
-use flotilla_proxy::certificate::{self, Facts};
-use flotilla_raft_store::{Certificate, CertificateChange, Change, Fleet, OrderChange, Origin, Timestamp};
+use flotilla_proxy::certificate::{self, select::Kind, store::Entry};
+use flotilla_raft_store::{
+    Certificate, CertificateChange, Change, Fleet, Level, OrderChange, Origin, Timestamp,
+};
 use flotilla_spec::{Acme, AppSpec};
 use tonic::{Code, Status};
 
 use crate::{clock, server::error::status, trust};
 
-mod authority;
+mod acme;
 pub(crate) mod challenge;
-mod orders;
-mod own;
+mod import;
+mod internal;
+mod manager;
 mod plan;
-mod pursue;
 mod usage;
 mod wanted;
 
-pub(crate) use orders::run;
-use usage::Usage;
-pub(crate) use wanted::{identity, missing, since, why_missing};
+pub(crate) use manager::run;
+use usage::Catalog;
+pub(crate) use wanted::{
+    hosts_of, identity, kind_of, missing, origin_of, request_of, since, waits_for, why_missing,
+};
 
+/// Most hosts that a warning about missing certificates names.
+const HOSTS_NAMED: usize = 5;
 /// A chain with its key has a few KiB.
 const BYTES_MAX: usize = 256 << 10;
 /// The name of its file has one letter and an ending more, and a file system takes 255 bytes.
 const NAME_BYTES_MAX: usize = 250;
 
-/// The change by which somebody's certificate comes to all nodes.
-pub(crate) fn import(
-    fleet: &Fleet,
-    request: v1::ImportCertificateRequest,
-) -> Result<(String, Change), Status> {
+/// An import that may be proposed.
+pub(crate) struct Import {
+    pub(crate) name: String,
+    pub(crate) change: Change,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// An order that has failed, and is being retried.
+pub(crate) struct Failing<'a> {
+    pub(crate) host: &'a str,
+    pub(crate) problem: &'a str,
+    pub(crate) is_renewal: bool,
+}
+
+/// The time in seconds since 1970, as certificates state it.
+pub(crate) fn now() -> i64 {
+    i64::try_from(clock::now().0 / 1000).unwrap_or(i64::MAX)
+}
+
+fn timestamp(seconds: i64) -> Timestamp {
+    Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
+}
+
+pub(crate) fn import(fleet: &Fleet, request: v1::ImportCertificateRequest) -> Result<Import, Status> {
     let v1::ImportCertificateRequest { name, chain, key, .. } = request;
     check_name(&name)?;
     if chain.len().max(key.len()) > BYTES_MAX {
@@ -40,16 +65,18 @@ pub(crate) fn import(
     }
     let key = if key.is_empty() { chain.clone() } else { key };
     let checked = certificate::check(chain, key).map_err(|why| invalid(&why))?;
-    let now = i64::try_from(clock::now().0 / 1000).unwrap_or(i64::MAX);
-    if checked.facts.not_after <= now {
-        return Err(invalid("the certificate has expired, and clients would refuse it on every node"));
-    }
     trust::check_certificate(&checked.chain, checked.key.as_bytes()).map_err(|why| invalid(&why))?;
+    let entry = Entry::new(&name, Kind::Imported, &checked.chain, &[]);
+    let entry = entry.ok_or_else(|| invalid("failed to parse the certificate"))?;
+    let warnings = import::check(fleet, entry, now()).map_err(|why| invalid(&why))?;
     let key = trust::seal(fleet, checked.key.as_bytes(), "certificates")?;
     let certificate =
         Certificate { chain: checked.chain, key, origin: Origin::Imported, since: Timestamp::default() };
-    let change = CertificateChange::Put { name: name.clone(), certificate };
-    Ok((name, Change::Certificate(change)))
+    Ok(Import {
+        change: Change::Certificate(fleet.put_certificate(name.clone(), certificate)),
+        name,
+        warnings,
+    })
 }
 
 fn check_name(name: &str) -> Result<(), Status> {
@@ -66,8 +93,9 @@ fn check_name(name: &str) -> Result<(), Status> {
 
 /// The change that removes a certificate, unless apps use it.
 pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, Status> {
-    let known = fleet.certificates.get(name).ok_or_else(|| unknown(name))?;
-    let apps = Usage::of(fleet).apps(name, &Facts::of(&known.chain).unwrap_or_default());
+    fleet.certificates.get(name).ok_or_else(|| unknown(name))?;
+    let catalog = Catalog::new(fleet, now());
+    let apps: Vec<&str> = catalog.users(&catalog.hosts()).remove(name).into_iter().flatten().collect();
     if !apps.is_empty() && !force {
         return Err(status(
             Code::FailedPrecondition,
@@ -94,7 +122,7 @@ pub(crate) fn root(fleet: &Fleet) -> Result<String, Status> {
 
 /// The change that orders a new certificate in place of one that is good.
 pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
-    let is_wanted = wanted::of_fleet(fleet).contains_key(name);
+    let is_wanted = wanted::of_fleet(fleet).iter().any(|(host, _)| host == name);
     match fleet.certificates.get(name).map(|known| known.origin) {
         Some(Origin::Imported) => Err(status(
             Code::FailedPrecondition,
@@ -118,7 +146,13 @@ pub(crate) fn name_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Stat
     }
     // Nothing is sealed yet, but an account will be.
     trust::seal(fleet, &[], "certificates")?;
-    Ok(Change::Certificate(CertificateChange::Order(OrderChange::Issuer { settings })))
+    let is_other_ca =
+        fleet.issuer.as_ref().is_some_and(|before| before.settings.directory != settings.directory);
+    let change = match is_other_ca && fleet.level() >= Level::V0_3 {
+        true => OrderChange::SwitchIssuer { settings },
+        false => OrderChange::Issuer { settings },
+    };
+    Ok(Change::Certificate(CertificateChange::Order(change)))
 }
 
 /// Checks `content` for the secret `name`, in each role in which the ACME settings use it. The error names the role.
@@ -129,72 +163,103 @@ pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Resul
             .map_err(|why| format!("as the CA of the directory: {why}"))?;
     }
     if settings.external_account.as_ref().is_some_and(|account| is_named(&account.key)) {
-        pursue::mac_key(content).ok_or("as the key of the external account: it is not base64url")?;
+        acme::mac_key(content).ok_or("as the key of the external account: it is not base64url")?;
     }
     Ok(())
 }
 
 /// Refuses an app that needs a certificate which nobody can order.
 pub(crate) fn check_app(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
-    let Some((host, _)) = missing(fleet, spec) else { return Ok(()) };
+    if missing(fleet, spec).is_none() {
+        return Ok(());
+    }
     trust::seal(fleet, &[], "certificates")?;
-    let is_ordered = wanted::needs(spec).any(|(_, origin)| origin == Origin::Ordered);
-    match &fleet.issuer {
-        None if is_ordered => Err(status(
+    let to_order = wanted::without_certificate(fleet, spec).find(|(_, origin)| *origin == Origin::Ordered);
+    match (&fleet.issuer, to_order) {
+        (None, Some((host, _))) => Err(status(
             Code::FailedPrecondition,
             &format!("nobody has said where a certificate for {host} is to be ordered"),
             "E0613",
             "write `[acme]` with `terms_agreed = true` into the file, above the apps",
         )),
-        Some(_) | None => Ok(()),
+        (Some(_), _) | (None, None) => Ok(()),
     }
 }
 
-/// What is to be told of the certificates, and of those that are on their way. `name`: of one alone, with its chain; empty:
-/// of all.
-pub(crate) fn list(fleet: &Fleet, name: &str) -> Result<Vec<v1::Certificate>, Status> {
-    let usage = Usage::of(fleet);
-    if name.is_empty() {
-        let there = fleet.certificates.iter().map(|(name, known)| to_pb(fleet, name, Some(known), &usage));
-        let ordered = fleet.orders.keys().filter(|host| !fleet.certificates.contains_key(*host));
-        let mut all: Vec<_> = there.chain(ordered.map(|host| to_pb(fleet, host, None, &usage))).collect();
-        all.sort_by(|one, other| one.name.cmp(&other.name));
-        return Ok(all);
-    }
-    match fleet.certificates.get(name) {
-        Some(known) => {
-            let told = to_pb(fleet, name, Some(known), &usage);
-            Ok(vec![v1::Certificate { chain: known.chain.clone(), ..told }])
-        }
-        None if fleet.orders.contains_key(name) => Ok(vec![to_pb(fleet, name, None, &usage)]),
-        None => Err(unknown(name)),
-    }
+/// Says which hosts of an app have no certificate yet; `None` if all have one.
+pub(crate) fn warning(fleet: &Fleet, spec: &AppSpec) -> Option<String> {
+    let hosts: Vec<_> = wanted::without_certificate(fleet, spec).collect();
+    let (first, origin) = hosts.first()?;
+    let named: Vec<&str> = hosts.iter().take(HOSTS_NAMED).map(|(host, _)| host.as_str()).collect();
+    let more = if hosts.len() > HOSTS_NAMED {
+        format!(" and {} more", hosts.len() - HOSTS_NAMED)
+    } else {
+        String::new()
+    };
+    Some(format!("no certificate yet for {}{more}: {}", named.join(", "), why_missing(fleet, first, *origin)))
 }
 
-fn to_pb(
+pub(crate) fn failing(fleet: &Fleet) -> impl Iterator<Item = Failing<'_>> {
+    fleet.orders.iter().filter(|(_, order)| !order.problem.is_empty()).map(|(host, order)| Failing {
+        host,
+        problem: &order.problem,
+        is_renewal: fleet.certificates.get(host).is_some_and(|known| known.origin == Origin::Ordered),
+    })
+}
+
+/// Lists the certificates, those that are on their way, and what each host is served with.
+pub(crate) fn list(
     fleet: &Fleet,
-    name: &str,
-    certificate: Option<&Arc<Certificate>>,
-    usage: &Usage<'_>,
-) -> v1::Certificate {
-    let facts = certificate.and_then(|known| Facts::of(&known.chain));
-    let facts = facts.unwrap_or_else(|| Facts { hosts: vec![name.to_owned()], ..Facts::default() });
-    let apps = usage.apps(name, &facts);
-    let ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
+    request: &v1::ListCertificatesRequest,
+) -> Result<v1::ListCertificatesReply, Status> {
+    let v1::ListCertificatesRequest { name, app } = request;
+    let catalog = Catalog::new(fleet, now());
+    let hosts = catalog.hosts();
+    let users = catalog.users(&hosts);
+    let describe = |name: &String| v1::Certificate {
+        apps: users.get(name).into_iter().flatten().map(|app| (*app).to_owned()).collect(),
+        ..to_pb(fleet, name, catalog.store.get(name).as_deref())
+    };
+    if !name.is_empty() {
+        let chain = fleet.certificates.get(name).map(|known| known.chain.clone());
+        let chain = chain
+            .or_else(|| fleet.orders.contains_key(name).then(String::new))
+            .ok_or_else(|| unknown(name))?;
+        let certificates = vec![v1::Certificate { chain, ..describe(name) }];
+        return Ok(v1::ListCertificatesReply { certificates, hosts: Vec::new() });
+    }
+    let names: BTreeSet<&String> = fleet.certificates.keys().chain(fleet.orders.keys()).collect();
+    let hosts =
+        hosts.iter().filter(|served| app.is_empty() || served.app == app).map(|served| v1::HostCertificate {
+            app: served.app.to_owned(),
+            host: served.host.clone(),
+            certificate: served.ranked.first().map(|(_, entry)| entry.name.clone()).unwrap_or_default(),
+            reason: catalog.reason(served),
+            has_problem: served.has_problem(),
+        });
+    let certificates = names.into_iter().filter(|_| app.is_empty()).map(describe).collect();
+    Ok(v1::ListCertificatesReply { certificates, hosts: hosts.collect() })
+}
+
+/// `entry` is `None` for a certificate that is on its way.
+fn to_pb(fleet: &Fleet, name: &str, entry: Option<&Entry>) -> v1::Certificate {
+    let facts = entry.map(|entry| entry.facts.clone());
+    let facts =
+        facts.unwrap_or_else(|| certificate::Facts { hosts: vec![name.to_owned()], ..Default::default() });
     v1::Certificate {
         name: name.to_owned(),
         issuer: facts.issuer,
         serial: facts.serial,
-        not_before_ms: ms(facts.not_before),
-        not_after_ms: ms(facts.not_after),
+        not_before_ms: timestamp(facts.not_before).0,
+        not_after_ms: timestamp(facts.not_after).0,
         hosts: facts.hosts,
-        origin: match certificate.map(|known| known.origin) {
+        origin: match fleet.certificates.get(name).map(|known| known.origin) {
             Some(Origin::Imported) => "imported",
             Some(Origin::Internal) => "internal",
             Some(Origin::Ordered) | None => "ordered",
         }
         .to_owned(),
-        apps,
+        apps: Vec::new(),
         chain: String::new(),
         problem: fleet.orders.get(name).map(|order| order.problem.clone()).unwrap_or_default(),
     }

@@ -556,6 +556,7 @@ impl Config {
         Here {
             traffic_address: self.traffic_address,
             certificates: self.certificates.clone(),
+            store: trust::certificate_store(),
             secrets: trust::SECRETS.into(),
             logs: self.log_directory.clone(),
             node: self.name.as_str().into(),

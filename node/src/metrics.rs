@@ -1,6 +1,6 @@
 //! The node's own metrics, and the exporter for all of them. `families` says what each of them means.
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_api::Method;
@@ -10,7 +10,7 @@ use flotilla_spec::Replicas;
 use metrics::{counter, gauge, histogram};
 use tonic::Code;
 
-use crate::{balancer::status::Health, node::Shared, replica::Replica};
+use crate::{balancer::status::Health, certificates, node::Shared, replica::Replica};
 
 mod families;
 mod gone;
@@ -76,11 +76,18 @@ impl Exporter {
     /// Sets what is not counted when it happens, and forgets what is gone.
     fn look(&self, shared: &Shared) {
         process::observe(&self.0, &shared.proxy);
+        let certificates = shared.proxy.certificates();
+        for entry in &certificates {
+            flotilla_proxy::metrics::certificate(&entry.name, entry.facts.not_before, entry.facts.not_after);
+        }
+        let served: HashSet<&str> = certificates.iter().map(|entry| entry.name.as_str()).collect();
         let replica = shared.replica.borrow().clone();
         if let Some(replica) = replica {
             observe(&replica);
             let (fleet, leads) = (replica.fleet(), replica.leads().is_some());
-            self.0.forget("", |key| gone::is_there(&fleet, leads, key));
+            let is_served =
+                |label: &metrics::Label| label.key() != "certificate" || served.contains(label.value());
+            self.0.forget("", |key| gone::is_there(&fleet, leads, key) && key.labels().all(is_served));
         }
     }
 
@@ -149,6 +156,10 @@ fn observe(replica: &Replica) {
     let ahead = replica.day_offset().0.saturating_sub(fleet.cluster.day_offset.0);
     gauge!("flotilla_clock_skew_seconds").set(ahead as f64 / 1_000.0);
     gauge!("flotilla_apps").set(fleet.apps.len() as f64);
+    let (renewals, first): (Vec<_>, Vec<_>) =
+        certificates::failing(&fleet).partition(|order| order.is_renewal);
+    gauge!("flotilla_acme_orders_failing", "kind" => "renewal").set(renewals.len() as f64);
+    gauge!("flotilla_acme_orders_failing", "kind" => "first").set(first.len() as f64);
     rollouts::observe(&fleet, &replica.rollouts_shown);
 }
 
@@ -221,6 +232,11 @@ pub(crate) fn config_applied(is_ok: bool) {
             .set(crate::clock::now().0 as f64 / 1_000.0),
         false => counter!("flotilla_config_apply_failures_total").increment(1),
     }
+}
+
+/// Counts a failed attempt to get a certificate from ACME: the `first` of a host, or a `renewal`.
+pub(crate) fn acme_order_failed(kind: &'static str) {
+    counter!("flotilla_acme_order_failures_total", "kind" => kind).increment(1);
 }
 
 /// Counts a call of the API, but not what members say to each other.

@@ -61,7 +61,14 @@ impl Standalone {
             Proxy::start_with(ProxyConfig { give_back: memory::give_back, ..config }, extensions::own())?;
         // There is no fleet that could have any.
         let secrets = certificates.clone();
-        let here = Here { traffic_address: None, certificates, secrets, logs, node: "".into() };
+        let here = Here {
+            traffic_address: None,
+            certificates,
+            store: Default::default(),
+            secrets,
+            logs,
+            node: "".into(),
+        };
         Ok(Self { proxy, here, serving: BTreeMap::new(), last: GenerationId(0), modules: Code::new() })
     }
 

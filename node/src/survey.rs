@@ -1,14 +1,14 @@
 //! What this node says about itself when somebody looks at the whole fleet: its traffic, and what is wrong.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use flotilla_api::v1;
-use flotilla_proxy::metrics::LATENCY_BUCKETS;
+use flotilla_proxy::{certificate::select::Kind, metrics::LATENCY_BUCKETS};
 use flotilla_raft_store::{Change, DayOffset, Fleet, NodeId};
 use flotilla_spec::AppName;
 use tokio::time::Instant;
 
-use crate::{clock, convert, metrics::Reading, node::Shared, replica::Replica};
+use crate::{certificates, clock, convert, node::Shared, replica::Replica};
 
 pub(crate) mod dump;
 pub(crate) mod machine;
@@ -23,8 +23,8 @@ const TRAFFIC: [&str; 4] = [
     "flotilla_target_load",
     "flotilla_target_requests_total",
 ];
-const VALID_FROM: &str = "flotilla_tls_certificate_not_before_timestamp_seconds";
-const EXPIRY: &str = "flotilla_tls_certificate_not_after_timestamp_seconds";
+/// Most failing ACME orders that are named.
+const FAILING_ORDERS_MAX: usize = 20;
 
 /// Something that is not as it should be.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,15 +94,23 @@ fn add_health(shared: &Shared, fleet: &Fleet, me: Option<NodeId>, survey: &mut v
     let now = clock::now();
     let facts = Facts::read(&shared.config.data_dir, shared.config.free_space_min_bytes);
     let mut findings = machine::judge(&facts);
-    let by_name = |metric| -> BTreeMap<String, f64> {
-        let named = |Reading { key, value }| Some((key.labels().next()?.value().to_owned(), value));
-        shared.exporter.read(&[metric]).into_iter().filter_map(named).collect()
-    };
-    let valid_from = by_name(VALID_FROM);
-    for (name, until) in by_name(EXPIRY) {
-        let from = valid_from.get(&name).copied().unwrap_or_default();
-        findings.extend(machine::judge_expiry(&name, from..until, now));
+    for entry in shared.proxy.certificates() {
+        #[allow(clippy::cast_precision_loss, reason = "seconds stay far below 2^53")]
+        let valid = entry.facts.not_before as f64..entry.facts.not_after as f64;
+        findings.extend(machine::judge_expiry(&entry.name, valid, now).map(|finding| match entry.kind {
+            Kind::Imported => finding,
+            Kind::Acme | Kind::Internal => Finding {
+                help: format!(
+                    "the fleet renews it; see why it has not: flotilla cert inspect {}",
+                    entry.name
+                ),
+                ..finding
+            },
+        }));
     }
+    let mut failing: Vec<_> = certificates::failing(fleet).collect();
+    failing.sort_by_key(|order| !order.is_renewal);
+    findings.extend(failing.iter().take(FAILING_ORDERS_MAX).map(order_finding));
     if let Some(me) = me {
         let asked = fleet.assignments.get(&me).into_iter().flat_map(|asked| asked.keys());
         let apps: BTreeSet<&AppName> = asked.map(|(app, _)| app).collect();
@@ -117,6 +125,18 @@ fn add_health(shared: &Shared, fleet: &Fleet, me: Option<NodeId>, survey: &mut v
         findings.extend(open.missing);
     }
     survey.findings = findings.into_iter().map(convert::finding_to_pb).collect();
+}
+
+fn order_finding(
+    &certificates::Failing { host, problem, is_renewal }: &certificates::Failing<'_>,
+) -> Finding {
+    let verb = if is_renewal { "renew the" } else { "get a" };
+    Finding {
+        is_problem: false,
+        code: "W0717",
+        message: format!("failed to {verb} certificate for {host}: {problem}"),
+        help: format!("it is retried; after a fix, try at once: flotilla cert renew {host}"),
+    }
 }
 
 /// Dangerous settings in the spec of an app, and placeholders that an earlier version accepted.

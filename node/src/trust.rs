@@ -57,7 +57,7 @@ use seal::DataKey;
 pub(crate) use secrets::{PREFIX, check_secrets, list_secrets, put_secret, remove_secret};
 pub(crate) use secure::{identify, reopen, rotate, secure, unreached, untold};
 pub(crate) use unsealed::{
-    SECRETS, certificates_in, check_certificate, keep_file, open_secrets, remove_stale_links,
+    SECRETS, certificate_store, check_certificate, keep_file, open_secrets, remove_stale_links,
 };
 pub(crate) use users::{enrol, issue, list_tokens, list_users, put_user};
 pub(crate) use visitor::{Judged, Visit};
@@ -215,13 +215,17 @@ pub(crate) fn seal(fleet: &Fleet, content: &[u8], what: &str) -> Result<Blob, St
 }
 
 pub(crate) fn seal_content(fleet: &Fleet, content: &[u8]) -> anyhow::Result<Blob> {
-    let identity = identity().context("this node has no certificate yet")?;
-    Ok(data_key(fleet, &identity)?.seal(content))
+    Ok(own_data_key(fleet)?.seal(content))
 }
 
 pub(crate) fn unseal(fleet: &Fleet, sealed: &Blob) -> anyhow::Result<Vec<u8>> {
+    Ok(own_data_key(fleet)?.open(sealed)?)
+}
+
+/// The data key of the cluster, for sealing or opening many values: unwrapping it takes a key exchange.
+pub(crate) fn own_data_key(fleet: &Fleet) -> anyhow::Result<DataKey> {
     let identity = identity().context("this node has no certificate yet")?;
-    Ok(data_key(fleet, &identity)?.open(sealed)?)
+    data_key(fleet, &identity)
 }
 
 /// Unwraps the data key of the cluster, which opens what the fleet has sealed.

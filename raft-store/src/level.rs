@@ -16,7 +16,10 @@ use std::fmt;
 use flotilla_spec::{AppSpec, Balance, HeaderEdits, MaxParallel, Protocol};
 use serde_json::Value;
 
-use crate::{Availability, Change, Fleet, Member, Transition, TrustChange, fleet::targets_of};
+use crate::{
+    Availability, CERTIFICATES_MAX, CertificateChange, Change, Fleet, Member, OrderChange, Transition,
+    TrustChange, fleet::targets_of,
+};
 
 /// Releases that added something to the log or to specs; each of them is one level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,6 +76,8 @@ pub const FIELDS: &[(&str, Option<&str>, Level)] = &[
     ("raw_paths", None, Level::V0_3),
     ("filter.root_id", None, Level::V0_3),
     ("filter.vm_config", None, Level::V0_3),
+    ("listen.tls.client_auth", None, Level::V0_3),
+    ("listen.tls.client_crl", None, Level::V0_3),
     // An absent field means 30 s to the first version, so its members cannot tell the two apart.
     ("timeouts.response_header", Some("30s"), Level::V0_2),
 ];
@@ -219,6 +224,12 @@ fn of_change(change: &Change) -> Option<News> {
             Some(News { since: Level::V0_3, what: "nodes that rejoin in place".to_owned() })
         }
         Change::Module { .. } => Some(News { since: Level::V0_2, what: "filters".to_owned() }),
+        Change::Certificate(CertificateChange::PutAll { .. }) => {
+            Some(News { since: Level::V0_3, what: format!("more than {CERTIFICATES_MAX} certificates") })
+        }
+        Change::Certificate(CertificateChange::Order(
+            OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. },
+        )) => Some(News { since: Level::V0_3, what: "orders that are independent of each other".to_owned() }),
         Change::Certificate(_) => {
             Some(News { since: Level::V0_2, what: "certificates of the fleet".to_owned() })
         }
@@ -287,15 +298,26 @@ fn of_values(spec: &AppSpec) -> Option<News> {
             what: "an explicit `balance.panic_threshold = 30`".to_owned(),
         });
     }
-    if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
-        return Some(News { since: Level::V0_2, what: "UDP ports".to_owned() });
+    if spec.listen.iter().any(|listen| listen.hosts.len() > 1_000) {
+        return Some(News {
+            since: Level::V0_3,
+            what: "more than 1,000 hosts on a port of one app".to_owned(),
+        });
     }
     let values =
         |edits: &HeaderEdits| edits.set.values().chain(edits.add.values()).cloned().collect::<String>();
-    if let Some(fact) = spec.route.iter().find_map(|route| {
-        let values = values(&route.request_headers);
-        flotilla_spec::REQUEST_FACTS.into_iter().find(|fact| values.contains(fact))
-    }) {
+    let used = |placeholders: &[&'static str]| {
+        let mut values = spec.route.iter().map(|route| values(&route.request_headers));
+        values
+            .find_map(|values| placeholders.iter().copied().find(|placeholder| values.contains(placeholder)))
+    };
+    if let Some(placeholder) = used(&flotilla_spec::CLIENT_CERT_PLACEHOLDERS) {
+        return Some(News { since: Level::V0_3, what: format!("`{placeholder}` in a header") });
+    }
+    if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
+        return Some(News { since: Level::V0_2, what: "UDP ports".to_owned() });
+    }
+    if let Some(fact) = used(&flotilla_spec::REQUEST_FACTS) {
         return Some(News { since: Level::V0_2, what: format!("`{fact}` in a header field") });
     }
     let source = targets_of(spec).find_map(|(_, target)| target.source())?;

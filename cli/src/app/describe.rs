@@ -1,10 +1,13 @@
 //! `flotilla app describe`: shows one app and its state on each node.
 
-use flotilla_api::v1::{App, AppDescription, NodeGeneration, Rollout};
+use flotilla_api::v1::{
+    App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout,
+};
 
 use super::{describe, history, served};
 use crate::{
     args::Shell,
+    cert,
     exit::{Exit, Failure},
     follow, json,
     output::Style,
@@ -25,12 +28,32 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     let description = describe(&shell.client(), &args.app).await?;
     let zone = jiff::tz::TimeZone::system();
+    let hosts = certificates(&description, shell).await;
     shell.output.emit(
         "App",
-        || json::description(&description),
-        |style| render(&description, style, &zone),
+        || {
+            let mut value = json::description(&description);
+            value["certificates"] = json::list(&hosts, cert::host_json);
+            value
+        },
+        |style| match &hosts[..] {
+            [] => render(&description, style, &zone),
+            hosts => format!("{}\n{}", render(&description, style, &zone), cert::render_hosts(style, hosts)),
+        },
     )?;
     Ok(Exit::Done)
+}
+
+/// The certificate of each host. The rest of the description is of use without them, so a failure is only a note.
+async fn certificates(description: &AppDescription, shell: &Shell) -> Vec<HostCertificate> {
+    let has_tls =
+        |app: &&App| app.listen.iter().any(|listen| listen.starts_with("https") || listen.starts_with("tls"));
+    let Some(app) = description.app.as_ref().filter(has_tls) else { return Vec::new() };
+    let request = ListCertificatesRequest { app: app.name.clone(), ..Default::default() };
+    cert::list(shell, request).await.map(|reply| reply.hosts).unwrap_or_else(|_| {
+        shell.output.note("failed to read the app's certificates; `flotilla cert list` says why");
+        Vec::new()
+    })
 }
 
 fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone) -> String {

@@ -14,8 +14,8 @@ const DRAINED_DAYS: u64 = 1;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Code of findings about ports, which are of the data plane and not of a machine.
 const PORT_CLOSED: &str = "W0711";
-/// Codes of findings about specs, which are the same on every node.
-const OF_SPECS: [&str; 2] = ["W0715", "W0716"];
+/// Codes of findings about specs and ACME orders, which are the same on every node.
+const FLEET_WIDE: [&str; 3] = ["W0715", "W0716", "W0717"];
 
 pub(super) fn judge(seen: &Seen) -> Vec<Section> {
     let mut sections = vec![
@@ -26,7 +26,7 @@ pub(super) fn judge(seen: &Seen) -> Vec<Section> {
         let of_machine = survey
             .findings
             .iter()
-            .filter(|finding| finding.code != PORT_CLOSED && !OF_SPECS.contains(&finding.code.as_str()));
+            .filter(|finding| finding.code != PORT_CLOSED && !FLEET_WIDE.contains(&finding.code.as_str()));
         let mut checks: Vec<Check> = of_machine.map(Check::from).collect();
         if checks.is_empty() {
             checks.push(Check::well("open files, disk, kernel settings and certificates will do"));
@@ -132,7 +132,7 @@ fn data_plane(seen: &Seen) -> Vec<Check> {
     }
     let specs = seen.surveys.iter().flat_map(|survey| &survey.findings);
     let dangers: BTreeMap<&str, &Finding> = specs
-        .filter(|finding| OF_SPECS.contains(&finding.code.as_str()))
+        .filter(|finding| FLEET_WIDE.contains(&finding.code.as_str()))
         .map(|finding| (finding.message.as_str(), finding))
         .collect();
     checks.extend(dangers.into_values().map(Check::from));

@@ -63,6 +63,7 @@ impl Node {
         let here = translate::Here {
             traffic_address: Some(listen.ip()),
             certificates: "certificates".into(),
+            store: Default::default(),
             secrets: "secrets".into(),
             logs: "logs".into(),
             node: "n1".into(),

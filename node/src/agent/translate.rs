@@ -7,15 +7,14 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_proxy::config as proxy;
+use flotilla_proxy::{
+    certificate::{select::Request, store::Store},
+    config as proxy,
+};
 use flotilla_raft_store::GenerationId;
 use flotilla_spec as spec;
 
-use crate::{
-    certificates,
-    modules::Code,
-    trust::{PREFIX, certificates_in},
-};
+use crate::{certificates, modules::Code, trust::PREFIX};
 
 mod access;
 mod log;
@@ -31,6 +30,8 @@ pub(crate) struct Here {
     pub(crate) traffic_address: Option<IpAddr>,
     /// Directory of the certificates that specs refer to by name, unless the fleet has one of that name.
     pub(crate) certificates: PathBuf,
+    /// The certificates of the fleet.
+    pub(crate) store: Store,
     /// Where secrets of the fleet can be read.
     pub(crate) secrets: PathBuf,
     /// Directory of the access logs that specs name.
@@ -204,15 +205,12 @@ fn tls(tls: &spec::Tls, listen: &spec::Listen, here: &Here) -> proxy::TlsConfig 
     let protocol = listen.protocol;
     let certificates = tls.certificate.iter().map(|certificate| source(certificate, here));
     let mut certificates: Vec<_> = certificates.collect();
-    if tls.acme || tls.internal {
-        certificates.extend(listen.hosts.iter().map(|host| ordered(host, here)));
-        certificates.dedup();
-    }
     if certificates.is_empty() {
-        // What the fleet has comes first, so that all nodes show the same.
+        let request = certificates::origin_of(listen).map_or(Request::Any, certificates::request_of);
+        let hosts = certificates::hosts_of(listen).collect();
+        certificates.push(proxy::CertificateSource::ByHost { store: here.store.clone(), request, hosts });
         certificates.extend(
-            [certificates_in(&here.secrets), here.certificates.clone()]
-                .map(proxy::CertificateSource::Directory),
+            (request == Request::Any).then(|| proxy::CertificateSource::Directory(here.certificates.clone())),
         );
     }
     // The default protocols are those of HTTP, but a TCP service speaks whatever it speaks.
@@ -225,6 +223,11 @@ fn tls(tls: &spec::Tls, listen: &spec::Listen, here: &Here) -> proxy::TlsConfig 
         },
         alpn: if is_unasked { Vec::new() } else { tls.alpn.clone() },
         client_ca: tls.client_ca.as_ref().map(|name| file(name, here)),
+        client_auth: match tls.client_auth {
+            spec::ClientAuth::Require => proxy::ClientAuth::Required,
+            spec::ClientAuth::Optional => proxy::ClientAuth::Optional,
+        },
+        client_crl: tls.client_crl.as_ref().map(|name| file(name, here)),
     }
 }
 
@@ -234,23 +237,14 @@ fn source(certificate: &spec::Certificate, here: &Here) -> proxy::CertificateSou
         spec::Certificate::Named(name) if name.starts_with(PREFIX) => {
             proxy::CertificateSource::Files { chain: file(name, here), key: file(name, here) }
         }
-        spec::Certificate::Named(name) => {
-            let named = |directory| proxy::CertificateSource::Named { directory, name: name.clone() };
-            let directories = [certificates_in(&here.secrets), here.certificates.clone()];
-            proxy::CertificateSource::FirstOf(directories.map(named).into())
-        }
+        spec::Certificate::Named(name) => proxy::CertificateSource::FirstOf(vec![
+            proxy::CertificateSource::Stored { store: here.store.clone(), name: name.clone() },
+            proxy::CertificateSource::Named { directory: here.certificates.clone(), name: name.clone() },
+        ]),
         spec::Certificate::Files(spec::CertificateFiles { cert, key }) => {
             proxy::CertificateSource::Files { chain: path(cert, here), key: path(key, here) }
         }
     }
-}
-
-/// The certificate that the fleet has for a host: its own, or that of a wildcard above it.
-fn ordered(host: &str, here: &Here) -> proxy::CertificateSource {
-    let host = host.trim_end_matches('.').to_ascii_lowercase();
-    let above = host.split_once('.').map(|(_, above)| format!("*.{above}"));
-    let named = |name| proxy::CertificateSource::Named { directory: certificates_in(&here.secrets), name };
-    proxy::CertificateSource::FirstOf([Some(host), above].into_iter().flatten().map(named).collect())
 }
 
 /// Path of a certificate, which a spec gives as a path or as a name in the node's directory.
@@ -290,7 +284,11 @@ fn pool(app: &spec::AppSpec, targets: &[spec::Target], here: &Here) -> proxy::Po
             spec::UpstreamProtocol::Http2 => proxy::UpstreamProtocol::Http2,
         },
         tls: app.upstream.tls.as_ref().and_then(|tls| {
-            let shown = tls.internal.then(|| ordered(&certificates::identity(&app.name), here));
+            let shown = tls.internal.then(|| proxy::CertificateSource::ByHost {
+                store: here.store.clone(),
+                request: Request::Internal,
+                hosts: [certificates::identity(&app.name)].into(),
+            });
             let tls = upstream_tls(tls, here)?;
             Some(proxy::UpstreamTls { identity: tls.identity.or(shown), ..tls })
         }),

@@ -111,7 +111,7 @@ fn is_taken(fleet: &Fleet, node: NodeId, port: u16) -> bool {
                 && fleet.generations.get(key).is_some_and(|generation| {
                     let mut ports = generation.spec.listen.iter().zip(&assignment.ports);
                     ports.any(|(listen, real)| *real == port && listen.protocol != Protocol::Udp)
-                        && wanted::missing(fleet, &generation.spec).is_none()
+                        && wanted::waits_for(fleet, node, key).is_none()
                 })
         }
         Desired::Drain | Desired::Remove => false,
@@ -133,7 +133,7 @@ pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind
 /// Returns the apps that wait for the certificate of `host` and do not serve `port` yet. Balancers have to start
 /// forwarding that port to them before the CA can validate.
 pub(super) fn apps_to_route(fleet: &Fleet, host: &str, port: u16) -> Vec<AppName> {
-    if fleet.certificate_for(host).is_some() {
+    if wanted::certificate(fleet, host, Origin::Ordered).is_some() {
         return Vec::new();
     }
     let has_port = |spec: &AppSpec| spec.listen.iter().any(|listen| is_on(listen, port));
@@ -179,9 +179,9 @@ pub(super) fn port_of(settings: &Acme, kind: ChallengeKind) -> Option<u16> {
 
 /// Whether the app lacks a certificate that the CA may validate by connecting. Wildcards are validated in the DNS.
 fn awaits_challenge(fleet: &Fleet, spec: &AppSpec) -> bool {
-    wanted::needs(spec).any(|(host, origin)| {
-        origin == Origin::Ordered && !host.starts_with("*.") && fleet.certificate_for(&host).is_none()
-    })
+    let mut hosts = wanted::without_certificate(fleet, spec);
+    hosts.any(|(host, origin)| origin == Origin::Ordered && !host.starts_with("*."))
+        && wanted::missing(fleet, spec).is_some()
 }
 
 fn listeners(fleet: &Fleet) -> impl Iterator<Item = &Listen> {

@@ -1,17 +1,38 @@
-//! What is ordered now, and what has to wait. PURE.
+//! Which certificates are ordered or signed now, and how long to wait after a failure. PURE.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
-use flotilla_raft_store::{Fleet, Origin, Timestamp};
-use flotilla_spec::{Acme, ChallengeKind};
+use flotilla_proxy::certificate::select::Fit;
+use flotilla_raft_store::{Fleet, Order, Origin, Timestamp};
+use flotilla_spec::ChallengeKind;
 
-/// How long a certificate holds, and when its authority would like to renew it.
+use super::{
+    acme::{Cause, Failure},
+    wanted::{self, INTERNAL_SUFFIX, Wanted},
+};
+
+const HOUR_MS: u64 = 3_600_000;
+/// The shortest time between the arrival of a certificate and its renewal, by the number of early renewals in a row.
+/// Let's Encrypt issues five certificates a week for a name.
+const RENEWAL_PAUSES_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
+/// A certificate that is not the host's own stops covering it in the last tenth of its life, but not before this is left.
+const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
+/// Pause after a failure that has cost no validation at the CA.
+const SHORT_PAUSE: Duration = Duration::from_secs(10);
+/// Longest `Retry-After` that is obeyed. Let's Encrypt's limits last a week.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// When a certificate is valid, and what else decides about its renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Life {
     pub(super) from: Timestamp,
     pub(super) until: Timestamp,
-    /// `None`: the authority has not said.
+    /// Whether the certificate is valid for the host that it is named after.
+    pub(super) covers_name: bool,
+    /// When the CA would like to renew it; `None`: it has not said.
     pub(super) window: Option<(Timestamp, Timestamp)>,
+    /// How many certificates before this one, in a row, were replaced in the first third of their life.
+    pub(super) early_renewals: usize,
 }
 
 /// The two clocks: one for pauses, one for certificates.
@@ -23,214 +44,230 @@ pub(super) struct Now {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Order a certificate, or go on with the order that is open.
+    /// Order a certificate, or continue the order that is open.
     Order(String),
-    /// Sign one with the fleet's own authority.
-    Sign(String),
+    Sign(Signing),
     /// Nobody needs what was ordered.
     Forget(String),
-    /// The certificate has expired, and nobody needs it.
+    /// Nobody needs the certificate.
     Remove(String),
 }
 
-/// Returns what is to be done now, the most urgent first. `lives`: of the certificates that were not imported.
-pub(super) fn plan(
-    fleet: &Fleet,
-    wanted: &BTreeMap<String, Origin>,
-    lives: &BTreeMap<String, Life>,
-    now: Now,
-) -> Vec<Step> {
-    let mut orders = Vec::new();
-    for (host, origin) in wanted {
-        let certificate = fleet.certificates.get(host);
-        if certificate.is_some_and(|known| known.origin == Origin::Imported) {
-            continue;
-        }
-        // One of another authority serves until the right one comes.
-        let certificate = certificate.filter(|known| known.origin == *origin);
-        let order = fleet.orders.get(host);
-        let life = certificate.and_then(|_| lives.get(host));
-        let is_due = match (certificate, life) {
-            (None, _) => true,
-            (Some(_), Some(life)) => due(host, life) <= now.day,
-            // It was not looked at yet.
-            (Some(_), None) => false,
-        };
-        let is_wanted = is_due || order.is_some_and(|order| order.open.is_some() || order.is_asked_for);
-        if is_wanted && order.is_none_or(|order| order.not_before <= now.fleet) {
-            orders.push((life.map(|life| life.until), host, *origin));
-        }
-    }
-    // Hosts without a certificate come first, then those that lose theirs soonest.
-    orders.sort();
-    let orders = orders.into_iter().map(|(_, host, origin)| match origin {
-        Origin::Internal => Step::Sign(host.clone()),
-        Origin::Ordered | Origin::Imported => Step::Order(host.clone()),
-    });
-    let forgotten = fleet.orders.keys().filter(|host| !wanted.contains_key(*host)).cloned().map(Step::Forget);
-    let expired = lives.iter().filter(|(host, life)| !wanted.contains_key(*host) && life.until < now.day);
-    orders.chain(forgotten).chain(expired.map(|(host, _)| Step::Remove(host.clone()))).collect()
+/// A certificate that the internal CA is to sign.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Signing {
+    pub(super) host: String,
+    /// The name to store it under.
+    pub(super) name: String,
 }
 
-/// When a certificate is to be renewed: in the window of its authority (RFC 9773 §4.2), or at two thirds of its life at the
-/// latest. Each host has its own moment, so that certificates that came together are not renewed together.
-pub(super) fn due(host: &str, life: &Life) -> Timestamp {
-    let lot = lot(host);
-    match life.window {
-        Some((from, to)) => Timestamp(from.0 + to.0.saturating_sub(from.0) / 1000 * lot),
-        None => {
-            let all = life.until.0.saturating_sub(life.from.0);
-            Timestamp(life.from.0 + all / 3 * 2 - all / 10 / 1000 * (lot + 1))
+/// What follows a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Retry {
+    pub(super) after: Duration,
+    /// Whether the next attempt is a new order, with the next challenge type.
+    pub(super) ends_order: bool,
+}
+
+/// Everything that the plan is made from.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a> {
+    pub(super) fleet: &'a Fleet,
+    pub(super) wanted: &'a Wanted,
+    /// Of all certificates, by name.
+    pub(super) lives: &'a BTreeMap<String, Life>,
+    pub(super) now: Now,
+}
+
+/// Returns what is to be done now, the most urgent first.
+pub(super) fn plan(view: View<'_>) -> Vec<Step> {
+    let View { fleet, wanted, lives, now } = view;
+    let (mut due, mut unneeded) = (Vec::new(), Vec::new());
+    for (host, origin) in wanted {
+        let name = view.name_of(host, *origin);
+        let own = fleet.certificates.get(&name).filter(|known| known.origin == *origin);
+        let own = own.and_then(|known| Some((known.since, lives.get(&name)?)));
+        // The order of a host with both kinds is that of ACME.
+        let order = fleet
+            .orders
+            .get(host)
+            .filter(|_| *origin == Origin::Ordered || !view.wants(host, Origin::Ordered));
+        let is_asked_for = order.is_some_and(|order| order.is_asked_for);
+        // An internal certificate that is about to move to another name counts as well.
+        let has_own =
+            own.is_some() || fleet.certificates.get(host).is_some_and(|known| known.origin == *origin);
+        if !is_asked_for && view.is_covered(host, *origin, has_own) {
+            unneeded.extend(order.map(|_| host));
+            continue;
         }
+        let is_due = is_asked_for || own.is_none_or(|(since, life)| is_due(host, *origin, since, life, now));
+        let step = match origin {
+            Origin::Internal => is_due.then(|| Step::Sign(Signing { host: host.clone(), name })),
+            Origin::Ordered | Origin::Imported => {
+                let is_open = order.is_some_and(|order| order.open.is_some());
+                let may_try =
+                    order.is_none_or(|order| order.not_before <= now.fleet) && !view.is_name_in_use(host);
+                ((is_due || is_open) && may_try).then(|| Step::Order(host.clone()))
+            }
+        };
+        // Hosts without a certificate come first, those that have failed least before the others; then those that lose
+        // theirs soonest.
+        due.extend(
+            step.map(|step| {
+                ((own.map(|(_, life)| life.until), order.map_or(0, |order| order.failures)), step)
+            }),
+        );
+    }
+    due.sort_by_key(|(urgency, _)| *urgency);
+    let abandoned =
+        fleet.orders.iter().filter(|(host, order)| view.is_abandoned(host, order)).map(|(host, _)| host);
+    let forgotten = abandoned.chain(unneeded).cloned().map(Step::Forget);
+    let removed = lives.iter().filter(|(name, life)| view.is_useless(name, life));
+    let removed = removed.map(|(name, _)| Step::Remove(name.clone()));
+    due.into_iter().map(|(_, step)| step).chain(forgotten).chain(removed).collect()
+}
+
+impl View<'_> {
+    fn wants(&self, host: &str, origin: Origin) -> bool {
+        self.wanted.contains(&(host.to_owned(), origin))
+    }
+
+    /// The name of a host's own certificate. That is the host, unless an internal one has to make way for another kind.
+    fn name_of(&self, host: &str, origin: Origin) -> String {
+        let aside = format!("{host}{INTERNAL_SUFFIX}");
+        let is_taken = || {
+            self.fleet.certificates.contains_key(&aside)
+                || self.fleet.certificates.get(host).is_some_and(|known| known.origin != Origin::Internal)
+                || self.wants(host, Origin::Ordered)
+        };
+        if origin == Origin::Internal && is_taken() { aside } else { host.to_owned() }
+    }
+
+    /// Whether a certificate from ACME would replace an internal one that an app still needs.
+    fn is_name_in_use(&self, host: &str) -> bool {
+        self.fleet.certificates.get(host).is_some_and(|known| known.origin == Origin::Internal)
+            && self.wants(host, Origin::Internal)
+            && !self.fleet.certificates.contains_key(&self.name_of(host, Origin::Internal))
+    }
+
+    /// Whether a host needs no certificate of its own, because an import or a wildcard serves it for a good while yet.
+    ///
+    /// A wildcard counts only while the fleet renews it, and only for a host that has none of its own. So the wildcard of one
+    /// app changes nothing for the hosts of another.
+    fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
+        wanted::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
+            let of = name.trim_end_matches(INTERNAL_SUFFIX);
+            let counts =
+                certificate.origin == Origin::Imported || of != host && !has_own && self.wants(of, origin);
+            let lasts = |life: &Life| {
+                let handover = (life.length_ms() / 10).min(HANDOVER_MS_MAX);
+                life.covers_name
+                    && (life.from.0..life.until.0.saturating_sub(handover)).contains(&self.now.day.0)
+            };
+            fit == Fit::Requested && counts && self.lives.get(name).is_some_and(lasts)
+        })
+    }
+
+    fn is_abandoned(&self, host: &str, order: &Order) -> bool {
+        if self.wants(host, Origin::Ordered) {
+            return false;
+        }
+        if self.wants(host, Origin::Internal) {
+            return !order.is_asked_for || order.open.is_some();
+        }
+        // A certificate of an earlier CA stays marked, for the app that needs it next.
+        !(order.is_asked_for && order.open.is_none() && self.fleet.certificates.contains_key(host))
+    }
+
+    fn is_useless(&self, name: &str, life: &Life) -> bool {
+        let origin = self.fleet.certificates.get(name).map_or(Origin::Imported, |known| known.origin);
+        match name.strip_suffix(INTERNAL_SUFFIX) {
+            Some(host) => !self.wants(host, Origin::Internal),
+            None => origin != Origin::Imported && life.until < self.now.day && !self.wants(name, origin),
+        }
+    }
+}
+
+impl Life {
+    pub(super) fn length_ms(&self) -> u64 {
+        self.until.0.saturating_sub(self.from.0)
+    }
+
+    /// The CA's window, unless it makes no sense (RFC 9773 §4.2) or would let the certificate expire.
+    fn usable_window(&self) -> Option<(Timestamp, Timestamp)> {
+        self.window.filter(|(from, to)| from < to && *to <= self.until)
+    }
+}
+
+/// `since` is when the certificate arrived.
+fn is_due(host: &str, origin: Origin, since: Timestamp, life: &Life, now: Now) -> bool {
+    let is_time = renewal_time(host, life) <= now.day;
+    if origin == Origin::Internal {
+        // One that is not valid yet was signed while a clock was ahead.
+        return is_time || now.day < life.from;
+    }
+    // Only the CA may ask for a renewal at once. Otherwise a clock is wrong, and the next certificate will be due as well.
+    let step = life.early_renewals + usize::from(life.usable_window().is_none());
+    let pause = RENEWAL_PAUSES_MS[step.min(RENEWAL_PAUSES_MS.len() - 1)].min(life.length_ms() / 4);
+    is_time && since.0.saturating_add(pause) <= now.fleet.0
+}
+
+/// When a certificate is to be renewed: in the window of its CA, or else before two thirds of its life. Each host has its
+/// own moment, so that certificates that came together are not renewed together.
+fn renewal_time(host: &str, life: &Life) -> Timestamp {
+    let (jitter, length) = (jitter(host), life.length_ms());
+    match life.usable_window() {
+        Some((from, to)) => {
+            Timestamp((from.0 + (to.0 - from.0) / 1000 * jitter).min(life.until.0 - length / 6))
+        }
+        None => Timestamp(life.from.0 + length / 3 * 2 - length / 10 / 1000 * (jitter + 1)),
     }
 }
 
 /// A number below 1000 that a host always has (FNV-1a).
-fn lot(host: &str) -> u64 {
+fn jitter(host: &str) -> u64 {
     let hash = host.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
     (hash >> 32) % 1000
 }
 
-/// How long to wait after an authority has refused a host `failures` times in a row. Let's Encrypt takes five failures per
-/// host and hour.
-pub(super) fn pause(failures: u32) -> Duration {
+/// Decides what follows a failure. `order` is the state of the host before it.
+pub(super) fn retry(failure: &Failure, order: &Order) -> Retry {
+    let backoff = backoff(order.failures.saturating_add(1));
+    let (after, ends_order) = match failure.cause {
+        Cause::Temporary => (SHORT_PAUSE, false),
+        Cause::RateLimited => (backoff, order.open.is_none()),
+        Cause::DnsCommand | Cause::AccountInvalid if order.failures == 0 => (SHORT_PAUSE, true),
+        Cause::DnsCommand | Cause::AccountInvalid | Cause::Rejected | Cause::Unauthorized => (backoff, true),
+    };
+    Retry { after: after.max(failure.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)), ends_order }
+}
+
+/// How long to wait after `failures` orders in a row have failed. Let's Encrypt allows five failures per host and hour.
+fn backoff(failures: u32) -> Duration {
     const MINUTES: [u64; 8] = [1, 5, 15, 30, 60, 120, 240, 360];
     let index = usize::try_from(failures.saturating_sub(1)).unwrap_or(usize::MAX);
     Duration::from_secs(60 * MINUTES[index.min(MINUTES.len() - 1)])
 }
 
-/// Ways to prove that a host is ours, the one to be taken first. After a failure it is another one's turn.
-pub(super) fn ways(settings: &Acme, host: &str, failures: u32, has_dns: bool) -> Vec<ChallengeKind> {
-    let is_fit = |kind: &&ChallengeKind| match kind {
-        ChallengeKind::Dns => has_dns,
-        // RFC 8555 §7.1.3: what is below a wildcard cannot be asked.
-        ChallengeKind::Http | ChallengeKind::Tls => !host.starts_with("*."),
+/// Chooses among the `available` challenge types, which are in the order of preference. Each failure moves on to the next.
+pub(super) fn challenge_type(
+    available: &[ChallengeKind],
+    host: &str,
+    failures: u32,
+) -> Option<ChallengeKind> {
+    let (is_wildcard, is_address) = (host.starts_with("*."), host.parse::<IpAddr>().is_ok());
+    let fits = |kind: &&ChallengeKind| match kind {
+        // RFC 8555 §7.1.3: a wildcard has no server to connect to.
+        ChallengeKind::Http => !is_wildcard,
+        // RFC 8738 §6 would need the reverse name of the address.
+        ChallengeKind::Tls => !is_wildcard && !is_address,
+        ChallengeKind::Dns => !is_address,
     };
-    let mut ways: Vec<_> = settings.challenges.iter().filter(is_fit).copied().collect();
-    if !ways.is_empty() {
-        let turn = usize::try_from(failures).unwrap_or(0) % ways.len();
-        ways.rotate_left(turn);
-    }
-    ways
+    let fitting: Vec<_> = available.iter().filter(fits).collect();
+    Some(*fitting[usize::try_from(failures).unwrap_or(0).checked_rem(fitting.len())?])
 }
 
 #[cfg(test)]
-mod tests {
-    use std::{collections::BTreeSet, sync::Arc};
-
-    use flotilla_raft_store::{Blob, OpenOrder, Order};
-
-    use super::{
-        super::wanted::{
-            of_fleet,
-            tests::{fleet, keep},
-        },
-        *,
-    };
-
-    const DAY: u64 = 24 * 3600 * 1000;
-
-    fn life(days: u64) -> Life {
-        Life { from: Timestamp(0), until: Timestamp(days * DAY), window: None }
-    }
-
-    fn open() -> Order {
-        let open = OpenOrder { url: "u".to_owned(), key: Blob::default(), proof: None };
-        Order { open: Some(open), ..Order::default() }
-    }
-
-    /// What is done for shop.example on the day `day`, 100 ms after the fleet began.
-    #[track_caller]
-    fn check(known: Option<(Origin, Life)>, order: Option<Order>, day: u64, expected: &[Step]) {
-        let mut fleet = fleet(&["shop.example"]);
-        let mut lives = BTreeMap::new();
-        if let Some((origin, life)) = known {
-            keep(&mut fleet, "shop.example", origin);
-            lives.insert("shop.example".to_owned(), life);
-        }
-        fleet.orders.extend(order.map(|order| ("shop.example".to_owned(), Arc::new(order))));
-        let now = Now { fleet: Timestamp(100), day: Timestamp(day * DAY) };
-        assert_eq!(plan(&fleet, &of_fleet(&fleet), &lives, now), expected);
-    }
-
-    #[test]
-    fn a_certificate_is_ordered_when_there_is_none_and_renewed_in_time() {
-        let order = [Step::Order("shop.example".to_owned())];
-        let ordered = |days| Some((Origin::Ordered, life(days)));
-        let wait = |until| Order { not_before: Timestamp(until), ..Order::default() };
-        check(None, None, 0, &order);
-        check(None, Some(open()), 0, &order);
-        check(None, Some(wait(100)), 0, &order);
-        check(None, Some(wait(101)), 0, &[]);
-        check(ordered(90), None, 50, &[]);
-        check(ordered(90), None, 60, &order);
-        // One for six days.
-        check(ordered(6), None, 3, &[]);
-        check(ordered(6), None, 4, &order);
-        check(ordered(90), Some(Order { is_asked_for: true, ..Order::default() }), 1, &order);
-        check(ordered(90), Some(open()), 1, &order);
-        // Its owner brings the next one.
-        check(Some((Origin::Imported, life(90))), None, 89, &[]);
-        // The app wants one of an authority that everybody believes by now.
-        check(Some((Origin::Internal, life(90))), None, 1, &order);
-        let window = Some((Timestamp(10 * DAY), Timestamp(11 * DAY)));
-        check(Some((Origin::Ordered, Life { window, ..life(90) })), None, 9, &[]);
-        check(Some((Origin::Ordered, Life { window, ..life(90) })), None, 11, &order);
-    }
-
-    #[test]
-    fn what_nobody_needs_is_forgotten_and_hosts_without_a_certificate_come_first() {
-        let mut fleet = fleet(&["a.example", "b.example", "c.example"]);
-        let mut lives = BTreeMap::new();
-        for (host, days) in [("a.example", 9), ("b.example", 6), ("gone.example", 1)] {
-            keep(&mut fleet, host, Origin::Ordered);
-            lives.insert(host.to_owned(), life(days));
-        }
-        fleet.orders.insert("old.example".to_owned(), Arc::new(open()));
-        let now = Now { fleet: Timestamp(0), day: Timestamp(8 * DAY) };
-        let [a, b, c, gone, old] = ["a", "b", "c", "gone", "old"].map(|host| format!("{host}.example"));
-        let steps = [Step::Order(c), Step::Order(b), Step::Order(a), Step::Forget(old), Step::Remove(gone)];
-        assert_eq!(plan(&fleet, &of_fleet(&fleet), &lives, now), steps);
-    }
-
-    #[test]
-    fn renewals_are_spread_out() {
-        let days = |host: String| due(&host, &life(90)).0 / DAY;
-        let days: BTreeSet<u64> = (0..1000).map(|number| days(format!("{number}.example"))).collect();
-        assert_eq!(days, (51..60).collect());
-    }
-
-    #[test]
-    fn an_authority_hears_no_more_than_it_takes() {
-        let within_an_hour = |pauses: &mut dyn Iterator<Item = u64>| {
-            let mut at = 0;
-            pauses
-                .take_while(|pause| {
-                    at += pause;
-                    at < 3600
-                })
-                .count()
-                + 1
-        };
-        let mut pauses = (1..).map(|failures| pause(failures).as_secs());
-        assert_eq!(within_an_hour(&mut pauses), 5);
-        assert_eq!(pause(u32::MAX), Duration::from_secs(6 * 3600));
-    }
-
-    #[test]
-    fn each_way_has_its_turn_and_wildcards_have_one() {
-        use ChallengeKind::{Dns, Http, Tls};
-        let settings = Acme::default();
-        for (host, failures, has_dns, expected) in [
-            ("a.example", 0, false, vec![Http, Tls]),
-            ("a.example", 1, false, vec![Tls, Http]),
-            ("a.example", 2, true, vec![Dns, Http, Tls]),
-            ("*.example", 1, true, vec![Dns]),
-            ("*.example", 0, false, vec![]),
-        ] {
-            assert_eq!(ways(&settings, host, failures, has_dns), expected, "{host} {failures}");
-        }
-    }
-}
+mod tests;

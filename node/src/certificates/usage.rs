@@ -1,64 +1,188 @@
-//! Which apps use a certificate. PURE.
+//! Which certificate each app serves for each of its hosts, and why. PURE. The data plane chooses by the same rule.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_proxy::certificate::Facts;
-use flotilla_raft_store::Fleet;
+use flotilla_proxy::certificate::{
+    select::{Fit, Kind, Rank, Request, Validity},
+    store::{Entry, Ranked, Store},
+};
+use flotilla_raft_store::{Fleet, Origin};
+use flotilla_spec::{AppSpec, Certificate, Listen};
 use serde_json::Value;
 
-/// Apps by what they ask of certificates, so that ten thousand certificates and as many apps are matched in one pass.
-#[derive(Default)]
-pub(crate) struct Usage<'a> {
-    /// Apps that name a certificate, by that name.
-    named: HashMap<String, Vec<&'a str>>,
-    /// Apps that serve a host with whatever certificate there is for it, by that host.
-    hosts: HashMap<String, Vec<&'a str>>,
-    /// The apps of `hosts`, by what follows the first label of the host, to match wildcard certificates.
-    above: HashMap<String, Vec<&'a str>>,
-    /// Apps that serve all hosts with whatever certificates there are.
-    all: Vec<&'a str>,
+use super::wanted;
+use crate::trust::PREFIX;
+
+/// The certificates of a fleet, as nodes choose from them at one moment.
+pub(super) struct Catalog<'a> {
+    fleet: &'a Fleet,
+    /// The certificates without their keys.
+    pub(super) store: Store,
+    /// In seconds since 1970.
+    now: i64,
 }
 
-impl<'a> Usage<'a> {
-    pub(crate) fn of(fleet: &'a Fleet) -> Self {
-        let mut usage = Self::default();
-        for spec in fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app)) {
-            let name = spec.name.as_str();
-            for certificate in serde_json::from_slice(&spec.to_json()).iter().flat_map(names) {
-                usage.named.entry(certificate).or_default().push(name);
-            }
-            let by_host = spec
-                .listen
-                .iter()
-                .filter(|listen| listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty()));
-            for listen in by_host {
-                if listen.hosts.is_empty() {
-                    usage.all.push(name);
-                }
-                for host in listen.hosts.iter().map(|host| host.to_ascii_lowercase()) {
-                    if let Some((_, above)) = host.split_once('.') {
-                        usage.above.entry(above.to_owned()).or_default().push(name);
-                    }
-                    usage.hosts.entry(host).or_default().push(name);
-                }
-            }
+/// What an app serves for one host.
+pub(super) struct Served<'a> {
+    pub(super) app: &'a str,
+    pub(super) host: String,
+    /// Who is to issue the certificate; [`Origin::Imported`] if not the fleet.
+    origin: Origin,
+    /// The certificates of the fleet that cover the host, the best first.
+    pub(super) ranked: Ranked,
+    /// Whether the listener has certificates from files or secrets too, which only the nodes read.
+    has_files: bool,
+}
+
+impl<'a> Catalog<'a> {
+    pub(super) fn new(fleet: &'a Fleet, now: i64) -> Self {
+        let store = Store::default();
+        for (name, certificate) in &fleet.certificates {
+            let entry = Entry::new(name, wanted::kind_of(certificate.origin), &certificate.chain, &[]);
+            entry.into_iter().for_each(|entry| store.insert(entry));
         }
-        usage
+        Self { fleet, store, now }
     }
 
-    /// Apps that use the certificate `name`, in order.
-    pub(crate) fn apps(&self, name: &str, facts: &Facts) -> Vec<String> {
-        let mut apps: BTreeSet<&str> = self.named.get(name).into_iter().flatten().copied().collect();
-        apps.extend(&self.all);
-        for host in &facts.hosts {
-            let found = match host.strip_prefix("*.") {
-                Some(above) => self.above.get(above),
-                None => self.hosts.get(host),
-            };
-            apps.extend(found.into_iter().flatten());
-        }
-        apps.into_iter().map(str::to_owned).collect()
+    /// All hosts of all apps, as they serve and as they are to serve.
+    pub(super) fn hosts(&self) -> Vec<Served<'a>> {
+        let mut all: Vec<Served<'_>> = self.specs().flat_map(|spec| self.hosts_of(spec)).collect();
+        all.sort_by(|one, other| one.key().cmp(&other.key()));
+        all.dedup_by(|one, other| one.key() == other.key());
+        all
     }
+
+    /// The apps that use each certificate, by its name. `hosts` is the result of [`Self::hosts`].
+    pub(super) fn users(&self, hosts: &[Served<'a>]) -> BTreeMap<String, BTreeSet<&'a str>> {
+        let mut users = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut add = |name: &str, app| users.entry(name.to_owned()).or_default().insert(app);
+        for served in hosts {
+            let best = served.ranked.first().map(|(rank, _)| *rank);
+            for (_, entry) in served.ranked.iter().filter(|(rank, _)| Some(*rank) == best) {
+                add(&entry.name, served.app);
+            }
+            if best.is_none() && served.origin == Origin::Ordered {
+                add(&served.host, served.app);
+            }
+        }
+        for spec in self.specs() {
+            for name in serde_json::from_slice(&spec.to_json()).iter().flat_map(names) {
+                add(&name, spec.name.as_str());
+            }
+            if spec.listen.iter().any(|listen| listen.hosts.is_empty() && takes_any(listen)) {
+                for name in self.fleet.certificates.keys() {
+                    add(name, spec.name.as_str());
+                }
+            }
+        }
+        users
+    }
+
+    /// Says why a host has the certificate that it has, or why it has none.
+    pub(super) fn reason(&self, served: &Served<'_>) -> String {
+        let waiting = || wanted::why_missing(self.fleet, &served.host, served.origin);
+        let Some((rank, _)) = served.ranked.first() else {
+            return match (served.origin, served.has_files) {
+                (Origin::Ordered | Origin::Internal, _) => format!("waiting: {}", waiting()),
+                (Origin::Imported, true) => "left to the files and secrets on each node".to_owned(),
+                (Origin::Imported, false) => "none of the app's certificates covers the host".to_owned(),
+            };
+        };
+        let kind = match (rank.kind, served.origin) {
+            (Kind::Imported, Origin::Imported) => "provided",
+            (Kind::Imported, Origin::Ordered | Origin::Internal) => "imported for the name",
+            (Kind::Acme, _) => "from ACME",
+            (Kind::Internal, _) => "from the internal CA",
+        };
+        let is_preferred_to = |validity| served.ranked.iter().any(|(other, _)| other.validity == validity);
+        let remarks = [
+            (rank.is_wildcard, "by a wildcard".to_owned()),
+            (rank.validity == Validity::Expired, "expired, and there is no valid one".to_owned()),
+            (rank.validity == Validity::NotYetValid, "not valid yet, and there is no valid one".to_owned()),
+            (
+                rank.validity == Validity::Valid && is_preferred_to(Validity::Expired),
+                "another one has expired".to_owned(),
+            ),
+            (
+                served.has_files && rank.kind != Kind::Imported,
+                "unless the node has a file for the host".to_owned(),
+            ),
+        ];
+        let mut parts = vec![kind.to_owned()];
+        parts.extend(remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)));
+        parts.extend(
+            (rank.fit != Fit::Requested).then(|| format!("until the requested kind arrives: {}", waiting())),
+        );
+        parts.join(", ")
+    }
+
+    fn specs(&self) -> impl Iterator<Item = &'a AppSpec> + use<'a> {
+        let fleet = self.fleet;
+        fleet
+            .apps
+            .values()
+            .filter(|app| !app.deleted)
+            .flat_map(|app| fleet.specs_in_use(app))
+            .map(|spec| &**spec)
+    }
+
+    fn hosts_of(&self, spec: &'a AppSpec) -> Vec<Served<'a>> {
+        let app = spec.name.as_str();
+        let by_request = |host: String, origin| Served {
+            app,
+            ranked: self.store.select(&host, wanted::request_of(origin), self.now),
+            host,
+            origin,
+            has_files: origin == Origin::Imported,
+        };
+        let mut all: Vec<_> = wanted::needs(spec).map(|(host, origin)| by_request(host, origin)).collect();
+        for listen in spec.listen.iter().filter(|listen| wanted::origin_of(listen).is_none()) {
+            let Some(tls) = &listen.tls else { continue };
+            all.extend(wanted::hosts_of(listen).map(|host| match &tls.certificate[..] {
+                [] => by_request(host, Origin::Imported),
+                listed => self.among(app, host, listed),
+            }));
+        }
+        all
+    }
+
+    /// Chooses among the certificates that a listener names.
+    fn among(&self, app: &'a str, host: String, listed: &[Certificate]) -> Served<'a> {
+        let stored = |certificate: &Certificate| match certificate {
+            Certificate::Named(name) if !name.starts_with(PREFIX) => self.store.get(name),
+            Certificate::Named(_) | Certificate::Files(_) => None,
+        };
+        let covering = listed.iter().filter_map(stored).filter(|entry| entry.facts.covers(&host));
+        let mut ranked: Ranked = covering
+            .map(|entry| (Rank::listed(entry.validity(self.now), !entry.facts.hosts.contains(&host)), entry))
+            .collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let has_files = listed.iter().any(|certificate| stored(certificate).is_none());
+        Served { app, host, origin: Origin::Imported, ranked, has_files }
+    }
+}
+
+impl Served<'_> {
+    pub(super) fn key(&self) -> (&str, &str, Request) {
+        (self.app, &self.host, wanted::request_of(self.origin))
+    }
+
+    /// The certificate, if clients can be expected to accept it.
+    pub(super) fn usable(&self) -> Option<&Entry> {
+        let (rank, entry) = self.ranked.first()?;
+        (rank.fit == Fit::Requested && rank.validity == Validity::Valid && !entry.facts.is_not_for_servers)
+            .then_some(entry)
+    }
+
+    /// Whether the host has no certificate that clients accept, as far as the fleet can tell.
+    pub(super) fn has_problem(&self) -> bool {
+        self.usable().is_none() && !(self.has_files && self.ranked.is_empty())
+    }
+}
+
+/// Whether a listener serves whichever certificates there are.
+fn takes_any(listen: &Listen) -> bool {
+    wanted::origin_of(listen).is_none() && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
 }
 
 /// Certificates that a spec names, wherever it does.
@@ -79,31 +203,79 @@ fn names(value: &Value) -> Vec<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use std::sync::Arc;
+
+    use flotilla_raft_store::{Blob, Timestamp};
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
     use super::*;
     use crate::certificates::wanted::tests::add;
 
-    #[test]
-    fn apps_use_what_they_name_or_what_is_good_for_their_hosts() {
+    /// The middle of 2025.
+    pub(in crate::certificates) const NOW: i64 = 1_751_328_000;
+
+    /// A certificate that is valid for one year.
+    pub(in crate::certificates) fn chain(host: &str, year: i32) -> String {
+        let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+        (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year + 1, 1, 1));
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()
+    }
+
+    pub(in crate::certificates) fn fleet() -> Fleet {
         let mut fleet = Fleet::default();
-        for (name, listen) in [
-            ("all", r#""https:443""#),
-            ("named", r#"{ port = 444, protocol = "http", tls = { certificate = "shop" } }"#),
-            ("shop", r#"{ port = 445, protocol = "http", tls = {}, hosts = ["a.shop.example"] }"#),
-            ("open", r#""http:80""#),
+        for (name, hosts, tls) in [
+            ("all", "", ""),
+            ("any", "'shop.example', 'file.example'", ""),
+            ("named", "'shop.example', 'blog.example'", "certificate = 'new'"),
+            ("public", "'a.corp.example', 'b.corp.example'", "acme = true"),
+            ("previews", "'*.corp.example'", "internal = true"),
         ] {
-            let text = format!("[[app]]\nname = \"{name}\"\nlisten = [{listen}]\ntargets = [\"a:1\"]");
-            add(&mut fleet, &text);
+            let listen = format!("{{ port = 443, protocol = 'http', hosts = [{hosts}], tls = {{ {tls} }} }}");
+            add(&mut fleet, &format!("[[app]]\nname = '{name}'\nlisten = [{listen}]\ntargets = ['a:1']"));
         }
-        let usage = Usage::of(&fleet);
-        for (name, host, apps) in [
-            ("shop", "b.example", vec!["all", "named"]),
-            ("other", "*.shop.example", vec!["all", "shop"]),
-            ("other", "a.shop.example", vec!["all", "shop"]),
-            ("other", "shop.example", vec!["all"]),
+        for (name, host, year, origin) in [
+            ("expired", "shop.example", 2024, Origin::Imported),
+            ("new", "shop.example", 2025, Origin::Imported),
+            ("bought", "a.corp.example", 2025, Origin::Imported),
+            ("a.corp.example", "a.corp.example", 2025, Origin::Ordered),
+            ("*.corp.example", "*.corp.example", 2025, Origin::Internal),
         ] {
-            let facts = Facts { hosts: vec![host.to_owned()], ..Facts::default() };
-            assert_eq!(usage.apps(name, &facts), apps, "{name} for {host}");
+            let (chain, key, since) = (chain(host, year), Blob::default(), Timestamp(0));
+            let certificate = flotilla_raft_store::Certificate { chain, key, origin, since };
+            fleet.certificates.insert(name.to_owned(), Arc::new(certificate));
+        }
+        fleet
+    }
+
+    #[test]
+    fn each_host_has_its_certificate_and_a_reason() {
+        let fleet = fleet();
+        let catalog = Catalog::new(&fleet, NOW);
+        let hosts = catalog.hosts();
+        let line = |served: &Served<'_>| {
+            let name = served.ranked.first().map_or("-", |(_, entry)| &entry.name);
+            let mark = if served.has_problem() { "!" } else { "" };
+            format!("{} {}: {name}{mark} {}", served.app, served.host, catalog.reason(served))
+        };
+        assert_eq!(
+            hosts.iter().map(line).collect::<Vec<_>>(),
+            [
+                "any file.example: - left to the files and secrets on each node",
+                "any shop.example: new provided, another one has expired",
+                "named blog.example: -! none of the app's certificates covers the host",
+                "named shop.example: new provided",
+                "previews *.corp.example: *.corp.example from the internal CA",
+                "public a.corp.example: a.corp.example from ACME",
+                "public b.corp.example: *.corp.example! from the internal CA, by a wildcard, until the requested kind \
+                 arrives: no CA is configured to order it from: write `[acme]` into a spec",
+            ]
+        );
+        let users = catalog.users(&hosts);
+        for (name, apps) in
+            [("expired", &["all"][..]), ("new", &["all", "any", "named"]), ("bought", &["all"])]
+        {
+            assert_eq!(users[name].iter().copied().collect::<Vec<_>>(), apps, "{name}");
         }
     }
 }

@@ -1,94 +1,169 @@
-//! Hosts that the fleet gets certificates for. PURE.
+//! The certificates that apps ask the fleet to order or sign, and whether an app has enough of them to start. PURE.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_raft_store::{Fleet, Origin, Timestamp};
+use flotilla_proxy::certificate::{
+    select::{Candidate, Fit, Kind, Request, Validity, rank},
+    store::wildcard_of,
+};
+use flotilla_raft_store::{Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
 use flotilla_spec::{AppName, AppSpec, Listen};
 
-/// The certificates that an app cannot do without: their hosts in lower case, each with who makes it.
-pub(crate) fn needs(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> + '_ {
-    let of_listen = |listen: &Listen| {
-        let tls = listen.tls.as_ref()?;
-        match (tls.acme, tls.internal) {
-            (true, _) => Some(Origin::Ordered),
-            (false, true) => Some(Origin::Internal),
-            (false, false) => None,
-        }
-    };
-    let made = spec.listen.iter().filter_map(move |listen| Some((listen, of_listen(listen)?)));
-    let hosts = made.flat_map(|(listen, origin)| listen.hosts.iter().map(move |host| (host, origin)));
-    let hosts = hosts.map(|(host, origin)| (host.trim_end_matches('.').to_ascii_lowercase(), origin));
-    let shows = spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled && tls.internal);
-    hosts.chain(shows.then(|| (identity(&spec.name), Origin::Internal)))
+/// Ends the name of an internal certificate whose host is the name of another kind of certificate. No import can have it.
+pub(super) const INTERNAL_SUFFIX: &str = "~internal";
+
+/// Hosts in lower case, each with the kind of certificate that an app asks for.
+pub(super) type Wanted = BTreeSet<(String, Origin)>;
+
+/// Who issues the certificates of a listener; `None` if the fleet does not.
+pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
+    let tls = listen.tls.as_ref()?;
+    match (tls.acme, tls.internal) {
+        (true, _) => Some(Origin::Ordered),
+        (false, true) => Some(Origin::Internal),
+        (false, false) => None,
+    }
 }
 
-/// The name of an app in the certificate that its targets are shown.
+/// The hosts of a listener, as certificates name them.
+pub(crate) fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
+    listen.hosts.iter().map(|host| host.trim_end_matches('.').to_ascii_lowercase())
+}
+
+/// The name of an app in the client certificate that it presents to its targets.
 pub(crate) fn identity(app: &AppName) -> String {
     format!("{app}.app.internal")
 }
 
-/// What all apps need, as they serve and as they are to serve. A host below a wildcard that has a certificate, or gets one,
-/// needs none of its own.
-pub(crate) fn of_fleet(fleet: &Fleet) -> BTreeMap<String, Origin> {
-    let mut wanted = BTreeMap::new();
-    let mut want = |spec: &AppSpec| {
-        for (host, origin) in needs(spec) {
-            let known = wanted.entry(host).or_insert(origin);
-            // A client that believes the fleet's own authority believes others, too.
-            if origin == Origin::Ordered {
-                *known = origin;
-            }
-        }
-    };
-    for (name, app) in fleet.apps.iter().filter(|(_, app)| !app.deleted) {
-        want(&app.spec);
-        let serving = app.serving.filter(|serving| *serving != app.wanted);
-        if let Some(generation) = serving.and_then(|serving| fleet.generations.get(&(name.clone(), serving)))
-        {
-            want(&generation.spec);
-        }
+/// The hosts that the fleet gets certificates for: one group for each listener, and one for the app's identity.
+pub(super) fn groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
+    let listeners = spec
+        .listen
+        .iter()
+        .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
+    let has_identity = spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled && tls.internal);
+    listeners.chain(has_identity.then(|| (vec![identity(&spec.name)], Origin::Internal)))
+}
+
+pub(super) fn needs(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> + '_ {
+    groups(spec).flat_map(|(hosts, origin)| hosts.into_iter().map(move |host| (host, origin)))
+}
+
+/// What all apps need, as they serve and as they are to serve.
+pub(super) fn of_fleet(fleet: &Fleet) -> Wanted {
+    let apps = fleet.apps.values().filter(|app| !app.deleted);
+    apps.flat_map(|app| fleet.specs_in_use(app)).flat_map(|spec| needs(spec)).collect()
+}
+
+pub(crate) fn request_of(origin: Origin) -> Request {
+    match origin {
+        Origin::Imported => Request::Any,
+        Origin::Ordered => Request::Acme,
+        Origin::Internal => Request::Internal,
     }
-    let is_below = |host: &String| {
-        let Some((_, above)) = host.split_once('.') else { return false };
-        let above = format!("*.{above}");
-        let known = fleet.certificates.get(&above);
-        above != *host
-            && (wanted.contains_key(&above) || known.is_some_and(|known| known.origin == Origin::Imported))
-    };
-    wanted.iter().filter(|(host, _)| !is_below(host)).map(|(host, origin)| (host.clone(), *origin)).collect()
 }
 
-/// The first host of an app that has no certificate yet, with who makes it.
+pub(crate) fn kind_of(origin: Origin) -> Kind {
+    match origin {
+        Origin::Imported => Kind::Imported,
+        Origin::Ordered => Kind::Acme,
+        Origin::Internal => Kind::Internal,
+    }
+}
+
+/// The stored certificates that could serve a host, whatever their dates: each with its name, and how it fits.
+pub(super) fn candidates<'a>(
+    fleet: &'a Fleet,
+    host: &str,
+    origin: Origin,
+) -> impl Iterator<Item = (&'a str, &'a Arc<Certificate>, Fit)> + use<'a> {
+    let patterns = [(Some(host.to_owned()), false), (wildcard_of(host), true)];
+    let names = patterns.into_iter().filter_map(|(name, is_wildcard)| Some((name?, is_wildcard)));
+    let names = names
+        .flat_map(|(name, is_wildcard)| [(name.clone() + INTERNAL_SUFFIX, is_wildcard), (name, is_wildcard)]);
+    names.filter_map(move |(name, is_wildcard)| {
+        let (name, certificate) = fleet.certificates.get_key_value(&name)?;
+        let (kind, validity) = (kind_of(certificate.origin), Validity::Valid);
+        let candidate = Candidate { kind, validity, is_wildcard, is_named_for_host: true, is_removed: false };
+        Some((name.as_str(), certificate, rank(request_of(origin), candidate)?.fit))
+    })
+}
+
+/// A certificate for the host of the kind that is asked for.
+pub(super) fn certificate<'a>(fleet: &'a Fleet, host: &str, origin: Origin) -> Option<&'a Arc<Certificate>> {
+    candidates(fleet, host, origin)
+        .find(|(_, _, fit)| *fit == Fit::Requested)
+        .map(|(_, certificate, _)| certificate)
+}
+
+/// The hosts of an app that have no certificate yet.
+pub(crate) fn without_certificate<'a>(
+    fleet: &'a Fleet,
+    spec: &'a AppSpec,
+) -> impl Iterator<Item = (String, Origin)> + 'a {
+    needs(spec).filter(|(host, origin)| certificate(fleet, host, *origin).is_none())
+}
+
+/// The first host that a new version of an app waits for. It waits until each listener has a certificate, and each host
+/// has one or has failed to get one: one dead name does not hold the others up.
 pub(crate) fn missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Origin)> {
-    needs(spec).find(|(host, _)| fleet.certificate_for(host).is_none())
+    groups(spec).find_map(|(hosts, origin)| {
+        let has_certificate = |host: &&String| certificate(fleet, host, origin).is_some();
+        let has_any = hosts.iter().any(|host| has_certificate(&host));
+        let may_wait = |host: &str| has_any && failed_at(fleet, host, origin).is_some();
+        let first = hosts.iter().find(|host| !has_certificate(host) && !may_wait(host))?;
+        Some((first.clone(), origin))
+    })
 }
 
-/// When the last certificate of an app came that the fleet makes or orders.
+/// The host that keeps a generation from being prepared on a node.
+pub(crate) fn waits_for(
+    fleet: &Fleet,
+    node: NodeId,
+    key: &(AppName, GenerationId),
+) -> Option<(String, Origin)> {
+    let (spec, (app, generation)) = (&fleet.generations.get(key)?.spec, key);
+    let has_served = fleet.apps.get(app).is_some_and(|app| app.serving == Some(*generation))
+        || fleet
+            .assignment(node, app, *generation)
+            .is_some_and(|assignment| assignment.desired == Desired::Serve);
+    if has_served && can_resume(fleet, spec) { None } else { missing(fleet, spec) }
+}
+
+/// Whether each listener of an app has a certificate of any kind. That is enough to restart a version that has served.
+fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
+    groups(spec)
+        .all(|(hosts, origin)| hosts.iter().any(|host| candidates(fleet, host, origin).next().is_some()))
+}
+
+/// When the wait of an app for its certificates last made progress.
 pub(crate) fn since(fleet: &Fleet, spec: &AppSpec) -> Timestamp {
-    let times = needs(spec).filter_map(|(host, _)| Some(fleet.certificate_for(&host)?.since));
+    let times = needs(spec).filter_map(|(host, origin)| {
+        certificate(fleet, &host, origin).map(|known| known.since).or_else(|| failed_at(fleet, &host, origin))
+    });
     times.max().unwrap_or_default()
 }
 
-/// Why a host has no certificate yet, for people.
+fn failed_at(fleet: &Fleet, host: &str, origin: Origin) -> Option<Timestamp> {
+    fleet.orders.get(host).filter(|_| origin == Origin::Ordered)?.first_failed_at
+}
+
+/// Why a host has no certificate yet.
 pub(crate) fn why_missing(fleet: &Fleet, host: &str, origin: Origin) -> String {
     if origin == Origin::Internal {
         return "the fleet is about to sign it".to_owned();
     }
-    let above = || format!("*.{}", host.split_once('.').map_or(host, |(_, above)| above));
-    let order = fleet.orders.get(host).or_else(|| fleet.orders.get(&above()));
-    match (order, &fleet.issuer) {
+    match (fleet.orders.get(host), &fleet.issuer) {
         (Some(order), _) if !order.problem.is_empty() => order.problem.clone(),
         (Some(_), Some(issuer)) => format!("it is ordered from {}", issuer.settings.directory),
         (None, Some(_)) => "it is to be ordered".to_owned(),
-        (_, None) => "no authority is named to order it from: write `[acme]` into a spec".to_owned(),
+        (_, None) => "no CA is configured to order it from: write `[acme]` into a spec".to_owned(),
     }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::sync::Arc;
-
-    use flotilla_raft_store::{App, Blob, Certificate, GenerationId};
+    use flotilla_raft_store::{App, Blob, Order};
     use flotilla_spec::{Format, parse};
 
     use super::*;
@@ -126,16 +201,22 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_wildcard_stands_for_the_hosts_below_it() {
-        let mut fleet = fleet(&["A.shop.example", "b.shop.example", "c.other.example", "*.other.example"]);
-        let wanted = |fleet: &Fleet| of_fleet(fleet).into_keys().collect::<Vec<_>>().join(" ");
-        assert_eq!(wanted(&fleet), "*.other.example a.shop.example b.shop.example");
+    fn an_app_waits_for_its_own_kind_of_certificate_but_not_for_a_name_that_has_failed() {
+        let mut fleet = fleet(&["A.shop.example", "b.shop.example", "dead.example"]);
         let spec = fleet.apps.values().next().unwrap().spec.clone();
-        assert_eq!(missing(&fleet, &spec).unwrap().0, "a.shop.example");
+        let waits_for = |fleet: &Fleet| missing(fleet, &spec).map(|(host, _)| host);
+        let failed = Order { first_failed_at: Some(Timestamp(9)), ..Order::default() };
+        for host in ["a.shop.example", "dead.example"] {
+            fleet.orders.insert(host.to_owned(), Arc::new(failed.clone()));
+        }
+        assert!(!can_resume(&fleet, &spec));
+        keep(&mut fleet, "*.shop.example", Origin::Internal);
+        assert_eq!(waits_for(&fleet).unwrap(), "a.shop.example");
+        assert!(can_resume(&fleet, &spec), "version 0.2 served with that");
+        keep(&mut fleet, "a.shop.example", Origin::Ordered);
+        assert_eq!(waits_for(&fleet).unwrap(), "b.shop.example");
         keep(&mut fleet, "*.shop.example", Origin::Imported);
-        assert_eq!(wanted(&fleet), "*.other.example");
-        assert_eq!(missing(&fleet, &spec).unwrap().0, "c.other.example");
-        keep(&mut fleet, "*.other.example", Origin::Ordered);
-        assert_eq!((missing(&fleet, &spec), since(&fleet, &spec)), (None, Timestamp(5)));
+        assert_eq!((waits_for(&fleet), since(&fleet, &spec)), (None, Timestamp(9)));
+        assert_eq!(without_certificate(&fleet, &spec).count(), 1);
     }
 }

@@ -30,6 +30,16 @@ const FAMILIES: &[(&str, &[Family])] = &[
                 &[],
                 "Alarms that this node knows of: replicas that differ, outdated or diverged stores, a split cluster",
             ),
+            counter(
+                "flotilla_acme_order_failures_total",
+                &[("kind", &["first", "renewal"])],
+                "Failed attempts of this leader to get a certificate from ACME",
+            ),
+            gauge(
+                "flotilla_acme_orders_failing",
+                &[("kind", &["first", "renewal"])],
+                "Hosts whose last attempt to get a certificate has failed; `flotilla cert list` has the errors",
+            ),
             gauge("flotilla_raft_has_leader", &[], "1 while this node hears a leader that has a majority"),
             gauge(
                 "flotilla_raft_leader_unchanged_seconds",

@@ -1,6 +1,7 @@
 //! Certificates that all nodes serve with, for people.
 
 use flotilla_api::v1::{self, certificates_client::CertificatesClient, certificates_server::Certificates};
+use flotilla_raft_store::Fleet;
 use tonic::{Request, Response, Status};
 
 use super::{
@@ -8,7 +9,7 @@ use super::{
     error::rejected,
     forward::{self, on_leader},
 };
-use crate::{certificates, node::Shared};
+use crate::{certificates, node::Shared, replica::Replica};
 
 pub(super) struct Service {
     pub(super) shared: Shared,
@@ -22,10 +23,12 @@ impl Certificates for Service {
     ) -> Result<Response<v1::ImportCertificateReply>, Status> {
         let (replica, mut request) = on_leader!(self, request, CertificatesClient::new, import_certificate);
         let id = request_id(request.request.take());
-        let (name, change) = certificates::import(&replica.fleet(), request)?;
+        let import = with_fleet(&replica, |fleet| certificates::import(fleet, request)).await?;
+        let certificates::Import { name, change, warnings } = import;
         replica.propose(id, change).await?.map_err(|rejection| rejected(&rejection))?;
-        let certificate = certificates::list(&replica.fleet(), &name)?.pop();
-        Ok(Response::new(v1::ImportCertificateReply { certificate }))
+        let request = v1::ListCertificatesRequest { name, ..Default::default() };
+        let mut listed = with_fleet(&replica, move |fleet| certificates::list(fleet, &request)).await?;
+        Ok(Response::new(v1::ImportCertificateReply { certificate: listed.certificates.pop(), warnings }))
     }
 
     /// Any node knows them.
@@ -35,11 +38,13 @@ impl Certificates for Service {
     ) -> Result<Response<v1::ListCertificatesReply>, Status> {
         let replica = self.shared.replica()?;
         if let Some(leader) = forward::leader_for_stale_read(&replica, &request) {
-            let mut leader = CertificatesClient::new(leader);
+            let mut leader =
+                CertificatesClient::new(leader).max_decoding_message_size(super::APPLY_BYTES_MAX);
             return forward::while_it_leads(&replica, leader.list_certificates(forward::mark(request))).await;
         }
-        let certificates = certificates::list(&replica.fleet(), &request.into_inner().name)?;
-        Ok(Response::new(v1::ListCertificatesReply { certificates }))
+        with_fleet(&replica, move |fleet| certificates::list(fleet, request.get_ref()))
+            .await
+            .map(Response::new)
     }
 
     async fn remove_certificate(
@@ -47,8 +52,9 @@ impl Certificates for Service {
         request: Request<v1::RemoveCertificateRequest>,
     ) -> Result<Response<v1::RemoveCertificateReply>, Status> {
         let (replica, request) = on_leader!(self, request, CertificatesClient::new, remove_certificate);
-        let change = certificates::remove(&replica.fleet(), &request.name, request.force)?;
-        let answer = replica.propose(request_id(request.request), change).await?;
+        let v1::RemoveCertificateRequest { request, name, force } = request;
+        let change = with_fleet(&replica, move |fleet| certificates::remove(fleet, &name, force)).await?;
+        let answer = replica.propose(request_id(request), change).await?;
         answer.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::RemoveCertificateReply {}))
     }
@@ -80,4 +86,15 @@ impl Certificates for Service {
         let certificate = certificates::root(&self.shared.replica()?.fleet())?;
         Ok(Response::new(v1::RootReply { certificate }))
     }
+}
+
+/// Runs work that parses every certificate of the fleet, off the threads that carry heartbeats.
+async fn with_fleet<T: Send + 'static>(
+    replica: &Replica,
+    work: impl FnOnce(&Fleet) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let fleet = replica.fleet();
+    tokio::task::spawn_blocking(move || work(&fleet))
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?
 }

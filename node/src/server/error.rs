@@ -223,7 +223,7 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
         Rejection::CannotShare { .. } => (
             Code::FailedPrecondition,
             "E0201",
-            "`flotilla app ports` shows who has which; apps share a port if nothing but their hosts and certificates \
+            "`flotilla app ports` shows who has which; apps share a port if nothing but their hosts and TLS settings \
              differ there",
         ),
         Rejection::PortReserved { .. } => (

@@ -200,7 +200,8 @@ async fn execute(asked: &Asked, plan: &mut Plan) -> Result<(), Status> {
     let is_put = |change: &Change| {
         matches!(
             change,
-            Change::Trust(TrustChange::PutSecret { .. }) | Change::Certificate(CertificateChange::Put { .. })
+            Change::Trust(TrustChange::PutSecret { .. })
+                | Change::Certificate(CertificateChange::Put { .. } | CertificateChange::PutAll { .. })
         )
     };
     let changes = std::mem::take(&mut plan.changes);

@@ -80,6 +80,7 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
     let here = Here {
         traffic_address: None,
         certificates: "certificates".into(),
+        store: Default::default(),
         secrets: staging.path().to_owned(),
         logs: "logs".into(),
         node: "".into(),

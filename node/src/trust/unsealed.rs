@@ -1,10 +1,6 @@
-//! Decrypts the secrets and certificates of the fleet into in-memory directories, where the data plane reads them like
-//! files. Nothing here touches a disk, so it works on one that is full or read-only.
-//!
-//! ```text
-//! secret:/NAME                      a secret
-//! secret:/@certificates/NAME.pem    a certificate with its key
-//! ```
+//! Decrypts the secrets and certificates of the fleet for the data plane: secrets into an in-memory directory, where it
+//! reads them like files, and certificates into a store. Nothing here touches a disk, so it works on one that is full or
+//! read-only.
 
 use std::{
     collections::BTreeMap,
@@ -14,51 +10,55 @@ use std::{
 };
 
 use anyhow::Context as _;
-use flotilla_proxy::files::{self, MemoryDirectory};
+use flotilla_proxy::{
+    certificate::store::{Entry, Store},
+    files::{self, MemoryDirectory},
+};
 use flotilla_raft_store::{Blob, Certificate, Fleet, Trust};
-use imbl::OrdMap;
+use imbl::{OrdMap, ordmap::DiffItem};
 use tracing::{info, warn};
 
 use super::{DataKey, PREFIX, data_key};
+use crate::certificates;
 
 /// The directory of the secrets. A spec cannot name a real file in it: every such path refers to a secret.
 pub(crate) const SECRETS: &str = PREFIX;
-/// Subdirectory for certificates. It cannot clash with a secret, whose name never has an `@`.
-const CERTIFICATES: &str = "@certificates";
 
 /// The files belong to the process, like the proxy that reads them: they outlive its agents and its store.
 static UNSEALED: LazyLock<Mutex<Unsealed>> = LazyLock::new(|| {
     Mutex::new(Unsealed {
         source: None,
         secrets: Directory::create(SECRETS.into()),
-        certificates: Directory::create(certificates_in(Path::new(SECRETS))),
+        certificates: Certificates::new(),
     })
 });
+static STORE: LazyLock<Store> = LazyLock::new(Store::default);
 
 type Certificates = OrdMap<String, Arc<Certificate>>;
 
 struct Unsealed {
     /// What was decrypted last, successfully or not.
     source: Option<(Arc<Trust>, Certificates)>,
-    secrets: Directory<Blob>,
-    certificates: Directory<Arc<Certificate>>,
+    secrets: Directory,
+    /// The certificates that [`STORE`] has.
+    certificates: Certificates,
 }
 
 /// Decrypted files by name, each with the encrypted value that it came from.
-struct Directory<T> {
+struct Directory {
     files: MemoryDirectory,
-    sources: BTreeMap<String, T>,
+    sources: BTreeMap<String, Blob>,
 }
 
 /// A private directory in which content is validated before the fleet stores it.
 pub(super) struct Staging(MemoryDirectory);
 
-/// Where the fleet's certificates can be read, beside its secrets.
-pub(crate) fn certificates_in(secrets: &Path) -> PathBuf {
-    secrets.join(CERTIFICATES)
+/// The fleet's certificates with their keys.
+pub(crate) fn certificate_store() -> Store {
+    STORE.clone()
 }
 
-/// Makes the secrets and certificates of the fleet readable in [`SECRETS`]. The agent calls this before it acts on the
+/// Makes the secrets and certificates of the fleet available to the data plane. The agent calls this before it acts on the
 /// fleet. A file that cannot be decrypted keeps its previous content and does not affect the others.
 pub(crate) fn open_secrets(fleet: &Fleet) {
     let Some(trust) = &fleet.trust else { return };
@@ -77,10 +77,42 @@ pub(crate) fn open_secrets(fleet: &Fleet) {
 
     let secrets = trust.secrets.iter().map(|(name, sealed)| (name.clone(), sealed));
     unsealed.secrets.update(secrets.collect(), |sealed| Ok(key()?.open(sealed)?));
-    let certificates = fleet.certificates.iter().map(|(name, known)| (format!("{name}.pem"), known));
-    unsealed.certificates.update(certificates.collect(), |certificate| {
-        Ok(certificate_file(&certificate.chain, &key()?.open(&certificate.key)?))
-    });
+    update_store(&mut unsealed.certificates, &fleet.certificates, |sealed| Ok(key()?.open(sealed)?));
+}
+
+/// Makes [`STORE`], which has `stored`, hold the `wanted` certificates. Those that fail are tried again with the next change.
+fn update_store(
+    stored: &mut Certificates,
+    wanted: &Certificates,
+    decrypt: impl Fn(&Blob) -> anyhow::Result<Vec<u8>>,
+) {
+    let (before, mut errors) = (std::mem::replace(stored, wanted.clone()), Vec::new());
+    for change in before.diff(wanted) {
+        let (name, certificate) = match change {
+            DiffItem::Add(name, certificate) | DiffItem::Update { new: (name, certificate), .. } => {
+                (name, certificate)
+            }
+            DiffItem::Remove(name, _) => {
+                STORE.remove(name, certificates::now());
+                continue;
+            }
+        };
+        let entry = decrypt(&certificate.key).and_then(|key| {
+            let entry = Entry::new(name, certificates::kind_of(certificate.origin), &certificate.chain, &key);
+            entry.context("failed to parse the chain")
+        });
+        match entry {
+            Ok(entry) => STORE.insert(entry),
+            Err(error) => {
+                stored.remove(name);
+                stored.extend(before.get(name).map(|old| (name.clone(), old.clone())));
+                errors.push(error.context(name.clone()));
+            }
+        }
+    }
+    if let Some(first) = errors.first() {
+        warn!(count = errors.len(), error = format!("{first:#}"), "failed to decrypt certificates");
+    }
 }
 
 /// Adds a file that this node has made for itself, and returns its path. `name` must not be valid for a secret.
@@ -91,7 +123,7 @@ pub(crate) fn keep_file(name: &str, content: Vec<u8>) -> PathBuf {
 /// Checks that the data plane can load a certificate in the form in which nodes will provide it.
 pub(crate) fn check_certificate(chain: &str, key: &[u8]) -> Result<(), String> {
     let staging = Staging::new();
-    let file = staging.write("certificate", certificate_file(chain, key));
+    let file = staging.write("certificate", [chain.as_bytes(), key].concat());
     files::validate_certificate(&file).map_err(|why| why.replace(&*file.to_string_lossy(), "the certificate"))
 }
 
@@ -112,18 +144,18 @@ fn unsealed() -> MutexGuard<'static, Unsealed> {
     UNSEALED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn certificate_file(chain: &str, key: &[u8]) -> Vec<u8> {
-    [chain.as_bytes(), key].concat()
-}
-
-impl<T: Clone + PartialEq> Directory<T> {
+impl Directory {
     fn create(path: PathBuf) -> Self {
         let files = MemoryDirectory::create(path).expect("only this module uses the path, once");
         Self { files, sources: BTreeMap::new() }
     }
 
     /// Makes the directory hold exactly the files in `wanted`, and decrypts those that have changed.
-    fn update(&mut self, wanted: BTreeMap<String, &T>, decrypt: impl Fn(&T) -> anyhow::Result<Vec<u8>>) {
+    fn update(
+        &mut self,
+        wanted: BTreeMap<String, &Blob>,
+        decrypt: impl Fn(&Blob) -> anyhow::Result<Vec<u8>>,
+    ) {
         let (mut decrypted, mut failed, mut first_error) = (0, 0, None);
         for (name, source) in &wanted {
             if self.sources.get(name) == Some(*source) {
@@ -132,7 +164,7 @@ impl<T: Clone + PartialEq> Directory<T> {
             match decrypt(source).with_context(|| name.clone()) {
                 Ok(content) => {
                     self.files.write(name, content);
-                    self.sources.insert(name.clone(), T::clone(source));
+                    self.sources.insert(name.clone(), Blob::clone(source));
                     decrypted += 1;
                 }
                 Err(error) => {

@@ -105,15 +105,21 @@ impl Fleet {
             },
             Change::Certificate(change) => match change {
                 CertificateChange::Put { name, .. } => format!("put certificate {name}"),
+                CertificateChange::PutAll { certificates } => match &certificates[..] {
+                    [(name, _)] => format!("put certificate {name}"),
+                    all => format!("put {} certificates", all.len()),
+                },
                 CertificateChange::Remove { name } => format!("remove certificate {name}"),
                 CertificateChange::Found(_) => "make an authority for certificates".to_owned(),
                 CertificateChange::Order(change) => match change {
-                    OrderChange::Issuer { settings } => {
+                    OrderChange::Issuer { settings } | OrderChange::SwitchIssuer { settings } => {
                         format!("order certificates from {}", settings.directory)
                     }
                     OrderChange::Account { .. } => "keep an account".to_owned(),
                     OrderChange::Begin { host, .. } => format!("order a certificate for {host}"),
-                    OrderChange::Fail { host, .. } => format!("put the order for {host} off"),
+                    OrderChange::Fail { host, .. } | OrderChange::RecordFailure { host, .. } => {
+                        format!("put the order for {host} off")
+                    }
                     OrderChange::Ask { host } => format!("renew certificate {host}"),
                     OrderChange::Forget { host } => format!("order nothing for {host}"),
                 },

@@ -10,8 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, At, Blob, Fleet, OrderChange, Timestamp};
 use crate::{Rejection, Reply};
 
-/// Most certificates of a fleet: all of them are in the memory of every node.
+/// Most certificates that [`CertificateChange::Put`] lets a fleet have. Version 0.2 knows no other limit.
 pub const CERTIFICATES_MAX: usize = 10_000;
+/// Most certificates of a fleet: all of them are in the memory of every node.
+const TOTAL_MAX: usize = 100_000;
 
 /// A certificate with its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +60,10 @@ pub enum CertificateChange {
         name: String,
         certificate: Certificate,
     },
+    /// Adds or replaces several certificates, each under its name.
+    PutAll {
+        certificates: Vec<(String, Certificate)>,
+    },
     Remove {
         name: String,
     },
@@ -74,21 +80,26 @@ impl Fleet {
         self.certificates.get(host).or_else(|| self.certificates.get(&above()?))
     }
 
+    /// The change that stores one certificate, in a form that older members know as long as that has room for it.
+    pub fn put_certificate(&self, name: String, certificate: Certificate) -> CertificateChange {
+        match self.certificates.len() < CERTIFICATES_MAX || self.certificates.contains_key(&name) {
+            true => CertificateChange::Put { name, certificate },
+            false => CertificateChange::PutAll { certificates: vec![(name, certificate)] },
+        }
+    }
+
     pub(super) fn change_certificates(&mut self, at: At, change: &CertificateChange) -> Answer {
         if self.trust.is_none() {
             return Err(refused("the cluster is open: it keeps no keys"));
         }
         match change {
             CertificateChange::Put { name, certificate } => {
-                let before = self.certificates.contains_key(name);
-                if !before && self.certificates.len() >= CERTIFICATES_MAX {
-                    return Err(refused("there are too many certificates"));
-                }
-                let certificate = Certificate { since: at.time, ..certificate.clone() };
-                self.certificates.insert(name.clone(), Arc::new(certificate));
-                self.orders.remove(name);
-                let what = if before { "is replaced" } else { "is there" };
-                self.record(at, None, None, format!("certificate {name} {what}"));
+                self.put_certificates(at, &[(name, certificate)], CERTIFICATES_MAX)?;
+            }
+            CertificateChange::PutAll { certificates } => {
+                let certificates: Vec<_> =
+                    certificates.iter().map(|(name, certificate)| (name, certificate)).collect();
+                self.put_certificates(at, &certificates, TOTAL_MAX)?;
             }
             CertificateChange::Remove { name } => {
                 if self.certificates.remove(name).is_none() {
@@ -106,6 +117,31 @@ impl Fleet {
             }
         }
         Ok(Reply::Done)
+    }
+
+    fn put_certificates(
+        &mut self,
+        at: At,
+        all: &[(&String, &Certificate)],
+        max: usize,
+    ) -> Result<(), Rejection> {
+        let new = all.iter().filter(|(name, _)| !self.certificates.contains_key(*name)).count();
+        if new > 0 && self.certificates.len() + new > max {
+            return Err(refused("there are too many certificates"));
+        }
+        for &(name, certificate) in all {
+            self.certificates
+                .insert(name.clone(), Arc::new(Certificate { since: at.time, ..certificate.clone() }));
+            self.orders.remove(name);
+        }
+        let event = match all {
+            [] => return Ok(()),
+            [(name, _)] if new == 0 => format!("certificate {name} is replaced"),
+            [(name, _)] => format!("certificate {name} is there"),
+            [(name, _), rest @ ..] => format!("certificate {name} and {} more are stored", rest.len()),
+        };
+        self.record(at, None, None, event);
+        Ok(())
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use flotilla_spec::{Acme, ChallengeKind};
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, At, Blob, Fleet, Timestamp};
+use super::{Answer, At, Blob, Fleet, Origin, Timestamp};
 use crate::{Rejection, Reply};
 
 /// The authority that certificates are ordered from.
@@ -34,6 +34,9 @@ pub struct Order {
     pub not_before: Timestamp,
     /// Somebody wants a new certificate although the one before is good.
     pub is_asked_for: bool,
+    /// When the first attempt failed, on the fleet's clock. From then on, apps serve their other hosts without this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_failed_at: Option<Timestamp>,
 }
 
 /// An order that the authority knows.
@@ -66,6 +69,10 @@ pub enum OrderChange {
     Issuer {
         settings: Acme,
     },
+    /// Names another CA, and has all certificates of the one before ordered again.
+    SwitchIssuer {
+        settings: Acme,
+    },
     /// Keeps the account with the authority; empty = the authority does not know it any more, nor its orders.
     Account {
         account: Blob,
@@ -76,6 +83,13 @@ pub enum OrderChange {
     },
     /// Something came in between. `ends`: the order is over, and the next attempt is another one.
     Fail {
+        host: String,
+        problem: String,
+        not_before: Timestamp,
+        ends: bool,
+    },
+    /// Like `Fail`, and also sets [`Order::first_failed_at`].
+    RecordFailure {
         host: String,
         problem: String,
         not_before: Timestamp,
@@ -95,6 +109,12 @@ impl Fleet {
     pub(super) fn change_orders(&mut self, at: At, change: &OrderChange) -> Answer {
         match change {
             OrderChange::Issuer { settings } => self.name_issuer(at, settings),
+            OrderChange::SwitchIssuer { settings } => {
+                self.name_issuer(at, settings);
+                let ordered = self.certificates.iter().filter(|(_, known)| known.origin == Origin::Ordered);
+                let again = Arc::new(Order { is_asked_for: true, ..Order::default() });
+                self.orders.extend(ordered.map(|(host, _)| (host.clone(), again.clone())));
+            }
             OrderChange::Account { account } => {
                 let issuer = self.issuer.as_mut().ok_or_else(|| stale("there is no authority"))?;
                 Arc::make_mut(issuer).account = account.clone();
@@ -109,10 +129,18 @@ impl Fleet {
                 }
                 self.orders.insert(host.clone(), Arc::new(Order { open: Some(order.clone()), ..known }));
             }
-            OrderChange::Fail { host, problem, not_before, ends } => {
+            OrderChange::Fail { host, problem, not_before, ends }
+            | OrderChange::RecordFailure { host, problem, not_before, ends } => {
                 let mut order = self.orders.get(host).map(|known| Order::clone(known)).unwrap_or_default();
+                let mut event = format!("no certificate for {host} yet: {problem}");
+                if matches!(change, OrderChange::RecordFailure { .. }) {
+                    order.first_failed_at.get_or_insert(at.time);
+                    if self.certificates.get(host).is_some_and(|known| known.origin == Origin::Ordered) {
+                        event = format!("failed to renew the certificate for {host}: {problem}");
+                    }
+                }
                 if order.problem != *problem {
-                    self.record(at, None, None, format!("no certificate for {host} yet: {problem}"));
+                    self.record(at, None, None, event);
                 }
                 order.problem.clone_from(problem);
                 order.failures = order.failures.saturating_add(u32::from(*ends));
@@ -168,7 +196,7 @@ fn stale(why: &str) -> Rejection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Batch, Certificate, CertificateChange, Change, ClusterId, Command, Origin, Trust, codec};
+    use crate::{Batch, Certificate, CertificateChange, Change, ClusterId, Command, Trust, codec};
 
     fn write(fleet: &mut Fleet, change: CertificateChange) -> Answer {
         let command = Command { request: None, time: Timestamp(9), change: Change::Certificate(change) };
@@ -225,6 +253,29 @@ mod tests {
         write(&mut fleet, CertificateChange::Put { name: "shop.example".to_owned(), certificate }).unwrap();
         assert!(fleet.orders.is_empty(), "the certificate is there");
         assert_eq!(fleet.certificates["shop.example"].since, Timestamp(9));
+    }
+
+    #[test]
+    fn a_switch_to_another_ca_orders_only_what_the_first_one_issued() {
+        let mut fleet = fleet();
+        let certificate =
+            |origin| Certificate { chain: String::new(), key: Blob(vec![1]), origin, since: Timestamp(0) };
+        let certificates =
+            [("shop.example", Origin::Ordered), ("a", Origin::Imported), ("b", Origin::Internal)];
+        let certificates = certificates.map(|(name, origin)| (name.to_owned(), certificate(origin))).into();
+        write(&mut fleet, CertificateChange::PutAll { certificates }).unwrap();
+        order(&mut fleet, OrderChange::SwitchIssuer { settings: Acme::default() }).unwrap();
+        let (host, problem) = ("shop.example".to_owned(), "CAA".to_owned());
+        order(
+            &mut fleet,
+            OrderChange::RecordFailure { host, problem, not_before: Timestamp(50), ends: true },
+        )
+        .unwrap();
+        let orders: Vec<_> =
+            fleet.orders.values().map(|order| (order.is_asked_for, order.first_failed_at)).collect();
+        assert_eq!(orders, [(true, Some(Timestamp(9)))]);
+        assert!(fleet.events.iter().any(|event| event.message.starts_with("failed to renew")));
+        assert_eq!(codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap(), fleet);
     }
 
     #[test]

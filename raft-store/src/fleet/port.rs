@@ -11,7 +11,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, HTTP3_TAKES_UDP, Listen, Protoco
 use imbl::OrdMap;
 
 use super::{Desired, Fleet, GenerationId, NodeId, RolloutState};
-use crate::Rejection;
+use crate::{Level, Rejection};
 
 type PortKey = (NodeId, PortId);
 
@@ -238,15 +238,30 @@ impl Fleet {
         let held = self.ports.get(&key).map(Arc::as_ref);
         let taken = claims.taken.get(&key);
         let only_rest = hosts.iter().all(|host| host == ANY_HOST);
-        // All holders of the port agree with each other, so one of them speaks for all.
-        let owner = held.and_then(|holders| holders.other_than(app));
+        // Members before 0.3 need equal TLS settings too, and cannot change settings together.
+        let is_strict = self.level() < Level::V0_3;
+        let differ = |other: &Listen| {
+            flotilla_spec::differ(listen, other)
+                .or_else(|| flotilla_spec::tls_differs(listen, other).filter(|_| is_strict))
+        };
+        // All holders of the port agree with each other, so one of them speaks for all. One that this command does not
+        // change comes first: its settings stay.
+        let stays = |holder: &&AppName| !is_strict && *holder != app && !claims.changed.contains_key(*holder);
+        let staying = held.and_then(|holders| holders.apps.iter().find(stays));
+        let owner = staying.or_else(|| held?.other_than(app));
         let terms_held = owner.into_iter().flat_map(|owner| {
-            let entries = self.entries_at(key, owner).map(|(.., listen)| listen);
-            entries.filter_map(move |other| Some((owner, flotilla_spec::differ(listen, other)?)))
+            let wanted = self.apps.get(owner).map(|record| record.wanted);
+            self.entries_at(key, owner).filter_map(move |(generation, _, other)| {
+                let is_leaving = staying.is_none() || self.goes_on(owner) && Some(generation) < wanted;
+                let why = if is_leaving && !is_strict {
+                    flotilla_spec::conflict(listen, other)
+                } else {
+                    differ(other)
+                };
+                Some((owner, why?))
+            })
         });
-        let terms_taken = taken.and_then(|(holders, other)| {
-            Some((holders.other_than(app)?, flotilla_spec::differ(listen, other)?))
-        });
+        let terms_taken = taken.and_then(|(holders, other)| Some((holders.other_than(app)?, differ(other)?)));
         if let Some((owner, why)) = terms_held.chain(terms_taken).next() {
             return Err((owner.clone(), Some(format!("{why}; make them alike, or take another port"))));
         }

@@ -44,6 +44,7 @@ impl Stage {
         let here = Here {
             traffic_address: None,
             certificates: "/certificates".into(),
+            store: Default::default(),
             secrets: "/secrets".into(),
             logs: "/logs".into(),
             node: "n1".into(),

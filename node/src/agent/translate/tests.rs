@@ -14,6 +14,7 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> pro
         &Here {
             traffic_address,
             certificates: "/certificates".into(),
+            store: crate::trust::certificate_store(),
             secrets: "/secrets".into(),
             logs: "/logs".into(),
             node: "n1".into(),
@@ -29,9 +30,10 @@ fn code() -> Code {
 
 /// A certificate that the fleet or the node has under `name`.
 fn named(name: &str) -> proxy::CertificateSource {
-    let directories = ["/secrets/@certificates", "/certificates"];
-    let of = |path: &str| proxy::CertificateSource::Named { directory: path.into(), name: name.to_owned() };
-    proxy::CertificateSource::FirstOf(directories.map(of).into())
+    proxy::CertificateSource::FirstOf(vec![
+        proxy::CertificateSource::Stored { store: crate::trust::certificate_store(), name: name.to_owned() },
+        proxy::CertificateSource::Named { directory: "/certificates".into(), name: name.to_owned() },
+    ])
 }
 
 fn millis(millis: u64) -> Duration {
@@ -46,7 +48,7 @@ fn every_field_of_a_spec_arrives() {
             {"port":0,"protocol":"http","max_connections":11,"proxy_protocol":"require",
              "trusted_proxies":["10.0.0.0/8"]},
             {"port":9000,"address":"10.0.0.9","proxy_protocol":"accept","trusted_proxies":["::1"],
-             "tls":{"certificate":["a",{"cert":"/c","key":"/k"}],"min_version":"1.3","client_ca":"staff"}}
+             "tls":{"certificate":["a",{"cert":"/c","key":"/k"}],"min_version":"1.3","client_ca":"staff","client_auth":"optional","client_crl":"secret:crl"}}
         ],
         "access": {"allow":["10.0.0.0/8"],"deny":["10.1.0.0/16"]},
         "targets": ["a.example:80", {"address":"[::1]:81","weight":7,"zone":"z","backup":true}],
@@ -165,6 +167,8 @@ fn every_field_of_a_spec_arrives() {
                     min_version: proxy::TlsVersion::V13,
                     alpn: Vec::new(),
                     client_ca: Some("/certificates/staff.pem".into()),
+                    client_auth: proxy::ClientAuth::Optional,
+                    client_crl: Some("/secrets/crl".into()),
                 }),
                 ..proxy::PortConfig::new("[::]:0".parse().unwrap(), proxy::Protocol::Tcp)
             },
@@ -314,8 +318,9 @@ fn every_word_of_access_arrives_and_services_become_pools() {
 fn https_with_nothing_more_serves_every_certificate_of_the_node_in_both_versions_of_http() {
     let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None);
     let tls = app.ports[0].tls.as_ref().unwrap();
-    let directories = ["/secrets/@certificates", "/certificates"];
-    assert_eq!(tls.certificates, directories.map(|path| proxy::CertificateSource::Directory(path.into())));
+    let store = crate::trust::certificate_store();
+    let of_fleet = proxy::CertificateSource::ByHost { store, request: Request::Any, hosts: [].into() };
+    assert_eq!(tls.certificates, [of_fleet, proxy::CertificateSource::Directory("/certificates".into())]);
     assert_eq!(tls.alpn, ["h2", "http/1.1"]);
     assert_eq!((tls.min_version, &tls.client_ca), (proxy::TlsVersion::V12, &None));
 }

@@ -5,7 +5,7 @@
 
 use flotilla_proxy::certificate::Facts;
 use flotilla_raft_store::{
-    Blob, Certificate, CertificateChange, Change, OrderChange, Origin, Root, TrustChange,
+    Blob, CERTIFICATES_MAX, Certificate, CertificateChange, Change, OrderChange, Origin, Root, TrustChange,
 };
 
 use super::Trial;
@@ -89,7 +89,10 @@ impl Trial<'_> {
             match self.reseal(&saved.key) {
                 Some(key) => {
                     let certificate = Certificate { key, ..Certificate::clone(saved) };
-                    let change = CertificateChange::Put { name: name.clone(), certificate };
+                    let change = match self.fleet.certificates.len() + self.backup.certificates.len() {
+                        ..=CERTIFICATES_MAX => CertificateChange::Put { name: name.clone(), certificate },
+                        _ => CertificateChange::PutAll { certificates: vec![(name.clone(), certificate)] },
+                    };
                     self.put(what, Change::Certificate(change));
                 }
                 None if is_imported => {

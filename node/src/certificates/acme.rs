@@ -1,0 +1,61 @@
+//! The ACME client (RFC 8555). It runs on the leader, and writes each step to the log before the next one, so that another
+//! leader continues where this one stops.
+
+use std::{path::PathBuf, sync::Arc};
+
+use flotilla_raft_store::{CertificateChange, Change, Fleet, OrderChange};
+use tokio::sync::Mutex;
+
+use crate::{config::Config, replica::Replica, trust};
+
+mod account;
+mod dns;
+mod failure;
+mod http;
+mod order;
+mod renewal_info;
+
+pub(super) use account::mac_key;
+pub(super) use failure::{Cause, Failure};
+pub(super) use renewal_info::RenewalInfo;
+
+/// What all orders of one leader share.
+pub(super) struct Client {
+    pub(super) replica: Arc<Replica>,
+    config: Arc<Config>,
+    account: Mutex<Option<account::Opened>>,
+}
+
+impl Client {
+    pub(super) fn new(replica: Arc<Replica>, config: Arc<Config>) -> Self {
+        Self { replica, config, account: Mutex::default() }
+    }
+
+    /// Reads a secret of the fleet, or a file of this node.
+    fn read(&self, fleet: &Fleet, name: &str) -> Result<Vec<u8>, Failure> {
+        if let Some(secret) = name.strip_prefix(trust::PREFIX) {
+            let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(secret));
+            let sealed =
+                sealed.ok_or_else(|| Failure::temporary(format!("there is no secret `{secret}`")))?;
+            return Ok(trust::unseal(fleet, sealed)?);
+        }
+        let path = match name.contains('/') {
+            true => PathBuf::from(name),
+            false => self.config.certificates.join(format!("{name}.pem")),
+        };
+        std::fs::read(&path)
+            .map_err(|error| Failure::temporary(format!("failed to read {}: {error}", path.display())))
+    }
+
+    async fn propose(&self, change: OrderChange) -> anyhow::Result<()> {
+        propose(&self.replica, CertificateChange::Order(change)).await
+    }
+}
+
+pub(super) async fn propose(replica: &Replica, change: CertificateChange) -> anyhow::Result<()> {
+    match replica.propose(None, Change::Certificate(change)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(rejection)) => anyhow::bail!("{rejection}"),
+        Err(refusal) => anyhow::bail!("{refusal}"),
+    }
+}

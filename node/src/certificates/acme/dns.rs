@@ -1,0 +1,48 @@
+//! Runs the operator's program for `dns-01`: `PROGRAM set|unset _acme-challenge.HOST VALUE`.
+
+use std::{process::Stdio, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use flotilla_raft_store::{OpenOrder, Proof};
+use flotilla_spec::ChallengeKind;
+use sha2::{Digest as _, Sha256};
+use tracing::warn;
+
+use super::{Cause, Client, Failure, failure::one_line};
+
+/// How long the program may take until the record is visible everywhere.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+impl Client {
+    pub(super) async fn set_record(&self, host: &str, proof: &Proof) -> Result<(), Failure> {
+        self.run_dns_command("set", host, proof).await.map_err(|why| Failure::new(Cause::DnsCommand, why))
+    }
+
+    /// Removes the record of an order whose challenge is over, if it has one (RFC 8555 §8.4).
+    pub(in crate::certificates) async fn unset_record(&self, host: &str, order: &OpenOrder) {
+        let Some(proof) = order.proof.as_ref().filter(|proof| proof.kind == ChallengeKind::Dns) else {
+            return;
+        };
+        if let Err(error) = self.run_dns_command("unset", host, proof).await {
+            warn!(host, error, "failed to remove the TXT record of an ACME challenge");
+        }
+    }
+
+    async fn run_dns_command(&self, verb: &str, host: &str, proof: &Proof) -> Result<(), String> {
+        let program = self.config.dns_command.as_ref();
+        let program = program.ok_or_else(|| format!("node {} has no `dns_command`", self.config.name))?;
+        let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));
+        let value = URL_SAFE_NO_PAD.encode(Sha256::digest(&proof.answer));
+        let mut command = tokio::process::Command::new(program);
+        let run = command.args([verb, &name, &value]).stdin(Stdio::null()).kill_on_drop(true).output();
+        let why = match tokio::time::timeout(TIMEOUT, run).await {
+            Ok(Ok(output)) if output.status.success() => return Ok(()),
+            Ok(Ok(output)) => {
+                format!("{}: {}", output.status, one_line(&String::from_utf8_lossy(&output.stderr)))
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".to_owned(),
+        };
+        Err(format!("`{} {verb} {name}` failed: {why}", program.display()))
+    }
+}

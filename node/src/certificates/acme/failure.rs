@@ -1,0 +1,184 @@
+//! Why an attempt to get a certificate has failed, in the CA's own words where it has any.
+
+use std::time::Duration;
+
+use instant_acme::{Error, Problem};
+use tokio::time::Instant;
+
+use super::http::HttpError;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::certificates) struct Failure {
+    pub(in crate::certificates) cause: Cause,
+    pub(in crate::certificates) message: String,
+    /// How long the CA wants no further request about this host (`Retry-After`).
+    pub(in crate::certificates) retry_after: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::certificates) enum Cause {
+    /// The CA is unreachable or busy, or something here has failed. An open order can be continued.
+    Temporary,
+    RateLimited,
+    /// The CA has refused the order, or failed to validate it.
+    Rejected,
+    /// The CA has refused a request, possibly because of the account.
+    Unauthorized,
+    /// The account is unknown to the CA, or deactivated.
+    AccountInvalid,
+    /// `dns_command` has failed, before the CA was asked to validate.
+    DnsCommand,
+}
+
+impl Failure {
+    pub(super) fn new(cause: Cause, message: impl Into<String>) -> Self {
+        Self { cause, message: message.into(), retry_after: None }
+    }
+
+    pub(super) fn temporary(message: impl Into<String>) -> Self {
+        Self::new(Cause::Temporary, message)
+    }
+
+    /// Whether an order that has failed in this way may succeed without `replaces`.
+    pub(super) fn may_be_due_to_replaces(&self) -> bool {
+        match self.cause {
+            Cause::Rejected | Cause::Unauthorized => self.retry_after.is_none(),
+            // The library's error for a CA that accepts the order and ignores the field.
+            Cause::Temporary => self.message.starts_with("replaces field mismatch"),
+            Cause::RateLimited | Cause::AccountInvalid | Cause::DnsCommand => false,
+        }
+    }
+
+    /// A problem that the CA reports inside the resource at `url`: a failed validation or issuance.
+    pub(super) fn of_problem(url: &str, problem: &Problem) -> Self {
+        let status = problem.status.map(|status| format!(", status {status}")).unwrap_or_default();
+        Self::new(Cause::Rejected, format!("{} ({}{status}, at {url})", detail(problem), kind(problem)))
+    }
+
+    /// An error of the ACME library. `url` is the resource that was being worked on.
+    pub(super) fn of(url: &str, error: Error) -> Self {
+        match error {
+            Error::Other(other) => match other.downcast::<HttpError>() {
+                Ok(error) => Self::from(*error),
+                Err(other) => Self::temporary(other.to_string()),
+            },
+            Error::Api(problem) if kind(&problem) == "badNonce" => {
+                Self { cause: Cause::Temporary, ..Self::of_problem(url, &problem) }
+            }
+            Error::Api(problem) => Self::of_problem(url, &problem),
+            Error::Timeout(next) => Self {
+                retry_after: next.map(|next| next.saturating_duration_since(Instant::now().into_std())),
+                ..Self::temporary(format!("the CA is still processing {url}"))
+            },
+            Error::Unsupported(what) => {
+                Self::new(Cause::Rejected, format!("the CA at {url} does not support {what}"))
+            }
+            error => Self::temporary(format!("failed to understand the response from {url}: {error}")),
+        }
+    }
+}
+
+impl From<HttpError> for Failure {
+    fn from(error: HttpError) -> Self {
+        let cause = match (error.problem.as_ref().map(kind), error.status.as_u16()) {
+            (Some("rateLimited"), _) | (_, 429) => Cause::RateLimited,
+            (_, 408 | 500..) => Cause::Temporary,
+            (Some("accountDoesNotExist"), _) => Cause::AccountInvalid,
+            (Some("unauthorized"), _) => Cause::Unauthorized,
+            (Some(_), _) | (None, 404) => Cause::Rejected,
+            // Not the CA has answered, but something in front of it.
+            (None, _) => Cause::Temporary,
+        };
+        Self { cause, message: error.to_string(), retry_after: error.retry_after }
+    }
+}
+
+impl From<anyhow::Error> for Failure {
+    fn from(error: anyhow::Error) -> Self {
+        Self::temporary(format!("{error:#}"))
+    }
+}
+
+/// The last part of a problem's type: `unauthorized`.
+pub(super) fn kind(problem: &Problem) -> &str {
+    problem.r#type.as_deref().and_then(|kind| kind.rsplit(':').next()).unwrap_or("about:blank")
+}
+
+/// The CA's own text.
+pub(super) fn detail(problem: &Problem) -> String {
+    let details =
+        problem.detail.iter().chain(problem.subproblems.iter().filter_map(|part| part.detail.as_ref()));
+    one_line(&details.map(String::as_str).collect::<Vec<_>>().join("; "))
+}
+
+/// Makes text from another program fit for the replicated log and for terminals.
+pub(super) fn one_line(text: &str) -> String {
+    const CHARACTERS_MAX: usize = 600;
+    let words = text.split(|letter: char| letter.is_whitespace() || letter.is_control());
+    words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ").chars().take(CHARACTERS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use bytes::Bytes;
+    use http::Response;
+
+    use super::*;
+
+    fn failure(status: u16, retry_after: &str, body: &str) -> Option<Failure> {
+        let content_type = if body.starts_with('<') { "text/html" } else { "application/problem+json" };
+        let response = Response::builder().status(status).header("content-type", content_type);
+        let response =
+            response.header("retry-after", retry_after).body(Bytes::from(body.to_owned())).unwrap();
+        HttpError::of("https://ca.example/new-order", &response, SystemTime::UNIX_EPOCH).map(Failure::from)
+    }
+
+    fn problem(kind: &str) -> String {
+        format!(r#"{{"type":"urn:ietf:params:acme:error:{kind}","detail":"the CA\u001b says\nno"}}"#)
+    }
+
+    #[test]
+    fn a_failure_names_the_url_the_status_and_the_text_of_the_ca() {
+        for (status, body, cause, text) in [
+            (403, problem("caa"), Cause::Rejected, "403 Forbidden: the CA says no (caa)"),
+            (403, problem("unauthorized"), Cause::Unauthorized, "the CA says no"),
+            (400, problem("accountDoesNotExist"), Cause::AccountInvalid, "the CA says no"),
+            (429, problem("rateLimited"), Cause::RateLimited, "429"),
+            (503, problem("rateLimited"), Cause::RateLimited, "503"),
+            (500, problem("serverInternal"), Cause::Temporary, "500"),
+            (
+                502,
+                "<h1>Bad\n<b>Gateway</b></h1>".to_owned(),
+                Cause::Temporary,
+                "502 Bad Gateway: Bad Gateway",
+            ),
+            (404, "<h1>Nothing</h1>".to_owned(), Cause::Rejected, "404 Not Found: Nothing"),
+            (200, "<p>Please log in</p>".to_owned(), Cause::Temporary, "200 OK: Please log in"),
+            (301, String::new(), Cause::Temporary, "301"),
+        ] {
+            let failure = failure(status, "", &body).unwrap();
+            assert_eq!(failure.cause, cause, "{failure:?}");
+            assert!(
+                failure.message.contains("https://ca.example/new-order") && failure.message.contains(text),
+                "{failure:?}"
+            );
+        }
+        assert_eq!(failure(400, "", &problem("badNonce")), None, "the library retries");
+        assert_eq!(failure(201, "", "{}"), None);
+    }
+
+    #[test]
+    fn retry_after_counts_on_every_status_in_seconds_or_as_a_date() {
+        for (status, value, seconds) in [
+            (500, "600", Some(600)),
+            (403, " 5 ", Some(5)),
+            (429, "Thu, 01 Jan 1970 01:00:00 GMT", Some(3600)),
+            (503, "soon", None),
+        ] {
+            let failure = failure(status, value, &problem("serverInternal")).unwrap();
+            assert_eq!(failure.retry_after, seconds.map(Duration::from_secs), "{value}");
+        }
+    }
+}

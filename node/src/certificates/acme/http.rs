@@ -1,0 +1,128 @@
+//! The HTTPS transport of the ACME library. It turns error responses into an [`HttpError`], because the library keeps
+//! neither their URL nor their status nor `Retry-After`.
+
+use std::{
+    fmt,
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
+use http_body_util::Full;
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use rustls::{ClientConfig, pki_types::ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use super::failure::{detail, kind, one_line};
+
+/// How long a CA may take for one response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Largest response. A chain has a few KiB.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// `Retry-After` for renewal information that comes without one, which the library would discard (RFC 9773 §4.3.3).
+const RENEWAL_INFO_RETRY_AFTER: HeaderValue = HeaderValue::from_static("21600");
+/// Longest excerpt of a response that is no problem document.
+const EXCERPT_CHARACTERS_MAX: usize = 120;
+
+/// Every request has a connection of its own: there are ten for a certificate.
+pub(super) struct Http {
+    pub(super) tls: Arc<ClientConfig>,
+}
+
+/// A response that is an error, or a web page.
+#[derive(Debug)]
+pub(super) struct HttpError {
+    url: String,
+    pub(super) status: StatusCode,
+    pub(super) retry_after: Option<Duration>,
+    pub(super) problem: Option<Problem>,
+    /// The beginning of the body, without markup.
+    excerpt: String,
+}
+
+impl HttpClient for Http {
+    fn request(
+        &self,
+        request: Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let tls = self.tls.clone();
+        Box::pin(async move {
+            let (url, is_get) = (request.uri().to_string(), request.method() == Method::GET);
+            let failed =
+                |why: &dyn fmt::Display| Error::Other(format!("failed to request {url}: {why}").into());
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, send(tls, request)).await;
+            let mut response = response.map_err(|_| failed(&"timed out"))?.map_err(|why| failed(&why))?;
+            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(crate::clock::now().0);
+            if let Some(error) = HttpError::of(&url, &response, now) {
+                return Err(Error::Other(Box::new(error)));
+            }
+            if is_get {
+                response.headers_mut().entry(header::RETRY_AFTER).or_insert(RENEWAL_INFO_RETRY_AFTER);
+            }
+            Ok(BytesResponse::from(response.map(Full::new)))
+        })
+    }
+}
+
+impl HttpError {
+    /// `None`: the library can handle the response.
+    pub(super) fn of(url: &str, response: &Response<Bytes>, now: SystemTime) -> Option<Self> {
+        let (status, body) = (response.status(), response.body());
+        if status.is_success() && !body.trim_ascii_start().starts_with(b"<") {
+            return None;
+        }
+        let problem = serde_json::from_slice::<Problem>(body).ok();
+        let problem = problem.filter(|problem| problem.r#type.is_some() || problem.detail.is_some());
+        if status == StatusCode::BAD_REQUEST && problem.as_ref().map(kind) == Some("badNonce") {
+            return None;
+        }
+        let value = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let retry_after = value.and_then(|value| retry_after(value.trim(), now));
+        Some(Self { url: url.to_owned(), status, retry_after, problem, excerpt: excerpt(body) })
+    }
+}
+
+impl fmt::Display for HttpError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} returned {}", self.url, self.status)?;
+        match &self.problem {
+            Some(problem) => write!(f, ": {} ({})", detail(problem), kind(problem)),
+            None if self.excerpt.is_empty() => Ok(()),
+            None => write!(f, ": {}", self.excerpt),
+        }
+    }
+}
+
+impl std::error::Error for HttpError {}
+
+/// Parses seconds or a date (RFC 9110 §10.2.3).
+fn retry_after(value: &str, now: SystemTime) -> Option<Duration> {
+    let date = || Some(httpdate::parse_http_date(value).ok()?.duration_since(now).unwrap_or_default());
+    value.parse().ok().map(Duration::from_secs).or_else(date)
+}
+
+fn excerpt(body: &[u8]) -> String {
+    let text = String::from_utf8_lossy(body);
+    let parts: Vec<&str> =
+        text.split('<').map(|part| part.split_once('>').map_or(part, |(_, text)| text)).collect();
+    one_line(&parts.join(" ")).chars().take(EXCERPT_CHARACTERS_MAX).collect()
+}
+
+async fn send(
+    tls: Arc<ClientConfig>,
+    mut request: Request<BodyWrapper<Bytes>>,
+) -> Result<Response<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
+    let uri = request.uri().clone();
+    let authority = uri.authority().ok_or("the URL has no host")?;
+    let host = authority.host().trim_start_matches('[').trim_end_matches(']');
+    let name = ServerName::try_from(host.to_owned())?;
+    let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
+    let stream = TlsConnector::from(tls).connect(name, stream).await?;
+    request.headers_mut().insert(header::HOST, authority.as_str().parse()?);
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    *request.uri_mut() = path.parse::<Uri>()?;
+    Ok(crate::remote::exchange(stream, request, RESPONSE_BYTES_MAX).await?)
+}

@@ -1,0 +1,296 @@
+//! One certificate, from its order to its arrival in the fleet.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use flotilla_proxy::certificate;
+use flotilla_raft_store::{
+    Availability, Certificate, Level, OpenOrder, OrderChange, Origin, Proof, Timestamp,
+};
+use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
+use instant_acme::{
+    AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, NewOrder, Order, OrderStatus,
+    RetryPolicy,
+};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::{Cause, Client, Failure, account::Opened, propose, renewal_info};
+use crate::{
+    balancer::status::Seen,
+    certificates::{challenge, plan},
+    metrics, trust,
+};
+
+/// How often the CA is polled, and for how long.
+const POLLS: RetryPolicy = RetryPolicy::new()
+    .initial_delay(Duration::from_millis(250))
+    .backoff(1.5)
+    .timeout(Duration::from_secs(120));
+/// How long to wait for nodes that do not serve the challenge response yet. The CA may reach one that does.
+const NODES_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often balancers are checked while an order waits for them.
+const BALANCER_POLL: Duration = Duration::from_millis(200);
+
+impl Client {
+    /// Gets a certificate for `host`, or records why that has failed and when to try again.
+    pub(in crate::certificates) async fn order(&self, host: &str) {
+        let failure = match self.account().await {
+            Err(failure) => failure,
+            Ok(opened) => match self.obtain(&opened, host).await {
+                Ok(()) => return,
+                Err(failure) => self.check_account(&opened, failure).await,
+            },
+        };
+        let (fleet, order) = (self.replica.fleet(), self.state(host).unwrap_or_default());
+        let plan::Retry { after, ends_order } = plan::retry(&failure, &order);
+        let is_renewal = fleet.certificates.get(host).is_some_and(|known| known.origin == Origin::Ordered);
+        metrics::acme_order_failed(if is_renewal { "renewal" } else { "first" });
+        warn!(host, is_renewal, error = failure.message, retry_after = ?after, "failed to get a certificate");
+        if let Some(open) = order.open.as_ref().filter(|_| ends_order) {
+            self.unset_record(host, open).await;
+        }
+        let after = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
+        let not_before = Timestamp(self.replica.now().0.saturating_add(after));
+        let (host, problem, ends) = (host.to_owned(), failure.message, ends_order);
+        let change = match fleet.level() >= Level::V0_3 {
+            true => OrderChange::RecordFailure { host, problem, not_before, ends },
+            false => OrderChange::Fail { host, problem, not_before, ends },
+        };
+        // If this is lost with the leader, the next one finds out for itself.
+        let _lost = self.propose(change).await;
+    }
+
+    async fn obtain(&self, opened: &Opened, host: &str) -> Result<(), Failure> {
+        let open = match self.state(host).and_then(|order| order.open.clone()) {
+            Some(open) => open,
+            None => self.begin(opened, host).await?,
+        };
+        let failed = |error| Failure::of(&open.url, error);
+        let mut order = opened.account.order(open.url.clone()).await.map_err(failed)?;
+        if order.state().status == OrderStatus::Pending {
+            self.request_validation(&mut order, &open, opened.settings(), host).await?;
+            match order.poll_ready(&POLLS).await {
+                // The challenge has the better explanation.
+                Ok(_) | Err(Error::Api(_)) if order.state().status != OrderStatus::Pending => {}
+                result => drop(result.map_err(failed)?),
+            }
+        }
+        if order.state().status == OrderStatus::Invalid {
+            return Err(why_invalid(&mut order).await);
+        }
+        let key = trust::unseal(&self.replica.fleet(), &open.key)?;
+        if order.state().status == OrderStatus::Ready {
+            order.finalize_csr(&signing_request(&key, host)?).await.map_err(failed)?;
+        }
+        let chain = order.poll_certificate(&POLLS).await.map_err(failed)?;
+        // A leader that stops in between finds the order valid, and gets here again.
+        self.unset_record(host, &open).await;
+        self.store_certificate(opened, host, chain, key, &open).await
+    }
+
+    async fn store_certificate(
+        &self,
+        opened: &Opened,
+        host: &str,
+        chain: String,
+        key: Vec<u8>,
+        open: &OpenOrder,
+    ) -> Result<(), Failure> {
+        let rejected =
+            |why| Failure::new(Cause::Rejected, format!("the certificate of {} is useless: {why}", open.url));
+        let checked = certificate::check(chain.into_bytes(), key).map_err(rejected)?;
+        if !checked.facts.covers(host) {
+            return Err(rejected(format!("it is not for {host}")));
+        }
+        let fleet = self.replica.fleet();
+        // An import or another CA has ended the order meanwhile.
+        let is_current =
+            fleet.issuer.as_ref().is_some_and(|now| now.settings.directory == opened.settings().directory);
+        if !is_current || !fleet.orders.contains_key(host) {
+            return Ok(());
+        }
+        let (key, since) = (open.key.clone(), Timestamp::default());
+        let certificate = Certificate { chain: checked.chain, key, origin: Origin::Ordered, since };
+        propose(&self.replica, fleet.put_certificate(host.to_owned(), certificate)).await?;
+        info!(host, issuer = checked.facts.issuer, "certificate issued");
+        Ok(())
+    }
+
+    async fn begin(&self, opened: &Opened, host: &str) -> Result<OpenOrder, Failure> {
+        let mut order = self.new_order(opened, host).await?;
+        let proof = self.choose_challenge(&mut order, opened.settings(), host).await?;
+        let algorithm = match opened.settings().key {
+            KeyKind::P256 => &rcgen::PKCS_ECDSA_P256_SHA256,
+            KeyKind::P384 => &rcgen::PKCS_ECDSA_P384_SHA384,
+        };
+        let key = KeyPair::generate_for(algorithm).context("failed to generate a key")?;
+        let key = trust::seal_content(&self.replica.fleet(), key.serialize_pem().as_bytes())?;
+        let open = OpenOrder { url: order.url().to_owned(), key, proof };
+        self.propose(OrderChange::Begin { host: host.to_owned(), order: open.clone() }).await?;
+        info!(host, order = open.url, "certificate ordered");
+        Ok(open)
+    }
+
+    /// A renewal names the certificate that it replaces (RFC 9773 §5), which exempts it from rate limits.
+    async fn new_order(&self, opened: &Opened, host: &str) -> Result<Order, Failure> {
+        let settings = opened.settings();
+        let identifiers = [host.parse().map_or_else(|_| Identifier::Dns(host.to_owned()), Identifier::Ip)];
+        let request = || match settings.profile.as_str() {
+            "" => NewOrder::new(&identifiers),
+            profile => NewOrder::new(&identifiers).profile(profile),
+        };
+        let failed = |error| Failure::of(&settings.directory, error);
+        if let Some(replaced) = renewal_info::identifier(&self.replica.fleet(), host) {
+            match opened.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
+                // The certificate may be of another CA or account, or replaced already; or the CA ignores the field.
+                Err(failure) if failure.may_be_due_to_replaces() => {}
+                result => return result,
+            }
+        }
+        opened.account.new_order(&request()).await.map_err(failed)
+    }
+
+    async fn choose_challenge(
+        &self,
+        order: &mut Order,
+        settings: &Acme,
+        host: &str,
+    ) -> Result<Option<Proof>, Failure> {
+        let failures = self.state(host).map_or(0, |order| order.failures);
+        let mut allowed = challenge::by_preference(&self.replica.fleet(), settings);
+        allowed.retain(|kind| *kind != ChallengeKind::Dns || self.config.dns_command.is_some());
+        let url = order.url().to_owned();
+        let mut authorizations = order.authorizations();
+        // RFC 8555 §7.4: a CA may need no authorization at all.
+        let Some(authorization) = authorizations.next().await else { return Ok(None) };
+        let mut authorization = authorization.map_err(|error| Failure::of(&url, error))?;
+        if authorization.status == AuthorizationStatus::Valid {
+            return Ok(None);
+        }
+        allowed
+            .retain(|kind| authorization.challenges.iter().any(|offered| offered.r#type == type_of(*kind)));
+        let Some(kind) = plan::challenge_type(&allowed, host, failures) else {
+            let why = match host.starts_with("*.") {
+                true => {
+                    "a wildcard needs dns-01: name a program in `[certificates] dns_command` of every node"
+                }
+                false => "the CA offers none of the challenge types in `challenges` of `[acme]`",
+            };
+            return Err(Failure::new(Cause::Rejected, why));
+        };
+        let challenge = authorization.challenge(type_of(kind)).context("the challenge is gone")?;
+        let answer = challenge.key_authorization().as_str().to_owned();
+        Ok(Some(Proof { kind, token: challenge.token.clone(), answer }))
+    }
+
+    /// Publishes the challenge response and asks the CA to validate it, unless an earlier attempt has.
+    async fn request_validation(
+        &self,
+        order: &mut Order,
+        open: &OpenOrder,
+        settings: &Acme,
+        host: &str,
+    ) -> Result<(), Failure> {
+        let failed = |error| Failure::of(&open.url, error);
+        let mut authorizations = order.authorizations();
+        let (Some(proof), Some(authorization)) = (&open.proof, authorizations.next().await) else {
+            return Ok(());
+        };
+        let mut authorization = authorization.map_err(failed)?;
+        if authorization.status != AuthorizationStatus::Pending {
+            return Ok(());
+        }
+        let challenge = authorization.challenge(type_of(proof.kind));
+        let mut challenge =
+            challenge.ok_or_else(|| Failure::new(Cause::Rejected, "the challenge is gone"))?;
+        if challenge.status != ChallengeStatus::Pending {
+            return Ok(());
+        }
+        match challenge::port_of(settings, proof.kind) {
+            None => self.set_record(host, proof).await?,
+            Some(port) => {
+                self.wait_for_balancers(host, port).await;
+                self.wait_for_nodes(self.replica.fleet().index).await;
+            }
+        }
+        challenge.set_ready().await.map_err(failed)
+    }
+
+    /// Waits until load balancers forward `port` to the apps that wait for the first certificate of `host`. The CA
+    /// validates only once, and a failure delays the next order by a minute or more.
+    async fn wait_for_balancers(&self, host: &str, port: u16) {
+        let apps = challenge::apps_to_route(&self.replica.fleet(), host, port);
+        let is_routed = |app: &AppName| {
+            challenge::is_routed(&self.replica.fleet(), app, self.replica.now(), |balancer| {
+                let servers = self.replica.board.of(balancer).unwrap_or_default().servers;
+                let mut ready = servers.iter().filter(|server| server.seen == Seen::Ready);
+                ready.any(|server| server.app == *app && server.address.port() == port)
+            })
+        };
+        let deadline = Instant::now() + challenge::BALANCER_TIMEOUT;
+        while !apps.iter().all(is_routed) && Instant::now() < deadline {
+            tokio::time::sleep(BALANCER_POLL).await;
+        }
+    }
+
+    /// Waits until every live node has acted on the log up to `index`: the CA may connect to any of them.
+    async fn wait_for_nodes(&self, index: u64) {
+        let acted = async {
+            let mut reports = self.replica.reports.changes();
+            loop {
+                reports.borrow_and_update();
+                let fleet = self.replica.fleet();
+                let present =
+                    fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
+                let is_behind = |node| {
+                    let is_live = self.replica.reports.is_live(node);
+                    is_live && self.replica.reports.of(node).is_none_or(|(_, report)| report.applied < index)
+                };
+                let is_late = present.map(|(node, _)| *node).any(is_behind);
+                if !is_late || reports.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _late = tokio::time::timeout(NODES_TIMEOUT, acted).await;
+    }
+
+    fn state(&self, host: &str) -> Option<Arc<flotilla_raft_store::Order>> {
+        self.replica.fleet().orders.get(host).cloned()
+    }
+}
+
+fn type_of(kind: ChallengeKind) -> ChallengeType {
+    match kind {
+        ChallengeKind::Http => ChallengeType::Http01,
+        ChallengeKind::Tls => ChallengeType::TlsAlpn01,
+        ChallengeKind::Dns => ChallengeType::Dns01,
+    }
+}
+
+async fn why_invalid(order: &mut Order) -> Failure {
+    let (url, of_order) = (order.url().to_owned(), order.state().error.clone());
+    let mut authorizations = order.authorizations();
+    while let Some(Ok(mut authorization)) = authorizations.next().await {
+        // What was read before the validation does not have the outcome.
+        let Ok(state) = authorization.refresh().await else { continue };
+        let mut failed =
+            state.challenges.iter().filter_map(|challenge| Some((&challenge.url, challenge.error.as_ref()?)));
+        if let Some((url, problem)) = failed.next() {
+            return Failure::of_problem(url, problem);
+        }
+    }
+    match of_order {
+        Some(problem) => Failure::of_problem(&url, &problem),
+        None => Failure::new(Cause::Rejected, format!("the CA has marked {url} invalid, without a reason")),
+    }
+}
+
+/// The certificate signing request (RFC 2986) in DER. `key` is PEM.
+fn signing_request(key: &[u8], host: &str) -> anyhow::Result<Vec<u8>> {
+    let mut params = CertificateParams::new([host.to_owned()])?;
+    params.distinguished_name = DistinguishedName::new();
+    Ok(params.serialize_request(&KeyPair::from_pem(std::str::from_utf8(key)?)?)?.der().to_vec())
+}
