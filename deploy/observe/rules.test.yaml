@@ -175,6 +175,9 @@ tests:
     input_series:
       - { series: 'flotilla_tls_certificate_not_after_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: 608400x150 }
       - { series: 'flotilla_tls_certificate_not_before_timestamp_seconds{instance="n1",region="fra",certificate="web"}', values: -7000000x150 }
+      - { series: 'flotilla_acme_orders_failing{instance="n1",region="fra",kind="renewal"}', values: 2x150 }
+      - { series: 'flotilla_acme_orders_failing{instance="n2",region="fra",kind="renewal"}', values: 2x150 }
+      - { series: 'flotilla_acme_orders_failing{instance="n1",region="fra",kind="first"}', values: 5x150 }
       - { series: 'process_open_fds{job="flotilla",instance="n1",region="fra"}', values: 900x150 }
       - { series: 'process_max_fds{job="flotilla",instance="n1",region="fra"}', values: 1000x150 }
       - { series: 'flotilla_overloaded{instance="n1",region="fra"}', values: 1x150 }
@@ -186,6 +189,13 @@ tests:
             exp_annotations:
               summary: certificate web expires in 7d 0h 0m 0s
               runbook: docs/operations.md#change-what-the-fleet-carries
+      - eval_time: 1h
+        alertname: FlotillaCertificateRenewalFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, region: fra }
+            exp_annotations:
+              summary: "2 certificates fail to be renewed: see `flotilla cert list`"
+              runbook: docs/https.md#what-happens-when
       - eval_time: 10m
         alertname: FlotillaFilesExhausted
         exp_alerts:

@@ -119,6 +119,13 @@ groups:
         annotations:
           summary: "certificate {{ $labels.certificate }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/operations.md#change-what-the-fleet-carries
+      - alert: FlotillaCertificateRenewalFailing
+        expr: max by (region) (flotilla_acme_orders_failing{kind="renewal"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} certificates fail to be renewed: see `flotilla cert list`"
+          runbook: docs/https.md#what-happens-when
 
   - name: flotilla.process
     rules:

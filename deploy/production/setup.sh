@@ -11,6 +11,7 @@ flotilla cert import shop --cert secrets/shop.pem
 flotilla secret put chat -f secrets/chat.pem
 flotilla secret put users -f secrets/users
 flotilla secret put staff-ca -f secrets/staff-ca.pem
+flotilla secret put staff-crl -f secrets/staff-crl.pem
 flotilla secret put backend-ca -f secrets/backend-ca.pem
 flotilla secret put acme-ca -f secrets/acme-ca.pem
 

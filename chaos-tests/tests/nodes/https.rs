@@ -3,6 +3,7 @@
 
 pub(crate) mod authority;
 mod balancers;
+mod hosts;
 pub(crate) mod http3;
 mod internal;
 pub(crate) mod orders;

@@ -124,6 +124,11 @@ async fn the_container_image_runs_a_node_that_serves_below_port_1024() {
     let apply = ["exec", "--interactive", "node", "/flotilla", "app", "apply", "-f", "-"];
     check(container.podman(&apply).stdin(fs::File::open(&web).unwrap()));
     assert_eq!(get(at(80), "/").await.unwrap().0, 204);
+    // Without CA certificates in the image, an app with TLS to its targets is rejected.
+    let tls = "[[app]]\nname = \"tls\"\nlisten = [\"http:81\"]\ntargets = [\"127.0.0.1:1\"]\ncheck = \"none\"\n\
+               upstream = { tls = {} }";
+    fs::write(&web, tls).unwrap();
+    check(container.podman(&apply).stdin(fs::File::open(&web).unwrap()));
     check(&mut container.podman(&["stop", "--time=60", "node"]));
     let ended = container.podman(&["inspect", "--format={{.State.ExitCode}}", "node"]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&ended.stdout).trim(), "0");

@@ -27,7 +27,7 @@ impl Drop for Server {
     }
 }
 
-async fn root(fleet: &TestFleet) -> std::path::PathBuf {
+pub(super) async fn root(fleet: &TestFleet) -> std::path::PathBuf {
     let root = fleet.directory().join("root.pem");
     fs::write(&root, fleet.cli(["cert", "ca"]).await.exits(0).stdout).unwrap();
     root

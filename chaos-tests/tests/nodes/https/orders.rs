@@ -157,11 +157,11 @@ async fn another_leader_goes_on_with_many_orders_and_the_authority_may_be_away()
     .await;
     let root = authority.root();
     for host in ["h0.example".to_owned(), format!("h{}.example", count - 1)] {
-        all_serve(&fleet, 9443, &host, &root, SOON).await;
+        all_serve(&fleet, 9443, &host, &root, patience).await;
     }
     // One that comes back has all certificates before it serves.
     fleet.node_mut(leader).start().await;
-    all_serve(&fleet, 9443, "h17.example", &root, SOON).await;
+    all_serve(&fleet, 9443, "h17.example", &root, patience).await;
 }
 
 #[tokio::test]

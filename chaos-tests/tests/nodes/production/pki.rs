@@ -4,7 +4,10 @@ use std::{fs, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType, IsCa,
+    KeyIdMethod, KeyPair, RevokedCertParams,
+};
 use rustls::{
     RootCertStore,
     crypto::CryptoProvider,
@@ -69,7 +72,29 @@ impl Pki {
         write_secret("staff-ca.pem", &staff.pem());
         write_secret("backend-ca.pem", &backend.pem());
         write_secret("acme-ca.pem", &backend.pem());
-        Self { public, backend, staff, token_key: KeyPair::generate().unwrap() }
+        let pki = Self { public, backend, staff, token_key: KeyPair::generate().unwrap() };
+        pki.write_staff_crl(1);
+        pki
+    }
+
+    /// Writes a version of `secrets/staff-crl.pem`, which revokes another client than that of the traffic.
+    pub(super) fn write_staff_crl(&self, version: u32) {
+        let (number, issued) = (u64::from(version), rcgen::date_time_ymd(2020, 1, 1));
+        let revoked = RevokedCertParams {
+            serial_number: number.into(),
+            revocation_time: issued,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: issued,
+            next_update: rcgen::date_time_ymd(2120, 1, 1),
+            crl_number: number.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![revoked],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        write_secret("staff-crl.pem", &list.signed_by(&self.staff.0).unwrap().pem().unwrap());
     }
 
     /// Writes a new `secrets/shop.pem`, and returns its certificate.

@@ -7,6 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use flotilla_chaos_tests::origin::pattern::Pattern;
 use http::{Method, Response};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
     Session,
@@ -113,9 +114,12 @@ pub(super) async fn admin(session: &mut Session) -> Result<()> {
     if http.session.is_probe() {
         expect_status(&http.get("/", &[]).await?, 401).context("without a cookie")?;
         session.has_client_certificate = false;
-        let response =
-            Http::new(session, Version::H1, "admin.internal").get("/", &[("cookie", STAFF_COOKIE)]).await;
-        ensure!(response.is_err(), "a client without a certificate got {response:?}");
+        // Not through hyper, which can wait forever for a request that is queued just as its connection fails.
+        let stream = session.connect_tcp().await?;
+        let mut stream = session.start_tls(stream, "admin.internal", "http/1.1").await?;
+        let request = format!("GET / HTTP/1.1\r\nhost: admin.internal\r\ncookie: {STAFF_COOKIE}\r\n\r\n");
+        let response = async { stream.write_all(request.as_bytes()).await.and(stream.read_u8().await) }.await;
+        ensure!(response.is_err(), "a client without a certificate got a response");
     }
     Ok(())
 }

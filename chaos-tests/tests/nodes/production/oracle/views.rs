@@ -199,12 +199,24 @@ async fn replicas(nodes: &[Machine]) -> Result<()> {
     for command in ["cert list", "app get --all"] {
         // On its own machine the user of a node needs no certificate.
         let read = async |node: &&Machine| {
-            try_sh(&node.command(&format!("--addr {} {command} -o json", node.address))).await
+            let command = node.command(&format!("--addr {} {command} -o json", node.address));
+            stored_fields(&try_sh(&command).await.map_err(anyhow::Error::msg)?)
         };
-        let states = try_join_all(replicas.iter().map(read)).await.map_err(anyhow::Error::msg)?;
+        let states = try_join_all(replicas.iter().map(read)).await?;
         ensure!(states.iter().all(|state| *state == states[0]), "`{command}` differs: {states:?}");
     }
     Ok(())
+}
+
+/// Removes from a list what a node derives from its replica: which hosts and apps use a certificate. Nodes of version
+/// 0.2 derive less.
+fn stored_fields(list: &str) -> Result<Value> {
+    let mut list: Value = serde_json::from_str(list)?;
+    list.as_object_mut().context("the list is not an object")?.remove("hosts");
+    for item in list["items"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+        item.remove("apps");
+    }
+    Ok(list)
 }
 
 async fn applied_index(node: &Machine) -> Result<String> {

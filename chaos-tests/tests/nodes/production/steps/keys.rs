@@ -27,6 +27,8 @@ pub(super) async fn change_secrets(deployment: &mut Deployment) {
     deployment.expected.users += 1;
     pki::write_users(deployment.expected.users);
     flotilla("secret put users -f secrets/users").await;
+    deployment.pki.write_staff_crl(deployment.expected.users);
+    flotilla("secret put staff-crl -f secrets/staff-crl.pem").await;
     deployment.expected.certificates.insert("chat", deployment.pki.renew_chat());
     flotilla("secret put chat -f secrets/chat.pem").await;
 

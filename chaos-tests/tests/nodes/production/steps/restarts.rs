@@ -53,12 +53,16 @@ pub(super) async fn upgrade(deployment: &mut Deployment) {
 /// The certificate of `chat` in the shipped file, and as a file on each node.
 const CHAT_CERTIFICATE: [&str; 2] =
     ["\"secret:chat\"", "{ cert = \"/run/site/chat.pem\", key = \"/run/site/chat.pem\" }"];
+/// The client CA of `admin` in the shipped file, and without its revocation list.
+const ADMIN_CLIENTS: [&str; 2] =
+    ["\"secret:staff-ca\", client_crl = \"secret:staff-crl\" }", "\"secret:staff-ca\" }"];
 
-/// Does by hand what version 0.2 cannot do: it takes no certificate from a secret, and it gives HAProxy no server
-/// for the first ACME challenge.
+/// Does by hand what version 0.2 cannot do: it takes no certificate from a secret, knows no revocation lists, and gives
+/// HAProxy no server for the first ACME challenge.
 pub(in crate::production) async fn work_around_released(balancer: &Balancer) {
     fs::copy(format!("{WORK}/secrets/chat.pem"), "/run/site/chat.pem").unwrap();
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[0], CHAT_CERTIFICATE[1]);
+    site::edit("apps/admin.toml", ADMIN_CLIENTS[0], ADMIN_CLIENTS[1]);
     balancer.command("add server www-80/acme 10.0.0.11:80; enable server www-80/acme").await;
 }
 
@@ -77,6 +81,7 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
     }
     wait_for_old_processes(&deployment.nodes[..3]).await;
     site::edit("apps/chat.toml", CHAT_CERTIFICATE[1], CHAT_CERTIFICATE[0]);
+    site::edit("apps/admin.toml", ADMIN_CLIENTS[1], ADMIN_CLIENTS[0]);
     flotilla("app apply -f apps/").await;
 }
 
