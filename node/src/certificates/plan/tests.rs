@@ -125,7 +125,7 @@ fn a_wildcard_covers_a_host_once_it_exists_while_it_is_renewed_and_of_the_same_k
     let both = || wants("*.test=acme a.test=acme");
     both().on_day(0, "order *.test, order a.test");
     both().has("*.test=acme", life(90)).order("a.test", open()).on_day(1, "forget a.test");
-    both().has("*.test=acme", life(90)).on_day(80, "order *.test").on_day(81, "order a.test, order *.test");
+    both().has("*.test=acme", life(90)).on_day(82, "order *.test").on_day(83, "order a.test, order *.test");
     both().has("*.test=acme", life(900)).has("a.test=acme", life(90)).on_day(60, "order a.test");
     wants("a.test=acme").has("*.test=acme", life(90)).on_day(1, "order a.test");
     wants("*.test=internal a.test=acme").has("*.test=internal", life(30)).on_day(1, "order a.test");
