@@ -28,6 +28,7 @@ use crate::{
 pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod client_auth;
+mod client_verifier;
 pub(crate) mod failure;
 pub(crate) mod files;
 mod no_verification;

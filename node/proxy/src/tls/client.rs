@@ -15,8 +15,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest as _, Sha256};
 use x509_parser::{
+    asn1_rs::{Tag, ToDer as _},
     extensions::GeneralName,
     prelude::{FromDer as _, X509Certificate},
+    x509::AttributeTypeAndValue,
 };
 
 use super::{Tls, certificates::ip_address, client_auth::Policy};
@@ -142,15 +144,11 @@ impl TlsClient {
 impl Identity {
     fn of(der: &[u8]) -> Identity {
         let parsed = X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
-        let hex = Sha256::digest(der).iter().fold(String::new(), |mut hex, byte| {
-            write!(hex, "{byte:02x}").expect("a string takes any text");
-            hex
-        });
         Identity {
             certificate: format!(":{}:", STANDARD.encode(der)),
             subject: parsed.as_ref().map(subject).unwrap_or_default(),
             san: parsed.as_ref().map(alternative_names).unwrap_or_default(),
-            fingerprint: hex,
+            fingerprint: hex(&Sha256::digest(der)),
         }
     }
 }
@@ -171,15 +169,40 @@ fn subject(certificate: &X509Certificate<'_>) -> String {
                 "0.9.2342.19200300.100.1.1" => "UID",
                 "0.9.2342.19200300.100.1.25" => "DC",
                 "1.2.840.113549.1.9.1" => "emailAddress",
-                other => other,
+                "2.5.4.4" => "SN",
+                "2.5.4.5" => "serialNumber",
+                "2.5.4.12" => "title",
+                "2.5.4.42" => "GN",
+                // §2.4: a type without a name has its value in DER.
+                other => {
+                    return format!(
+                        "{other}=#{}",
+                        hex(&attribute.attr_value().to_der_vec().unwrap_or_default())
+                    );
+                }
             };
-            format!("{kind}={}", escape(attribute.as_slice()))
+            format!("{kind}={}", escape(&utf8(attribute)))
         });
         attributes.collect::<Vec<_>>().join("+")
     });
     let mut components: Vec<String> = components.collect();
     components.reverse();
     components.join(",")
+}
+
+fn utf8(attribute: &AttributeTypeAndValue<'_>) -> Vec<u8> {
+    if attribute.attr_value().tag() != Tag::BmpString {
+        return attribute.as_slice().to_vec();
+    }
+    let units = attribute.as_slice().as_chunks::<2>().0.iter().map(|unit| u16::from_be_bytes(*unit));
+    String::from_utf16_lossy(&units.collect::<Vec<_>>()).into_bytes()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut hex, byte| {
+        write!(hex, "{byte:02x}").expect("a string takes any text");
+        hex
+    })
 }
 
 fn alternative_names(certificate: &X509Certificate<'_>) -> String {
@@ -210,7 +233,7 @@ fn escape(value: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
+    use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair, SanType};
 
     use super::*;
 
@@ -221,9 +244,11 @@ mod tests {
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::OrganizationName, "Shop,OU=admins");
         params.distinguished_name.push(DnType::CommonName, "Zoë\r\n ");
+        params.distinguished_name.push(DnType::LocalityName, DnValue::BmpString("Köln".try_into().unwrap()));
+        params.distinguished_name.push(DnType::CustomDnType(vec![1, 2, 3]), "x");
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let identity = Identity::of(certificate.der());
-        assert_eq!(identity.subject, r"CN=Zo\C3\AB\0D\0A\20,O=Shop\,OU=admins");
+        assert_eq!(identity.subject, r"1.2.3=#0c0178,L=K\C3\B6ln,CN=Zo\C3\AB\0D\0A\20,O=Shop\,OU=admins");
         assert_eq!(identity.san, r"DNS:ann.example,IP:10.0.0.1,URI:spiffe://a/b\,DNS:admin");
         assert_eq!(STANDARD.decode(identity.certificate.trim_matches(':')).unwrap(), **certificate.der());
         assert_eq!(identity.fingerprint.len(), 64);

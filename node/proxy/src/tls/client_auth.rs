@@ -10,11 +10,11 @@ use std::{
 
 use rustls::{
     pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime, pem::PemObject as _},
-    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+    server::danger::ClientCertVerifier,
 };
 use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationList};
 
-use super::{certificates, files, pem::Pem, provider};
+use super::{client_verifier, files, pem::Pem};
 use crate::{
     config::{ClientAuth, TlsConfig},
     secret::Secret,
@@ -55,7 +55,8 @@ impl Policy {
         let crls = crl_path.as_deref().zip(source.crls.as_deref()).map(|(path, content)| crls(path, content));
         let crls = crls.transpose()?.unwrap_or_default();
         let verifier = ca_path.as_deref().zip(source.ca.as_ref());
-        let verifier = verifier.map(|(path, ca)| self::verifier(&Pem::parse(path, ca)?, crls, source.mode));
+        let verifier =
+            verifier.map(|(path, ca)| client_verifier::build(&Pem::parse(path, ca)?, &crls, source.mode));
         Ok(Arc::new(Policy { id: LAST_ID.fetch_add(1, Relaxed), verifier: verifier.transpose()?, source }))
     }
 
@@ -69,35 +70,24 @@ impl Policy {
 
     /// Whether a client that has presented `chain`, which may be empty, would be admitted now.
     pub(crate) fn admits(&self, chain: &[CertificateDer<'_>]) -> bool {
+        self.verify(chain).is_ok()
+    }
+
+    /// Like [`Policy::admits`], with the reason for a refusal.
+    pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         match (&self.verifier, chain.split_first()) {
             (Some(verifier), Some((own, others))) => {
-                verifier.verify_client_cert(own, others, UnixTime::now()).is_ok()
+                verifier.verify_client_cert(own, others, UnixTime::now()).map(drop)
             }
-            (None, _) | (_, None) => !self.requires_certificate(),
+            (_, None) if self.requires_certificate() => Err(rustls::Error::NoCertificatesPresented),
+            (None, _) | (_, None) => Ok(()),
         }
     }
 }
 
-fn verifier(
-    ca: &Pem<'_>,
-    crls: Vec<CertificateRevocationListDer<'static>>,
-    mode: ClientAuth,
-) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let roots = Arc::new(certificates::roots(ca)?);
-    // A CA without a list has revoked nothing. A list that is out of date still counts: nobody is locked out by that.
-    let builder = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .with_crls(crls)
-        .allow_unknown_revocation_status();
-    let builder = match mode {
-        ClientAuth::Required => builder,
-        ClientAuth::Optional => builder.allow_unauthenticated(),
-    };
-    builder.build().map_err(|error| format!("failed to load `client_ca` and `client_crl`: {error}"))
-}
-
 /// Checks that a file can be loaded as `client_crl`.
 pub(crate) fn validate_crls(path: &Path) -> Result<(), String> {
-    crls(path, &read(path)?).map(drop)
+    client_verifier::validate_crls(crls(path, &read(path)?)?).map_err(|why| format!("{}: {why}", Shown(path)))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {

@@ -79,8 +79,12 @@ impl Resolver {
         let name = name.map(|name| name.strip_suffix('.').unwrap_or(name));
         let found = name.map(|name| self.covering(name, now)).unwrap_or_default();
         // A host that waits for its certificate must not get that of another customer.
-        let is_waiting =
-            |name| self.stores.iter().any(|of| of.request != Request::Any && of.set.contains(name));
+        let is_waiting = |name| {
+            let mut managed = self.stores.iter().filter(|of| of.request != Request::Any);
+            managed.any(|of| {
+                of.set.contains(name) || wildcard_of(name).is_some_and(|above| of.set.contains(&above))
+            })
+        };
         match found.is_empty() && !name.is_some_and(is_waiting) {
             true => self.defaults(now),
             false => found.into_iter().map(|(_, entry)| entry).collect(),

@@ -1,6 +1,10 @@
 //! Client certificates on a shared port, and clients that send no server name.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
@@ -194,6 +198,57 @@ async fn a_revocation_ends_the_connections_and_tickets_of_that_client_alone() {
     assert_eq!(status_of(&ann, listen, "admin.test", "admin.test").await, Some(200));
     tunnels[0].write_all(b"x").await.unwrap();
     assert_eq!(tunnels[0].read_u8().await.unwrap(), b'x');
+}
+
+#[tokio::test]
+async fn revocation_follows_the_ca_that_has_signed_a_list_in_a_bundle_too() {
+    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+    // The successor has the same name as `staff`, and another key.
+    let (successor, revoked, valid) =
+        (Authority::new(), pki.staff.intermediate("a"), pki.staff.intermediate("b"));
+    let below_revoked = revoked.intermediate("c");
+    let cas =
+        [(&pki.staff, true), (&successor, true), (&revoked, false), (&below_revoked, false), (&valid, true)];
+    let bundle: String = cas.iter().map(|(ca, _)| ca.certificate().pem()).collect();
+    std::fs::write(&pki.staff_ca.1, bundle).unwrap();
+    let [bob, eve] = [&pki.staff, &successor].map(|ca| ca.issue("gone", &["gone.staff"]));
+    let crl = pki.staff_ca.0.path().join("crl");
+    let lists = pki.staff.crl(1, &[bob, revoked.certificate().der().clone()]) + &successor.crl(2, &[eve]);
+    std::fs::write(&crl, lists).unwrap();
+    let rules = TlsConfig { client_crl: Some(crl), ..pki.requires_staff("admin") };
+    serve(&proxy, &site("admin", listen, &origin, rules)).await;
+    let status = async |ca: &Authority, name: &str| {
+        status_of(&pki.servers.client().shows(ca, name).connector(), listen, "admin.test", "admin.test").await
+    };
+    for (at, (ca, is_admitted)) in cas.into_iter().enumerate() {
+        ca.issue("ann", &["ann.staff"]);
+        assert_eq!(status(ca, "ann").await, is_admitted.then_some(200), "CA {at}");
+    }
+    assert_eq!([status(&pki.staff, "gone").await, status(&successor, "gone").await], [None, None]);
+}
+
+#[tokio::test]
+async fn a_ticket_does_not_outlive_the_client_certificate() {
+    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+    serve(&proxy, &site("admin", listen, &origin, pki.requires_staff("admin"))).await;
+    let expires = async {
+        let client = loop {
+            let mut params = rcgen::CertificateParams::new(["ann.staff".to_owned()]).unwrap();
+            params.not_after =
+                rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(1);
+            pki.staff.issue_with("ann", &params);
+            let client = pki.client("ann");
+            if status_of(&client, listen, "admin.test", "admin.test").await == Some(200) {
+                break client;
+            }
+        };
+        // Each connection resumes the one before it.
+        let mut interval = tokio::time::interval(Duration::from_millis(100));
+        while status_of(&client, listen, "admin.test", "admin.test").await.is_some() {
+            interval.tick().await;
+        }
+    };
+    timeout(PATIENCE, expires).await.expect("the client is refused");
 }
 
 #[tokio::test]

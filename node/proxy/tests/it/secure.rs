@@ -31,11 +31,28 @@ impl Authority {
         Authority { issuer, directory: TempDir::new().unwrap() }
     }
 
+    /// A CA that this one has signed.
+    pub(crate) fn intermediate(&self, name: &str) -> Authority {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, name);
+        let issuer = CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &self.issuer).unwrap();
+        Authority { issuer, directory: TempDir::new().unwrap() }
+    }
+
+    pub(crate) fn certificate(&self) -> &CertifiedIssuer<'static, KeyPair> {
+        &self.issuer
+    }
+
     /// Issues a certificate for `names`. A second call with the same `file` replaces it with a new one.
     pub(crate) fn issue(&self, file: &str, names: &[&str]) -> CertificateDer<'static> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        self.issue_with(file, &CertificateParams::new(names).unwrap())
+    }
+
+    pub(crate) fn issue_with(&self, file: &str, params: &CertificateParams) -> CertificateDer<'static> {
         let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::new(names).unwrap().signed_by(&key, &self.issuer).unwrap();
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
         // The key first and both by renaming, as a careful operator does.
         for (extension, content) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
             let fresh = self.directory.path().join("fresh");

@@ -3,7 +3,7 @@
 use std::{fmt, io, rc::Rc};
 
 use bytes::{Bytes, BytesMut};
-use rustls::ProtocolVersion;
+use rustls::{HandshakeKind, ProtocolVersion};
 use tokio::net::TcpStream;
 use tokio_rustls::StartHandshake;
 
@@ -235,6 +235,10 @@ async fn agree(
         Some(_) | None => TlsVersion::V12,
     };
     let chain = session.peer_certificates().unwrap_or_default().to_vec();
+    // A ticket may outlive the certificate that it vouches for.
+    if !chain.is_empty() && session.handshake_kind() == Some(HandshakeKind::Resumed) {
+        settings.policy.verify(&chain).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    }
     let peer_certificate = chain.first().map(|leaf| leaf.as_ref().into());
     let tls_client = TlsClient::register(worker, &tenant.tenant, &settings.policy, version, chain);
     let about = TlsSession {

@@ -227,7 +227,10 @@ pub(super) fn client_certificate<C: Client>(
     request: &mut Head,
 ) {
     if request.has(Tag::ClientCert) {
-        if exchange.serving.serving.verifies_clients() || !connection.seen.is_told() {
+        let mut ports = exchange.serving.local.generation.config.ports.iter();
+        if !connection.seen.is_told()
+            || ports.any(|port| port.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()))
+        {
             request.retain(|field| field.tag != Tag::ClientCert);
         }
     }
