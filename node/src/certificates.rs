@@ -128,7 +128,7 @@ pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
             Code::FailedPrecondition,
             &format!("certificate {name} was imported, so the fleet cannot renew it"),
             "E0613",
-            "bring the next one with `flotilla cert import`, or remove it if the fleet is to order one",
+            "bring the next one with `flotilla cert import`, or have the fleet order one with `flotilla cert remove --force`",
         )),
         _ if is_wanted => {
             let ask = OrderChange::Ask { host: name.to_owned() };

@@ -1,7 +1,7 @@
 //! Orders, signs and renews certificates while this node leads. `plan` decides; `acme` and `internal` carry it out.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, btree_map::Entry},
     sync::Arc,
     time::Duration,
 };
@@ -31,8 +31,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// of the control threads.
 const PLAN_PAUSE_FACTOR: u32 = 20;
 const SLOW_PLAN: Duration = Duration::from_millis(5);
-/// Most requests that are under way at the CA at a time.
+/// Most tasks that send requests to the CA at a time.
 const TASKS_MAX: usize = 24;
+/// A task that is older waits for a validation, and makes way for others.
+const SLOW_TASK: Duration = Duration::from_secs(10);
+/// Most tasks including the slow ones. Let's Encrypt allows 300 pending authorizations.
+const ALL_TASKS_MAX: usize = 250;
 /// Pause after a failure to update the contact, and the longest one that the CA may ask for.
 const CONTACT_RETRY: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
@@ -80,7 +84,10 @@ struct Manager {
     term: u64,
     client: Arc<Client>,
     tasks: JoinSet<Done>,
-    busy: BTreeSet<Subject>,
+    /// When each task has started.
+    busy: BTreeMap<Subject, Instant>,
+    /// How many more tasks the current plan may start.
+    free_slots: usize,
     /// The apps that `wanted` was made from.
     apps: OrdMap<AppName, Arc<App>>,
     wanted: Wanted,
@@ -126,7 +133,8 @@ impl Manager {
             term,
             client: Arc::new(client),
             tasks: JoinSet::new(),
-            busy: BTreeSet::new(),
+            busy: BTreeMap::new(),
+            free_slots: 0,
             apps: OrdMap::new(),
             wanted: Wanted::new(),
             certificates: OrdMap::new(),
@@ -178,6 +186,8 @@ impl Manager {
             (self.apps, self.wanted) = (fleet.apps.clone(), wanted::of_fleet(fleet));
         }
         self.read_lives(fleet);
+        let active = self.busy.values().filter(|started| started.elapsed() < SLOW_TASK).count();
+        self.free_slots = TASKS_MAX.saturating_sub(active).min(ALL_TASKS_MAX.saturating_sub(self.busy.len()));
         let now = Now { fleet: self.client.replica.now(), day: clock::now() };
         let mut signings = Vec::new();
         for step in plan(View { fleet, wanted: &self.wanted, lives: &self.lives, now }) {
@@ -198,7 +208,7 @@ impl Manager {
         let is_sent = |(sent, retry): &(Arc<Issuer>, Option<Instant>)| {
             sent == issuer && retry.is_none_or(|at| now < at)
         };
-        if !self.contact.as_ref().is_some_and(is_sent) && !self.busy.contains(&Subject::Contact) {
+        if !self.contact.as_ref().is_some_and(is_sent) && !self.busy.contains_key(&Subject::Contact) {
             self.contact = Some((issuer.clone(), None));
             self.start(Task::UpdateContact);
         }
@@ -211,7 +221,7 @@ impl Manager {
     fn start(&mut self, task: Task) {
         let subject = match &task {
             Task::Order(name) | Task::Forget(name) | Task::Remove(name) | Task::RequestRenewalInfo(name) => {
-                if self.tasks.len() >= TASKS_MAX {
+                if self.free_slots == 0 {
                     return;
                 }
                 Subject::Name(name.clone())
@@ -219,7 +229,9 @@ impl Manager {
             Task::Sign(_) => Subject::InternalCa,
             Task::UpdateContact => Subject::Contact,
         };
-        if self.busy.insert(subject.clone()) {
+        if let Entry::Vacant(entry) = self.busy.entry(subject.clone()) {
+            entry.insert(Instant::now());
+            self.free_slots = self.free_slots.saturating_sub(1);
             let client = self.client.clone();
             self.tasks.spawn(async move { Done { subject, outcome: task.run(&client).await } });
         }

@@ -19,6 +19,8 @@ const RENEWAL_PAUSES_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS]
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Pause after a failure that has cost no validation at the CA.
 const SHORT_PAUSE: Duration = Duration::from_secs(10);
+/// An order that has had temporary failures for this long is given up for a new one.
+const STUCK_ORDER_MS: u64 = HOUR_MS;
 /// Longest `Retry-After` that is obeyed. Let's Encrypt's limits last a week.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -233,9 +235,12 @@ fn jitter(host: &str) -> u64 {
 }
 
 /// Decides what follows a failure. `order` is the state of the host before it.
-pub(super) fn retry(failure: &Failure, order: &Order) -> Retry {
+pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
     let backoff = backoff(order.failures.saturating_add(1));
+    let is_stuck =
+        order.open.is_some() && order.first_failed_at.is_some_and(|at| at.0 + STUCK_ORDER_MS <= now.0);
     let (after, ends_order) = match failure.cause {
+        Cause::Temporary if is_stuck => (backoff, true),
         Cause::Temporary => (SHORT_PAUSE, false),
         Cause::RateLimited => (backoff, order.open.is_none()),
         Cause::DnsCommand | Cause::AccountInvalid if order.failures == 0 => (SHORT_PAUSE, true),

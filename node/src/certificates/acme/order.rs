@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_proxy::certificate;
+use flotilla_proxy::certificate::{self, Facts, select::Validity};
 use flotilla_raft_store::{
     Availability, Certificate, Level, OpenOrder, OrderChange, Origin, Proof, Timestamp,
 };
@@ -20,7 +20,7 @@ use super::{Cause, Client, Failure, account::Opened, propose, renewal_info};
 use crate::{
     balancer::status::Seen,
     certificates::{challenge, plan},
-    metrics, trust,
+    clock, metrics, trust,
 };
 
 /// How often the CA is polled, and for how long.
@@ -44,7 +44,7 @@ impl Client {
             },
         };
         let (fleet, order) = (self.replica.fleet(), self.state(host).unwrap_or_default());
-        let plan::Retry { after, ends_order } = plan::retry(&failure, &order);
+        let plan::Retry { after, ends_order } = plan::retry(&failure, &order, self.replica.now());
         let is_renewal = fleet.certificates.get(host).is_some_and(|known| known.origin == Origin::Ordered);
         metrics::acme_order_failed(if is_renewal { "renewal" } else { "first" });
         warn!(host, is_renewal, error = failure.message, retry_after = ?after, "failed to get a certificate");
@@ -105,6 +105,23 @@ impl Client {
             return Err(rejected(format!("it is not for {host}")));
         }
         let fleet = self.replica.fleet();
+        let now = i64::try_from(clock::now().0 / 1000).unwrap_or(i64::MAX);
+        let validity = |facts: &Facts| Validity::at(now, facts.not_before, facts.not_after);
+        let stored = fleet.certificates.get(host).filter(|known| known.origin == Origin::Ordered);
+        if stored
+            .and_then(|known| Facts::of(&known.chain))
+            .is_some_and(|facts| validity(&facts) == Validity::Valid)
+        {
+            match validity(&checked.facts) {
+                Validity::Valid => {}
+                Validity::Expired => return Err(rejected("it has expired; check the clocks".to_owned())),
+                Validity::NotYetValid => {
+                    let why =
+                        format!("the certificate of {} is not valid yet, so the current one stays", open.url);
+                    return Err(Failure::new(Cause::Temporary, why));
+                }
+            }
+        }
         // An import or another CA has ended the order meanwhile.
         let is_current =
             fleet.issuer.as_ref().is_some_and(|now| now.settings.directory == opened.settings().directory);
@@ -120,7 +137,11 @@ impl Client {
 
     async fn begin(&self, opened: &Opened, host: &str) -> Result<OpenOrder, Failure> {
         let mut order = self.new_order(opened, host).await?;
-        let proof = self.choose_challenge(&mut order, opened.settings(), host).await?;
+        // The order is not stored yet, so the next attempt makes another one, which counts against the CA's limits.
+        let proof = self.choose_challenge(&mut order, opened.settings(), host).await.map_err(|failure| {
+            let cause = if failure.cause == Cause::Temporary { Cause::Rejected } else { failure.cause };
+            Failure { cause, ..failure }
+        })?;
         let algorithm = match opened.settings().key {
             KeyKind::P256 => &rcgen::PKCS_ECDSA_P256_SHA256,
             KeyKind::P384 => &rcgen::PKCS_ECDSA_P384_SHA384,

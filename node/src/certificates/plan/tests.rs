@@ -195,6 +195,15 @@ fn renewals_are_spread_out() {
 fn a_failure_is_retried_after_its_backoff_or_when_the_ca_says() {
     for (cause, retry_after, order, seconds, ends_order) in [
         (Cause::Temporary, None, open(), 10, false),
+        (Cause::Temporary, None, Order { first_failed_at: Some(Timestamp(1)), ..open() }, 10, false),
+        (Cause::Temporary, None, Order { first_failed_at: Some(Timestamp(0)), ..open() }, 60, true),
+        (
+            Cause::Temporary,
+            None,
+            Order { first_failed_at: Some(Timestamp(0)), ..Order::default() },
+            10,
+            false,
+        ),
         (Cause::Temporary, Some(600), open(), 600, false),
         (Cause::RateLimited, Some(7200), open(), 7200, false),
         (Cause::RateLimited, Some(u64::MAX), Order::default(), 7 * 24 * 3600, true),
@@ -206,7 +215,7 @@ fn a_failure_is_retried_after_its_backoff_or_when_the_ca_says() {
         let failure =
             Failure { cause, message: String::new(), retry_after: retry_after.map(Duration::from_secs) };
         assert_eq!(
-            retry(&failure, &order),
+            retry(&failure, &order, Timestamp(HOUR_MS)),
             Retry { after: Duration::from_secs(seconds), ends_order },
             "{failure:?}"
         );
