@@ -314,7 +314,10 @@ impl Rewrite {
         };
         let normalized = self.rewritten(sent.as_deref().filter(is_meant_as_sent).unwrap_or(current))?;
         let sent = sent.and_then(|sent| self.rewritten(&sent).ok());
-        let sent = sent.filter(|sent| path::normalize(sent) == path::normalize(&normalized));
+        let sent = sent.filter(|sent| {
+            path::normalize(sent) == path::normalize(&normalized)
+                && (!path::has_empty_first_segment(sent) || path::has_empty_first_segment(&normalized))
+        });
         head.set_path_before_query(&normalized);
         *original = sent.map(|sent| Box::new(OriginalPath { sent, normalized }));
         Ok(())
@@ -333,9 +336,18 @@ impl Rewrite {
         if (self.strip.is_some() || self.add.is_some()) && path::leaves_root(rest) {
             return Err(BadRequest::PathLeavesPrefix);
         }
+        // Some targets would take the segment after the prefix for a host.
+        if self.add.is_none() && rest.len() < current.len() && path::has_empty_first_segment(rest) {
+            return Err(BadRequest::AmbiguousPath);
+        }
         let prefixed = [self.add.as_deref().unwrap_or_default(), rest].concat();
         let Some((pattern, text)) = &self.replace else { return Ok(prefixed) };
-        let Some(replaced) = replace(&prefixed, pattern, text) else { return Ok(prefixed) };
+        let Some(replaced) = replace(&prefixed, pattern, text) else {
+            let is_evaded = !path::is_plain(&prefixed)
+                && path::readings(&prefixed)
+                    .is_none_or(|mut all| all.any(|path| pattern.is_match(path.as_bytes())));
+            return if is_evaded { Err(BadRequest::AmbiguousPath) } else { Ok(prefixed) };
+        };
         // A group may land anywhere in the new path, and may even form a dot segment there: `^/img(.*)` and `/files/$1`
         // turn `/img../key` into `/files/../key`. So only the dot segments of the replacement itself are accepted.
         let dots = path::dot_segments(&replaced);

@@ -351,7 +351,8 @@ pub(crate) fn sanitize_response(head: &mut Head, outward: &Outward<'_>) {
     // An endpoint without a clock leaves `Date` out, or empty.
     let has_date = head.get(Tag::Date).is_some_and(|date| !date.is_empty());
     // RFC 9112 §6.3: the transfer encoding overrides the length, which must not go on as if it were true.
-    let has_encoding = head.has(Tag::TransferEncoding);
+    // RFC 9110 §8.6: a 204 has no length, and HTTP/2 clients reject one that is not zero.
+    let has_length = !head.has(Tag::TransferEncoding) && head.status() != 204;
     let named = named_in_connection(head);
     head.retain(|field| match field.tag {
         Tag::Other
@@ -362,7 +363,7 @@ pub(crate) fn sanitize_response(head: &mut Head, outward: &Outward<'_>) {
         | Tag::Forwarded
         | Tag::XRealIp => !names(&named, &field),
         Tag::Date => has_date && !names(&named, &field),
-        Tag::ContentLength => !has_encoding,
+        Tag::ContentLength => has_length,
         Tag::Upgrade => outward.upgrade,
         Tag::ProxyAuthenticate => tokens(field.value).any(login::is_connection_based),
         Tag::Connection

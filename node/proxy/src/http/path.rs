@@ -13,9 +13,9 @@ use std::borrow::Cow;
 const READINGS_MAX: usize = 64;
 const READING_BYTES_MAX: usize = 256 * 1024;
 
-/// Characters that may appear in a segment both encoded and not, and that are neither unreserved nor separators
-/// (RFC 3986 §3.3).
-const RESERVED: &[u8] = b"!$&'()*+,=:@";
+/// Characters that may appear in a segment both encoded and not, and that are neither unreserved nor separators: those
+/// of RFC 3986 §3.3, and those that browsers send unencoded all the same.
+const RESERVED: &[u8] = b"!$&'()*+,=:@[]^|";
 
 /// The path of a request as the client sent it, while the request head holds the normalised one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +89,27 @@ pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
 /// Whether a configured path or pattern spells out something that normalisation or a reading changes, such as `%2f`.
 /// Its author means that spelling, so it is also compared with the path as the client sent it.
 pub(crate) fn names_spelling(pattern: &str) -> bool {
-    pattern.contains(['%', ';']) || pattern.contains("//") || !pattern.is_ascii()
+    // A negated class such as `[^/;]` names what the path does not have.
+    let mut parts = pattern.split("[^");
+    let first = parts.next();
+    let mut parts =
+        first.into_iter().chain(parts.map(|part| part.split_once(']').map_or(part, |(_, rest)| rest)));
+    parts.any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
+}
+
+/// The other ways in which an author may have spelled a normalised path: with escapes in lower case, and with the
+/// characters outside ASCII decoded.
+pub(crate) fn spellings(normalized: &str) -> [String; 2] {
+    let (mut lower, mut decoded, mut at) = (String::new(), Vec::new(), 0);
+    for (byte, len) in bytes(normalized) {
+        let text = normalized.as_bytes()[at..at + len].iter().copied();
+        at += len;
+        lower.extend(
+            text.clone().map(|byte| char::from(if len > 1 { byte.to_ascii_lowercase() } else { byte })),
+        );
+        if byte.is_ascii() { decoded.extend(text) } else { decoded.push(byte) }
+    }
+    [lower, String::from_utf8_lossy(&decoded).into_owned()]
 }
 
 /// One way to read a path: a set of deviations from [`normalize`].

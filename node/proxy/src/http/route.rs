@@ -348,8 +348,8 @@ impl PathCondition {
         if !request.is_encoded && !self.has_escapes {
             return self.path.matches(request.path, |path, prefix| path.strip_prefix(prefix));
         }
-        let matches = |path| self.path.matches(path, path::strip_prefix);
-        matches(request.path) || self.names_spelling && request.sent_path.is_some_and(matches)
+        let matches = |path: &str| self.path.matches(path, path::strip_prefix);
+        matches(request.path) || self.names_spelling && request.any_spelling(matches)
     }
 }
 
@@ -374,13 +374,12 @@ impl Treatment {
             response: Edits::compile(&route.response_headers)?,
             mirror,
         };
-        let Treatment { timeout, rewrite, request, response, mirror } = &treatment;
-        let is_none = timeout.is_none()
-            && rewrite.is_none()
-            && request.is_none()
-            && response.is_none()
-            && mirror.is_none();
-        Ok((!is_none).then_some(treatment))
+        Ok((treatment.timeout.is_some() || !treatment.is_timeout_only()).then_some(treatment))
+    }
+
+    fn is_timeout_only(&self) -> bool {
+        let Treatment { timeout: _, rewrite, request, response, mirror } = self;
+        rewrite.is_none() && request.is_none() && response.is_none() && mirror.is_none()
     }
 }
 

@@ -80,19 +80,29 @@ fn routes() -> Vec<RouteConfig> {
         path: Some(PathMatch::Regex(pattern.into())),
         ..route(name, "/")
     };
-    let replace = Some(("^/img(.*)".into(), "/files/$1".into()));
+    let regex_rewrite = |pattern: &str, text: &str| RewriteConfig {
+        replace: Some((pattern.into(), text.into())),
+        ..RewriteConfig::default()
+    };
     vec![
         closed(route("admin", "/admin")),
         closed(route("staff", "/@staff")),
         closed(regex("php", r"\.php$")),
         closed(RouteConfig { expr: Some("request.path == '/rule'".into()), ..route("rule", "/") }),
+        closed(RouteConfig {
+            expr: Some("request.path.startsWith('/q%2f')".into()),
+            ..route("spelled", "/")
+        }),
+        closed(regex("tea", r"^/th%c3%a9|^/café|^/m\[1\]")),
+        RouteConfig { timeout: Some(PATIENCE), ..route("slow", "/slow") },
+        RouteConfig { rewrite: prefixes("/", "/top"), ..regex("top", "^/t-[^/;]+$") },
+        closed(route("below", "/t-admin")),
+        RouteConfig { rewrite: prefixes("/s", "/"), ..route("strip", "/s") },
+        RouteConfig { rewrite: regex_rewrite("^/@me/(.*)", "/users/me/$1"), ..route("me", "/@me") },
         RouteConfig { rewrite: prefixes("/v1", "/app"), ..route("v1", "/v1") },
         RouteConfig { rewrite: prefixes("/", "/one"), ..route("project", "/p/group%2Fname") },
         RouteConfig { rewrite: prefixes("/", "/npm"), ..regex("npm", "^/@corp%2f") },
-        RouteConfig {
-            rewrite: RewriteConfig { replace, ..RewriteConfig::default() },
-            ..regex("img", "^/img")
-        },
+        RouteConfig { rewrite: regex_rewrite("^/img(.*)", "/files/$1"), ..regex("img", "^/img") },
     ]
 }
 
@@ -118,7 +128,15 @@ const SPELLINGS: &[(&str, &str)] = &[
     ("/%40staff", "403"),
     ("/index.%70hp", "403"),
     ("/x/../rul%65", "403"),
+    ("/q%2fb", "403"),
+    ("/x/../q%2Fb", "403"),
+    ("/th%C3%A9", "403"),
+    ("/caf%c3%a9", "403"),
     // Some target would read these as another route.
+    ("/m%5B1%5D", "400"),
+    ("/t-admin%2Fusers", "400"),
+    ("/%40me/x", "400"),
+    ("/s/%5Chost/admin", "400"),
     ("/admin%2fx", "400"),
     ("/admin;v=1/x", "400"),
     ("/admin\\x", "400"),
@@ -132,6 +150,7 @@ const SPELLINGS: &[(&str, &str)] = &[
     ("/projects/group%2Fname/files/a%2f..%2fb", "/projects/group%2Fname/files/a%2f..%2fb"),
     ("/@scope%2fname", "/@scope%2fname"),
     ("/cart;jsessionid=1", "/cart;jsessionid=1"),
+    ("/slow;jsessionid=1", "/slow;jsessionid=1"),
     ("/%761/%7ea%2fb//c?q", "/app/%7ea%2fb//c?q"),
     ("/p/group%2fname/x", "/one/p/group%2fname/x"),
     ("/@corp%2fname", "/npm/@corp%2fname"),
@@ -140,6 +159,7 @@ const SPELLINGS: &[(&str, &str)] = &[
     ("/admin/../public?q", "/public?q"),
     ("//host/admin", "/host/admin"),
     ("/v1/../v1/x", "/app/x"),
+    ("/s//host/admin", "/host/admin"),
     // These would leave the prefix.
     ("/v1/..%2Fv1/x", "400"),
     ("/v1/..;/secret", "400"),

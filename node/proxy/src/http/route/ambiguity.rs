@@ -1,6 +1,6 @@
 //! Decides whether a path is safe to forward, given that the target may read it differently than the router. Pure.
 
-use super::{Request, Router};
+use super::{Goal, Request, Router, Treatment};
 use crate::http::{headers::BadRequest, path};
 
 /// Who decides on the path of a request.
@@ -43,8 +43,19 @@ impl Router {
         }
         let takes_route = |reading: String| {
             let request = Request { path: &reading, failed: None, ..*request };
-            self.route(&request).map(|route| route.index) == Some(route)
+            self.route(&request).is_some_and(|other| {
+                other.index == route
+                    || self.plain_pool(route).is_some_and(|pool| self.plain_pool(other.index) == Some(pool))
+            })
         };
         !self.reads_paths || path::readings(path).is_some_and(|mut readings| readings.all(takes_route))
+    }
+
+    /// The pool of a route that forwards requests unchanged. Such routes differ at most in their timeout, so a client
+    /// gains nothing by taking one for another.
+    fn plain_pool(&self, route: Option<usize>) -> Option<usize> {
+        let Some(rule) = route.map(|index| &self.rules[index]) else { return self.default };
+        let Goal::Pool(pool) = rule.goal else { return None };
+        rule.treatment.as_deref().is_none_or(Treatment::is_timeout_only).then_some(pool)
     }
 }

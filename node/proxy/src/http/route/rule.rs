@@ -23,7 +23,7 @@ use http::Method;
 use super::{CompileError, Request, when::parameters};
 use crate::{
     config::RouteConfig,
-    http::{head::Head, headers::without_port},
+    http::{head::Head, headers::without_port, path},
 };
 
 /// Longest expression, in bytes. Together with the limit on fields, this limits what one evaluation can cost.
@@ -42,7 +42,11 @@ fn functions() -> Env {
 
 /// A compiled expression.
 #[derive(Debug)]
-pub(super) struct Rule(Program);
+pub(super) struct Rule {
+    program: Program,
+    /// See [`path::names_spelling`].
+    names_spelling: bool,
+}
 
 impl Rule {
     pub(super) fn compile(route: &RouteConfig, text: &str) -> Result<Rule, CompileError> {
@@ -53,7 +57,7 @@ impl Rule {
         let program = Env::stdlib().with_optional_support(false).compile(text).map_err(|errors| {
             fails(errors.errors.first().map_or_else(String::new, |error| error.msg.clone()))
         })?;
-        Ok(Rule(program))
+        Ok(Rule { program, names_spelling: text.contains("request.path") && path::names_spelling(text) })
     }
 
     /// Whether the rule takes the request.
@@ -62,11 +66,17 @@ impl Rule {
     ///
     /// The expression cannot be evaluated, or its value is neither true nor false.
     pub(super) fn takes(&self, request: &Request<'_>) -> Result<bool, ExecutionError> {
-        let Request { host, path, method, client, head, .. } = *request;
+        let takes_spelling = |path: &str| self.evaluate(request, path).unwrap_or(false);
+        Ok(self.evaluate(request, request.path)?
+            || self.names_spelling && request.any_spelling(takes_spelling))
+    }
+
+    fn evaluate(&self, request: &Request<'_>, path: &str) -> Result<bool, ExecutionError> {
+        let Request { host, method, client, head, .. } = *request;
         let variables = Variables { host, path, method, client, head };
         let mut context = Context::with_env(FUNCTIONS.with(Arc::clone));
         context.set_variable_resolver(&variables);
-        match self.0.execute(&context)? {
+        match self.program.execute(&context)? {
             Value::Bool(takes) => Ok(takes),
             other => Err(ExecutionError::UnexpectedType {
                 got: format!("{:?}", other.type_of()),

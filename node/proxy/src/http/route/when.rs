@@ -79,6 +79,13 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// Whether `matches` holds for another spelling of the path, for a condition that names a spelling.
+    pub(super) fn any_spelling(&self, matches: impl Fn(&str) -> bool) -> bool {
+        self.is_encoded
+            && (self.sent_path.is_some_and(&matches)
+                || path::spellings(self.path).iter().any(|path| matches(path)))
+    }
+
     pub(super) fn is_connect(&self) -> bool {
         *self.method == Method::CONNECT && self.head.is_some()
     }
