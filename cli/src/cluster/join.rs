@@ -13,6 +13,8 @@ use crate::{
 
 /// How long the invitation is valid for a node that is told to join.
 const INVITED_FOR: Duration = Duration::from_secs(60);
+/// How long the invitation is retried while the cluster has no leader.
+const INVITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bring the node at --addr into the cluster of other nodes
 #[derive(Debug, clap::Args)]
@@ -55,7 +57,8 @@ async fn invite(shell: &Shell, members: &[String]) {
     let hosts = shell.addresses().first().map(host).filter(|host| !is_here(host)).into_iter().collect();
     let ttl_ms = u64::try_from(INVITED_FOR.as_millis()).unwrap_or(u64::MAX);
     let request = InviteRequest { hosts, ttl_ms };
-    let asked = client.read(async |channel| cluster(channel).invite(request.clone()).await).await;
+    let limit = shell.answer_within().min(INVITE_TIMEOUT);
+    let asked = client.write(limit, async |channel| cluster(channel).invite(request.clone()).await).await;
     if let Err(failure) = asked {
         tracing::debug!(error = failure.message, "the node is not invited");
     }
