@@ -195,7 +195,7 @@ tests:
           - exp_labels: { severity: warning, region: fra }
             exp_annotations:
               summary: "2 certificates fail to be renewed: see `flotilla cert list`"
-              runbook: docs/https.md#what-happens-when
+              runbook: docs/operations.md#change-what-the-fleet-carries
       - eval_time: 10m
         alertname: FlotillaFilesExhausted
         exp_alerts:

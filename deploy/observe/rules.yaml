@@ -125,7 +125,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} certificates fail to be renewed: see `flotilla cert list`"
-          runbook: docs/https.md#what-happens-when
+          runbook: docs/operations.md#change-what-the-fleet-carries
 
   - name: flotilla.process
     rules:
