@@ -83,7 +83,6 @@ pub fn rank(request: Request, candidate: Candidate) -> Option<Rank> {
         }
         // An import replaces a managed certificate only if the operator says so, by its name.
         (Request::Acme | Request::Internal, Kind::Imported) if !is_named_for_host => return None,
-        (Request::Acme, Kind::Internal) if is_wildcard => return None,
         (Request::Acme, Kind::Imported) => Fit::Requested,
         // Clients of an internal host may trust nothing but the internal CA.
         (Request::Internal, Kind::Imported) if !is_wildcard => Fit::Requested,
@@ -151,8 +150,7 @@ mod tests {
     fn a_managed_host_is_covered_only_by_its_own_kind_or_an_import_for_its_name() {
         for (request, words, fit) in [
             (Request::Acme, "acme wildcard", Some(Fit::Requested)),
-            (Request::Acme, "internal wildcard", None),
-            (Request::Acme, "internal", Some(Fit::OtherKind)),
+            (Request::Acme, "internal wildcard", Some(Fit::OtherKind)),
             (Request::Acme, "import other-name", None),
             (Request::Internal, "acme wildcard", Some(Fit::OtherKind)),
             (Request::Internal, "import wildcard", Some(Fit::OtherKind)),
