@@ -14,11 +14,12 @@ use crate::{
     },
 };
 
-/// Has one route, for `/admin`.
+/// Has one route, which gives `/admin` a pool of its own.
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {
     let path = Some(PathMatch::Prefix("/admin".to_owned()));
-    let route = RouteConfig { path, ..RouteConfig::hosts("admin", ["a"], "default") };
-    Router::compile(&[route], &["default".to_owned()], PathForm::Normalized).expect("a valid route")
+    let route = RouteConfig { path, ..RouteConfig::hosts("admin", ["a"], "admin") };
+    let pools = ["default", "admin"].map(str::to_owned);
+    Router::compile(&[route], &pools, PathForm::Normalized).expect("a valid route")
 });
 
 /// Checks the normal form of a request target, and compares what is forwarded with models of real servers.
