@@ -81,7 +81,7 @@ fn webpki(
             name_constraints: None,
         });
     }
-    // A CA without a list has revoked nothing. A list that is out of date still counts: nobody is locked out by that.
+    // A CA without a CRL has revoked nothing. An expired CRL is still used, so that valid clients stay admitted.
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(RootCertStore { roots }), provider())
         .with_crls(crls)
         .allow_unknown_revocation_status();

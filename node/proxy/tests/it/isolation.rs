@@ -184,7 +184,7 @@ async fn http1_target(mut stream: TcpStream, received: Received) {
                 )
             }
             "truncate" => format!("{begin}content-length: {}\r\n\r\n{echo}", length + 1),
-            // A second response that nobody has requested.
+            // An unsolicited second response.
             "excess" => format!("{begin}content-length: 0\r\n\r\n").repeat(2),
             _ => format!("{begin}content-length: {length}\r\n\r\n{echo}"),
         };
