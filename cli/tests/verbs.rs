@@ -374,14 +374,9 @@ async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
     let gone = || Ok(ListAppsReply { apps: vec![app("mail")], index: 2 });
     let late = || Ok(ListAppsReply { apps: vec![App { wanted: 41, ..app("web") }], index: 1 });
     let draining = "app=web phase=deleting draining on n1, n2\napp=web phase=deleting draining on n2\n";
-    let closing =
-        "app=web phase=deleting closing its ports, within a minute: a connection may be on its way\n";
+    let closing = "app=web phase=deleting closing its ports\n";
     for (wait, out, err) in [
-        (
-            "--wait",
-            "✓ web is deleted (T); its ports close within about a minute, for a connection may be on its way\n",
-            draining.to_owned(),
-        ),
+        ("--wait", "✓ web is deleted (T); its ports are closing\n", draining.to_owned()),
         ("--wait=closed", "✓ web is deleted (T)\n", format!("{draining}{closing}")),
         ("--no-wait", "✓ web is being deleted; its sessions may finish\n", String::new()),
     ] {

@@ -514,12 +514,22 @@ impl Agent {
             }
             Action::Drain { key: (app, generation) } => {
                 info!(%app, %generation, "drain");
+                self.close_ports_if_deleted(fleet, &app);
                 self.proxy.drain(app.as_str(), generation.0).map_err(|err| err.to_string().into())
             }
             Action::Remove { key: (app, generation), cut_after } => {
                 info!(%app, %generation, "remove");
+                self.close_ports_if_deleted(fleet, &app);
                 self.proxy.remove(app.as_str(), generation.0, cut_after).map_err(|err| err.to_string().into())
             }
+        }
+    }
+
+    /// A port that moves elsewhere stays open for clients that are still connecting. A deleted app has nowhere else to
+    /// serve them, and must not take new requests for that long.
+    fn close_ports_if_deleted(&self, fleet: &Fleet, app: &AppName) {
+        if fleet.apps.get(app).is_some_and(|app| app.deleted) {
+            self.proxy.evict(app.as_str());
         }
     }
 

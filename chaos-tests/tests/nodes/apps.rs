@@ -86,8 +86,11 @@ async fn an_app_has_versions_a_history_and_a_way_back() {
 
     fleet.cli(["app", "delete", "web"]).await.exits(2).says("--yes");
     serves("green").await;
-    fleet.cli(["app", "delete", "web", "--yes"]).await.exits(0).says("its ports close within about a minute");
-    fleet.cli(["app", "delete", "web", "--yes", "--wait=closed"]).await.exits(0);
+    // A deleted app does not get the minute for which a port stays open when an apply removes it.
+    fleet.cli(["app", "delete", "web", "--yes", "--wait=closed", "--timeout", "30s"]).await.exits(0);
+    for address in fleet.port(8080) {
+        assert!(whoami(address).await.is_err(), "{address} still serves");
+    }
     fleet.cli(["app", "describe", "web"]).await.exits(6);
     let list = fleet.cli(["app", "list", "-o", "json"]).await.exits(0).json();
     assert_eq!(list["items"].as_array().unwrap().len(), 0, "{list}");

@@ -24,9 +24,8 @@ const POLL: Duration = Duration::from_millis(300);
 
 /// Delete an app and free its ports
 ///
-/// Returns when the app has no session left. Sessions may finish until the drain deadline of the app. Its ports close
-/// about a minute after the drain began, so that no connection that is on its way meets a closed port; from then on
-/// another app can have them.
+/// Returns when the app has no session left. Sessions may finish until the drain deadline of the app. Its ports stop
+/// accepting connections a second after the drain began, and are free for another app when the drain has ended.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app delete web
@@ -214,7 +213,7 @@ impl Left {
 
     fn progress(&self) -> String {
         if self.draining.is_empty() {
-            return "closing its ports, within a minute: a connection may be on its way".to_owned();
+            return "closing its ports".to_owned();
         }
         format!("draining on {}", names(&self.draining))
     }
@@ -222,7 +221,7 @@ impl Left {
     fn verdict(&self, app: &str, took: &str) -> String {
         let mut text = format!("✓ {app} is deleted ({took})");
         if !self.closing.is_empty() {
-            text += "; its ports close within about a minute, for a connection may be on its way";
+            text += "; its ports are closing";
         }
         if !self.down.is_empty() {
             text += &format!("\n! down, and to give it back when there again: {}", names(&self.down));
@@ -260,8 +259,8 @@ mod tests {
             assert_eq!((is.as_slice(), left.progress().as_str()), (enough, progress), "{given:?}");
             assert_eq!(left.verdict("web", "0:02"), verdict, "{given:?}");
         };
-        let closing = "closing its ports, within a minute: a connection may be on its way";
-        let closes = "✓ web is deleted (0:02); its ports close within about a minute, for a connection may be on its way";
+        let closing = "closing its ports";
+        let closes = "✓ web is deleted (0:02); its ports are closing";
         check(&[], &[Wait::Drained, Wait::Closed], closing, "✓ web is deleted (0:02)");
         check(
             &[("n1", "drain", false), ("n1", "remove", false), ("n2", "drain", false)],
