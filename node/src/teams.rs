@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_proxy::{GroupConfig, Networks};
-use flotilla_raft_store::{Fleet, Grant, Object, Quota, Team};
+use flotilla_proxy::{GroupConfig, Networks, certificate::Facts};
+use flotilla_raft_store::{Fleet, Grant, Object, Origin, Quota, Team};
 
 mod audit;
 mod conflicts;
@@ -60,6 +60,14 @@ fn granted_hosts(team: &Team) -> impl Iterator<Item = &str> {
     team.grants
         .iter()
         .filter_map(|grant| if let Grant::Host(pattern) = grant { Some(pattern.as_str()) } else { None })
+}
+
+/// Whether the fleet has a certificate for one of the hosts.
+fn has_certificate_for(fleet: &Fleet, hosts: &[String]) -> bool {
+    let imports = fleet.certificates.values().filter(|known| known.origin == Origin::Imported);
+    let by_name = hosts.iter().filter_map(|host| fleet.certificate_for(host));
+    let mut facts = by_name.chain(imports).filter_map(|known| Facts::of(&known.chain));
+    facts.any(|facts| hosts.iter().any(|host| facts.covers(host.trim_matches(['[', ']']))))
 }
 
 fn has_port(team: &Team, port: u16) -> bool {

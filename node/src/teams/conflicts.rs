@@ -10,7 +10,7 @@ use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage};
 
 use super::{
-    Denial, granted_hosts, has_port,
+    Denial, granted_hosts, has_certificate_for, has_port,
     pattern::{covers, identified_app, is_narrower},
 };
 use crate::certificates;
@@ -145,6 +145,17 @@ impl<'a> Conflicts<'a> {
             (Resource::Certificate(name, usage), None) => self.check_certificate(spec, name, *usage),
             (Resource::AnyCertificate, None) if self.others.ends_tls_for_hosts => {
                 refuse("other apps have certificates", "name the app's `hosts`")
+            }
+            // Without a certificate for its hosts, the app would fall back to that of another app.
+            (Resource::CertificateOfHosts(hosts), None)
+                if self.others.ends_tls_for_hosts
+                    && !self.fleet.certificates.is_empty()
+                    && !has_certificate_for(self.fleet, hosts) =>
+            {
+                refuse(
+                    "no certificate of the fleet covers the app's hosts",
+                    "import one, set `tls.acme` or `tls.internal`, or name one in `tls.certificate`",
+                )
             }
             (Resource::Secret(name, usage), None) => {
                 self.check_unowned(&Object::Secret((*name).to_owned()))?;

@@ -5,14 +5,14 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use flotilla_proxy::{Networks, certificate::Facts};
+use flotilla_proxy::Networks;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
 use flotilla_spec::{ANY_HOST, AppSpec, Reference, Resource};
 
 use super::{
     Denial,
     denial::Missing,
-    granted_hosts, has_port, networks,
+    granted_hosts, has_certificate_for, has_port, networks,
     pattern::{covers, identified_app, matches, matches_path},
 };
 use crate::certificates;
@@ -60,7 +60,7 @@ impl<'a> Grants<'a> {
             Resource::AnyCertificate => require(self.has_host(ANY_HOST), Grant::Host(ANY_HOST.to_owned())),
             // Without one, clients would get a certificate of somebody else.
             Resource::CertificateOfHosts(hosts)
-                if self.has_host(ANY_HOST) || self.has_certificate_for(hosts) =>
+                if self.has_host(ANY_HOST) || has_certificate_for(self.fleet, hosts) =>
             {
                 Ok(())
             }
@@ -160,14 +160,6 @@ impl<'a> Grants<'a> {
             Some(owner) => owner == self.name || self.patterns(kind).any(|pattern| pattern == name),
             None => self.patterns(kind).any(|pattern| matches(pattern, name)),
         }
-    }
-
-    /// Whether the fleet has a certificate for one of the hosts.
-    fn has_certificate_for(&self, hosts: &[String]) -> bool {
-        let imports = self.fleet.certificates.values().filter(|known| known.origin == Origin::Imported);
-        let by_name = hosts.iter().filter_map(|host| self.fleet.certificate_for(host));
-        let mut facts = by_name.chain(imports).filter_map(|known| Facts::of(&known.chain));
-        facts.any(|facts| hosts.iter().any(|host| facts.covers(host.trim_matches(['[', ']']))))
     }
 
     /// Whether the fleet has ordered or signed this certificate for one of the team's hosts.

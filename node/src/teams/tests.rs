@@ -312,6 +312,7 @@ fn a_limited_deployer_keeps_the_machine_and_loses_what_others_use() {
         json!({ "listen": [9000], "targets": ["127.0.0.1:9", "unix:/run/a"] }),
         on(80, &["shop.test"]),
         passwords("secret:free"),
+        serves(&["shop.test"], json!({})),
         serves(&["shop.test"], json!({ "certificate": ["wild"], "client_ca": "secret:ca" })),
     ] {
         site.check(&ann, allowed, "");
@@ -321,6 +322,7 @@ fn a_limited_deployer_keeps_the_machine_and_loses_what_others_use() {
     site.check(&ann, route(json!({ "match": { "host": ["bank.test"] } })), "another app serves it");
     site.check(&ann, serves(&["www.bank.test"], json!({})), "another app serves *.bank.test");
     site.check(&ann, serves(&["*.test"], json!({ "internal": true })), "another app serves");
+    site.check(&ann, serves(&["shop.example"], json!({})), "no certificate of the fleet covers");
     site.check(&ann, serves(&[], json!({})), "other apps have certificates");
     site.check(&ann, serves(&["shop.test"], json!({ "certificate": ["bank"] })), "in use by others");
     site.check(&ann, json!({ "upstream": { "tls": { "certificate": "wild" } } }), "in use by others");
