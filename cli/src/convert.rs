@@ -7,7 +7,8 @@ use std::{
 };
 
 use flotilla_spec::{
-    AppName, AppSpec, Diagnostic, Format, Listen, Target, conflicts, file_to_toml, parse, text_of, validate,
+    AppName, AppSpec, Diagnostic, Format, Listen, Target, conflicts, decode_text, file_to_toml, parse,
+    validate,
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -50,7 +51,7 @@ struct Converted {
 pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
     let name = args.file.display();
     let bytes = fs::read(&args.file).map_err(|error| Failure::usage(format!("read {name}: {error}")))?;
-    let text = text_of(&bytes).map_err(|refused| mistake(&name.to_string(), refused))?;
+    let text = decode_text(&bytes).map_err(|refused| mistake(&name.to_string(), refused))?;
     let converted = match args.from {
         Source::Fproxy => fproxy(&text),
     }

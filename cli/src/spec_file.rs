@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use flotilla_spec::{AppSpec, Diagnostic, Format, Source, Specs, parse_with_files, text_of};
+use flotilla_spec::{AppSpec, Diagnostic, Format, Source, Specs, decode_text, parse_with_files};
 use miette::{
     GraphicalReportHandler, GraphicalTheme, LabeledSpan, MietteError, MietteSpanContents, SourceCode,
     SourceSpan, SpanContents,
@@ -205,7 +205,7 @@ fn bytes(name: &str, reader: impl Read) -> Result<Vec<u8>, Failure> {
 }
 
 fn document(name: String, format: Option<Format>, bytes: &[u8]) -> Document {
-    let (text, refused) = match text_of(bytes) {
+    let (text, refused) = match decode_text(bytes) {
         Ok(text) => (text, None),
         Err(refused) => (String::new(), Some(refused)),
     };

@@ -161,7 +161,7 @@ pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
 /// The change that names the authority. `settings`: what `[acme]` says, as JSON.
 pub(crate) fn name_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Status> {
     let settings: Acme = serde_json::from_slice(settings).map_err(|error| invalid(&error.to_string()))?;
-    if let Some((field, why, _)) = settings.mistake() {
+    if let Some((field, why, _)) = settings.find_error() {
         return Err(invalid(&format!("acme.{field}: {why}")));
     }
     // Nothing is sealed yet, but an account will be.

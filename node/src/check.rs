@@ -11,7 +11,7 @@ use std::{
 };
 
 use flotilla_raft_store::Store;
-use flotilla_spec::{Diagnostic, text_of};
+use flotilla_spec::{Diagnostic, decode_text};
 use nix::unistd::{AccessFlags, access};
 
 use crate::config::{Config, ConfigFile, Problems};
@@ -77,7 +77,7 @@ fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
             return None;
         }
     };
-    let mut text = match text_of(&bytes) {
+    let mut text = match decode_text(&bytes) {
         Ok(text) => text,
         Err(Diagnostic { line, column, message, .. }) => {
             problems.push(format!("{name}:{line}:{column}: {message}"));

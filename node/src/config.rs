@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use flotilla_proxy::{ProxyConfig, config::Http2Limits};
 use flotilla_raft_store::{Availability, FsyncObserver, Member, StoreOptions, types::Timings};
-use flotilla_spec::{Diagnostic, text_of};
+use flotilla_spec::{Diagnostic, decode_text};
 use serde::Deserialize;
 
 use crate::balancer::nginx::NginxConfig;
@@ -288,7 +288,7 @@ impl ConfigFile {
     /// Reads `node.toml`. Errors name the file, the line and the column.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let bytes = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
-        let text = text_of(&bytes).map_err(|refused| {
+        let text = decode_text(&bytes).map_err(|refused| {
             let Diagnostic { line, column, message, help, .. } = refused;
             let help = help.map(|help| format!("\n  help: {help}")).unwrap_or_default();
             anyhow::anyhow!("{}:{line}:{column}: {message}{help}", path.display())

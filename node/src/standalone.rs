@@ -214,7 +214,7 @@ fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
         for listen in app.listen.iter().filter(|listen| listen.port != 0) {
             let key = (listen.address, listen.port, listen.protocol == Protocol::Udp);
             let (first, settings) = *ports.entry(key).or_insert((&app.name, listen));
-            if let Some(why) = flotilla_spec::differ(settings, listen) {
+            if let Some(why) = flotilla_spec::settings_mismatch(settings, listen) {
                 let why = format!("port {} belongs to app `{first}`: {why}", listen.port);
                 return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Taken(why) });
             }

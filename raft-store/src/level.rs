@@ -333,7 +333,7 @@ fn of_values(spec: &AppSpec) -> Option<News> {
     if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
         return Some(News { since: Level::V0_2, what: "UDP ports".to_owned() });
     }
-    if let Some(fact) = used(&flotilla_spec::REQUEST_FACTS) {
+    if let Some(fact) = used(&flotilla_spec::REQUEST_PLACEHOLDERS) {
         return Some(News { since: Level::V0_2, what: format!("`{fact}` in a header field") });
     }
     let source = targets_of(spec).find_map(|(_, target)| target.source())?;

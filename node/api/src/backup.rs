@@ -12,9 +12,9 @@ use crate::v1::{BackupHead, RestoreRequest};
 
 const MAGIC: &[u8; 8] = b"flotback";
 const FORMAT: u8 = 1;
-const LENGTHS: usize = MAGIC.len() + 1;
-const HEAD: usize = LENGTHS + 4 + 8;
-const DIGEST: usize = 32;
+const LENGTHS_OFFSET: usize = MAGIC.len() + 1;
+const HEAD_OFFSET: usize = LENGTHS_OFFSET + 4 + 8;
+const DIGEST_BYTES: usize = 32;
 /// More than ten thousand apps with ten long versions each.
 pub const BYTES_MAX: u64 = 512 << 20;
 
@@ -28,7 +28,7 @@ pub struct Backup {
     /// The encoded fleet.
     pub body: Vec<u8>,
     /// SHA-256 of the file but for its last 32 bytes, which are this.
-    pub digest: [u8; DIGEST],
+    pub digest: [u8; DIGEST_BYTES],
 }
 
 /// The plaintext of [`BackupHead::encrypted_key`]: the data key that decrypts the secrets in a backup, and the digest
@@ -36,7 +36,7 @@ pub struct Backup {
 #[derive(Clone)]
 pub struct BackupKey {
     data_key: [u8; 32],
-    body_digest: [u8; DIGEST],
+    body_digest: [u8; DIGEST_BYTES],
 }
 
 impl BackupKey {
@@ -61,7 +61,7 @@ impl BackupKey {
 
 /// Why a file cannot be used, as the end of a sentence that begins with its name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum BackupError {
     #[error("is empty")]
     Empty,
     #[error("is no backup of a fleet")]
@@ -78,7 +78,7 @@ pub enum Unusable {
 
 pub fn write(head: &BackupHead, body: &[u8]) -> Vec<u8> {
     let head = head.encode_to_vec();
-    let mut file = Vec::with_capacity(HEAD + head.len() + body.len() + DIGEST);
+    let mut file = Vec::with_capacity(HEAD_OFFSET + head.len() + body.len() + DIGEST_BYTES);
     file.extend(MAGIC);
     file.push(FORMAT);
     file.extend(u32::try_from(head.len()).expect("names of 10,000 apps are few megabytes").to_be_bytes());
@@ -90,41 +90,41 @@ pub fn write(head: &BackupHead, body: &[u8]) -> Vec<u8> {
     file
 }
 
-pub fn read(file: &[u8]) -> Result<Backup, Unusable> {
+pub fn read(file: &[u8]) -> Result<Backup, BackupError> {
     let found = file.len() as u64;
     if file.is_empty() {
-        return Err(Unusable::Empty);
+        return Err(BackupError::Empty);
     }
     if !file.starts_with(&MAGIC[..file.len().min(MAGIC.len())]) {
-        return Err(Unusable::Stranger);
+        return Err(BackupError::Stranger);
     }
     if let Some(&format) = file.get(MAGIC.len()).filter(|format| **format != FORMAT) {
-        return Err(Unusable::Newer(format));
+        return Err(BackupError::Newer(format));
     }
-    let smallest = (HEAD + DIGEST) as u64;
-    let Some(lengths) = file.get(LENGTHS..HEAD) else {
-        return Err(Unusable::CutOff { found, expected: smallest });
+    let smallest = (HEAD_OFFSET + DIGEST_BYTES) as u64;
+    let Some(lengths) = file.get(LENGTHS_OFFSET..HEAD_OFFSET) else {
+        return Err(BackupError::CutOff { found, expected: smallest });
     };
     let (head_bytes, body_bytes) = lengths.split_at(4);
     let head_bytes = u32::from_be_bytes(head_bytes.try_into().expect("four bytes"));
     let body_bytes = u64::from_be_bytes(body_bytes.try_into().expect("eight bytes"));
     let expected = smallest.saturating_add(head_bytes.into()).saturating_add(body_bytes);
     if expected > BYTES_MAX {
-        return Err(Unusable::Altered);
+        return Err(BackupError::Altered);
     }
     if found < expected {
-        return Err(Unusable::CutOff { found, expected });
+        return Err(BackupError::CutOff { found, expected });
     }
     if found > expected {
-        return Err(Unusable::TooLong(found - expected));
+        return Err(BackupError::TooLong(found - expected));
     }
-    let (content, digest) = file.split_at(file.len() - DIGEST);
+    let (content, digest) = file.split_at(file.len() - DIGEST_BYTES);
     if Sha256::digest(content).as_slice() != digest {
-        return Err(Unusable::Altered);
+        return Err(BackupError::Altered);
     }
-    let (head, body) = content[HEAD..].split_at(head_bytes as usize);
+    let (head, body) = content[HEAD_OFFSET..].split_at(head_bytes as usize);
     Ok(Backup {
-        head: BackupHead::decode(head).map_err(|_| Unusable::Altered)?,
+        head: BackupHead::decode(head).map_err(|_| BackupError::Altered)?,
         body: body.to_vec(),
         digest: digest.try_into().expect("32 bytes"),
     })
@@ -157,38 +157,38 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn a_backup_round_trips() {
         let read = read(&file()).unwrap();
         assert_eq!((read.head.cluster_name.as_str(), read.head.index), ("fra", 7));
         assert_eq!(read.body, b"the fleet");
     }
 
     #[test]
-    fn each_way_to_be_unusable_is_told_from_the_others() {
+    fn each_kind_of_invalid_file_has_its_own_error() {
         let file = file();
-        let whole = file.len() as u64;
+        let full_len = file.len() as u64;
         for cut in 1..file.len() {
-            let answer = read(&file[..cut]);
+            let result = read(&file[..cut]);
             assert!(
-                matches!(answer, Err(Unusable::CutOff { found, .. }) if found == cut as u64),
-                "{answer:?}"
+                matches!(result, Err(BackupError::CutOff { found, .. }) if found == cut as u64),
+                "{result:?}"
             );
         }
-        assert_eq!(read(&file[..40]), Err(Unusable::CutOff { found: 40, expected: whole }));
+        assert_eq!(read(&file[..40]), Err(BackupError::CutOff { found: 40, expected: full_len }));
         let longer = [&file[..], b"\n"].concat();
         let newer = [b"flotback\x02", &file[9..]].concat();
-        for (bytes, why) in [
-            (&b""[..], Unusable::Empty),
-            (b"[[app]]\nname = \"web\"", Unusable::Stranger),
-            (&longer, Unusable::TooLong(1)),
-            (&newer, Unusable::Newer(2)),
+        for (bytes, error) in [
+            (&b""[..], BackupError::Empty),
+            (b"[[app]]\nname = \"web\"", BackupError::Stranger),
+            (&longer, BackupError::TooLong(1)),
+            (&newer, BackupError::Newer(2)),
         ] {
-            assert_eq!(read(bytes), Err(why));
+            assert_eq!(read(bytes), Err(error));
         }
     }
 
     #[test]
-    fn no_byte_can_be_altered_unnoticed() {
+    fn every_modified_byte_is_detected() {
         let file = file();
         for at in 0..file.len() {
             let mut altered = file.clone();

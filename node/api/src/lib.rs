@@ -3,7 +3,7 @@
 pub mod backup;
 mod token;
 
-pub use token::{NoToken, Token};
+pub use token::{InvalidToken, Token};
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
@@ -12,7 +12,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 impl Method {
     /// `None`: it is none of ours.
-    pub fn at(path: &str) -> Option<Self> {
+    pub fn from_path(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.path() == path)
     }
 }

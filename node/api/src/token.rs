@@ -23,23 +23,23 @@ const PART_BYTES: usize = 16;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The beginning of the SHA-256 of the authority's certificate.
-    authority: [u8; PART_BYTES],
+    ca_pin: [u8; PART_BYTES],
     secret: [u8; PART_BYTES],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this is no token: one looks like flotilla-1f3a…-9c07…, and is one word")]
-pub struct NoToken;
+pub struct InvalidToken;
 
 impl Token {
     /// `authority`: X.509, DER.
-    pub fn new(authority: &[u8], secret: [u8; PART_BYTES]) -> Self {
-        Self { authority: beginning(authority), secret }
+    pub fn new(ca_cert: &[u8], secret: [u8; PART_BYTES]) -> Self {
+        Self { ca_pin: ca_fingerprint(ca_cert), secret }
     }
 
     /// Identifies the CA that a token made for `authority` pins, in hexadecimal digits.
-    pub fn pin_of(authority: &[u8]) -> String {
-        beginning(authority)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+    pub fn pin_of(ca_cert: &[u8]) -> String {
+        ca_fingerprint(ca_cert)[..4].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// What the cluster is told, over a connection of [`Token::client_config`] alone.
@@ -50,7 +50,7 @@ impl Token {
     /// TLS settings that accept only nodes of the token's cluster.
     pub fn client_config(&self) -> Result<ClientConfig, Error> {
         let provider = Arc::new(aws_lc_rs::default_provider());
-        let verifier = Known { authority: self.authority, provider: provider.clone() };
+        let verifier = PinnedCaVerifier { ca_pin: self.ca_pin, provider: provider.clone() };
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -61,7 +61,7 @@ impl Token {
     }
 }
 
-fn beginning(certificate: &[u8]) -> [u8; PART_BYTES] {
+fn ca_fingerprint(certificate: &[u8]) -> [u8; PART_BYTES] {
     let digest = Sha256::digest(certificate);
     std::array::from_fn(|at| digest[at])
 }
@@ -69,7 +69,7 @@ fn beginning(certificate: &[u8]) -> [u8; PART_BYTES] {
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(PREFIX)?;
-        for part in [&self.authority, &self.secret] {
+        for part in [&self.ca_pin, &self.secret] {
             f.write_str("-")?;
             part.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
         }
@@ -85,34 +85,35 @@ impl fmt::Debug for Token {
 }
 
 impl FromStr for Token {
-    type Err = NoToken;
+    type Err = InvalidToken;
 
-    fn from_str(text: &str) -> Result<Self, NoToken> {
-        let rest = text.trim().strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('-')).ok_or(NoToken)?;
-        let (authority, secret) = rest.split_once('-').ok_or(NoToken)?;
-        Ok(Self { authority: read(authority)?, secret: read(secret)? })
+    fn from_str(text: &str) -> Result<Self, InvalidToken> {
+        let rest =
+            text.trim().strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('-')).ok_or(InvalidToken)?;
+        let (ca_pin, secret) = rest.split_once('-').ok_or(InvalidToken)?;
+        Ok(Self { ca_pin: parse_hex(ca_pin)?, secret: parse_hex(secret)? })
     }
 }
 
-fn read(digits: &str) -> Result<[u8; PART_BYTES], NoToken> {
+fn parse_hex(digits: &str) -> Result<[u8; PART_BYTES], InvalidToken> {
     if digits.len() != 2 * PART_BYTES || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err(NoToken);
+        return Err(InvalidToken);
     }
     let mut part = [0; PART_BYTES];
     for (at, byte) in part.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).map_err(|_| NoToken)?;
+        *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).map_err(|_| InvalidToken)?;
     }
     Ok(part)
 }
 
 /// Believes the nodes of one cluster, which send its authority along.
 #[derive(Debug)]
-struct Known {
-    authority: [u8; PART_BYTES],
+struct PinnedCaVerifier {
+    ca_pin: [u8; PART_BYTES],
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Known {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -121,10 +122,10 @@ impl ServerCertVerifier for Known {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let authority = intermediates.iter().find(|sent| beginning(sent) == self.authority);
-        let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
+        let ca_cert = intermediates.iter().find(|sent| ca_fingerprint(sent) == self.ca_pin);
+        let ca_cert = ca_cert.ok_or(CertificateError::UnknownIssuer)?;
         let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
+        roots.add(ca_cert.clone().into_owned())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
         let verifier = verifier.build().map_err(|err| Error::General(err.to_string()))?;
         let name = ServerName::try_from(crate::NODE_NAME).expect("it is a name");
@@ -136,18 +137,28 @@ impl ServerCertVerifier for Known {
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
+        verify_tls12_signature(
+            message,
+            certificate,
+            signature,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature(
+            message,
+            certificate,
+            signature,
+            &self.provider.signature_verification_algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -160,17 +171,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_one_word_that_is_read_as_it_was_written() {
+    fn a_token_round_trips_and_malformed_ones_are_rejected() {
         let token = Token::new(b"an authority", [7; PART_BYTES]);
         let text = token.to_string();
         assert_eq!(text.parse(), Ok(token.clone()));
         assert_eq!(format!(" {text}\n").parse(), Ok(token.clone()), "as a file has it");
         assert!(!format!("{token:?}").contains("0707"));
-        let cut = &text[..text.len() - 1];
+        let truncated = &text[..text.len() - 1];
         let others = [text.replace('-', ""), text.replace("07", "zz"), text.replace("07", "é")];
         let others = others.iter().map(String::as_str);
-        for wrong in ["", "flotilla", cut].into_iter().chain(others) {
-            assert_eq!(wrong.parse::<Token>(), Err(NoToken), "{wrong}");
+        for invalid in ["", "flotilla", truncated].into_iter().chain(others) {
+            assert_eq!(invalid.parse::<Token>(), Err(InvalidToken), "{invalid}");
         }
     }
 }

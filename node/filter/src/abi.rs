@@ -21,7 +21,7 @@ pub(crate) const OK: i32 = 0;
 
 /// The direction that a part of an exchange takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     Request,
     Response,
 }
@@ -29,16 +29,16 @@ pub enum Way {
 /// The `proxy_stream_type_t` of the ABI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamType {
-    Http(Way),
+    Http(Direction),
     /// Either side of a TCP connection, which an HTTP filter does not have.
     Tcp,
 }
 
 impl StreamType {
-    pub(crate) fn of(stream_type: i32) -> Result<StreamType, Status> {
+    pub(crate) fn from_abi(stream_type: i32) -> Result<StreamType, Status> {
         match stream_type {
-            0 => Ok(StreamType::Http(Way::Request)),
-            1 => Ok(StreamType::Http(Way::Response)),
+            0 => Ok(StreamType::Http(Direction::Request)),
+            1 => Ok(StreamType::Http(Direction::Response)),
             2 | 3 => Ok(StreamType::Tcp),
             _ => Err(Status::BadArgument),
         }
@@ -58,8 +58,8 @@ pub enum Map {
 
 /// Fields that a filter can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fields {
-    Exchange(Map),
+pub(crate) enum MapType {
+    Http(Map),
     /// The header fields of the answer to a call that the filter has made.
     CallHeaders,
     CallTrailers,
@@ -67,16 +67,16 @@ pub(crate) enum Fields {
     GrpcMetadata,
 }
 
-impl Fields {
-    pub(crate) fn of(map_type: i32) -> Result<Fields, Status> {
+impl MapType {
+    pub(crate) fn from_abi(map_type: i32) -> Result<MapType, Status> {
         match map_type {
-            0 => Ok(Fields::Exchange(Map::RequestHeaders)),
-            1 => Ok(Fields::Exchange(Map::RequestTrailers)),
-            2 => Ok(Fields::Exchange(Map::ResponseHeaders)),
-            3 => Ok(Fields::Exchange(Map::ResponseTrailers)),
-            4 | 5 => Ok(Fields::GrpcMetadata),
-            6 => Ok(Fields::CallHeaders),
-            7 => Ok(Fields::CallTrailers),
+            0 => Ok(MapType::Http(Map::RequestHeaders)),
+            1 => Ok(MapType::Http(Map::RequestTrailers)),
+            2 => Ok(MapType::Http(Map::ResponseHeaders)),
+            3 => Ok(MapType::Http(Map::ResponseTrailers)),
+            4 | 5 => Ok(MapType::GrpcMetadata),
+            6 => Ok(MapType::CallHeaders),
+            7 => Ok(MapType::CallTrailers),
             _ => Err(Status::BadArgument),
         }
     }
@@ -84,24 +84,24 @@ impl Fields {
 
 /// Bytes that a filter can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Buffer {
-    Body(Way),
+pub(crate) enum BufferType {
+    Body(Direction),
     /// The body of the response to an HTTP call, or the response message of a gRPC call.
     CallBody,
     /// The settings of the filter.
-    Settings,
+    PluginConfig,
     /// The VM configuration.
-    Machine,
+    VmConfig,
 }
 
-impl Buffer {
-    pub(crate) fn of(buffer_type: i32) -> Result<Buffer, Status> {
+impl BufferType {
+    pub(crate) fn from_abi(buffer_type: i32) -> Result<BufferType, Status> {
         match buffer_type {
-            0 => Ok(Buffer::Body(Way::Request)),
-            1 => Ok(Buffer::Body(Way::Response)),
-            4 | 5 => Ok(Buffer::CallBody),
-            6 => Ok(Buffer::Machine),
-            7 => Ok(Buffer::Settings),
+            0 => Ok(BufferType::Body(Direction::Request)),
+            1 => Ok(BufferType::Body(Direction::Response)),
+            4 | 5 => Ok(BufferType::CallBody),
+            6 => Ok(BufferType::VmConfig),
+            7 => Ok(BufferType::PluginConfig),
             2 | 3 | 8 => Err(Status::NotFound),
             _ => Err(Status::BadArgument),
         }
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_have_the_form_of_the_specification() {
+    fn header_maps_are_serialized_as_the_abi_specifies() {
         let pairs = vec![(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"22".to_vec())];
         let written = write_pairs(&pairs);
         let text = b"a\x001\x00b\x0022\x00";
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_beyond_the_end_are_refused() {
+    fn out_of_bounds_lengths_are_rejected() {
         let written = write_pairs(&[(b"name".to_vec(), b"value".to_vec())]);
         // The last byte is the zero behind the last value, which nobody needs.
         for end in 2..written.len() - 1 {

@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 
 use crate::{
     abi::Pairs,
-    state::{Answer, Reply},
+    state::{CallResponse, LocalReply},
 };
 
 const UNKNOWN: u32 = 2;
@@ -21,7 +21,7 @@ const TIMEOUT_MAX: u128 = 99_999_999;
 
 /// The status of a call that has failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct GrpcError {
     pub(crate) code: u32,
     pub(crate) message: Vec<u8>,
 }
@@ -78,34 +78,35 @@ pub(crate) fn frame(message: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the response message of a call, or its status if it has failed.
-pub(crate) fn response(response: &Answer) -> Result<&[u8], Failure> {
+pub(crate) fn parse_response(response: &CallResponse) -> Result<&[u8], GrpcError> {
     let header = |name: &[u8]| {
         let mut all = response.trailers.iter().chain(&response.fields);
-        all.find(|(known, _)| known == name).map(|(_, value)| value.as_slice())
+        all.find(|(key, _)| key == name).map(|(_, value)| value.as_slice())
     };
     let number = |name: &[u8]| std::str::from_utf8(header(name)?).ok()?.parse::<u16>().ok();
     let code = match (number(b"grpc-status"), number(b":status")) {
         (Some(code), _) => code.into(),
         // The proxy reports the timeout of a call as 504.
         (None, Some(504)) => DEADLINE_EXCEEDED,
-        (None, Some(status)) => status_of_http(status),
+        (None, Some(status)) => status_from_http(status),
         (None, None) => UNAVAILABLE,
     };
     if code != 0 {
-        return Err(Failure { code, message: header(b"grpc-message").unwrap_or_default().to_vec() });
+        return Err(GrpcError { code, message: header(b"grpc-message").unwrap_or_default().to_vec() });
     }
     match response.body.split_first_chunk::<5>() {
         Some((&[0, length @ ..], message)) if message.len() == u32::from_be_bytes(length) as usize => {
             Ok(message)
         }
-        _ => {
-            Err(Failure { code: INTERNAL, message: b"the response is not one uncompressed message".to_vec() })
-        }
+        _ => Err(GrpcError {
+            code: INTERNAL,
+            message: b"the response is not one uncompressed message".to_vec(),
+        }),
     }
 }
 
 /// gRPC's "HTTP to gRPC Status Code Mapping".
-fn status_of_http(status: u16) -> u32 {
+fn status_from_http(status: u16) -> u32 {
     match status {
         400 => INTERNAL,
         401 => 16,
@@ -116,22 +117,22 @@ fn status_of_http(status: u16) -> u32 {
     }
 }
 
-impl Reply {
+impl LocalReply {
     /// Converts a local response for a gRPC client: a trailers-only response with the body as its message.
     #[must_use]
-    pub fn into_grpc(self) -> Reply {
-        let Reply { status, mut fields, body, grpc_status } = self;
-        let code = grpc_status.filter(|code| *code <= STATUS_MAX).unwrap_or_else(|| status_of_http(status));
+    pub fn into_grpc(self) -> LocalReply {
+        let LocalReply { status, mut fields, body, grpc_status } = self;
+        let code = grpc_status.filter(|code| *code <= STATUS_MAX).unwrap_or_else(|| status_from_http(status));
         fields.retain(|(name, _)| !name.eq_ignore_ascii_case(b"content-type"));
         let mut add = |name: &[u8], value: Vec<u8>| {
-            if !value.is_empty() && !fields.iter().any(|(known, _)| known.eq_ignore_ascii_case(name)) {
+            if !value.is_empty() && !fields.iter().any(|(key, _)| key.eq_ignore_ascii_case(name)) {
                 fields.push((name.to_vec(), value));
             }
         };
         add(b"content-type", b"application/grpc".to_vec());
         add(b"grpc-status", code.to_string().into_bytes());
         add(b"grpc-message", percent_encode(&body));
-        Reply { status: 200, fields, body: Vec::new(), grpc_status: Some(code) }
+        LocalReply { status: 200, fields, body: Vec::new(), grpc_status: Some(code) }
     }
 }
 
@@ -158,8 +159,9 @@ mod tests {
     fn a_response_is_one_message_or_a_status() {
         let check =
             |headers: &[(&str, &str)], body: &[u8], trailers: &[(&str, &str)], want: Result<&[u8], u32>| {
-                let given = Answer { fields: pairs(headers), body: body.to_vec(), trailers: pairs(trailers) };
-                assert_eq!(response(&given).map_err(|failure| failure.code), want, "{given:?}");
+                let given =
+                    CallResponse { fields: pairs(headers), body: body.to_vec(), trailers: pairs(trailers) };
+                assert_eq!(parse_response(&given).map_err(|failure| failure.code), want, "{given:?}");
             };
         let (ok, done) = (&[(":status", "200")], &[("grpc-status", "0")]);
         check(ok, &frame(b"hi"), done, Ok(b"hi"));
@@ -185,7 +187,8 @@ mod tests {
             (404, Some(99), 12),
         ] {
             let reply =
-                Reply { status, grpc_status: given, body: "5% é\n".into(), ..Reply::default() }.into_grpc();
+                LocalReply { status, grpc_status: given, body: "5% é\n".into(), ..LocalReply::default() }
+                    .into_grpc();
             let code = want.to_string();
             let headers = [
                 ("content-type", "application/grpc"),

@@ -8,9 +8,15 @@ use std::{sync::Arc, time::Duration};
 use wasmtime::{Caller, Linker};
 
 use crate::{
-    abi::{Buffer, Fields, Map, Pairs, Status, StreamType, Way, read_pairs, size_of_pairs, write_pairs},
-    memory::{Done, Place, Range, code, give, read, write_size, write_u32, write_u64},
-    state::{Change, OfContext, ROOT, Reply, Setup, State, Subject},
+    abi::{
+        BufferType, Direction, Map, MapType, Pairs, Status, StreamType, read_pairs, size_of_pairs,
+        write_pairs,
+    },
+    memory::{
+        HostResult, MemoryRange, OutPointers, read, return_bytes, to_status_code, write_size, write_u32,
+        write_u64,
+    },
+    state::{Change, HostState, HttpContext, LocalReply, ROOT, Setup, StreamState},
     wasi::{nanoseconds, time_of_day},
 };
 
@@ -22,26 +28,26 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 /// The level from which on a message is a complaint.
 const WARN: i32 = 3;
 
-type Host<'a, S> = Caller<'a, State<S>>;
-type Returned = wasmtime::Result<i32>;
+type Host<'a, S> = Caller<'a, HostState<S>>;
+type AbiResult = wasmtime::Result<i32>;
 
-pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Result<()> {
+pub(crate) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtime::Result<()> {
     call::link(linker)?;
     linker
         .func_wrap("env", "proxy_log", proxy_log)?
         .func_wrap("env", "proxy_get_log_level", get_log_level)?
         .func_wrap("env", "proxy_get_current_time_nanoseconds", get_time)?
-        .func_wrap("env", "proxy_set_tick_period_milliseconds", set_period)?
+        .func_wrap("env", "proxy_set_tick_period_milliseconds", set_tick_period)?
         .func_wrap("env", "proxy_get_buffer_bytes", get_buffer)?
         .func_wrap("env", "proxy_set_buffer_bytes", set_buffer)?
         .func_wrap("env", "proxy_get_buffer_status", get_buffer_status)?
         .func_wrap("env", "proxy_get_header_map_size", get_map_size)?
         .func_wrap("env", "proxy_get_header_map_pairs", get_map)?
         .func_wrap("env", "proxy_set_header_map_pairs", set_map)?
-        .func_wrap("env", "proxy_get_header_map_value", get_field)?
-        .func_wrap("env", "proxy_add_header_map_value", add_field)?
-        .func_wrap("env", "proxy_replace_header_map_value", replace_field)?
-        .func_wrap("env", "proxy_remove_header_map_value", remove_field)?
+        .func_wrap("env", "proxy_get_header_map_value", get_header)?
+        .func_wrap("env", "proxy_add_header_map_value", add_header)?
+        .func_wrap("env", "proxy_replace_header_map_value", replace_header)?
+        .func_wrap("env", "proxy_remove_header_map_value", remove_header)?
         .func_wrap("env", "proxy_continue_stream", continue_stream)?
         .func_wrap("env", "proxy_close_stream", close_stream)?
         .func_wrap("env", "proxy_send_local_response", send_local_response)?
@@ -57,8 +63,8 @@ pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Resul
         .func_wrap("env", "proxy_get_metric", get_metric)?
         .func_wrap("env", "proxy_get_property", get_property)?
         .func_wrap("env", "proxy_set_property", set_property)?
-        .func_wrap("env", "proxy_done", done)?
-        .func_wrap("env", "proxy_set_effective_context", set_context)?
+        .func_wrap("env", "proxy_done", proxy_done)?
+        .func_wrap("env", "proxy_set_effective_context", set_effective_context)?
         .func_wrap("env", "proxy_call_foreign_function", |_: i32, _: i32, _: i32, _: i32, _: i32, _: i32| {
             Status::NotFound as i32
         })?
@@ -81,23 +87,23 @@ pub(crate) fn log(setup: &Setup, level: i32, message: &[u8]) {
     }
 }
 
-fn proxy_log<S: Subject>(mut caller: Host<'_, S>, level: i32, at: i32, size: i32) -> Returned {
+fn proxy_log<S: HttpContext>(mut caller: Host<'_, S>, level: i32, at: i32, size: i32) -> AbiResult {
     if !(0..=5).contains(&level) {
         return Ok(Status::BadArgument as i32);
     }
-    let mut log = || -> Done {
-        let message = read(&caller, Range(at, size))?;
+    let mut log = || -> HostResult {
+        let message = read(&caller, MemoryRange(at, size))?;
         log(&caller.data().setup, level, message);
         if level >= WARN && caller.data().is_starting {
-            let complaint = String::from_utf8_lossy(message).into_owned();
-            caller.data_mut().complaint = Some(complaint);
+            let text = String::from_utf8_lossy(message).into_owned();
+            caller.data_mut().startup_error = Some(text);
         }
         Ok(())
     };
-    code(log())
+    to_status_code(log())
 }
 
-fn get_log_level<S: Subject>(mut caller: Host<'_, S>, level: i32) -> Returned {
+fn get_log_level<S: HttpContext>(mut caller: Host<'_, S>, level: i32) -> AbiResult {
     let enabled = [
         tracing::enabled!(tracing::Level::TRACE),
         tracing::enabled!(tracing::Level::DEBUG),
@@ -105,61 +111,63 @@ fn get_log_level<S: Subject>(mut caller: Host<'_, S>, level: i32) -> Returned {
         tracing::enabled!(tracing::Level::WARN),
     ];
     let lowest = (0..).zip(enabled).find_map(|(level, is_enabled)| is_enabled.then_some(level)).unwrap_or(4);
-    code(write_u32(&mut caller, level, lowest).map_err(Into::into))
+    to_status_code(write_u32(&mut caller, level, lowest).map_err(Into::into))
 }
 
-fn get_time<S: Subject>(mut caller: Host<'_, S>, time: i32) -> Returned {
-    code(write_u64(&mut caller, time, nanoseconds(time_of_day())).map_err(Into::into))
+fn get_time<S: HttpContext>(mut caller: Host<'_, S>, time: i32) -> AbiResult {
+    to_status_code(write_u64(&mut caller, time, nanoseconds(time_of_day())).map_err(Into::into))
 }
 
-fn set_period<S: Subject>(mut caller: Host<'_, S>, milliseconds: i32) -> i32 {
+fn set_tick_period<S: HttpContext>(mut caller: Host<'_, S>, milliseconds: i32) -> i32 {
     let period = Duration::from_millis(milliseconds.cast_unsigned().into());
-    caller.data_mut().period = Some(period).filter(|period| !period.is_zero());
+    caller.data_mut().tick_period = Some(period).filter(|period| !period.is_zero());
     crate::abi::OK
 }
 
 /// Returns a buffer. `None`: it is not available in this context.
-fn buffer_of<S: Subject>(state: &mut State<S>, buffer: Buffer) -> Option<&[u8]> {
+fn buffer_bytes<S: HttpContext>(state: &mut HostState<S>, buffer: BufferType) -> Option<&[u8]> {
     match buffer {
-        Buffer::Body(way) => state.context().map(|context| context.body(way).as_slice()),
-        Buffer::CallBody => Some(&state.answer.body),
-        Buffer::Settings => Some(&state.setup.settings),
-        Buffer::Machine => Some(&state.options.vm_config),
+        BufferType::Body(direction) => state.context().map(|context| context.body(direction).as_slice()),
+        BufferType::CallBody => Some(&state.call_response.body),
+        BufferType::PluginConfig => Some(&state.setup.settings),
+        BufferType::VmConfig => Some(&state.options.vm_config),
     }
 }
 
-fn get_buffer<S: Subject>(
+fn get_buffer<S: HttpContext>(
     mut caller: Host<'_, S>,
     buffer: i32,
     start: i32,
     max: i32,
     data: i32,
     size: i32,
-) -> Returned {
-    let mut get = || -> Done {
+) -> AbiResult {
+    let mut get = || -> HostResult {
         let (start, max) = (start.cast_unsigned() as usize, max.cast_unsigned() as usize);
-        let bytes = buffer_of(caller.data_mut(), Buffer::of(buffer)?).ok_or(Status::NotFound)?;
+        let bytes = buffer_bytes(caller.data_mut(), BufferType::from_abi(buffer)?).ok_or(Status::NotFound)?;
         let end = start.saturating_add(max).min(bytes.len());
         let part = bytes.get(start..end).unwrap_or_default().to_vec();
-        give(&mut caller, &part, Place(data, size))
+        return_bytes(&mut caller, &part, OutPointers(data, size))
     };
-    code(get())
+    to_status_code(get())
 }
 
-fn set_buffer<S: Subject>(
+fn set_buffer<S: HttpContext>(
     mut caller: Host<'_, S>,
     buffer: i32,
     start: i32,
     size: i32,
     data: i32,
     length: i32,
-) -> Returned {
-    let mut set = || -> Done {
-        let Buffer::Body(way) = Buffer::of(buffer)? else { return Err(Status::BadArgument.into()) };
+) -> AbiResult {
+    let mut set = || -> HostResult {
+        let BufferType::Body(direction) = BufferType::from_abi(buffer)? else {
+            return Err(Status::BadArgument.into());
+        };
         let (start, size) = (start.cast_unsigned() as usize, size.cast_unsigned() as usize);
-        let new = read(&caller, Range(data, length))?.to_vec();
+        let new = read(&caller, MemoryRange(data, length))?.to_vec();
         let context = caller.data_mut().context().ok_or(Status::NotFound)?;
-        let body = context.body(way);
+        let body = context.body(direction);
         if body.len() + new.len() > BODY_BYTES_MAX {
             return Err(Status::InternalFailure.into());
         }
@@ -169,178 +177,188 @@ fn set_buffer<S: Subject>(
         drop(body.splice(start..end, new));
         Ok(())
     };
-    code(set())
+    to_status_code(set())
 }
 
-fn get_buffer_status<S: Subject>(mut caller: Host<'_, S>, buffer: i32, size: i32, unused: i32) -> Returned {
-    let mut get = || -> Done {
-        let length = buffer_of(caller.data_mut(), Buffer::of(buffer)?).map(<[u8]>::len);
+fn get_buffer_status<S: HttpContext>(
+    mut caller: Host<'_, S>,
+    buffer: i32,
+    size: i32,
+    unused: i32,
+) -> AbiResult {
+    let mut get = || -> HostResult {
+        let length = buffer_bytes(caller.data_mut(), BufferType::from_abi(buffer)?).map(<[u8]>::len);
         write_size(&mut caller, size, length.ok_or(Status::NotFound)?)?;
         Ok(write_u32(&mut caller, unused, 0)?)
     };
-    code(get())
+    to_status_code(get())
 }
 
 /// Returns the fields that a filter names. Those that are not there are empty.
-fn fields_of<S: Subject>(state: &State<S>, map: i32) -> Result<Pairs, Status> {
-    Ok(match Fields::of(map)? {
-        Fields::Exchange(map) => state.subject().and_then(|subject| subject.fields(map)).unwrap_or_default(),
-        Fields::CallHeaders => state.answer.fields.clone(),
-        Fields::CallTrailers => state.answer.trailers.clone(),
-        Fields::GrpcMetadata => Pairs::new(),
+fn header_map<S: HttpContext>(state: &HostState<S>, map: i32) -> Result<Pairs, Status> {
+    Ok(match MapType::from_abi(map)? {
+        MapType::Http(map) => {
+            state.http_context().and_then(|http_context| http_context.fields(map)).unwrap_or_default()
+        }
+        MapType::CallHeaders => state.call_response.fields.clone(),
+        MapType::CallTrailers => state.call_response.trailers.clone(),
+        MapType::GrpcMetadata => Pairs::new(),
     })
 }
 
-fn get_map_size<S: Subject>(mut caller: Host<'_, S>, map: i32, size: i32) -> Returned {
-    let mut get = || -> Done {
-        let fields = fields_of(caller.data(), map)?;
-        Ok(write_size(&mut caller, size, size_of_pairs(&fields))?)
+fn get_map_size<S: HttpContext>(mut caller: Host<'_, S>, map: i32, size: i32) -> AbiResult {
+    let mut get = || -> HostResult {
+        let headers = header_map(caller.data(), map)?;
+        Ok(write_size(&mut caller, size, size_of_pairs(&headers))?)
     };
-    code(get())
+    to_status_code(get())
 }
 
-fn get_map<S: Subject>(mut caller: Host<'_, S>, map: i32, data: i32, size: i32) -> Returned {
-    let mut get = || -> Done {
-        let fields = fields_of(caller.data(), map)?;
-        give(&mut caller, &write_pairs(&fields), Place(data, size))
+fn get_map<S: HttpContext>(mut caller: Host<'_, S>, map: i32, data: i32, size: i32) -> AbiResult {
+    let mut get = || -> HostResult {
+        let headers = header_map(caller.data(), map)?;
+        return_bytes(&mut caller, &write_pairs(&headers), OutPointers(data, size))
     };
-    code(get())
+    to_status_code(get())
 }
 
-fn change<S: Subject>(state: &State<S>, map: Map, change: Change<'_>) -> Done {
-    let is_done = state.subject().ok_or(Status::BadArgument)?.change(map, change);
-    if is_done { Ok(()) } else { Err(Status::BadArgument.into()) }
+fn apply_change<S: HttpContext>(state: &HostState<S>, map: Map, change: Change<'_>) -> HostResult {
+    let is_applied = state.http_context().ok_or(Status::BadArgument)?.change(map, change);
+    if is_applied { Ok(()) } else { Err(Status::BadArgument.into()) }
 }
 
 /// Fields that can be changed are those of the exchange.
-fn changeable(map: i32) -> Result<Map, Status> {
-    match Fields::of(map)? {
-        Fields::Exchange(map) => Ok(map),
-        Fields::CallHeaders | Fields::CallTrailers | Fields::GrpcMetadata => Err(Status::BadArgument),
+fn mutable_map(map: i32) -> Result<Map, Status> {
+    match MapType::from_abi(map)? {
+        MapType::Http(map) => Ok(map),
+        MapType::CallHeaders | MapType::CallTrailers | MapType::GrpcMetadata => Err(Status::BadArgument),
     }
 }
 
-fn set_map<S: Subject>(caller: Host<'_, S>, map: i32, data: i32, size: i32) -> Returned {
-    let set = || -> Done {
-        let pairs = read_pairs(read(&caller, Range(data, size))?).ok_or(Status::ParseFailure)?;
-        change(caller.data(), changeable(map)?, Change::All(pairs))
+fn set_map<S: HttpContext>(caller: Host<'_, S>, map: i32, data: i32, size: i32) -> AbiResult {
+    let set = || -> HostResult {
+        let pairs = read_pairs(read(&caller, MemoryRange(data, size))?).ok_or(Status::ParseFailure)?;
+        apply_change(caller.data(), mutable_map(map)?, Change::All(pairs))
     };
-    code(set())
+    to_status_code(set())
 }
 
-fn get_field<S: Subject>(
+fn get_header<S: HttpContext>(
     mut caller: Host<'_, S>,
     map: i32,
     name: i32,
     name_size: i32,
     data: i32,
     size: i32,
-) -> Returned {
-    let mut get = || -> Done {
-        let name = read(&caller, Range(name, name_size))?;
+) -> AbiResult {
+    let mut get = || -> HostResult {
+        let name = read(&caller, MemoryRange(name, name_size))?;
         let state = caller.data();
-        let of_answer = |fields: &Pairs| {
-            fields.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.clone())
+        let find_header = |headers: &Pairs| {
+            headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.clone())
         };
-        let value = match Fields::of(map)? {
-            Fields::Exchange(map) => state.subject().and_then(|subject| subject.field(map, name)),
-            Fields::CallHeaders => of_answer(&state.answer.fields),
-            Fields::CallTrailers => of_answer(&state.answer.trailers),
-            Fields::GrpcMetadata => None,
+        let value = match MapType::from_abi(map)? {
+            MapType::Http(map) => state.http_context().and_then(|http_context| http_context.field(map, name)),
+            MapType::CallHeaders => find_header(&state.call_response.fields),
+            MapType::CallTrailers => find_header(&state.call_response.trailers),
+            MapType::GrpcMetadata => None,
         };
-        give(&mut caller, &value.ok_or(Status::NotFound)?, Place(data, size))
+        return_bytes(&mut caller, &value.ok_or(Status::NotFound)?, OutPointers(data, size))
     };
-    code(get())
+    to_status_code(get())
 }
 
 /// Changes fields by a name and a value.
-fn put_field<'a, S: Subject>(
+fn put_header<'a, S: HttpContext>(
     caller: &'a Host<'_, S>,
     map: i32,
-    name: Range,
-    value: Range,
-    wanted: fn(&'a [u8], &'a [u8]) -> Change<'a>,
-) -> Returned {
-    let put = || -> Done {
+    name: MemoryRange,
+    value: MemoryRange,
+    make_change: fn(&'a [u8], &'a [u8]) -> Change<'a>,
+) -> AbiResult {
+    let put = || -> HostResult {
         let (name, value) = (read(caller, name)?, read(caller, value)?);
-        change(caller.data(), changeable(map)?, wanted(name, value))
+        apply_change(caller.data(), mutable_map(map)?, make_change(name, value))
     };
-    code(put())
+    to_status_code(put())
 }
 
-fn add_field<S: Subject>(
+fn add_header<S: HttpContext>(
     caller: Host<'_, S>,
     map: i32,
     name: i32,
     length: i32,
     value: i32,
     size: i32,
-) -> Returned {
-    put_field(&caller, map, Range(name, length), Range(value, size), Change::Add)
+) -> AbiResult {
+    put_header(&caller, map, MemoryRange(name, length), MemoryRange(value, size), Change::Add)
 }
 
-fn replace_field<S: Subject>(
+fn replace_header<S: HttpContext>(
     caller: Host<'_, S>,
     map: i32,
     name: i32,
     length: i32,
     value: i32,
     size: i32,
-) -> Returned {
-    put_field(&caller, map, Range(name, length), Range(value, size), Change::Replace)
+) -> AbiResult {
+    put_header(&caller, map, MemoryRange(name, length), MemoryRange(value, size), Change::Replace)
 }
 
-fn remove_field<S: Subject>(caller: Host<'_, S>, map: i32, name: i32, name_size: i32) -> Returned {
-    let remove = || -> Done {
-        let name = read(&caller, Range(name, name_size))?;
-        change(caller.data(), changeable(map)?, Change::Remove(name))
+fn remove_header<S: HttpContext>(caller: Host<'_, S>, map: i32, name: i32, name_size: i32) -> AbiResult {
+    let remove = || -> HostResult {
+        let name = read(&caller, MemoryRange(name, name_size))?;
+        apply_change(caller.data(), mutable_map(map)?, Change::Remove(name))
     };
-    code(remove())
+    to_status_code(remove())
 }
 
 /// Acts on the HTTP stream of the current context. Without one there is nothing to do, which is no error.
-fn with_context<S: Subject>(
+fn with_context<S: HttpContext>(
     mut caller: Host<'_, S>,
-    way: i32,
-    work: impl FnOnce(&mut OfContext<S>, Way),
-) -> Returned {
-    let decide = || -> Done {
-        if let (StreamType::Http(way), Some(context)) = (StreamType::of(way)?, caller.data_mut().context()) {
-            work(context, way);
+    direction: i32,
+    action: impl FnOnce(&mut StreamState<S>, Direction),
+) -> AbiResult {
+    let apply = || -> HostResult {
+        if let (StreamType::Http(direction), Some(context)) =
+            (StreamType::from_abi(direction)?, caller.data_mut().context())
+        {
+            action(context, direction);
             context.wake();
         }
         Ok(())
     };
-    code(decide())
+    to_status_code(apply())
 }
 
-fn continue_stream<S: Subject>(caller: Host<'_, S>, way: i32) -> Returned {
-    with_context(caller, way, |context, way| context.goes_on[way as usize] = true)
+fn continue_stream<S: HttpContext>(caller: Host<'_, S>, direction: i32) -> AbiResult {
+    with_context(caller, direction, |context, direction| context.is_resumed[direction as usize] = true)
 }
 
-fn close_stream<S: Subject>(caller: Host<'_, S>, way: i32) -> Returned {
-    with_context(caller, way, |context, _| context.is_closed = true)
+fn close_stream<S: HttpContext>(caller: Host<'_, S>, direction: i32) -> AbiResult {
+    with_context(caller, direction, |context, _| context.is_closed = true)
 }
 
 #[expect(clippy::too_many_arguments, reason = "the ABI has them")]
-fn send_local_response<S: Subject>(
+fn send_local_response<S: HttpContext>(
     mut caller: Host<'_, S>,
     status: i32,
     _details: i32,
     _details_size: i32,
     body: i32,
     body_size: i32,
-    fields: i32,
-    fields_size: i32,
+    headers: i32,
+    headers_size: i32,
     grpc_status: i32,
-) -> Returned {
-    let mut send = || -> Done {
+) -> AbiResult {
+    let mut send = || -> HostResult {
         let status = u16::try_from(status).ok().filter(|status| (200..1000).contains(status));
-        let reply = Reply {
+        let reply = LocalReply {
             // No final response can have another status.
             status: status.unwrap_or(500),
-            fields: read_pairs(read(&caller, Range(fields, fields_size))?).ok_or(Status::ParseFailure)?,
-            body: read(&caller, Range(body, body_size))?.to_vec(),
+            fields: read_pairs(read(&caller, MemoryRange(headers, headers_size))?)
+                .ok_or(Status::ParseFailure)?,
+            body: read(&caller, MemoryRange(body, body_size))?.to_vec(),
             grpc_status: u32::try_from(grpc_status).ok(),
         };
         if let Some(context) = caller.data_mut().context() {
@@ -350,170 +368,172 @@ fn send_local_response<S: Subject>(
         }
         Ok(())
     };
-    code(send())
+    to_status_code(send())
 }
 
-fn set_shared_data<S: Subject>(
+fn set_shared_data<S: HttpContext>(
     caller: Host<'_, S>,
     key: i32,
     key_size: i32,
     value: i32,
     value_size: i32,
     version: i32,
-) -> Returned {
-    let set = || -> Done {
-        let (key, value) = (read(&caller, Range(key, key_size))?, read(&caller, Range(value, value_size))?);
+) -> AbiResult {
+    let set = || -> HostResult {
+        let (key, value) =
+            (read(&caller, MemoryRange(key, key_size))?, read(&caller, MemoryRange(value, value_size))?);
         Ok(caller.data().setup.shared.set(key, value, version.cast_unsigned())?)
     };
-    code(set())
+    to_status_code(set())
 }
 
-fn get_shared_data<S: Subject>(
+fn get_shared_data<S: HttpContext>(
     mut caller: Host<'_, S>,
     key: i32,
     key_size: i32,
     data: i32,
     size: i32,
     version: i32,
-) -> Returned {
-    let mut get = || -> Done {
-        let found = caller.data().setup.shared.get(read(&caller, Range(key, key_size))?);
-        let (value, now) = found.ok_or(Status::NotFound)?;
-        write_u32(&mut caller, version, now)?;
-        give(&mut caller, &value, Place(data, size))
+) -> AbiResult {
+    let mut get = || -> HostResult {
+        let found = caller.data().setup.shared.get(read(&caller, MemoryRange(key, key_size))?);
+        let (value, current_version) = found.ok_or(Status::NotFound)?;
+        write_u32(&mut caller, version, current_version)?;
+        return_bytes(&mut caller, &value, OutPointers(data, size))
     };
-    code(get())
+    to_status_code(get())
 }
 
-fn register_queue<S: Subject>(mut caller: Host<'_, S>, name: i32, name_size: i32, id: i32) -> Returned {
-    let mut register = || -> Done {
-        let queue = caller.data().setup.shared.register_queue(read(&caller, Range(name, name_size))?)?;
+fn register_queue<S: HttpContext>(mut caller: Host<'_, S>, name: i32, name_size: i32, id: i32) -> AbiResult {
+    let mut register = || -> HostResult {
+        let queue =
+            caller.data().setup.shared.register_queue(read(&caller, MemoryRange(name, name_size))?)?;
         let state = caller.data_mut();
         if !state.queues.contains(&queue) {
             state.queues.push(queue);
         }
         Ok(write_u32(&mut caller, id, queue)?)
     };
-    code(register())
+    to_status_code(register())
 }
 
 /// Virtual machines have no names here: the filters of an app share their queues, and those of others are not seen.
-fn resolve_queue<S: Subject>(
+fn resolve_queue<S: HttpContext>(
     mut caller: Host<'_, S>,
-    _machine: i32,
-    _machine_size: i32,
+    _vm_id: i32,
+    _vm_id_size: i32,
     name: i32,
     name_size: i32,
     id: i32,
-) -> Returned {
-    let mut resolve = || -> Done {
-        let queue = caller.data().setup.shared.find_queue(read(&caller, Range(name, name_size))?);
+) -> AbiResult {
+    let mut resolve = || -> HostResult {
+        let queue = caller.data().setup.shared.find_queue(read(&caller, MemoryRange(name, name_size))?);
         Ok(write_u32(&mut caller, id, queue.ok_or(Status::NotFound)?)?)
     };
-    code(resolve())
+    to_status_code(resolve())
 }
 
-fn enqueue<S: Subject>(caller: Host<'_, S>, queue: i32, item: i32, size: i32) -> Returned {
-    let item = read(&caller, Range(item, size));
+fn enqueue<S: HttpContext>(caller: Host<'_, S>, queue: i32, item: i32, size: i32) -> AbiResult {
+    let item = read(&caller, MemoryRange(item, size));
     let enqueue = |item: &[u8]| caller.data().setup.shared.enqueue(queue.cast_unsigned(), item);
-    code(item.and_then(enqueue).map_err(Into::into))
+    to_status_code(item.and_then(enqueue).map_err(Into::into))
 }
 
-fn dequeue<S: Subject>(mut caller: Host<'_, S>, queue: i32, data: i32, size: i32) -> Returned {
-    let mut dequeue = || -> Done {
+fn dequeue<S: HttpContext>(mut caller: Host<'_, S>, queue: i32, data: i32, size: i32) -> AbiResult {
+    let mut dequeue = || -> HostResult {
         let item = caller.data().setup.shared.dequeue(queue.cast_unsigned())?;
-        give(&mut caller, &item, Place(data, size))
+        return_bytes(&mut caller, &item, OutPointers(data, size))
     };
-    code(dequeue())
+    to_status_code(dequeue())
 }
 
-fn define_metric<S: Subject>(
+fn define_metric<S: HttpContext>(
     mut caller: Host<'_, S>,
     kind: i32,
     name: i32,
     name_size: i32,
     id: i32,
-) -> Returned {
-    let mut define = || -> Done {
+) -> AbiResult {
+    let mut define = || -> HostResult {
         let setup = Arc::clone(&caller.data().setup);
         let metric =
-            setup.shared.define_metric(&setup.filter, kind, read(&caller, Range(name, name_size))?)?;
+            setup.shared.define_metric(&setup.filter, kind, read(&caller, MemoryRange(name, name_size))?)?;
         Ok(write_u32(&mut caller, id, metric)?)
     };
-    code(define())
+    to_status_code(define())
 }
 
-fn record_metric<S: Subject>(caller: Host<'_, S>, metric: i32, value: i64) -> Returned {
-    code(caller.data().setup.shared.record(metric.cast_unsigned(), value).map_err(Into::into))
+fn record_metric<S: HttpContext>(caller: Host<'_, S>, metric: i32, value: i64) -> AbiResult {
+    to_status_code(caller.data().setup.shared.record(metric.cast_unsigned(), value).map_err(Into::into))
 }
 
-fn increment_metric<S: Subject>(caller: Host<'_, S>, metric: i32, by: i64) -> Returned {
-    code(caller.data().setup.shared.increment(metric.cast_unsigned(), by).map_err(Into::into))
+fn increment_metric<S: HttpContext>(caller: Host<'_, S>, metric: i32, by: i64) -> AbiResult {
+    to_status_code(caller.data().setup.shared.increment(metric.cast_unsigned(), by).map_err(Into::into))
 }
 
-fn get_metric<S: Subject>(mut caller: Host<'_, S>, metric: i32, value: i32) -> Returned {
-    let mut get = || -> Done {
-        let now = caller.data().setup.shared.value(metric.cast_unsigned())?;
-        Ok(write_u64(&mut caller, value, now.cast_unsigned())?)
+fn get_metric<S: HttpContext>(mut caller: Host<'_, S>, metric: i32, value: i32) -> AbiResult {
+    let mut get = || -> HostResult {
+        let current = caller.data().setup.shared.value(metric.cast_unsigned())?;
+        Ok(write_u64(&mut caller, value, current.cast_unsigned())?)
     };
-    code(get())
+    to_status_code(get())
 }
 
 /// Splits the path of a property, whose parts have a zero between them and may have one at the end.
-fn path_of(path: &[u8]) -> Vec<&[u8]> {
+fn split_property_path(path: &[u8]) -> Vec<&[u8]> {
     path.strip_suffix(b"\0").unwrap_or(path).split(|byte| *byte == 0).collect()
 }
 
-fn get_property<S: Subject>(
+fn get_property<S: HttpContext>(
     mut caller: Host<'_, S>,
     path: i32,
     path_size: i32,
     data: i32,
     size: i32,
-) -> Returned {
-    let mut get = || -> Done {
-        let path = path_of(read(&caller, Range(path, path_size))?);
+) -> AbiResult {
+    let mut get = || -> HostResult {
+        let path = split_property_path(read(&caller, MemoryRange(path, path_size))?);
         let state = caller.data();
         let value = match path[..] {
             [b"plugin_name"] => Some(state.setup.filter.as_bytes().to_vec()),
             [b"plugin_root_id"] => Some(state.options.root_id.as_bytes().to_vec()),
             [b"plugin_vm_id"] => Some(Vec::new()),
-            _ => state.subject().and_then(|subject| subject.property(&path)),
+            _ => state.http_context().and_then(|http_context| http_context.property(&path)),
         };
-        give(&mut caller, &value.ok_or(Status::NotFound)?, Place(data, size))
+        return_bytes(&mut caller, &value.ok_or(Status::NotFound)?, OutPointers(data, size))
     };
-    code(get())
+    to_status_code(get())
 }
 
-fn set_property<S: Subject>(
+fn set_property<S: HttpContext>(
     caller: Host<'_, S>,
     path: i32,
     path_size: i32,
     value: i32,
     value_size: i32,
-) -> Returned {
-    let set = || -> Done {
-        let path = path_of(read(&caller, Range(path, path_size))?);
-        let value = read(&caller, Range(value, value_size))?;
-        caller.data().subject().ok_or(Status::NotFound)?.set_property(&path, value);
+) -> AbiResult {
+    let set = || -> HostResult {
+        let path = split_property_path(read(&caller, MemoryRange(path, path_size))?);
+        let value = read(&caller, MemoryRange(value, value_size))?;
+        caller.data().http_context().ok_or(Status::NotFound)?.set_property(&path, value);
         Ok(())
     };
-    code(set())
+    to_status_code(set())
 }
 
 /// The filter is done with an exchange for which it had asked for more time.
-fn done<S: Subject>(mut caller: Host<'_, S>) -> i32 {
+fn proxy_done<S: HttpContext>(mut caller: Host<'_, S>) -> i32 {
     let state = caller.data_mut();
-    match state.lingering.iter().position(|id| *id == state.current) {
+    match state.awaiting_done.iter().position(|id| *id == state.current) {
         Some(index) => {
-            state.done.extend(state.lingering.remove(index));
+            state.done_contexts.extend(state.awaiting_done.remove(index));
             crate::abi::OK
         }
         None => Status::NotFound as i32,
     }
 }
 
-fn set_context<S: Subject>(mut caller: Host<'_, S>, id: i32) -> i32 {
+fn set_effective_context<S: HttpContext>(mut caller: Host<'_, S>, id: i32) -> i32 {
     let state = caller.data_mut();
     // The context of the filter itself has no exchange.
     if id != ROOT && !state.contexts.contains_key(&id) {

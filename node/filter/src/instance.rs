@@ -9,15 +9,18 @@ use std::{
 use wasmtime::{Store, TypedFunc, WasmParams, WasmResults};
 
 use crate::{
-    abi::Way,
+    abi::Direction,
     engine::{Program, TICK, Ticker},
     grpc,
-    state::{Answer, Call, CallProtocol, OfContext, PendingCall, ROOT, Setup, State, Subject, Verdict},
+    state::{
+        Call, CallProtocol, CallResponse, HostState, HttpContext, PendingCall, ROOT, Setup, StreamState,
+        Verdict,
+    },
 };
 
 /// Most contexts that may wait for `proxy_done`. Beyond that the oldest is deleted: Envoy never waits, so some filters
 /// never call it.
-const LINGERING_MAX: usize = 1024;
+const AWAITING_DONE_MAX: usize = 1024;
 
 /// The action by which the C++ SDK discards a chunk of a body (`StopIterationNoBuffer`).
 const DISCARD: i32 = 3;
@@ -28,8 +31,8 @@ const DISCARD: i32 = 3;
 pub struct Crash(pub String);
 
 /// A running module.
-pub struct Instance<S: Subject> {
-    store: Store<State<S>>,
+pub struct Instance<S: HttpContext> {
+    store: Store<HostState<S>>,
     exports: Exports,
     setup: Arc<Setup>,
     last_context: i32,
@@ -47,17 +50,17 @@ struct Exports {
     log: Export<i32, ()>,
     delete: Export<i32, ()>,
     tick: Export<i32, ()>,
-    queue: Export<(i32, i32), ()>,
-    answer: Export<(i32, i32, i32, i32, i32), ()>,
+    queue_ready: Export<(i32, i32), ()>,
+    http_call_response: Export<(i32, i32, i32, i32, i32), ()>,
     grpc_receive: Export<(i32, i32, i32), ()>,
     grpc_close: Export<(i32, i32, i32), ()>,
-    /// The filter's callbacks for header fields, indexed by [`Way`] like `body` and `trailers`.
+    /// The filter's callbacks for header fields, indexed by [`Direction`] like `body` and `trailers`.
     headers: [Export<(i32, i32, i32), i32>; 2],
     body: [Export<(i32, i32, i32), i32>; 2],
     trailers: [Export<(i32, i32), i32>; 2],
 }
 
-fn count(n: usize) -> i32 {
+fn saturating_i32(n: usize) -> i32 {
     i32::try_from(n).unwrap_or(i32::MAX)
 }
 
@@ -67,16 +70,17 @@ fn ticks(time: Duration) -> u64 {
     u64::try_from(ticks).map_or(u64::MAX / 2, |ticks| ticks.min(u64::MAX / 2) + 1)
 }
 
-impl<S: Subject> Instance<S> {
+impl<S: HttpContext> Instance<S> {
     /// Starts a module and gives it its settings.
     pub fn start(program: &Program<S>, setup: &Arc<Setup>) -> Result<Self, Crash> {
-        let state = State::new(Arc::clone(setup), Arc::clone(&program.options));
-        let mut store = Store::new(program.ready.module().engine(), state);
+        let state = HostState::new(Arc::clone(setup), Arc::clone(&program.options));
+        let mut store = Store::new(program.instance_pre.module().engine(), state);
         store.limiter(|state| &mut state.limiter);
         let limit = ticks(setup.start_timeout);
         store.set_epoch_deadline(limit);
         let ticker = Arc::clone(&program.ticker);
-        let module = program.ready.instantiate(&mut store).map_err(|error| explain(&store, &error))?;
+        let module =
+            program.instance_pre.instantiate(&mut store).map_err(|error| describe_crash(&store, &error))?;
         let memory = module.get_memory(&mut store, "memory");
         store.data_mut().memory = memory;
         let allocate = module
@@ -85,22 +89,22 @@ impl<S: Subject> Instance<S> {
         store.data_mut().allocate = allocate.ok();
         // A module for a library has `_initialize`, and `main` behind it; one for a program has `_start`.
         if let Ok(initialize) = module.get_typed_func::<(), ()>(&mut store, "_initialize") {
-            initialize.call(&mut store, ()).map_err(|error| explain(&store, &error))?;
+            initialize.call(&mut store, ()).map_err(|error| describe_crash(&store, &error))?;
             if let Ok(main) = module.get_typed_func::<(i32, i32), i32>(&mut store, "main") {
-                main.call(&mut store, (0, 0)).map_err(|error| explain(&store, &error))?;
+                main.call(&mut store, (0, 0)).map_err(|error| describe_crash(&store, &error))?;
             }
         } else if let Ok(start) = module.get_typed_func::<(), ()>(&mut store, "_start") {
-            start.call(&mut store, ()).map_err(|error| explain(&store, &error))?;
+            start.call(&mut store, ()).map_err(|error| describe_crash(&store, &error))?;
         }
-        let mut export = Finder { module, store: &mut store };
+        let mut export = ExportFinder { module, store: &mut store };
         let exports = Exports {
             create: export.find("proxy_on_context_create"),
             done: export.find("proxy_on_done"),
             log: export.find("proxy_on_log"),
             delete: export.find("proxy_on_delete"),
             tick: export.find("proxy_on_tick"),
-            queue: export.find("proxy_on_queue_ready"),
-            answer: export.find("proxy_on_http_call_response"),
+            queue_ready: export.find("proxy_on_queue_ready"),
+            http_call_response: export.find("proxy_on_http_call_response"),
             grpc_receive: export.find("proxy_on_grpc_receive"),
             grpc_close: export.find("proxy_on_grpc_close"),
             headers: [export.find("proxy_on_request_headers"), export.find("proxy_on_response_headers")],
@@ -119,22 +123,28 @@ impl<S: Subject> Instance<S> {
             _ticker: ticker,
         };
         instance.run(limit, ROOT, create.as_ref(), (ROOT, 0))?;
-        if instance.run(limit, ROOT, start.as_ref(), (ROOT, count(program.options.vm_config.len())))?
+        if instance.run(
+            limit,
+            ROOT,
+            start.as_ref(),
+            (ROOT, saturating_i32(program.options.vm_config.len())),
+        )? == Some(0)
+        {
+            return Err(instance.startup_failure("it refuses to start"));
+        }
+        if instance.run(limit, ROOT, configure.as_ref(), (ROOT, saturating_i32(setup.settings.len())))?
             == Some(0)
         {
-            return Err(instance.refusal("it refuses to start"));
-        }
-        if instance.run(limit, ROOT, configure.as_ref(), (ROOT, count(setup.settings.len())))? == Some(0) {
-            return Err(instance.refusal("it refuses its `config`"));
+            return Err(instance.startup_failure("it refuses its `config`"));
         }
         instance.store.data_mut().is_starting = false;
         Ok(instance)
     }
 
     /// What is said of a filter that does not want to start, with its own words if there are any.
-    fn refusal(&mut self, what: &str) -> Crash {
-        let complaint = self.store.data_mut().complaint.take();
-        Crash(complaint.map_or_else(|| what.to_owned(), |complaint| format!("{what}: {complaint}")))
+    fn startup_failure(&mut self, message: &str) -> Crash {
+        let logged = self.store.data_mut().startup_error.take();
+        Crash(logged.map_or_else(|| message.to_owned(), |logged| format!("{message}: {logged}")))
     }
 
     /// Calls a function of the module, if it has that. `context`: what the call is about.
@@ -152,15 +162,15 @@ impl<S: Subject> Instance<S> {
         self.store.data_mut().current = context;
         self.store.set_epoch_deadline(limit);
         function.call(&mut self.store, arguments).map(Some).map_err(|error| {
-            let crash = explain(&self.store, &error);
+            let crash = describe_crash(&self.store, &error);
             self.crash = Some(crash.clone());
             let state = self.store.data_mut();
-            state.contexts.values_mut().for_each(OfContext::wake);
+            state.contexts.values_mut().for_each(StreamState::wake);
             crash
         })
     }
 
-    fn limit(&self) -> u64 {
+    fn timeout_ticks(&self) -> u64 {
         ticks(self.setup.timeout)
     }
 
@@ -170,88 +180,116 @@ impl<S: Subject> Instance<S> {
     }
 
     /// Whether the filter has a callback for the body or the trailers of this direction.
-    pub fn reads_body(&self, way: Way) -> bool {
-        self.exports.body[way as usize].is_some() || self.exports.trailers[way as usize].is_some()
+    pub fn reads_body(&self, direction: Direction) -> bool {
+        self.exports.body[direction as usize].is_some() || self.exports.trailers[direction as usize].is_some()
     }
 
     /// Tells the filter of a new exchange, and returns the id by which it knows it.
-    pub fn open(&mut self, subject: Arc<S>) -> Result<i32, Crash> {
+    pub fn open(&mut self, http_context: Arc<S>) -> Result<i32, Crash> {
         let id = loop {
             self.last_context = self.last_context.checked_add(1).unwrap_or(ROOT + 1);
             if !self.store.data().contexts.contains_key(&self.last_context) {
                 break self.last_context;
             }
         };
-        self.store.data_mut().contexts.insert(id, OfContext::new(subject));
+        self.store.data_mut().contexts.insert(id, StreamState::new(http_context));
         let create = self.exports.create.clone();
-        self.run(self.limit(), id, create.as_ref(), (id, ROOT))?;
+        self.run(self.timeout_ticks(), id, create.as_ref(), (id, ROOT))?;
         Ok(id)
     }
 
     /// Tells the filter of the head of a request or response. `fields`: how many there are. `is_end`: there is neither a
     /// body nor a trailer.
-    pub fn head(&mut self, id: i32, way: Way, fields: usize, is_end: bool) -> Result<Verdict, Crash> {
-        self.forget_continue(id, way);
-        let function = self.exports.headers[way as usize].clone();
-        let action = self.run(self.limit(), id, function.as_ref(), (id, count(fields), i32::from(is_end)))?;
-        Ok(self.verdict(id, way, action))
+    pub fn head(
+        &mut self,
+        id: i32,
+        direction: Direction,
+        header_count: usize,
+        is_end: bool,
+    ) -> Result<Verdict, Crash> {
+        self.clear_continue(id, direction);
+        let function = self.exports.headers[direction as usize].clone();
+        let action = self.run(
+            self.timeout_ticks(),
+            id,
+            function.as_ref(),
+            (id, saturating_i32(header_count), i32::from(is_end)),
+        )?;
+        Ok(self.verdict(id, direction, action))
     }
 
     /// Tells the filter of more bytes of a body. What it lets go on is in [`Instance::take_body`].
-    pub fn body(&mut self, id: i32, way: Way, bytes: &[u8], is_end: bool) -> Result<Verdict, Crash> {
-        let held = match self.store.data_mut().contexts.get_mut(&id) {
+    pub fn body(
+        &mut self,
+        id: i32,
+        direction: Direction,
+        bytes: &[u8],
+        is_end: bool,
+    ) -> Result<Verdict, Crash> {
+        let buffered = match self.store.data_mut().contexts.get_mut(&id) {
             Some(context) => {
-                context.body(way).extend_from_slice(bytes);
-                context.body(way).len()
+                context.body(direction).extend_from_slice(bytes);
+                context.body(direction).len()
             }
             None => 0,
         };
-        self.forget_continue(id, way);
-        let function = self.exports.body[way as usize].clone();
-        let action = self.run(self.limit(), id, function.as_ref(), (id, count(held), i32::from(is_end)))?;
+        self.clear_continue(id, direction);
+        let function = self.exports.body[direction as usize].clone();
+        let action = self.run(
+            self.timeout_ticks(),
+            id,
+            function.as_ref(),
+            (id, saturating_i32(buffered), i32::from(is_end)),
+        )?;
         // As in Envoy, a chunk that was appended to buffered data stays.
         if action == Some(DISCARD)
-            && held == bytes.len()
+            && buffered == bytes.len()
             && let Some(context) = self.store.data_mut().contexts.get_mut(&id)
         {
-            context.body(way).clear();
+            context.body(direction).clear();
         }
-        Ok(self.verdict(id, way, action))
+        Ok(self.verdict(id, direction, action))
     }
 
     /// Drops a `proxy_continue_stream` that came while nothing was paused, so that it does not undo a later pause.
-    fn forget_continue(&mut self, id: i32, way: Way) {
+    fn clear_continue(&mut self, id: i32, direction: Direction) {
         if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
-            context.goes_on[way as usize] = false;
+            context.is_resumed[direction as usize] = false;
         }
     }
 
     /// Returns how many bytes of a body the filter holds.
-    pub fn held(&mut self, id: i32, way: Way) -> usize {
-        self.store.data_mut().contexts.get_mut(&id).map_or(0, |context| context.body(way).len())
+    pub fn buffered_len(&mut self, id: i32, direction: Direction) -> usize {
+        self.store.data_mut().contexts.get_mut(&id).map_or(0, |context| context.body(direction).len())
     }
 
     /// Moves the part of a body that the filter has held to the end of `to`.
-    pub fn take_body(&mut self, id: i32, way: Way, to: &mut Vec<u8>) {
+    pub fn take_body(&mut self, id: i32, direction: Direction, to: &mut Vec<u8>) {
         if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
-            to.append(context.body(way));
+            to.append(context.body(direction));
         }
     }
 
     /// Tells the filter of trailers.
-    pub fn trailers(&mut self, id: i32, way: Way, fields: usize) -> Result<Verdict, Crash> {
-        self.forget_continue(id, way);
-        let function = self.exports.trailers[way as usize].clone();
-        let action = self.run(self.limit(), id, function.as_ref(), (id, count(fields)))?;
-        Ok(self.verdict(id, way, action))
+    pub fn trailers(
+        &mut self,
+        id: i32,
+        direction: Direction,
+        trailer_count: usize,
+    ) -> Result<Verdict, Crash> {
+        self.clear_continue(id, direction);
+        let function = self.exports.trailers[direction as usize].clone();
+        let action =
+            self.run(self.timeout_ticks(), id, function.as_ref(), (id, saturating_i32(trailer_count)))?;
+        Ok(self.verdict(id, direction, action))
     }
 
     /// Ready once a filter that has said [`Verdict::Wait`] has decided.
-    pub fn poll(&mut self, id: i32, way: Way, cx: &Context<'_>) -> Poll<Result<Verdict, Crash>> {
+    pub fn poll(&mut self, id: i32, direction: Direction, cx: &Context<'_>) -> Poll<Result<Verdict, Crash>> {
         if let Some(crash) = &self.crash {
             return Poll::Ready(Err(crash.clone()));
         }
-        match self.verdict(id, way, Some(1)) {
+        match self.verdict(id, direction, Some(1)) {
             Verdict::Wait => {
                 if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
                     context.waker = Some(cx.waker().clone());
@@ -279,31 +317,31 @@ impl<S: Subject> Instance<S> {
     /// Tells the filter that an exchange is over. As in Envoy, it may log before it is asked whether it is done.
     pub fn close(&mut self, id: i32) -> Result<(), Crash> {
         let (log, done) = (self.exports.log.clone(), self.exports.done.clone());
-        self.run(self.limit(), id, log.as_ref(), id)?;
-        let is_done = self.run(self.limit(), id, done.as_ref(), id)? != Some(0);
+        self.run(self.timeout_ticks(), id, log.as_ref(), id)?;
+        let is_done = self.run(self.timeout_ticks(), id, done.as_ref(), id)? != Some(0);
         if is_done {
-            self.forget(id)?;
+            self.delete_context(id)?;
         } else {
             let state = self.store.data_mut();
-            state.lingering.push_back(id);
-            if state.lingering.len() > LINGERING_MAX {
-                state.done.extend(state.lingering.pop_front());
+            state.awaiting_done.push_back(id);
+            if state.awaiting_done.len() > AWAITING_DONE_MAX {
+                state.done_contexts.extend(state.awaiting_done.pop_front());
             }
         }
-        self.settle()
+        self.delete_done_contexts()
     }
 
     /// Ends the plugin context, so that the filter can log or store what it has collected. Its calls are not sent any more.
     pub fn shut_down(&mut self) -> Result<(), Crash> {
         let (done, delete) = (self.exports.done.clone(), self.exports.delete.clone());
-        self.store.data_mut().lingering.push_back(ROOT);
-        self.run(self.limit(), ROOT, done.as_ref(), ROOT)?;
-        self.run(self.limit(), ROOT, delete.as_ref(), ROOT).map(drop)
+        self.store.data_mut().awaiting_done.push_back(ROOT);
+        self.run(self.timeout_ticks(), ROOT, done.as_ref(), ROOT)?;
+        self.run(self.timeout_ticks(), ROOT, delete.as_ref(), ROOT).map(drop)
     }
 
-    fn forget(&mut self, id: i32) -> Result<(), Crash> {
+    fn delete_context(&mut self, id: i32) -> Result<(), Crash> {
         let delete = self.exports.delete.clone();
-        let deleted = self.run(self.limit(), id, delete.as_ref(), id);
+        let deleted = self.run(self.timeout_ticks(), id, delete.as_ref(), id);
         self.store.data_mut().contexts.remove(&id);
         deleted.map(drop)
     }
@@ -311,13 +349,13 @@ impl<S: Subject> Instance<S> {
     /// Calls the filter because its period is over.
     pub fn tick(&mut self) -> Result<(), Crash> {
         let tick = self.exports.tick.clone();
-        self.run(self.limit(), ROOT, tick.as_ref(), ROOT)?;
-        self.settle()
+        self.run(self.timeout_ticks(), ROOT, tick.as_ref(), ROOT)?;
+        self.delete_done_contexts()
     }
 
     /// Returns how often the filter wants [`Instance::tick`] to be called.
     pub fn period(&self) -> Option<Duration> {
-        self.store.data().period
+        self.store.data().tick_period
     }
 
     /// Returns the queues whose items the filter wants to be told of.
@@ -326,22 +364,22 @@ impl<S: Subject> Instance<S> {
     }
 
     /// Tells the filter that a queue has an item.
-    pub fn has_item(&mut self, queue: u32) -> Result<(), Crash> {
-        let function = self.exports.queue.clone();
-        self.run(self.limit(), ROOT, function.as_ref(), (ROOT, queue.cast_signed()))?;
-        self.settle()
+    pub fn on_queue_ready(&mut self, queue: u32) -> Result<(), Crash> {
+        let function = self.exports.queue_ready.clone();
+        self.run(self.timeout_ticks(), ROOT, function.as_ref(), (ROOT, queue.cast_signed()))?;
+        self.delete_done_contexts()
     }
 
     /// Returns the calls that the filter wants to make, and has not made yet.
     pub fn take_calls(&mut self) -> Vec<Call> {
-        std::mem::take(&mut self.store.data_mut().calls)
+        std::mem::take(&mut self.store.data_mut().queued_calls)
     }
 
     /// Passes the response to one of its calls to the filter.
     ///
     /// The ABI addresses it to the plugin context, also if the request that has made the call is over: SDKs free their
     /// record of the call only then.
-    pub fn answer(&mut self, call: u32, answer: Answer) -> Result<(), Crash> {
+    pub fn on_call_response(&mut self, call: u32, response: CallResponse) -> Result<(), Crash> {
         let state = self.store.data_mut();
         let Some(PendingCall { context, protocol }) = state.pending_calls.remove(&call) else {
             return Ok(());
@@ -349,65 +387,71 @@ impl<S: Subject> Instance<S> {
         // A filter that does not call `proxy_set_effective_context` still reaches its request.
         let context = if state.contexts.contains_key(&context) { context } else { ROOT };
         let delivered = match protocol {
-            CallProtocol::Http => self.deliver_http(context, call.cast_signed(), answer),
-            CallProtocol::Grpc => self.deliver_grpc(context, call.cast_signed(), &answer),
+            CallProtocol::Http => self.deliver_http(context, call.cast_signed(), response),
+            CallProtocol::Grpc => self.deliver_grpc(context, call.cast_signed(), &response),
         };
         let state = self.store.data_mut();
-        (state.answer, state.grpc_failure) = (Answer::default(), None);
+        (state.call_response, state.grpc_failure) = (CallResponse::default(), None);
         delivered?;
-        self.settle()
+        self.delete_done_contexts()
     }
 
-    fn deliver_http(&mut self, context: i32, call: i32, response: Answer) -> Result<(), Crash> {
-        let Answer { fields, body, trailers } = &response;
-        let arguments = (ROOT, call, count(fields.len()), count(body.len()), count(trailers.len()));
-        self.store.data_mut().answer = response;
-        let function = self.exports.answer.clone();
-        self.run(self.limit(), context, function.as_ref(), arguments).map(drop)
+    fn deliver_http(&mut self, context: i32, call: i32, response: CallResponse) -> Result<(), Crash> {
+        let CallResponse { fields, body, trailers } = &response;
+        let arguments = (
+            ROOT,
+            call,
+            saturating_i32(fields.len()),
+            saturating_i32(body.len()),
+            saturating_i32(trailers.len()),
+        );
+        self.store.data_mut().call_response = response;
+        let function = self.exports.http_call_response.clone();
+        self.run(self.timeout_ticks(), context, function.as_ref(), arguments).map(drop)
     }
 
-    fn deliver_grpc(&mut self, context: i32, call: i32, response: &Answer) -> Result<(), Crash> {
+    fn deliver_grpc(&mut self, context: i32, call: i32, response: &CallResponse) -> Result<(), Crash> {
         let state = self.store.data_mut();
-        let (function, argument) = match grpc::response(response) {
+        let (function, argument) = match grpc::parse_response(response) {
             Ok(message) => {
-                state.answer.body = message.to_vec();
-                (self.exports.grpc_receive.clone(), count(message.len()))
+                state.call_response.body = message.to_vec();
+                (self.exports.grpc_receive.clone(), saturating_i32(message.len()))
             }
             Err(failure) => {
                 (self.exports.grpc_close.clone(), state.grpc_failure.insert(failure).code.cast_signed())
             }
         };
-        self.run(self.limit(), context, function.as_ref(), (ROOT, call, argument)).map(drop)
+        self.run(self.timeout_ticks(), context, function.as_ref(), (ROOT, call, argument)).map(drop)
     }
 
     /// Forgets exchanges that the filter is done with at last.
-    fn settle(&mut self) -> Result<(), Crash> {
-        let done = std::mem::take(&mut self.store.data_mut().done);
-        done.into_iter().try_for_each(|id| self.forget(id))
+    fn delete_done_contexts(&mut self) -> Result<(), Crash> {
+        let done = std::mem::take(&mut self.store.data_mut().done_contexts);
+        done.into_iter().try_for_each(|id| self.delete_context(id))
     }
 
     /// Finds out what the filter wants. `action`: what it returned; `None`: it has no function for this.
-    fn verdict(&mut self, id: i32, way: Way, action: Option<i32>) -> Verdict {
+    fn verdict(&mut self, id: i32, direction: Direction, action: Option<i32>) -> Verdict {
         let Some(context) = self.store.data_mut().contexts.get_mut(&id) else { return Verdict::Go };
-        let goes_on = std::mem::take(&mut context.goes_on[way as usize]);
+        let is_resumed = std::mem::take(&mut context.is_resumed[direction as usize]);
         if let Some(reply) = context.reply.take() {
             return Verdict::Reply(reply);
         }
         match action {
             _ if context.is_closed => Verdict::Close,
-            Some(action) if action != 0 && !goes_on => Verdict::Wait,
+            Some(action) if action != 0 && !is_resumed => Verdict::Wait,
             Some(_) | None => Verdict::Go,
         }
     }
 }
 
 /// Finds exported functions.
-struct Finder<'a, S: Subject> {
+struct ExportFinder<'a, S: HttpContext> {
     module: wasmtime::Instance,
-    store: &'a mut Store<State<S>>,
+    store: &'a mut Store<HostState<S>>,
 }
 
-impl<S: Subject> Finder<'_, S> {
+impl<S: HttpContext> ExportFinder<'_, S> {
     /// Returns a function, if there is one of this name and type.
     fn find<P: WasmParams, R: WasmResults>(&mut self, name: &str) -> Option<TypedFunc<P, R>> {
         let function = self.module.get_func(&mut *self.store, name)?.typed(&*self.store);
@@ -420,7 +464,7 @@ impl<S: Subject> Finder<'_, S> {
 }
 
 /// Says why a call failed, and where in the module.
-fn explain<S>(store: &Store<State<S>>, error: &wasmtime::Error) -> Crash {
+fn describe_crash<S>(store: &Store<HostState<S>>, error: &wasmtime::Error) -> Crash {
     Crash(match error.downcast_ref::<wasmtime::Trap>() {
         Some(wasmtime::Trap::Interrupt) => "it took too long".to_owned(),
         _ if store.data().limiter.is_exhausted => "it ran out of memory: raise its `max_memory`".to_owned(),

@@ -2,7 +2,7 @@
 //!
 //! A [`Program`] is a compiled module. An [`Instance`] of it belongs to one thread of traffic, and sees many requests
 //! at once. The proxy tells it what happens to a request, and gets a [`Verdict`]. What a filter can read and change of
-//! the request is the proxy's own [`Subject`]. Nothing here waits for anything: calls to other services are left in an
+//! the request is the proxy's own [`HttpContext`]. Nothing here waits for anything: calls to other services are left in an
 //! outbox, and their answers are handed in.
 
 mod abi;
@@ -16,8 +16,8 @@ mod shared;
 mod state;
 mod wasi;
 
-pub use abi::{Map, Pairs, Way, write_pairs};
-pub use engine::{Program, Unfit};
+pub use abi::{Direction, Map, Pairs, write_pairs};
+pub use engine::{CompileError, Program};
 pub use instance::{Crash, Instance};
 pub use shared::Shared;
-pub use state::{Answer, Call, Change, PluginOptions, Reply, Setup, Subject, Verdict};
+pub use state::{Call, CallResponse, Change, HttpContext, LocalReply, PluginOptions, Setup, Verdict};

@@ -4,39 +4,39 @@ use wasmtime::{AsContext as _, AsContextMut as _, Caller};
 
 use crate::{
     abi::{OK, Status},
-    state::{State, Subject},
+    state::{HostState, HttpContext},
 };
 
 /// Why a function of the host does not do what it was asked for.
-pub(crate) enum Fault {
+pub(crate) enum HostError {
     /// The filter is told.
     Status(Status),
     /// The filter has failed while it was asked for memory.
     Trap(wasmtime::Error),
 }
 
-impl From<Status> for Fault {
-    fn from(status: Status) -> Fault {
-        Fault::Status(status)
+impl From<Status> for HostError {
+    fn from(status: Status) -> HostError {
+        HostError::Status(status)
     }
 }
 
-pub(crate) type Done = Result<(), Fault>;
+pub(crate) type HostResult = Result<(), HostError>;
 
 /// What a function of the host returns to the filter.
-pub(crate) fn code(done: Done) -> wasmtime::Result<i32> {
-    match done {
+pub(crate) fn to_status_code(result: HostResult) -> wasmtime::Result<i32> {
+    match result {
         Ok(()) => Ok(OK),
-        Err(Fault::Status(status)) => Ok(status as i32),
-        Err(Fault::Trap(error)) => Err(error),
+        Err(HostError::Status(status)) => Ok(status as i32),
+        Err(HostError::Trap(error)) => Err(error),
     }
 }
 
 /// A range of the filter's memory, by its address and length. They are unsigned there, though WebAssembly does not say.
 #[derive(Clone, Copy)]
-pub(crate) struct Range(pub(crate) i32, pub(crate) i32);
+pub(crate) struct MemoryRange(pub(crate) i32, pub(crate) i32);
 
-impl Range {
+impl MemoryRange {
     fn get(self) -> std::ops::Range<usize> {
         let (start, length) = (self.0.cast_unsigned() as usize, self.1.cast_unsigned() as usize);
         start..start + length
@@ -45,20 +45,20 @@ impl Range {
 
 /// Where the address and the length of a result are put.
 #[derive(Clone, Copy)]
-pub(crate) struct Place(pub(crate) i32, pub(crate) i32);
+pub(crate) struct OutPointers(pub(crate) i32, pub(crate) i32);
 
 /// Returns bytes from the filter's memory.
-pub(crate) fn read<'a, S: Subject>(
-    caller: &'a Caller<'_, State<S>>,
-    range: Range,
+pub(crate) fn read<'a, S: HttpContext>(
+    caller: &'a Caller<'_, HostState<S>>,
+    range: MemoryRange,
 ) -> Result<&'a [u8], Status> {
     let memory = caller.data().memory.ok_or(Status::InvalidMemoryAccess)?;
     memory.data(caller.as_context()).get(range.get()).ok_or(Status::InvalidMemoryAccess)
 }
 
 /// Writes bytes into the filter's memory.
-pub(crate) fn write<S: Subject>(
-    caller: &mut Caller<'_, State<S>>,
+pub(crate) fn write<S: HttpContext>(
+    caller: &mut Caller<'_, HostState<S>>,
     at: i32,
     bytes: &[u8],
 ) -> Result<(), Status> {
@@ -68,16 +68,16 @@ pub(crate) fn write<S: Subject>(
         .map_err(|_| Status::InvalidMemoryAccess)
 }
 
-pub(crate) fn write_u32<S: Subject>(
-    caller: &mut Caller<'_, State<S>>,
+pub(crate) fn write_u32<S: HttpContext>(
+    caller: &mut Caller<'_, HostState<S>>,
     at: i32,
     value: u32,
 ) -> Result<(), Status> {
     write(caller, at, &value.to_le_bytes())
 }
 
-pub(crate) fn write_u64<S: Subject>(
-    caller: &mut Caller<'_, State<S>>,
+pub(crate) fn write_u64<S: HttpContext>(
+    caller: &mut Caller<'_, HostState<S>>,
     at: i32,
     value: u64,
 ) -> Result<(), Status> {
@@ -85,8 +85,8 @@ pub(crate) fn write_u64<S: Subject>(
 }
 
 /// Writes a length; one that does not fit is never handed out, because the filter's memory is smaller.
-pub(crate) fn write_size<S: Subject>(
-    caller: &mut Caller<'_, State<S>>,
+pub(crate) fn write_size<S: HttpContext>(
+    caller: &mut Caller<'_, HostState<S>>,
     at: i32,
     size: usize,
 ) -> Result<(), Status> {
@@ -94,17 +94,21 @@ pub(crate) fn write_size<S: Subject>(
 }
 
 /// Puts a result into memory that the filter allocates for it, and says where it is. An empty one needs none.
-pub(crate) fn give<S: Subject>(caller: &mut Caller<'_, State<S>>, bytes: &[u8], place: Place) -> Done {
+pub(crate) fn return_bytes<S: HttpContext>(
+    caller: &mut Caller<'_, HostState<S>>,
+    bytes: &[u8],
+    out: OutPointers,
+) -> HostResult {
     let mut at = 0;
     if !bytes.is_empty() {
         let size = i32::try_from(bytes.len()).map_err(|_| Status::InternalFailure)?;
         let allocate = caller.data().allocate.clone().ok_or(Status::InternalFailure)?;
-        at = allocate.call(caller.as_context_mut(), size).map_err(Fault::Trap)?;
+        at = allocate.call(caller.as_context_mut(), size).map_err(HostError::Trap)?;
         if at == 0 {
             return Err(Status::InvalidMemoryAccess.into());
         }
         write(caller, at, bytes)?;
     }
-    write(caller, place.0, &at.to_le_bytes())?;
-    Ok(write_size(caller, place.1, bytes.len())?)
+    write(caller, out.0, &at.to_le_bytes())?;
+    Ok(write_size(caller, out.1, bytes.len())?)
 }

@@ -28,17 +28,17 @@ pub struct Shared {
 
 #[derive(Default)]
 struct Inner {
-    data: HashMap<Vec<u8>, Datum>,
+    data: HashMap<Vec<u8>, VersionedValue>,
     queues: Vec<Queue>,
     metrics: Vec<Metric>,
     /// Bytes in `data` and `queues`.
     bytes: usize,
     /// Those who wait for items in queues.
-    waiting: Vec<Waker>,
+    wakers: Vec<Waker>,
     has_discarded_metrics: bool,
 }
 
-struct Datum {
+struct VersionedValue {
     value: Vec<u8>,
     /// Counts the changes, from 1.
     version: u32,
@@ -48,29 +48,29 @@ struct Queue {
     name: Vec<u8>,
     items: VecDeque<Vec<u8>>,
     /// How many items nobody has been told of.
-    untold: usize,
+    pending_notifications: usize,
 }
 
 struct Metric {
     filter: Arc<str>,
     name: String,
     value: i64,
-    kind: Kind,
+    kind: MetricKind,
 }
 
-enum Kind {
+enum MetricKind {
     Counter(Counter),
     Gauge(Gauge),
     Histogram { count: Counter, sum: Counter },
 }
 
-impl Kind {
+impl MetricKind {
     /// The `proxy_metric_type_t` of the ABI.
     fn code(&self) -> i32 {
         match self {
-            Kind::Counter(_) => 0,
-            Kind::Gauge(_) => 1,
-            Kind::Histogram { .. } => 2,
+            MetricKind::Counter(_) => 0,
+            MetricKind::Gauge(_) => 1,
+            MetricKind::Histogram { .. } => 2,
         }
     }
 }
@@ -86,25 +86,25 @@ impl Shared {
 
     /// Returns a value with its version.
     pub(crate) fn get(&self, key: &[u8]) -> Option<(Vec<u8>, u32)> {
-        self.inner().data.get(key).map(|datum| (datum.value.clone(), datum.version))
+        self.inner().data.get(key).map(|entry| (entry.value.clone(), entry.version))
     }
 
     /// Sets a value. `version`: the one that it must have if the key exists; 0 = any.
     pub(crate) fn set(&self, key: &[u8], value: &[u8], version: u32) -> Result<(), Status> {
         let mut inner = self.inner();
-        let before = inner.data.get(key);
-        let now = before.map_or(0, |datum| datum.version);
-        if before.is_some() && version != 0 && version != now {
+        let existing = inner.data.get(key);
+        let current_version = existing.map_or(0, |entry| entry.version);
+        if existing.is_some() && version != 0 && version != current_version {
             return Err(Status::CasMismatch);
         }
-        let freed = before.map_or(0, |datum| datum.value.len() + key.len());
+        let freed = existing.map_or(0, |entry| entry.value.len() + key.len());
         let bytes = inner.bytes - freed + value.len() + key.len();
         if bytes > BYTES_MAX {
             return Err(Status::InternalFailure);
         }
         inner.bytes = bytes;
-        let datum = Datum { value: value.to_vec(), version: now.wrapping_add(1).max(1) };
-        inner.data.insert(key.to_vec(), datum);
+        let entry = VersionedValue { value: value.to_vec(), version: current_version.wrapping_add(1).max(1) };
+        inner.data.insert(key.to_vec(), entry);
         Ok(())
     }
 
@@ -117,7 +117,7 @@ impl Shared {
         if inner.queues.len() >= QUEUES_MAX {
             return Err(Status::InternalFailure);
         }
-        inner.queues.push(Queue { name: name.to_vec(), items: VecDeque::new(), untold: 0 });
+        inner.queues.push(Queue { name: name.to_vec(), items: VecDeque::new(), pending_notifications: 0 });
         u32::try_from(inner.queues.len()).map_err(|_| Status::InternalFailure)
     }
 
@@ -133,9 +133,9 @@ impl Shared {
         }
         let to = inner.queue(queue)?;
         to.items.push_back(item.to_vec());
-        to.untold += 1;
+        to.pending_notifications += 1;
         inner.bytes += item.len();
-        inner.waiting.drain(..).for_each(Waker::wake);
+        inner.wakers.drain(..).for_each(Waker::wake);
         Ok(())
     }
 
@@ -151,14 +151,14 @@ impl Shared {
         let mut inner = self.inner();
         for id in queues {
             if let Ok(queue) = inner.queue(*id)
-                && queue.untold > 0
+                && queue.pending_notifications > 0
             {
-                queue.untold -= 1;
+                queue.pending_notifications -= 1;
                 return Poll::Ready(*id);
             }
         }
-        if !inner.waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
-            inner.waiting.push(cx.waker().clone());
+        if !inner.wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
+            inner.wakers.push(cx.waker().clone());
         }
         Poll::Pending
     }
@@ -167,12 +167,12 @@ impl Shared {
     pub(crate) fn define_metric(&self, filter: &Arc<str>, kind: i32, name: &[u8]) -> Result<u32, Status> {
         let name = &*String::from_utf8_lossy(name);
         let mut inner = self.inner();
-        let known = inner
+        let existing = inner
             .metrics
             .iter()
             .position(|metric| metric.filter == *filter && metric.name == name && metric.kind.code() == kind);
-        if let Some(known) = known {
-            return u32::try_from(known).map_err(|_| Status::InternalFailure);
+        if let Some(existing) = existing {
+            return u32::try_from(existing).map_err(|_| Status::InternalFailure);
         }
         if inner.metrics.len() >= METRICS_MAX || name.len() > NAME_BYTES_MAX {
             if !std::mem::replace(&mut inner.has_discarded_metrics, true) {
@@ -187,9 +187,9 @@ impl Shared {
         let labels =
             [("app", self.app.to_string()), ("filter", filter.to_string()), ("name", name.to_owned())];
         let kind = match kind {
-            0 => Kind::Counter(counter!("flotilla_filter_counter_total", &labels)),
-            1 => Kind::Gauge(gauge!("flotilla_filter_gauge", &labels)),
-            2 => Kind::Histogram {
+            0 => MetricKind::Counter(counter!("flotilla_filter_counter_total", &labels)),
+            1 => MetricKind::Gauge(gauge!("flotilla_filter_gauge", &labels)),
+            2 => MetricKind::Histogram {
                 count: counter!("flotilla_filter_observations_total", &labels),
                 sum: counter!("flotilla_filter_observed_total", &labels),
             },
@@ -204,9 +204,11 @@ impl Shared {
         let mut inner = self.inner();
         let Some(metric) = inner.metric(metric)? else { return Ok(()) };
         match &metric.kind {
-            Kind::Counter(counter) => counter.increment(u64::try_from(by).map_err(|_| Status::BadArgument)?),
-            Kind::Gauge(gauge) => gauge.set(as_number(metric.value.wrapping_add(by))),
-            Kind::Histogram { .. } => return Err(Status::BadArgument),
+            MetricKind::Counter(counter) => {
+                counter.increment(u64::try_from(by).map_err(|_| Status::BadArgument)?)
+            }
+            MetricKind::Gauge(gauge) => gauge.set(to_f64(metric.value.wrapping_add(by))),
+            MetricKind::Histogram { .. } => return Err(Status::BadArgument),
         }
         metric.value = metric.value.wrapping_add(by);
         Ok(())
@@ -217,13 +219,13 @@ impl Shared {
         let mut inner = self.inner();
         let Some(metric) = inner.metric(metric)? else { return Ok(()) };
         match &metric.kind {
-            Kind::Counter(counter) => {
+            MetricKind::Counter(counter) => {
                 counter.increment(value.cast_unsigned());
                 metric.value = metric.value.wrapping_add(value);
                 return Ok(());
             }
-            Kind::Gauge(gauge) => gauge.set(as_number(value)),
-            Kind::Histogram { count, sum } => {
+            MetricKind::Gauge(gauge) => gauge.set(to_f64(value)),
+            MetricKind::Histogram { count, sum } => {
                 count.increment(1);
                 sum.increment(value.cast_unsigned());
             }
@@ -236,14 +238,14 @@ impl Shared {
         let mut inner = self.inner();
         let Some(metric) = inner.metric(metric)? else { return Ok(0) };
         match metric.kind {
-            Kind::Counter(_) | Kind::Gauge(_) => Ok(metric.value),
-            Kind::Histogram { .. } => Err(Status::BadArgument),
+            MetricKind::Counter(_) | MetricKind::Gauge(_) => Ok(metric.value),
+            MetricKind::Histogram { .. } => Err(Status::BadArgument),
         }
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point numbers everywhere")]
-fn as_number(value: i64) -> f64 {
+fn to_f64(value: i64) -> f64 {
     value as f64
 }
 

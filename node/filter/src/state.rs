@@ -10,8 +10,8 @@ use std::{
 use wasmtime::{Memory, TypedFunc};
 
 use crate::{
-    abi::{Map, Pairs, Way},
-    grpc::Failure,
+    abi::{Direction, Map, Pairs},
+    grpc::GrpcError,
     limiter::Limiter,
     shared::Shared,
 };
@@ -23,7 +23,7 @@ pub(crate) const ROOT: i32 = 1;
 ///
 /// All filters of an exchange share it. Functions that a filter calls may come at any time until the exchange is over,
 /// so what is not there at the moment is not an error.
-pub trait Subject: Send + Sync + 'static {
+pub trait HttpContext: Send + Sync + 'static {
     /// Returns all fields; `None`: there is no such map at the moment.
     fn fields(&self, map: Map) -> Option<Pairs>;
     /// Returns the first value of a field.
@@ -79,14 +79,14 @@ pub enum Verdict {
     /// The part that the filter was told of is held until the filter says otherwise.
     Wait,
     /// The client gets this reply of the filter instead of the target's.
-    Reply(Reply),
+    Reply(LocalReply),
     /// The exchange is broken off.
     Close,
 }
 
 /// An answer that a filter gives itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reply {
+pub struct LocalReply {
     pub status: u16,
     pub fields: Pairs,
     pub body: Vec<u8>,
@@ -107,7 +107,7 @@ pub struct Call {
 
 /// What another service has answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct CallResponse {
     /// The header fields of the answer, with `:status`; empty = there was no answer in time.
     pub fields: Pairs,
     pub body: Vec<u8>,
@@ -129,7 +129,7 @@ pub(crate) enum CallProtocol {
 }
 
 /// The data of an instance that the functions of the host work on.
-pub(crate) struct State<S> {
+pub(crate) struct HostState<S> {
     pub(crate) setup: Arc<Setup>,
     pub(crate) options: Arc<PluginOptions>,
     pub(crate) memory: Option<Memory>,
@@ -137,58 +137,58 @@ pub(crate) struct State<S> {
     pub(crate) allocate: Option<TypedFunc<i32, i32>>,
     pub(crate) limiter: Limiter,
     /// The exchanges in progress, by the ids that the filter knows them by.
-    pub(crate) contexts: HashMap<i32, OfContext<S>>,
+    pub(crate) contexts: HashMap<i32, StreamState<S>>,
     /// The context that functions of the host are about.
     pub(crate) current: i32,
     /// How often the filter wants to be called without a reason.
-    pub(crate) period: Option<Duration>,
+    pub(crate) tick_period: Option<Duration>,
     /// Calls that nobody has taken out to make them.
-    pub(crate) calls: Vec<Call>,
+    pub(crate) queued_calls: Vec<Call>,
     /// The calls in progress, by id.
     pub(crate) pending_calls: HashMap<u32, PendingCall>,
     pub(crate) last_call: u32,
     /// The answer that the filter is being told of.
-    pub(crate) answer: Answer,
+    pub(crate) call_response: CallResponse,
     /// The status of the gRPC call whose failure is being reported.
-    pub(crate) grpc_failure: Option<Failure>,
+    pub(crate) grpc_failure: Option<GrpcError>,
     /// The queues whose items the filter wants to be told of.
     pub(crate) queues: Vec<u32>,
     pub(crate) is_starting: bool,
     /// The last warning or error that the filter has logged while it started.
-    pub(crate) complaint: Option<String>,
+    pub(crate) startup_error: Option<String>,
     /// Contexts that the filter has declared done after it had asked for more time.
-    pub(crate) done: Vec<i32>,
+    pub(crate) done_contexts: Vec<i32>,
     /// Contexts of finished requests that wait for `proxy_done`, oldest first.
-    pub(crate) lingering: VecDeque<i32>,
+    pub(crate) awaiting_done: VecDeque<i32>,
 }
 
 /// What an instance knows of one exchange.
-pub(crate) struct OfContext<S> {
-    pub(crate) subject: Arc<S>,
-    /// The bodies as far as they are held, by [`Way`].
+pub(crate) struct StreamState<S> {
+    pub(crate) http_context: Arc<S>,
+    /// The bodies as far as they are held, by [`Direction`].
     bodies: [Vec<u8>; 2],
-    /// Whether the filter lets the exchange go on that it had stopped, by [`Way`].
-    pub(crate) goes_on: [bool; 2],
-    pub(crate) reply: Option<Reply>,
+    /// Whether the filter lets the exchange go on that it had stopped, by [`Direction`].
+    pub(crate) is_resumed: [bool; 2],
+    pub(crate) reply: Option<LocalReply>,
     pub(crate) is_closed: bool,
     /// The task that waits for the filter to decide.
     pub(crate) waker: Option<Waker>,
 }
 
-impl<S> OfContext<S> {
-    pub(crate) fn new(subject: Arc<S>) -> Self {
-        OfContext {
-            subject,
+impl<S> StreamState<S> {
+    pub(crate) fn new(http_context: Arc<S>) -> Self {
+        StreamState {
+            http_context,
             bodies: Default::default(),
-            goes_on: [false; 2],
+            is_resumed: [false; 2],
             reply: None,
             is_closed: false,
             waker: None,
         }
     }
 
-    pub(crate) fn body(&mut self, way: Way) -> &mut Vec<u8> {
-        &mut self.bodies[way as usize]
+    pub(crate) fn body(&mut self, direction: Direction) -> &mut Vec<u8> {
+        &mut self.bodies[direction as usize]
     }
 
     pub(crate) fn wake(&mut self) {
@@ -198,9 +198,9 @@ impl<S> OfContext<S> {
     }
 }
 
-impl<S> State<S> {
+impl<S> HostState<S> {
     pub(crate) fn new(setup: Arc<Setup>, options: Arc<PluginOptions>) -> Self {
-        State {
+        HostState {
             limiter: Limiter::new(setup.memory_bytes),
             setup,
             options,
@@ -208,25 +208,25 @@ impl<S> State<S> {
             allocate: None,
             contexts: HashMap::new(),
             current: 0,
-            period: None,
-            calls: Vec::new(),
+            tick_period: None,
+            queued_calls: Vec::new(),
             pending_calls: HashMap::new(),
             last_call: 0,
-            answer: Answer::default(),
+            call_response: CallResponse::default(),
             grpc_failure: None,
             queues: Vec::new(),
             is_starting: true,
-            complaint: None,
-            done: Vec::new(),
-            lingering: VecDeque::new(),
+            startup_error: None,
+            done_contexts: Vec::new(),
+            awaiting_done: VecDeque::new(),
         }
     }
 
-    pub(crate) fn context(&mut self) -> Option<&mut OfContext<S>> {
+    pub(crate) fn context(&mut self) -> Option<&mut StreamState<S>> {
         self.contexts.get_mut(&self.current)
     }
 
-    pub(crate) fn subject(&self) -> Option<&Arc<S>> {
-        self.contexts.get(&self.current).map(|context| &context.subject)
+    pub(crate) fn http_context(&self) -> Option<&Arc<S>> {
+        self.contexts.get(&self.current).map(|context| &context.http_context)
     }
 }

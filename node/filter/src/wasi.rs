@@ -7,8 +7,8 @@ use wasmtime::{Caller, ExternType, Linker, Module, Val, ValType};
 
 use crate::{
     host::log,
-    memory::{Range, read, write, write_size, write_u64},
-    state::{State, Subject},
+    memory::{MemoryRange, read, write, write_size, write_u64},
+    state::{HostState, HttpContext},
 };
 
 const SUCCESS: i32 = 0;
@@ -30,16 +30,19 @@ const EVENT_BYTES: usize = 32;
 const EVENT_CLOCK: u8 = 0;
 
 /// The right to call `fd_write`.
-const RIGHT_TO_WRITE: u8 = 1 << 6;
+const RIGHTS_FD_WRITE: u8 = 1 << 6;
 
 /// Both names of the interface that compilers use.
 const MODULES: [&str; 2] = ["wasi_snapshot_preview1", "wasi_unstable"];
 
-fn code<E>(done: Result<(), E>) -> i32 {
-    if done.is_ok() { SUCCESS } else { FAULT }
+fn to_errno<E>(result: Result<(), E>) -> i32 {
+    if result.is_ok() { SUCCESS } else { FAULT }
 }
 
-pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>, module: &Module) -> wasmtime::Result<()> {
+pub(crate) fn link<S: HttpContext>(
+    linker: &mut Linker<HostState<S>>,
+    module: &Module,
+) -> wasmtime::Result<()> {
     // The functions that are implemented replace the failing ones.
     linker.allow_shadowing(true);
     link_failing(linker, module)?;
@@ -48,9 +51,9 @@ pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>, module: &Module) -
             .func_wrap(module, "fd_write", fd_write)?
             .func_wrap(module, "clock_time_get", clock_time_get)?
             .func_wrap(module, "random_get", random_get)?
-            .func_wrap(module, "environ_sizes_get", nothing)?
+            .func_wrap(module, "environ_sizes_get", empty_sizes_get)?
             .func_wrap(module, "environ_get", |_: i32, _: i32| SUCCESS)?
-            .func_wrap(module, "args_sizes_get", nothing)?
+            .func_wrap(module, "args_sizes_get", empty_sizes_get)?
             .func_wrap(module, "args_get", |_: i32, _: i32| SUCCESS)?
             .func_wrap(module, "sched_yield", || SUCCESS)?
             .func_wrap(module, "clock_res_get", clock_res_get)?
@@ -65,7 +68,7 @@ pub(crate) fn link<S: Subject>(linker: &mut Linker<State<S>>, module: &Module) -
 
 /// Defines every WASI function that the module imports as one that returns an error. Standard libraries probe for files,
 /// such as time zones, and continue without them.
-fn link_failing<S: Subject>(linker: &mut Linker<State<S>>, module: &Module) -> wasmtime::Result<()> {
+fn link_failing<S: HttpContext>(linker: &mut Linker<HostState<S>>, module: &Module) -> wasmtime::Result<()> {
     for import in module.imports().filter(|import| MODULES.contains(&import.module())) {
         let ExternType::Func(signature) = import.ty() else { continue };
         if !matches!(signature.results().collect::<Vec<_>>()[..], [ValType::I32]) {
@@ -85,25 +88,25 @@ fn link_failing<S: Subject>(linker: &mut Linker<State<S>>, module: &Module) -> w
 }
 
 /// Describes stdout and stderr: of unknown type, and writable.
-fn fd_fdstat_get<S: Subject>(mut caller: Caller<'_, State<S>>, descriptor: i32, result: i32) -> i32 {
+fn fd_fdstat_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, descriptor: i32, result: i32) -> i32 {
     if !matches!(descriptor, STDOUT | STDERR) {
         return BAD_DESCRIPTOR;
     }
     let mut fdstat = [0; 24];
-    fdstat[8] = RIGHT_TO_WRITE;
-    code(write(&mut caller, result, &fdstat))
+    fdstat[8] = RIGHTS_FD_WRITE;
+    to_errno(write(&mut caller, result, &fdstat))
 }
 
 /// Reports every subscription at once, because a worker must not sleep: a clock has expired, a descriptor is bad.
-fn poll_oneoff<S: Subject>(
-    mut caller: Caller<'_, State<S>>,
+fn poll_oneoff<S: HttpContext>(
+    mut caller: Caller<'_, HostState<S>>,
     subscriptions: i32,
     events: i32,
     count: i32,
     written: i32,
 ) -> i32 {
     let size = i32::try_from(count.cast_unsigned() as usize * SUBSCRIPTION_BYTES).unwrap_or(-1);
-    let Ok(subscriptions) = read(&caller, Range(subscriptions, size)) else { return FAULT };
+    let Ok(subscriptions) = read(&caller, MemoryRange(subscriptions, size)) else { return FAULT };
     let mut fired = Vec::new();
     for subscription in subscriptions.chunks_exact(SUBSCRIPTION_BYTES) {
         let (userdata, kind) = (&subscription[..8], subscription[8]);
@@ -114,44 +117,44 @@ fn poll_oneoff<S: Subject>(
         event[10] = kind;
         fired.extend_from_slice(&event);
     }
-    code(
+    to_errno(
         write(&mut caller, events, &fired)
             .and_then(|()| write_size(&mut caller, written, fired.len() / EVENT_BYTES)),
     )
 }
 
-fn clock_res_get<S: Subject>(mut caller: Caller<'_, State<S>>, clock: i32, resolution: i32) -> i32 {
+fn clock_res_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, clock: i32, resolution: i32) -> i32 {
     match clock {
-        0 | 1 => code(write_u64(&mut caller, resolution, 1)),
+        0 | 1 => to_errno(write_u64(&mut caller, resolution, 1)),
         _ => NOT_SUPPORTED,
     }
 }
 
 /// Says that there are no elements, and that they need no memory.
-fn nothing<S: Subject>(mut caller: Caller<'_, State<S>>, elements: i32, bytes: i32) -> i32 {
-    code(write_size(&mut caller, elements, 0).and_then(|()| write_size(&mut caller, bytes, 0)))
+fn empty_sizes_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, elements: i32, bytes: i32) -> i32 {
+    to_errno(write_size(&mut caller, elements, 0).and_then(|()| write_size(&mut caller, bytes, 0)))
 }
 
 /// Logs what the module prints.
-fn fd_write<S: Subject>(
-    mut caller: Caller<'_, State<S>>,
-    to: i32,
-    pieces: i32,
+fn fd_write<S: HttpContext>(
+    mut caller: Caller<'_, HostState<S>>,
+    descriptor: i32,
+    iovecs: i32,
     count: i32,
     written: i32,
 ) -> i32 {
-    let level = match to {
+    let level = match descriptor {
         STDOUT => 2,
         STDERR => 4,
         _ => return BAD_DESCRIPTOR,
     };
     let gathered = (|| {
         let mut text = Vec::new();
-        let list = read(&caller, Range(pieces, count.checked_mul(8).unwrap_or(-1)))?;
-        for piece in list.chunks_exact(8) {
+        let list = read(&caller, MemoryRange(iovecs, count.checked_mul(8).unwrap_or(-1)))?;
+        for iovec in list.chunks_exact(8) {
             let number =
-                |at: usize| i32::from_le_bytes([piece[at], piece[at + 1], piece[at + 2], piece[at + 3]]);
-            text.extend_from_slice(read(&caller, Range(number(0), number(4)))?);
+                |at: usize| i32::from_le_bytes([iovec[at], iovec[at + 1], iovec[at + 2], iovec[at + 3]]);
+            text.extend_from_slice(read(&caller, MemoryRange(number(0), number(4)))?);
         }
         Ok::<_, crate::abi::Status>(text)
     })();
@@ -160,16 +163,21 @@ fn fd_write<S: Subject>(
     if !line.is_empty() {
         log(&caller.data().setup, level, line);
     }
-    code(write_size(&mut caller, written, text.len()))
+    to_errno(write_size(&mut caller, written, text.len()))
 }
 
-fn clock_time_get<S: Subject>(mut caller: Caller<'_, State<S>>, clock: i32, _: i64, time: i32) -> i32 {
+fn clock_time_get<S: HttpContext>(
+    mut caller: Caller<'_, HostState<S>>,
+    clock: i32,
+    _: i64,
+    time: i32,
+) -> i32 {
     let now = match clock {
         0 => time_of_day(),
         1 => monotonic(),
         _ => return NOT_SUPPORTED,
     };
-    code(write_u64(&mut caller, time, nanoseconds(now)))
+    to_errno(write_u64(&mut caller, time, nanoseconds(now)))
 }
 
 pub(crate) fn nanoseconds(time: Duration) -> u64 {
@@ -187,12 +195,12 @@ fn monotonic() -> Duration {
     START.elapsed()
 }
 
-fn random_get<S: Subject>(mut caller: Caller<'_, State<S>>, at: i32, size: i32) -> i32 {
+fn random_get<S: HttpContext>(mut caller: Caller<'_, HostState<S>>, at: i32, size: i32) -> i32 {
     let size = size.cast_unsigned() as usize;
     if size > RANDOM_BYTES_MAX {
         return INVALID;
     }
     let mut bytes = vec![0; size];
     rand::fill(&mut bytes[..]);
-    code(write(&mut caller, at, &bytes))
+    to_errno(write(&mut caller, at, &bytes))
 }

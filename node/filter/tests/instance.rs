@@ -8,15 +8,15 @@ use std::{
 };
 
 use flotilla_filter::{
-    Answer, Change, Instance, Map, Pairs, PluginOptions, Program, Reply, Setup, Shared, Subject, Unfit,
-    Verdict, Way,
+    CallResponse, Change, CompileError, Direction, HttpContext, Instance, LocalReply, Map, Pairs,
+    PluginOptions, Program, Setup, Shared, Verdict,
 };
 
 /// The request headers of an exchange, and nothing else.
 #[derive(Default)]
 struct Headers(Mutex<Pairs>);
 
-impl Subject for Headers {
+impl HttpContext for Headers {
     fn fields(&self, map: Map) -> Option<Pairs> {
         (map == Map::RequestHeaders).then(|| self.0.lock().unwrap().clone())
     }
@@ -45,7 +45,7 @@ const COMMON: &str = r#"
     (func (export "malloc") (param i32) (result i32) i32.const 4096)
 "#;
 
-fn program(imports: &str, functions: &str) -> Result<Program<Headers>, Unfit> {
+fn program(imports: &str, functions: &str) -> Result<Program<Headers>, CompileError> {
     Program::compile(&wat::parse_str(format!("(module {imports} {COMMON} {functions})")).unwrap())
 }
 
@@ -68,14 +68,14 @@ fn start(functions: &str) -> Result<Instance<Headers>, String> {
 }
 
 /// Tells a filter of a request without a body.
-fn ask(instance: &mut Instance<Headers>, subject: &Arc<Headers>) -> Result<Verdict, String> {
-    let opened = instance.open(Arc::clone(subject));
-    let told = opened.and_then(|id| instance.head(id, Way::Request, 0, true));
-    told.map_err(|crash| crash.to_string())
+fn run_request(instance: &mut Instance<Headers>, headers: &Arc<Headers>) -> Result<Verdict, String> {
+    let opened = instance.open(Arc::clone(headers));
+    let result = opened.and_then(|id| instance.head(id, Direction::Request, 0, true));
+    result.map_err(|crash| crash.to_string())
 }
 
 #[test]
-fn a_filter_adds_a_field_and_lets_the_request_go_on() {
+fn a_filter_adds_a_header_and_continues_the_request() {
     let imports = r#"(import "env" "proxy_add_header_map_value"
         (func $add (param i32 i32 i32 i32 i32) (result i32)))"#;
     let program = program(
@@ -85,15 +85,15 @@ fn a_filter_adds_a_field_and_lets_the_request_go_on() {
             (call $add (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 16) (i32.const 3)))"#,
     );
     let mut instance = Instance::start(&program.unwrap(), &Arc::new(setup())).unwrap();
-    let subject = Arc::<Headers>::default();
-    assert_eq!(ask(&mut instance, &subject), Ok(Verdict::Go));
-    assert_eq!(*subject.0.lock().unwrap(), [(b"x-seen".to_vec(), b"yes".to_vec())]);
-    assert!(!instance.reads_body(Way::Request), "it has no function for that");
+    let headers = Arc::<Headers>::default();
+    assert_eq!(run_request(&mut instance, &headers), Ok(Verdict::Go));
+    assert_eq!(*headers.0.lock().unwrap(), [(b"x-seen".to_vec(), b"yes".to_vec())]);
+    assert!(!instance.reads_body(Direction::Request), "it has no function for that");
 }
 
 #[test]
-fn what_is_no_filter_is_refused_with_the_reason() {
-    for (module, why) in [
+fn an_invalid_module_is_rejected_with_the_reason() {
+    for (module, expected) in [
         (&b"GET / HTTP/1.1"[..], "no valid WebAssembly module"),
         (b"(module)", "no valid WebAssembly module"),
         (b"\0asm\x01\0\0\0", "does not say which version"),
@@ -103,51 +103,55 @@ fn what_is_no_filter_is_refused_with_the_reason() {
         ),
     ] {
         let error = Program::<Headers>::compile(module).err().unwrap().to_string();
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn a_filter_that_refuses_its_settings_does_not_start() {
-    let refuses = r#"(func (export "proxy_on_configure") (param i32 i32) (result i32)
+fn a_filter_that_rejects_its_configuration_does_not_start() {
+    let rejects = r#"(func (export "proxy_on_configure") (param i32 i32) (result i32)
         (i32.ne (local.get 1) (i32.const 8)))"#;
-    assert_eq!(start(refuses).err().as_deref(), Some("it refuses its `config`"), "the length of `settings`");
+    assert_eq!(start(rejects).err().as_deref(), Some("it refuses its `config`"), "the length of `settings`");
 }
 
 #[test]
-fn a_filter_that_breaks_off_fails_for_good_and_says_where() {
-    let breaks = r#"(func $oops unreachable)
+fn a_filter_that_traps_fails_permanently_and_reports_the_function() {
+    let traps = r#"(func $oops unreachable)
         (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) call $oops i32.const 0)"#;
-    let mut instance = start(breaks).unwrap();
-    let error = ask(&mut instance, &Arc::default()).unwrap_err();
+    let mut instance = start(traps).unwrap();
+    let error = run_request(&mut instance, &Arc::default()).unwrap_err();
     assert!(error.contains("oops") && error.contains("unreachable"), "{error}");
     assert!(instance.has_crashed());
-    assert_eq!(ask(&mut instance, &Arc::default()), Err(error));
+    assert_eq!(run_request(&mut instance, &Arc::default()), Err(error));
 }
 
 #[test]
 fn a_filter_that_never_returns_is_stopped() {
     let loops = r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) (loop (br 0)) i32.const 0)"#;
     let mut instance = start(loops).unwrap();
-    assert_eq!(ask(&mut instance, &Arc::default()), Err("it took too long".to_owned()));
+    assert_eq!(run_request(&mut instance, &Arc::default()), Err("it took too long".to_owned()));
 }
 
 #[test]
-fn a_filter_gets_no_more_memory_than_it_may_have() {
+fn a_filter_cannot_grow_its_memory_beyond_the_limit() {
     // Sixteen pages are a megabyte.
     let grows = r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (i32.eq (memory.grow (i32.const 15)) (i32.const -1)))"#;
     let mut instance = start(grows).unwrap();
-    assert_eq!(ask(&mut instance, &Arc::default()), Ok(Verdict::Go), "there is room for fifteen more");
     assert_eq!(
-        ask(&mut instance, &Arc::default()),
+        run_request(&mut instance, &Arc::default()),
+        Ok(Verdict::Go),
+        "there is room for fifteen more"
+    );
+    assert_eq!(
+        run_request(&mut instance, &Arc::default()),
         Ok(Verdict::Wait),
         "the function says that there was none"
     );
 }
 
 #[test]
-fn a_request_waits_for_the_answer_to_a_call() {
+fn a_request_is_paused_until_the_response_to_an_http_call() {
     let imports = r#"
         (import "env" "proxy_http_call"
             (func $call (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
@@ -172,25 +176,28 @@ fn a_request_waits_for_the_answer_to_a_call() {
     let program = program(imports, &functions).unwrap();
     let mut instance = Instance::start(&program, &Arc::new(setup())).unwrap();
     let cx = std::task::Context::from_waker(std::task::Waker::noop());
-    let answers = [
-        (Answer { fields: vec![(b":status".to_vec(), b"200".to_vec())], ..Answer::default() }, Verdict::Go),
+    let responses = [
         (
-            Answer::default(),
-            Verdict::Reply(Reply { status: 503, body: b"default".to_vec(), ..Reply::default() }),
+            CallResponse { fields: vec![(b":status".to_vec(), b"200".to_vec())], ..CallResponse::default() },
+            Verdict::Go,
+        ),
+        (
+            CallResponse::default(),
+            Verdict::Reply(LocalReply { status: 503, body: b"default".to_vec(), ..LocalReply::default() }),
         ),
     ];
-    for (answer, then) in answers {
+    for (response, expected) in responses {
         let id = instance.open(Arc::default()).unwrap();
-        assert_eq!(instance.head(id, Way::Request, 0, true).unwrap(), Verdict::Wait);
+        assert_eq!(instance.head(id, Direction::Request, 0, true).unwrap(), Verdict::Wait);
         let calls = instance.take_calls();
         let [call] = &calls[..] else { panic!("{calls:?}") };
         assert_eq!((&*call.pool, call.fields.len(), call.timeout), ("default", 3, Duration::from_secs(1)));
-        assert!(instance.poll(id, Way::Request, &cx).is_pending());
-        instance.answer(call.id, answer).unwrap();
-        let std::task::Poll::Ready(decided) = instance.poll(id, Way::Request, &cx) else {
+        assert!(instance.poll(id, Direction::Request, &cx).is_pending());
+        instance.on_call_response(call.id, response).unwrap();
+        let std::task::Poll::Ready(result) = instance.poll(id, Direction::Request, &cx) else {
             panic!("it waits")
         };
-        assert_eq!(decided.unwrap(), then);
+        assert_eq!(result.unwrap(), expected);
         instance.close(id).unwrap();
     }
 }
@@ -203,7 +210,7 @@ fn check_host(imports: &str, data: &str, checks: &str) {
     );
     let setup = Setup { timeout: Duration::from_secs(30), ..setup() };
     let mut instance = Instance::start(&program(imports, &functions).unwrap(), &Arc::new(setup)).unwrap();
-    assert_eq!(ask(&mut instance, &Arc::default()), Ok(Verdict::Go));
+    assert_eq!(run_request(&mut instance, &Arc::default()), Ok(Verdict::Go));
 }
 
 #[test]
@@ -277,18 +284,18 @@ fn a_call_response_goes_to_the_plugin_context_even_after_its_request() {
                 (i32.const 0) (i32.const 0) (i32.const 1000) (i32.const 256)))
         (func (export "proxy_on_http_call_response") (param i32 i32 i32 i32 i32) (drop (call $period (local.get 0))))"#;
     let program = program(imports, functions).unwrap();
-    for is_over in [false, true] {
+    for is_closed in [false, true] {
         let setup = Setup { pools: vec!["my-pool".to_owned()], ..setup() };
         let mut instance = Instance::start(&program, &Arc::new(setup)).unwrap();
         let id = instance.open(Arc::default()).unwrap();
-        assert_eq!(instance.head(id, Way::Request, 0, true).unwrap(), Verdict::Go);
+        assert_eq!(instance.head(id, Direction::Request, 0, true).unwrap(), Verdict::Go);
         let call = instance.take_calls().remove(0);
         assert_eq!(call.pool, "my-pool");
         assert_eq!(call.fields[2], (b":authority".to_vec(), b"a".to_vec()));
-        if is_over {
+        if is_closed {
             instance.close(id).unwrap();
         }
-        instance.answer(call.id, Answer::default()).unwrap();
+        instance.on_call_response(call.id, CallResponse::default()).unwrap();
         assert_eq!(instance.period(), Some(Duration::from_millis(1)));
     }
 }
@@ -303,10 +310,10 @@ fn an_earlier_continue_does_not_undo_a_pause() {
     let mut instance = Instance::start(&program(imports, functions).unwrap(), &Arc::new(setup())).unwrap();
     let id = instance.open(Arc::default()).unwrap();
     instance.tick().unwrap();
-    assert_eq!(instance.body(id, Way::Request, b"unchecked", false).unwrap(), Verdict::Wait);
+    assert_eq!(instance.body(id, Direction::Request, b"unchecked", false).unwrap(), Verdict::Wait);
     instance.tick().unwrap();
     let cx = std::task::Context::from_waker(std::task::Waker::noop());
-    assert!(instance.poll(id, Way::Request, &cx).is_ready());
+    assert!(instance.poll(id, Direction::Request, &cx).is_ready());
 }
 
 #[test]

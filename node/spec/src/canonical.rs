@@ -1,15 +1,15 @@
 //! The canonical form, in which specs are stored and sent: JSON with fields in declaration order and without defaults.
 
-use crate::{AppSpec, mask, sent};
+use crate::{AppSpec, mask, normalize};
 
 /// The text is not a spec. The message repeats no secret.
 #[derive(Debug, thiserror::Error)]
 #[error("not an app spec: {0}")]
-pub struct Malformed(String);
+pub struct MalformedSpec(String);
 
-impl From<serde_json::Error> for Malformed {
-    fn from(error: serde_json::Error) -> Malformed {
-        Malformed(mask(&error.to_string()).into_owned())
+impl From<serde_json::Error> for MalformedSpec {
+    fn from(error: serde_json::Error) -> MalformedSpec {
+        MalformedSpec(mask(&error.to_string()).into_owned())
     }
 }
 
@@ -20,9 +20,9 @@ impl AppSpec {
     }
 
     /// Parses the canonical form. This checks only the shape; `validate` checks what the values mean together.
-    pub fn from_json(bytes: &[u8]) -> Result<Self, Malformed> {
+    pub fn from_json(bytes: &[u8]) -> Result<Self, MalformedSpec> {
         let mut spec = serde_json::from_slice(bytes)?;
-        sent::share_out(&mut spec);
+        normalize::apply_listener_defaults(&mut spec);
         Ok(spec)
     }
 }

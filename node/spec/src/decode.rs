@@ -20,20 +20,20 @@ use serde::{
 };
 
 use crate::{
-    advice::CLOSE,
-    document::{Entry, Node, Value, is_padded, resolve_plain},
+    document::{Entry, Node, Value, has_leading_zero, resolve_plain},
+    suggestions::SIMILARITY_THRESHOLD,
 };
 
 /// Largest number of errors that are collected, which is far more than anybody reads.
-const MAX_FAULTS: usize = 100_000;
+const MAX_ERRORS: usize = 100_000;
 
 /// Largest number of fields that a type can have. A table with more members has keys that the user has chosen.
-const MOST_FIELDS: usize = 64;
+const MAX_STRUCT_FIELDS: usize = 64;
 
 /// Fields that must have a value if they are there. They have an effect just by being there, or their absence would
 /// open something that was meant to be closed, so an empty one does not tell what was meant. The same is true of every
 /// field of a `match`.
-const NEVER_EMPTY: [&str; 21] = [
+const NON_NULLABLE_FIELDS: [&str; 21] = [
     "allow",
     "autoscale",
     "basic",
@@ -58,27 +58,27 @@ const NEVER_EMPTY: [&str; 21] = [
 ];
 
 /// Name of the type by which a deserializer asks for numbers as text, as in `x-build: 007`.
-pub(crate) const TEXT: &str = "flotilla text";
+pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
 
 /// An error at a place in the document.
 #[derive(Debug)]
-pub(crate) struct Misfit {
-    pub(crate) fault: Fault,
+pub(crate) struct DecodeError {
+    pub(crate) kind: DecodeErrorKind,
     pub(crate) span: Option<Range<usize>>,
     /// Whether the value at fault was set aside, so that the rest can still be read.
-    is_set_aside: bool,
+    is_skipped: bool,
     /// Whether the error follows from another one that is already known.
-    is_consequence: bool,
+    is_cascading: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum DecodeErrorKind {
     UnknownField {
         table: String,
         field: String,
         expected: &'static [&'static str],
     },
-    UnknownWord {
+    UnknownKeyword {
         word: String,
         expected: &'static [&'static str],
     },
@@ -92,23 +92,27 @@ pub(crate) enum Fault {
     WrongValue(String),
 }
 
-pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T, Vec<Misfit>> {
-    let mut misfits = Vec::new();
+pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T, Vec<DecodeError>> {
+    let mut errors = Vec::new();
     // Each reading checks a single key without a value in each table.
-    let mut readings = document.most_nulls().clamp(1, MOST_FIELDS);
+    let mut passes = document.max_nulls_per_table().clamp(1, MAX_STRUCT_FIELDS);
     loop {
-        match T::deserialize(At { node: document, table: "", is_text: false, is_spoilt: !misfits.is_empty() })
-        {
-            Ok(_) if readings > 1 => readings -= 1,
-            Ok(value) if misfits.is_empty() => return Ok(value),
-            Ok(_) => return Err(misfits),
-            Err(misfit) => {
-                let can_go_on = misfit.is_set_aside;
-                if !misfit.is_consequence {
-                    misfits.push(misfit);
+        match T::deserialize(NodeDeserializer {
+            node: document,
+            table: "",
+            expects_string: false,
+            has_errors: !errors.is_empty(),
+        }) {
+            Ok(_) if passes > 1 => passes -= 1,
+            Ok(value) if errors.is_empty() => return Ok(value),
+            Ok(_) => return Err(errors),
+            Err(error) => {
+                let can_continue = error.is_skipped;
+                if !error.is_cascading {
+                    errors.push(error);
                 }
-                if !can_go_on || misfits.len() >= MAX_FAULTS {
-                    return Err(misfits);
+                if !can_continue || errors.len() >= MAX_ERRORS {
+                    return Err(errors);
                 }
             }
         }
@@ -117,21 +121,21 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T,
 
 /// A value, and the key that leads to it. Items of a list share the key of the list.
 #[derive(Clone, Copy)]
-struct At<'de> {
+struct NodeDeserializer<'de> {
     node: &'de Node,
     table: &'de str,
     /// Whether a number is wanted as the text that it was written as.
-    is_text: bool,
+    expects_string: bool,
     /// Whether there was an error elsewhere, so that only further errors are looked for.
-    is_spoilt: bool,
+    has_errors: bool,
 }
 
-impl<'de> At<'de> {
-    fn visit<V: Visitor<'de>>(self, visitor: V, value: &'de Value) -> Result<V::Value, Misfit> {
+impl<'de> NodeDeserializer<'de> {
+    fn visit<V: Visitor<'de>>(self, visitor: V, value: &'de Value) -> Result<V::Value, DecodeError> {
         match value {
             Value::Null => visitor.visit_unit(),
-            Value::Bool(fact) => visitor.visit_bool(*fact),
-            Value::Integer(number) if self.is_text => visitor.visit_string(number.to_string()),
+            Value::Bool(flag) => visitor.visit_bool(*flag),
+            Value::Integer(number) if self.expects_string => visitor.visit_string(number.to_string()),
             Value::Integer(number) => match u64::try_from(*number) {
                 Ok(number) => visitor.visit_u64(number),
                 Err(_) => visitor.visit_i64(*number),
@@ -139,15 +143,15 @@ impl<'de> At<'de> {
             // The text of a number is lost here, as 1.20 has become 1.2. A number may be whole, as some programs write
             // 50.0 for 50.
             Value::Float(number) => match number.to_string().parse() {
-                Ok(whole) if !self.is_text => visitor.visit_u64(whole),
+                Ok(whole) if !self.expects_string => visitor.visit_u64(whole),
                 Ok(_) | Err(_) => visitor.visit_f64(*number),
             },
             Value::Text(text) => visitor.visit_borrowed_str(text),
-            Value::Date => Err(Misfit::invalid_type(Unexpected::Other("a date"), &visitor)),
+            Value::Date => Err(DecodeError::invalid_type(Unexpected::Other("a date"), &visitor)),
             Value::Plain(text) => match resolve_plain(text) {
                 Value::Null => visitor.visit_unit(),
-                Value::Bool(fact) => visitor.visit_bool(fact),
-                _ if self.is_text => visitor.visit_borrowed_str(text),
+                Value::Bool(flag) => visitor.visit_bool(flag),
+                _ if self.expects_string => visitor.visit_borrowed_str(text),
                 Value::Integer(number) => match u64::try_from(number) {
                     Ok(number) => visitor.visit_u64(number),
                     Err(_) => visitor.visit_i64(number),
@@ -155,85 +159,87 @@ impl<'de> At<'de> {
                 Value::Float(number) => visitor.visit_f64(number),
                 _ => visitor.visit_borrowed_str(text),
             },
-            Value::List(items) => visitor.visit_seq(Items { of: self, items, at: self.node.done.get() }),
-            Value::Table(entries) => self.fields(visitor, entries, Keys::Fields),
+            Value::List(items) => {
+                visitor.visit_seq(ListAccess { parent: self, items, index: self.node.decoded_prefix.get() })
+            }
+            Value::Table(entries) => self.visit_table(visitor, entries, KeySource::Fields),
         }
-        .map_err(|misfit| misfit.at(&self.node.span))
+        .map_err(|error| error.with_span(&self.node.span))
     }
 
-    fn fields<V: Visitor<'de>>(
+    fn visit_table<V: Visitor<'de>>(
         self,
         visitor: V,
         entries: &'de [Entry],
-        keys: Keys,
-    ) -> Result<V::Value, Misfit> {
-        let done = self.node.done.get();
-        let fields = Fields { of: self, entries, at: done, current: None, keys };
-        visitor.visit_map(fields).map_err(|mut misfit| {
-            let Fault::Missing(field) = misfit.fault else { return misfit };
+        keys: KeySource,
+    ) -> Result<V::Value, DecodeError> {
+        let done = self.node.decoded_prefix.get();
+        let fields = TableAccess { parent: self, entries, index: done, current: None, keys };
+        visitor.visit_map(fields).map_err(|mut error| {
+            let DecodeErrorKind::Missing(field) = error.kind else { return error };
             // The field is missing in a nested table, so the entries of this one say nothing about it.
-            if misfit.is_set_aside {
-                return misfit;
+            if error.is_skipped {
+                return error;
             }
             let empty = entries.iter().find(|entry| entry.key == field && entry.value.is_null());
             if let Some(entry) = empty {
-                misfit.fault = Fault::Empty(field);
-                return misfit.at(&entry.key_span);
+                error.kind = DecodeErrorKind::Empty(field);
+                return error.with_span(&entry.key_span);
             }
             // The field may be there under its own name, or misspelt.
-            let was_set_aside = |(at, entry): (usize, &Entry)| {
+            let was_skipped = |(at, entry): (usize, &Entry)| {
                 (at < done || entry.value.is_skipped.get() && !entry.value.is_null())
-                    && alike(&entry.key, field)
+                    && is_similar(&entry.key, field)
             };
             // A table of which nothing was understood was meant to be something else.
-            let is_strange = !entries.is_empty() && entries.iter().all(|entry| entry.value.is_skipped.get());
-            misfit.is_consequence |= is_strange || entries.iter().enumerate().any(was_set_aside);
-            misfit
+            let all_skipped = !entries.is_empty() && entries.iter().all(|entry| entry.value.is_skipped.get());
+            error.is_cascading |= all_skipped || entries.iter().enumerate().any(was_skipped);
+            error
         })
     }
 
     /// Reads a whole number, which may be in quotes.
-    fn number<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn visit_unsigned<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         let (Value::Text(text) | Value::Plain(text)) = &self.node.value else {
             return self.deserialize_any(visitor);
         };
-        let number = match whole_number(text) {
+        let number = match parse_integer(text) {
             Some(Ok(number)) => visitor.visit_u64(number),
-            Some(Err(message)) => Err(Misfit::custom(message)),
+            Some(Err(message)) => Err(DecodeError::custom(message)),
             None => return self.deserialize_any(visitor),
         };
-        number.map_err(|misfit| misfit.at(&self.node.span))
+        number.map_err(|error| error.with_span(&self.node.span))
     }
 }
 
-impl<'de> Deserializer<'de> for At<'de> {
-    type Error = Misfit;
+impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
+    type Error = DecodeError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         self.visit(visitor, &self.node.value)
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         match &self.node.value {
             // Plain text stays text: `NO` is a country. Only an empty value or `~` is none.
-            Value::Plain(text) if !self.node.is_null() => {
-                visitor.visit_borrowed_str(text).map_err(|misfit: Misfit| misfit.at(&self.node.span))
-            }
-            Value::Bool(fact) => visitor.visit_string(fact.to_string()),
-            _ => At { is_text: true, ..self }.deserialize_any(visitor),
+            Value::Plain(text) if !self.node.is_null() => visitor
+                .visit_borrowed_str(text)
+                .map_err(|error: DecodeError| error.with_span(&self.node.span)),
+            Value::Bool(flag) => visitor.visit_string(flag.to_string()),
+            _ => NodeDeserializer { expects_string: true, ..self }.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         self.deserialize_str(visitor)
     }
 
-    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         self.deserialize_str(visitor)
     }
 
     /// Reads a boolean, which may be in quotes, or a word such as `yes` that is one in YAML before 1.2.
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         let word = match &self.node.value {
             Value::Text(text) | Value::Plain(text) => text.to_ascii_lowercase(),
             _ => return self.deserialize_any(visitor),
@@ -245,33 +251,33 @@ impl<'de> Deserializer<'de> for At<'de> {
         }
     }
 
-    fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
-        self.number(visitor)
+    fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        self.visit_unsigned(visitor)
     }
 
-    fn deserialize_u16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
-        self.number(visitor)
+    fn deserialize_u16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        self.visit_unsigned(visitor)
     }
 
-    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
-        self.number(visitor)
+    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        self.visit_unsigned(visitor)
     }
 
-    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
-        self.number(visitor)
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        self.visit_unsigned(visitor)
     }
 
     /// Reads a map. Only maps have keys that the user chooses.
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         match &self.node.value {
-            Value::Table(entries) => {
-                self.fields(visitor, entries, Keys::Users).map_err(|misfit| misfit.at(&self.node.span))
-            }
+            Value::Table(entries) => self
+                .visit_table(visitor, entries, KeySource::UserDefined)
+                .map_err(|error| error.with_span(&self.node.span)),
             _ => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         visitor.visit_some(self)
     }
 
@@ -281,12 +287,13 @@ impl<'de> Deserializer<'de> for At<'de> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Misfit> {
+    ) -> Result<V::Value, DecodeError> {
         match &self.node.value {
             Value::Table(_) => self.deserialize_any(visitor),
             other => {
-                let fault = Fault::WrongType { found: other.to_string(), expected: "a table".to_owned() };
-                Err(Misfit::new(fault).at(&self.node.span))
+                let kind =
+                    DecodeErrorKind::WrongType { found: other.to_string(), expected: "a table".to_owned() };
+                Err(DecodeError::new(kind).with_span(&self.node.span))
             }
         }
     }
@@ -295,35 +302,38 @@ impl<'de> Deserializer<'de> for At<'de> {
         self,
         name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Misfit> {
-        visitor.visit_newtype_struct(At { is_text: self.is_text || name == TEXT, ..self })
+    ) -> Result<V::Value, DecodeError> {
+        visitor.visit_newtype_struct(NodeDeserializer {
+            expects_string: self.expects_string || name == STRING_NEWTYPE,
+            ..self
+        })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _: &'static str,
-        words: &'static [&'static str],
+        variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Misfit> {
+    ) -> Result<V::Value, DecodeError> {
         // Versions look like numbers, and programs that write YAML turn `off` into false.
         let word = match &self.node.value {
             Value::Plain(text) | Value::Text(text) => Some(text.clone()),
             Value::Integer(number) => Some(number.to_string()),
             Value::Float(number) => Some(number.to_string()),
-            Value::Bool(false) if words.contains(&"off") => Some("off".to_owned()),
+            Value::Bool(false) if variants.contains(&"off") => Some("off".to_owned()),
             Value::Null | Value::Bool(_) | Value::Date | Value::List(_) | Value::Table(_) => None,
         };
         let word = match word.filter(|_| !self.node.is_null()) {
             Some(word) => {
-                let word: StringDeserializer<Misfit> = word.into_deserializer();
+                let word: StringDeserializer<DecodeError> = word.into_deserializer();
                 visitor.visit_enum(word)
             }
-            None => Err(Misfit::new(Fault::WrongType {
+            None => Err(DecodeError::new(DecodeErrorKind::WrongType {
                 found: self.node.value.to_string(),
-                expected: one_of(words),
+                expected: one_of(variants),
             })),
         };
-        word.map_err(|misfit| misfit.at(&self.node.span))
+        word.map_err(|error| error.with_span(&self.node.span))
     }
 
     forward_to_deserialize_any! {
@@ -333,105 +343,114 @@ impl<'de> Deserializer<'de> for At<'de> {
 
 /// The kind of keys that a table has.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Keys {
+enum KeySource {
     /// The keys are the fields of a type.
     Fields,
     /// The keys are chosen by the user, such as names of labels, pools or header fields.
-    Users,
+    UserDefined,
 }
 
-struct Fields<'de> {
-    of: At<'de>,
+struct TableAccess<'de> {
+    parent: NodeDeserializer<'de>,
     entries: &'de [Entry],
-    at: usize,
+    index: usize,
     current: Option<&'de Entry>,
-    keys: Keys,
+    keys: KeySource,
 }
 
-impl<'de> Fields<'de> {
+impl<'de> TableAccess<'de> {
     /// Whether the key counts as absent, because it has no value.
-    fn is_nothing(&self, entry: &Entry) -> bool {
-        self.keys == Keys::Fields
+    fn is_absent(&self, entry: &Entry) -> bool {
+        self.keys == KeySource::Fields
             && entry.value.is_null()
-            && self.of.table != "match"
-            && !NEVER_EMPTY.contains(&entry.key.as_str())
+            && self.parent.table != "match"
+            && !NON_NULLABLE_FIELDS.contains(&entry.key.as_str())
     }
 
-    fn key<K: DeserializeSeed<'de>>(&self, entry: &'de Entry, seed: K) -> Result<K::Value, Misfit> {
-        let key: StrDeserializer<'_, Misfit> = entry.key.as_str().into_deserializer();
-        seed.deserialize(key).map_err(|mut misfit| {
-            if let Fault::UnknownField { table, .. } = &mut misfit.fault {
-                self.of.table.clone_into(table);
+    fn deserialize_key<K: DeserializeSeed<'de>>(
+        &self,
+        entry: &'de Entry,
+        seed: K,
+    ) -> Result<K::Value, DecodeError> {
+        let key: StrDeserializer<'_, DecodeError> = entry.key.as_str().into_deserializer();
+        seed.deserialize(key).map_err(|mut error| {
+            if let DecodeErrorKind::UnknownField { table, .. } = &mut error.kind {
+                self.parent.table.clone_into(table);
             }
-            misfit.at(&entry.key_span).set_aside(&entry.value)
+            error.with_span(&entry.key_span).skip(&entry.value)
         })
     }
 
     /// Records that the entries before `at` need not be read again.
-    fn read(&self) {
-        if self.of.is_spoilt && self.entries.len() > MOST_FIELDS {
-            self.of.node.done.set(self.at);
+    fn save_progress(&self) {
+        if self.parent.has_errors && self.entries.len() > MAX_STRUCT_FIELDS {
+            self.parent.node.decoded_prefix.set(self.index);
         }
     }
 }
 
-impl<'de> MapAccess<'de> for Fields<'de> {
-    type Error = Misfit;
+impl<'de> MapAccess<'de> for TableAccess<'de> {
+    type Error = DecodeError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Misfit> {
-        let is_left = |entry: &&Entry| !entry.value.is_skipped.get();
-        while let Some(entry) = self.entries.get(self.at) {
-            self.at += 1;
-            if is_left(&entry) && !self.is_nothing(entry) {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, DecodeError> {
+        let is_remaining = |entry: &&Entry| !entry.value.is_skipped.get();
+        while let Some(entry) = self.entries.get(self.index) {
+            self.index += 1;
+            if is_remaining(&entry) && !self.is_absent(entry) {
                 self.current = Some(entry);
-                let key = self.key(entry, seed);
+                let key = self.deserialize_key(entry, seed);
                 if key.is_err() {
-                    self.read();
+                    self.save_progress();
                 }
                 return key.map(Some);
             }
         }
         // Whether such a field exists is checked last, because nothing else depends on the answer.
-        let empty = self.entries.iter().filter(is_left).find(|entry| self.is_nothing(entry));
+        let empty = self.entries.iter().filter(is_remaining).find(|entry| self.is_absent(entry));
         if let Some(entry) = empty {
-            self.key(entry, seed)?;
+            self.deserialize_key(entry, seed)?;
             entry.value.is_skipped.set(true);
         }
         Ok(None)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Misfit> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, DecodeError> {
         let entry = self.current.expect("serde asks for a value after its key");
-        let at = At { node: &entry.value, table: &entry.key, is_text: false, ..self.of };
-        let value =
-            seed.deserialize(at).map_err(|misfit| misfit.at(&entry.value.span).set_aside(&entry.value));
+        let deserializer =
+            NodeDeserializer { node: &entry.value, table: &entry.key, expects_string: false, ..self.parent };
+        let value = seed
+            .deserialize(deserializer)
+            .map_err(|error| error.with_span(&entry.value.span).skip(&entry.value));
         if value.is_ok() || entry.value.is_skipped.get() {
-            self.read();
+            self.save_progress();
         }
         value
     }
 }
 
-struct Items<'de> {
-    of: At<'de>,
+struct ListAccess<'de> {
+    parent: NodeDeserializer<'de>,
     items: &'de [Node],
-    at: usize,
+    index: usize,
 }
 
-impl<'de> SeqAccess<'de> for Items<'de> {
-    type Error = Misfit;
+impl<'de> SeqAccess<'de> for ListAccess<'de> {
+    type Error = DecodeError;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Misfit> {
-        while let Some(node) = self.items.get(self.at) {
-            self.at += 1;
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, DecodeError> {
+        while let Some(node) = self.items.get(self.index) {
+            self.index += 1;
             if node.is_skipped.get() {
                 continue;
             }
             let value = seed
-                .deserialize(At { node, is_text: false, ..self.of })
-                .map_err(|misfit| misfit.at(&node.span).set_aside(node));
-            if self.of.is_spoilt && (value.is_ok() || node.is_skipped.get()) {
-                self.of.node.done.set(self.at);
+                .deserialize(NodeDeserializer { node, expects_string: false, ..self.parent })
+                .map_err(|error| error.with_span(&node.span).skip(node));
+            if self.parent.has_errors && (value.is_ok() || node.is_skipped.get()) {
+                self.parent.node.decoded_prefix.set(self.index);
             }
             return value.map(Some);
         }
@@ -439,35 +458,35 @@ impl<'de> SeqAccess<'de> for Items<'de> {
     }
 }
 
-impl Misfit {
-    fn new(fault: Fault) -> Self {
-        Self { fault, span: None, is_set_aside: false, is_consequence: false }
+impl DecodeError {
+    fn new(kind: DecodeErrorKind) -> Self {
+        Self { kind, span: None, is_skipped: false, is_cascading: false }
     }
 
     /// Adds the place of the error, unless it is already known more exactly.
-    fn at(mut self, span: &Range<usize>) -> Self {
+    fn with_span(mut self, span: &Range<usize>) -> Self {
         self.span.get_or_insert_with(|| span.clone());
         self
     }
 
-    fn set_aside(mut self, node: &Node) -> Self {
-        if !self.is_set_aside {
+    fn skip(mut self, node: &Node) -> Self {
+        if !self.is_skipped {
             node.is_skipped.set(true);
-            self.is_set_aside = true;
+            self.is_skipped = true;
         }
         self
     }
 }
 
-impl de::Error for Misfit {
+impl de::Error for DecodeError {
     fn custom<T: fmt::Display>(message: T) -> Self {
-        Self::new(Fault::WrongValue(message.to_string()))
+        Self::new(DecodeErrorKind::WrongValue(message.to_string()))
     }
 
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        Self::new(Fault::WrongType {
-            found: plain_words(&found.to_string()),
-            expected: plain_words(&expected.to_string()),
+        Self::new(DecodeErrorKind::WrongType {
+            found: describe_type(&found.to_string()),
+            expected: describe_type(&expected.to_string()),
         })
     }
 
@@ -476,31 +495,31 @@ impl de::Error for Misfit {
     }
 
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
-        Self::new(Fault::UnknownField { table: String::new(), field: field.to_owned(), expected })
+        Self::new(DecodeErrorKind::UnknownField { table: String::new(), field: field.to_owned(), expected })
     }
 
     fn unknown_variant(word: &str, expected: &'static [&'static str]) -> Self {
-        Self::new(Fault::UnknownWord { word: word.to_owned(), expected })
+        Self::new(DecodeErrorKind::UnknownKeyword { word: word.to_owned(), expected })
     }
 
     fn missing_field(field: &'static str) -> Self {
-        Self::new(Fault::Missing(field))
+        Self::new(DecodeErrorKind::Missing(field))
     }
 }
 
-impl fmt::Display for Misfit {
+impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.fault)
+        write!(f, "{:?}", self.kind)
     }
 }
 
-impl std::error::Error for Misfit {}
+impl std::error::Error for DecodeError {}
 
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Null => f.write_str("nothing"),
-            Self::Bool(fact) => write!(f, "`{fact}`"),
+            Self::Bool(flag) => write!(f, "`{flag}`"),
             Self::Integer(number) => write!(f, "the number `{number}`"),
             Self::Float(number) => write!(f, "the number `{number}`"),
             Self::Plain(text) if matches!(resolve_plain(text), Self::Null) => f.write_str("nothing"),
@@ -513,7 +532,7 @@ impl fmt::Display for Value {
 }
 
 /// Translates serde's names of types into words for people who write TOML.
-fn plain_words(text: &str) -> String {
+fn describe_type(text: &str) -> String {
     match text {
         "u8" => "a whole number from 0 to 255".to_owned(),
         "u16" => "a whole number from 0 to 65535".to_owned(),
@@ -538,11 +557,11 @@ fn plain_words(text: &str) -> String {
 }
 
 /// Whether one word is probably a misspelling of the other.
-pub(crate) fn alike(a: &str, b: &str) -> bool {
-    likeness(a, b) >= CLOSE
+pub(crate) fn is_similar(a: &str, b: &str) -> bool {
+    similarity(a, b) >= SIMILARITY_THRESHOLD
 }
 
-pub(crate) fn likeness(a: &str, b: &str) -> f64 {
+pub(crate) fn similarity(a: &str, b: &str) -> f64 {
     strsim::jaro_winkler(&a.to_lowercase(), b)
 }
 
@@ -558,9 +577,9 @@ pub(crate) fn quoted(words: &[&str]) -> String {
 }
 
 /// Parses a whole number that was written as text; `None` if the text is something else. A leading zero is an error.
-pub(crate) fn whole_number(text: &str) -> Option<Result<u64, String>> {
+pub(crate) fn parse_integer(text: &str) -> Option<Result<u64, String>> {
     let number = text.parse().ok()?;
-    Some(match is_padded(text) {
+    Some(match has_leading_zero(text) {
         true => Err(format!(
             "`{text}` begins with a zero, which makes it another number for some: write {number}"
         )),

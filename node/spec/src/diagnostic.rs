@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use crate::{
-    advice,
-    decode::{Fault, Misfit},
+    decode::{DecodeError, DecodeErrorKind},
     document::SyntaxError,
+    suggestions,
     validate::Violation,
 };
 
@@ -82,10 +82,10 @@ pub fn explain(code: &str) -> Option<&'static str> {
 
 /// Adds line and column to the findings, and sorts them by their place. The text is read only once, however many there
 /// are.
-pub(crate) fn located(text: &str, mut findings: Vec<Finding>) -> Vec<Diagnostic> {
+pub(crate) fn to_diagnostics(text: &str, mut findings: Vec<Finding>) -> Vec<Diagnostic> {
     findings.sort_by_key(|finding| finding.span.start);
     let (mut at, mut line, mut column) = (0, 1, 1);
-    let place = |Finding { span, code, message, help }: Finding| {
+    let locate = |Finding { span, code, message, help }: Finding| {
         let between = &text[at..span.start];
         match between.rfind('\n') {
             Some(newline) => {
@@ -97,7 +97,7 @@ pub(crate) fn located(text: &str, mut findings: Vec<Finding>) -> Vec<Diagnostic>
         at = span.start;
         Diagnostic { code, message, help, span: Some(span), line, column }
     };
-    findings.into_iter().map(place).collect()
+    findings.into_iter().map(locate).collect()
 }
 
 impl Finding {
@@ -109,23 +109,25 @@ impl Finding {
         Self { span, code: violation.code, message: violation.message, help: violation.help }
     }
 
-    pub(crate) fn misfit(text: &str, misfit: Misfit) -> Self {
-        let span = misfit.span.unwrap_or(0..0);
-        let (code, message, help) = match misfit.fault {
-            Fault::UnknownField { table, field, expected } => {
-                let help = advice::field(&table, &field, expected);
+    pub(crate) fn decode_error(text: &str, error: DecodeError) -> Self {
+        let span = error.span.unwrap_or(0..0);
+        let (code, message, help) = match error.kind {
+            DecodeErrorKind::UnknownField { table, field, expected } => {
+                let help = suggestions::for_unknown_field(&table, &field, expected);
                 (UNKNOWN_FIELD, format!("unknown field `{field}`"), Some(help))
             }
-            Fault::UnknownWord { word, expected } => {
-                (WRONG_VALUE, format!("`{word}` is not known here"), Some(advice::word(&word, expected)))
-            }
-            Fault::Missing(field) => (MISSING, format!("missing field `{field}`"), None),
-            Fault::Empty(field) => (MISSING, format!("`{field}` has no value"), None),
-            Fault::WrongType { found, expected } => {
-                let help = advice::kind(&text[span.clone()], &found, &expected);
+            DecodeErrorKind::UnknownKeyword { word, expected } => (
+                WRONG_VALUE,
+                format!("`{word}` is not known here"),
+                Some(suggestions::for_unknown_keyword(&word, expected)),
+            ),
+            DecodeErrorKind::Missing(field) => (MISSING, format!("missing field `{field}`"), None),
+            DecodeErrorKind::Empty(field) => (MISSING, format!("`{field}` has no value"), None),
+            DecodeErrorKind::WrongType { found, expected } => {
+                let help = suggestions::for_wrong_type(&text[span.clone()], &found, &expected);
                 (WRONG_TYPE, format!("expected {expected}, found {found}"), help)
             }
-            Fault::WrongValue(message) => (WRONG_VALUE, message, None),
+            DecodeErrorKind::WrongValue(message) => (WRONG_VALUE, message, None),
         };
         Self { span, code, message, help }
     }

@@ -9,7 +9,7 @@ use std::{
     ops::Range,
 };
 
-use crate::advice;
+use crate::suggestions;
 
 mod json;
 mod toml;
@@ -54,7 +54,7 @@ impl Format {
 const MAX_DEPTH: usize = 32;
 
 /// Number of members up to which a linear search is faster than an index.
-const FEW: usize = 32;
+const LINEAR_SEARCH_MAX: usize = 32;
 
 /// A value with its place in the text.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ pub(crate) struct Node {
     /// Whether the value is left out while reading, because it is known to be wrong.
     pub(crate) is_skipped: Cell<bool>,
     /// Number of members at the beginning that need not be read again.
-    pub(crate) done: Cell<usize>,
+    pub(crate) decoded_prefix: Cell<usize>,
     /// Index of the members of a large table, by name. Few nodes have one, so it takes no more room than a pointer.
     #[expect(
         clippy::box_collection,
@@ -105,8 +105,8 @@ pub(crate) struct SyntaxError {
 
 impl SyntaxError {
     /// Makes an error from the message of the parser, with advice on what was most likely meant.
-    fn told(message: &str, span: Range<usize>, text: &str, format: Format) -> Self {
-        let help = advice::syntax(text, span.start, message, format);
+    fn with_hint(message: &str, span: Range<usize>, text: &str, format: Format) -> Self {
+        let help = suggestions::for_syntax_error(text, span.start, message, format);
         Self { message: message.to_owned(), help, span }
     }
 }
@@ -121,7 +121,13 @@ impl Node {
     }
 
     fn new(value: Value, span: Range<usize>) -> Self {
-        Self { value, span, is_skipped: Cell::new(false), done: Cell::new(0), by_name: OnceCell::new() }
+        Self {
+            value,
+            span,
+            is_skipped: Cell::new(false),
+            decoded_prefix: Cell::new(0),
+            by_name: OnceCell::new(),
+        }
     }
 
     pub(crate) fn is_null(&self) -> bool {
@@ -133,12 +139,12 @@ impl Node {
     }
 
     /// Returns the largest number of keys without a value in a single table.
-    pub(crate) fn most_nulls(&self) -> usize {
+    pub(crate) fn max_nulls_per_table(&self) -> usize {
         match &self.value {
-            Value::List(items) => items.iter().map(Self::most_nulls).max().unwrap_or(0),
+            Value::List(items) => items.iter().map(Self::max_nulls_per_table).max().unwrap_or(0),
             Value::Table(entries) => {
                 let own = entries.iter().filter(|entry| entry.value.is_null()).count();
-                entries.iter().map(|entry| entry.value.most_nulls()).max().unwrap_or(0).max(own)
+                entries.iter().map(|entry| entry.value.max_nulls_per_table()).max().unwrap_or(0).max(own)
             }
             _ => 0,
         }
@@ -155,21 +161,21 @@ impl Node {
     /// form, that is the closest value around it that is in the text.
     pub(crate) fn locate(&self, path: &str) -> Range<usize> {
         let path = path.strip_prefix('.').unwrap_or(path);
-        let ends = |rest: &str| rest.is_empty() || rest.starts_with(['.', '[']);
+        let is_boundary = |rest: &str| rest.is_empty() || rest.starts_with(['.', '[']);
         let found = match &self.value {
             Value::List(items) => path
                 .strip_prefix('[')
                 .and_then(|path| path.split_once(']'))
                 .and_then(|(index, rest)| Some((items.get(index.parse::<usize>().ok()?)?, rest))),
             // Keys may contain dots themselves, so each key is tried as a whole.
-            Value::Table(entries) if entries.len() <= FEW => entries.iter().find_map(|entry| {
-                let rest = path.strip_prefix(spelled(&entry.key))?;
-                ends(rest).then_some((&entry.value, rest))
+            Value::Table(entries) if entries.len() <= LINEAR_SEARCH_MAX => entries.iter().find_map(|entry| {
+                let rest = path.strip_prefix(resolve_alias(&entry.key))?;
+                is_boundary(rest).then_some((&entry.value, rest))
             }),
             Value::Table(entries) => {
                 let by_name = self.by_name.get_or_init(|| {
                     let names = entries.iter().enumerate();
-                    Box::new(names.map(|(at, entry)| (spelled(&entry.key).to_owned(), at)).collect())
+                    Box::new(names.map(|(at, entry)| (resolve_alias(&entry.key).to_owned(), at)).collect())
                 });
                 let parts = path.rmatch_indices(['.', '[']).map(|(at, _)| at);
                 [path.len()].into_iter().chain(parts).find_map(|end| {
@@ -187,7 +193,7 @@ impl Node {
 }
 
 /// Returns the name of a field that was written in fproxy's way.
-fn spelled(key: &str) -> &str {
+fn resolve_alias(key: &str) -> &str {
     match key {
         "Apps" => "app",
         "Name" => "name",
@@ -207,7 +213,7 @@ pub(crate) fn resolve_plain(text: &str) -> Value {
             Value::Text(text.to_owned())
         }
         // The number would be decimal for some readers and octal for others, or it is a name.
-        _ if is_padded(text) => Value::Text(text.to_owned()),
+        _ if has_leading_zero(text) => Value::Text(text.to_owned()),
         _ => match (text.parse(), text.parse()) {
             (Ok(integer), _) => Value::Integer(integer),
             (_, Ok(float)) => Value::Float(float),
@@ -217,7 +223,7 @@ pub(crate) fn resolve_plain(text: &str) -> Value {
 }
 
 /// Whether a number has zeros before its other digits.
-pub(crate) fn is_padded(text: &str) -> bool {
+pub(crate) fn has_leading_zero(text: &str) -> bool {
     matches!(text.trim_start_matches(['+', '-']).as_bytes(), [b'0', b'0'..=b'9', ..])
 }
 

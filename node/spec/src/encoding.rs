@@ -14,20 +14,20 @@ const BOM: char = '\u{feff}';
 ///
 /// Says what the bytes are instead, with the line and column where that shows. There is no span, because there is no
 /// text.
-pub fn text_of(bytes: &[u8]) -> Result<String, Diagnostic> {
+pub fn decode_text(bytes: &[u8]) -> Result<String, Diagnostic> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(refuse("", "the file is in UTF-32", SAVE_AGAIN));
+            return Err(encoding_error("", "the file is in UTF-32", SAVE_AS_UTF8));
         }
-        [0xff, 0xfe, rest @ ..] => utf_16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf_16(rest, u16::from_be_bytes)?,
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
         // This is UTF-16 without a mark: no spec begins with a character that needs both bytes.
-        [1..=255, 0, 1..=255, 0, ..] => utf_16(bytes, u16::from_le_bytes)?,
-        [0, 1..=255, 0, 1..=255, ..] => utf_16(bytes, u16::from_be_bytes)?,
-        _ => utf_8(bytes)?,
+        [1..=255, 0, 1..=255, 0, ..] => decode_utf16(bytes, u16::from_le_bytes)?,
+        [0, 1..=255, 0, 1..=255, ..] => decode_utf16(bytes, u16::from_be_bytes)?,
+        _ => decode_utf8(bytes)?,
     };
     if let Some((before, _)) = text.split_once('\0') {
-        return Err(refuse(
+        return Err(encoding_error(
             before,
             "there is a NUL byte here: this is not a text",
             "name a TOML, YAML or JSON file",
@@ -42,40 +42,48 @@ pub fn text_of(bytes: &[u8]) -> Result<String, Diagnostic> {
     Ok(if text.contains('\r') && !text.contains('\n') { text.replace('\r', "\n") } else { text })
 }
 
-const SAVE_AGAIN: &str = "save it as UTF-8: editors have that under \"Save as\" or \"Encoding\"";
+const SAVE_AS_UTF8: &str = "save it as UTF-8: editors have that under \"Save as\" or \"Encoding\"";
 
-fn utf_8(bytes: &[u8]) -> Result<String, Diagnostic> {
-    let wrong = match std::str::from_utf8(bytes) {
+fn decode_utf8(bytes: &[u8]) -> Result<String, Diagnostic> {
+    let valid_len = match std::str::from_utf8(bytes) {
         Ok(text) => return Ok(text.to_owned()),
         Err(error) => error.valid_up_to(),
     };
-    let before = std::str::from_utf8(&bytes[..wrong]).unwrap_or_default();
+    let before = std::str::from_utf8(&bytes[..valid_len]).unwrap_or_default();
     let message = format!(
         "the byte 0x{:02X} is not UTF-8: the file is in an older encoding such as Windows-1252 or Shift JIS",
-        bytes[wrong]
+        bytes[valid_len]
     );
-    Err(refuse(before, &message, SAVE_AGAIN))
+    Err(encoding_error(before, &message, SAVE_AS_UTF8))
 }
 
-fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Diagnostic> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Diagnostic> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(pairs.len());
     for decoded in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
         match decoded {
             Ok(character) => text.push(character),
-            Err(_) => return Err(refuse(&text, "the file begins as UTF-16 and is broken here", SAVE_AGAIN)),
+            Err(_) => {
+                return Err(encoding_error(
+                    &text,
+                    "the file begins as UTF-16 and is broken here",
+                    SAVE_AS_UTF8,
+                ));
+            }
         }
     }
     match rest {
         [] => Ok(text),
-        _ => {
-            Err(refuse(&text, "the file begins as UTF-16 and ends in the middle of a character", SAVE_AGAIN))
-        }
+        _ => Err(encoding_error(
+            &text,
+            "the file begins as UTF-16 and ends in the middle of a character",
+            SAVE_AS_UTF8,
+        )),
     }
 }
 
 /// Makes the error; `before` is the text up to its place.
-fn refuse(before: &str, message: &str, help: &str) -> Diagnostic {
+fn encoding_error(before: &str, message: &str, help: &str) -> Diagnostic {
     let line = before.rsplit('\n').next().unwrap_or_default();
     Diagnostic {
         code: SYNTAX,
@@ -93,31 +101,31 @@ mod tests {
 
     const TEXT: &str = "[[app]]\nname = \"müller 🚀\"\n";
 
-    fn utf_16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn encode_utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
     }
 
     #[test]
-    fn a_file_is_the_same_text_however_it_was_saved() {
-        for (how, bytes) in [
+    fn all_supported_encodings_decode_to_the_same_text() {
+        for (encoding, bytes) in [
             ("UTF-8", TEXT.as_bytes().to_vec()),
             ("with a mark", format!("\u{feff}{TEXT}").into_bytes()),
-            ("UTF-16 of Windows", utf_16(&format!("\u{feff}{TEXT}"), u16::to_le_bytes)),
-            ("UTF-16, the large end first", utf_16(&format!("\u{feff}{TEXT}"), u16::to_be_bytes)),
-            ("UTF-16 without a mark", utf_16(TEXT, u16::to_le_bytes)),
-            ("the other without a mark", utf_16(TEXT, u16::to_be_bytes)),
+            ("UTF-16 of Windows", encode_utf16(&format!("\u{feff}{TEXT}"), u16::to_le_bytes)),
+            ("UTF-16, the large end first", encode_utf16(&format!("\u{feff}{TEXT}"), u16::to_be_bytes)),
+            ("UTF-16 without a mark", encode_utf16(TEXT, u16::to_le_bytes)),
+            ("the other without a mark", encode_utf16(TEXT, u16::to_be_bytes)),
             ("old Macintosh", TEXT.replace('\n', "\r").into_bytes()),
         ] {
-            assert_eq!(text_of(&bytes).as_deref(), Ok(TEXT), "{how}");
+            assert_eq!(decode_text(&bytes).as_deref(), Ok(TEXT), "{encoding}");
         }
         let joined = format!("\u{feff}{TEXT}\u{feff}{TEXT}");
-        assert_eq!(text_of(joined.as_bytes()), Ok(format!("{TEXT}{TEXT}")));
-        assert_eq!(text_of(b""), Ok(String::new()));
+        assert_eq!(decode_text(joined.as_bytes()), Ok(format!("{TEXT}{TEXT}")));
+        assert_eq!(decode_text(b""), Ok(String::new()));
     }
 
     #[test]
-    fn what_is_no_text_is_refused_with_its_place() {
-        for (bytes, why, place) in [
+    fn invalid_input_is_rejected_with_its_location() {
+        for (bytes, expected, location) in [
             (&b"a = 1\nb = \"m\xfcller\""[..], "the byte 0xFC is not UTF-8", (2, 7)),
             (b"\xef\xbb\xbfa\xfc", "the byte 0xFC is not UTF-8", (1, 2)),
             (b"a = 1\nb\0", "a NUL byte", (2, 2)),
@@ -125,9 +133,9 @@ mod tests {
             (b"\xff\xfea\0\n\0\0\xdca\0", "broken here", (2, 1)),
             (b"\xff\xfea\0b", "in the middle", (1, 2)),
         ] {
-            let refused = text_of(bytes).unwrap_err();
-            assert!(refused.message.contains(why), "{refused:?}");
-            assert_eq!((refused.line, refused.column), place, "{why}");
+            let error = decode_text(bytes).unwrap_err();
+            assert!(error.message.contains(expected), "{error:?}");
+            assert_eq!((error.line, error.column), location, "{expected}");
         }
     }
 }

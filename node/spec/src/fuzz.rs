@@ -10,21 +10,21 @@ pub fn app_spec(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(text) else { return };
     let format = [Format::Toml, Format::Yaml, Format::Json][usize::from(format % 3)];
     match parse(text, format) {
-        Ok(apps) => written_again(&apps),
+        Ok(apps) => assert_round_trips(&apps),
         Err(diagnostics) => {
             assert!(!diagnostics.is_empty(), "refused for no reason");
-            diagnostics.iter().for_each(|diagnostic| points_into(text, diagnostic));
+            diagnostics.iter().for_each(|diagnostic| assert_valid_location(text, diagnostic));
         }
     }
 }
 
-fn written_again(apps: &[AppSpec]) {
+fn assert_round_trips(apps: &[AppSpec]) {
     for app in apps {
         assert_eq!(validate(app), []);
         let json = app.to_json();
-        let again = AppSpec::from_json(&json).expect("what was written");
-        assert_eq!(&again, app);
-        assert_eq!(again.to_json(), json, "equal specs are equal bytes");
+        let reparsed = AppSpec::from_json(&json).expect("what was written");
+        assert_eq!(&reparsed, app);
+        assert_eq!(reparsed.to_json(), json, "equal specs are equal bytes");
     }
     let json: Vec<String> =
         apps.iter().map(|app| String::from_utf8(app.to_json()).expect("JSON is text")).collect();
@@ -35,7 +35,7 @@ fn written_again(apps: &[AppSpec]) {
     }
 }
 
-fn points_into(text: &str, diagnostic: &Diagnostic) {
+fn assert_valid_location(text: &str, diagnostic: &Diagnostic) {
     let Diagnostic { code, message, help: _, span, line, column } = diagnostic;
     assert!(explain(code).is_some() && !message.is_empty());
     assert!(*line >= 1 && *line <= text.matches('\n').count() + 1 && *column >= 1);
@@ -53,7 +53,7 @@ mod tests {
     use super::replay::replay;
 
     #[test]
-    fn a_file_is_refused_with_reasons_or_reads_back() {
+    fn a_file_is_rejected_with_diagnostics_or_round_trips() {
         replay("app_spec", 3_000, super::app_spec);
     }
 }

@@ -7,53 +7,54 @@
 //! This crate decides nothing about the fleet and opens no socket.
 
 // What a spec is.
-mod module;
 mod name;
 mod resource;
 mod spec;
 mod units;
+mod wasm;
 
 // From the bytes of a file to a spec.
 mod decode;
 mod document;
 mod encoding;
+mod normalize;
 mod parse;
-mod sent;
 
 // What is wrong with a spec, and how that is said.
-mod advice;
 mod diagnostic;
+mod port_sharing;
 mod secret;
-mod sharing;
+mod suggestions;
 mod validate;
 mod warnings;
 
 // From a spec back to text.
 mod canonical;
-mod form;
+mod display;
 mod reference;
-mod short;
-mod text;
+mod render;
+mod serde_impls;
 
 // For tests.
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 
-pub use canonical::Malformed;
+pub use canonical::MalformedSpec;
 pub use diagnostic::{Diagnostic, explain};
 pub use document::Format;
-pub use encoding::text_of;
-pub use module::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};
+pub use encoding::decode_text;
 pub use name::{AppName, InvalidName};
 pub use parse::{
-    FileRead, Modules, Source, Specs, conflicts, parse, parse_all, parse_specs, parse_with_files, place,
+    FileRead, Modules, Source, Specs, conflicts, locate_violation, parse, parse_all, parse_specs,
+    parse_with_files,
 };
+pub use port_sharing::{ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, settings_mismatch, tls_mismatch};
 pub use reference::REFERENCE;
+pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 pub use resource::{Reference, Resource, Usage, resources};
 pub use secret::{header_secrets, mask, redact, scrub, secrets};
-pub use sharing::{ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, differ, tls_differs};
 pub use spec::*;
-pub use text::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 pub use units::{parse_duration, parse_size};
 pub use validate::{Violation, unknown_placeholders, validate};
 pub use warnings::warnings;
+pub use wasm::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};

@@ -12,12 +12,12 @@ use serde::Deserialize;
 use crate::{
     ANY_HOST, Acme, AppSpec, Diagnostic, Format, HTTP3_TAKES_UDP, Listen, MODULE_BYTES_MAX, ModuleDigest,
     Protocol, Violation, Wasm, check_module, claims,
-    decode::{Misfit, decode},
-    diagnostic::{DUPLICATE, Finding, MISSING, WRONG_VALUE, WRONG_VERSION, located},
-    differ,
+    decode::{DecodeError, decode},
+    diagnostic::{DUPLICATE, Finding, MISSING, WRONG_VALUE, WRONG_VERSION, to_diagnostics},
     document::{Node, Value},
-    secret, sent,
-    sharing::are_apart,
+    normalize,
+    port_sharing::are_disjoint,
+    secret, settings_mismatch,
     validate::{error_page::MAX_PAGE_BYTES, validate},
 };
 
@@ -72,8 +72,7 @@ pub type Modules = BTreeMap<ModuleDigest, Arc<[u8]>>;
 /// Returns the apps of one text. If the text cannot be parsed, only that is reported. If values have the wrong shape,
 /// all of them are. Otherwise, the errors are everything that `validate` finds and all conflicts between the apps.
 pub fn parse(text: &str, format: Format) -> Result<Vec<AppSpec>, Vec<Diagnostic>> {
-    parse_all(&[Source { name: "", text, format }])
-        .map_err(|mistakes| mistakes.into_iter().flatten().collect())
+    parse_all(&[Source { name: "", text, format }]).map_err(|errors| errors.into_iter().flatten().collect())
 }
 
 /// Returns the apps of all texts, which will be applied together, in their order. On an error, there is a list of
@@ -103,52 +102,54 @@ pub fn parse_with_files(
     let mut origins = Vec::new();
     for (number, source) in sources.iter().enumerate() {
         let read = document(source).and_then(|document| {
-            let found = apps_of(source.text, &document)?;
+            let found = decode_apps(source.text, &document)?;
             Ok((document, found))
         });
         match read {
-            Ok((document, (mut found, of_region))) => {
-                if found.is_empty() && of_region.is_none() {
+            Ok((document, (mut found, region_acme))) => {
+                if found.is_empty() && region_acme.is_none() {
                     findings[number].push(Finding::violation(0..0, no_app()));
                 }
                 for (index, app) in found.iter_mut().enumerate() {
-                    let unread =
-                        take_over(app, &mut modules, &|file, most| read_file(number, file, most)).into_iter();
+                    let violations = load_referenced_files(app, &mut modules, &|file, max_bytes| {
+                        read_file(number, file, max_bytes)
+                    })
+                    .into_iter();
                     let finding = |violation: Violation| {
                         Finding::violation(locate(&document, index, &violation.path), violation)
                     };
-                    findings[number].extend(unread.map(finding));
+                    findings[number].extend(violations.map(finding));
                 }
-                if let Some(found) = of_region {
-                    findings[number].extend(judge(&document, &found, acme.as_ref()));
+                if let Some(found) = region_acme {
+                    findings[number].extend(validate_acme(&document, &found, acme.as_ref()));
                     acme = Some(found);
                 }
                 origins.extend((0..found.len()).map(|index| (number, index)));
                 apps.extend(found);
                 documents.push(Some(document));
             }
-            Err(mistakes) => {
-                findings[number] = mistakes;
+            Err(errors) => {
+                findings[number] = errors;
                 documents.push(None);
             }
         }
     }
-    let place = |app: usize, path: &str| {
+    let span_of = |app: usize, path: &str| {
         let (number, index) = origins[app];
         (number, documents[number].as_ref().map_or(0..0, |document| locate(document, index, path)))
     };
     for (app, spec) in apps.iter().enumerate() {
         for violation in validate(spec) {
-            let (number, span) = place(app, &violation.path);
+            let (number, span) = span_of(app, &violation.path);
             findings[number].push(Finding::violation(span, violation));
         }
     }
-    let clashes = clashes(&apps);
-    if !clashes.is_empty() {
+    let app_conflicts = find_conflicts(&apps);
+    if !app_conflicts.is_empty() {
         let line_ends: Vec<_> = sources.iter().map(|source| line_ends(source.text)).collect();
-        for Clash { first, second, mut violation } in clashes {
-            let (number, span) = place(second, &violation.path);
-            let (other, at) = place(first, "name");
+        for AppConflict { first, second, mut violation } in app_conflicts {
+            let (number, span) = span_of(second, &violation.path);
+            let (other, at) = span_of(first, "name");
             let line = line_ends[other].partition_point(|end| *end < at.start) + 1;
             violation.help = Some(match number == other {
                 true => format!("the first one is in line {line}"),
@@ -163,7 +164,9 @@ pub fn parse_with_files(
     Err(sources
         .iter()
         .zip(findings)
-        .map(|(source, findings)| secret::hide(source.text, located(source.text, findings)))
+        .map(|(source, findings)| {
+            secret::redact_diagnostics(source.text, to_diagnostics(source.text, findings))
+        })
         .collect())
 }
 
@@ -175,17 +178,17 @@ fn document(source: &Source<'_>) -> Result<Node, Vec<Finding>> {
 }
 
 /// Reads the files that a spec names, and puts texts in their place, and the digests of modules.
-fn take_over(
+fn load_referenced_files(
     app: &mut AppSpec,
     modules: &mut Modules,
     read: &dyn Fn(&str, usize) -> FileRead,
 ) -> Vec<Violation> {
-    let mut unread = Vec::new();
+    let mut violations = Vec::new();
     for (index, page) in app.error_page.iter_mut().enumerate() {
         let Some(file) = page.file.take() else { continue };
         let text = read(&file, MAX_PAGE_BYTES)
             .and_then(|bytes| String::from_utf8(bytes).map_err(|_| format!("`{file}` is no text in UTF-8")));
-        let why = match text {
+        let reason = match text {
             _ if !page.body.is_empty() => {
                 "the page has a `body` already: take one of the two away".to_owned()
             }
@@ -194,12 +197,12 @@ fn take_over(
                 page.body = text;
                 continue;
             }
-            Err(why) => why,
+            Err(reason) => reason,
         };
         // Something must be there, so that no further mistake is reported.
         page.body = "?".to_owned();
         let path = format!("error_page[{index}].file");
-        unread.push(Violation { path, code: WRONG_VALUE, message: why, help: None });
+        violations.push(Violation { path, code: WRONG_VALUE, message: reason, help: None });
     }
     for (index, filter) in app.filter.iter_mut().enumerate() {
         let Wasm::File(file) = &filter.wasm else { continue };
@@ -207,7 +210,7 @@ fn take_over(
             continue;
         }
         let module = read(file, MODULE_BYTES_MAX).and_then(|module| {
-            check_module(&module).map_err(|why| format!("`{file}` {why}"))?;
+            check_module(&module).map_err(|reason| format!("`{file}` {reason}"))?;
             Ok(module)
         });
         let digest = match module {
@@ -218,18 +221,18 @@ fn take_over(
             }
             Err(message) => {
                 let path = format!("filter[{index}].wasm");
-                unread.push(Violation { path, code: WRONG_VALUE, message, help: None });
+                violations.push(Violation { path, code: WRONG_VALUE, message, help: None });
                 // No further mistake is to be reported.
                 ModuleDigest([0; 32])
             }
         };
         filter.wasm = Wasm::Module(digest);
     }
-    unread
+    violations
 }
 
 /// What is wrong with `[acme]`. `other`: the one of an earlier text.
-fn judge(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<Finding> {
+fn validate_acme(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<Finding> {
     let violation = |field: &str, message: &str, help: &str| {
         let path = if field.is_empty() { "acme".to_owned() } else { format!("acme.{field}") };
         let (message, help) = (message.to_owned(), Some(help.to_owned()));
@@ -239,14 +242,14 @@ fn judge(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<Finding> 
     if other.is_some_and(|other| other != acme) {
         return Some(violation("", "another file says something else about `[acme]`", "a region has one"));
     }
-    acme.mistake().map(|(field, message, help)| violation(field, message, help))
+    acme.find_error().map(|(field, message, help)| violation(field, message, help))
 }
 
-fn apps_of(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme>), Vec<Finding>> {
-    let told = |misfits: Vec<Misfit>| -> Vec<Finding> {
-        misfits.into_iter().map(|misfit| Finding::misfit(text, misfit)).collect()
+fn decode_apps(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme>), Vec<Finding>> {
+    let to_findings = |errors: Vec<DecodeError>| -> Vec<Finding> {
+        errors.into_iter().map(|error| Finding::decode_error(text, error)).collect()
     };
-    let apps = match Shape::of(document) {
+    let apps = match Shape::detect(document) {
         Shape::File => decode(document).map(|File { app, acme, .. }| (app, acme)),
         Shape::List => decode(document).map(|apps| (apps, None)),
         Shape::App => {
@@ -257,13 +260,13 @@ fn apps_of(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme>), 
             decode(document).map(|app| (vec![app], None))
         }
     };
-    let (mut apps, acme): (Vec<AppSpec>, Option<Acme>) = apps.map_err(told)?;
-    apps.iter_mut().for_each(sent::settle);
+    let (mut apps, acme): (Vec<AppSpec>, Option<Acme>) = apps.map_err(to_findings)?;
+    apps.iter_mut().for_each(normalize::normalize_spec);
     Ok((apps, acme))
 }
 
 impl Shape {
-    fn of(document: &Node) -> Self {
+    fn detect(document: &Node) -> Self {
         match &document.value {
             Value::List(_) => Self::List,
             Value::Table(_) if document.get("name").is_some() && document.get("app").is_none() => Self::App,
@@ -292,14 +295,14 @@ fn check_version(document: &Node) -> Result<(), Vec<Finding>> {
 }
 
 /// A conflict between an app and an earlier one.
-struct Clash {
+struct AppConflict {
     first: usize,
     second: usize,
     violation: Violation,
 }
 
 /// A port of apps that are applied together.
-struct Port<'a> {
+struct PortClaims<'a> {
     /// Index of the first app that has the port.
     first: usize,
     settings: &'a Listen,
@@ -309,26 +312,29 @@ struct Port<'a> {
 
 /// Returns the conflicts between apps that are applied together, each with the index of the later app.
 pub fn conflicts(apps: &[AppSpec]) -> Vec<(usize, Violation)> {
-    clashes(apps).into_iter().map(|Clash { second, violation, .. }| (second, violation)).collect()
+    find_conflicts(apps)
+        .into_iter()
+        .map(|AppConflict { second, violation, .. }| (second, violation))
+        .collect()
 }
 
-fn clashes(apps: &[AppSpec]) -> Vec<Clash> {
+fn find_conflicts(apps: &[AppSpec]) -> Vec<AppConflict> {
     let mut found = Vec::new();
     let mut report = |first: usize, second: usize, path: String, message| {
         // Where they never meet each may have the port.
-        if path != "name" && are_apart(&apps[first].placement, &apps[second].placement) {
+        if path != "name" && are_disjoint(&apps[first].placement, &apps[second].placement) {
             return;
         }
-        found.push(Clash {
+        found.push(AppConflict {
             first,
             second,
             violation: Violation { path, code: DUPLICATE, message, help: None },
         });
     };
     let mut names = HashMap::new();
-    let mut ports: HashMap<(IpAddr, u16, bool), Port<'_>> = HashMap::new();
+    let mut ports: HashMap<(IpAddr, u16, bool), PortClaims<'_>> = HashMap::new();
     // The first app on each UDP port, and whether it is there for HTTP/3.
-    let mut on_udp: HashMap<(IpAddr, u16), (usize, bool)> = HashMap::new();
+    let mut udp_owners: HashMap<(IpAddr, u16), (usize, bool)> = HashMap::new();
     for (index, app) in apps.iter().enumerate() {
         let named = *names.entry(&app.name).or_insert(index);
         if named != index {
@@ -337,11 +343,11 @@ fn clashes(apps: &[AppSpec]) -> Vec<Clash> {
             continue;
         }
         for (at, listen) in app.listen.iter().enumerate().filter(|(_, listen)| listen.port != 0) {
-            let Port { first, settings, owners } = ports
+            let PortClaims { first, settings, owners } = ports
                 .entry((listen.address, listen.port, listen.protocol == Protocol::Udp))
-                .or_insert_with(|| Port { first: index, settings: listen, owners: HashMap::new() });
+                .or_insert_with(|| PortClaims { first: index, settings: listen, owners: HashMap::new() });
             // A difference within one app is a mistake of that app, which `validate` reports.
-            let differ = differ(settings, listen).filter(|_| *first != index);
+            let mismatch = settings_mismatch(settings, listen).filter(|_| *first != index);
             let taken = claims(app, listen).into_iter().find_map(|host| {
                 let owner = *owners.entry(host.clone()).or_insert(index);
                 (owner != index).then_some((host, owner))
@@ -350,14 +356,14 @@ fn clashes(apps: &[AppSpec]) -> Vec<Clash> {
                 |owner: usize| format!("app `{}` listens on port {} too", apps[owner].name, listen.port);
             if listen.has_http3() || listen.protocol == Protocol::Udp {
                 let key = (listen.address, listen.port);
-                let (owner, has_http3) = *on_udp.entry(key).or_insert((index, listen.has_http3()));
+                let (owner, has_http3) = *udp_owners.entry(key).or_insert((index, listen.has_http3()));
                 if owner != index && has_http3 != listen.has_http3() {
                     let message = format!("{}, and {HTTP3_TAKES_UDP}", other(owner));
                     report(owner, index, format!("listen[{at}].port"), message);
                 }
             }
-            let (owner, message) = match (differ, taken) {
-                (Some(why), _) => (*first, format!("{}, and {why}", other(*first))),
+            let (owner, message) = match (mismatch, taken) {
+                (Some(reason), _) => (*first, format!("{}, and {reason}", other(*first))),
                 (None, Some((host, owner))) if host == ANY_HOST => (owner, other(owner)),
                 (None, Some((host, owner))) => (owner, format!("{}, for `{host}`", other(owner))),
                 (None, None) => continue,
@@ -370,16 +376,16 @@ fn clashes(apps: &[AppSpec]) -> Vec<Clash> {
 
 /// Finds the place of a violation that was found later. The text is the one that the app came from, `index` its number
 /// there.
-pub fn place(text: &str, format: Format, index: usize, violation: Violation) -> Diagnostic {
+pub fn locate_violation(text: &str, format: Format, index: usize, violation: Violation) -> Diagnostic {
     let span = match Node::parse(text, format) {
         Ok(document) => locate(&document, index, &violation.path),
         Err(_) => 0..0,
     };
-    located(text, vec![Finding::violation(span, violation)]).remove(0)
+    to_diagnostics(text, vec![Finding::violation(span, violation)]).remove(0)
 }
 
 fn locate(document: &Node, index: usize, path: &str) -> Range<usize> {
-    match Shape::of(document) {
+    match Shape::detect(document) {
         Shape::File => document.locate(&format!("app[{index}].{path}")),
         Shape::List => document.locate(&format!("[{index}].{path}")),
         Shape::App => document.locate(path),

@@ -12,7 +12,7 @@ mod tests {
     use super::*;
     use crate::{
         Acme, AppSpec, Format,
-        decode::{Fault, Misfit, decode},
+        decode::{DecodeError, DecodeErrorKind, decode},
         diagnostic::{MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
         document::Node,
         parse, validate,
@@ -26,15 +26,15 @@ mod tests {
     }
 
     /// Returns all lines with the optional fields activated. Prose stays a comment.
-    fn whole() -> Vec<&'static str> {
-        let uncovered = |line: &'static str| match line.strip_prefix('#') {
+    fn uncommented_lines() -> Vec<&'static str> {
+        let uncomment = |line: &'static str| match line.strip_prefix('#') {
             Some(field) if !field.is_empty() && !field.starts_with(' ') => field,
             Some(_) | None => line,
         };
-        REFERENCE.lines().map(uncovered).collect()
+        REFERENCE.lines().map(uncomment).collect()
     }
 
-    fn read(lines: &[&str]) -> Result<File, Vec<Misfit>> {
+    fn read(lines: &[&str]) -> Result<File, Vec<DecodeError>> {
         let mut file: File = decode(&Node::parse(&lines.join("\n"), Format::Toml).unwrap())?;
         // A default and an explicit hour differ by a millisecond.
         for app in &mut file.app {
@@ -64,12 +64,13 @@ mod tests {
     fn exactly_the_fields_that_are_shown_as_required_are_required() {
         let missing = |lines: &[&str]| match read(lines) {
             Ok(file) => {
-                let of_app = validate(&file.app[0]).into_iter().filter(|violation| violation.code == MISSING);
-                of_app.count() + usize::from(file.acme.mistake().is_some())
+                let violations =
+                    validate(&file.app[0]).into_iter().filter(|violation| violation.code == MISSING);
+                violations.count() + usize::from(file.acme.find_error().is_some())
             }
             Err(_) => usize::MAX,
         };
-        let lines = whole();
+        let lines = uncommented_lines();
         let before = missing(&lines);
         let is_wrong = |(index, _): &(usize, &&str)| {
             let mut without = lines.clone();
@@ -84,15 +85,15 @@ mod tests {
     }
 
     #[test]
-    fn as_it_is_printed_it_is_a_small_spec() {
+    fn the_reference_parses_as_a_minimal_spec() {
         let apps = parse(REFERENCE, Format::Toml).unwrap();
         let json = String::from_utf8(apps[0].to_json()).unwrap();
         assert_eq!(json, r#"{"name":"web","listen":[8080],"targets":["10.0.0.11:3000"]}"#);
     }
 
     #[test]
-    fn what_is_shown_as_a_default_is_one() {
-        let lines = whole();
+    fn documented_defaults_match_the_actual_defaults() {
+        let lines = uncommented_lines();
         let all = read(&lines).unwrap();
         let mut checked = 0;
         for (index, line) in lines.iter().enumerate() {
@@ -109,9 +110,9 @@ mod tests {
     }
 
     /// Returns the other values that a comment lists for a field, as in `or "v1", "v2": why`.
-    fn others(comment: &str) -> Vec<&str> {
-        let behind = comment.strip_prefix("or ").or_else(|| Some(comment.split_once("; or ")?.1));
-        let Some(mut rest) = behind else { return Vec::new() };
+    fn alternative_values(comment: &str) -> Vec<&str> {
+        let list = comment.strip_prefix("or ").or_else(|| Some(comment.split_once("; or ")?.1));
+        let Some(mut rest) = list else { return Vec::new() };
         let mut found = Vec::new();
         loop {
             let end = match rest.strip_prefix('"') {
@@ -128,8 +129,8 @@ mod tests {
 
     /// Checks that the parser and the validator accept the values, whatever they mean together.
     #[track_caller]
-    fn takes(lines: &[&str], what: &str) {
-        let file = read(lines).unwrap_or_else(|misfits| panic!("{what}: {misfits:?}"));
+    fn assert_accepted(lines: &[&str], what: &str) {
+        let file = read(lines).unwrap_or_else(|errors| panic!("{what}: {errors:?}"));
         let wrong = validate(&file.app[0]).into_iter();
         let wrong: Vec<_> =
             wrong.filter(|one| [WRONG_VALUE, OUT_OF_RANGE, TOO_LARGE].contains(&one.code)).collect();
@@ -137,19 +138,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_can_be_written() {
-        let lines = whole();
-        takes(&lines, "as it is shown");
+    fn documented_values_are_accepted() {
+        let lines = uncommented_lines();
+        assert_accepted(&lines, "as it is shown");
         let mut checked = 0;
         for (index, line) in lines.iter().enumerate().filter(|(_, line)| key(line).is_some()) {
             let (field, comment) = line.split_once(" # ").unwrap_or((line, ""));
             let (name, shown) = field.split_once(" = ").unwrap();
-            for other in others(comment) {
+            for other in alternative_values(comment) {
                 let other = if shown.starts_with('[') { format!("[{other}]") } else { other.to_owned() };
-                let instead = format!("{name} = {other}");
+                let replacement = format!("{name} = {other}");
                 let mut with = lines.clone();
-                with[index] = &instead;
-                takes(&with, &instead);
+                with[index] = &replacement;
+                assert_accepted(&with, &replacement);
                 checked += 1;
             }
         }
@@ -157,14 +158,14 @@ mod tests {
     }
 
     #[test]
-    fn short_forms_can_be_written() {
+    fn documented_short_forms_are_accepted() {
         let shorter = REFERENCE.lines().filter_map(|line| line.strip_prefix("# Shorter: "));
         let mut checked = 0;
         for (name, shown) in shorter.map(|line| line.split_once(" = ").unwrap()) {
             let (first, comment) = shown
                 .split_once(", or ")
                 .map_or((shown, ""), |(first, _)| (first, &shown[first.len() + 2..]));
-            for value in [first].into_iter().chain(others(comment)) {
+            for value in [first].into_iter().chain(alternative_values(comment)) {
                 let mut fields =
                     std::collections::BTreeMap::from([("listen", "[1]"), ("targets", "[\"a:1\"]")]);
                 fields.insert(name, value);
@@ -179,21 +180,21 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_there() {
-        let lines = whole();
+    fn every_field_is_documented() {
+        let lines = uncommented_lines();
         let headers: Vec<(usize, &str)> =
             lines.iter().enumerate().filter_map(|(index, line)| Some((index, header(line)?))).collect();
-        let mut of_users = Vec::new();
+        let mut user_defined_tables = Vec::new();
         for &(at, table) in headers.iter().filter(|(at, _)| !lines[*at].contains("# as ")) {
             let mut with = lines.clone();
             with.insert(at + 1, "zzz = []");
-            let misfits = read(&with).unwrap_err();
-            let expected = misfits.iter().find_map(|misfit| match &misfit.fault {
-                Fault::UnknownField { field, expected, .. } if field == "zzz" => Some(*expected),
+            let errors = read(&with).unwrap_err();
+            let expected = errors.iter().find_map(|error| match &error.kind {
+                DecodeErrorKind::UnknownField { field, expected, .. } if field == "zzz" => Some(*expected),
                 _ => None,
             });
             let Some(expected) = expected else {
-                of_users.push(table);
+                user_defined_tables.push(table);
                 continue;
             };
             let fields = lines[at + 1..].iter().take_while(|line| header(line).is_none());
@@ -206,6 +207,6 @@ mod tests {
                 assert!(shown.contains(field), "[{table}] has `{field}`, which reference.toml does not show");
             }
         }
-        assert_eq!(of_users, ["app.labels", "app.placement.require"]);
+        assert_eq!(user_defined_tables, ["app.labels", "app.placement.require"]);
     }
 }

@@ -123,7 +123,7 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
         placement,
         rollout,
     } = spec;
-    let mut list = List::default();
+    let mut list = Collector::default();
     listen.iter().for_each(|listen| list.listen(spec, listen));
     list.targets("targets", targets);
     pool.values().for_each(|Pool { targets }| list.targets("pool.targets", targets));
@@ -174,9 +174,9 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
 }
 
 #[derive(Default)]
-struct List<'a>(Vec<Reference<'a>>);
+struct Collector<'a>(Vec<Reference<'a>>);
 
-impl<'a> List<'a> {
+impl<'a> Collector<'a> {
     fn add(&mut self, field: &'static str, resource: Resource<'a>) {
         self.0.push(Reference { field, resource });
     }
@@ -198,10 +198,10 @@ impl<'a> List<'a> {
         } = listen;
         settings::socket(socket);
         let mut hosts = claims(spec, listen);
-        let takes_any_host = hosts.remove(ANY_HOST);
+        let is_default_host = hosts.remove(ANY_HOST);
         if *port != 0 {
             self.add("listen.port", Resource::Port(*port));
-            if takes_any_host {
+            if is_default_host {
                 self.add("listen.hosts", Resource::DefaultHost(*port));
             }
         }
@@ -220,10 +220,10 @@ impl<'a> List<'a> {
             acme,
             internal,
         } = tls;
-        let usage = if takes_any_host { Usage::ServeAnyHost } else { Usage::ServeHosts };
+        let usage = if is_default_host { Usage::ServeAnyHost } else { Usage::ServeHosts };
         certificate.iter().for_each(|one| self.certificate("listen.tls.certificate", one, usage));
         if certificate.is_empty() && !acme && !internal {
-            let chosen = match takes_any_host {
+            let chosen = match is_default_host {
                 true => Resource::AnyCertificate,
                 false => Resource::CertificateOfHosts(hosts.into_iter().collect()),
             };

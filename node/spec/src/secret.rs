@@ -20,15 +20,16 @@ const PRIVATE_KEY: &str = r"(?s:BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:END [A-Z0-9 ]*P
 /// Matches a password hash as crypt(3), `htpasswd` and LDAP write it.
 const HASH: &str = r#"\$(?:2[abxy]|apr1|[1567y]|argon2\w*)\$[^\s"',:]{8,}|\{S?SHA\}[\w+/=]{20,}"#;
 /// Names of fields with text for people, which may contain certificates and signatures.
-const FREE: [&str; 3] = ["body", "description", "labels"];
+const FREE_TEXT_FIELDS: [&str; 3] = ["body", "description", "labels"];
 
-static KEYS: LazyLock<Regex> = LazyLock::new(|| Regex::new(PRIVATE_KEY).expect("it is a constant"));
-static SECRETS: LazyLock<Regex> =
+static PRIVATE_KEY_REGEX: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(PRIVATE_KEY).expect("it is a constant"));
+static SECRET_REGEX: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(&format!("{PRIVATE_KEY}|{HASH}")).expect("they are constants"));
 
 /// Replaces every byte of private keys and password hashes in a text by an asterisk. Lines and lengths stay the same.
 pub fn mask(text: &str) -> Cow<'_, str> {
-    SECRETS.replace_all(text, |found: &regex::Captures<'_>| {
+    SECRET_REGEX.replace_all(text, |found: &regex::Captures<'_>| {
         let hidden =
             |letter: char| if letter == '\n' { "\n".to_owned() } else { "*".repeat(letter.len_utf8()) };
         found[0].chars().map(hidden).collect::<String>()
@@ -37,38 +38,38 @@ pub fn mask(text: &str) -> Cow<'_, str> {
 
 /// Matches what may give somebody access: keys and hashes as above, credentials of HTTP and of URLs, JSON Web Tokens,
 /// tokens of clusters, values of fields and parameters that are called secrets, and queries.
-const ACCESS: &str = r#"(?i:\b(?:bearer|basic)\s+)[\w.~+/=-]{6,}|\beyJ[\w-]{6,}\.[\w-]+\.[\w-]*|\bflotilla-[0-9a-f]{8,}-[0-9a-f]{8,}|://[^/\s"@]+@|\?[\w%.~+-]+=[^\s"']*|(?i:["']?[\w-]*(?:authorization|cookie|password|passwd|secret|api[-_]?key|token)[\w-]*["']?\s*[:=]\s*)"[^"]+""#;
+const CREDENTIAL: &str = r#"(?i:\b(?:bearer|basic)\s+)[\w.~+/=-]{6,}|\beyJ[\w-]{6,}\.[\w-]+\.[\w-]*|\bflotilla-[0-9a-f]{8,}-[0-9a-f]{8,}|://[^/\s"@]+@|\?[\w%.~+-]+=[^\s"']*|(?i:["']?[\w-]*(?:authorization|cookie|password|passwd|secret|api[-_]?key|token)[\w-]*["']?\s*[:=]\s*)"[^"]+""#;
 
-static ACCESSES: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(&format!("{PRIVATE_KEY}|{HASH}|{ACCESS}")).expect("they are constants"));
+static CREDENTIAL_REGEX: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(&format!("{PRIVATE_KEY}|{HASH}|{CREDENTIAL}")).expect("they are constants"));
 
 /// Replaces everything in a text that may give somebody access by asterisks, for texts that go to strangers. More is lost
 /// than has to be: names of files that are called secrets, for example.
 pub fn scrub(text: &str) -> Cow<'_, str> {
-    ACCESSES.replace_all(text, "***")
+    CREDENTIAL_REGEX.replace_all(text, "***")
 }
 
 /// Finds the content of a file where the name of one belongs, in a spec in its canonical form.
-pub(crate) fn misplaced(spec: &[u8]) -> Option<Violation> {
+pub(crate) fn find_inline_pem(spec: &[u8]) -> Option<Violation> {
     let text = std::str::from_utf8(spec).ok()?;
-    if !text.contains("-----BEGIN ") && !KEYS.is_match(text) {
+    if !text.contains("-----BEGIN ") && !PRIVATE_KEY_REGEX.is_match(text) {
         return None;
     }
-    let (mut path, whole) = (String::new(), serde_json::from_slice(spec).ok()?);
-    let is_key = find(&whole, &mut path, false)?;
-    Some(if is_key { key_at(path) } else { content_at(path) })
+    let (mut path, root) = (String::new(), serde_json::from_slice(spec).ok()?);
+    let is_key = find(&root, &mut path, false)?;
+    Some(if is_key { private_key_violation(path) } else { inline_pem_violation(path) })
 }
 
 /// Finds the first such value, and leaves its place in `path`. Returns true for a private key.
-fn find(value: &Value, path: &mut String, is_free: bool) -> Option<bool> {
+fn find(value: &Value, path: &mut String, is_free_text: bool) -> Option<bool> {
     let length = path.len();
     match value {
-        Value::String(text) if KEYS.is_match(text) => return Some(true),
-        Value::String(text) if !is_free && text.contains("-----BEGIN ") => return Some(false),
+        Value::String(text) if PRIVATE_KEY_REGEX.is_match(text) => return Some(true),
+        Value::String(text) if !is_free_text && text.contains("-----BEGIN ") => return Some(false),
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
                 *path += &format!("[{index}]");
-                if let Some(found) = find(item, path, is_free) {
+                if let Some(found) = find(item, path, is_free_text) {
                     return Some(found);
                 }
                 path.truncate(length);
@@ -76,12 +77,14 @@ fn find(value: &Value, path: &mut String, is_free: bool) -> Option<bool> {
         }
         Value::Object(fields) => {
             for (name, field) in fields {
-                if KEYS.is_match(name) {
+                if PRIVATE_KEY_REGEX.is_match(name) {
                     return Some(true);
                 }
                 *path += if length == 0 { "" } else { "." };
                 *path += name;
-                if let Some(found) = find(field, path, is_free || FREE.contains(&name.as_str())) {
+                if let Some(found) =
+                    find(field, path, is_free_text || FREE_TEXT_FIELDS.contains(&name.as_str()))
+                {
                     return Some(found);
                 }
                 path.truncate(length);
@@ -93,16 +96,21 @@ fn find(value: &Value, path: &mut String, is_free: bool) -> Option<bool> {
 }
 
 /// Message for a value that is no bcrypt hash. It is most likely the password itself.
-pub(crate) const NO_HASH: &str = "this is not a bcrypt hash of 60 characters";
-const KEY: &str =
+pub(crate) const NOT_BCRYPT_MESSAGE: &str = "this is not a bcrypt hash of 60 characters";
+const PRIVATE_KEY_MESSAGE: &str =
     "a private key is in here, and what is in a spec is known to every node and to all who may read it";
-const KEY_HELP: &str = "keep it in a file on each node, and name the file: `{ cert = \"/etc/tls/web.pem\", key = \"/etc/tls/web.key\" }`";
+const PRIVATE_KEY_HELP: &str = "keep it in a file on each node, and name the file: `{ cert = \"/etc/tls/web.pem\", key = \"/etc/tls/web.key\" }`";
 
-fn key_at(path: String) -> Violation {
-    Violation { path, code: WRONG_VALUE, message: KEY.to_owned(), help: Some(KEY_HELP.to_owned()) }
+fn private_key_violation(path: String) -> Violation {
+    Violation {
+        path,
+        code: WRONG_VALUE,
+        message: PRIVATE_KEY_MESSAGE.to_owned(),
+        help: Some(PRIVATE_KEY_HELP.to_owned()),
+    }
 }
 
-fn content_at(path: String) -> Violation {
+fn inline_pem_violation(path: String) -> Violation {
     let message = "this is the content of a file, and its name belongs here".to_owned();
     let help = "keep it in a file on each node, and write the path of that".to_owned();
     Violation { path, code: WRONG_VALUE, message, help: Some(help) }
@@ -110,17 +118,17 @@ fn content_at(path: String) -> Violation {
 
 /// Removes secrets from diagnostics before people see them. If there is a private key in the text, only that is
 /// reported. No line with a secret is shown, and none with a password in place of its hash.
-pub(crate) fn hide(text: &str, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
+pub(crate) fn redact_diagnostics(text: &str, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
     if diagnostics.is_empty() {
         return diagnostics;
     }
-    if let Some(key) = KEYS.find(text) {
+    if let Some(key) = PRIVATE_KEY_REGEX.find(text) {
         let before = &text[..key.start()];
         let line_start = before.rfind('\n').map_or(0, |end| end + 1);
         return vec![Diagnostic {
             code: WRONG_VALUE,
-            message: KEY.to_owned(),
-            help: Some(KEY_HELP.to_owned()),
+            message: PRIVATE_KEY_MESSAGE.to_owned(),
+            help: Some(PRIVATE_KEY_HELP.to_owned()),
             span: None,
             line: before.matches('\n').count() + 1,
             column: before[line_start..].chars().count() + 1,
@@ -130,14 +138,16 @@ pub(crate) fn hide(text: &str, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> 
         let begin = text[..at].rfind('\n').map_or(0, |end| end + 1);
         begin..text[at..].find('\n').map_or(text.len(), |end| at + end)
     };
-    let secrets: Vec<_> = SECRETS.find_iter(text).map(|secret| line_of(secret.start())).collect();
+    let secrets: Vec<_> = SECRET_REGEX.find_iter(text).map(|secret| line_of(secret.start())).collect();
     let is_secret = |at: usize| {
         let next = secrets.partition_point(|line| line.end < at);
         secrets.get(next).is_some_and(|line| line.start <= at)
     };
     let masked = |text: String| mask(&text).into_owned();
     let hidden = |diagnostic: Diagnostic| Diagnostic {
-        span: diagnostic.span.filter(|span| diagnostic.message != NO_HASH && !is_secret(span.start)),
+        span: diagnostic
+            .span
+            .filter(|span| diagnostic.message != NOT_BCRYPT_MESSAGE && !is_secret(span.start)),
         message: masked(diagnostic.message),
         help: diagnostic.help.map(masked),
         ..diagnostic
@@ -151,18 +161,18 @@ mod tests {
     use crate::{AppSpec, Format, parse, validate};
 
     /// Keys made for this test only: PKCS #8 and SEC 1 of P-256, and the beginning of an RSA key.
-    const KEYS_OF_KINDS: [&str; 3] = [
+    const TEST_KEYS: [&str; 3] = [
         "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgVcB/UNPxalR9zDYAjQIfjojUDiQuGnSFrFEEzZPT/92hRANCAASc7UJtgnF/abqWM60T3XNJEzBv5ez9TdwKH0M6xpM2q+53wmsN/eYLdgtjgBd3DBmHtPilCkiFICXyaA8z9LkJ",
         "MHcCAQEEIFXAf1DT8WpUfcw2AI0CH46I1A4kLhp0haxRBM2T0//doAoGCCqGSM49AwEHoUQDQgAEnO1CbYJxf2m6ljOtE91zSRMwb+Xs/U3cCh9DOsaTNqvud8JrDf3mC3YLY4AXdwwZh7T4pQpIhSAl8mgPM/S5CQ==",
         "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj",
     ];
 
     #[test]
-    fn a_key_in_a_spec_is_refused_and_not_repeated() {
-        for key in KEYS_OF_KINDS {
+    fn a_private_key_in_a_spec_is_rejected_and_not_echoed() {
+        for key in TEST_KEYS {
             let armoured = format!("-----BEGIN PRIVATE KEY-----\\n{key}\\n-----END PRIVATE KEY-----\\n");
-            let cut = format!("-----BEGIN PRIVATE KEY-----\\n{key}");
-            for written in [key, &armoured, &cut] {
+            let truncated = format!("-----BEGIN PRIVATE KEY-----\\n{key}");
+            for written in [key, &armoured, &truncated] {
                 for field in [
                     format!("listen = [{{ port = 1, tls = {{ certificate = \"{written}\" }} }}]"),
                     format!(
@@ -207,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_public_may_be_in_texts_but_not_where_a_name_belongs() {
+    fn a_certificate_is_allowed_in_free_text_but_not_as_a_file_name() {
         let certificate = r"-----BEGIN CERTIFICATE-----\nMIIBszCCAVmgAwIBAgIUQ\n-----END CERTIFICATE-----";
         let app = |more: &str| {
             parse(
@@ -216,13 +226,13 @@ mod tests {
             )
         };
         assert!(app(&format!("description = \"{certificate}\"")).is_ok());
-        let refused =
+        let diagnostics =
             app(&format!("access = {{ jwt = {{ jwks = \"a\", ca = \"{certificate}\" }} }}")).unwrap_err();
-        assert_eq!(refused[0].message, "this is the content of a file, and its name belongs here");
+        assert_eq!(diagnostics[0].message, "this is the content of a file, and its name belongs here");
     }
 
     #[test]
-    fn what_gives_access_is_scrubbed_and_the_rest_can_be_read() {
+    fn credentials_are_scrubbed_and_other_text_is_kept() {
         for (text, scrubbed) in [
             ("GET /cart?session=abc 200", "GET /cart*** 200"),
             (r#""Authorization": "Bearer abcdef123""#, "***"),
@@ -239,7 +249,7 @@ mod tests {
         ] {
             assert_eq!(scrub(text), scrubbed);
         }
-        for key in KEYS_OF_KINDS {
+        for key in TEST_KEYS {
             assert!(!scrub(&format!("key: {key}")).contains(&key[12..40]));
         }
     }

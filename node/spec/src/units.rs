@@ -15,7 +15,7 @@ use serde::{
     de::{self, Visitor},
 };
 
-pub(crate) fn duration_text(duration: Duration) -> String {
+pub(crate) fn format_duration(duration: Duration) -> String {
     humantime::format_duration(duration).to_string().replace(' ', "")
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn duration_text(duration: Duration) -> String {
 /// Says what is wrong with the text and how a duration is written.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Some(number) = without_unit(text) {
-        return if number == 0 { Ok(Duration::ZERO) } else { Err(unit_needed("duration", number)) };
+        return if number == 0 { Ok(Duration::ZERO) } else { Err(missing_unit_message("duration", number)) };
     }
     // humantime adds up the numbers and can overflow in the last step. With at most nine digits per number and 64 bytes
     // in all, the sum stays far below the limit.
@@ -53,13 +53,13 @@ fn without_unit(text: &str) -> Option<u64> {
     is_number.then(|| text.parse().unwrap_or(u64::MAX))
 }
 
-fn unit_needed(what: &str, number: u64) -> String {
+fn missing_unit_message(what: &str, number: u64) -> String {
     let (small, large) = if what == "size" { ("B", "KiB") } else { ("s", "ms") };
     format!("a {what} needs its unit: write \"{number}{small}\" or \"{number}{large}\"")
 }
 
 /// Writes a size in the largest unit that divides it, so that nothing is rounded.
-pub(crate) fn size_text(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     const UNITS: [(u32, &str); 4] = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     match UNITS.iter().find(|(shift, _)| bytes != 0 && bytes.trailing_zeros() >= *shift) {
         Some((shift, unit)) => format!("{}{unit}", bytes >> shift),
@@ -75,7 +75,7 @@ pub(crate) fn size_text(bytes: u64) -> String {
 /// Says what is wrong with the text and how a size is written.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     if let Some(number) = without_unit(text) {
-        return if number == 0 { Ok(0) } else { Err(unit_needed("size", number)) };
+        return if number == 0 { Ok(0) } else { Err(missing_unit_message("size", number)) };
     }
     match text.trim().parse::<ByteSize>() {
         Ok(size) => Ok(size.as_u64()),
@@ -101,9 +101,11 @@ pub(crate) fn parse_address(text: &str) -> Result<IpAddr, String> {
         (Err(_), _) if text.eq_ignore_ascii_case("localhost") => {
             Err("`localhost` is a name, and this is an address: write \"127.0.0.1\" or \"::1\"".to_owned())
         }
-        (Err(_), Ok(both)) => {
-            Err(format!("`{text}` has a port, too: write \"{}\" and `port = {}`", both.ip(), both.port()))
-        }
+        (Err(_), Ok(socket_addr)) => Err(format!(
+            "`{text}` has a port, too: write \"{}\" and `port = {}`",
+            socket_addr.ip(),
+            socket_addr.port()
+        )),
         (Err(_), Err(_)) => {
             Err(format!("`{text}` is not an address: write \"127.0.0.1\", or \"::\" for all of the node"))
         }
@@ -111,8 +113,8 @@ pub(crate) fn parse_address(text: &str) -> Result<IpAddr, String> {
 }
 
 pub(crate) fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<IpAddr, D::Error> {
-    struct Reader;
-    impl Visitor<'_> for Reader {
+    struct AddressVisitor;
+    impl Visitor<'_> for AddressVisitor {
         type Value = IpAddr;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("an address such as \"127.0.0.1\"")
@@ -121,7 +123,7 @@ pub(crate) fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<IpAd
             parse_address(text).map_err(E::custom)
         }
     }
-    deserializer.deserialize_str(Reader)
+    deserializer.deserialize_str(AddressVisitor)
 }
 
 fn parse_statuses(text: &str) -> Result<(u16, u16), String> {
@@ -138,13 +140,13 @@ pub(crate) struct StatusesText<'a>(pub &'a [(u16, u16)]);
 
 impl Serialize for DurationText {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&duration_text(self.0))
+        serializer.serialize_str(&format_duration(self.0))
     }
 }
 
 impl Serialize for SizeText {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&size_text(self.0))
+        serializer.serialize_str(&format_size(self.0))
     }
 }
 
@@ -173,8 +175,8 @@ fn parse_network(text: &str) -> Result<IpNet, String> {
         }
     };
     match network.trunc() {
-        whole if whole == network => Ok(network),
-        whole => Err(format!("`{text}` has bits behind its length: write \"{whole}\"")),
+        truncated if truncated == network => Ok(network),
+        truncated => Err(format!("`{text}` has bits behind its length: write \"{truncated}\"")),
     }
 }
 
@@ -182,8 +184,8 @@ pub(crate) fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec
     struct Network(IpNet);
     impl<'de> Deserialize<'de> for Network {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-            struct Reader;
-            impl Visitor<'_> for Reader {
+            struct NetworkVisitor;
+            impl Visitor<'_> for NetworkVisitor {
                 type Value = Network;
                 fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                     f.write_str("a network such as \"10.0.0.0/8\"")
@@ -192,7 +194,7 @@ pub(crate) fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec
                     parse_network(text).map(Network).map_err(E::custom)
                 }
             }
-            deserializer.deserialize_str(Reader)
+            deserializer.deserialize_str(NetworkVisitor)
         }
     }
     let networks = Vec::<Network>::deserialize(deserializer)?;
@@ -200,8 +202,8 @@ pub(crate) fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec
 }
 
 pub(crate) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-    struct Reader;
-    impl Visitor<'_> for Reader {
+    struct DurationVisitor;
+    impl Visitor<'_> for DurationVisitor {
         type Value = Duration;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a duration such as \"250ms\", \"5s\" or \"1m30s\"")
@@ -219,7 +221,7 @@ pub(crate) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Dur
             }
         }
     }
-    deserializer.deserialize_any(Reader)
+    deserializer.deserialize_any(DurationVisitor)
 }
 
 pub(crate) fn some_duration<'de, D: Deserializer<'de>>(
@@ -229,8 +231,8 @@ pub(crate) fn some_duration<'de, D: Deserializer<'de>>(
 }
 
 pub(crate) fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    struct Reader;
-    impl Visitor<'_> for Reader {
+    struct SizeVisitor;
+    impl Visitor<'_> for SizeVisitor {
         type Value = u64;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a size such as \"64KiB\" or \"10MiB\"; \"0\" = off")
@@ -248,13 +250,13 @@ pub(crate) fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D:
             }
         }
     }
-    deserializer.deserialize_any(Reader)
+    deserializer.deserialize_any(SizeVisitor)
 }
 
 pub(crate) fn statuses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(u16, u16)>, D::Error> {
     struct Statuses((u16, u16));
-    struct Reader;
-    impl Visitor<'_> for Reader {
+    struct StatusesVisitor;
+    impl Visitor<'_> for StatusesVisitor {
         type Value = Statuses;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a status code or a range such as \"200-399\"")
@@ -277,7 +279,7 @@ pub(crate) fn statuses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec
     }
     impl<'de> Deserialize<'de> for Statuses {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-            deserializer.deserialize_any(Reader)
+            deserializer.deserialize_any(StatusesVisitor)
         }
     }
     let ranges = Vec::<Statuses>::deserialize(deserializer)?;
@@ -289,33 +291,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_written_the_way_people_write_it() {
+    fn durations_round_trip_in_human_readable_form() {
         for (millis, text) in
             [(0, "0s"), (250, "250ms"), (5_000, "5s"), (90_000, "1m30s"), (600_000, "10m"), (3_600_000, "1h")]
         {
-            assert_eq!(duration_text(Duration::from_millis(millis)), text);
+            assert_eq!(format_duration(Duration::from_millis(millis)), text);
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)));
         }
     }
 
     #[test]
-    fn a_duration_that_would_overflow_is_refused_and_not_a_panic() {
+    fn an_overflowing_duration_is_rejected_without_a_panic() {
         for text in ["18446744073709551615s1000000000ns", "999999999999y", "", "5", "-5s", "5 parsecs"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
     }
 
     #[test]
-    fn what_has_no_unit_is_nothing_or_refused() {
+    fn only_zero_is_accepted_without_a_unit() {
         for text in ["0", "0s", " 0"] {
             assert_eq!(parse_duration(text), Ok(Duration::ZERO), "{text}");
         }
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
-        for (text, why) in [
+        for (text, expected) in [
             ("30", "a duration needs its unit: write \"30s\" or \"30ms\""),
             ("10M", "`10M` is in months: write \"10m\" for minutes"),
         ] {
-            assert_eq!(parse_duration(text), Err(why.to_owned()));
+            assert_eq!(parse_duration(text), Err(expected.to_owned()));
         }
         assert_eq!(parse_size("0"), Ok(0));
         assert_eq!(parse_size("10MB"), Ok(10_000_000));
@@ -323,18 +325,18 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_none_of_the_things_that_look_like_one() {
+    fn host_names_and_socket_addresses_are_rejected_as_ip_addresses() {
         for text in ["::", "[::]", "*"] {
             assert_eq!(parse_address(text), Ok("::".parse().unwrap()), "{text}");
         }
-        for (text, why) in [
+        for (text, expected) in [
             ("localhost", "write \"127.0.0.1\" or \"::1\""),
             ("127.0.0.1:80", "write \"127.0.0.1\" and `port = 80`"),
             ("web", "is not an address"),
             ("", "is not an address"),
         ] {
             let error = parse_address(text).unwrap_err();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         assert_eq!(parse_port("80"), Ok(80));
         for text in ["080", "+80", "65536", ""] {
@@ -347,9 +349,9 @@ mod tests {
         for (bytes, text) in
             [(0, "0"), (1, "1B"), (1024, "1KiB"), (1025, "1025B"), (65536, "64KiB"), (3 << 30, "3GiB")]
         {
-            assert_eq!(size_text(bytes), text);
+            assert_eq!(format_size(bytes), text);
             assert_eq!(parse_size(text), Ok(bytes));
         }
-        assert_eq!(parse_size(&size_text(u64::MAX)), Ok(u64::MAX));
+        assert_eq!(parse_size(&format_size(u64::MAX)), Ok(u64::MAX));
     }
 }

@@ -27,7 +27,7 @@ use crate::{
     Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     secret,
-    units::{duration_text, size_text},
+    units::{format_duration, format_size},
 };
 
 /// One thing that is wrong with a spec.
@@ -71,8 +71,8 @@ const MAX_KEEPALIVE_PROBES: u32 = 127;
 
 /// Returns everything that is wrong with a spec; empty if it is valid.
 pub fn validate(spec: &AppSpec) -> Vec<Violation> {
-    let written = spec.to_json();
-    if let Some(violation) = secret::misplaced(&written) {
+    let json = spec.to_json();
+    if let Some(violation) = secret::find_inline_pem(&json) {
         // Other messages could repeat the secret.
         return vec![violation];
     }
@@ -122,17 +122,17 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
             .help("listen on \"https:443\", or on \"tls:PORT\" for what is not HTTP");
     }
     let has_http = listen.iter().any(|listen| listen.protocol == Protocol::Http);
-    let target_count = pools(spec, &mut findings);
+    let target_count = validate_pools(spec, &mut findings);
     balance::validate(balance, &mut findings);
-    resolving(resolve, &mut findings);
+    validate_resolve(resolve, &mut findings);
     check::validate(spec, &mut findings);
     probe::validate(spec, &mut findings);
     resilience::outlier(outlier, &mut findings);
     resilience::breaker(breaker.as_ref(), &mut findings);
     resilience::retry(retry, timeouts, &mut findings);
-    times(timeouts, &mut findings);
-    bounds(limits, &mut findings);
-    connections(upstream, &mut findings);
+    validate_timeouts(timeouts, &mut findings);
+    validate_limits(limits, &mut findings);
+    validate_upstream_options(upstream, &mut findings);
     upstream::validate(spec, &mut findings);
     udp::validate(spec, &mut findings);
     route::validate(spec, &mut findings);
@@ -145,7 +145,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         );
     }
     if let Some(compression) = compression {
-        codings(compression, &mut findings);
+        validate_compression(compression, &mut findings);
     }
     error_page::validate(spec, &mut findings);
     filter::validate(spec, &mut findings);
@@ -153,19 +153,19 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         log::validate(log, &mut findings);
     }
     if let Some(trace) = trace {
-        log::share("trace.sample", trace.sample, &mut findings);
+        log::validate_sample_rate("trace.sample", trace.sample, &mut findings);
         if !has_http && !listen.is_empty() {
             findings.add("trace", CONTRADICTION, "traces are of requests, and no port of this app is HTTP");
         }
     }
-    layering(layers, &mut findings);
+    validate_layers(layers, &mut findings);
     if !layers.is_empty() && !has_http && !listen.is_empty() {
         findings.add("layers", CONTRADICTION, "layers are for requests, and no port of this app is HTTP");
     }
     access::validate(spec, &mut findings);
-    places(placement, &mut findings);
+    validate_placement(placement, &mut findings);
     rollout::validate(rollout, target_count, &mut findings);
-    let size = written.len();
+    let size = json.len();
     if size > MAX_SPEC_BYTES {
         let message = format!("the spec is {size} bytes long; at most {MAX_SPEC_BYTES} are replicated");
         findings.add("", TOO_LARGE, message);
@@ -174,9 +174,9 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
 }
 
 /// Checks the targets and pools. Returns how many targets there are.
-fn pools(spec: &AppSpec, findings: &mut Findings) -> usize {
+fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
     let AppSpec { listen, targets, pool, route, .. } = spec;
-    pool_targets("targets", targets, findings);
+    validate_targets("targets", targets, findings);
     for (name, pool) in pool {
         let path = format!("pool.{name}");
         if let Err(invalid) = AppName::parse(name) {
@@ -185,14 +185,14 @@ fn pools(spec: &AppSpec, findings: &mut Findings) -> usize {
         if pool.targets.is_empty() {
             findings.add(&path, MISSING, format!("pool `{name}` has no targets"));
         }
-        pool_targets(&format!("{path}.targets"), &pool.targets, findings);
+        validate_targets(&format!("{path}.targets"), &pool.targets, findings);
     }
     // If every port is TCP, the routes are for names in TLS hellos; if there are HTTP ports, they are for requests.
     let has_http = listen.iter().any(|listen| listen.protocol == Protocol::Http);
     let has_tcp = listen.iter().any(|listen| listen.protocol != Protocol::Http);
-    let sends_away = |listen: &Listen| listen.redirect_https != RedirectHttps::Off;
-    let only_sends_away = !listen.is_empty() && listen.iter().all(sends_away);
-    let needs_default = route.is_empty() && !only_sends_away || has_http && has_tcp;
+    let redirects = |listen: &Listen| listen.redirect_https != RedirectHttps::Off;
+    let only_redirects = !listen.is_empty() && listen.iter().all(redirects);
+    let needs_default = route.is_empty() && !only_redirects || has_http && has_tcp;
     if targets.is_empty() && needs_default {
         findings
             .add("targets", MISSING, "the app has no targets")
@@ -206,9 +206,9 @@ fn pools(spec: &AppSpec, findings: &mut Findings) -> usize {
     count
 }
 
-fn layering(layers: &[String], findings: &mut Findings) {
+fn validate_layers(layers: &[String], findings: &mut Findings) {
     for (index, layer) in layers.iter().enumerate() {
-        if !balance::is_word(layer) {
+        if !balance::is_identifier(layer) {
             let message = format!("`{layer}` names no layer: write letters, digits, `_` and `-`");
             findings.add(&format!("layers[{index}]"), WRONG_VALUE, message);
         }
@@ -219,10 +219,10 @@ fn layering(layers: &[String], findings: &mut Findings) {
     }
 }
 
-fn pool_targets(path: &str, targets: &[Target], findings: &mut Findings) {
+fn validate_targets(path: &str, targets: &[Target], findings: &mut Findings) {
     for (index, Target { address, weight, zone, backup: _ }) in targets.iter().enumerate() {
         address::validate(&format!("{path}[{index}].address"), address, findings);
-        findings.number(&format!("{path}[{index}].weight"), *weight, 0..=MAX_WEIGHT);
+        findings.check_range(&format!("{path}[{index}].weight"), *weight, 0..=MAX_WEIGHT);
         if zone.as_deref() == Some("") {
             findings.add(&format!("{path}[{index}].zone"), WRONG_VALUE, "a zone has a name");
         }
@@ -237,23 +237,23 @@ fn pool_targets(path: &str, targets: &[Target], findings: &mut Findings) {
     }
 }
 
-fn resolving(resolve: &Resolve, findings: &mut Findings) {
+fn validate_resolve(resolve: &Resolve, findings: &mut Findings) {
     let Resolve { mode: _, family: _, min_ttl, max_ttl, stale } = resolve;
-    findings.duration("resolve.min_ttl", *min_ttl, MIN_DURATION..=MAX_DURATION);
-    findings.duration("resolve.max_ttl", *max_ttl, MIN_DURATION..=MAX_DURATION);
-    findings.duration_or_off("resolve.stale", *stale, MAX_DURATION);
+    findings.check_duration("resolve.min_ttl", *min_ttl, MIN_DURATION..=MAX_DURATION);
+    findings.check_duration("resolve.max_ttl", *max_ttl, MIN_DURATION..=MAX_DURATION);
+    findings.check_duration_or_off("resolve.stale", *stale, MAX_DURATION);
     if min_ttl > max_ttl {
         let message = format!(
             "`min_ttl` ({}) is longer than `max_ttl` ({})",
-            duration_text(*min_ttl),
-            duration_text(*max_ttl)
+            format_duration(*min_ttl),
+            format_duration(*max_ttl)
         );
         let path = if *min_ttl == Resolve::default().min_ttl { "resolve.max_ttl" } else { "resolve.min_ttl" };
         findings.add(path, CONTRADICTION, message);
     }
 }
 
-fn times(timeouts: &Timeouts, findings: &mut Findings) {
+fn validate_timeouts(timeouts: &Timeouts, findings: &mut Findings) {
     let Timeouts {
         connect,
         tls_handshake,
@@ -267,8 +267,8 @@ fn times(timeouts: &Timeouts, findings: &mut Findings) {
         udp_idle,
         tunnel,
     } = timeouts;
-    findings.duration("timeouts.connect", *connect, MIN_DURATION..=MAX_CONNECT);
-    findings.duration("timeouts.tls_handshake", *tls_handshake, MIN_DURATION..=MAX_CONNECT);
+    findings.check_duration("timeouts.connect", *connect, MIN_DURATION..=MAX_CONNECT);
+    findings.check_duration("timeouts.tls_handshake", *tls_handshake, MIN_DURATION..=MAX_CONNECT);
     for (name, value) in [
         ("request_header", request_header),
         ("request_body", request_body),
@@ -280,23 +280,23 @@ fn times(timeouts: &Timeouts, findings: &mut Findings) {
         ("udp_idle", udp_idle),
         ("tunnel", tunnel),
     ] {
-        findings.duration_or_off(&format!("timeouts.{name}"), *value, MAX_DURATION);
+        findings.check_duration_or_off(&format!("timeouts.{name}"), *value, MAX_DURATION);
     }
     // The default is not the user's choice: a shorter `request` simply ends the request first.
-    let claimed = *response_header != Timeouts::default().response_header;
-    if claimed && !request.is_zero() && response_header > request {
+    let is_explicit = *response_header != Timeouts::default().response_header;
+    if is_explicit && !request.is_zero() && response_header > request {
         let message = format!(
             "`response_header` ({}) is longer than `request` ({}), which ends the request first",
-            duration_text(*response_header),
-            duration_text(*request),
+            format_duration(*response_header),
+            format_duration(*request),
         );
         findings
             .add("timeouts.response_header", CONTRADICTION, message)
-            .help(&format!("write `response_header = \"{}\"` or less", duration_text(*request)));
+            .help(&format!("write `response_header = \"{}\"` or less", format_duration(*request)));
     }
 }
 
-fn bounds(limits: &Limits, findings: &mut Findings) {
+fn validate_limits(limits: &Limits, findings: &mut Findings) {
     let Limits {
         max_connections: _,
         max_connections_per_ip: _,
@@ -312,42 +312,42 @@ fn bounds(limits: &Limits, findings: &mut Findings) {
         target_hard,
         rate,
     } = limits;
-    findings.number("limits.max_header_fields", *max_header_fields, 1..=MAX_HEADER_FIELDS);
-    let (least, most) = REQUEST_LINE_BYTES;
-    if !(least..=most).contains(max_request_line) {
+    findings.check_range("limits.max_header_fields", *max_header_fields, 1..=MAX_HEADER_FIELDS);
+    let (min_line, max_line) = REQUEST_LINE_BYTES;
+    if !(min_line..=max_line).contains(max_request_line) {
         let message = format!(
             "`limits.max_request_line` must be from {} to {}, not {}",
-            size_text(least),
-            size_text(most),
-            size_text(*max_request_line)
+            format_size(min_line),
+            format_size(max_line),
+            format_size(*max_request_line)
         );
         findings.add("limits.max_request_line", OUT_OF_RANGE, message);
     }
-    resilience::room(*pending_timeout, *target_soft, *target_hard, findings);
-    resilience::rate(rate.as_ref(), findings);
+    resilience::concurrency_limits(*pending_timeout, *target_soft, *target_hard, findings);
+    resilience::rate_limit(rate.as_ref(), findings);
     let (min, max) = HEADER_BYTES;
     if !(min..=max).contains(max_header_size) {
         let message = format!(
             "`limits.max_header_size` must be from {} to {}, not {}",
-            size_text(min),
-            size_text(max),
-            size_text(*max_header_size)
+            format_size(min),
+            format_size(max),
+            format_size(*max_header_size)
         );
         findings.add("limits.max_header_size", OUT_OF_RANGE, message);
     }
 }
 
-fn connections(upstream: &UpstreamOptions, findings: &mut Findings) {
+fn validate_upstream_options(upstream: &UpstreamOptions, findings: &mut Findings) {
     let UpstreamOptions { max_idle, warm, idle_timeout, tcp_keepalive, send_proxy: _, protocol: _, tls: _ } =
         upstream;
-    findings.number("upstream.max_idle", *max_idle, 0..=65_535);
-    findings.number("upstream.warm", *warm, 0..=MAX_WARM);
+    findings.check_range("upstream.max_idle", *max_idle, 0..=65_535);
+    findings.check_range("upstream.warm", *warm, 0..=MAX_WARM);
     if warm > max_idle {
         let message =
             format!("`warm` ({warm}) must not be more than `max_idle` ({max_idle}): they would not be kept");
         findings.add("upstream.warm", CONTRADICTION, message);
     }
-    findings.duration_or_off("upstream.idle_timeout", *idle_timeout, MAX_DURATION);
+    findings.check_duration_or_off("upstream.idle_timeout", *idle_timeout, MAX_DURATION);
     if !tcp_keepalive.idle.is_zero() {
         validate_keepalive("upstream.tcp_keepalive", tcp_keepalive, findings);
     }
@@ -356,14 +356,14 @@ fn connections(upstream: &UpstreamOptions, findings: &mut Findings) {
 fn validate_keepalive(path: &str, keepalive: &TcpKeepalive, findings: &mut Findings) {
     let TcpKeepalive { idle, interval, count } = keepalive;
     let second = Duration::from_secs(1);
-    findings.duration(&format!("{path}.idle"), *idle, second..=MAX_KEEPALIVE);
-    findings.duration(&format!("{path}.interval"), *interval, second..=MAX_KEEPALIVE);
-    findings.number(&format!("{path}.count"), *count, 1..=MAX_KEEPALIVE_PROBES);
+    findings.check_duration(&format!("{path}.idle"), *idle, second..=MAX_KEEPALIVE);
+    findings.check_duration(&format!("{path}.interval"), *interval, second..=MAX_KEEPALIVE);
+    findings.check_range(&format!("{path}.count"), *count, 1..=MAX_KEEPALIVE_PROBES);
 }
 
-fn codings(compression: &Compression, findings: &mut Findings) {
+fn validate_compression(compression: &Compression, findings: &mut Findings) {
     let Compression { level, codings, min_size: _, types } = compression;
-    findings.number("compression.level", *level, 1..=9);
+    findings.check_range("compression.level", *level, 1..=9);
     if codings.is_empty() {
         findings
             .add("compression.codings", MISSING, "there is no coding to compress with")
@@ -373,11 +373,11 @@ fn codings(compression: &Compression, findings: &mut Findings) {
         findings.add("compression.codings", DUPLICATE, "a coding is listed twice");
     }
     if types.is_empty() || types.len() > MAX_TYPES {
-        findings.number("compression.types", types.len(), 1..=MAX_TYPES);
+        findings.check_range("compression.types", types.len(), 1..=MAX_TYPES);
     }
     let is_word = |word: &str| balance::is_token(word) && !word.contains('*');
-    for (index, one) in types.iter().enumerate() {
-        let is_type = one
+    for (index, media_type) in types.iter().enumerate() {
+        let is_type = media_type
             .split_once('/')
             .is_some_and(|(family, kind)| is_word(family) && (kind == "*" || is_word(kind)));
         if !is_type {
@@ -385,21 +385,21 @@ fn codings(compression: &Compression, findings: &mut Findings) {
                 .add(
                     &format!("compression.types[{index}]"),
                     WRONG_VALUE,
-                    format!("`{one}` is not a media type"),
+                    format!("`{media_type}` is not a media type"),
                 )
                 .help("write \"text/html\", or \"text/*\" for all of a family");
         }
     }
 }
 
-fn places(placement: &Placement, findings: &mut Findings) {
+fn validate_placement(placement: &Placement, findings: &mut Findings) {
     let Placement { replicas, regions, spread: _, require: _, autoscale } = placement;
     match replicas {
         Replicas::All => {}
-        Replicas::Count(nodes) => findings.number("placement.replicas", *nodes, 1..=MAX_REPLICAS),
+        Replicas::Count(nodes) => findings.check_range("placement.replicas", *nodes, 1..=MAX_REPLICAS),
     }
     if let Some(autoscale) = autoscale {
-        scales(autoscale, *replicas, findings);
+        validate_autoscale(autoscale, *replicas, findings);
     }
     let mut seen = BTreeSet::new();
     for (index, region) in regions.iter().enumerate() {
@@ -412,11 +412,11 @@ fn places(placement: &Placement, findings: &mut Findings) {
     }
 }
 
-fn scales(autoscale: &Autoscale, replicas: Replicas, findings: &mut Findings) {
+fn validate_autoscale(autoscale: &Autoscale, replicas: Replicas, findings: &mut Findings) {
     let Autoscale { min, max, target_connections, target_requests_per_second, target_cpu_percent, cooldown } =
         autoscale;
-    findings.number("placement.autoscale.min", *min, 1..=MAX_REPLICAS);
-    findings.number("placement.autoscale.max", *max, 1..=MAX_REPLICAS);
+    findings.check_range("placement.autoscale.min", *min, 1..=MAX_REPLICAS);
+    findings.check_range("placement.autoscale.max", *max, 1..=MAX_REPLICAS);
     if min > max {
         let message = format!("`min` ({min}) must not be more than `max` ({max})");
         findings.add("placement.autoscale.min", CONTRADICTION, message);
@@ -426,9 +426,9 @@ fn scales(autoscale: &Autoscale, replicas: Replicas, findings: &mut Findings) {
         ("target_requests_per_second", target_requests_per_second, 1_000_000_000),
         ("target_cpu_percent", target_cpu_percent, 100),
     ];
-    for (name, target, most) in targets {
+    for (name, target, limit) in targets {
         if let Some(target) = target {
-            findings.number(&format!("placement.autoscale.{name}"), *target, 1..=most);
+            findings.check_range(&format!("placement.autoscale.{name}"), *target, 1..=limit);
         }
     }
     if targets.iter().all(|(_, target, _)| target.is_none()) {
@@ -436,7 +436,7 @@ fn scales(autoscale: &Autoscale, replicas: Replicas, findings: &mut Findings) {
             "one of `target_connections`, `target_requests_per_second` and `target_cpu_percent` is needed";
         findings.add("placement.autoscale", MISSING, message);
     }
-    findings.duration_or_off("placement.autoscale.cooldown", *cooldown, MAX_DURATION);
+    findings.check_duration_or_off("placement.autoscale.cooldown", *cooldown, MAX_DURATION);
     if replicas != Replicas::All {
         let message = "`replicas` is a fixed number: remove it, or remove `autoscale`";
         findings.add("placement.replicas", CONTRADICTION, message);

@@ -10,20 +10,20 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         (
             "access.forward.tls",
             "the service that decides about requests",
-            access.forward.as_ref().and_then(|asked| asked.tls.as_ref()),
+            access.forward.as_ref().and_then(|service| service.tls.as_ref()),
         ),
         (
             "access.ext_authz.tls",
             "the service that decides about requests",
-            access.ext_authz.as_ref().and_then(|asked| asked.tls.as_ref()),
+            access.ext_authz.as_ref().and_then(|service| service.tls.as_ref()),
         ),
     ];
-    let is_open =
+    let is_insecure =
         |tls: Option<&UpstreamTls>| tls.is_some_and(|tls| tls.enabled && tls.insecure_accept_any_certificate);
     tls.into_iter()
-        .filter(|(_, _, tls)| is_open(*tls))
-        .map(|(path, whom, _)| {
-            format!("`{path}` believes any certificate: whoever is on the way can pose as {whom} and read everything")
+        .filter(|(_, _, tls)| is_insecure(*tls))
+        .map(|(path, peer, _)| {
+            format!("`{path}` believes any certificate: whoever is on the way can pose as {peer} and read everything")
         })
         .chain(unauthenticated_ports(spec))
         .collect()
@@ -35,12 +35,12 @@ fn unauthenticated_ports(spec: &AppSpec) -> impl Iterator<Item = String> {
     let requires_certificates = spec.listen.iter().filter_map(|listen| listen.tls.as_ref()).any(is_required);
     let is_plain = |listen: &Listen| listen.tls.is_none() && listen.redirect_https == RedirectHttps::Off;
     spec.listen.iter().filter(move |listen| requires_certificates && is_plain(listen)).map(|listen| {
-        let advice = match listen.protocol {
+        let hint = match listen.protocol {
             Protocol::Http => "set `redirect_https = true`, or remove the port",
             Protocol::Tcp | Protocol::Udp => "remove the port unless this is intended",
         };
         format!(
-            "`client_ca` requires client certificates, but `{}` serves clients without one: {advice}",
+            "`client_ca` requires client certificates, but `{}` serves clients without one: {hint}",
             listen.short()
         )
     })
@@ -52,21 +52,23 @@ mod tests {
     use crate::{Format, parse};
 
     #[test]
-    fn who_believes_any_certificate_is_told_what_that_means() {
-        let warned = |tls: &str| {
+    fn disabling_certificate_verification_produces_a_warning() {
+        let warnings_for = |tls: &str| {
             let text = format!(
                 "[[app]]\nname = \"web\"\nlisten = [\"http:80\"]\ntargets = [\"a:1\"]\nupstream = {{ tls = {{ {tls} }} }}"
             );
             warnings(&parse(&text, Format::Toml).unwrap()[0])
         };
-        let [one] = &warned("insecure_accept_any_certificate = true")[..] else { panic!("one warning") };
+        let [one] = &warnings_for("insecure_accept_any_certificate = true")[..] else {
+            panic!("one warning")
+        };
         assert!(one.starts_with("`upstream.tls` believes any certificate"), "{one}");
-        assert!(warned("").is_empty());
-        assert!(warned("enabled = false, insecure_accept_any_certificate = true").is_empty());
+        assert!(warnings_for("").is_empty());
+        assert!(warnings_for("enabled = false, insecure_accept_any_certificate = true").is_empty());
     }
 
     #[test]
-    fn a_plain_port_beside_required_client_certificates_is_named() {
+    fn a_plaintext_port_on_an_app_that_requires_mtls_produces_a_warning() {
         let both = "'http:80', 'https:443'";
         for (listen, more, expected) in [
             (both, "tls.client_ca = 'staff'", &["`http:80`"][..]),

@@ -15,12 +15,12 @@ fn transcript(name: &str, text: &str) -> String {
     };
     match parse(text, format) {
         Ok(apps) => file_to_toml(&apps),
-        Err(diagnostics) => diagnostics.iter().map(|diagnostic| marked(text, diagnostic)).collect(),
+        Err(diagnostics) => diagnostics.iter().map(|diagnostic| render(text, diagnostic)).collect(),
     }
 }
 
 /// The first line that the span touches, with the span underlined.
-fn marked(text: &str, diagnostic: &Diagnostic) -> String {
+fn render(text: &str, diagnostic: &Diagnostic) -> String {
     let Diagnostic { code, message, help, span, line, column } = diagnostic;
     let mut out = format!("{line}:{column} {code} {message}\n");
     let source = text.lines().nth(line - 1).unwrap_or("");
@@ -34,30 +34,30 @@ fn marked(text: &str, diagnostic: &Diagnostic) -> String {
 }
 
 #[test]
-fn every_mistake_is_reported_where_it_stands_with_what_to_write_instead() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata");
-    let mut seen = 0;
-    for entry in fs::read_dir(&folder).unwrap() {
+fn every_error_is_reported_with_its_location_and_a_suggestion() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata");
+    let mut checked = 0;
+    for entry in fs::read_dir(&dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
         if name.ends_with(".txt") {
             continue;
         }
         let transcript = transcript(name, &fs::read_to_string(&path).unwrap());
-        let expected = folder.join(format!("{name}.txt"));
+        let expected = dir.join(format!("{name}.txt"));
         if std::env::var_os("UPDATE").is_some() {
             fs::write(&expected, &transcript).unwrap();
         }
         assert_eq!(transcript, fs::read_to_string(&expected).unwrap_or_default(), "{name}");
-        seen += 1;
+        checked += 1;
     }
-    assert!(seen >= 16, "only {seen} files");
+    assert!(checked >= 16, "only {checked} files");
 }
 
 #[test]
-fn every_code_that_is_given_is_explained() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata");
-    let mut codes: Vec<_> = fs::read_dir(folder)
+fn every_reported_code_has_an_explanation() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata");
+    let mut codes: Vec<_> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| fs::read_to_string(entry.unwrap().path()).unwrap())
         .flat_map(|text| {

@@ -171,33 +171,36 @@ fn check() -> impl Strategy<Value = Check> {
 }
 
 fn probes() -> impl Strategy<Value = Vec<Probe>> {
-    let ask = prop_oneof![
+    let probe_type = prop_oneof![
         Just(ProbeType::Http),
         Just(ProbeType::Tcp),
         Just(ProbeType::Grpc),
         Just(ProbeType::Command)
     ];
-    let words = (collection::vec(text(), 5), texts(), option::of(text()), option::of(any::<u16>()));
+    let strings = (collection::vec(text(), 5), texts(), option::of(text()), option::of(any::<u16>()));
     let numbers = (duration(), duration(), any::<u32>(), any::<u32>());
-    let one = (any::<bool>(), ask, words, numbers, collection::vec(any::<(u16, u16)>(), 0..3)).prop_map(
-        |(live, ask, (texts, command, host, port), (interval, timeout, rise, fall), expect)| Probe {
-            name: texts[0].clone(),
-            kind: if live { ProbeKind::Liveness } else { ProbeKind::Readiness },
-            ask,
-            port,
-            path: texts[1].clone(),
-            host,
-            expect,
-            send: texts[2].clone(),
-            body: texts[3].clone(),
-            service: texts[4].clone(),
-            command,
-            interval,
-            timeout,
-            rise,
-            fall,
-        },
-    );
+    let one = (any::<bool>(), probe_type, strings, numbers, collection::vec(any::<(u16, u16)>(), 0..3))
+        .prop_map(
+            |(live, probe_type, (texts, command, host, port), (interval, timeout, rise, fall), expect)| {
+                Probe {
+                    name: texts[0].clone(),
+                    kind: if live { ProbeKind::Liveness } else { ProbeKind::Readiness },
+                    ask: probe_type,
+                    port,
+                    path: texts[1].clone(),
+                    host,
+                    expect,
+                    send: texts[2].clone(),
+                    body: texts[3].clone(),
+                    service: texts[4].clone(),
+                    command,
+                    interval,
+                    timeout,
+                    rise,
+                    fall,
+                }
+            },
+        );
     collection::vec(one, 0..3)
 }
 
@@ -278,9 +281,9 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
         collection::btree_map(text(), one, 0..3)
     };
     let paths = (option::of(text()), option::of(text()), option::of(text()));
-    let asked = (values(), values(), option::of(text()));
+    let conditions = (values(), values(), option::of(text()));
     let matches =
-        (texts(), paths, texts(), asked).prop_map(|(host, paths, methods, (headers, query, expr))| {
+        (texts(), paths, texts(), conditions).prop_map(|(host, paths, methods, (headers, query, expr))| {
             let (path, path_prefix, path_regex) = paths;
             Match { host, path, path_prefix, path_regex, methods, headers, query, expr }
         });
@@ -296,7 +299,7 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
         ..Rewrite::default()
     });
     let edits = || (map(), map(), texts()).prop_map(|(set, add, remove)| HeaderEdits { set, add, remove });
-    let goal = (
+    let action = (
         option::of(text()),
         option::of(respond),
         option::of(redirect),
@@ -314,7 +317,7 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
     let shares =
         (collection::btree_map(text(), any::<u32>(), 0..3), option::of(hash_on()), option::of(mirror));
     let edits = (rewrite, edits(), edits());
-    let one = (text(), matches, goal, shares, edits).prop_map(
+    let one = (text(), matches, action, shares, edits).prop_map(
         |(
             name,
             matches,
@@ -411,9 +414,9 @@ fn breaker() -> impl Strategy<Value = Option<Breaker>> {
 
 fn retry() -> impl Strategy<Value = Retry> {
     use RetryOn::{Connect, GatewayError, RefusedStream, Reset, ServerError, Status, Timeout};
-    let word =
+    let named =
         proptest::sample::select(vec![Connect, RefusedStream, Reset, Timeout, GatewayError, ServerError]);
-    let on = collection::vec(prop_oneof![word, any::<u16>().prop_map(Status)], 0..4);
+    let on = collection::vec(prop_oneof![named, any::<u16>().prop_map(Status)], 0..4);
     let hedge = (duration(), any::<u32>()).prop_map(|(after, max)| Hedge { after, max });
     let times = (duration(), duration(), duration(), option::of(hedge));
     (any::<u32>(), on, times, any::<u32>(), any::<bool>()).prop_map(
@@ -456,8 +459,8 @@ fn access() -> impl Strategy<Value = Access> {
     });
     let ext_authz = (targets(), duration(), tls());
     let ext_authz = ext_authz.prop_map(|(targets, timeout, tls)| ExtAuthz { targets, timeout, tls });
-    let guards = (option::of(basic), option::of(jwt), option::of(forward), option::of(ext_authz));
-    (networks(), networks(), guards, option::of(text())).prop_map(
+    let auth = (option::of(basic), option::of(jwt), option::of(forward), option::of(ext_authz));
+    (networks(), networks(), auth, option::of(text())).prop_map(
         |(allow, deny, (basic, jwt, forward, ext_authz), signer)| Access {
             allow,
             deny,
@@ -573,7 +576,7 @@ fn filters() -> impl Strategy<Value = Vec<Filter>> {
 }
 
 fn spec() -> impl Strategy<Value = AppSpec> {
-    let words = ("[a-z][a-z0-9-]{0,20}[a-z0-9]", text(), map());
+    let metadata = ("[a-z][a-z0-9-]{0,20}[a-z0-9]", text(), map());
     let pools = collection::btree_map(text(), targets().prop_map(|targets| Pool { targets }), 0..3);
     let compression = option::of(prop_oneof![
         Just(Compression::default()),
@@ -603,7 +606,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
         rollout().boxed(),
     )
         .boxed();
-    (words, traffic, option::of(rest)).prop_map(|((name, description, labels), traffic, rest)| {
+    (metadata, traffic, option::of(rest)).prop_map(|((name, description, labels), traffic, rest)| {
         let (
             listen,
             targets,
@@ -677,7 +680,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
 }
 
 /// The parts of any spec that are valid whatever their value, and plain words for the others.
-fn valid() -> impl Strategy<Value = AppSpec> {
+fn valid_spec() -> impl Strategy<Value = AppSpec> {
     let listen = collection::btree_set(1_u16.., 1..4);
     let targets = collection::vec(("[a-z][a-z0-9]{0,9}", 1_u16.., 1_u32..=65_535), 1..4);
     let times = collection::vec(1_u64..1_000_000, 7);
@@ -745,7 +748,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn every_spec_survives_its_canonical_json(spec in spec()) {
+    fn every_spec_round_trips_through_canonical_json(spec in spec()) {
         let bytes = spec.to_json();
         let back = AppSpec::from_json(&bytes).unwrap();
         prop_assert_eq!(&back, &spec);
@@ -757,7 +760,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn every_spec_survives_its_toml(spec in spec()) {
+    fn every_spec_round_trips_through_toml(spec in spec()) {
         let text = to_toml(&spec);
         // What the random values mean together is refused; their shape is not.
         let back: File = toml::from_str(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
@@ -765,7 +768,7 @@ proptest! {
     }
 
     #[test]
-    fn a_valid_spec_survives_a_file(spec in valid()) {
+    fn a_valid_spec_round_trips_through_every_file_format(spec in valid_spec()) {
         prop_assert_eq!(validate(&spec), []);
         for format in [Format::Toml, Format::Json, Format::Yaml] {
             let text = match format {
@@ -797,7 +800,7 @@ proptest! {
 }
 
 #[test]
-fn a_file_that_nests_without_end_is_refused() {
+fn a_deeply_nested_file_is_rejected() {
     for (open, close) in [("[", "]"), ("{\"a\":", "}"), ("a = [", "]"), ("- ", ""), ("a: {", "}")] {
         let text = format!("{}1{}", open.repeat(100_000), close.repeat(100_000));
         for format in [Format::Toml, Format::Json, Format::Yaml] {
@@ -808,11 +811,11 @@ fn a_file_that_nests_without_end_is_refused() {
 
 /// The time grows with the length of a file: with the square of it, this would take minutes.
 #[test]
-fn a_file_with_nothing_but_mistakes_is_read_in_no_time() {
+fn a_file_full_of_errors_is_parsed_in_linear_time() {
     let many = |one: &dyn Fn(usize) -> String| (0..30_000).map(one).collect::<String>();
     let app = |rest: &str| format!("[[app]]\nname = \"web\"\nlisten = [1]\ntargets = [\"a:1\"]\n{rest}");
     let in_one_line = |items: String| format!("{{\"app\":[{}]}}", items.trim_end_matches(','));
-    for (what, text, format) in [
+    for (case, text, format) in [
         ("unknown fields of apps", many(&|n| app(&format!("x = {n}\n"))), Format::Toml),
         ("unknown fields of one app", app(&many(&|n| format!("x{n} = 1\n"))), Format::Toml),
         ("wrong values", in_one_line(many(&|_| r#"{"name":"A","listen":[true]},"#.to_owned())), Format::Json),
@@ -834,11 +837,11 @@ fn a_file_with_nothing_but_mistakes_is_read_in_no_time() {
         ("apps of one name", many(&|_| app("")), Format::Toml),
         ("no TOML at all", many(&|_| "= 1\n".to_owned()), Format::Toml),
     ] {
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let found = parse(&text, format).unwrap_err().len();
-        assert!(found >= 29_999, "{what}: {found}");
-        let taken = begun.elapsed();
-        assert!(taken < Duration::from_secs(20), "{what}: {found} in {taken:?}");
+        assert!(found >= 29_999, "{case}: {found}");
+        let elapsed = started.elapsed();
+        assert!(elapsed < Duration::from_secs(20), "{case}: {found} in {elapsed:?}");
     }
 }
 
@@ -848,7 +851,7 @@ struct File {
 }
 
 #[test]
-fn a_spec_with_nothing_special_is_written_short() {
+fn a_simple_spec_is_serialized_in_short_form() {
     let json = br#"{"name":"web","listen":["http:8080",9000],"targets":["a:1"],"check":"/healthz"}"#;
     assert_eq!(AppSpec::from_json(json).unwrap().to_json(), json);
 }

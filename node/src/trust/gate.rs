@@ -76,7 +76,7 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let method = Method::at(request.uri().path()).filter(|method| roles::is_for_people(*method));
+        let method = Method::from_path(request.uri().path()).filter(|method| roles::is_for_people(*method));
         match self.gate.check(&mut request) {
             Ok(access) => {
                 let finish = finish(method.map(|method| (method, self.gate.clone(), access)));
@@ -164,7 +164,7 @@ impl Gate {
             connection.ok_or_else(|| Box::new(Status::internal("a call without a connection")))?;
         let peer = self.judge(&connection);
         if connection.origin == Origin::Proxied {
-            refuse_proxied(&peer, Method::at(request.uri().path()))?;
+            refuse_proxied(&peer, Method::from_path(request.uri().path()))?;
         }
         let who = match (&peer, request.headers_mut().remove(CALLER)) {
             // A member says for whom it asks. What others say of themselves is nothing.
@@ -183,7 +183,7 @@ impl Gate {
     }
 
     pub(super) fn allow(&self, who: &Who, call: &str, need: Need) -> Result<(), Box<Status>> {
-        let need = roles::need_from(&who.caller, Method::at(call), need);
+        let need = roles::need_from(&who.caller, Method::from_path(call), need);
         let Err(denied) = need.and_then(|need| roles::check(&who.caller, need)) else { return Ok(()) };
         if matches!(denied, Denied::Role { .. } | Denied::InTeam | Denied::Removed) {
             info!(%who, call, "call refused");
@@ -192,7 +192,7 @@ impl Gate {
         let cluster = fleet.map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
         let refusal = refuse(&cluster, denied);
         if let (Denied::Role { .. } | Denied::InTeam, Some(change), Some(replica)) =
-            (denied, Method::at(call).and_then(change_of), self.shared.replica.borrow().as_ref())
+            (denied, Method::from_path(call).and_then(change_of), self.shared.replica.borrow().as_ref())
         {
             note_refusal(replica, who, change, refusal.message().to_owned());
         }
@@ -216,7 +216,10 @@ fn refuse_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Statu
 /// Limits the rate and the size of a stranger's calls.
 fn bound(request: &mut Request<Body>, from: IpAddr) -> Result<(), Box<Status>> {
     if CALLS.is_used_up(from) {
-        if !matches!(Method::at(request.uri().path()), Some(Method::ClusterAdmit | Method::ClusterEnrol)) {
+        if !matches!(
+            Method::from_path(request.uri().path()),
+            Some(Method::ClusterAdmit | Method::ClusterEnrol)
+        ) {
             return Err(Box::new(too_many_calls(from)));
         }
         request.extensions_mut().insert(OverLimit(from));

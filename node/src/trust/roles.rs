@@ -21,7 +21,7 @@ pub(super) enum Need {
 /// for whoever may use the protocol.
 pub(super) fn need_at(path: &str) -> Need {
     let service = path.rsplit_once('/').map(|(service, _)| service);
-    match (Method::at(path), service) {
+    match (Method::from_path(path), service) {
         (Some(method), _) => need(method),
         (None, Some("/grpc.health.v1.Health")) => Need::Nothing,
         (

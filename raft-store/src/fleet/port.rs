@@ -241,8 +241,8 @@ impl Fleet {
         // Members before 0.3 need equal TLS settings too, and cannot change settings together.
         let is_strict = self.level() < Level::V0_3;
         let differ = |other: &Listen| {
-            flotilla_spec::differ(listen, other)
-                .or_else(|| flotilla_spec::tls_differs(listen, other).filter(|_| is_strict))
+            flotilla_spec::settings_mismatch(listen, other)
+                .or_else(|| flotilla_spec::tls_mismatch(listen, other).filter(|_| is_strict))
         };
         // All holders of the port agree with each other, so one of them speaks for all. One that this command does not
         // change comes first: its settings stay.

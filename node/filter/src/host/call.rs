@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use wasmtime::Linker;
 
-use super::{Host, Returned};
+use super::{AbiResult, Host};
 use crate::{
     abi::{OK, Pairs, Status, read_pairs},
     grpc,
-    memory::{Done, Place, Range, code, give, read, write_u32},
-    state::{Call, CallProtocol, PendingCall, State, Subject},
+    memory::{HostResult, MemoryRange, OutPointers, read, return_bytes, to_status_code, write_u32},
+    state::{Call, CallProtocol, HostState, HttpContext, PendingCall},
 };
 
 /// Most calls that one instance may have in progress. Further ones fail, as at Envoy's default circuit breaker.
 const CALLS_MAX: usize = 1024;
 
-pub(super) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Result<()> {
+pub(super) fn link<S: HttpContext>(linker: &mut Linker<HostState<S>>) -> wasmtime::Result<()> {
     linker
         .func_wrap("env", "proxy_http_call", http_call)?
         .func_wrap("env", "proxy_get_status", get_status)?
@@ -36,7 +36,7 @@ pub(super) fn link<S: Subject>(linker: &mut Linker<State<S>>) -> wasmtime::Resul
 
 /// Finds the pool for a cluster name of Envoy. Characters that a pool name cannot have match `-`, because modules have
 /// names such as `web_service` compiled in.
-fn find_pool<S>(state: &State<S>, cluster: &[u8]) -> Option<String> {
+fn find_pool<S>(state: &HostState<S>, cluster: &[u8]) -> Option<String> {
     let pools = &state.setup.pools;
     let as_pool_name = || {
         cluster.iter().map(|byte| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' })
@@ -46,9 +46,14 @@ fn find_pool<S>(state: &State<S>, cluster: &[u8]) -> Option<String> {
 }
 
 /// Queues a call under a new id, and writes that id to the address `id`.
-fn enqueue<S: Subject>(caller: &mut Host<'_, S>, protocol: CallProtocol, call: Call, id: i32) -> Done {
+fn enqueue<S: HttpContext>(
+    caller: &mut Host<'_, S>,
+    protocol: CallProtocol,
+    call: Call,
+    id: i32,
+) -> HostResult {
     let state = caller.data();
-    if state.pending_calls.len().max(state.calls.len()) >= CALLS_MAX {
+    if state.pending_calls.len().max(state.queued_calls.len()) >= CALLS_MAX {
         return Err(Status::InternalFailure.into());
     }
     let number = state.last_call.wrapping_add(1).max(1);
@@ -56,7 +61,7 @@ fn enqueue<S: Subject>(caller: &mut Host<'_, S>, protocol: CallProtocol, call: C
     let state = caller.data_mut();
     state.last_call = number;
     state.pending_calls.insert(number, PendingCall { context: state.current, protocol });
-    state.calls.push(Call { id: number, ..call });
+    state.queued_calls.push(Call { id: number, ..call });
     Ok(())
 }
 
@@ -68,12 +73,12 @@ fn normalize(mut headers: Pairs) -> Option<Pairs> {
             *name = b":authority".to_vec();
         }
     }
-    let has = |name: &[u8]| headers.iter().any(|(known, _)| known == name);
+    let has = |name: &[u8]| headers.iter().any(|(key, _)| key == name);
     (has(b":method") && has(b":path") && has(b":authority")).then_some(headers)
 }
 
 #[expect(clippy::too_many_arguments, reason = "the ABI has them")]
-fn http_call<S: Subject>(
+fn http_call<S: HttpContext>(
     mut caller: Host<'_, S>,
     pool: i32,
     pool_size: i32,
@@ -85,21 +90,21 @@ fn http_call<S: Subject>(
     _trailers_size: i32,
     timeout: i32,
     id: i32,
-) -> Returned {
-    let mut call = || -> Done {
-        let pool =
-            find_pool(caller.data(), read(&caller, Range(pool, pool_size))?).ok_or(Status::BadArgument)?;
-        let headers = read_pairs(read(&caller, Range(headers, headers_size))?);
+) -> AbiResult {
+    let mut call = || -> HostResult {
+        let pool = find_pool(caller.data(), read(&caller, MemoryRange(pool, pool_size))?)
+            .ok_or(Status::BadArgument)?;
+        let headers = read_pairs(read(&caller, MemoryRange(headers, headers_size))?);
         let fields = headers.and_then(normalize).ok_or(Status::BadArgument)?;
-        let body = read(&caller, Range(body, body_size))?.to_vec();
+        let body = read(&caller, MemoryRange(body, body_size))?.to_vec();
         let timeout = Duration::from_millis(timeout.cast_unsigned().into());
         enqueue(&mut caller, CallProtocol::Http, Call { id: 0, pool, fields, body, timeout }, id)
     };
-    code(call())
+    to_status_code(call())
 }
 
 #[expect(clippy::too_many_arguments, reason = "the ABI has them")]
-fn grpc_call<S: Subject>(
+fn grpc_call<S: HttpContext>(
     mut caller: Host<'_, S>,
     upstream: i32,
     upstream_size: i32,
@@ -113,40 +118,40 @@ fn grpc_call<S: Subject>(
     message_size: i32,
     timeout: i32,
     id: i32,
-) -> Returned {
-    let mut call = || -> Done {
-        let upstream = read(&caller, Range(upstream, upstream_size))?;
+) -> AbiResult {
+    let mut call = || -> HostResult {
+        let upstream = read(&caller, MemoryRange(upstream, upstream_size))?;
         let name = grpc::cluster_name(upstream).unwrap_or(upstream);
         let pool = find_pool(caller.data(), name).ok_or(Status::ParseFailure)?;
-        let service = read(&caller, Range(service, service_size))?;
-        let method = read(&caller, Range(method, method_size))?;
+        let service = read(&caller, MemoryRange(service, service_size))?;
+        let method = read(&caller, MemoryRange(method, method_size))?;
         let metadata =
-            read_pairs(read(&caller, Range(metadata, metadata_size))?).ok_or(Status::ParseFailure)?;
+            read_pairs(read(&caller, MemoryRange(metadata, metadata_size))?).ok_or(Status::ParseFailure)?;
         let timeout = Duration::from_millis(timeout.cast_unsigned().into());
         let fields = grpc::request_headers(&pool, service, method, metadata, timeout);
-        let body = grpc::frame(read(&caller, Range(message, message_size))?);
+        let body = grpc::frame(read(&caller, MemoryRange(message, message_size))?);
         enqueue(&mut caller, CallProtocol::Grpc, Call { id: 0, pool, fields, body, timeout }, id)
     };
-    code(call())
+    to_status_code(call())
 }
 
 /// Discards the response of a gRPC call. A call that was sent already runs to its end.
-fn grpc_cancel<S: Subject>(mut caller: Host<'_, S>, id: i32) -> i32 {
+fn grpc_cancel<S: HttpContext>(mut caller: Host<'_, S>, id: i32) -> i32 {
     let (state, id) = (caller.data_mut(), id.cast_unsigned());
     if state.pending_calls.get(&id).is_none_or(|call| call.protocol != CallProtocol::Grpc) {
         return Status::NotFound as i32;
     }
     state.pending_calls.remove(&id);
-    state.calls.retain(|call| call.id != id);
+    state.queued_calls.retain(|call| call.id != id);
     OK
 }
 
 /// Returns the status of the call whose result is being delivered; 0 outside of such a callback.
-fn get_status<S: Subject>(mut caller: Host<'_, S>, status: i32, data: i32, size: i32) -> Returned {
-    let mut get = || -> Done {
+fn get_status<S: HttpContext>(mut caller: Host<'_, S>, status: i32, data: i32, size: i32) -> AbiResult {
+    let mut get = || -> HostResult {
         let state = caller.data();
         let http_status = || {
-            let (_, value) = state.answer.fields.iter().find(|(name, _)| name == b":status")?;
+            let (_, value) = state.call_response.fields.iter().find(|(name, _)| name == b":status")?;
             std::str::from_utf8(value).ok()?.parse().ok()
         };
         let (code, message) = match &state.grpc_failure {
@@ -154,7 +159,7 @@ fn get_status<S: Subject>(mut caller: Host<'_, S>, status: i32, data: i32, size:
             None => (http_status().unwrap_or(0), Vec::new()),
         };
         write_u32(&mut caller, status, code)?;
-        give(&mut caller, &message, Place(data, size))
+        return_bytes(&mut caller, &message, OutPointers(data, size))
     };
-    code(get())
+    to_status_code(get())
 }

@@ -10,8 +10,8 @@ use std::{
     task::{Context, Poll},
 };
 
-pub(super) use flotilla_filter::Way;
-use flotilla_filter::{Crash, Reply, Verdict};
+pub(super) use flotilla_filter::Direction;
+use flotilla_filter::{Crash, LocalReply, Verdict};
 
 use super::{
     ask::is_grpc,
@@ -50,7 +50,7 @@ pub(crate) struct Filtered {
     serving: Rc<LocalServing>,
     view: Arc<View>,
     links: Vec<Link>,
-    /// The bodies, by [`Way`].
+    /// The bodies, by [`Direction`].
     bodies: [Body; 2],
     /// Why the exchange does not go on.
     stop: Option<Refusal>,
@@ -66,7 +66,7 @@ struct Link {
     is_out: bool,
     /// Whether the filter has been called with the request headers.
     has_seen_request: bool,
-    /// What the filter holds back, by [`Way`].
+    /// What the filter holds back, by [`Direction`].
     holds: [Option<End>; 2],
 }
 
@@ -155,14 +155,14 @@ impl Filtered {
         body: &mut Framing,
         deadline: &Deadline,
     ) -> Result<(), Refusal> {
-        let passed = self.head(Way::Request, *body == Framing::Length(0), deadline).await;
+        let passed = self.head(Direction::Request, *body == Framing::Length(0), deadline).await;
         let mut parts = self.view.parts();
-        parts.is_open[Way::Request as usize] = false;
+        parts.is_open[Direction::Request as usize] = false;
         passed?;
-        *body = frame_request(&mut parts.request, *body, self.has_reader(Way::Request));
+        *body = frame_request(&mut parts.request, *body, self.has_reader(Direction::Request));
         request.clone_from(&parts.request);
         drop(parts);
-        self.expect(Way::Request, *body, *body);
+        self.expect(Direction::Request, *body, *body);
         Ok(())
     }
 
@@ -179,12 +179,12 @@ impl Filtered {
         {
             let mut parts = self.view.parts();
             parts.response = Some(std::mem::take(response));
-            parts.is_open[Way::Response as usize] = true;
+            parts.is_open[Direction::Response as usize] = true;
             parts.upstream = endpoint;
         }
-        let shown = self.head(Way::Response, body == Framing::Length(0), deadline).await;
+        let shown = self.head(Direction::Response, body == Framing::Length(0), deadline).await;
         let mut parts = self.view.parts();
-        parts.is_open[Way::Response as usize] = false;
+        parts.is_open[Direction::Response as usize] = false;
         let is_head = parts.request.method() == b"HEAD";
         if let Some(head) = &parts.response {
             response.clone_from(head);
@@ -195,13 +195,17 @@ impl Filtered {
             // The new status contradicts the framing of the target's response, so only its headers are used.
             let mut fields = view::pairs(response, false);
             fields.retain(|(name, _)| name != b"date");
-            return Err(self.answer(Reply { status: response.status(), fields, ..Reply::default() }));
+            return Err(self.answer(LocalReply {
+                status: response.status(),
+                fields,
+                ..LocalReply::default()
+            }));
         }
         let received = body;
         let body = match body {
             // Here `content-length` describes a body that is not sent (RFC 9110 §8.6).
             _ if is_head || status == 304 => body,
-            Framing::Length(1..) if self.has_reader(Way::Response) => {
+            Framing::Length(1..) if self.has_reader(Direction::Response) => {
                 view::content_length(response).map_or(Framing::UntilClose, Framing::Length)
             }
             // The body cannot get another length, or is streamed without one.
@@ -210,17 +214,17 @@ impl Filtered {
                 body
             }
         };
-        self.expect(Way::Response, received, body);
+        self.expect(Direction::Response, received, body);
         Ok(body == Framing::UntilClose)
     }
 
     /// Whether a filter has a callback for the body of this direction.
-    fn has_reader(&self, way: Way) -> bool {
+    fn has_reader(&self, way: Direction) -> bool {
         self.links.iter().any(|link| !link.is_out && link.running.borrow().reads_body(way))
     }
 
     /// Prepares for a body that arrives with the framing `received` and leaves with the framing `body`.
-    fn expect(&mut self, way: Way, received: Framing, body: Framing) {
+    fn expect(&mut self, way: Direction, received: Framing, body: Framing) {
         self.bodies[way as usize] = Body {
             is_read: received != Framing::Length(0) && self.has_reader(way),
             left: match body {
@@ -232,7 +236,7 @@ impl Filtered {
     }
 
     /// Whether the body has to go through [`Sifted`].
-    pub(super) fn reads(&self, way: Way) -> bool {
+    pub(super) fn reads(&self, way: Direction) -> bool {
         self.bodies[way as usize].is_read
     }
 
@@ -260,14 +264,14 @@ impl Filtered {
     }
 
     /// The index of the filter that sees what goes this way as the `turn`-th one, from 0.
-    fn at(&self, way: Way, turn: usize) -> usize {
+    fn at(&self, way: Direction, turn: usize) -> usize {
         match way {
-            Way::Request => turn,
-            Way::Response => self.links.len() - 1 - turn,
+            Direction::Request => turn,
+            Direction::Response => self.links.len() - 1 - turn,
         }
     }
 
-    async fn head(&mut self, way: Way, is_end: bool, deadline: &Deadline) -> Result<(), Refusal> {
+    async fn head(&mut self, way: Direction, is_end: bool, deadline: &Deadline) -> Result<(), Refusal> {
         for turn in 0..self.links.len() {
             let at = self.at(way, turn);
             if self.links[at].is_out {
@@ -277,8 +281,8 @@ impl Filtered {
             let count = {
                 let parts = self.view.parts();
                 match way {
-                    Way::Request => view::count(&parts.request),
-                    Way::Response => parts.response.as_ref().map_or(0, view::count),
+                    Direction::Request => view::count(&parts.request),
+                    Direction::Response => parts.response.as_ref().map_or(0, view::count),
                 }
             };
             let mut verdict = self.tell(at, |instance, id| instance.head(id, way, count, is_end))?;
@@ -330,9 +334,9 @@ impl Filtered {
     }
 
     /// The answer that a filter gives itself.
-    fn answer(&self, reply: Reply) -> Refusal {
+    fn answer(&self, reply: LocalReply) -> Refusal {
         let reply = if is_grpc(&self.view.parts().request) { reply.into_grpc() } else { reply };
-        let Reply { status, fields, mut body, grpc_status: _ } = reply;
+        let LocalReply { status, fields, mut body, grpc_status: _ } = reply;
         let mut lines = Vec::new();
         let mut add = |name: &[u8], value: &[u8]| write_line(name, value.trim_ascii(), &mut lines);
         let is_proper = |name: &[u8], value: &[u8]| {
@@ -354,7 +358,7 @@ impl Filtered {
     }
 
     /// Takes bytes of a body through the filters, from the one at `from` in their order.
-    fn pass(&mut self, way: Way, from: usize, mut bytes: Vec<u8>, end: End) -> Result<(), Refusal> {
+    fn pass(&mut self, way: Direction, from: usize, mut bytes: Vec<u8>, end: End) -> Result<(), Refusal> {
         for turn in from..self.links.len() {
             // Without a callback there is no verdict, and what the next filter holds must stay held.
             if bytes.is_empty() && end == End::More {
@@ -385,7 +389,7 @@ impl Filtered {
                     link.holds[way as usize] = None;
                 }
                 Verdict::Wait => {
-                    let held = instance.held(link.id, way);
+                    let held = instance.buffered_len(link.id, way);
                     link.holds[way as usize] = Some(end);
                     return if held > HELD_BYTES_MAX { Err(Refusal::TooLarge) } else { Ok(()) };
                 }
@@ -417,7 +421,7 @@ impl Filtered {
     }
 
     /// Lets go on what filters have held back and hold no longer.
-    fn release(&mut self, way: Way, cx: &Context<'_>) -> Result<(), Refusal> {
+    fn release(&mut self, way: Direction, cx: &Context<'_>) -> Result<(), Refusal> {
         for turn in (0..self.links.len()).rev() {
             let at = self.at(way, turn);
             let Some(end) = self.links[at].holds[way as usize] else { continue };
@@ -442,7 +446,7 @@ impl Filtered {
     /// Ready once there are bytes that have passed all filters, as [`Source::poll_bytes`]. `source`: where the body comes from.
     pub(super) fn poll<S: Source + ?Sized>(
         &mut self,
-        way: Way,
+        way: Direction,
         cx: &mut Context<'_>,
         source: &mut S,
     ) -> Poll<Result<(), BodyError>> {
@@ -490,20 +494,20 @@ impl Filtered {
 }
 
 impl Filtered {
-    pub(super) fn bytes(&self, way: Way) -> &[u8] {
+    pub(super) fn bytes(&self, way: Direction) -> &[u8] {
         let body = &self.bodies[way as usize];
         &body.passed[body.used..]
     }
 
-    pub(super) fn consume(&mut self, way: Way, n: usize) {
+    pub(super) fn consume(&mut self, way: Direction, n: usize) {
         self.bodies[way as usize].used += n;
     }
 
-    pub(super) fn is_end(&self, way: Way) -> bool {
+    pub(super) fn is_end(&self, way: Direction) -> bool {
         self.bodies[way as usize].is_whole
     }
 
-    pub(super) fn trailers(&self, way: Way) -> &[u8] {
+    pub(super) fn trailers(&self, way: Direction) -> &[u8] {
         &self.bodies[way as usize].trailers
     }
 }
@@ -570,7 +574,7 @@ impl Drop for Filtered {
 pub(super) struct Sifted<'a, S: ?Sized> {
     pub(super) source: &'a mut S,
     pub(super) filtered: &'a mut Filtered,
-    pub(super) way: Way,
+    pub(super) way: Direction,
 }
 
 impl<S: Source + ?Sized> Source for Sifted<'_, S> {

@@ -13,7 +13,7 @@ use super::{
     compress::{Packer, Squeezed},
     connection::{Client, Close},
     deadline::{Awaited, Deadline},
-    filter::{Filtered, Sifted, Way},
+    filter::{Direction, Filtered, Sifted},
     held::Held,
     link::Wire,
     splice,
@@ -158,11 +158,11 @@ impl<C: Client> Transfer<'_, C> {
             received: &cells.received_client,
         };
         let (to, sent) = (&mut answered.link.stream, &cells.sent_upstream);
-        let filtered = filtered.as_deref_mut().filter(|filtered| filtered.reads(Way::Request));
+        let filtered = filtered.as_deref_mut().filter(|filtered| filtered.reads(Direction::Request));
         let moved = match filtered {
             None => splice::poll_send(cx, &worker.pipes, up, &mut arriving, to, sent),
             Some(filtered) => {
-                let mut sifted = Sifted { source: &mut arriving, filtered, way: Way::Request };
+                let mut sifted = Sifted { source: &mut arriving, filtered, way: Direction::Request };
                 up.poll_move(cx, &mut sifted, to, sent)
             }
         };
@@ -206,8 +206,9 @@ impl<C: Client> Transfer<'_, C> {
             buffers: &worker.buffers,
             received: &cells.received_upstream,
         };
-        if let Some(filtered) = filtered.as_deref_mut().filter(|filtered| filtered.reads(Way::Response)) {
-            let mut sifted = Sifted { source: &mut response, filtered, way: Way::Response };
+        if let Some(filtered) = filtered.as_deref_mut().filter(|filtered| filtered.reads(Direction::Response))
+        {
+            let mut sifted = Sifted { source: &mut response, filtered, way: Direction::Response };
             return match packer {
                 None => down.poll_move(cx, &mut sifted, &mut **io, &cells.sent_client),
                 Some(packer) => {

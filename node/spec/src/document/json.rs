@@ -20,28 +20,28 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
 
 fn node(text: &str, raw: &str, depth: usize) -> Result<Node, SyntaxError> {
     let span = range_of(text, raw);
-    let wrong =
+    let to_syntax_error =
         |error: serde_json::Error| SyntaxError { message: reason(&error), help: None, span: span.clone() };
     if depth > MAX_DEPTH {
         return Err(too_deep(span));
     }
     let value = match raw.as_bytes().first() {
         Some(b'{') => {
-            let Pairs(pairs) = serde_json::from_str(raw).map_err(wrong)?;
+            let Pairs(pairs) = serde_json::from_str(raw).map_err(to_syntax_error)?;
             Value::Table(entries(text, pairs, &span, depth)?)
         }
         Some(b'[') => {
-            let items: Vec<&RawValue> = serde_json::from_str(raw).map_err(wrong)?;
+            let items: Vec<&RawValue> = serde_json::from_str(raw).map_err(to_syntax_error)?;
             Value::List(
                 items.into_iter().map(|item| node(text, item.get(), depth + 1)).collect::<Result<_, _>>()?,
             )
         }
-        Some(b'"') => Value::Text(serde_json::from_str(raw).map_err(wrong)?),
-        Some(b't' | b'f') => Value::Bool(serde_json::from_str(raw).map_err(wrong)?),
+        Some(b'"') => Value::Text(serde_json::from_str(raw).map_err(to_syntax_error)?),
+        Some(b't' | b'f') => Value::Bool(serde_json::from_str(raw).map_err(to_syntax_error)?),
         Some(b'n') => Value::Null,
         _ => match serde_json::from_str(raw) {
             Ok(integer) => Value::Integer(integer),
-            Err(_) => Value::Float(serde_json::from_str(raw).map_err(wrong)?),
+            Err(_) => Value::Float(serde_json::from_str(raw).map_err(to_syntax_error)?),
         },
     };
     Ok(Node::new(value, span))
@@ -79,15 +79,15 @@ fn syntax_error(text: &str, error: &serde_json::Error) -> SyntaxError {
         text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
     let start = (line_start + error.column().saturating_sub(1)).min(text.len());
     let start = (0..=start).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
-    SyntaxError::told(&reason(error), start..start, text, Format::Json)
+    SyntaxError::with_hint(&reason(error), start..start, text, Format::Json)
 }
 
 /// Returns the message without the ` at line 1 column 2` that serde_json appends.
 fn reason(error: &serde_json::Error) -> String {
-    let whole = error.to_string();
-    match whole.rsplit_once(" at line ") {
+    let message = error.to_string();
+    match message.rsplit_once(" at line ") {
         Some((reason, _)) => reason.to_owned(),
-        None => whole,
+        None => message,
     }
 }
 
@@ -100,8 +100,8 @@ struct Pairs<'a>(Vec<(Key<'a>, &'a RawValue)>);
 
 impl<'de> Deserialize<'de> for Key<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
-        impl<'de> Visitor<'de> for Reader {
+        struct KeyVisitor;
+        impl<'de> Visitor<'de> for KeyVisitor {
             type Value = Key<'de>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a key")
@@ -113,14 +113,14 @@ impl<'de> Deserialize<'de> for Key<'de> {
                 Ok(Key::Owned(key.to_owned()))
             }
         }
-        deserializer.deserialize_str(Reader)
+        deserializer.deserialize_str(KeyVisitor)
     }
 }
 
 impl<'de> Deserialize<'de> for Pairs<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
-        impl<'de> Visitor<'de> for Reader {
+        struct PairsVisitor;
+        impl<'de> Visitor<'de> for PairsVisitor {
             type Value = Pairs<'de>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
@@ -133,6 +133,6 @@ impl<'de> Deserialize<'de> for Pairs<'de> {
                 Ok(Pairs(pairs))
             }
         }
-        deserializer.deserialize_map(Reader)
+        deserializer.deserialize_map(PairsVisitor)
     }
 }

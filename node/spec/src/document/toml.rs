@@ -9,7 +9,7 @@ use super::{Entry, Format, Node, SyntaxError, Value};
 
 /// Largest number of errors that get advice. Advice costs time, because it looks at the text around an error, and more
 /// of it helps nobody.
-const MAX_ADVISED: usize = 100;
+const MAX_ERRORS_WITH_HINTS: usize = 100;
 
 pub(super) fn parse(text: &str) -> Result<Node, Vec<SyntaxError>> {
     let (document, errors) = DeTable::parse_recoverable(text);
@@ -18,8 +18,8 @@ pub(super) fn parse(text: &str) -> Result<Node, Vec<SyntaxError>> {
         .enumerate()
         .map(|(number, error)| {
             let (message, span) = (error.message(), error.span().unwrap_or(0..0));
-            match number < MAX_ADVISED {
-                true => SyntaxError::told(message, span, text, Format::Toml),
+            match number < MAX_ERRORS_WITH_HINTS {
+                true => SyntaxError::with_hint(message, span, text, Format::Toml),
                 false => SyntaxError { message: message.to_owned(), help: None, span },
             }
         })
@@ -55,7 +55,7 @@ fn node(value: &Spanned<DeValue<'_>>, errors: &mut Vec<SyntaxError>) -> Node {
             }
         },
         DeValue::Float(number) => Value::Float(number.as_str().parse().unwrap_or(f64::NAN)),
-        DeValue::Boolean(fact) => Value::Bool(*fact),
+        DeValue::Boolean(flag) => Value::Bool(*flag),
         DeValue::Datetime(_) => Value::Date,
         DeValue::Array(items) => Value::List(items.iter().map(|item| node(item, errors)).collect()),
         DeValue::Table(inner) => table(inner, errors),

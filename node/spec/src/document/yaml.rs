@@ -9,7 +9,7 @@ use granit_parser::{Event, Marker, Options, Parser, ScalarStyle, Span};
 use super::{Entry, Format, MAX_DEPTH, Node, SyntaxError, Value, duplicate_key, too_deep};
 
 /// A list or table whose end has not been reached yet.
-enum Open {
+enum OpenCollection {
     List(Range<usize>, Vec<Node>),
     Table(Range<usize>, Vec<Entry>, Option<(String, Range<usize>)>),
 }
@@ -17,19 +17,19 @@ enum Open {
 pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
     let mut options = Options::default();
     options.set_emit_comments(false);
-    let mut open: Vec<Open> = Vec::new();
+    let mut open: Vec<OpenCollection> = Vec::new();
     let mut root: Option<Node> = None;
     for event in Parser::new_from_str_with_options(text, options) {
         let (event, span) = event.map_err(|error| {
             let at = offset(text, error.marker());
-            SyntaxError::told(&error.info(), at..at, text, Format::Yaml)
+            SyntaxError::with_hint(&error.info(), at..at, text, Format::Yaml)
         })?;
         let span = range(text, &span);
-        let done = match event {
+        let completed = match event {
             Event::Scalar(_, _, _, Some(_))
             | Event::SequenceStart(_, _, Some(_))
             | Event::MappingStart(_, _, Some(_)) => {
-                return Err(refuse(
+                return Err(syntax_error(
                     "tags (`!`) are not supported",
                     "write the value alone, in quotes where it is a text",
                     span,
@@ -38,17 +38,17 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
             Event::Alias(_) => {
                 let help =
                     "write the value out; a text that begins with `*` stands in quotes: \"*.example.com\"";
-                return Err(refuse("aliases (`*`) are not supported", help, span));
+                return Err(syntax_error("aliases (`*`) are not supported", help, span));
             }
             Event::SequenceStart(..) | Event::MappingStart(..) if open.len() >= MAX_DEPTH => {
                 return Err(too_deep(span));
             }
             Event::SequenceStart(..) => {
-                open.push(Open::List(span, Vec::new()));
+                open.push(OpenCollection::List(span, Vec::new()));
                 continue;
             }
             Event::MappingStart(..) => {
-                open.push(Open::Table(span, Vec::new(), None));
+                open.push(OpenCollection::Table(span, Vec::new(), None));
                 continue;
             }
             Event::Scalar(scalar, ScalarStyle::Plain, ..) => {
@@ -56,8 +56,10 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
             }
             Event::Scalar(scalar, ..) => Node::new(Value::Text(scalar.into_owned()), span),
             Event::SequenceEnd | Event::MappingEnd => match open.pop() {
-                Some(Open::List(start, items)) => Node::new(Value::List(items), start.start..span.end),
-                Some(Open::Table(start, entries, _)) => match duplicate_key(&entries) {
+                Some(OpenCollection::List(start, items)) => {
+                    Node::new(Value::List(items), start.start..span.end)
+                }
+                Some(OpenCollection::Table(start, entries, _)) => match duplicate_key(&entries) {
                     None => Node::new(Value::Table(entries), start.start..span.end),
                     Some(error) => return Err(error),
                 },
@@ -68,17 +70,21 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
         };
         match open.last_mut() {
             // There may be nothing between two `---`.
-            None if done.is_null() => {}
+            None if completed.is_null() => {}
             None if root.is_some() => {
                 let help =
                     "write all apps into one list below one `app:`, or each document into a file of its own";
-                return Err(refuse("more than one document in the file", help, done.span));
+                return Err(syntax_error("more than one document in the file", help, completed.span));
             }
-            None => root = Some(done),
-            Some(Open::List(_, items)) => items.push(done),
-            Some(Open::Table(_, _, waiting @ None)) => *waiting = Some(key(done)?),
-            Some(Open::Table(_, entries, waiting @ Some(_))) => {
-                entries.extend(waiting.take().map(|(key, key_span)| Entry { key, key_span, value: done }));
+            None => root = Some(completed),
+            Some(OpenCollection::List(_, items)) => items.push(completed),
+            Some(OpenCollection::Table(_, _, pending_key @ None)) => *pending_key = Some(key(completed)?),
+            Some(OpenCollection::Table(_, entries, pending_key @ Some(_))) => {
+                entries.extend(pending_key.take().map(|(key, key_span)| Entry {
+                    key,
+                    key_span,
+                    value: completed,
+                }));
             }
         }
     }
@@ -88,11 +94,11 @@ pub(super) fn parse(text: &str) -> Result<Node, SyntaxError> {
 fn key(node: Node) -> Result<(String, Range<usize>), SyntaxError> {
     match node.value {
         Value::Plain(key) | Value::Text(key) => Ok((key, node.span)),
-        _ => Err(refuse("a key must be text", "write `key: value`", node.span)),
+        _ => Err(syntax_error("a key must be text", "write `key: value`", node.span)),
     }
 }
 
-fn refuse(message: &str, help: &str, span: Range<usize>) -> SyntaxError {
+fn syntax_error(message: &str, help: &str, span: Range<usize>) -> SyntaxError {
     SyntaxError { message: message.to_owned(), help: Some(help.to_owned()), span }
 }
 

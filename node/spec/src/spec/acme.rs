@@ -84,7 +84,7 @@ impl Default for Acme {
 
 impl Acme {
     /// Returns what is wrong with the settings: the field, why, and what to write instead.
-    pub fn mistake(&self) -> Option<(&'static str, &'static str, &'static str)> {
+    pub fn find_error(&self) -> Option<(&'static str, &'static str, &'static str)> {
         let is_url = self.directory.starts_with("https://") && self.directory.len() > "https://".len();
         if !is_url {
             let help =
@@ -110,8 +110,8 @@ impl Acme {
                 "write `contact = [\"ops@shop.example\"]`",
             ));
         }
-        let is_clear = |account: &ExternalAccount| !account.key.starts_with("secret:");
-        if self.external_account.as_ref().is_some_and(is_clear) {
+        let is_plaintext = |account: &ExternalAccount| !account.key.starts_with("secret:");
+        if self.external_account.as_ref().is_some_and(is_plaintext) {
             let help = "keep it with `flotilla secret put eab`, and write `key = \"secret:eab\"`";
             return Some(("external_account.key", "a key has no place in a spec", help));
         }

@@ -8,7 +8,7 @@ use std::{
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{RedirectHttps, TcpKeepalive, form, units};
+use crate::{RedirectHttps, TcpKeepalive, serde_impls, units};
 
 /// A port that the app listens on, written as `9000` (tcp), `"http:8080"`, `"udp:53"` or a table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -79,7 +79,7 @@ pub struct SocketOptions {
 pub struct Tls {
     /// Certificates to choose from by server name. The first one is for clients that ask for none of the names. Empty:
     /// all certificates in the node's directory.
-    #[serde(deserialize_with = "form::one_or_many")]
+    #[serde(deserialize_with = "serde_impls::one_or_many")]
     pub certificate: Vec<Certificate>,
     /// Oldest version of TLS that clients may use.
     pub min_version: TlsVersion,

@@ -95,8 +95,8 @@ impl LogField {
         "end",
     ];
 
-    pub fn parse(word: &str) -> Option<Self> {
-        Self::WORDS.iter().find(|known| **known == word).map(|known| Self(known))
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::WORDS.iter().find(|known| **known == name).map(|known| Self(known))
     }
 
     pub fn name(self) -> &'static str {
@@ -116,16 +116,16 @@ impl LogOutput {
     ];
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let behind = |prefix| text.strip_prefix(prefix).map(str::to_owned);
+        let after_prefix = |prefix| text.strip_prefix(prefix).map(str::to_owned);
         match text {
             "stdout" => Some(Self::Stdout),
             "journal" => Some(Self::Journal),
             "none" => Some(Self::Nowhere),
-            _ => behind("file:")
+            _ => after_prefix("file:")
                 .map(Self::File)
-                .or_else(|| behind("syslog:udp:").map(Self::SyslogUdp))
-                .or_else(|| behind("syslog:tcp:").map(Self::SyslogTcp))
-                .or_else(|| behind("syslog:unix:").map(Self::SyslogUnix)),
+                .or_else(|| after_prefix("syslog:udp:").map(Self::SyslogUdp))
+                .or_else(|| after_prefix("syslog:tcp:").map(Self::SyslogTcp))
+                .or_else(|| after_prefix("syslog:unix:").map(Self::SyslogUnix)),
         }
     }
 }

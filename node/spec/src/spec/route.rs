@@ -158,7 +158,7 @@ pub struct HeaderEdits {
 }
 
 /// What the values of header fields for targets may say of a request.
-pub const REQUEST_FACTS: [&str; 5] = ["{client_ip}", "{host}", "{method}", "{path}", "{scheme}"];
+pub const REQUEST_PLACEHOLDERS: [&str; 5] = ["{client_ip}", "{host}", "{method}", "{path}", "{scheme}"];
 /// Placeholders for the verified certificate of the client. They are empty if there is none.
 pub const CLIENT_CERT_PLACEHOLDERS: [&str; 3] =
     ["{client_cert_subject}", "{client_cert_san}", "{client_cert_fingerprint}"];

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Findings, MAX_DURATION, MIN_DURATION, balance::is_token, pool_targets};
+use super::{Findings, MAX_DURATION, MIN_DURATION, balance::is_token, validate_targets};
 use crate::{
     Access, AppSpec, Basic, ExtAuthz, ForwardAuth, Jwt, Protocol, Target,
     diagnostic::{CONTRADICTION, MISSING, WRONG_VALUE},
-    secret::NO_HASH,
+    secret::NOT_BCRYPT_MESSAGE,
 };
 
 /// Longest timeout for a check. A client that has to wait longer is gone.
@@ -15,14 +15,14 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer } = &spec.access;
     let has_tcp = spec.listen.iter().any(|listen| listen.protocol != Protocol::Http);
-    for (name, is_there) in [
+    for (name, is_set) in [
         ("basic", basic.is_some()),
         ("jwt", jwt.is_some()),
         ("forward", forward.is_some()),
         ("ext_authz", ext_authz.is_some()),
         ("signer", signer.is_some()),
     ] {
-        if is_there && has_tcp {
+        if is_set && has_tcp {
             let message = "it is about HTTP requests, and a port of this app is not HTTP: who comes there would not be asked";
             findings.add(&format!("access.{name}"), CONTRADICTION, message);
         }
@@ -34,7 +34,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         self::jwt(jwt, findings);
     }
     if let Some(ForwardAuth { targets, path, copy, timeout, tls: _ }) = forward {
-        service("access.forward", targets, *timeout, findings);
+        validate_auth_service("access.forward", targets, *timeout, findings);
         if !path.starts_with('/') || path.bytes().any(|byte| !byte.is_ascii_graphic()) {
             findings.add(
                 "access.forward.path",
@@ -48,13 +48,13 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         }
     }
     if let Some(ExtAuthz { targets, timeout, tls: _ }) = ext_authz {
-        service("access.ext_authz", targets, *timeout, findings);
+        validate_auth_service("access.ext_authz", targets, *timeout, findings);
     }
 }
 
 fn basic(basic: &Basic, findings: &mut Findings) {
     let Basic { realm, users, file, timeout } = basic;
-    findings.duration("access.basic.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
+    findings.check_duration("access.basic.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
     if users.is_empty() && file.is_none() {
         findings
             .add("access.basic", MISSING, "nobody has a password, so nobody could come in")
@@ -72,7 +72,7 @@ fn basic(basic: &Basic, findings: &mut Findings) {
         let is_bcrypt = ["$2a$", "$2b$", "$2y$"].iter().any(|version| hash.starts_with(version));
         if !is_bcrypt || hash.len() != 60 {
             findings
-                .add(&path, WRONG_VALUE, NO_HASH)
+                .add(&path, WRONG_VALUE, NOT_BCRYPT_MESSAGE)
                 .help("make one with `htpasswd -nB NAME`; a password itself does not belong here");
         }
     }
@@ -92,10 +92,10 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
         timeout,
     } = jwt;
     let second = Duration::from_secs(1);
-    findings.duration("access.jwt.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
-    findings.duration("access.jwt.refresh", *refresh, second..=MAX_DURATION);
-    findings.duration("access.jwt.refresh_floor", *refresh_floor, second..=MAX_DURATION);
-    findings.duration_or_off("access.jwt.leeway", *leeway, Duration::from_secs(3600));
+    findings.check_duration("access.jwt.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
+    findings.check_duration("access.jwt.refresh", *refresh, second..=MAX_DURATION);
+    findings.check_duration("access.jwt.refresh_floor", *refresh_floor, second..=MAX_DURATION);
+    findings.check_duration_or_off("access.jwt.leeway", *leeway, Duration::from_secs(3600));
     if refresh_floor > refresh {
         let message = "`refresh_floor` is longer than `refresh`";
         findings.add("access.jwt.refresh_floor", CONTRADICTION, message);
@@ -114,10 +114,10 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
     }
 }
 
-fn service(path: &str, targets: &[Target], timeout: Duration, findings: &mut Findings) {
-    findings.duration(&format!("{path}.timeout"), timeout, MIN_DURATION..=MAX_TIMEOUT);
+fn validate_auth_service(path: &str, targets: &[Target], timeout: Duration, findings: &mut Findings) {
+    findings.check_duration(&format!("{path}.timeout"), timeout, MIN_DURATION..=MAX_TIMEOUT);
     if targets.is_empty() {
         findings.add(path, MISSING, "nobody is named who could be asked").help("add `targets`");
     }
-    pool_targets(&format!("{path}.targets"), targets, findings);
+    validate_targets(&format!("{path}.targets"), targets, findings);
 }

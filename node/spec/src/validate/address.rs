@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{Findings, balance};
-use crate::{diagnostic::WRONG_VALUE, sent};
+use crate::{diagnostic::WRONG_VALUE, normalize};
 
 /// Longest path of a socket file, in bytes (unix(7): 108 with the NUL at its end). Other systems allow only 104; their
 /// nodes report that themselves.
@@ -13,28 +13,28 @@ pub(super) fn validate(path: &str, address: &str, findings: &mut Findings) {
     let (checked, help) = if let Some(custom) =
         address.strip_prefix("custom:").filter(|rest| rest.contains(':'))
     {
-        (source(custom), "write \"custom:NAME:QUERY\"")
+        (check_custom_source(custom), "write \"custom:NAME:QUERY\"")
     } else if let Some(labels) = address.strip_prefix("docker:").filter(|rest| rest.parse::<u16>().is_err()) {
-        (containers(labels), "write \"docker:app=web\", or \"docker:app=web:3000\" with the port")
+        (check_container_labels(labels), "write \"docker:app=web\", or \"docker:app=web:3000\" with the port")
     } else if let Some(service) = address.strip_prefix("srv:") {
-        (service_name(service), "write \"srv:_http._tcp.example.com\"")
+        (check_srv_name(service), "write \"srv:_http._tcp.example.com\"")
     } else if let Some(file) = address.strip_prefix("unix:") {
-        (socket_file(file), "write \"unix:/run/app.sock\"")
+        (check_unix_socket(file), "write \"unix:/run/app.sock\"")
     } else {
-        (split(address), "write \"host:port\", \"10.0.0.11:3000\" or \"[2001:db8::1]:3000\"")
+        (check_host_port(address), "write \"host:port\", \"10.0.0.11:3000\" or \"[2001:db8::1]:3000\"")
     };
-    let Err(why) = checked else { return };
-    let help = of_url(address).unwrap_or_else(|| help.to_owned());
-    findings.add(path, WRONG_VALUE, format!("`{address}` is not a target: {why}")).help(&help);
+    let Err(reason) = checked else { return };
+    let help = url_hint(address).unwrap_or_else(|| help.to_owned());
+    findings.add(path, WRONG_VALUE, format!("`{address}` is not a target: {reason}")).help(&help);
 }
 
 /// Returns the target that a URL stands for.
-fn of_url(address: &str) -> Option<String> {
+fn url_hint(address: &str) -> Option<String> {
     let (scheme, rest) = address.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
     let is_secure = matches!(scheme, "https" | "wss" | "grpcs");
-    let port = match split(host) {
+    let port = match check_host_port(host) {
         Ok(()) => "",
         Err(_) if is_secure => ":443",
         Err(_) => ":80",
@@ -44,16 +44,16 @@ fn of_url(address: &str) -> Option<String> {
 }
 
 /// Checks what stands behind `custom:`. The query is for the source alone.
-fn source(custom: &str) -> Result<(), &'static str> {
+fn check_custom_source(custom: &str) -> Result<(), &'static str> {
     let name = custom.split(':').next().unwrap_or_default();
-    if !balance::is_word(name) {
+    if !balance::is_identifier(name) {
         return Err("its source has no name of letters, digits, `_` and `-`");
     }
     if custom.contains(char::is_control) { Err("it has more than one line") } else { Ok(()) }
 }
 
 /// Checks the labels of containers, as `key` or `key=value`, with commas between them.
-fn containers(labels: &str) -> Result<(), &'static str> {
+fn check_container_labels(labels: &str) -> Result<(), &'static str> {
     let is_port = |text: &str| text.parse::<u16>().is_ok();
     let labels =
         labels.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(labels, |(labels, _)| labels);
@@ -65,7 +65,7 @@ fn containers(labels: &str) -> Result<(), &'static str> {
 }
 
 /// Checks the name of a service, `_service._proto.name` (RFC 2782).
-fn service_name(service: &str) -> Result<(), &'static str> {
+fn check_srv_name(service: &str) -> Result<(), &'static str> {
     let mut labels = service.splitn(3, '.');
     let (Some(name), Some(proto), Some(domain)) = (labels.next(), labels.next(), labels.next()) else {
         return Err("it has no `_service._proto.name`");
@@ -77,7 +77,7 @@ fn service_name(service: &str) -> Result<(), &'static str> {
 }
 
 /// Checks the path of a socket file, which must be on every node that carries the app.
-fn socket_file(path: &str) -> Result<(), &'static str> {
+fn check_unix_socket(path: &str) -> Result<(), &'static str> {
     if !path.starts_with('/') {
         return Err("the path of its socket file does not begin with `/`");
     }
@@ -90,7 +90,7 @@ fn socket_file(path: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn split(address: &str) -> Result<(), &'static str> {
+fn check_host_port(address: &str) -> Result<(), &'static str> {
     if address.contains("//") {
         return Err("it is a URL");
     }
@@ -113,18 +113,19 @@ fn split(address: &str) -> Result<(), &'static str> {
 }
 
 /// Returns what to write instead of something that is no host name.
-pub(super) fn host_advice(host: &str) -> String {
+pub(super) fn host_hint(host: &str) -> String {
     let bare = host.split_once("://").map_or(host, |(_, rest)| rest);
     let bare = bare.split('/').next().unwrap_or_default();
     let bare = bare.rsplit_once(':').map_or(bare, |(name, _)| name);
-    let [name, instead] =
-        [host, bare].map(|text| sent::ipv6_host(text).unwrap_or_else(|| sent::ascii(text).into_owned()));
+    let [name, stripped] = [host, bare].map(|text| {
+        normalize::ipv6_host(text).unwrap_or_else(|| normalize::to_ascii_host(text).into_owned())
+    });
     if host == "*" {
         "leave it out: without a name it is for all".to_owned()
     } else if is_host_pattern(&name) {
         format!("write \"{name}\", as clients ask for it")
-    } else if is_host_pattern(&instead) {
-        format!("write \"{instead}\", without scheme, port and path")
+    } else if is_host_pattern(&stripped) {
+        format!("write \"{stripped}\", without scheme, port and path")
     } else {
         "write \"shop.example\", or \"*.shop.example\" for every name below it".to_owned()
     }
@@ -142,7 +143,7 @@ pub(super) fn is_host_pattern(pattern: &str) -> bool {
 
 /// Whether the text is a host name, an IPv4 address, or an IPv6 address in its canonical form.
 pub(super) fn is_host(host: &str) -> bool {
-    is_host_name(host) || sent::ipv6_host(host).is_some_and(|canonical| canonical == host)
+    is_host_name(host) || normalize::ipv6_host(host).is_some_and(|canonical| canonical == host)
 }
 
 /// Whether a host name is valid (RFC 1123 §2.1). `_` is allowed, as container platforms use it, and so is a trailing
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_has_its_protocol_and_its_domain() {
+    fn an_srv_name_needs_a_service_a_protocol_and_a_domain() {
         for (service, expected) in [
             ("_http._tcp.example.com", Ok(())),
             ("_http._tcp.d", Ok(())),
@@ -173,13 +174,13 @@ mod tests {
             ("_http._tcp.exa mple", Err("it is not a DNS name")),
             ("_http._tcp.", Err("it is not a DNS name")),
         ] {
-            assert_eq!(service_name(service), expected, "{service}");
+            assert_eq!(check_srv_name(service), expected, "{service}");
         }
     }
 
     #[test]
-    fn what_is_no_host_or_target_is_told_as_it_should_be() {
-        for (host, instead) in [
+    fn invalid_hosts_and_targets_get_a_hint_with_the_correct_form() {
+        for (host, expected) in [
             ("https://shop.example/cart", "write \"shop.example\", without scheme, port and path"),
             ("shop.example:8080", "write \"shop.example\", without scheme, port and path"),
             ("müller.example", "write \"xn--mller-kva.example\", as clients ask for it"),
@@ -187,9 +188,9 @@ mod tests {
             ("*", "leave it out: without a name it is for all"),
             ("a b", "write \"shop.example\", or \"*.shop.example\" for every name below it"),
         ] {
-            assert_eq!(host_advice(host), instead, "{host}");
+            assert_eq!(host_hint(host), expected, "{host}");
         }
-        for (url, instead) in [
+        for (url, expected) in [
             ("http://a:80", Some("write \"a:80\"")),
             ("http://a/b", Some("write \"a:80\"")),
             (
@@ -198,12 +199,12 @@ mod tests {
             ),
             ("a:80", None),
         ] {
-            assert_eq!(of_url(url).as_deref(), instead, "{url}");
+            assert_eq!(url_hint(url).as_deref(), expected, "{url}");
         }
     }
 
     #[test]
-    fn a_socket_file_is_an_absolute_path() {
+    fn a_unix_socket_needs_an_absolute_path() {
         let longest = format!("/{}", "a".repeat(106));
         for (file, expected) in [
             ("/run/app.sock", Ok(())),
@@ -219,7 +220,7 @@ mod tests {
                 Err("the path of its socket file is longer than 107 bytes, which no system takes"),
             ),
         ] {
-            assert_eq!(socket_file(file), expected, "{file}");
+            assert_eq!(check_unix_socket(file), expected, "{file}");
         }
     }
 
@@ -233,9 +234,9 @@ mod tests {
             "my_service:80",
             "localhost:1",
         ] {
-            assert_eq!(split(good), Ok(()), "{good}");
+            assert_eq!(check_host_port(good), Ok(()), "{good}");
         }
-        for (bad, why) in [
+        for (bad, reason) in [
             ("10.0.0.11", "it has no port"),
             ("web:0", "its port is not a number from 1 to 65535"),
             ("web:65536", "its port is not a number from 1 to 65535"),
@@ -250,7 +251,7 @@ mod tests {
             ("-web:80", "its host is not a DNS name"),
             ("we b:80", "its host is not a DNS name"),
         ] {
-            assert_eq!(split(bad), Err(why), "{bad}");
+            assert_eq!(check_host_port(bad), Err(reason), "{bad}");
         }
     }
 }

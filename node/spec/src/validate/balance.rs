@@ -9,7 +9,7 @@ use crate::{
 pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
     let Balance { policy, hash_on, slow_start, zone_aware: _, panic_threshold: _ } = balance;
     if let Policy::Custom(name) = policy
-        && !is_word(name)
+        && !is_identifier(name)
     {
         let message = format!("`custom:{name}` names no strategy: write letters, digits, `_` and `-`");
         findings.add("balance.policy", WRONG_VALUE, message);
@@ -21,8 +21,8 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
             .add("balance.hash_on", CONTRADICTION, message)
             .help("write `policy = \"maglev\"`, `\"ring_hash\"` or `\"rendezvous\"`");
     }
-    findings.duration_or_off("balance.slow_start", *slow_start, MAX_DURATION);
-    findings.number("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);
+    findings.check_duration_or_off("balance.slow_start", *slow_start, MAX_DURATION);
+    findings.check_range("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);
 }
 
 pub(super) fn hash_on(path: &str, hash_on: &HashOn, findings: &mut Findings) {
@@ -36,7 +36,7 @@ pub(super) fn hash_on(path: &str, hash_on: &HashOn, findings: &mut Findings) {
     }
 }
 
-pub(super) fn is_word(text: &str) -> bool {
+pub(super) fn is_identifier(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
 }
 

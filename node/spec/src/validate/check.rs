@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Findings, route::path_fault};
+use super::{Findings, route::path_error};
 use crate::{
     AppSpec, Check, CheckKind,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
@@ -11,7 +11,7 @@ use crate::{
 /// Shortest interval between checks: often enough for tests, and not so often that checks are most of the load.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(3600);
-pub(super) const MAX_TIMES: u32 = 100;
+pub(super) const MAX_THRESHOLD: u32 = 100;
 /// Longest text of a datagram or of its answer, in bytes: what every network carries in one piece.
 const MAX_TEXT_BYTES: usize = 1_200;
 
@@ -31,10 +31,10 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         send,
         body,
     } = &spec.check;
-    findings.duration("check.interval", *interval, MIN_INTERVAL..=MAX_INTERVAL);
-    findings.duration("check.timeout", *timeout, Duration::from_millis(1)..=MAX_INTERVAL);
-    findings.number("check.rise", *rise, 1..=MAX_TIMES);
-    findings.number("check.fall", *fall, 1..=MAX_TIMES);
+    findings.check_duration("check.interval", *interval, MIN_INTERVAL..=MAX_INTERVAL);
+    findings.check_duration("check.timeout", *timeout, Duration::from_millis(1)..=MAX_INTERVAL);
+    findings.check_range("check.rise", *rise, 1..=MAX_THRESHOLD);
+    findings.check_range("check.fall", *fall, 1..=MAX_THRESHOLD);
     if *port == Some(0) {
         findings.add("check.port", OUT_OF_RANGE, "`check.port` must be from 1 to 65535, not 0");
     }
@@ -61,7 +61,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         }
     }
     match kind {
-        CheckKind::Http => http("check", path, host.as_deref(), expect, findings),
+        CheckKind::Http => validate_http("check", path, host.as_deref(), expect, findings),
         CheckKind::Auto | CheckKind::Tcp | CheckKind::Udp | CheckKind::Grpc | CheckKind::None => {
             let default = Check::default();
             for (field, is_set) in [
@@ -81,9 +81,15 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 }
 
 /// Checks the settings of an HTTP check or probe; `at` is the path of its table.
-pub(super) fn http(at: &str, path: &str, host: Option<&str>, expect: &[(u16, u16)], findings: &mut Findings) {
-    if let Some(why) = path_fault(path) {
-        findings.add(&format!("{at}.path"), WRONG_VALUE, format!("`{path}` is not a path: {why}"));
+pub(super) fn validate_http(
+    at: &str,
+    path: &str,
+    host: Option<&str>,
+    expect: &[(u16, u16)],
+    findings: &mut Findings,
+) {
+    if let Some(reason) = path_error(path) {
+        findings.add(&format!("{at}.path"), WRONG_VALUE, format!("`{path}` is not a path: {reason}"));
     }
     // The host becomes a header field, so nothing in it may end that field.
     if host.is_some_and(|host| host.is_empty() || !host.bytes().all(|b| b.is_ascii_graphic())) {

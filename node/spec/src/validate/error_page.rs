@@ -4,7 +4,7 @@ use super::Findings;
 use crate::{
     AppSpec, ErrorPage, Protocol,
     diagnostic::{CONTRADICTION, MISSING, NOT_SUPPORTED, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
-    units::size_text,
+    units::format_size,
 };
 
 /// Largest number of pages. Every error of the proxy looks through them.
@@ -38,8 +38,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 .help("write it as `body`, or name a file beside the spec as `file`");
         }
         if body.len() > MAX_PAGE_BYTES {
-            let (size, most) = (size_text(body.len() as u64), size_text(MAX_PAGE_BYTES as u64));
-            findings.add(&path, TOO_LARGE, format!("the page has {size}; at most {most}"));
+            let (size, limit) = (format_size(body.len() as u64), format_size(MAX_PAGE_BYTES as u64));
+            findings.add(&path, TOO_LARGE, format!("the page has {size}; at most {limit}"));
         }
         let is_type = media_type.contains('/') && media_type.trim() == media_type;
         if !is_type || !media_type.bytes().all(|byte| matches!(byte, b' '..=b'~')) {

@@ -6,13 +6,13 @@ use super::{Findings, route::is_route_name};
 use crate::{
     AppSpec, Filter, Protocol, Wasm,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, NOT_SUPPORTED, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
-    units::size_text,
+    units::format_size,
 };
 
 /// Largest number of filters. Every request passes all of them, and each has memory of its own in every worker.
 const MAX_FILTERS: usize = 16;
 /// Longest call into a module. The worker that makes it does nothing else meanwhile.
-const MAX_CALL: Duration = Duration::from_secs(2);
+const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Smallest and largest memory of a module, in bytes: a page of WebAssembly, and all that it can address.
 const MEMORY_BYTES: (u64, u64) = (64 << 10, 4 << 30);
 
@@ -54,11 +54,11 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 );
             }
         }
-        findings.duration(&field("timeout"), *timeout, Duration::from_millis(1)..=MAX_CALL);
-        let (least, most) = MEMORY_BYTES;
-        if !(least..=most).contains(max_memory) {
-            let (least, most, size) = (size_text(least), size_text(most), size_text(*max_memory));
-            let message = format!("`{at}.max_memory` must be from {least} to {most}, not {size}");
+        findings.check_duration(&field("timeout"), *timeout, Duration::from_millis(1)..=MAX_CALL_TIMEOUT);
+        let (min, max) = MEMORY_BYTES;
+        if !(min..=max).contains(max_memory) {
+            let (min, max, size) = (format_size(min), format_size(max), format_size(*max_memory));
+            let message = format!("`{at}.max_memory` must be from {min} to {max}, not {size}");
             findings.add(&field("max_memory"), OUT_OF_RANGE, message);
         }
     }

@@ -4,13 +4,13 @@ use std::{collections::HashSet, time::Duration};
 
 use super::{
     Findings,
-    address::{host_advice, is_host_pattern},
+    address::{host_hint, is_host_pattern},
     validate_keepalive,
 };
 use crate::{
     Certificate, ClientAuth, HTTP3_TAKES_UDP, Listen, Protocol, ProxyMode, RedirectHttps, SocketOptions, Tls,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
-    units::size_text,
+    units::format_size,
 };
 
 const MAX_LISTENERS: usize = 1_000;
@@ -34,7 +34,7 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
         findings.add("listen", TOO_LARGE, message);
     }
     let mut seen = HashSet::new();
-    for (index, one) in listen.iter().enumerate() {
+    for (index, listener) in listen.iter().enumerate() {
         let Listen {
             port,
             address,
@@ -48,7 +48,7 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
             answers: _,
             socket,
             redirect_https,
-        } = one;
+        } = listener;
         let path = format!("listen[{index}]");
         for (index, host) in hosts.iter().enumerate() {
             if !is_host_pattern(host) {
@@ -58,7 +58,7 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
                         WRONG_VALUE,
                         format!("`{host}` is not a host name"),
                     )
-                    .help(&host_advice(host));
+                    .help(&host_hint(host));
             }
         }
         if hosts.len() > MAX_HOSTS {
@@ -80,11 +80,11 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
         let is_same_on_udp = |other: &Listen| {
             other.protocol == Protocol::Udp && (other.port, other.address) == (*port, *address)
         };
-        if *port != 0 && one.has_http3() && listen.iter().any(is_same_on_udp) {
+        if *port != 0 && listener.has_http3() && listen.iter().any(is_same_on_udp) {
             let message = format!("UDP port {port} is listed too, and {HTTP3_TAKES_UDP}");
             findings.add(&format!("{path}.tls.http3"), DUPLICATE, message);
         }
-        if *proxy_protocol == ProxyMode::Require && one.has_http3() {
+        if *proxy_protocol == ProxyMode::Require && listener.has_http3() {
             let message = "HTTP/3 comes without PROXY headers, and this port requires them";
             findings.add(&format!("{path}.tls.http3"), CONTRADICTION, message);
         }
@@ -95,8 +95,8 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
                 let message = "only a port of HTTP without TLS sends its clients to https";
                 findings.add(&path, CONTRADICTION, message);
             }
-            let ends_tls = |listen: &Listen| listen.protocol == Protocol::Http && listen.tls.is_some();
-            if *redirect_https == RedirectHttps::On && !listen.iter().any(ends_tls) {
+            let is_https = |listen: &Listen| listen.protocol == Protocol::Http && listen.tls.is_some();
+            if *redirect_https == RedirectHttps::On && !listen.iter().any(is_https) {
                 findings
                     .add(&path, MISSING, "no port of this app ends TLS, so nobody knows where https is")
                     .help("listen on \"https:443\" too, or name the port: `redirect_https = 443`");
@@ -119,15 +119,15 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
 
 fn validate_socket(path: &str, socket: &SocketOptions, findings: &mut Findings) {
     let SocketOptions { backlog, nodelay: _, keepalive, user_timeout, receive_buffer, send_buffer } = socket;
-    findings.number(&format!("{path}.backlog"), *backlog, 1..=MAX_BACKLOG);
-    findings.duration_or_off(&format!("{path}.user_timeout"), *user_timeout, MAX_USER_TIMEOUT);
+    findings.check_range(&format!("{path}.backlog"), *backlog, 1..=MAX_BACKLOG);
+    findings.check_duration_or_off(&format!("{path}.user_timeout"), *user_timeout, MAX_USER_TIMEOUT);
     if let Some(keepalive) = keepalive {
         validate_keepalive(&format!("{path}.keepalive"), keepalive, findings);
     }
     for (name, bytes) in [("receive_buffer", receive_buffer), ("send_buffer", send_buffer)] {
         let (min, max) = BUFFER_BYTES;
         if *bytes != 0 && !(min..=max).contains(bytes) {
-            let message = format!("`{name}` must be 0 or from {} to {}", size_text(min), size_text(max));
+            let message = format!("`{name}` must be 0 or from {} to {}", format_size(min), format_size(max));
             findings.add(&format!("{path}.{name}"), OUT_OF_RANGE, message);
         }
     }
@@ -154,8 +154,8 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
         let message = format!("{} certificates; at most {MAX_CERTIFICATES} are named", certificate.len());
         findings.add(&format!("{path}.certificate"), TOO_LARGE, message);
     }
-    for one in certificate {
-        match one {
+    for entry in certificate {
+        match entry {
             Certificate::Named(name) if !is_file_name(name.strip_prefix("secret:").unwrap_or(name)) => findings
                 .add(&format!("{path}.certificate"), WRONG_VALUE, format!("`{name}` is not a certificate's name"))
                 .help("write the name of a file in the node's directory without `.pem`, `secret:NAME`, or `{ cert = \"/…\", key = \"/…\" }`"),
@@ -198,6 +198,6 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
 
 /// Whether the text is a single part of a path, and not one that leads elsewhere.
 fn is_file_name(name: &str) -> bool {
-    let fits = |b: u8| b.is_ascii_alphanumeric() || b"-_.*".contains(&b);
-    (1..=200).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(fits)
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-_.*".contains(&b);
+    (1..=200).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::{
     Findings, address,
-    balance::{is_token, is_word},
+    balance::{is_identifier, is_token},
 };
 use crate::{
     Log, LogFormat, LogOutput,
@@ -14,11 +14,11 @@ use crate::{
 /// Largest number of header fields in a line. Every request is searched for each.
 const MAX_HEADERS: usize = 20;
 /// Header fields that hold what proves who a client is. Whoever reads a log could use it.
-const SECRETS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "set-cookie"];
+const SENSITIVE_HEADERS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "set-cookie"];
 
 pub(super) fn validate(log: &Log, findings: &mut Findings) {
     let Log { format, output, fields, headers, sample, query: _ } = log;
-    share("log.sample", *sample, findings);
+    validate_sample_rate("log.sample", *sample, findings);
     let is_fixed = matches!(format, LogFormat::Common | LogFormat::Combined);
     for (path, is_set) in [("log.fields", !fields.is_empty()), ("log.headers", !headers.is_empty())] {
         if is_fixed && is_set {
@@ -34,27 +34,27 @@ pub(super) fn validate(log: &Log, findings: &mut Findings) {
         let path = format!("log.headers[{index}]");
         if !is_token(name) {
             findings.add(&path, WRONG_VALUE, format!("`{name}` is not the name of a header field"));
-        } else if SECRETS.iter().any(|secret| name.eq_ignore_ascii_case(secret)) {
+        } else if SENSITIVE_HEADERS.iter().any(|secret| name.eq_ignore_ascii_case(secret)) {
             findings.add(&path, WRONG_VALUE, format!("`{name}` holds secrets, which do not belong in a log"));
         }
     }
-    receiver(output, findings);
+    validate_output(output, findings);
 }
 
 /// Checks a share of all requests.
-pub(super) fn share(path: &str, share: f64, findings: &mut Findings) {
-    if !(0.0..=1.0).contains(&share) {
-        let message = format!("`{path}` must be from 0 to 1, not {share}");
+pub(super) fn validate_sample_rate(path: &str, rate: f64, findings: &mut Findings) {
+    if !(0.0..=1.0).contains(&rate) {
+        let message = format!("`{path}` must be from 0 to 1, not {rate}");
         findings.add(path, OUT_OF_RANGE, message).help("write 0.01 for one in a hundred");
     }
 }
 
-fn receiver(output: &LogOutput, findings: &mut Findings) {
+fn validate_output(output: &LogOutput, findings: &mut Findings) {
     let path = "log.output";
     match output {
         LogOutput::Stdout | LogOutput::Journal | LogOutput::Nowhere => {}
         LogOutput::File(name) => {
-            if !name.split('.').all(is_word) {
+            if !name.split('.').all(is_identifier) {
                 let message =
                     format!("`{name}` is not the name of a file: write letters, digits, `.`, `_` and `-`");
                 let help = "the file is made in the directory that `[log] directory` of the node names";

@@ -3,7 +3,9 @@
 //! Braces are a placeholder only around a name, so JSON such as `{"a":1}` is text.
 
 use super::{Findings, Violation};
-use crate::{AppSpec, CLIENT_CERT_PLACEHOLDERS, REQUEST_FACTS, decode::likeness, diagnostic::UNKNOWN_NAME};
+use crate::{
+    AppSpec, CLIENT_CERT_PLACEHOLDERS, REQUEST_PLACEHOLDERS, decode::similarity, diagnostic::UNKNOWN_NAME,
+};
 
 /// The names that nginx, Caddy and HAProxy have for our placeholders.
 const SYNONYMS: [(&str, &[&str]); 8] = [
@@ -22,8 +24,8 @@ const SYNONYMS: [(&str, &[&str]); 8] = [
 
 /// Where a text is used, which decides what is expanded in it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// [`REQUEST_FACTS`] are expanded.
+enum TextContext {
+    /// [`REQUEST_PLACEHOLDERS`] are expanded.
     RequestHeader,
     /// Nothing is expanded. URI templates such as `</users/{id}>` are common, so only known names are reported.
     ResponseHeader,
@@ -44,71 +46,74 @@ pub fn unknown_placeholders(spec: &AppSpec) -> Vec<Violation> {
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let all = &spec.response_headers;
     let mut headers = vec![
-        ("response_headers.set".to_owned(), &all.set, Place::ResponseHeader),
-        ("response_headers.add".to_owned(), &all.add, Place::ResponseHeader),
+        ("response_headers.set".to_owned(), &all.set, TextContext::ResponseHeader),
+        ("response_headers.add".to_owned(), &all.add, TextContext::ResponseHeader),
     ];
     for (index, route) in spec.route.iter().enumerate() {
         let at = |field: &str| format!("route[{index}].{field}");
         headers.extend([
-            (at("request_headers.set"), &route.request_headers.set, Place::RequestHeader),
-            (at("request_headers.add"), &route.request_headers.add, Place::RequestHeader),
-            (at("response_headers.set"), &route.response_headers.set, Place::ResponseHeader),
-            (at("response_headers.add"), &route.response_headers.add, Place::ResponseHeader),
+            (at("request_headers.set"), &route.request_headers.set, TextContext::RequestHeader),
+            (at("request_headers.add"), &route.request_headers.add, TextContext::RequestHeader),
+            (at("response_headers.set"), &route.response_headers.set, TextContext::ResponseHeader),
+            (at("response_headers.add"), &route.response_headers.add, TextContext::ResponseHeader),
         ]);
         headers.extend(
-            route.respond.iter().map(|own| (at("respond.headers"), &own.headers, Place::ResponseHeader)),
+            route
+                .respond
+                .iter()
+                .map(|respond| (at("respond.headers"), &respond.headers, TextContext::ResponseHeader)),
         );
         for (field, text) in [
             ("redirect.path", route.redirect.as_ref().and_then(|redirect| redirect.path.as_ref())),
             ("rewrite.strip_prefix", route.rewrite.strip_prefix.as_ref()),
             ("rewrite.add_prefix", route.rewrite.add_prefix.as_ref()),
         ] {
-            check(&at(field), text.map_or("", String::as_str), Place::Path, findings);
+            check(&at(field), text.map_or("", String::as_str), TextContext::Path, findings);
         }
         if let Some(pattern) = &route.rewrite.regex {
-            check(&at("rewrite.replace"), &route.rewrite.replace, Place::Replacement, findings);
+            check(&at("rewrite.replace"), &route.rewrite.replace, TextContext::Replacement, findings);
             check_groups(&at("rewrite.replace"), pattern, &route.rewrite.replace, findings);
         }
     }
-    for (path, values, place) in headers {
+    for (path, values, context) in headers {
         for (name, value) in values {
-            check(&format!("{path}.{name}"), value, place, findings);
+            check(&format!("{path}.{name}"), value, context, findings);
         }
     }
 }
 
-fn check(path: &str, text: &str, place: Place, findings: &mut Findings) {
+fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) {
     let braced = text.match_indices('{').filter_map(|(at, _)| {
         let (name, _) = text[at + 1..].split_once('}')?;
         let written = &text[at..at + name.len() + 2];
-        let is_known = known(name).is_some();
-        let is_reported = match place {
+        let is_known = lookup_placeholder(name).is_some();
+        let is_reported = match context {
             // `variables` finds these.
             _ if text[..at].ends_with('$') => false,
-            Place::RequestHeader => {
+            TextContext::RequestHeader => {
                 !placeholders().any(|placeholder| placeholder == written) && (is_known || is_name(name))
             }
-            Place::ResponseHeader => is_known,
-            Place::Path | Place::Replacement => is_known || is_name(name),
+            TextContext::ResponseHeader => is_known,
+            TextContext::Path | TextContext::Replacement => is_known || is_name(name),
         };
         is_reported.then_some((written, name))
     });
-    let variables = variables(text).filter(|(written, name)| match place {
-        Place::Replacement => false,
+    let variables = variables(text).filter(|(written, name)| match context {
+        TextContext::Replacement => false,
         // In a sentence, `$5` is a price.
         _ if is_group_number(name) => !text.contains(' '),
-        Place::RequestHeader | Place::Path => {
-            known(name).is_some() || written.ends_with('}') || is_nginx_name(name)
+        TextContext::RequestHeader | TextContext::Path => {
+            lookup_placeholder(name).is_some() || written.ends_with('}') || is_nginx_name(name)
         }
-        Place::ResponseHeader => known(name).is_some(),
+        TextContext::ResponseHeader => lookup_placeholder(name).is_some(),
     });
     for (written, name) in braced.chain(variables) {
-        let (message, help) = match place {
+        let (message, help) = match context {
             _ if is_group_number(name) => (
                 format!("`{written}` refers to a group, but nothing is captured here"),
                 "groups are expanded only in `rewrite.replace`, from `rewrite.regex`".to_owned(),
             ),
-            Place::RequestHeader => (
+            TextContext::RequestHeader => (
                 format!("unknown placeholder `{written}`"),
                 format!(
                     "did you mean `{}`? The placeholders are {}",
@@ -116,7 +121,7 @@ fn check(path: &str, text: &str, place: Place, findings: &mut Findings) {
                     placeholders().collect::<Vec<_>>().join(", ")
                 ),
             ),
-            Place::ResponseHeader | Place::Path | Place::Replacement => (
+            TextContext::ResponseHeader | TextContext::Path | TextContext::Replacement => (
                 format!("the placeholder `{written}` is not expanded here"),
                 format!("placeholders such as `{}` work only in `request_headers`", nearest(name)),
             ),
@@ -139,7 +144,10 @@ fn check_groups(path: &str, pattern: &str, replacement: &str, findings: &mut Fin
     {
         let help = match groups.iter().rfind(|group| name.starts_with(*group)) {
             Some(group) => format!("did you mean `${{{group}}}{}`?", &name[group.len()..]),
-            None => match groups[1..].iter().max_by(|a, b| likeness(name, a).total_cmp(&likeness(name, b))) {
+            None => match groups[1..]
+                .iter()
+                .max_by(|a, b| similarity(name, a).total_cmp(&similarity(name, b)))
+            {
                 Some(group) => format!("did you mean `${group}`?"),
                 None => "put a part of `regex` in parentheses to capture it, or write `$$` for a dollar sign"
                     .to_owned(),
@@ -192,7 +200,7 @@ fn is_group_number(name: &str) -> bool {
 }
 
 /// The placeholder that a name stands for, in any case or in the words of another proxy.
-fn known(name: &str) -> Option<&'static str> {
+fn lookup_placeholder(name: &str) -> Option<&'static str> {
     let name = name.trim().to_ascii_lowercase().replace('-', "_");
     let found = SYNONYMS.iter().find(|(ours, others)| bare(ours) == name || others.contains(&name.as_str()));
     found.map(|(ours, _)| *ours)
@@ -200,14 +208,14 @@ fn known(name: &str) -> Option<&'static str> {
 
 fn nearest(name: &str) -> &'static str {
     // Caddy writes `{http.request.host}`.
-    known(name.rsplit('.').next().unwrap_or(name)).unwrap_or_else(|| {
-        let score = |placeholder: &&str| likeness(name, bare(placeholder));
+    lookup_placeholder(name.rsplit('.').next().unwrap_or(name)).unwrap_or_else(|| {
+        let score = |placeholder: &&str| similarity(name, bare(placeholder));
         placeholders().max_by(|a, b| score(a).total_cmp(&score(b))).expect("there are placeholders")
     })
 }
 
 fn placeholders() -> impl Iterator<Item = &'static str> {
-    REQUEST_FACTS.into_iter().chain(CLIENT_CERT_PLACEHOLDERS)
+    REQUEST_PLACEHOLDERS.into_iter().chain(CLIENT_CERT_PLACEHOLDERS)
 }
 
 fn bare(placeholder: &str) -> &str {
@@ -234,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_placeholders_in_request_headers_are_refused_with_the_nearest_name() {
+    fn unknown_placeholders_in_request_headers_are_rejected_with_the_nearest_name() {
         for (value, help) in [
             ("{client_ip} {scheme}://{host}{path} {method}", ""),
             (r#"{"ip":"{client_ip}","tags":{}}"#, ""),
@@ -258,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn placeholders_are_refused_where_nothing_is_expanded() {
+    fn placeholders_are_rejected_where_nothing_is_expanded() {
         let elsewhere = "only in `request_headers`";
         check(json!({"response_headers": {"add": {"link": "</users/{id}>"}}}), "");
         check(json!({"response_headers": {"add": {"x": "{client_ip}"}}}), elsewhere);

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     Findings,
-    check::{MAX_INTERVAL, MAX_TIMES, MIN_INTERVAL, http},
+    check::{MAX_INTERVAL, MAX_THRESHOLD, MIN_INTERVAL, validate_http},
     route::is_route_name,
 };
 use crate::{
@@ -35,16 +35,16 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         } else if !names.insert(name) {
             findings.add(&format!("{at}.name"), DUPLICATE, format!("another probe is named `{name}` too"));
         }
-        one(&at, probe, &spec.listen, findings);
+        validate_probe(&at, probe, &spec.listen, findings);
     }
 }
 
-fn one(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
+fn validate_probe(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
     let field = |name: &str| format!("{at}.{name}");
-    findings.duration(&field("interval"), probe.interval, MIN_INTERVAL..=MAX_INTERVAL);
-    findings.duration(&field("timeout"), probe.timeout, Duration::from_millis(1)..=MAX_INTERVAL);
-    findings.number(&field("rise"), probe.rise, 1..=MAX_TIMES);
-    findings.number(&field("fall"), probe.fall, 1..=MAX_TIMES);
+    findings.check_duration(&field("interval"), probe.interval, MIN_INTERVAL..=MAX_INTERVAL);
+    findings.check_duration(&field("timeout"), probe.timeout, Duration::from_millis(1)..=MAX_INTERVAL);
+    findings.check_range(&field("rise"), probe.rise, 1..=MAX_THRESHOLD);
+    findings.check_range(&field("fall"), probe.fall, 1..=MAX_THRESHOLD);
     for (name, text) in [("send", &probe.send), ("body", &probe.body), ("service", &probe.service)] {
         if text.len() > MAX_TEXT_BYTES {
             let message = format!("{} bytes; a probe's `{name}` has at most {MAX_TEXT_BYTES}", text.len());
@@ -52,16 +52,16 @@ fn one(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
         }
     }
     match probe.ask {
-        ProbeType::Http => http(at, &probe.path, probe.host.as_deref(), &probe.expect, findings),
-        ProbeType::Command => command(&field("command"), &probe.command, findings),
+        ProbeType::Http => validate_http(at, &probe.path, probe.host.as_deref(), &probe.expect, findings),
+        ProbeType::Command => validate_command(&field("command"), &probe.command, findings),
         ProbeType::Tcp | ProbeType::Grpc => {}
     }
-    foreign(at, probe, findings);
-    door(at, probe, listen, findings);
+    reject_inapplicable_fields(at, probe, findings);
+    validate_port(at, probe, listen, findings);
 }
 
 /// Refuses fields that belong to another type of probe, because they would be ignored silently.
-fn foreign(at: &str, probe: &Probe, findings: &mut Findings) {
+fn reject_inapplicable_fields(at: &str, probe: &Probe, findings: &mut Findings) {
     use ProbeType::{Command, Grpc, Http, Tcp};
     let default = Probe::default();
     for (name, is_set, types) in [
@@ -74,26 +74,27 @@ fn foreign(at: &str, probe: &Probe, findings: &mut Findings) {
         ("command", !probe.command.is_empty(), &[Command]),
     ] {
         if is_set && !types.contains(&probe.ask) {
-            let message = format!("`{name}` says nothing to a probe of type `{}`", word(probe.ask));
-            let words: Vec<_> = types.iter().map(|ask| format!("`type = \"{}\"`", word(*ask))).collect();
+            let message = format!("`{name}` says nothing to a probe of type `{}`", type_name(probe.ask));
+            let hints: Vec<_> =
+                types.iter().map(|probe_type| format!("`type = \"{}\"`", type_name(*probe_type))).collect();
             findings
                 .add(&format!("{at}.{name}"), CONTRADICTION, message)
-                .help(&format!("it is for {}", words.join(", ")));
+                .help(&format!("it is for {}", hints.join(", ")));
         }
     }
 }
 
 /// Checks the port that the probe enters at.
-fn door(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
+fn validate_port(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
     let needs_http = probe.ask == ProbeType::Http;
-    let fits = |listen: &&Listen| match listen.protocol {
+    let is_compatible = |listen: &&Listen| match listen.protocol {
         Protocol::Http => true,
         Protocol::Tcp => !needs_http,
         // Probes are connections. One of type `command` can ask over UDP by itself.
         Protocol::Udp => probe.ask == ProbeType::Command,
     };
     match probe.port {
-        None if listen.iter().any(|listen| fits(&listen)) || listen.is_empty() => {}
+        None if listen.iter().any(|listen| is_compatible(&listen)) || listen.is_empty() => {}
         None if listen.iter().all(|listen| listen.protocol == Protocol::Udp) => {
             let message = "a probe connects, and every port of this app is UDP";
             findings
@@ -104,7 +105,8 @@ fn door(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
             let message = "an HTTP probe needs an HTTP port, and no port of this app is one";
             findings.add(&format!("{at}.type"), CONTRADICTION, message).help("write `type = \"tcp\"`");
         }
-        Some(port) if listen.iter().any(|listen| listen.port == port && port != 0 && fits(&listen)) => {}
+        Some(port)
+            if listen.iter().any(|listen| listen.port == port && port != 0 && is_compatible(&listen)) => {}
         Some(port) => match listen.iter().find(|listen| listen.port == port && port != 0) {
             Some(listen) if listen.protocol == Protocol::Udp => {
                 let message = format!("port {port} is UDP, and a probe of this type connects");
@@ -124,7 +126,7 @@ fn door(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
     }
 }
 
-fn command(at: &str, command: &[String], findings: &mut Findings) {
+fn validate_command(at: &str, command: &[String], findings: &mut Findings) {
     let Some(program) = command.first() else {
         findings
             .add(at, MISSING, "the probe names no command")
@@ -142,13 +144,13 @@ fn command(at: &str, command: &[String], findings: &mut Findings) {
         let message = format!("at most {MAX_ARGUMENTS} arguments of {MAX_TEXT_BYTES} bytes together");
         findings.add(at, TOO_LARGE, message);
     }
-    if command.iter().any(|word| word.contains('\0')) {
+    if command.iter().any(|argument| argument.contains('\0')) {
         findings.add(at, WRONG_VALUE, "an argument contains a NUL byte");
     }
 }
 
-pub(crate) fn word(ask: ProbeType) -> &'static str {
-    match ask {
+pub(crate) fn type_name(probe_type: ProbeType) -> &'static str {
+    match probe_type {
         ProbeType::Http => "http",
         ProbeType::Tcp => "tcp",
         ProbeType::Grpc => "grpc",

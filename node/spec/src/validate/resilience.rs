@@ -6,7 +6,7 @@ use super::{Findings, MAX_DURATION, MIN_DURATION, balance::is_token};
 use crate::{
     Breaker, Hedge, Outlier, Rate, RateKey, Retry, RetryOn, Timeouts,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, WRONG_VALUE},
-    units::duration_text,
+    units::format_duration,
 };
 
 /// Largest number of attempts. More would only make a failure slower.
@@ -26,8 +26,8 @@ const MAX_RATE: u32 = 1_000_000;
 /// Largest number of clients to remember. Each takes 16 bytes.
 const MAX_RATE_KEYS: u32 = 10_000_000;
 
-pub(super) fn room(pending_timeout: Duration, soft: u32, hard: u32, findings: &mut Findings) {
-    findings.duration_or_off("limits.pending_timeout", pending_timeout, MAX_PENDING_TIMEOUT);
+pub(super) fn concurrency_limits(pending_timeout: Duration, soft: u32, hard: u32, findings: &mut Findings) {
+    findings.check_duration_or_off("limits.pending_timeout", pending_timeout, MAX_PENDING_TIMEOUT);
     if hard != 0 && soft > hard {
         let message =
             format!("`target_soft` ({soft}) is more than `target_hard` ({hard}), which comes first");
@@ -35,12 +35,12 @@ pub(super) fn room(pending_timeout: Duration, soft: u32, hard: u32, findings: &m
     }
 }
 
-pub(super) fn rate(rate: Option<&Rate>, findings: &mut Findings) {
+pub(super) fn rate_limit(rate: Option<&Rate>, findings: &mut Findings) {
     let Some(Rate { key, per_second, per, burst, max_keys }) = rate else { return };
-    findings.number("limits.rate.per_second", *per_second, 1..=MAX_RATE);
-    findings.duration("limits.rate.per", *per, Duration::from_secs(1)..=MAX_WINDOW);
-    findings.number("limits.rate.burst", *burst, 0..=MAX_RATE);
-    findings.number("limits.rate.max_keys", *max_keys, 1..=MAX_RATE_KEYS);
+    findings.check_range("limits.rate.per_second", *per_second, 1..=MAX_RATE);
+    findings.check_duration("limits.rate.per", *per, Duration::from_secs(1)..=MAX_WINDOW);
+    findings.check_range("limits.rate.burst", *burst, 0..=MAX_RATE);
+    findings.check_range("limits.rate.max_keys", *max_keys, 1..=MAX_RATE_KEYS);
     if let RateKey::Header(name) = key
         && !is_token(name)
     {
@@ -51,24 +51,24 @@ pub(super) fn rate(rate: Option<&Rate>, findings: &mut Findings) {
 
 pub(super) fn outlier(outlier: &Outlier, findings: &mut Findings) {
     let Outlier { consecutive_failures: _, ejection, max_ejected } = outlier;
-    findings.duration("outlier.ejection", *ejection, MIN_DURATION..=MAX_DURATION);
-    findings.number("outlier.max_ejected", *max_ejected, 0..=100);
+    findings.check_duration("outlier.ejection", *ejection, MIN_DURATION..=MAX_DURATION);
+    findings.check_range("outlier.max_ejected", *max_ejected, 0..=100);
 }
 
 pub(super) fn breaker(breaker: Option<&Breaker>, findings: &mut Findings) {
     let Some(Breaker { error_percent, window, min_requests: _, open_for }) = breaker else { return };
-    findings.number("breaker.error_percent", *error_percent, 1..=100);
-    findings.duration("breaker.window", *window, MIN_WINDOW..=MAX_WINDOW);
-    findings.duration("breaker.open_for", *open_for, MIN_DURATION..=MAX_WINDOW);
+    findings.check_range("breaker.error_percent", *error_percent, 1..=100);
+    findings.check_duration("breaker.window", *window, MIN_WINDOW..=MAX_WINDOW);
+    findings.check_duration("breaker.open_for", *open_for, MIN_DURATION..=MAX_WINDOW);
 }
 
 pub(super) fn retry(retry: &Retry, timeouts: &Timeouts, findings: &mut Findings) {
     let Retry { attempts, on, per_try_timeout, backoff, budget, methods: _, hedge } = retry;
     if let Some(Hedge { after, max }) = hedge {
-        findings.duration("retry.hedge.after", *after, MIN_DURATION..=MAX_DURATION);
-        findings.number("retry.hedge.max", *max, 1..=MAX_HEDGES);
+        findings.check_duration("retry.hedge.after", *after, MIN_DURATION..=MAX_DURATION);
+        findings.check_range("retry.hedge.max", *max, 1..=MAX_HEDGES);
     }
-    findings.number("retry.attempts", *attempts, 1..=MAX_ATTEMPTS);
+    findings.check_range("retry.attempts", *attempts, 1..=MAX_ATTEMPTS);
     for (index, on) in on.iter().enumerate() {
         if let RetryOn::Status(status) = on
             && !(400..=599).contains(status)
@@ -77,21 +77,21 @@ pub(super) fn retry(retry: &Retry, timeouts: &Timeouts, findings: &mut Findings)
             findings.add(&format!("retry.on[{index}]"), OUT_OF_RANGE, message);
         }
     }
-    findings.duration_or_off("retry.per_try_timeout", *per_try_timeout, MAX_DURATION);
+    findings.check_duration_or_off("retry.per_try_timeout", *per_try_timeout, MAX_DURATION);
     if !timeouts.request.is_zero() && *per_try_timeout > timeouts.request {
         let message = format!(
             "`per_try_timeout` ({}) is longer than `timeouts.request` ({}), which ends the request first",
-            duration_text(*per_try_timeout),
-            duration_text(timeouts.request),
+            format_duration(*per_try_timeout),
+            format_duration(timeouts.request),
         );
         findings.add("retry.per_try_timeout", CONTRADICTION, message);
     }
-    findings.duration_or_off("retry.backoff.base", backoff.base, MAX_BACKOFF);
-    findings.duration_or_off("retry.backoff.max", backoff.max, MAX_BACKOFF);
+    findings.check_duration_or_off("retry.backoff.base", backoff.base, MAX_BACKOFF);
+    findings.check_duration_or_off("retry.backoff.max", backoff.max, MAX_BACKOFF);
     if backoff.base > backoff.max {
-        let (base, max) = (duration_text(backoff.base), duration_text(backoff.max));
+        let (base, max) = (format_duration(backoff.base), format_duration(backoff.max));
         let message = format!("`base` ({base}) is longer than `max` ({max})");
         findings.add("retry.backoff", CONTRADICTION, message);
     }
-    findings.number("retry.budget", *budget, 0..=100);
+    findings.check_range("retry.budget", *budget, 0..=100);
 }

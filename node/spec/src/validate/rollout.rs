@@ -4,7 +4,7 @@ use super::{MAX_DURATION, MIN_DURATION, findings::Findings};
 use crate::{
     AbortOn, MaxParallel, Rollout, RolloutStrategy,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE},
-    units::duration_text,
+    units::format_duration,
 };
 
 /// Largest number of steps. Each one has to be baked.
@@ -28,19 +28,19 @@ pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Fi
         abort_on: AbortOn { error_percent, p99, min_requests },
     } = rollout;
     max_parallel(rollout.parallelism(), findings);
-    findings.number("rollout.canary", *canary, 0..=10_000);
-    findings.duration_or_off("rollout.min_healthy", *min_healthy, MAX_DURATION);
-    findings.duration("rollout.healthy_deadline", *healthy_deadline, MIN_DURATION..=MAX_DURATION);
-    findings.duration("rollout.progress_deadline", *progress_deadline, MIN_DURATION..=MAX_DURATION);
-    findings.duration_or_off("rollout.drain", *drain, MAX_DURATION);
-    findings.number("rollout.abort_on.error_percent", *error_percent, 0..=100);
-    findings.duration_or_off("rollout.abort_on.p99", *p99, MAX_DURATION);
-    findings.number("rollout.abort_on.min_requests", *min_requests, 1..=MAX_REQUESTS);
+    findings.check_range("rollout.canary", *canary, 0..=10_000);
+    findings.check_duration_or_off("rollout.min_healthy", *min_healthy, MAX_DURATION);
+    findings.check_duration("rollout.healthy_deadline", *healthy_deadline, MIN_DURATION..=MAX_DURATION);
+    findings.check_duration("rollout.progress_deadline", *progress_deadline, MIN_DURATION..=MAX_DURATION);
+    findings.check_duration_or_off("rollout.drain", *drain, MAX_DURATION);
+    findings.check_range("rollout.abort_on.error_percent", *error_percent, 0..=100);
+    findings.check_duration_or_off("rollout.abort_on.p99", *p99, MAX_DURATION);
+    findings.check_range("rollout.abort_on.min_requests", *min_requests, 1..=MAX_REQUESTS);
     if progress_deadline <= min_healthy {
         let message = format!(
             "`progress_deadline` ({}) must be longer than `min_healthy` ({}), or every rollout fails while it waits",
-            duration_text(*progress_deadline),
-            duration_text(*min_healthy),
+            format_duration(*progress_deadline),
+            format_duration(*min_healthy),
         );
         let is_default = *progress_deadline == Rollout::default().progress_deadline;
         let path = if is_default { "rollout.min_healthy" } else { "rollout.progress_deadline" };
@@ -62,9 +62,9 @@ fn max_parallel(value: MaxParallel, findings: &mut Findings) {
     let path = "rollout.max_parallel";
     match value {
         MaxParallel::Auto | MaxParallel::Percent(1..=100) => {}
-        MaxParallel::Nodes(nodes) => findings.number(path, nodes, 1..=10_000),
+        MaxParallel::Nodes(nodes) => findings.check_range(path, nodes, 1..=10_000),
         // Zero nodes and zero percent have the same encoding.
-        MaxParallel::Percent(0) => findings.number(path, 0, 1..=10_000),
+        MaxParallel::Percent(0) => findings.check_range(path, 0, 1..=10_000),
         MaxParallel::Percent(percent) => {
             findings.add(path, OUT_OF_RANGE, format!("`{path}` must be from 1% to 100%, not {percent}%"));
         }
@@ -72,13 +72,13 @@ fn max_parallel(value: MaxParallel, findings: &mut Findings) {
 }
 
 fn steps(steps: &[u8], findings: &mut Findings) {
-    let rises = steps.iter().zip(steps.iter().skip(1)).all(|(step, next)| step < next);
+    let is_increasing = steps.iter().zip(steps.iter().skip(1)).all(|(step, next)| step < next);
     let in_range = steps.iter().all(|step| (1..=100).contains(step));
     if steps.len() > MAX_STEPS || !in_range {
         findings
             .add("rollout.steps", OUT_OF_RANGE, "`steps` are shares of traffic from 1 to 100 percent")
             .help("for example `steps = [5, 25, 50, 100]`");
-    } else if !rises || steps.last() != Some(&100) {
+    } else if !is_increasing || steps.last() != Some(&100) {
         findings
             .add("rollout.steps", CONTRADICTION, "`steps` must rise, and the last one must be 100")
             .help("for example `steps = [5, 25, 50, 100]`");
@@ -87,7 +87,7 @@ fn steps(steps: &[u8], findings: &mut Findings) {
 
 /// Refuses settings that the strategy ignores, so that nobody relies on them.
 fn strategy(rollout: &Rollout, findings: &mut Findings) {
-    let word = match rollout.strategy {
+    let name = match rollout.strategy {
         RolloutStrategy::Rolling => "rolling",
         RolloutStrategy::Canary => "canary",
         RolloutStrategy::BlueGreen => "blue_green",
@@ -98,7 +98,7 @@ fn strategy(rollout: &Rollout, findings: &mut Findings) {
         RolloutStrategy::BlueGreen | RolloutStrategy::AllAtOnce => true,
     };
     if together && rollout.canary > 0 {
-        let message = format!("`strategy = \"{word}\"` shifts all nodes together and has no canary nodes");
+        let message = format!("`strategy = \"{name}\"` shifts all nodes together and has no canary nodes");
         findings.add("rollout.canary", CONTRADICTION, message);
     }
     if rollout.strategy == RolloutStrategy::AllAtOnce && rollout.steps != [100] {

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Findings,
-    address::{host_advice, is_host_pattern},
+    address::{host_hint, is_host_pattern},
     balance::is_token,
 };
 use crate::{
     AppSpec, Match, Mirror, Protocol, Route, UpstreamProtocol, ValueMatch,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, TOO_LARGE, UNKNOWN_NAME, WRONG_VALUE},
-    sharing::DEFAULT_POOL,
-    units::size_text,
+    port_sharing::DEFAULT_POOL,
+    units::format_size,
 };
 
-mod edit;
-mod rule;
+mod actions;
+mod cel_expr;
 
 /// Largest number of routes. Each is a label of metrics, and they are tried in order.
 const MAX_ROUTES: usize = 1_000;
@@ -24,18 +24,18 @@ const MAX_PATTERNS: usize = 200;
 const MAX_PATTERN_BYTES: usize = 1024;
 const MAX_PROGRAM_BYTES: usize = 128 * 1024;
 /// Largest body of a request that is copied, in bytes.
-const MAX_COPIED_BYTES: u64 = 1 << 20;
+const MAX_MIRROR_BODY_BYTES: u64 = 1 << 20;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let routes = &spec.route;
     if routes.len() > MAX_ROUTES {
         findings.add("route", TOO_LARGE, format!("{} routes; an app has at most {MAX_ROUTES}", routes.len()));
     }
-    edit::of_app(spec, findings);
+    actions::validate_app_headers(spec, findings);
     let is_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
     if !is_http && !spec.listen.is_empty() {
         for (index, route) in routes.iter().enumerate() {
-            by_name(&format!("route[{index}]"), route, findings);
+            validate_sni_route(&format!("route[{index}]"), route, findings);
         }
     }
     let mut names = BTreeSet::new();
@@ -51,15 +51,15 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             findings.add(&format!("{path}.name"), WRONG_VALUE, message);
         }
         if let Some(timeout) = timeout {
-            findings.duration_or_off(&format!("{path}.timeout"), *timeout, super::MAX_DURATION);
+            findings.check_duration_or_off(&format!("{path}.timeout"), *timeout, super::MAX_DURATION);
         }
-        goal(&path, route, spec, findings);
+        validate_action(&path, route, spec, findings);
         if route.connect {
-            tunnel(&path, route, spec, findings);
+            validate_connect(&path, route, spec, findings);
         }
-        patterns +=
-            one_match(&format!("{path}.match"), matches, findings) + usize::from(rewrite.regex.is_some());
-        edit::validate(&path, route, findings);
+        patterns += validate_match(&format!("{path}.match"), matches, findings)
+            + usize::from(rewrite.regex.is_some());
+        actions::validate(&path, route, findings);
     }
     if patterns > MAX_PATTERNS {
         let message = format!("{patterns} patterns in all routes; an app has at most {MAX_PATTERNS}");
@@ -69,10 +69,10 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 
 /// Checks a route of an app with TCP ports only. Its only condition can be the name in a TLS hello, and it must lead to
 /// a pool.
-fn by_name(path: &str, route: &Route, findings: &mut Findings) {
+fn validate_sni_route(path: &str, route: &Route, findings: &mut Findings) {
     let Route { name, matches, pool, .. } = route;
-    let named = Match { host: matches.host.clone(), ..Match::default() };
-    if *matches != named || named.host.is_empty() {
+    let host_only = Match { host: matches.host.clone(), ..Match::default() };
+    if *matches != host_only || host_only.host.is_empty() {
         findings
             .add(
                 &format!("{path}.match"),
@@ -90,18 +90,18 @@ fn by_name(path: &str, route: &Route, findings: &mut Findings) {
 }
 
 /// Checks that a route leads to one place only; without any, that is the default pool.
-fn goal(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
+fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { pool, split, sticky, respond, redirect, mirror, .. } = route;
-    let goals: Vec<&str> = [
+    let actions: Vec<&str> = [
         ("pool", pool.is_some()),
         ("split", !split.is_empty()),
         ("respond", respond.is_some()),
         ("redirect", redirect.is_some()),
     ]
     .into_iter()
-    .filter_map(|(name, is_there)| is_there.then_some(name))
+    .filter_map(|(name, is_set)| is_set.then_some(name))
     .collect();
-    match goals.as_slice() {
+    match actions.as_slice() {
         [] if spec.targets.is_empty() && !spec.pool.contains_key(DEFAULT_POOL) => findings
             .add(path, MISSING, "the route leads nowhere, for the app has no `targets`")
             .help("name one of `pool`, `split`, `respond` and `redirect`"),
@@ -114,11 +114,11 @@ fn goal(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
         }
     }
     if let Some(pool) = pool {
-        known_pool(&format!("{path}.pool"), pool, spec, findings);
+        check_pool_exists(&format!("{path}.pool"), pool, spec, findings);
     }
     for (name, weight) in split {
-        known_pool(&format!("{path}.split.{name}"), name, spec, findings);
-        findings.number(&format!("{path}.split.{name}"), *weight, 0..=super::MAX_WEIGHT);
+        check_pool_exists(&format!("{path}.split.{name}"), name, spec, findings);
+        findings.check_range(&format!("{path}.split.{name}"), *weight, 0..=super::MAX_WEIGHT);
     }
     if !split.is_empty() && split.values().all(|weight| *weight == 0) {
         let message = "every pool has weight 0, so none of them would get any request";
@@ -133,13 +133,13 @@ fn goal(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     }
     if let Some(Mirror { pool, percent, max_body_size }) = mirror {
         // A mirror that is written as a name alone has no field `pool` in the text.
-        known_pool(&format!("{path}.mirror"), pool, spec, findings);
-        findings.number(&format!("{path}.mirror.percent"), *percent, 0..=100);
-        if *max_body_size > MAX_COPIED_BYTES {
+        check_pool_exists(&format!("{path}.mirror"), pool, spec, findings);
+        findings.check_range(&format!("{path}.mirror.percent"), *percent, 0..=100);
+        if *max_body_size > MAX_MIRROR_BODY_BYTES {
             let message = format!(
                 "copies of bodies are kept in memory: at most {}, not {}",
-                size_text(MAX_COPIED_BYTES),
-                size_text(*max_body_size)
+                format_size(MAX_MIRROR_BODY_BYTES),
+                format_size(*max_body_size)
             );
             findings.add(&format!("{path}.mirror.max_body_size"), TOO_LARGE, message);
         }
@@ -147,12 +147,12 @@ fn goal(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
 }
 
 /// Checks a route for CONNECT: it must lead to a target, and such a request must be able to meet its conditions.
-fn tunnel(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
+fn validate_connect(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { matches, respond, redirect, mirror, .. } = route;
     let path = format!("{path}.connect");
     let others =
         [("respond", respond.is_some()), ("redirect", redirect.is_some()), ("mirror", mirror.is_some())];
-    for (other, _) in others.into_iter().filter(|(_, is_there)| *is_there) {
+    for (other, _) in others.into_iter().filter(|(_, is_set)| *is_set) {
         let message = format!("`connect` and `{other}` exclude each other: a tunnel leads to one target");
         findings
             .add(&path, CONTRADICTION, message)
@@ -175,7 +175,7 @@ fn tunnel(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
-fn known_pool(path: &str, pool: &str, spec: &AppSpec, findings: &mut Findings) {
+fn check_pool_exists(path: &str, pool: &str, spec: &AppSpec, findings: &mut Findings) {
     if spec.pool.contains_key(pool) || pool == DEFAULT_POOL && !spec.targets.is_empty() {
         return;
     }
@@ -188,23 +188,25 @@ fn known_pool(path: &str, pool: &str, spec: &AppSpec, findings: &mut Findings) {
 }
 
 /// Checks the conditions of a route, and returns how many regular expressions they contain.
-fn one_match(path: &str, matches: &Match, findings: &mut Findings) -> usize {
+fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize {
     let Match { host, path: exact, path_prefix, path_regex, methods, headers, query, expr } = matches;
     for (index, host) in host.iter().enumerate() {
         if !is_host_pattern(host) {
             let message = format!("`{host}` is not a host name");
-            findings.add(&format!("{path}.host[{index}]"), WRONG_VALUE, message).help(&host_advice(host));
+            findings.add(&format!("{path}.host[{index}]"), WRONG_VALUE, message).help(&host_hint(host));
         }
     }
     for (field, value) in [("path", exact), ("path_prefix", path_prefix)] {
         let Some(value) = value else { continue };
         let query = value.contains('?').then_some("a query (`?`) is no part of it");
-        let place = format!("{path}.{field}");
-        if let Some(why) = path_fault(value).or(query) {
-            let message = format!("`{value}` is not a path: {why}");
-            findings.add(&place, WRONG_VALUE, message).help(&as_sent(value));
-        } else if let Some((why, instead)) = never_sent(value) {
-            findings.add(&place, WRONG_VALUE, format!("`{value}` matches no request: {why}")).help(&instead);
+        let field_path = format!("{path}.{field}");
+        if let Some(reason) = path_error(value).or(query) {
+            let message = format!("`{value}` is not a path: {reason}");
+            findings.add(&field_path, WRONG_VALUE, message).help(&path_hint(value));
+        } else if let Some((reason, hint)) = detect_unmatchable_path(value) {
+            findings
+                .add(&field_path, WRONG_VALUE, format!("`{value}` matches no request: {reason}"))
+                .help(&hint);
         }
     }
     let paths = [
@@ -212,7 +214,7 @@ fn one_match(path: &str, matches: &Match, findings: &mut Findings) -> usize {
         ("path_prefix", path_prefix.is_some()),
         ("path_regex", path_regex.is_some()),
     ];
-    let mut paths = paths.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| name);
+    let mut paths = paths.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name);
     if let (Some(first), Some(second)) = (paths.next(), paths.next()) {
         let message = format!("`{first}` and `{second}` exclude each other");
         findings.add(&format!("{path}.{second}"), CONTRADICTION, message);
@@ -231,7 +233,7 @@ fn one_match(path: &str, matches: &Match, findings: &mut Findings) -> usize {
     let mut patterns = 0;
     if let Some(pattern) = path_regex {
         patterns += 1;
-        is_pattern(&format!("{path}.path_regex"), pattern, findings);
+        validate_regex(&format!("{path}.path_regex"), pattern, findings);
     }
     for name in headers.keys().filter(|name| !is_token(name)) {
         let message = format!("`{name}` is not the name of a field");
@@ -260,24 +262,28 @@ fn one_match(path: &str, matches: &Match, findings: &mut Findings) -> usize {
             )
             .help(&format!("write `query = {{ {bare} = \"{value}\" }}`"));
     }
-    if let Some(rule) = expr
-        && let Err(why) = rule::check(rule)
+    if let Some(source) = expr
+        && let Err(reason) = cel_expr::check(source)
     {
-        findings.add(&format!("{path}.expr"), WRONG_VALUE, format!("this is not a rule: {why}"));
+        findings.add(&format!("{path}.expr"), WRONG_VALUE, format!("this is not a rule: {reason}"));
     }
     patterns
-        + values(&format!("{path}.headers"), headers, findings)
-        + values(&format!("{path}.query"), query, findings)
+        + validate_value_matches(&format!("{path}.headers"), headers, findings)
+        + validate_value_matches(&format!("{path}.query"), query, findings)
 }
 
-fn values(path: &str, values: &BTreeMap<String, ValueMatch>, findings: &mut Findings) -> usize {
+fn validate_value_matches(
+    path: &str,
+    values: &BTreeMap<String, ValueMatch>,
+    findings: &mut Findings,
+) -> usize {
     let mut patterns = 0;
     for (name, value) in values {
         match value {
             ValueMatch::Exact(_) | ValueMatch::Present(_) => {}
             ValueMatch::Regex(pattern) => {
                 patterns += 1;
-                is_pattern(&format!("{path}.{name}"), pattern, findings);
+                validate_regex(&format!("{path}.{name}"), pattern, findings);
             }
         }
     }
@@ -285,7 +291,7 @@ fn values(path: &str, values: &BTreeMap<String, ValueMatch>, findings: &mut Find
 }
 
 /// Checks a regular expression with the same limits as the proxy, which compiles it again.
-fn is_pattern(path: &str, pattern: &str, findings: &mut Findings) {
+fn validate_regex(path: &str, pattern: &str, findings: &mut Findings) {
     if pattern.len() > MAX_PATTERN_BYTES {
         let message = format!("the pattern has {} bytes; at most {MAX_PATTERN_BYTES}", pattern.len());
         findings.add(path, TOO_LARGE, message);
@@ -305,8 +311,8 @@ fn is_pattern(path: &str, pattern: &str, findings: &mut Findings) {
         Err(error) => {
             // The last line of the message is the reason; the lines before it draw the place.
             let text = error.to_string();
-            let why = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
-            findings.add(path, WRONG_VALUE, format!("`{pattern}` is not a pattern: {why}"));
+            let reason = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
+            findings.add(path, WRONG_VALUE, format!("`{pattern}` is not a pattern: {reason}"));
         }
     }
 }
@@ -326,50 +332,50 @@ pub(super) fn is_route_name(name: &str) -> bool {
 }
 
 /// Converts a text that is no valid path to the path that clients would send in a request line.
-fn as_sent(path: &str) -> String {
+fn path_hint(path: &str) -> String {
     let path = path.split_once("://").map_or(path, |(_, rest)| rest.find('/').map_or("/", |at| &rest[at..]));
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let path = path.split('#').next().unwrap_or_default();
-    let mut sent = if path.starts_with('/') { String::new() } else { "/".to_owned() };
+    let mut encoded = if path.starts_with('/') { String::new() } else { "/".to_owned() };
     for byte in path.bytes() {
         match byte.is_ascii_graphic() {
-            true => sent.push(char::from(byte)),
-            false => sent += &format!("%{byte:02X}"),
+            true => encoded.push(char::from(byte)),
+            false => encoded += &format!("%{byte:02X}"),
         }
     }
     match query.split_once('=') {
-        None if never_sent(&sent).is_some() => {
-            never_sent(&sent).map(|(_, instead)| instead).unwrap_or_default()
+        None if detect_unmatchable_path(&encoded).is_some() => {
+            detect_unmatchable_path(&encoded).map(|(_, hint)| hint).unwrap_or_default()
         }
         Some((name, value)) => {
-            format!("write \"{sent}\", and `query = {{ {name} = \"{value}\" }}` beside it")
+            format!("write \"{encoded}\", and `query = {{ {name} = \"{value}\" }}` beside it")
         }
-        None => format!("write \"{sent}\""),
+        None => format!("write \"{encoded}\""),
     }
 }
 
 /// Recognizes patterns of other programs, which would be compared letter by letter. Returns the reason and what to
 /// write instead.
-fn never_sent(path: &str) -> Option<(&'static str, String)> {
-    let below = path.trim_end_matches('*').trim_end_matches('/');
+fn detect_unmatchable_path(path: &str) -> Option<(&'static str, String)> {
+    let base = path.trim_end_matches('*').trim_end_matches('/');
     let mut segments = path.split('/');
-    if (path.ends_with("/*") || path.ends_with("/**")) && !below.contains('*') {
-        let prefix = if below.is_empty() { "/" } else { below };
-        let instead = format!("write `path_prefix = \"{prefix}\"`, which has everything below it");
-        return Some(("`*` stands for itself", instead));
+    if (path.ends_with("/*") || path.ends_with("/**")) && !base.contains('*') {
+        let prefix = if base.is_empty() { "/" } else { base };
+        let hint = format!("write `path_prefix = \"{prefix}\"`, which has everything below it");
+        return Some(("`*` stands for itself", hint));
     }
     if path.contains('*') {
         let pattern = regex::escape(path).replace("\\*\\*", "\\*").replace("\\*", ".*") + "$";
         let pattern = pattern.strip_suffix(".*$").unwrap_or(&pattern);
         return Some(("`*` stands for itself", format!("write `path_regex = '^{pattern}'`")));
     }
-    let is_place = |segment: &str| {
+    let is_parameter = |segment: &str| {
         segment == "*"
             || segment.starts_with(':') && segment.len() > 1
             || segment.starts_with('{') && segment.ends_with('}')
     };
-    if segments.clone().any(is_place) {
-        let parts = segments.map(|segment| match is_place(segment) {
+    if segments.clone().any(is_parameter) {
+        let parts = segments.map(|segment| match is_parameter(segment) {
             true => "[^/]+".to_owned(),
             false => regex::escape(segment),
         });
@@ -386,7 +392,7 @@ fn never_sent(path: &str) -> Option<(&'static str, String)> {
 }
 
 /// Returns what is wrong with a path as it is written in a request line (RFC 3986 §3.3).
-pub(super) fn path_fault(path: &str) -> Option<&'static str> {
+pub(super) fn path_error(path: &str) -> Option<&'static str> {
     if !path.starts_with('/') {
         return Some("it must begin with `/`");
     }

@@ -16,7 +16,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         match listen.protocol {
             Protocol::Udp => {
                 has_udp = true;
-                port(&path, listen, findings);
+                validate_listener(&path, listen, findings);
             }
             Protocol::Tcp | Protocol::Http if listen.answers > 0 => {
                 let message = "`answers` counts datagrams, and this port is not UDP";
@@ -58,24 +58,24 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
-fn port(path: &str, listen: &Listen, findings: &mut Findings) {
+fn validate_listener(path: &str, listen: &Listen, findings: &mut Findings) {
     let Listen { tls, proxy_protocol, trusted_proxies, hosts, answers, socket, .. } = listen;
-    let mut refuse = |name: &str, is_set: bool, why: &str| {
+    let mut reject = |name: &str, is_set: bool, reason: &str| {
         if is_set {
-            findings.add(&format!("{path}.{name}"), CONTRADICTION, format!("this port is UDP, and {why}"));
+            findings.add(&format!("{path}.{name}"), CONTRADICTION, format!("this port is UDP, and {reason}"));
         }
     };
-    refuse("tls", tls.is_some(), "its datagrams are passed on as they are, encrypted or not");
-    refuse("proxy_protocol", *proxy_protocol != ProxyMode::Off, "PROXY headers are read on connections only");
-    refuse("trusted_proxies", !trusted_proxies.is_empty(), "nobody names its clients");
-    refuse("hosts", !hosts.is_empty(), "datagrams name no host, so no other app can share it");
+    reject("tls", tls.is_some(), "its datagrams are passed on as they are, encrypted or not");
+    reject("proxy_protocol", *proxy_protocol != ProxyMode::Off, "PROXY headers are read on connections only");
+    reject("trusted_proxies", !trusted_proxies.is_empty(), "nobody names its clients");
+    reject("hosts", !hosts.is_empty(), "datagrams name no host, so no other app can share it");
     let default = SocketOptions::default();
     let SocketOptions { backlog, nodelay, keepalive, user_timeout, receive_buffer: _, send_buffer: _ } =
         socket;
-    refuse("socket.backlog", *backlog != default.backlog, "nobody waits to be accepted there");
-    refuse("socket.nodelay", *nodelay != default.nodelay, "every datagram is sent at once");
-    refuse("socket.keepalive", keepalive.is_some(), "there is no connection to keep");
-    refuse("socket.user_timeout", *user_timeout != default.user_timeout, "nothing is acknowledged there");
+    reject("socket.backlog", *backlog != default.backlog, "nobody waits to be accepted there");
+    reject("socket.nodelay", *nodelay != default.nodelay, "every datagram is sent at once");
+    reject("socket.keepalive", keepalive.is_some(), "there is no connection to keep");
+    reject("socket.user_timeout", *user_timeout != default.user_timeout, "nothing is acknowledged there");
     if *answers > MAX_ANSWERS {
         let message = format!("{answers} answers; at most {MAX_ANSWERS} are waited for");
         findings.add(&format!("{path}.answers"), TOO_LARGE, message);

@@ -10,8 +10,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let AppSpec { upstream, listen, check, .. } = spec;
     let has = |protocol: Protocol| listen.iter().any(|listen| listen.protocol == protocol);
     let targets = || spec.targets.iter().chain(spec.pool.values().flat_map(|pool| &pool.targets));
-    let is_file = |target: &crate::Target| target.address.starts_with("unix:");
-    if check.port.is_some() && targets().any(is_file) {
+    let is_unix_socket = |target: &crate::Target| target.address.starts_with("unix:");
+    if check.port.is_some() && targets().any(is_unix_socket) {
         findings
             .add("check.port", CONTRADICTION, "a target is a socket file, which has no port to check")
             .help("leave `port` out: the file itself is checked");
@@ -23,8 +23,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
     for (path, tls) in [
         ("upstream.tls", upstream.tls.as_ref()),
-        ("access.forward.tls", spec.access.forward.as_ref().and_then(|asked| asked.tls.as_ref())),
-        ("access.ext_authz.tls", spec.access.ext_authz.as_ref().and_then(|asked| asked.tls.as_ref())),
+        ("access.forward.tls", spec.access.forward.as_ref().and_then(|service| service.tls.as_ref())),
+        ("access.ext_authz.tls", spec.access.ext_authz.as_ref().and_then(|service| service.tls.as_ref())),
     ] {
         if tls.is_some_and(|tls| tls.insecure_accept_any_certificate && tls.ca.is_some()) {
             findings
@@ -38,9 +38,9 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
     let tls = upstream.tls.as_ref().filter(|tls| tls.enabled);
     if let Some(tls) = tls {
-        let is_service =
+        let is_discovered =
             |target: &crate::Target| target.address.starts_with("srv:") || target.source().is_some();
-        if tls.server_name.is_none() && targets().any(is_service) {
+        if tls.server_name.is_none() && targets().any(is_discovered) {
             findings
                 .add(
                     "upstream.tls",
@@ -49,7 +49,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 )
                 .help("add `server_name`, which the certificates of its hosts must have");
         }
-        if tls.server_name.is_none() && targets().any(is_file) {
+        if tls.server_name.is_none() && targets().any(is_unix_socket) {
             findings
                 .add("upstream.tls", MISSING, "a socket file does not say whose certificate is believed")
                 .help("add `server_name`, which the certificate behind the file must have");

@@ -68,7 +68,7 @@ impl Stage {
 
     fn check(&self, one: &Value, other: &Value) -> bool {
         let (first, second) = (self.app("one", one), self.app("two", other));
-        let differ = spec::differ(&first.listen[0], &second.listen[0]);
+        let differ = spec::settings_mismatch(&first.listen[0], &second.listen[0]);
         let [ours, theirs] = [&first, &second].map(|app| spec::claims(app, &app.listen[0]));
         let both: Vec<_> = ours.intersection(&theirs).collect();
         let refuses = differ.is_some() || !both.is_empty();

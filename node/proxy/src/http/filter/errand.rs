@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use flotilla_filter::{Answer, Call, Pairs};
+use flotilla_filter::{Call, CallResponse, Pairs};
 use http::{HeaderName, HeaderValue, header::TE};
 
 use crate::{
@@ -48,15 +48,15 @@ fn write(call: &Call) -> Option<Vec<u8>> {
 
 /// What a filter gets in place of an answer that did not come. Envoy answers its filters so, and many of them do not expect
 /// anything without a status.
-fn failed(refusal: &Refusal) -> Answer {
+fn failed(refusal: &Refusal) -> CallResponse {
     let (status, why) = refusal.answer();
     let status: &[u8] = if status == 504 { b"504" } else { b"503" };
     let fields = vec![(b":status".to_vec(), status.to_vec())];
-    Answer { fields, body: why.into_owned().into_bytes(), trailers: Pairs::new() }
+    CallResponse { fields, body: why.into_owned().into_bytes(), trailers: Pairs::new() }
 }
 
 /// Asks a pool. `None`: the call is none that can be made, or its answer was not whole.
-pub(super) async fn run(worker: &Rc<Worker>, serving: &Rc<LocalServing>, call: Call) -> Option<Answer> {
+pub(super) async fn run(worker: &Rc<Worker>, serving: &Rc<LocalServing>, call: Call) -> Option<CallResponse> {
     let text = write(&call)?;
     let pool = serving.local.generation.pools.iter().position(|pool| *pool.name == *call.pool)?;
     let mut request = Head::default();
@@ -83,7 +83,7 @@ pub(super) async fn run(worker: &Rc<Worker>, serving: &Rc<LocalServing>, call: C
     let line = (b":status".to_vec(), heard.response.status().to_string().into_bytes());
     let fields = heard.response.iter().map(|field| (field.name.to_ascii_lowercase(), field.value.to_vec()));
     let fields = std::iter::once(line).chain(fields).collect();
-    Some(Answer { fields, body, trailers: pairs_of(&heard.trailers) })
+    Some(CallResponse { fields, body, trailers: pairs_of(&heard.trailers) })
 }
 
 /// Reads fields from lines.

@@ -191,7 +191,7 @@ async fn make(
 ) {
     let id = call.id;
     let answer = errand::run(&worker, &serving, call).await.unwrap_or_default();
-    tell(&local, &worker, Some(&serving), &running, |instance| instance.answer(id, answer));
+    tell(&local, &worker, Some(&serving), &running, |instance| instance.on_call_response(id, answer));
 }
 
 fn tell(
@@ -258,7 +258,7 @@ async fn tend(local: Weak<LocalFilter>, running: Weak<RefCell<Instance>>, worker
         let serving = local.serving();
         tell(&local, &worker, serving.as_ref(), &running, |instance| match event {
             Event::Tick => instance.tick(),
-            Event::Item(queue) => instance.has_item(queue),
+            Event::Item(queue) => instance.on_queue_ready(queue),
             Event::Changed => Ok(()),
         });
     }

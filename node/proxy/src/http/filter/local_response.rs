@@ -4,7 +4,7 @@
 
 use std::{future::poll_fn, task::Poll};
 
-use super::{Filtered, Way};
+use super::{Direction, Filtered};
 use crate::{
     http::{
         body::Framing,
@@ -38,7 +38,7 @@ impl Filtered {
         self.stop = None;
         let length = if is_head { 0 } else { response.body.len() as u64 };
         self.respond(&mut head, Framing::Length(length), None, deadline).await?;
-        let body = match self.reads(Way::Response) {
+        let body = match self.reads(Direction::Response) {
             true => self.whole_body(&response.body, deadline).await?.into(),
             false => response.body.clone(),
         };
@@ -55,14 +55,14 @@ impl Filtered {
     async fn whole_body(&mut self, body: &[u8], deadline: &Deadline) -> Result<Vec<u8>, Refusal> {
         let (mut source, mut filtered) = (Own::new(body, |_| Poll::Pending), Vec::new());
         poll_fn(|cx| {
-            while let Poll::Ready(polled) = self.poll(Way::Response, cx, &mut source) {
+            while let Poll::Ready(polled) = self.poll(Direction::Response, cx, &mut source) {
                 if polled.is_err() {
                     return Poll::Ready(Err(self.take_stop().unwrap_or(Refusal::Filter)));
                 }
-                let len = self.bytes(Way::Response).len();
-                filtered.extend_from_slice(self.bytes(Way::Response));
-                self.consume(Way::Response, len);
-                if self.is_end(Way::Response) {
+                let len = self.bytes(Direction::Response).len();
+                filtered.extend_from_slice(self.bytes(Direction::Response));
+                self.consume(Direction::Response, len);
+                if self.is_end(Direction::Response) {
                     return Poll::Ready(Ok(std::mem::take(&mut filtered)));
                 }
             }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use flotilla_filter::{Way, write_pairs};
+use flotilla_filter::{Direction, write_pairs};
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 
@@ -59,7 +59,7 @@ fn header_bytes(head: &Head, is_secure: bool) -> u64 {
 fn request(facts: &Facts, parts: &Parts, path: &[&[u8]]) -> Value {
     let head = &parts.request;
     let header = |name: &[u8]| view::value(head, facts.is_secure, name);
-    let size = || head.facts().length.unwrap_or(parts.body_bytes[Way::Request as usize]);
+    let size = || head.facts().length.unwrap_or(parts.body_bytes[Direction::Request as usize]);
     match path {
         [b"headers"] => Some(write_pairs(&view::pairs(head, facts.is_secure))),
         [b"headers", name] => header(name),
@@ -87,11 +87,11 @@ fn request(facts: &Facts, parts: &Parts, path: &[&[u8]]) -> Value {
 
 fn response(parts: &Parts, path: &[&[u8]]) -> Value {
     let head = parts.response.as_ref()?;
-    let trailers = &parts.trailers[Way::Response as usize];
+    let trailers = &parts.trailers[Direction::Response as usize];
     let trailer = |name: &[u8]| {
         trailers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.clone())
     };
-    let size = || view::content_length(head).unwrap_or(parts.body_bytes[Way::Response as usize]);
+    let size = || view::content_length(head).unwrap_or(parts.body_bytes[Direction::Response as usize]);
     match path {
         [b"code"] => Some(number(head.status())),
         [b"headers"] => Some(write_pairs(&view::pairs(head, false))),

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use flotilla_filter::{Change, Map, Pairs, Subject, Way};
+use flotilla_filter::{Change, Direction, HttpContext, Map, Pairs};
 use http::{HeaderName, HeaderValue};
 use tokio::time::Instant;
 
@@ -45,15 +45,15 @@ pub(crate) struct Facts {
 pub(super) struct Parts {
     pub(super) request: Head,
     pub(super) response: Option<Head>,
-    /// The trailers, by [`Way`].
+    /// The trailers, by [`Direction`].
     pub(super) trailers: [Pairs; 2],
-    /// The heads that can still be changed, by [`Way`].
+    /// The heads that can still be changed, by [`Direction`].
     pub(super) is_open: [bool; 2],
     /// The endpoint that was chosen.
     pub(super) upstream: Option<String>,
     /// Values that one filter has left for the others.
     pub(super) own: Pairs,
-    /// How many bytes of each body have entered the filters, by [`Way`].
+    /// How many bytes of each body have entered the filters, by [`Direction`].
     pub(super) body_bytes: [u64; 2],
     /// The name of a header that a filter has tried to set to something that cannot be sent.
     pub(super) rejected: Option<String>,
@@ -271,20 +271,20 @@ fn change_trailers(trailers: &mut Pairs, change: Change<'_>) -> Option<Vec<u8>> 
     }
 }
 
-impl Subject for View {
+impl HttpContext for View {
     fn fields(&self, map: Map) -> Option<Pairs> {
         let parts = self.parts();
         match map {
             Map::RequestHeaders => Some(pairs(&parts.request, self.facts.is_secure)),
             Map::ResponseHeaders => parts.response.as_ref().map(|head| pairs(head, false)),
-            Map::RequestTrailers => Some(parts.trailers[Way::Request as usize].clone()),
-            Map::ResponseTrailers => Some(parts.trailers[Way::Response as usize].clone()),
+            Map::RequestTrailers => Some(parts.trailers[Direction::Request as usize].clone()),
+            Map::ResponseTrailers => Some(parts.trailers[Direction::Response as usize].clone()),
         }
     }
 
     fn field(&self, map: Map, name: &[u8]) -> Option<Vec<u8>> {
         let parts = self.parts();
-        let trailer = |way: Way| {
+        let trailer = |way: Direction| {
             let trailers = &parts.trailers[way as usize];
             trailers
                 .iter()
@@ -294,8 +294,8 @@ impl Subject for View {
         match map {
             Map::RequestHeaders => value(&parts.request, self.facts.is_secure, name),
             Map::ResponseHeaders => value(parts.response.as_ref()?, false, name),
-            Map::RequestTrailers => trailer(Way::Request),
-            Map::ResponseTrailers => trailer(Way::Response),
+            Map::RequestTrailers => trailer(Direction::Request),
+            Map::ResponseTrailers => trailer(Direction::Response),
         }
     }
 
@@ -303,13 +303,15 @@ impl Subject for View {
         let mut parts = self.parts();
         let Parts { request, response, trailers, is_open, .. } = &mut *parts;
         let rejected = match (map, response) {
-            (Map::RequestHeaders, _) if is_open[Way::Request as usize] => change(request, wanted),
-            (Map::ResponseHeaders, Some(response)) if is_open[Way::Response as usize] => {
+            (Map::RequestHeaders, _) if is_open[Direction::Request as usize] => change(request, wanted),
+            (Map::ResponseHeaders, Some(response)) if is_open[Direction::Response as usize] => {
                 change(response, wanted)
             }
             (Map::RequestHeaders | Map::ResponseHeaders, _) => return false,
-            (Map::RequestTrailers, _) => change_trailers(&mut trailers[Way::Request as usize], wanted),
-            (Map::ResponseTrailers, _) => change_trailers(&mut trailers[Way::Response as usize], wanted),
+            (Map::RequestTrailers, _) => change_trailers(&mut trailers[Direction::Request as usize], wanted),
+            (Map::ResponseTrailers, _) => {
+                change_trailers(&mut trailers[Direction::Response as usize], wanted)
+            }
         };
         // An error status would abort the module, and with it the requests of other clients.
         if let Some(name) = rejected {

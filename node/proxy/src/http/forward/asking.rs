@@ -7,7 +7,7 @@ use crate::{
         ask::Front,
         body::{Arriving, BodyError, Encode, Outgoing, Source},
         connection::Client,
-        filter::{Filtered, Way},
+        filter::{Direction, Filtered},
         head::Head,
         headers::{self, Outward},
         mirror::Copy,
@@ -32,38 +32,40 @@ pub(super) struct Asking<'a, C> {
 impl<C> Asking<'_, C> {
     /// The filters, if the body goes through them.
     fn body_filters(&self) -> Option<&Filtered> {
-        self.filtered.as_deref().filter(|filtered| filtered.reads(Way::Request))
+        self.filtered.as_deref().filter(|filtered| filtered.reads(Direction::Request))
     }
 }
 
 impl<C: Client> Source for Asking<'_, C> {
     fn poll_bytes(&mut self, cx: &mut std::task::Context<'_>) -> Poll<Result<(), BodyError>> {
         match &mut self.filtered {
-            Some(filtered) if filtered.reads(Way::Request) => filtered.poll(Way::Request, cx, &mut self.body),
+            Some(filtered) if filtered.reads(Direction::Request) => {
+                filtered.poll(Direction::Request, cx, &mut self.body)
+            }
             Some(_) | None => self.body.poll_bytes(cx),
         }
     }
 
     fn bytes(&self) -> &[u8] {
-        self.body_filters().map_or_else(|| self.body.bytes(), |filtered| filtered.bytes(Way::Request))
+        self.body_filters().map_or_else(|| self.body.bytes(), |filtered| filtered.bytes(Direction::Request))
     }
 
     fn consume(&mut self, n: usize) {
         if let Some(copy) = &mut self.copy {
             let bytes = match &self.filtered {
-                Some(filtered) if filtered.reads(Way::Request) => filtered.bytes(Way::Request),
+                Some(filtered) if filtered.reads(Direction::Request) => filtered.bytes(Direction::Request),
                 Some(_) | None => self.body.bytes(),
             };
             copy.take(&bytes[..n]);
         }
         match &mut self.filtered {
-            Some(filtered) if filtered.reads(Way::Request) => filtered.consume(Way::Request, n),
+            Some(filtered) if filtered.reads(Direction::Request) => filtered.consume(Direction::Request, n),
             Some(_) | None => self.body.consume(n),
         }
     }
 
     fn is_end(&self) -> bool {
-        self.body_filters().map_or_else(|| self.body.is_end(), |filtered| filtered.is_end(Way::Request))
+        self.body_filters().map_or_else(|| self.body.is_end(), |filtered| filtered.is_end(Direction::Request))
     }
 
     fn is_long(&self) -> bool {
@@ -76,7 +78,8 @@ impl<C: Client> Source for Asking<'_, C> {
     }
 
     fn trailers(&self) -> &[u8] {
-        self.body_filters().map_or_else(|| self.body.trailers(), |filtered| filtered.trailers(Way::Request))
+        self.body_filters()
+            .map_or_else(|| self.body.trailers(), |filtered| filtered.trailers(Direction::Request))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
         connection::{Client, Close, Connection, Tunnel},
         deadline::Awaited,
         error_page,
-        filter::Way,
+        filter::Direction,
         head::{Head, Tag},
         headers::{self, Outward},
         layered::Layered,
@@ -178,7 +178,7 @@ pub(super) fn stream<C: Client>(
         let uploaded = upload.bytes();
         let coding = local.generation.config.compression.as_ref().zip(reused.squeezed);
         let packer = coding.map(|(config, coding)| Box::new(Packer::new(coding, config).in_turns()));
-        let filters = exchange.filtered.as_ref().is_some_and(|filtered| filtered.reads(Way::Response));
+        let filters = exchange.filtered.as_ref().is_some_and(|filtered| filtered.reads(Direction::Response));
         let is_bare = packer.is_none() && !filters;
         down.let_splice(is_bare && io.is_plain() && answered.link.stream.is_plain());
         down.is_last = exchange.is_last;

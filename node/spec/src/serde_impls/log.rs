@@ -18,8 +18,8 @@ impl Serialize for LogOutput {
 
 impl<'de> Deserialize<'de> for LogOutput {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct LogOutputVisitor;
+        impl Visitor<'_> for LogOutputVisitor {
             type Value = LogOutput;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a receiver of lines such as \"stdout\"")
@@ -28,7 +28,7 @@ impl<'de> Deserialize<'de> for LogOutput {
                 LogOutput::parse(text).ok_or_else(|| E::unknown_variant(text, &LogOutput::WORDS))
             }
         }
-        deserializer.deserialize_str(Form)
+        deserializer.deserialize_str(LogOutputVisitor)
     }
 }
 
@@ -40,8 +40,8 @@ impl Serialize for LogField {
 
 impl<'de> Deserialize<'de> for LogField {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct LogFieldVisitor;
+        impl Visitor<'_> for LogFieldVisitor {
             type Value = LogField;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("the name of a field such as \"status\"")
@@ -50,6 +50,6 @@ impl<'de> Deserialize<'de> for LogField {
                 LogField::parse(text).ok_or_else(|| E::unknown_variant(text, &LogField::WORDS))
             }
         }
-        deserializer.deserialize_str(Form)
+        deserializer.deserialize_str(LogFieldVisitor)
     }
 }

@@ -5,18 +5,18 @@ use std::{collections::HashMap, sync::LazyLock};
 
 use crate::{
     REFERENCE,
-    decode::{likeness, one_of},
+    decode::{one_of, similarity},
     document::Format,
 };
 
 /// Similarity from which on one word is probably a misspelling of the other.
-pub(crate) const CLOSE: f64 = 0.8;
+pub(crate) const SIMILARITY_THRESHOLD: f64 = 0.8;
 
 /// Longest line to look at for wrong characters. A longer one was written by a program, which uses straight quotes.
 const MAX_LINE_BYTES: usize = 1_000;
 
 /// Fields that have another name in other programs: the table, the names there, and what to write here.
-const FIELDS: [(&str, &[&str], &str); 6] = [
+const FOREIGN_FIELDS: [(&str, &[&str], &str); 6] = [
     ("app", &["port", "ports", "bind", "listener", "listeners"], "where clients come in is `listen`"),
     (
         "app",
@@ -34,7 +34,7 @@ const FIELDS: [(&str, &[&str], &str); 6] = [
 ];
 
 /// Words of other programs, a word that must be known in their place, and what to write here.
-const WORDS: [(&[&str], &str, &str); 14] = [
+const FOREIGN_KEYWORDS: [(&[&str], &str, &str); 14] = [
     (
         &["source", "ip_hash", "ip-hash", "source_ip", "src", "client_ip"],
         "maglev",
@@ -76,34 +76,34 @@ const WORDS: [(&[&str], &str, &str); 14] = [
 ];
 
 /// Returns advice for a field that its table does not have.
-pub(crate) fn field(table: &str, field: &str, expected: &[&str]) -> String {
-    let known = taught(expected);
+pub(crate) fn for_unknown_field(table: &str, field: &str, expected: &[&str]) -> String {
+    let known = without_aliases(expected);
     if let Some(known) = closest(field, &known) {
         return format!("did you mean `{known}`?");
     }
-    let called = |(of, names, _): &&(&str, &[&str], &str)| *of == table && names.contains(&field);
-    if let Some((_, _, help)) = FIELDS.iter().find(called) {
+    let is_match = |(of, names, _): &&(&str, &[&str], &str)| *of == table && names.contains(&field);
+    if let Some((_, _, help)) = FOREIGN_FIELDS.iter().find(is_match) {
         return (*help).to_owned();
     }
     if table == "targets" {
         return "write \"host:port\" without a space behind the colon, or `address`".to_owned();
     }
-    if let Some(tables) = TABLES.get(field) {
+    if let Some(tables) = TABLES_BY_FIELD.get(field) {
         return format!("it belongs to {}", tables.join(" or "));
     }
     format!("expected {}", one_of(&known))
 }
 
 /// Returns advice for a word that is none of the expected ones.
-pub(crate) fn word(word: &str, expected: &[&str]) -> String {
-    let (expected, lower) = (&*taught(expected), word.to_lowercase());
+pub(crate) fn for_unknown_keyword(word: &str, expected: &[&str]) -> String {
+    let (expected, lower) = (&*without_aliases(expected), word.to_lowercase());
     if let Some(same) = expected.iter().find(|known| **known == lower) {
         return format!("write `{same}`");
     }
-    let called = |(names, instead, _): &&(&[&str], &str, &str)| {
-        names.contains(&lower.as_str()) && expected.contains(instead)
+    let is_match = |(names, replacement, _): &&(&[&str], &str, &str)| {
+        names.contains(&lower.as_str()) && expected.contains(replacement)
     };
-    if let Some((_, _, help)) = WORDS.iter().find(called) {
+    if let Some((_, _, help)) = FOREIGN_KEYWORDS.iter().find(is_match) {
         return (*help).to_owned();
     }
     if let Some((_, rest)) = word.split_once("://").filter(|_| expected.contains(&"/path")) {
@@ -118,7 +118,7 @@ pub(crate) fn word(word: &str, expected: &[&str]) -> String {
 }
 
 /// Returns advice for a value of the wrong kind; `text` is the value as it was written.
-pub(crate) fn kind(text: &str, found: &str, expected: &str) -> Option<String> {
+pub(crate) fn for_wrong_type(text: &str, found: &str, expected: &str) -> Option<String> {
     let header =
         text.strip_prefix('[').map(|rest| rest.trim_start_matches('[').split(']').next().unwrap_or(rest));
     match (expected, found) {
@@ -151,27 +151,28 @@ pub(crate) fn kind(text: &str, found: &str, expected: &str) -> Option<String> {
 }
 
 /// Returns advice for a text that cannot be parsed; `at` is the place of the error.
-pub(crate) fn syntax(text: &str, at: usize, message: &str, format: Format) -> Option<String> {
-    let begins = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
-    let line = text[begins..].lines().next().filter(|line| line.len() <= MAX_LINE_BYTES).unwrap_or_default();
-    let other = Format::guess(text);
-    let here = text[at..].trim_start();
+pub(crate) fn for_syntax_error(text: &str, at: usize, message: &str, format: Format) -> Option<String> {
+    let line_start = text[..at].rfind('\n').map_or(0, |newline| newline + 1);
+    let line =
+        text[line_start..].lines().next().filter(|line| line.len() <= MAX_LINE_BYTES).unwrap_or_default();
+    let guessed = Format::guess(text);
+    let after = text[at..].trim_start();
     let before = text[..at].trim_end();
-    let advice = match format {
+    let hint = match format {
         _ if line.trim_start().starts_with("```") => "take away the lines that begin with ```",
         _ if line.contains(['“', '”', '„', '‘', '’', '«', '»']) => "write straight quotes: \"",
         _ if line.contains(['\u{a0}', '\u{200b}', '\u{202f}']) => {
             "there is a space in this line that is none, as web pages have them: write a plain one"
         }
-        _ if other != format => {
+        _ if guessed != format => {
             return Some(format!(
                 "this looks like {}: name the file `*.{}`",
-                other.name(),
-                other.name().to_lowercase()
+                guessed.name(),
+                guessed.name().to_lowercase()
             ));
         }
         Format::Json
-            if ["//", "/*", "#"].iter().any(|mark| here.starts_with(mark) || before.ends_with(mark)) =>
+            if ["//", "/*", "#"].iter().any(|mark| after.starts_with(mark) || before.ends_with(mark)) =>
         {
             "JSON has no comments: take them out, or write TOML or YAML"
         }
@@ -201,22 +202,22 @@ pub(crate) fn syntax(text: &str, at: usize, message: &str, format: Format) -> Op
         }
         Format::Toml | Format::Yaml | Format::Json => return None,
     };
-    Some(advice.to_owned())
+    Some(hint.to_owned())
 }
 
 /// Leaves out aliases, which begin with a capital letter: fproxy's keys, and algorithms as their registry writes them.
-fn taught<'a>(words: &[&'a str]) -> Vec<&'a str> {
+fn without_aliases<'a>(words: &[&'a str]) -> Vec<&'a str> {
     words.iter().copied().filter(|word| !word.starts_with(char::is_uppercase)).collect()
 }
 
 fn closest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    let measured = known.iter().map(|known| (likeness(word, known), *known));
-    let (likeness, known) = measured.max_by(|(a, _), (b, _)| a.total_cmp(b))?;
-    (likeness >= CLOSE).then_some(known)
+    let scored = known.iter().map(|known| (similarity(word, known), *known));
+    let (score, known) = scored.max_by(|(a, _), (b, _)| a.total_cmp(b))?;
+    (score >= SIMILARITY_THRESHOLD).then_some(known)
 }
 
 /// The tables that each field belongs to, as [`REFERENCE`] shows them.
-static TABLES: LazyLock<HashMap<&str, Vec<String>>> = LazyLock::new(|| {
+static TABLES_BY_FIELD: LazyLock<HashMap<&str, Vec<String>>> = LazyLock::new(|| {
     let mut tables: HashMap<&str, Vec<String>> = HashMap::new();
     let mut table = String::new();
     for line in REFERENCE.lines().map(|line| line.strip_prefix('#').unwrap_or(line)) {

@@ -13,7 +13,7 @@ pub const MODULE_BYTES_MAX: usize = 16 << 20;
 pub const MODULE_PART_BYTES_MAX: usize = 128 << 10;
 
 /// How a digest begins where a file could be named as well.
-pub(crate) const PREFIX: &str = "sha256:";
+pub(crate) const DIGEST_PREFIX: &str = "sha256:";
 const MAGIC: &[u8] = b"\0asm";
 /// Version 1 of the binary format. Components have another number there.
 const VERSION: &[u8] = &[1, 0, 0, 0];
@@ -30,7 +30,7 @@ impl ModuleDigest {
 
 impl fmt::Display for ModuleDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(PREFIX)?;
+        f.write_str(DIGEST_PREFIX)?;
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
@@ -45,12 +45,13 @@ impl FromStr for ModuleDigest {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("`{text}` is no digest: write `{PREFIX}` and 64 hexadecimal digits");
-        let digits = text.strip_prefix(PREFIX).filter(|digits| digits.len() == 64).ok_or_else(wrong)?;
+        let invalid = || format!("`{text}` is no digest: write `{DIGEST_PREFIX}` and 64 hexadecimal digits");
+        let digits =
+            text.strip_prefix(DIGEST_PREFIX).filter(|digits| digits.len() == 64).ok_or_else(invalid)?;
         let mut digest = [0; 32];
         for (byte, pair) in digest.iter_mut().zip(digits.as_bytes().chunks(2)) {
             let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-            *byte = (digit(pair[0]).ok_or_else(wrong)? << 4) | digit(pair[1]).ok_or_else(wrong)?;
+            *byte = (digit(pair[0]).ok_or_else(invalid)? << 4) | digit(pair[1]).ok_or_else(invalid)?;
         }
         Ok(Self(digest))
     }
@@ -71,10 +72,10 @@ pub fn check_module(bytes: &[u8]) -> Result<(), String> {
     if bytes.trim_ascii_start().starts_with(b"(module") {
         return Err("is the text of a module: `wat2wasm` makes a module of it".to_owned());
     }
-    let Some((head, sections)) = bytes.split_at_checked(MAGIC.len() + VERSION.len()) else {
+    let Some((preamble, sections)) = bytes.split_at_checked(MAGIC.len() + VERSION.len()) else {
         return Err("is no WebAssembly module, or the beginning of one".to_owned());
     };
-    let (magic, version) = head.split_at(MAGIC.len());
+    let (magic, version) = preamble.split_at(MAGIC.len());
     if magic != MAGIC {
         return Err("is no WebAssembly module: those begin with `\\0asm`".to_owned());
     }
@@ -83,16 +84,16 @@ pub fn check_module(bytes: &[u8]) -> Result<(), String> {
                     `wasm32-wasip1`"
             .to_owned());
     }
-    match is_whole(sections) {
+    match sections_are_complete(sections) {
         true => Ok(()),
         false => Err("is cut off or damaged: its sections do not end where the file does".to_owned()),
     }
 }
 
 /// Whether the sections fill the rest of the file. Each begins with a byte for its kind and the length of its content.
-fn is_whole(mut sections: &[u8]) -> bool {
+fn sections_are_complete(mut sections: &[u8]) -> bool {
     while let [_kind, rest @ ..] = sections {
-        let Some((length, rest)) = length(rest) else { return false };
+        let Some((length, rest)) = read_leb128(rest) else { return false };
         let Some(next) = rest.get(length..) else { return false };
         sections = next;
     }
@@ -100,7 +101,7 @@ fn is_whole(mut sections: &[u8]) -> bool {
 }
 
 /// Reads a number in LEB128, of at most 32 bits.
-fn length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+fn read_leb128(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut length = 0;
     for (at, byte) in bytes.iter().take(5).enumerate() {
         length |= usize::from(byte & 0x7f) << (7 * at);
@@ -123,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn a_module_is_told_from_everything_that_people_take_for_one() {
+    fn files_commonly_mistaken_for_a_module_are_rejected() {
         for module in modules() {
             assert_eq!(check_module(&module), Ok(()));
         }
         let [small, large] = modules();
         let component = [MAGIC, &[0x0d, 0, 1, 0]].concat();
         let too_large = [small.clone(), vec![0; MODULE_BYTES_MAX]].concat();
-        for (bytes, why) in [
+        for (bytes, expected) in [
             (&b""[..], "is empty"),
             (&small[..5], "the beginning of one"),
             (b"#!/bin/sh\necho", "those begin with"),
@@ -139,23 +140,24 @@ mod tests {
             (&too_large, "larger than 16 MiB"),
             (&[&large[..], &[0xff; 6]].concat(), "cut off or damaged"),
         ] {
-            let said = check_module(bytes).unwrap_err();
-            assert!(said.contains(why), "{said}");
+            let error = check_module(bytes).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
-        for cut in (9..11).chain(12..large.len()) {
-            assert!(check_module(&large[..cut]).unwrap_err().contains("cut off"), "{cut}");
+        for len in (9..11).chain(12..large.len()) {
+            assert!(check_module(&large[..len]).unwrap_err().contains("cut off"), "{len}");
         }
     }
 
     #[test]
-    fn a_digest_reads_as_it_is_written() {
+    fn a_digest_round_trips_through_its_string_form() {
         let digest = ModuleDigest::of(&modules()[0]);
         let written = digest.to_string();
         assert_eq!(written, "sha256:93a44bbb96c751218e4c00d479e4c14358122a389acca16205b1e4d0dc5f9476");
         assert_eq!(written.parse(), Ok(digest));
         assert_eq!(written.replace("93a4", "93A4").parse(), Ok(digest));
-        for wrong in ["", "sha256:", &written[..70], &written[7..], &written.replace('9', "g"), "sha256:é"] {
-            assert!(wrong.parse::<ModuleDigest>().is_err(), "{wrong}");
+        for invalid in ["", "sha256:", &written[..70], &written[7..], &written.replace('9', "g"), "sha256:é"]
+        {
+            assert!(invalid.parse::<ModuleDigest>().is_err(), "{invalid}");
         }
     }
 }

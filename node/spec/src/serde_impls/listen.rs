@@ -21,19 +21,21 @@ pub(super) fn parse<E: de::Error>(text: &str) -> Result<Listen, E> {
         };
         return Err(E::custom(format!("`{text}` is a URL: {instead}")));
     }
-    let (protocol, place) = match text.split_once(':') {
-        Some((word, place)) if word == "h2c" || PROTOCOLS.contains(&word) => (word, place),
-        Some((word, port)) if is_port(word) && is_port(port) => {
-            let why = "as containers have it: here `listen` has the first, and a target the second";
-            return Err(E::custom(format!("`{text}` maps one port to another, {why}")));
+    let (protocol, endpoint) = match text.split_once(':') {
+        Some((prefix, endpoint)) if prefix == "h2c" || PROTOCOLS.contains(&prefix) => (prefix, endpoint),
+        Some((prefix, port)) if is_port(prefix) && is_port(port) => {
+            let hint = "as containers have it: here `listen` has the first, and a target the second";
+            return Err(E::custom(format!("`{text}` maps one port to another, {hint}")));
         }
-        Some((word, _)) if word.bytes().any(|byte| byte.is_ascii_alphabetic()) && word != "localhost" => {
-            return Err(E::unknown_variant(word, &PROTOCOLS));
+        Some((prefix, _))
+            if prefix.bytes().any(|byte| byte.is_ascii_alphabetic()) && prefix != "localhost" =>
+        {
+            return Err(E::unknown_variant(prefix, &PROTOCOLS));
         }
         _ => ("tcp", text),
     };
-    let (address, port) = match place.rsplit_once(':') {
-        None | Some(("", _)) => (Listen::default().address, place.trim_start_matches(':')),
+    let (address, port) = match endpoint.rsplit_once(':') {
+        None | Some(("", _)) => (Listen::default().address, endpoint.trim_start_matches(':')),
         Some((address, port)) => (parse_address(address).map_err(E::custom)?, port),
     };
     let port = parse_port(port).map_err(E::custom)?;
@@ -57,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_may_have_its_protocol_and_its_address() {
+    fn a_listener_may_include_a_protocol_and_an_address() {
         let any = Listen::default().address;
         for (text, protocol, is_secure, address, port) in [
             ("8080", Protocol::Tcp, false, any, 8080),
@@ -79,8 +81,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_port_is_told_with_the_right_form() {
-        for (text, why) in [
+    fn invalid_listeners_are_rejected_with_a_hint() {
+        for (text, expected) in [
             ("http://0.0.0.0:80", "write \"http:0.0.0.0:80\""),
             ("https://shop.example/", "write \"https:443\", and the name in `hosts`"),
             ("http:localhost:80", "write \"127.0.0.1\""),
@@ -92,7 +94,7 @@ mod tests {
             ("http:", "is not a port"),
         ] {
             let error = parse::<Error>(text).unwrap_err().to_string();
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

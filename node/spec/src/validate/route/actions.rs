@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Findings, path_fault};
+use super::{Findings, path_error};
 use crate::{
     AppSpec, HeaderEdits, Listen, Protocol, Redirect, RedirectHttps, Respond, ResponseHeaders, Rewrite,
     Route,
@@ -19,7 +19,7 @@ const MAX_BODY_BYTES: usize = 64 * 1024;
 
 /// Header fields that a route must not change, because they are about one connection, or decide where a message ends or
 /// whom it is for (RFC 9110 §7.6.1, RFC 9112 §6).
-const FRAMING: [&str; 13] = [
+const PROTECTED_HEADERS: [&str; 13] = [
     "connection",
     "content-length",
     "expect",
@@ -38,36 +38,36 @@ const FRAMING: [&str; 13] = [
 pub(super) fn validate(path: &str, route: &Route, findings: &mut Findings) {
     let Route { respond, redirect, timeout, rewrite, request_headers, response_headers, mirror, .. } = route;
     if let Some(respond) = respond {
-        answer(&format!("{path}.respond"), respond, findings);
+        validate_respond(&format!("{path}.respond"), respond, findings);
     }
     if let Some(redirect) = redirect {
-        elsewhere(&format!("{path}.redirect"), redirect, findings);
+        validate_redirect(&format!("{path}.redirect"), redirect, findings);
     }
-    rewrites(&format!("{path}.rewrite"), rewrite, findings);
-    fields(&format!("{path}.request_headers"), request_headers, findings);
-    fields(&format!("{path}.response_headers"), response_headers, findings);
+    validate_rewrite(&format!("{path}.rewrite"), rewrite, findings);
+    validate_header_edits(&format!("{path}.request_headers"), request_headers, findings);
+    validate_header_edits(&format!("{path}.response_headers"), response_headers, findings);
     if respond.is_none() && redirect.is_none() {
         return;
     }
-    let forwards = [
+    let forwarding_fields = [
         ("timeout", timeout.is_some()),
         ("rewrite", *rewrite != Rewrite::default()),
         ("request_headers", *request_headers != HeaderEdits::default()),
         ("response_headers", *response_headers != HeaderEdits::default()),
         ("mirror", mirror.is_some()),
     ];
-    for (field, _) in forwards.into_iter().filter(|(_, is_there)| *is_there) {
+    for (field, _) in forwarding_fields.into_iter().filter(|(_, is_set)| *is_set) {
         let message = format!("`{field}` is about requests that go to targets, and this route has none");
         findings.add(&format!("{path}.{field}"), CONTRADICTION, message);
     }
 }
 
 /// Checks the fields of all responses of an app.
-pub(super) fn of_app(spec: &AppSpec, findings: &mut Findings) {
+pub(super) fn validate_app_headers(spec: &AppSpec, findings: &mut Findings) {
     let ResponseHeaders { hsts, security: _, set, add, remove } = &spec.response_headers;
     let edits = HeaderEdits { set: set.clone(), add: add.clone(), remove: remove.clone() };
-    fields("response_headers", &edits, findings);
-    findings.duration_or_off("response_headers.hsts", *hsts, MAX_HSTS);
+    validate_header_edits("response_headers", &edits, findings);
+    findings.check_duration_or_off("response_headers.hsts", *hsts, MAX_HSTS);
     let is_plain = |listen: &&Listen| {
         listen.protocol == Protocol::Http
             && listen.tls.is_none()
@@ -81,9 +81,9 @@ pub(super) fn of_app(spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
-fn answer(path: &str, respond: &Respond, findings: &mut Findings) {
+fn validate_respond(path: &str, respond: &Respond, findings: &mut Findings) {
     let Respond { status, headers, body } = respond;
-    findings.number(&format!("{path}.status"), *status, 200..=599);
+    findings.check_range(&format!("{path}.status"), *status, 200..=599);
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
         findings.add(&format!("{path}.body"), CONTRADICTION, format!("a {status} has no body"));
     }
@@ -96,11 +96,11 @@ fn answer(path: &str, respond: &Respond, findings: &mut Findings) {
         findings.add(&format!("{path}.headers"), TOO_LARGE, message);
     }
     for (name, value) in headers {
-        field(&format!("{path}.headers.{name}"), name, value, findings);
+        validate_header(&format!("{path}.headers.{name}"), name, value, findings);
     }
 }
 
-fn elsewhere(path: &str, redirect: &Redirect, findings: &mut Findings) {
+fn validate_redirect(path: &str, redirect: &Redirect, findings: &mut Findings) {
     let Redirect { status, scheme, host, port, path: target } = redirect;
     if !matches!(status, 301 | 302 | 303 | 307 | 308) {
         let message = format!("`{path}.status` must be 301, 302, 303, 307 or 308, not {status}");
@@ -116,27 +116,27 @@ fn elsewhere(path: &str, redirect: &Redirect, findings: &mut Findings) {
         findings.add(&format!("{path}.host"), WRONG_VALUE, message).help("without scheme and port");
     }
     if *port == Some(0) {
-        findings.number(&format!("{path}.port"), 0, 1..=65_535);
+        findings.check_range(&format!("{path}.port"), 0, 1..=65_535);
     }
     if let Some(target) = target
-        && let Some(why) = fault(target)
+        && let Some(reason) = strict_path_error(target)
     {
-        findings.add(&format!("{path}.path"), WRONG_VALUE, format!("`{target}` is not a path: {why}"));
+        findings.add(&format!("{path}.path"), WRONG_VALUE, format!("`{target}` is not a path: {reason}"));
     }
 }
 
-fn rewrites(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
+fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
     let Rewrite { strip_prefix, add_prefix, regex, replace } = rewrite;
     let prefix = [("strip_prefix", strip_prefix), ("add_prefix", add_prefix)];
     match regex {
         Some(pattern) => {
-            super::is_pattern(&format!("{path}.regex"), pattern, findings);
+            super::validate_regex(&format!("{path}.regex"), pattern, findings);
             if let Some((other, _)) = prefix.iter().find(|(_, prefix)| prefix.is_some()) {
                 let message = format!("`regex` and `{other}` exclude each other");
                 findings.add(&format!("{path}.{other}"), CONTRADICTION, message);
             }
-            let odd = |b: u8| !b.is_ascii_graphic() || matches!(b, b'#' | b'<' | b'>' | b'`' | b'?');
-            if replace.bytes().any(odd) || replace.len() > MAX_VALUE_BYTES {
+            let invalid = |b: u8| !b.is_ascii_graphic() || matches!(b, b'#' | b'<' | b'>' | b'`' | b'?');
+            if replace.bytes().any(invalid) || replace.len() > MAX_VALUE_BYTES {
                 let message = format!("`{replace}` cannot be a part of a path");
                 findings.add(&format!("{path}.replace"), WRONG_VALUE, message).help(
                     "spaces and characters outside ASCII are percent-encoded, and the query stays as it is",
@@ -151,8 +151,12 @@ fn rewrites(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
     for (name, prefix) in [("strip_prefix", strip_prefix), ("add_prefix", add_prefix)] {
         let Some(prefix) = prefix else { continue };
         let query = prefix.contains('?').then_some("a query (`?`) is no part of it");
-        if let Some(why) = fault(prefix).or(query) {
-            findings.add(&format!("{path}.{name}"), WRONG_VALUE, format!("`{prefix}` is not a path: {why}"));
+        if let Some(reason) = strict_path_error(prefix).or(query) {
+            findings.add(
+                &format!("{path}.{name}"),
+                WRONG_VALUE,
+                format!("`{prefix}` is not a path: {reason}"),
+            );
         } else if name == "strip_prefix" && prefix.contains('*') {
             findings
                 .add(
@@ -165,13 +169,13 @@ fn rewrites(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
     }
 }
 
-fn fault(path: &str) -> Option<&'static str> {
-    let odd = path.contains(['<', '>', '`']).then_some("`<`, `>` and `` ` `` are percent-encoded");
+fn strict_path_error(path: &str) -> Option<&'static str> {
+    let invalid = path.contains(['<', '>', '`']).then_some("`<`, `>` and `` ` `` are percent-encoded");
     let long = (path.len() > MAX_VALUE_BYTES).then_some("it is longer than 4 KiB");
-    path_fault(path).or(odd).or(long)
+    path_error(path).or(invalid).or(long)
 }
 
-fn fields(path: &str, edits: &HeaderEdits, findings: &mut Findings) {
+fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Findings) {
     let HeaderEdits { set, add, remove } = edits;
     let count = set.len() + add.len() + remove.len();
     if count > MAX_EDITS {
@@ -179,16 +183,16 @@ fn fields(path: &str, edits: &HeaderEdits, findings: &mut Findings) {
     }
     for (kind, values) in [("set", set), ("add", add)] {
         for (name, value) in values {
-            field(&format!("{path}.{kind}.{name}"), name, value, findings);
+            validate_header(&format!("{path}.{kind}.{name}"), name, value, findings);
         }
     }
     for (index, name) in remove.iter().enumerate() {
-        editable(&format!("{path}.remove[{index}]"), name, findings);
+        validate_header_name(&format!("{path}.remove[{index}]"), name, findings);
     }
 }
 
-fn field(path: &str, name: &str, value: &str, findings: &mut Findings) {
-    editable(path, name, findings);
+fn validate_header(path: &str, name: &str, value: &str, findings: &mut Findings) {
+    validate_header_name(path, name, findings);
     let is_line = value.bytes().all(|b| matches!(b, b'\t' | b' '..=b'~'));
     if !is_line {
         let message = format!("the value of `{name}` is not one line of ASCII");
@@ -207,10 +211,10 @@ fn field(path: &str, name: &str, value: &str, findings: &mut Findings) {
     }
 }
 
-fn editable(path: &str, name: &str, findings: &mut Findings) {
+fn validate_header_name(path: &str, name: &str, findings: &mut Findings) {
     if !is_token(name) {
         findings.add(path, WRONG_VALUE, format!("`{name}` is not the name of a field"));
-    } else if FRAMING.contains(&name.to_ascii_lowercase().as_str()) {
+    } else if PROTECTED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
         findings
             .add(path, CONTRADICTION, format!("`{name}` is not for a route to change"))
             .help("the proxy writes what frames a message and what is about its connections itself");

@@ -7,7 +7,7 @@ use serde::{
     de::{self, Unexpected, Visitor},
 };
 
-use crate::{MaxParallel, decode::whole_number};
+use crate::{MaxParallel, decode::parse_integer};
 
 impl Serialize for MaxParallel {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -21,13 +21,13 @@ impl Serialize for MaxParallel {
 
 impl<'de> Deserialize<'de> for MaxParallel {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(MaxParallelVisitor)
     }
 }
 
-struct Form;
+struct MaxParallelVisitor;
 
-impl Visitor<'_> for Form {
+impl Visitor<'_> for MaxParallelVisitor {
     type Value = MaxParallel;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -38,7 +38,7 @@ impl Visitor<'_> for Form {
         if text == "auto" {
             return Ok(MaxParallel::Auto);
         }
-        if let Some(nodes) = whole_number(text) {
+        if let Some(nodes) = parse_integer(text) {
             return self.visit_u64(nodes.map_err(E::custom)?);
         }
         let percent = text.strip_suffix('%').and_then(|number| number.trim_end().parse().ok());

@@ -15,27 +15,27 @@ pub(crate) const DEFAULT_POOL: &str = "default";
 /// requests. Otherwise it is [`ANY_HOST`].
 pub fn claims(app: &AppSpec, listen: &Listen) -> BTreeSet<String> {
     if !listen.hosts.is_empty() {
-        return listen.hosts.iter().map(|host| normal(host)).collect();
+        return listen.hosts.iter().map(|host| normalize_host(host)).collect();
     }
     // If the app has HTTP ports as well, its routes are for requests and not for TCP sessions.
     let is_routed =
         listen.protocol == Protocol::Http || app.listen.iter().all(|listen| listen.protocol == Protocol::Tcp);
-    let is_closed = !app.route.is_empty()
+    let only_listed_hosts = !app.route.is_empty()
         && app.targets.is_empty()
         && !app.pool.contains_key(DEFAULT_POOL)
         && app.route.iter().all(|route| !route.matches.host.is_empty());
-    if !(is_routed && is_closed) {
+    if !(is_routed && only_listed_hosts) {
         return BTreeSet::from([ANY_HOST.to_owned()]);
     }
-    app.route.iter().flat_map(|route| &route.matches.host).map(|host| normal(host)).collect()
+    app.route.iter().flat_map(|route| &route.matches.host).map(|host| normalize_host(host)).collect()
 }
 
-/// The reason why nobody else can have the UDP port beside a port with HTTP/3, and the way out. [`differ`] does not
+/// The reason why nobody else can have the UDP port beside a port with HTTP/3, and the way out. [`settings_mismatch`] does not
 /// know it, because it compares entries of one port.
 pub const HTTP3_TAKES_UDP: &str =
     "HTTP/3 takes the UDP port of the same number: take another port, or leave `http3` out";
 
-fn normal(host: &str) -> String {
+fn normalize_host(host: &str) -> String {
     let host = host.to_ascii_lowercase();
     host.strip_suffix('.').map_or(host.clone(), str::to_owned)
 }
@@ -52,7 +52,7 @@ pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
 }
 
 /// Returns the reason why nodes before version 0.3, which have one set of TLS settings for a port, cannot serve both.
-pub fn tls_differs(one: &Listen, other: &Listen) -> Option<&'static str> {
+pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
     let settings = |tls: &Tls| Tls {
         certificate: Vec::new(),
         http3: false,
@@ -65,9 +65,9 @@ pub fn tls_differs(one: &Listen, other: &Listen) -> Option<&'static str> {
 }
 
 /// Returns the reason why two apps cannot share a port, whatever names they claim; `None` if they can.
-pub fn differ(one: &Listen, other: &Listen) -> Option<&'static str> {
-    if let Some(why) = conflict(one, other) {
-        return Some(why);
+pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
+    if let Some(reason) = conflict(one, other) {
+        return Some(reason);
     }
     if one.socket != other.socket {
         return Some("their `socket` options there differ");
@@ -77,7 +77,7 @@ pub fn differ(one: &Listen, other: &Listen) -> Option<&'static str> {
 }
 
 /// No node can have both: their regions differ, or the value that each wants of a label.
-pub(crate) fn are_apart(one: &Placement, other: &Placement) -> bool {
+pub(crate) fn are_disjoint(one: &Placement, other: &Placement) -> bool {
     let is_anywhere = one.regions.is_empty() || other.regions.is_empty();
     let share_region = is_anywhere || one.regions.iter().any(|region| other.regions.contains(region));
     let differs = |(label, value)| other.require.get(label).is_some_and(|wanted| wanted != value);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_app_claims_the_hosts_it_names_or_whatever_is_left() {
+    fn an_app_claims_its_listed_hosts_or_else_the_default_host() {
         let routed = "pool.p.targets = [\"a:1\"]\n[[app.route]]\nname = \"r\"\npool = \"p\"\n";
         check("listen = [\"http:80\"]\ntargets = [\"a:1\"]", &["*"]);
         check(
@@ -127,14 +127,14 @@ mod tests {
     }
 
     #[test]
-    fn apps_that_no_node_can_both_have_may_have_the_same_port() {
-        let check = |one: &str, other: &str, meet: bool| {
+    fn apps_with_disjoint_placements_may_use_the_same_port() {
+        let check = |one: &str, other: &str, overlap: bool| {
             let app = |name: &str, placement: &str| {
                 let listen = "listen = [80]\ntargets = [\"a:1\"]";
                 format!("[[app]]\nname = \"{name}\"\n{listen}\nplacement = {{ {placement} }}\n")
             };
             let parsed = parse(&(app("one", one) + &app("two", other)), Format::Toml);
-            assert_eq!(parsed.is_err(), meet, "{one} and {other}");
+            assert_eq!(parsed.is_err(), overlap, "{one} and {other}");
         };
         check("require = { disk = \"ssd\" }", "require = { disk = \"hdd\" }", false);
         check("require = { disk = \"ssd\" }", "require = { rack = \"1\" }", true);
@@ -147,8 +147,8 @@ mod tests {
     const TAKES_UDP: &str = "app `one` listens on port 443 too, and HTTP/3 takes the UDP port of the same number: take another port, or leave `http3` out";
 
     #[test]
-    fn apps_of_one_file_share_a_port_by_their_names() {
-        let mistake = |one: &str, other: &str| {
+    fn apps_in_one_file_share_a_port_by_host_name() {
+        let first_error = |one: &str, other: &str| {
             let app = |name: &str, listen: &str| {
                 format!("[[app]]\nname = \"{name}\"\nlisten = [{listen}]\ntargets = [\"a:1\"]\n")
             };
@@ -169,15 +169,15 @@ mod tests {
             (HTTP3, "\"udp:443\"", Some(TAKES_UDP)),
             (HTTP3, "\"udp:444\"", None),
         ] {
-            assert_eq!(mistake(one, other).as_deref(), expected, "{one} {other}");
+            assert_eq!(first_error(one, other).as_deref(), expected, "{one} {other}");
         }
     }
 
     #[test]
     fn only_tls_settings_and_names_may_differ() {
         let listen = |text: &str| app(&format!("listen = [{text}]\ntargets = [\"a:1\"]")).listen.remove(0);
-        let check = |one: &str, other: &str, why: Option<&str>| {
-            assert_eq!(differ(&listen(one), &listen(other)), why, "{one} {other}");
+        let check = |one: &str, other: &str, expected: Option<&str>| {
+            assert_eq!(settings_mismatch(&listen(one), &listen(other)), expected, "{one} {other}");
         };
         check(
             "\"http:80\"",

@@ -22,7 +22,7 @@ enum Type {
     Bytes,
     Null,
     /// A map from text to text, such as `headers` and `query`.
-    Texts,
+    StringMap,
     Map,
     List,
 }
@@ -38,13 +38,13 @@ impl Type {
             Type::Text => "a text",
             Type::Bytes => "bytes",
             Type::Null => "null",
-            Type::Texts | Type::Map => "a map",
+            Type::StringMap | Type::Map => "a map",
             Type::List => "a list",
         }
     }
 
-    fn fits(self, other: Type) -> bool {
-        let is_map = |kind| matches!(kind, Type::Texts | Type::Map);
+    fn is_compatible(self, other: Type) -> bool {
+        let is_map = |kind| matches!(kind, Type::StringMap | Type::Map);
         self == other || self == Type::Any || other == Type::Any || is_map(self) && is_map(other)
     }
 }
@@ -53,8 +53,8 @@ const VARIABLES: [(&str, &str, Type); 6] = [
     ("request", "method", Type::Text),
     ("request", "path", Type::Text),
     ("request", "host", Type::Text),
-    ("request", "headers", Type::Texts),
-    ("request", "query", Type::Texts),
+    ("request", "headers", Type::StringMap),
+    ("request", "query", Type::StringMap),
     ("source", "ip", Type::Text),
 ];
 
@@ -88,24 +88,24 @@ fn type_of(expr: &IdedExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, Str
         }),
         Expr::Ident(name) => match scope.iter().rev().find(|(known, _)| known == name) {
             Some((_, kind)) => Ok(*kind),
-            None => Err(unknown(name)),
+            None => Err(unknown_variable_message(name)),
         },
         Expr::Select(select) => {
             let kind = match &select.operand.expr {
                 Expr::Ident(name) if !scope.iter().any(|(known, _)| known == name) => {
                     let path = format!("{name}.{}", select.field);
                     let known = VARIABLES.iter().find(|(of, field, _)| of == name && *field == select.field);
-                    known.map(|(_, _, kind)| *kind).ok_or_else(|| unknown(&path))?
+                    known.map(|(_, _, kind)| *kind).ok_or_else(|| unknown_variable_message(&path))?
                 }
                 _ => match type_of(&select.operand, scope)? {
-                    Type::Texts => Type::Text,
+                    Type::StringMap => Type::Text,
                     Type::Map | Type::Any => Type::Any,
                     other => return Err(format!("{} has no `{}`", other.name(), select.field)),
                 },
             };
             Ok(if select.test { Type::Bool } else { kind })
         }
-        Expr::Call(call) => called(call, scope),
+        Expr::Call(call) => type_of_call(call, scope),
         Expr::List(list) => {
             for element in &list.elements {
                 type_of(element, scope)?;
@@ -121,19 +121,22 @@ fn type_of(expr: &IdedExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, Str
             }
             Ok(Type::Map)
         }
-        Expr::Comprehension(comprehension) => comprehended(comprehension, scope),
+        Expr::Comprehension(comprehension) => type_of_comprehension(comprehension, scope),
         Expr::Struct(made) => Err(format!("there is no type `{}`", made.type_name)),
         Expr::Unspecified => Err("it is empty".to_owned()),
     }
 }
 
-fn unknown(name: &str) -> String {
+fn unknown_variable_message(name: &str) -> String {
     let names: Vec<String> = VARIABLES.iter().map(|(of, field, _)| format!("`{of}.{field}`")).collect();
     format!("there is no `{name}`; there are {}", names.join(", "))
 }
 
 /// Returns the type of `all`, `exists`, `filter` or `map`, which are expanded at this point.
-fn comprehended(comprehension: &ComprehensionExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, String> {
+fn type_of_comprehension(
+    comprehension: &ComprehensionExpr,
+    scope: &mut Vec<(String, Type)>,
+) -> Result<Type, String> {
     let ComprehensionExpr {
         iter_range,
         iter_var,
@@ -144,39 +147,39 @@ fn comprehended(comprehension: &ComprehensionExpr, scope: &mut Vec<(String, Type
         loop_step,
         result,
     } = comprehension;
-    let each = match type_of(iter_range, scope)? {
-        Type::Texts => Type::Text,
+    let element_type = match type_of(iter_range, scope)? {
+        Type::StringMap => Type::Text,
         Type::List | Type::Map | Type::Any => Type::Any,
         other => return Err(format!("{} has no members to go through", other.name())),
     };
-    let outside = scope.len();
-    let sum = type_of(accu_init, scope)?;
-    scope.push((accu_var.clone(), sum));
-    scope.push((iter_var.clone(), each));
+    let outer_len = scope.len();
+    let accumulator_type = type_of(accu_init, scope)?;
+    scope.push((accu_var.clone(), accumulator_type));
+    scope.push((iter_var.clone(), element_type));
     scope.extend(iter_var2.clone().map(|name| (name, Type::Any)));
     let inside = [loop_cond, loop_step, result].map(|part| type_of(part, scope));
-    scope.truncate(outside);
+    scope.truncate(outer_len);
     let [condition, step, result] = inside;
     expect(condition?, Type::Bool)?;
-    expect(step?, sum)?;
+    expect(step?, accumulator_type)?;
     result
 }
 
-fn expect(found: Type, wanted: Type) -> Result<(), String> {
-    if found.fits(wanted) {
+fn expect(found: Type, expected: Type) -> Result<(), String> {
+    if found.is_compatible(expected) {
         Ok(())
     } else {
-        Err(format!("{} is where {} belongs", found.name(), wanted.name()))
+        Err(format!("{} is where {} belongs", found.name(), expected.name()))
     }
 }
 
-fn called(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, String> {
+fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, String> {
     let name = call.func_name.as_str();
     let target = call.target.iter().map(|target| &**target);
     let types = target.chain(&call.args).map(|arg| type_of(arg, scope)).collect::<Result<Vec<_>, _>>()?;
-    let all = |wanted: Type| types.iter().try_for_each(|found| expect(*found, wanted));
-    let alike = |what: &str| match types.as_slice() {
-        [left, right] if !left.fits(*right) => {
+    let all = |expected: Type| types.iter().try_for_each(|found| expect(*found, expected));
+    let check_operands = |what: &str| match types.as_slice() {
+        [left, right] if !left.is_compatible(*right) => {
             Err(format!("{} and {} cannot be {what}", left.name(), right.name()))
         }
         _ => Ok(()),
@@ -185,8 +188,8 @@ fn called(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, Stri
     if (matches!(name, op::EQUALS | op::NOT_EQUALS) || is_member)
         && let [one, other] = call.args.as_slice()
     {
-        literals(other).try_for_each(|text| can_be(one, text))?;
-        literals(one).try_for_each(|text| can_be(other, text))?;
+        string_literals(other).try_for_each(|text| check_possible_value(one, text))?;
+        string_literals(one).try_for_each(|text| check_possible_value(other, text))?;
     }
     match (name, types.as_slice()) {
         (op::LOGICAL_AND | op::LOGICAL_OR | op::LOGICAL_NOT | op::NOT_STRICTLY_FALSE, _) => {
@@ -196,38 +199,42 @@ fn called(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, Stri
             expect(*condition, Type::Bool)?;
             Ok(if yes == no { *yes } else { Type::Any })
         }
-        (op::EQUALS | op::NOT_EQUALS, _) => alike("compared").map(|()| Type::Bool),
+        (op::EQUALS | op::NOT_EQUALS, _) => check_operands("compared").map(|()| Type::Bool),
         (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, [left, _]) => {
-            alike("compared")?;
-            let is_ordered = !matches!(left, Type::Texts | Type::Map | Type::List | Type::Null);
+            check_operands("compared")?;
+            let is_ordered = !matches!(left, Type::StringMap | Type::Map | Type::List | Type::Null);
             if is_ordered { Ok(Type::Bool) } else { Err(format!("{} has no order", left.name())) }
         }
         (op::ADD | op::SUBSTRACT | op::MULTIPLY | op::DIVIDE | op::MODULO, [left, right]) => {
-            alike("calculated with")?;
-            let sum = if *left == Type::Any { *right } else { *left };
-            let can = match sum {
+            check_operands("calculated with")?;
+            let result_type = if *left == Type::Any { *right } else { *left };
+            let is_supported = match result_type {
                 Type::Any | Type::Int | Type::Uint | Type::Double => true,
                 Type::Text | Type::Bytes | Type::List => name == op::ADD,
-                Type::Bool | Type::Null | Type::Texts | Type::Map => false,
+                Type::Bool | Type::Null | Type::StringMap | Type::Map => false,
             };
-            if can { Ok(sum) } else { Err(format!("{} cannot be calculated with", sum.name())) }
+            if is_supported {
+                Ok(result_type)
+            } else {
+                Err(format!("{} cannot be calculated with", result_type.name()))
+            }
         }
-        (op::NEGATE, [one]) if one.fits(Type::Int) || one.fits(Type::Double) => Ok(*one),
+        (op::NEGATE, [one]) if one.is_compatible(Type::Int) || one.is_compatible(Type::Double) => Ok(*one),
         (op::NEGATE, [one]) => Err(format!("{} cannot be calculated with", one.name())),
         (op::INDEX, [of, at]) => match of {
-            Type::Texts => expect(*at, Type::Text).map(|()| Type::Text),
+            Type::StringMap => expect(*at, Type::Text).map(|()| Type::Text),
             Type::List => expect(*at, Type::Int).map(|()| Type::Any),
             Type::Map | Type::Any => Ok(Type::Any),
             other => Err(format!("{} has no members", other.name())),
         },
         (op::IN, [one, of]) => match of {
-            Type::Texts => expect(*one, Type::Text).map(|()| Type::Bool),
+            Type::StringMap => expect(*one, Type::Text).map(|()| Type::Bool),
             Type::List | Type::Map | Type::Any => Ok(Type::Bool),
             other => Err(format!("{} has no members", other.name())),
         },
         ("startsWith" | "endsWith" | "contains" | "matches", [_, _]) => all(Type::Text).map(|()| Type::Bool),
         ("size", [one]) => match one {
-            Type::Any | Type::Text | Type::Bytes | Type::Texts | Type::Map | Type::List => Ok(Type::Int),
+            Type::Any | Type::Text | Type::Bytes | Type::StringMap | Type::Map | Type::List => Ok(Type::Int),
             other => Err(format!("{} has no size", other.name())),
         },
         ("string", [_]) => Ok(Type::Text),
@@ -237,12 +244,12 @@ fn called(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type, Stri
         ("bool", [_]) => Ok(Type::Bool),
         ("bytes", [_]) => Ok(Type::Bytes),
         ("dyn", [_]) => Ok(Type::Any),
-        _ => Err(format!("there is no function `{name}` of {}", count(types.len()))),
+        _ => Err(format!("there is no function `{name}` of {}", format_argument_count(types.len()))),
     }
 }
 
 /// Returns the texts that something is compared with.
-fn literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
+fn string_literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
     let elements = match &expr.expr {
         Expr::List(list) => list.elements.as_slice(),
         _ => std::slice::from_ref(expr),
@@ -254,10 +261,10 @@ fn literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
 }
 
 /// Checks that a request can have this text at that place at all.
-fn can_be(of: &IdedExpr, text: &str) -> Result<(), String> {
-    let Expr::Select(select) = &of.expr else { return Ok(()) };
+fn check_possible_value(variable: &IdedExpr, text: &str) -> Result<(), String> {
+    let Expr::Select(select) = &variable.expr else { return Ok(()) };
     let Expr::Ident(name) = &select.operand.expr else { return Ok(()) };
-    let (why, instead) = match (name.as_str(), select.field.as_str()) {
+    let (reason, suggestion) = match (name.as_str(), select.field.as_str()) {
         ("request", "method") if text.bytes().any(|byte| byte.is_ascii_lowercase()) => {
             ("methods are in capitals", text.to_ascii_uppercase())
         }
@@ -278,10 +285,10 @@ fn can_be(of: &IdedExpr, text: &str) -> Result<(), String> {
         }
         _ => return Ok(()),
     };
-    Err(format!("`{name}.{}` is never `{text}`, for {why}: write \"{instead}\"", select.field))
+    Err(format!("`{name}.{}` is never `{text}`, for {reason}: write \"{suggestion}\"", select.field))
 }
 
-fn count(values: usize) -> String {
+fn format_argument_count(values: usize) -> String {
     if values == 1 { "one value".to_owned() } else { format!("{values} values") }
 }
 
@@ -290,7 +297,7 @@ mod tests {
     use super::check;
 
     #[test]
-    fn what_is_true_or_false_of_a_request_is_a_rule() {
+    fn well_typed_boolean_expressions_are_accepted() {
         for rule in [
             "true",
             r#"request.headers["x-beta"] == "1" && source.ip.startsWith("10.")"#,
@@ -310,8 +317,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_is_told_with_its_reason() {
-        for (rule, why) in [
+    fn invalid_expressions_are_rejected_with_a_reason() {
+        for (rule, reason) in [
             ("request.path", "it is a text and not true or false"),
             ("1 + 1", "it is a number and not true or false"),
             ("request.path == 1", "a text and a number cannot be compared"),
@@ -342,9 +349,9 @@ mod tests {
             ("request.path.all(c, true)", "a text has no members to go through"),
             ("[1].exists(n, request.path)", "a text is where true or false belongs"),
         ] {
-            assert_eq!(check(rule), Err(why.to_owned()), "{rule}");
+            assert_eq!(check(rule), Err(reason.to_owned()), "{rule}");
         }
-        for (rule, why) in [
+        for (rule, reason) in [
             ("reqest.path == ''", "there is no `reqest.path`; there are `request.method`, "),
             ("request.body == ''", "there is no `request.body`; "),
             ("path == ''", "there is no `path`; "),
@@ -353,7 +360,7 @@ mod tests {
             ("", "at character "),
         ] {
             let found = check(rule).unwrap_err();
-            assert!(found.starts_with(why), "{rule}: {found}");
+            assert!(found.starts_with(reason), "{rule}: {found}");
         }
         assert!(
             check(&format!("'{}' == ''", "x".repeat(2000))).unwrap_err().starts_with("it has 2008 bytes")

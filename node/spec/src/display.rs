@@ -38,7 +38,7 @@ mod tests {
     use crate::{Format, parse};
 
     #[test]
-    fn a_port_is_called_what_its_clients_speak() {
+    fn the_short_form_of_a_listener_starts_with_its_scheme() {
         let keys = "certificate = { cert = '/c', key = '/k' }";
         for (listen, short) in [
             ("25".to_owned(), "tcp:25"),

@@ -35,7 +35,7 @@ pub fn file_to_yaml(apps: &[AppSpec]) -> String {
         let json = String::from_utf8(spec.to_json()).expect("JSON is text");
         let app = Node::parse(&json, Format::Json).expect("it was written as JSON");
         text.push_str("  - ");
-        block(&app.value, 4, &mut text);
+        write_yaml_value(&app.value, 4, &mut text);
     }
     text
 }
@@ -48,8 +48,8 @@ pub fn file_to_json(apps: &[AppSpec]) -> String {
 }
 
 /// Writes a value that is indented by `indent` spaces. Its first line has already begun.
-fn block(value: &Value, indent: usize, text: &mut String) {
-    let next = |text: &mut String, at: usize| {
+fn write_yaml_value(value: &Value, indent: usize, text: &mut String) {
+    let write_indent = |text: &mut String, at: usize| {
         if at > 0 {
             text.extend(std::iter::repeat_n(' ', indent));
         }
@@ -57,8 +57,8 @@ fn block(value: &Value, indent: usize, text: &mut String) {
     match value {
         Value::Table(entries) if !entries.is_empty() => {
             for (at, entry) in entries.iter().enumerate() {
-                next(text, at);
-                scalar(&entry.key, text);
+                write_indent(text, at);
+                write_yaml_string(&entry.key, text);
                 text.push(':');
                 let is_block = match &entry.value.value {
                     Value::Table(entries) => !entries.is_empty(),
@@ -69,30 +69,30 @@ fn block(value: &Value, indent: usize, text: &mut String) {
                     true => {
                         text.push('\n');
                         text.extend(std::iter::repeat_n(' ', indent + 2));
-                        block(&entry.value.value, indent + 2, text);
+                        write_yaml_value(&entry.value.value, indent + 2, text);
                     }
                     false => {
                         text.push(' ');
-                        block(&entry.value.value, indent, text);
+                        write_yaml_value(&entry.value.value, indent, text);
                     }
                 }
             }
         }
         Value::List(items) if !items.is_empty() => {
             for (at, item) in items.iter().enumerate() {
-                next(text, at);
+                write_indent(text, at);
                 text.push_str("- ");
-                block(&item.value, indent + 2, text);
+                write_yaml_value(&item.value, indent + 2, text);
             }
         }
         Value::Table(_) => text.push_str("{}\n"),
         Value::List(_) => text.push_str("[]\n"),
         Value::Text(value) => {
-            scalar(value, text);
+            write_yaml_string(value, text);
             text.push('\n');
         }
         Value::Null | Value::Plain(_) | Value::Date => text.push_str("null\n"),
-        Value::Bool(fact) => writeln!(text, "{fact}").expect("a String takes all text"),
+        Value::Bool(flag) => writeln!(text, "{flag}").expect("a String takes all text"),
         Value::Integer(number) => writeln!(text, "{number}").expect("a String takes all text"),
         Value::Float(number) => writeln!(text, "{number}").expect("a String takes all text"),
     }
@@ -100,14 +100,14 @@ fn block(value: &Value, indent: usize, text: &mut String) {
 
 /// Writes a text without quotes if every version of YAML reads it as that text, and otherwise as in JSON, of which YAML
 /// is a superset.
-fn scalar(value: &str, text: &mut String) {
+fn write_yaml_string(value: &str, text: &mut String) {
     let is_word = value.starts_with(|first: char| first.is_ascii_alphabetic())
         && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
-    let is_fact = matches!(
+    let is_boolean = matches!(
         value.to_ascii_lowercase().as_str(),
         "yes" | "no" | "on" | "off" | "y" | "n" | "true" | "false"
     );
-    if is_word && !is_fact && matches!(resolve_plain(value), Value::Text(_)) {
+    if is_word && !is_boolean && matches!(resolve_plain(value), Value::Text(_)) {
         text.push_str(value);
         return;
     }

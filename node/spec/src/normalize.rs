@@ -11,34 +11,42 @@ use std::{
 use crate::{AppSpec, CheckKind, Match, Protocol, RedirectHttps, Target, Tls};
 
 /// Converts a whole spec. For example, `müller.example` becomes `xn--mller-kva.example`, and `get` becomes `GET`.
-pub(crate) fn settle(spec: &mut AppSpec) {
-    share_out(spec);
+pub(crate) fn normalize_spec(spec: &mut AppSpec) {
+    apply_listener_defaults(spec);
     // Unless every port is UDP, this is what is done anyway.
     if spec.check.kind == CheckKind::Tcp && !spec.is_udp() {
         spec.check.kind = CheckKind::Auto;
     }
-    spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(host_or_address);
+    spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_host_or_address);
     let access = &mut spec.access;
-    let asked = [
+    let auth_targets = [
         access.forward.as_mut().map(|forward| &mut forward.targets),
         access.ext_authz.as_mut().map(|service| &mut service.targets),
     ];
     let pools = spec.pool.values_mut().map(|pool| &mut pool.targets);
-    pools.chain(asked.into_iter().flatten()).chain([&mut spec.targets]).flatten().for_each(target);
+    pools
+        .chain(auth_targets.into_iter().flatten())
+        .chain([&mut spec.targets])
+        .flatten()
+        .for_each(normalize_target);
     let probes = spec.probe.iter_mut().map(|probe| &mut probe.host);
     let server = spec.upstream.tls.as_mut().map(|tls| &mut tls.server_name);
-    probes.chain(server).chain([&mut spec.check.host]).flatten().for_each(host);
+    probes.chain(server).chain([&mut spec.check.host]).flatten().for_each(normalize_host);
     for route in &mut spec.route {
         let Match { host: hosts, methods, .. } = &mut route.matches;
-        hosts.iter_mut().for_each(host_or_address);
+        hosts.iter_mut().for_each(normalize_host_or_address);
         // There is no method in lower case (RFC 9110 §9.1).
         methods.iter_mut().for_each(|method| method.make_ascii_uppercase());
-        route.redirect.iter_mut().filter_map(|redirect| redirect.host.as_mut()).for_each(host_or_address);
+        route
+            .redirect
+            .iter_mut()
+            .filter_map(|redirect| redirect.host.as_mut())
+            .for_each(normalize_host_or_address);
     }
 }
 
 /// Gives each port what the app says of all of them. TLS that no port has stays, for `validate` to find.
-pub(crate) fn share_out(spec: &mut AppSpec) {
+pub(crate) fn apply_listener_defaults(spec: &mut AppSpec) {
     let hosts = mem::take(&mut spec.hosts);
     let tls = spec.tls.take();
     let redirect = mem::take(&mut spec.redirect_https);
@@ -64,13 +72,13 @@ pub(crate) fn share_out(spec: &mut AppSpec) {
 }
 
 /// Returns a host name as it is in requests and in DNS (RFC 5891), or unchanged if it has no such form.
-pub(crate) fn ascii(name: &str) -> Cow<'_, str> {
+pub(crate) fn to_ascii_host(name: &str) -> Cow<'_, str> {
     if name.is_ascii() {
         return Cow::Borrowed(name);
     }
-    let (all_below, domain) = name.strip_prefix("*.").map_or(("", name), |domain| ("*.", domain));
+    let (wildcard, domain) = name.strip_prefix("*.").map_or(("", name), |domain| ("*.", domain));
     match idna::domain_to_ascii_cow(domain.as_bytes(), idna::AsciiDenyList::URL) {
-        Ok(ascii) => Cow::Owned(format!("{all_below}{ascii}")),
+        Ok(ascii) => Cow::Owned(format!("{wildcard}{ascii}")),
         Err(_) => Cow::Borrowed(name),
     }
 }
@@ -85,20 +93,20 @@ pub(crate) fn ipv6_host(text: &str) -> Option<String> {
     })
 }
 
-fn host_or_address(name: &mut String) {
+fn normalize_host_or_address(name: &mut String) {
     match ipv6_host(name) {
         Some(address) => *name = address,
-        None => host(name),
+        None => normalize_host(name),
     }
 }
 
-fn host(name: &mut String) {
+fn normalize_host(name: &mut String) {
     if !name.is_ascii() {
-        *name = ascii(name).into_owned();
+        *name = to_ascii_host(name).into_owned();
     }
 }
 
-fn target(target: &mut Target) {
+fn normalize_target(target: &mut Target) {
     let address = &target.address;
     if target.source().is_some()
         || address.is_ascii()
@@ -108,13 +116,13 @@ fn target(target: &mut Target) {
         return;
     }
     if let Some((host, port)) = address.rsplit_once(':') {
-        target.address = format!("{}:{port}", ascii(host));
+        target.address = format!("{}:{port}", to_ascii_host(host));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::ascii;
+    use super::to_ascii_host;
     use crate::{AppSpec, Format, parse, validate};
 
     #[test]
@@ -146,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_api_refuses_another_form_so_that_two_apps_cannot_claim_one_address() {
+    fn the_api_rejects_non_canonical_ipv6_so_two_apps_cannot_claim_one_address() {
         let json =
             r#"{"name":"web","listen":[{"port":80,"protocol":"http","hosts":["[0::1]"]}],"targets":["a:1"]}"#;
         let violations = validate(&AppSpec::from_json(json.as_bytes()).unwrap());
@@ -154,8 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_written_as_it_is_asked_for() {
-        for (name, asked) in [
+    fn internationalized_host_names_are_converted_to_punycode() {
+        for (name, expected) in [
             ("müller.example", "xn--mller-kva.example"),
             ("*.Müller.example", "*.xn--mller-kva.example"),
             ("例え。テスト", "xn--r8jz45g.xn--zckzah"),
@@ -163,7 +171,7 @@ mod tests {
             ("*.shop.example", "*.shop.example"),
             ("a b.müller", "a b.müller"),
         ] {
-            assert_eq!(ascii(name), asked, "{name}");
+            assert_eq!(to_ascii_host(name), expected, "{name}");
         }
     }
 }

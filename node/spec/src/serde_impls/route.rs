@@ -8,10 +8,10 @@ use serde::{
     ser::SerializeMap as _,
 };
 
-use super::text_first;
+use super::deserialize_numbers_as_strings;
 use crate::{
     spec::*,
-    units::{DurationText, SizeText, duration_text},
+    units::{DurationText, SizeText, format_duration},
 };
 
 always_a_table!(Route, Match, Respond, Redirect, Rewrite, HeaderEdits, ResponseHeaders);
@@ -40,8 +40,8 @@ impl Serialize for Mirror {
 
 impl<'de> Deserialize<'de> for Mirror {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl<'de> Visitor<'de> for Form {
+        struct MirrorVisitor;
+        impl<'de> Visitor<'de> for MirrorVisitor {
             type Value = Mirror;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("the name of a pool or a table")
@@ -53,7 +53,7 @@ impl<'de> Deserialize<'de> for Mirror {
                 Mirror::deserialize(MapAccessDeserializer::new(map))
             }
         }
-        text_first(deserializer, Form)
+        deserialize_numbers_as_strings(deserializer, MirrorVisitor)
     }
 }
 
@@ -62,7 +62,7 @@ struct MaybeDuration(Option<Duration>);
 
 impl Serialize for MaybeDuration {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.map(duration_text).serialize(serializer)
+        self.0.map(format_duration).serialize(serializer)
     }
 }
 
@@ -74,7 +74,7 @@ impl Serialize for ValueMatch {
         let mut map = serializer.serialize_map(Some(1))?;
         match self {
             Self::Exact(value) => map.serialize_entry("exact", value)?,
-            Self::Present(is_there) => map.serialize_entry("present", is_there)?,
+            Self::Present(is_present) => map.serialize_entry("present", is_present)?,
             Self::Regex(pattern) => map.serialize_entry("regex", pattern)?,
         }
         map.end()
@@ -93,8 +93,8 @@ impl<'de> Deserialize<'de> for ValueMatch {
             #[serde(default)]
             regex: Option<String>,
         }
-        struct Form;
-        impl<'de> Visitor<'de> for Form {
+        struct ValueMatchVisitor;
+        impl<'de> Visitor<'de> for ValueMatchVisitor {
             type Value = ValueMatch;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a value, or a table with one of `exact`, `present` and `regex`")
@@ -102,8 +102,8 @@ impl<'de> Deserialize<'de> for ValueMatch {
             fn visit_str<E: de::Error>(self, value: &str) -> Result<ValueMatch, E> {
                 Ok(ValueMatch::Exact(value.to_owned()))
             }
-            fn visit_bool<E: de::Error>(self, fact: bool) -> Result<ValueMatch, E> {
-                Err(E::custom(format!("write \"{fact}\" for that value, or `{{ present = {fact} }}`")))
+            fn visit_bool<E: de::Error>(self, flag: bool) -> Result<ValueMatch, E> {
+                Err(E::custom(format!("write \"{flag}\" for that value, or `{{ present = {flag} }}`")))
             }
             fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ValueMatch, A::Error> {
                 match Table::deserialize(MapAccessDeserializer::new(map))? {
@@ -114,7 +114,7 @@ impl<'de> Deserialize<'de> for ValueMatch {
                 }
             }
         }
-        text_first(deserializer, Form)
+        deserialize_numbers_as_strings(deserializer, ValueMatchVisitor)
     }
 }
 
@@ -130,8 +130,8 @@ impl Serialize for RedirectHttps {
 
 impl<'de> Deserialize<'de> for RedirectHttps {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct RedirectHttpsVisitor;
+        impl Visitor<'_> for RedirectHttpsVisitor {
             type Value = RedirectHttps;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("`true`, `false` or the port of https")
@@ -160,6 +160,6 @@ impl<'de> Deserialize<'de> for RedirectHttps {
                 }
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(RedirectHttpsVisitor)
     }
 }

@@ -13,10 +13,10 @@ use serde::{
 };
 
 use crate::{
-    decode::TEXT,
-    module,
+    decode::STRING_NEWTYPE,
     spec::*,
     units::{DurationText, SizeText, StatusesText},
+    wasm,
 };
 
 /// Implements writing `$type` as a table. The fields before the `;` are always written, those after it only if they
@@ -63,7 +63,7 @@ mod route;
 
 /// Reads a type for which numbers are text as well, as in `certificate: 2027`. Only the reader of this crate makes that
 /// difference.
-fn text_first<'de, D: Deserializer<'de>, V: Visitor<'de>>(
+fn deserialize_numbers_as_strings<'de, D: Deserializer<'de>, V: Visitor<'de>>(
     deserializer: D,
     visitor: V,
 ) -> Result<V::Value, D::Error> {
@@ -77,7 +77,7 @@ fn text_first<'de, D: Deserializer<'de>, V: Visitor<'de>>(
             inner.deserialize_any(self.0)
         }
     }
-    deserializer.deserialize_newtype_struct(TEXT, Inner(visitor))
+    deserializer.deserialize_newtype_struct(STRING_NEWTYPE, Inner(visitor))
 }
 
 always_a_table!(
@@ -253,8 +253,8 @@ impl Serialize for Listen {
 
 impl<'de> Deserialize<'de> for Listen {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl<'de> Visitor<'de> for Form {
+        struct ListenVisitor;
+        impl<'de> Visitor<'de> for ListenVisitor {
             type Value = Listen;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a port (0 to 65535), \"protocol:port\" or a table")
@@ -278,7 +278,7 @@ impl<'de> Deserialize<'de> for Listen {
                 Listen::deserialize(MapAccessDeserializer::new(map))
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(ListenVisitor)
     }
 }
 
@@ -295,8 +295,8 @@ impl<T: Serialize> Serialize for OneOrMany<'_, T> {
 }
 
 pub(crate) fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Certificate>, D::Error> {
-    struct Form;
-    impl<'de> Visitor<'de> for Form {
+    struct CertificatesVisitor;
+    impl<'de> Visitor<'de> for CertificatesVisitor {
         type Value = Vec<Certificate>;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a certificate's name, a table of `cert` and `key`, or a list of these")
@@ -312,7 +312,7 @@ pub(crate) fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
             Vec::deserialize(de::value::SeqAccessDeserializer::new(seq))
         }
     }
-    text_first(deserializer, Form)
+    deserialize_numbers_as_strings(deserializer, CertificatesVisitor)
 }
 
 impl Serialize for Certificate {
@@ -326,8 +326,8 @@ impl Serialize for Certificate {
 
 impl<'de> Deserialize<'de> for Certificate {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl<'de> Visitor<'de> for Form {
+        struct CertificateVisitor;
+        impl<'de> Visitor<'de> for CertificateVisitor {
             type Value = Certificate;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a certificate's name or a table of `cert` and `key`")
@@ -339,7 +339,7 @@ impl<'de> Deserialize<'de> for Certificate {
                 CertificateFiles::deserialize(MapAccessDeserializer::new(map)).map(Certificate::Files)
             }
         }
-        text_first(deserializer, Form)
+        deserialize_numbers_as_strings(deserializer, CertificateVisitor)
     }
 }
 
@@ -354,20 +354,20 @@ impl Serialize for Wasm {
 
 impl<'de> Deserialize<'de> for Wasm {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct WasmVisitor;
+        impl Visitor<'_> for WasmVisitor {
             type Value = Wasm;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("the name of a file, or `sha256:` with a digest")
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Wasm, E> {
-                match text.starts_with(module::PREFIX) {
+                match text.starts_with(wasm::DIGEST_PREFIX) {
                     true => text.parse().map(Wasm::Module).map_err(E::custom),
                     false => Ok(Wasm::File(text.to_owned())),
                 }
             }
         }
-        deserializer.deserialize_str(Form)
+        deserializer.deserialize_str(WasmVisitor)
     }
 }
 
@@ -382,8 +382,8 @@ impl Serialize for Target {
 
 impl<'de> Deserialize<'de> for Target {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl<'de> Visitor<'de> for Form {
+        struct TargetVisitor;
+        impl<'de> Visitor<'de> for TargetVisitor {
             type Value = Target;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("\"host:port\" or a table")
@@ -395,7 +395,7 @@ impl<'de> Deserialize<'de> for Target {
                 Target::deserialize(MapAccessDeserializer::new(map))
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(TargetVisitor)
     }
 }
 
@@ -410,8 +410,8 @@ impl Serialize for Balance {
 
 impl<'de> Deserialize<'de> for Balance {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl<'de> Visitor<'de> for Form {
+        struct BalanceVisitor;
+        impl<'de> Visitor<'de> for BalanceVisitor {
             type Value = Balance;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a policy such as \"p2c\" or a table")
@@ -424,7 +424,7 @@ impl<'de> Deserialize<'de> for Balance {
                 Balance::deserialize(MapAccessDeserializer::new(map))
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(BalanceVisitor)
     }
 }
 
@@ -439,8 +439,8 @@ impl Serialize for Policy {
 
 impl<'de> Deserialize<'de> for Policy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct PolicyVisitor;
+        impl Visitor<'_> for PolicyVisitor {
             type Value = Policy;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a policy such as \"p2c\"")
@@ -449,7 +449,7 @@ impl<'de> Deserialize<'de> for Policy {
                 Policy::parse(text).ok_or_else(|| E::unknown_variant(text, &Policy::WORDS))
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(PolicyVisitor)
     }
 }
 
@@ -457,15 +457,15 @@ impl Serialize for RetryOn {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match (self, Self::WORDS.iter().find(|(_, on)| on == self)) {
             (Self::Status(status), _) => serializer.serialize_u16(*status),
-            (_, word) => serializer.serialize_str(word.map_or("", |(word, _)| word)),
+            (_, name) => serializer.serialize_str(name.map_or("", |(name, _)| name)),
         }
     }
 }
 
 impl<'de> Deserialize<'de> for RetryOn {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct RetryOnVisitor;
+        impl Visitor<'_> for RetryOnVisitor {
             type Value = RetryOn;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a word such as \"connect\" or a status code")
@@ -476,7 +476,7 @@ impl<'de> Deserialize<'de> for RetryOn {
                 if let Ok(code) = text.parse() {
                     return self.visit_u64(code);
                 }
-                let known = RetryOn::WORDS.iter().find(|(word, _)| *word == text);
+                let known = RetryOn::WORDS.iter().find(|(name, _)| *name == text);
                 known.map(|(_, on)| *on).ok_or_else(|| E::unknown_variant(text, &WORDS))
             }
             fn visit_u64<E: de::Error>(self, code: u64) -> Result<RetryOn, E> {
@@ -491,7 +491,7 @@ impl<'de> Deserialize<'de> for RetryOn {
                 }
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(RetryOnVisitor)
     }
 }
 
@@ -507,8 +507,8 @@ impl Serialize for RateKey {
 
 impl<'de> Deserialize<'de> for RateKey {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct RateKeyVisitor;
+        impl Visitor<'_> for RateKeyVisitor {
             type Value = RateKey;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("\"client_ip\", \"route\" or \"header:NAME\"")
@@ -522,7 +522,7 @@ impl<'de> Deserialize<'de> for RateKey {
                 }
             }
         }
-        deserializer.deserialize_str(Form)
+        deserializer.deserialize_str(RateKeyVisitor)
     }
 }
 
@@ -539,8 +539,8 @@ impl Serialize for HashOn {
 
 impl<'de> Deserialize<'de> for HashOn {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct HashOnVisitor;
+        impl Visitor<'_> for HashOnVisitor {
             type Value = HashOn;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("\"client_ip\", \"path\", \"header:NAME\" or \"cookie:NAME\"")
@@ -555,7 +555,7 @@ impl<'de> Deserialize<'de> for HashOn {
                 }
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(HashOnVisitor)
     }
 }
 
@@ -584,8 +584,8 @@ impl Serialize for Check {
 
 impl<'de> Deserialize<'de> for Check {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl<'de> Visitor<'de> for Form {
+        struct CheckVisitor;
+        impl<'de> Visitor<'de> for CheckVisitor {
             type Value = Check;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("\"/path\", \"tcp\", \"udp\", \"grpc\", \"none\" or a table")
@@ -609,7 +609,7 @@ impl<'de> Deserialize<'de> for Check {
                 Check::deserialize(MapAccessDeserializer::new(map))
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(CheckVisitor)
     }
 }
 
@@ -624,8 +624,8 @@ impl Serialize for Replicas {
 
 impl<'de> Deserialize<'de> for Replicas {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Form;
-        impl Visitor<'_> for Form {
+        struct ReplicasVisitor;
+        impl Visitor<'_> for ReplicasVisitor {
             type Value = Replicas;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("\"all\" or a number of nodes")
@@ -650,6 +650,6 @@ impl<'de> Deserialize<'de> for Replicas {
                 }
             }
         }
-        deserializer.deserialize_any(Form)
+        deserializer.deserialize_any(ReplicasVisitor)
     }
 }
