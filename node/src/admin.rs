@@ -12,7 +12,7 @@ use axum::{
     response::IntoResponse,
     routing::get,
 };
-use flotilla_raft_store::Served;
+use flotilla_raft_store::LastKnownGood;
 use flotilla_spec::AppName;
 use serde::Deserialize;
 use tokio::net::TcpListener;
@@ -100,7 +100,7 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
             None => not_ready(&format!("app `{app}` does not serve here")),
         };
     }
-    let Served { identity, fleet } = serving.asked.borrow().clone();
+    let LastKnownGood { identity, fleet } = serving.asked.borrow().clone();
     let drain = fleet.members.get(&identity.node).and_then(|member| member.drain);
     let (is_ready, mut text) = match (unserved.get_min(), drain) {
         (Some((app, why)), _) => not_ready(&format!("app `{app}` does not serve here: {why}")),

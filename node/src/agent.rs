@@ -11,7 +11,7 @@ use std::{
 };
 
 use flotilla_proxy::{AppConfig, GenerationStatus, Proxy};
-use flotilla_raft_store::{Fleet, GenerationId, NodeId, Served, spec_digest};
+use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, spec_digest};
 use flotilla_spec::{AppName, AppSpec};
 use imbl::OrdMap;
 use tokio::{sync::watch, time::Instant};
@@ -105,7 +105,7 @@ impl Running {
 pub(crate) struct Agent {
     me: NodeId,
     /// What this node shall serve, and under which identity.
-    asked: watch::Receiver<Served>,
+    asked: watch::Receiver<LastKnownGood>,
     /// The fleet that the agent is acting on, or acted on last.
     acted_on: Arc<Fleet>,
     /// Apps to look at next time, whether or not something has changed about them since.
@@ -140,7 +140,7 @@ pub(crate) struct Agent {
 
 impl Agent {
     pub(crate) fn new(
-        asked: watch::Receiver<Served>,
+        asked: watch::Receiver<LastKnownGood>,
         proxy: Proxy,
         here: Here,
         probes: ProbeSettings,
@@ -178,7 +178,7 @@ impl Agent {
 
     /// The agent of the node that `config` describes.
     pub(crate) fn of_node(
-        asked: watch::Receiver<Served>,
+        asked: watch::Receiver<LastKnownGood>,
         proxy: Proxy,
         config: &Config,
         trials: Trials,
@@ -219,7 +219,7 @@ impl Agent {
             // Many changes at once are handled in parts, and nothing else before they are done.
             if self.left.is_empty() {
                 probes.borrow_and_update();
-                let Served { identity, fleet } = self.asked.borrow_and_update().clone();
+                let LastKnownGood { identity, fleet } = self.asked.borrow_and_update().clone();
                 trust::open_secrets(&fleet);
                 let is_first = self.running.borrow().applied == 0;
                 if is_first {
@@ -435,7 +435,8 @@ impl Agent {
     fn weigh(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         for app in apps {
             let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
-            let weights = set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_now()?)));
+            let weights =
+                set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_override()?)));
             self.proxy.weigh(app.as_str(), &weights.collect());
         }
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::Ipv6Addr};
 use flotilla_api::v1;
 use flotilla_proxy::certificate::{self, select::Kind, store::Entry};
 use flotilla_raft_store::{
-    Certificate, CertificateChange, Change, Fleet, Level, Object, OrderChange, Origin, Timestamp,
+    Certificate, CertificateChange, Change, Fleet, Object, OrderChange, Origin, SchemaVersion, Timestamp,
 };
 use flotilla_spec::{Acme, AppSpec};
 use tonic::{Code, Status};
@@ -168,7 +168,7 @@ pub(crate) fn name_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Stat
     trust::seal(fleet, &[], "certificates")?;
     let is_other_ca =
         fleet.issuer.as_ref().is_some_and(|before| before.settings.directory != settings.directory);
-    let change = match is_other_ca && fleet.level() >= Level::V0_3 {
+    let change = match is_other_ca && fleet.supported_schema_version() >= SchemaVersion::V0_3 {
         true => OrderChange::SwitchIssuer { settings },
         false => OrderChange::Issuer { settings },
     };

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{DayOffset, Timestamp};
+use flotilla_raft_store::{Timestamp, WallClockOffset};
 use tokio::time::Instant;
 
 /// Largest difference between the clocks of two leaders that they do not correct.
@@ -22,7 +22,7 @@ pub(crate) fn now() -> Timestamp {
 }
 
 /// Whether people would be told a wrong time of day with the offset `told`.
-pub(crate) fn is_off(told: DayOffset, right: DayOffset) -> bool {
+pub(crate) fn is_off(told: WallClockOffset, right: WallClockOffset) -> bool {
     u128::from(told.0.abs_diff(right.0)) > DAY_TOLERANCE.as_millis()
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn is_off(told: DayOffset, right: DayOffset) -> bool {
 /// So a new leader goes on where the last one was, to within the delay of an entry. The clock starts as the time of
 /// day of the first leader, because that is what versions without it stamp: beside one of them nothing jumps as long
 /// as the clocks of the machines agree. It falls behind the time of day only while no node runs: a fleet that stood
-/// still for a week finds its drains and bakes as they were. [`DayOffset`] tells people the difference.
+/// still for a week finds its drains and bakes as they were. [`WallClockOffset`] tells people the difference.
 pub(crate) struct FleetClock {
     seen: Mutex<Option<Seen>>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
@@ -72,8 +72,8 @@ impl FleetClock {
     }
 
     /// What makes the time of day of the fleet's clock.
-    pub(crate) fn day_offset(&self) -> DayOffset {
-        DayOffset::between(self.now(), (self.wall)())
+    pub(crate) fn day_offset(&self) -> WallClockOffset {
+        WallClockOffset::between(self.now(), (self.wall)())
     }
 }
 
@@ -103,8 +103,8 @@ mod tests {
 
     #[test]
     fn clocks_that_nearly_agree_are_left_alone() {
-        assert!(!is_off(DayOffset(500), DayOffset(-500)));
-        assert!(is_off(DayOffset(0), DayOffset(3_600_000)));
-        assert!(is_off(DayOffset(i64::MIN), DayOffset(i64::MAX)));
+        assert!(!is_off(WallClockOffset(500), WallClockOffset(-500)));
+        assert!(is_off(WallClockOffset(0), WallClockOffset(3_600_000)));
+        assert!(is_off(WallClockOffset(i64::MIN), WallClockOffset(i64::MAX)));
     }
 }

@@ -85,7 +85,7 @@ impl Consistency {
 
     /// Refuses the changes of users while another cluster with the same origin accepts them.
     pub(crate) fn check_writable(&self, change: &Change) -> Result<(), Refusal> {
-        let is_internal = change.newcomer().is_some()
+        let is_internal = change.joining_member().is_some()
             || matches!(
                 change,
                 Change::TakeControl { .. }

@@ -31,14 +31,14 @@ impl Disk {
     pub(crate) fn of(store: &StoreStatus) -> Self {
         let free = || store.free_bytes().map_or("nobody knows how much".to_owned(), megabytes);
         let dir = store.dir().display();
-        if !store.takes(0) {
+        if !store.has_space_for(0) {
             let trouble = format!(
                 "the disk of {dir} is full ({} free): the node serves on, and takes no changes",
                 free()
             );
             return Self { trouble, is_stuck: true, is_short: true };
         }
-        if !store.has_room() {
+        if !store.has_free_space() {
             let trouble = format!("the disk of {dir} is nearly full ({} free)", free());
             return Self { trouble, is_stuck: false, is_short: true };
         }

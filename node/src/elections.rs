@@ -22,7 +22,7 @@ use std::{
 use anyhow::{Context as _, bail};
 use flotilla_api::v1;
 use flotilla_raft_store::{
-    Availability, Level, LogEnd, Member, NodeId,
+    Availability, LogEnd, Member, NodeId, SchemaVersion,
     types::{LogId, Timings, Vote},
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -371,7 +371,7 @@ pub(crate) fn votes(replica: &Replica, node: NodeId) -> bool {
 
 /// Whether `member` can be asked to take leadership over; nodes of version 0.1 cannot.
 fn takes_over(member: &Member) -> bool {
-    Level::of(&member.binary_version) >= Level::V0_2
+    SchemaVersion::of(&member.binary_version) >= SchemaVersion::V0_2
 }
 
 /// The voter that should lead in place of this node; `None`: there is none that could.
@@ -399,7 +399,7 @@ pub(crate) async fn leave_to_the_fit(replica: Arc<Replica>) -> anyhow::Result<()
     look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         look.tick().await;
-        if replica.leads().is_none() || (replica.store.has_room() && votes(&replica, replica.me())) {
+        if replica.leads().is_none() || (replica.store.has_free_space() && votes(&replica, replica.me())) {
             continue;
         }
         let Some(to) = successor(&replica) else { continue };

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId, Served};
+use flotilla_raft_store::{Balancer, BalancerKind, Fleet, LastKnownGood, NodeId};
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior},
@@ -20,7 +20,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Follows what the node serves, not its replica: balancers send traffic while the store is closed, too.
-pub(crate) async fn run(shared: Shared, mut served: watch::Receiver<Served>) -> anyhow::Result<()> {
+pub(crate) async fn run(shared: Shared, mut served: watch::Receiver<LastKnownGood>) -> anyhow::Result<()> {
     let mut replicas = shared.replica.clone();
     let mut look = tokio::time::interval(LOOK_EVERY);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -39,7 +39,7 @@ pub(crate) async fn run(shared: Shared, mut served: watch::Receiver<Served>) -> 
             Some(()) = async { agents.as_mut()?.changed().await.ok() } => true,
             _ = look.tick() => true,
         };
-        let Served { identity, fleet } = served.borrow_and_update().clone();
+        let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
         if !is_due && before.as_ref() == Some(&fleet.balancers) {
             continue;
         }

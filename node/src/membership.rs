@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{Availability, Ballot, Change, Fleet, NodeId, types::TypeConfig};
+use flotilla_raft_store::{Availability, Change, Fleet, NodeId, VoterPreference, types::TypeConfig};
 use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, ServerState};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -53,7 +53,7 @@ pub(crate) struct Candidate {
     /// Whether the member's drain is over and it shall leave the cluster.
     pub(crate) leaves: bool,
     /// Whether people want the member to vote.
-    pub(crate) ballot: Ballot,
+    pub(crate) ballot: VoterPreference,
 }
 
 /// Raft's own view of the membership.
@@ -115,9 +115,10 @@ fn voters(candidates: &BTreeMap<NodeId, Candidate>, current: &Current) -> BTreeS
     } else if let Some(lost) = lost.copied().next().filter(|_| !fit.is_empty()) {
         chosen.remove(&lost);
     } else if target(chosen.len(), fit.len()) == chosen.len()
-        && fit.iter().any(|node| candidates[node].ballot == Ballot::Preferred)
+        && fit.iter().any(|node| candidates[node].ballot == VoterPreference::Preferred)
     {
-        let is_open = |node: &&NodeId| **node != current.leader && candidates[*node].ballot == Ballot::Open;
+        let is_open =
+            |node: &&NodeId| **node != current.leader && candidates[*node].ballot == VoterPreference::Open;
         let makes_room = before.iter().copied().filter(|node| is_open(&node));
         let crowd = |node: &NodeId| in_zone(&before, candidates, &candidates[node].zone);
         if let Some(makes_room) = makes_room.max_by_key(|node| (crowd(node), *node)) {
@@ -128,7 +129,7 @@ fn voters(candidates: &BTreeMap<NodeId, Candidate>, current: &Current) -> BTreeS
     while chosen.len() < target {
         let rank = |node: &NodeId| {
             let Candidate { ballot, zone, .. } = &candidates[node];
-            (*ballot != Ballot::Preferred, in_zone(&chosen, candidates, zone), *node)
+            (*ballot != VoterPreference::Preferred, in_zone(&chosen, candidates, zone), *node)
         };
         let Some(next) = fit.iter().copied().min_by_key(rank) else { break };
         fit.remove(&next);
@@ -146,7 +147,7 @@ fn target(voters: usize, fit: usize) -> usize {
 }
 
 fn gives_up(candidate: &Candidate) -> bool {
-    candidate.leaves || candidate.ballot == Ballot::Never
+    candidate.leaves || candidate.ballot == VoterPreference::Never
 }
 
 fn in_zone(voters: &BTreeSet<NodeId>, candidates: &BTreeMap<NodeId, Candidate>, zone: &str) -> usize {
@@ -361,9 +362,9 @@ mod tests {
                 lost: has("lost"),
                 leaves: has("leaves"),
                 ballot: match (has("promoted"), has("demoted")) {
-                    (true, _) => Ballot::Preferred,
-                    (_, true) => Ballot::Never,
-                    (false, false) => Ballot::Open,
+                    (true, _) => VoterPreference::Preferred,
+                    (_, true) => VoterPreference::Never,
+                    (false, false) => VoterPreference::Open,
                 },
             };
             candidates.insert(NodeId(words[0].parse().unwrap()), candidate);

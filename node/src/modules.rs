@@ -80,7 +80,7 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
         if replica.leads().is_none() {
             continue;
         }
-        for (module, change) in replica.fleet().spare_modules(replica.now()) {
+        for (module, change) in replica.fleet().expired_modules(replica.now()) {
             match replica.propose(None, Change::Module { module, change }).await {
                 Ok(Ok(_)) => info!(%module, "module forgotten: no app has it"),
                 // Somebody has just asked for it.

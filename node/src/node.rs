@@ -16,7 +16,8 @@ use std::{
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
 use flotilla_raft_store::{
-    Balancer, BalancerKind, ClusterId, Fleet, Identity, Opened, ProposerTask, Served, ServedFile, Store,
+    Balancer, BalancerKind, ClusterId, Fleet, Identity, LastKnownGood, LastKnownGoodFile, OpenedStore,
+    ProposerTask, Store,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -188,7 +189,7 @@ impl Shared {
 
     /// State of each app on this node now.
     pub(crate) fn standings_of(&self, serving: &Serving) -> Standings {
-        let Served { identity, fleet } = serving.asked.borrow().clone();
+        let LastKnownGood { identity, fleet } = serving.asked.borrow().clone();
         standings(&fleet, identity.node, &self.proxy.status(), self.stopping.is_cancelled())
     }
 }
@@ -231,7 +232,7 @@ struct Node {
     membership: Option<Membership>,
     serving: watch::Sender<Option<Serving>>,
     /// Where it is remembered what this node serves, until a task has it.
-    served_file: Option<ServedFile>,
+    served_file: Option<LastKnownGoodFile>,
     /// The store, while it is being opened.
     opening: JoinSet<StoreFound>,
     /// An interrupted rejoin, while it waits for a disk that can take a new store.
@@ -402,7 +403,7 @@ impl Node {
     }
 
     /// Starts the agent on `served`, unless it runs already. From here on it serves, whatever becomes of the store.
-    fn serve_on(&mut self, served: Served) -> Serving {
+    fn serve_on(&mut self, served: LastKnownGood) -> Serving {
         if let Some(serving) = self.serving.borrow().clone() {
             return serving;
         }
@@ -474,7 +475,7 @@ impl Node {
         self.enter(opened).await
     }
 
-    async fn enter(&mut self, opened: Opened) -> anyhow::Result<()> {
+    async fn enter(&mut self, opened: OpenedStore) -> anyhow::Result<()> {
         let (replica, proposer) = Replica::start(opened, &self.shared.config).await?;
         self.take_part(replica, proposer).await
     }
@@ -483,7 +484,8 @@ impl Node {
     async fn take_part(&mut self, replica: Arc<Replica>, proposer: ProposerTask) -> anyhow::Result<()> {
         trust::follow(&replica, &self.shared.config);
         self.let_go_of_replica().await;
-        let serving = self.serve_on(Served { identity: replica.identity.clone(), fleet: replica.fleet() });
+        let serving =
+            self.serve_on(LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() });
         replica.standings.send_replace(Arc::new(self.shared.standings_of(&serving)));
         let mut tasks = Membership { tasks: JoinSet::new(), stop: self.stop.child_token() };
         let (proxy, running) = (self.shared.proxy.clone(), serving.running.clone());

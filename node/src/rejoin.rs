@@ -8,7 +8,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient, set_node_request::Action};
-use flotilla_raft_store::{Fleet, Identity, KeyDigest, Level, NodeId, OpenError, Store};
+use flotilla_raft_store::{Fleet, Identity, KeyDigest, NodeId, OpenError, SchemaVersion, Store};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -116,7 +116,7 @@ pub(crate) fn replaced_id(
     key: Option<&KeyDigest>,
     rejoining: Option<&v1::Rejoining>,
 ) -> Option<NodeId> {
-    if fleet.level() < Level::V0_3 {
+    if fleet.supported_schema_version() < SchemaVersion::V0_3 {
         return None;
     }
     let by_key = key.and_then(|key| fleet.trust.as_ref()?.node_of(key));
@@ -176,7 +176,7 @@ async fn attempt(shared: &Shared, rejoin: &Rejoin) -> anyhow::Result<Result<Iden
         Ok(found) => found,
         Err(why) => return Ok(Err(why)),
     };
-    if status.nodes.iter().any(|node| Level::of(&node.version) < Level::V0_3)
+    if status.nodes.iter().any(|node| SchemaVersion::of(&node.version) < SchemaVersion::V0_3)
         && let Some(old) = status.nodes.into_iter().find(|node| node.id == rejoin.node)
     {
         return Ok(Err(remove_old_member(&address, old).await));

@@ -8,9 +8,9 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use flotilla_raft_store::{
-    Answer, Change, Command, DayOffset, Fleet, Identity, IdleLog, IdleStateMachine, LogEnd, Member, NodeId,
-    Opened, ProposeOptions, Proposer, ProposerTask, RequestId, Served, StoreStatus, Timestamp, Trust,
-    types::TypeConfig,
+    ApplyResult, Change, Command, Fleet, Identity, LastKnownGood, LogEnd, Member, NodeId, NullLogStore,
+    NullStateMachine, OpenedStore, ProposeOptions, Proposer, ProposerTask, RequestId, StoreStatus, Timestamp,
+    Trust, WallClockOffset, types::TypeConfig,
 };
 use flotilla_spec::AppName;
 use openraft::{BasicNode, Raft, RaftMetrics, ServerState};
@@ -114,8 +114,11 @@ pub(crate) struct Replica {
 impl Replica {
     /// Starts Raft over an open store; it does not lead before `elections::run` asks for votes. The fleet that the store
     /// remembers is published before this returns, so a node can serve it whether or not there is a leader.
-    pub(crate) async fn start(opened: Opened, config: &Config) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
-        let Opened { identity, log, state_machine, fleet, status, reached: _, has_led } = opened;
+    pub(crate) async fn start(
+        opened: OpenedStore,
+        config: &Config,
+    ) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
+        let OpenedStore { identity, log, state_machine, fleet, status, reached: _, has_led } = opened;
         let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone());
         let network = Network { peers: peers.clone(), retry: config.raft.heartbeat / 4 };
         let (log_end, founding) = (Some(log.end()), trust::founding(config)?);
@@ -148,16 +151,17 @@ impl Replica {
 
     /// Starts a replica for a node whose store cannot be opened: everything but Raft works on what it served last.
     pub(crate) async fn without_store(
-        served: Served,
+        served: LastKnownGood,
         why: String,
         config: &Config,
     ) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
-        let Served { identity, fleet } = served;
-        let (state_machine, fleet) = IdleStateMachine::new(fleet);
+        let LastKnownGood { identity, fleet } = served;
+        let (state_machine, fleet) = NullStateMachine::new(fleet);
         let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone());
         let network = Network { peers: peers.clone(), retry: config.raft.heartbeat };
-        let raft = Raft::new(identity.node, raft_config(config)?, network, IdleLog::default(), state_machine)
-            .await?;
+        let raft =
+            Raft::new(identity.node, raft_config(config)?, network, NullLogStore::default(), state_machine)
+                .await?;
         let status = StoreStatus::absent(&config.data_dir, &config.store());
         let without_store = Some(why);
         let of_store = OfStore {
@@ -261,7 +265,7 @@ impl Replica {
     }
 
     /// What makes the time of day of the fleet's clock, by the clock of this machine.
-    pub(crate) fn day_offset(&self) -> DayOffset {
+    pub(crate) fn day_offset(&self) -> WallClockOffset {
         self.clock.follow(self.fleet.borrow().time);
         self.clock.day_offset()
     }
@@ -349,13 +353,13 @@ impl Replica {
         &self,
         request: Option<RequestId>,
         change: Change,
-    ) -> Result<Answer, Refusal> {
-        if !self.store.has_room() {
+    ) -> Result<ApplyResult, Refusal> {
+        if !self.store.has_free_space() {
             return Err(Refusal::DiskFull { free_bytes: self.store.free_bytes().unwrap_or(0) });
         }
         self.office.until_settled().await;
         let (fleet, time) = (self.fleet(), self.now());
-        fleet.check_known(&change)?;
+        fleet.check_supported(&change)?;
         self.consistency.check_writable(&change)?;
         let superseded = metrics::Ending::superseded(&fleet, &change, time);
         let begun = Instant::now();

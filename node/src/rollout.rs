@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_raft_store::{Change, DayOffset, Fleet, Level, NodeId, Presence, Timestamp, Transition};
+use flotilla_raft_store::{
+    Change, Fleet, NodeId, Presence, SchemaVersion, Timestamp, Transition, WallClockOffset,
+};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{task::JoinHandle, time::Instant};
 use tracing::{debug, info, warn};
@@ -215,8 +217,8 @@ impl Leading {
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
         // A member of an older version ignores the offset, so people are told the time on the fleet's clock
         // everywhere.
-        let all_know = fleet.level() >= Level::V0_2;
-        let day_offset = if all_know { replica.day_offset() } else { DayOffset::default() };
+        let all_know = fleet.supported_schema_version() >= SchemaVersion::V0_2;
+        let day_offset = if all_know { replica.day_offset() } else { WallClockOffset::default() };
         if fleet.cluster.controller.term < self.term {
             info!(term = self.term, "takes control of the rollouts");
         } else if !clock::is_off(fleet.cluster.day_offset, day_offset) || self.dated.elapsed() < DATE_EVERY {

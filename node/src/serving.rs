@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_raft_store::{Fleet, Identity, Served, ServedFile};
+use flotilla_raft_store::{Fleet, Identity, LastKnownGood, LastKnownGoodFile};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -22,7 +22,7 @@ const PAUSE_FACTOR: u32 = 20;
 /// What the node is asked to serve, and what runs on it. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Serving {
-    pub(crate) asked: watch::Sender<Served>,
+    pub(crate) asked: watch::Sender<LastKnownGood>,
     pub(crate) running: watch::Receiver<Running>,
 }
 
@@ -39,7 +39,7 @@ impl Serving {
             let now = fleet.borrow_and_update().clone();
             self.asked.send_if_modified(|served| {
                 if takes_over(served, &replica.identity, &now) {
-                    *served = Served { identity: replica.identity.clone(), fleet: now };
+                    *served = LastKnownGood { identity: replica.identity.clone(), fleet: now };
                     return true;
                 }
                 // Without a quorum the store may stay behind for a long time, and still have what the file lacks.
@@ -53,7 +53,7 @@ impl Serving {
 }
 
 /// Whether `now` is what the node of `identity` shall serve from now on. PURE.
-fn takes_over(served: &Served, identity: &Identity, now: &Fleet) -> bool {
+fn takes_over(served: &LastKnownGood, identity: &Identity, now: &Fleet) -> bool {
     // The log comes back entry by entry. Under a new id its indexes may be those of another history, and it is current from
     // the entry on that admitted the node.
     match (&served.identity.cluster, served.identity.node) == (&identity.cluster, identity.node) {
@@ -64,17 +64,17 @@ fn takes_over(served: &Served, identity: &Identity, now: &Fleet) -> bool {
 
 /// Keeps the file up to date. One that cannot be written is said once; the node goes on.
 pub(crate) async fn remember(
-    mut file: ServedFile,
-    mut asked: watch::Receiver<Served>,
+    mut file: LastKnownGoodFile,
+    mut asked: watch::Receiver<LastKnownGood>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut written: Option<Served> = None;
+    let mut written: Option<LastKnownGood> = None;
     let mut is_well = true;
     loop {
         // What is asked up to here is written once more.
         let is_last = stop.is_cancelled();
-        let Served { identity, fleet } = asked.borrow_and_update().clone();
-        let now = Served { fleet: Arc::new(fleet.seen_by(identity.node)), identity };
+        let LastKnownGood { identity, fleet } = asked.borrow_and_update().clone();
+        let now = LastKnownGood { fleet: Arc::new(fleet.node_view(identity.node)), identity };
         let begun = Instant::now();
         if written.as_ref().is_none_or(|written| is_news(written, &now)) {
             let writing = tokio::task::spawn_blocking(move || {
@@ -117,7 +117,7 @@ pub(crate) async fn remember(
 }
 
 /// Most log entries are not about this node.
-fn is_news(written: &Served, now: &Served) -> bool {
+fn is_news(written: &LastKnownGood, now: &LastKnownGood) -> bool {
     let Fleet { index, time, .. } = *written.fleet;
     let of_now = Fleet { index, time, ..Fleet::clone(&now.fleet) };
     written.identity != now.identity || of_now != *written.fleet
@@ -129,25 +129,25 @@ mod tests {
 
     use super::*;
 
-    fn served(node: u64, index: u64) -> Served {
+    fn served(node: u64, index: u64) -> LastKnownGood {
         let identity = Identity {
             cluster: ClusterId("c".to_owned()),
             cluster_name: "fra".to_owned(),
             node: NodeId(node),
             node_name: "n1".to_owned(),
         };
-        Served { identity, fleet: Arc::new(Fleet { index, ..Fleet::default() }) }
+        LastKnownGood { identity, fleet: Arc::new(Fleet { index, ..Fleet::default() }) }
     }
 
     #[test]
     fn what_was_served_last_stays_until_the_log_is_as_far() {
         let remembered = served(1, 7);
-        let check = |now: &Served, expected| {
+        let check = |now: &LastKnownGood, expected| {
             assert_eq!(takes_over(&remembered, &now.identity, &now.fleet), expected, "{now:?}");
         };
         check(&served(1, 6), false);
         check(&served(1, 7), true);
-        let admitted = |mut now: Served| {
+        let admitted = |mut now: LastKnownGood| {
             let member = Arc::new(flotilla_raft_store::testing::member("n1", "0.3.0"));
             Arc::make_mut(&mut now.fleet).members.insert(now.identity.node, member);
             now
@@ -170,7 +170,7 @@ mod tests {
         };
         let mut store = Fleet { index: 6, ..Fleet::default() };
         store.certificates.insert("shop".to_owned(), Arc::new(certificate));
-        assert_eq!(store.seen_by(NodeId(1)).certificates, store.certificates);
+        assert_eq!(store.node_view(NodeId(1)).certificates, store.certificates);
         let completed = served(1, 7).fleet.completed_from(&store).unwrap();
         assert_eq!((completed.index, &completed.certificates), (7, &store.certificates));
         assert_eq!(completed.completed_from(&store), None);
@@ -181,7 +181,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_asked_last_is_in_the_file_when_the_node_has_stopped() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, nothing) = ServedFile::open(dir.path());
+        let (file, nothing) = LastKnownGoodFile::open(dir.path());
         assert_eq!(nothing, None);
         let asked = watch::Sender::new(served(1, 7));
         let stop = CancellationToken::new();
@@ -194,7 +194,7 @@ mod tests {
         };
         let (kept, ()) = tokio::join!(keeping, change);
         kept.unwrap();
-        let (_, last) = ServedFile::open(dir.path());
+        let (_, last) = LastKnownGoodFile::open(dir.path());
         assert_eq!(last.unwrap().fleet.cluster.name, "changed");
     }
 }

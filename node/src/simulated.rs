@@ -10,7 +10,7 @@ use std::sync::{
 
 use flotilla_api::v1::{CanvassReply, Reached, RecallReply, RecallRequest, Rejoining};
 use flotilla_raft_store::{
-    Answer, ApplyApp, Change, ClusterId, Fleet, Identity, LogEnd, NodeId, RequestId, StoreOptions,
+    ApplyApp, ApplyResult, Change, ClusterId, Fleet, Identity, LogEnd, NodeId, RequestId, StoreOptions,
     StoreStatus, Timestamp,
     types::{LogId, Raft, Snapshot, TypeConfig, Vote},
 };
@@ -221,7 +221,7 @@ impl Member {
     }
 
     /// `None`: nobody knows whether it happened.
-    pub async fn propose(&self, request: RequestId, change: Change) -> Option<Answer> {
+    pub async fn propose(&self, request: RequestId, change: Change) -> Option<ApplyResult> {
         self.replica.propose(Some(request), change).await.ok()
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use flotilla_api::v1;
 use flotilla_proxy::{certificate::select::Kind, metrics::LATENCY_BUCKETS};
-use flotilla_raft_store::{Change, DayOffset, Fleet, NodeId};
+use flotilla_raft_store::{Change, Fleet, NodeId, WallClockOffset};
 use flotilla_spec::AppName;
 use tokio::time::Instant;
 
@@ -178,7 +178,7 @@ fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
 /// in microseconds. Members of every version answer it alike.
 async fn agree(replica: &Replica) -> Result<u64, String> {
     let begun = Instant::now();
-    let change = Change::TakeControl { term: 0, node: replica.me(), day_offset: DayOffset::default() };
+    let change = Change::TakeControl { term: 0, node: replica.me(), day_offset: WallClockOffset::default() };
     match replica.propose(None, change).await {
         // It is refused, and every member has written it down.
         Ok(_) => Ok(u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX)),

@@ -110,7 +110,7 @@ fn standing(key: &KeyDigest) -> Standing {
     let Some(fleet) = fleet.as_ref().map(|fleet| fleet.borrow().clone()) else { return Standing::Unknown };
     match standing_in(&fleet, key) {
         // A recovered cluster calls its former members, to find out whether they still have a quorum.
-        Standing::Left(node) if fleet.is_invited_back(node) => Standing::Member(node),
+        Standing::Left(node) if fleet.has_rejoin_invitation(node) => Standing::Member(node),
         standing => standing,
     }
 }

@@ -9,8 +9,8 @@
 use std::{sync::Arc, time::Instant};
 
 use flotilla_raft_store::{
-    ApplyApp, Change, ClusterId, Command, DayOffset, Fleet, GenerationId, Member, NodeId, Step, Timestamp,
-    Transition,
+    ApplyApp, Change, ClusterId, Command, Fleet, GenerationId, Member, NodeId, Step, Timestamp, Transition,
+    WallClockOffset,
 };
 use flotilla_spec::{AppName, AppSpec};
 
@@ -23,10 +23,11 @@ fn main() {
     for apps in [100, 1_000, 10_000] {
         let mut log = Log::new();
         for first in (0..apps).step_by(BATCH) {
-            log.change((first..apps.min(first + BATCH)).map(|app| spec(app, 80)).collect());
+            log.roll_out((first..apps.min(first + BATCH)).map(|app| spec(app, 80)).collect());
         }
         let bytes = flotilla_raft_store::codec::encode_fleet(&log.fleet).len();
-        let mut times: Vec<_> = (0..CHANGES).map(|change| log.timed(spec(apps / 2, 81 + change))).collect();
+        let mut times: Vec<_> =
+            (0..CHANGES).map(|change| log.time_apply(spec(apps / 2, 81 + change))).collect();
         times.sort_unstable();
         let micros = |at: usize| times[times.len() * at / 100].as_secs_f64() * 1e6;
         println!("{apps:<12}{:>12.0}{:>12.0}{bytes:>14}", micros(50), micros(99));
@@ -46,7 +47,7 @@ impl Log {
         for name in ["n2", "n3"] {
             log.apply(Change::AddMember { member: member(name) });
         }
-        log.apply(Change::TakeControl { term: 1, node: NodeId(1), day_offset: DayOffset::default() });
+        log.apply(Change::TakeControl { term: 1, node: NodeId(1), day_offset: WallClockOffset::default() });
         log
     }
 
@@ -58,7 +59,7 @@ impl Log {
     }
 
     /// A whole rollout, without the nodes.
-    fn change(&mut self, specs: Vec<AppSpec>) {
+    fn roll_out(&mut self, specs: Vec<AppSpec>) {
         let names: Vec<AppName> = specs.iter().map(|spec| spec.name.clone()).collect();
         let placed: Vec<NodeId> = self.fleet.members.keys().copied().collect();
         let apps = specs.into_iter().map(|spec| ApplyApp { spec, if_version: None, placed: placed.clone() });
@@ -79,14 +80,14 @@ impl Log {
         self.apply(Change::Coordinate { term: 1, transition });
     }
 
-    fn timed(&mut self, spec: AppSpec) -> std::time::Duration {
+    fn time_apply(&mut self, spec: AppSpec) -> std::time::Duration {
         let reader = self.fleet.clone();
         let placed = reader.members.keys().copied().collect();
         let apps = vec![ApplyApp { spec, if_version: None, placed }];
-        let began = Instant::now();
+        let started = Instant::now();
         self.apply(Change::ApplyApps { apps });
         drop(reader);
-        began.elapsed()
+        started.elapsed()
     }
 }
 

@@ -12,8 +12,8 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    Batch, Change, ClusterId, Command, FsyncObserver, Identity, NodeId, Opened, ProposeOptions, Proposer,
-    Store, StoreOptions, Timestamp,
+    Batch, Change, ClusterId, Command, FsyncObserver, Identity, NodeId, OpenedStore, ProposeOptions,
+    Proposer, Store, StoreOptions, Timestamp,
     types::{Entry, LogId, Raft, Snapshot, Timings, TypeConfig, Vote, recommended_config},
 };
 use flotilla_spec::AppName;
@@ -27,7 +27,7 @@ use openraft::{
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-const RUN: Duration = Duration::from_secs(3);
+const RUN_TIME: Duration = Duration::from_secs(3);
 
 type Syncs = Arc<Mutex<Vec<Duration>>>;
 
@@ -41,7 +41,7 @@ fn main() {
         for batch in [1, 8, 64] {
             let (opened, syncs, _dir) = open().await;
             let entries = append(opened, batch).await;
-            row(&format!("batches of {batch}"), entries, &syncs);
+            print_row(&format!("batches of {batch}"), entries, &syncs);
         }
         println!(
             "\n{:<34}{:>12}{:>12}{:>12}{:>12}",
@@ -49,9 +49,9 @@ fn main() {
         );
         for writers in [1, 16, 64] {
             let (single, syncs) = raft(writers, false).await;
-            row(&format!("{writers} writers, one entry each"), single, &syncs);
+            print_row(&format!("{writers} writers, one entry each"), single, &syncs);
             let (grouped, syncs) = raft(writers, true).await;
-            row(&format!("{writers} writers, grouped"), grouped, &syncs);
+            print_row(&format!("{writers} writers, grouped"), grouped, &syncs);
             #[allow(clippy::cast_precision_loss, reason = "a ratio for people")]
             let ratio = grouped as f64 / single as f64;
             println!("{:<34}{ratio:>11.1}x", "");
@@ -60,13 +60,13 @@ fn main() {
 }
 
 /// Percentiles are those of the sync alone.
-fn row(what: &str, writes: u64, syncs: &Syncs) {
+fn print_row(label: &str, writes: u64, syncs: &Syncs) {
     let mut syncs = syncs.lock().unwrap().clone();
     syncs.sort();
     let at = |percent: usize| syncs[(syncs.len() - 1) * percent / 100].as_secs_f64() * 1_000.0;
-    let seconds = RUN.as_secs();
+    let seconds = RUN_TIME.as_secs();
     println!(
-        "{what:<34}{:>12}{:>12}{:>12.2}{:>12.2}",
+        "{label:<34}{:>12}{:>12}{:>12.2}{:>12.2}",
         writes / seconds,
         syncs.len() as u64 / seconds,
         at(50),
@@ -74,11 +74,11 @@ fn row(what: &str, writes: u64, syncs: &Syncs) {
     );
 }
 
-async fn open() -> (Opened, Syncs, TempDir) {
+async fn open() -> (OpenedStore, Syncs, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let syncs = Syncs::default();
     let record = syncs.clone();
-    let on_fsync = FsyncObserver(Arc::new(move |took| record.lock().unwrap().push(took)));
+    let on_fsync = FsyncObserver(Arc::new(move |elapsed| record.lock().unwrap().push(elapsed)));
     let options = StoreOptions { on_fsync: Some(on_fsync), ..StoreOptions::default() };
     let identity = Identity {
         cluster: ClusterId("bench".to_owned()),
@@ -89,9 +89,9 @@ async fn open() -> (Opened, Syncs, TempDir) {
     (Store::create(dir.path(), &identity, options).await.unwrap(), syncs, dir)
 }
 
-async fn append(mut opened: Opened, batch: u64) -> u64 {
+async fn append(mut opened: OpenedStore, batch: u64) -> u64 {
     let (started, mut next) = (Instant::now(), 0);
-    while started.elapsed() < RUN {
+    while started.elapsed() < RUN_TIME {
         opened.log.blocking_append((next..next + batch).map(entry)).await.unwrap();
         next += batch;
     }
@@ -113,11 +113,11 @@ fn command(app: u64) -> Command {
     }
 }
 
-/// Writes answered in `RUN`.
+/// Writes answered in `RUN_TIME`.
 async fn raft(writers: u64, grouped: bool) -> (u64, Syncs) {
     let (opened, syncs, _dir) = open().await;
     let config = Arc::new(recommended_config(Timings::faster(5)));
-    let raft = Raft::new(NodeId(1), config, Alone, opened.log, opened.state_machine).await.unwrap();
+    let raft = Raft::new(NodeId(1), config, NoNetwork, opened.log, opened.state_machine).await.unwrap();
     raft.initialize(BTreeSet::from([NodeId(1)])).await.unwrap();
     raft.wait(None).state(openraft::ServerState::Leader, "leads").await.unwrap();
     syncs.lock().unwrap().clear();
@@ -133,7 +133,7 @@ async fn raft(writers: u64, grouped: bool) -> (u64, Syncs) {
         let (raft, proposer) = (raft.clone(), proposer.clone());
         tasks.spawn(async move {
             let mut written = 0;
-            while started.elapsed() < RUN {
+            while started.elapsed() < RUN_TIME {
                 match grouped {
                     true => proposer.propose(command(writer)).await.map(drop).unwrap(),
                     false => raft.client_write(Batch(vec![command(writer)])).await.map(drop).unwrap(),
@@ -151,12 +151,12 @@ async fn raft(writers: u64, grouped: bool) -> (u64, Syncs) {
 
 /// The network of a cluster of one.
 #[derive(Clone, Copy)]
-struct Alone;
+struct NoNetwork;
 
-type Answer<T, E = openraft::error::Infallible> =
+type RpcResult<T, E = openraft::error::Infallible> =
     Result<T, RPCError<NodeId, BasicNode, RaftError<NodeId, E>>>;
 
-impl openraft::RaftNetworkFactory<TypeConfig> for Alone {
+impl openraft::RaftNetworkFactory<TypeConfig> for NoNetwork {
     type Network = Self;
 
     async fn new_client(&mut self, _target: NodeId, _node: &BasicNode) -> Self {
@@ -164,12 +164,12 @@ impl openraft::RaftNetworkFactory<TypeConfig> for Alone {
     }
 }
 
-impl openraft::RaftNetwork<TypeConfig> for Alone {
+impl openraft::RaftNetwork<TypeConfig> for NoNetwork {
     async fn append_entries(
         &mut self,
         _: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Answer<AppendEntriesResponse<NodeId>> {
+    ) -> RpcResult<AppendEntriesResponse<NodeId>> {
         unreachable!("there are no peers")
     }
 
@@ -183,7 +183,7 @@ impl openraft::RaftNetwork<TypeConfig> for Alone {
         unreachable!("there are no peers")
     }
 
-    async fn vote(&mut self, _: VoteRequest<NodeId>, _: RPCOption) -> Answer<VoteResponse<NodeId>> {
+    async fn vote(&mut self, _: VoteRequest<NodeId>, _: RPCOption) -> RpcResult<VoteResponse<NodeId>> {
         unreachable!("there are no peers")
     }
 }

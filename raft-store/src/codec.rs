@@ -17,12 +17,12 @@ use imbl::Vector;
 use prost::Message;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{Answer, Batch, Fleet, ModulePart};
+use crate::{ApplyResult, Batch, Fleet, ModulePart};
 
-mod answer;
 mod command;
 mod fleet;
 pub mod raft;
+mod reply;
 mod restore;
 
 /// First byte of every encoded message.
@@ -37,39 +37,43 @@ pub enum DecodeError {
 }
 
 pub fn encode_batch(batch: &Batch) -> Vec<u8> {
-    seal(&command::wire::Batch::from(batch))
+    encode_message(&command::wire::Batch::from(batch))
 }
 
 pub fn decode_batch(bytes: &[u8]) -> Result<Batch, DecodeError> {
-    open::<command::wire::Batch>(bytes)?.try_into()
+    decode_message::<command::wire::Batch>(bytes)?.try_into()
 }
 
 /// Encodes the answers to the commands of a batch, one each, in its order.
-pub fn encode_answers(answers: &[Answer]) -> Vec<u8> {
-    let answers = answers.iter().map(answer::wire::Answer::from).collect();
-    seal(&answer::wire::Answers { answers })
+pub fn encode_results(results: &[ApplyResult]) -> Vec<u8> {
+    let results = results.iter().map(reply::wire::Answer::from).collect();
+    encode_message(&reply::wire::Answers { answers: results })
 }
 
-pub fn decode_answers(bytes: &[u8]) -> Result<Vec<Answer>, DecodeError> {
-    open::<answer::wire::Answers>(bytes)?.answers.into_iter().map(answer::wire::Answer::read).collect()
+pub fn decode_results(bytes: &[u8]) -> Result<Vec<ApplyResult>, DecodeError> {
+    decode_message::<reply::wire::Answers>(bytes)?
+        .answers
+        .into_iter()
+        .map(reply::wire::Answer::into_result)
+        .collect()
 }
 
 pub fn encode_fleet(fleet: &Fleet) -> Vec<u8> {
-    seal(&fleet::wire::Fleet::from(fleet))
+    encode_message(&fleet::wire::Fleet::from(fleet))
 }
 
 pub fn decode_fleet(bytes: &[u8]) -> Result<Fleet, DecodeError> {
-    open::<fleet::wire::Fleet>(bytes)?.try_into()
+    decode_message::<fleet::wire::Fleet>(bytes)?.try_into()
 }
 
 /// Encodes the parts of a module alone.
-pub(crate) fn encode_parts(parts: &Vector<Arc<ModulePart>>) -> Vec<u8> {
+pub(crate) fn encode_module_parts(parts: &Vector<Arc<ModulePart>>) -> Vec<u8> {
     let parts = parts.iter().map(|part| command::write_part(part)).collect();
-    seal(&command::wire::ModuleParts { parts })
+    encode_message(&command::wire::ModuleParts { parts })
 }
 
-pub(crate) fn decode_parts(bytes: &[u8]) -> Result<Vector<Arc<ModulePart>>, DecodeError> {
-    let parts = open::<command::wire::ModuleParts>(bytes)?.parts.into_iter();
+pub(crate) fn decode_module_parts(bytes: &[u8]) -> Result<Vector<Arc<ModulePart>>, DecodeError> {
+    let parts = decode_message::<command::wire::ModuleParts>(bytes)?.parts.into_iter();
     Ok(parts.map(|part| Arc::new(command::read_part(part))).collect())
 }
 
@@ -79,44 +83,44 @@ impl From<prost::DecodeError> for DecodeError {
     }
 }
 
-fn seal(message: &impl Message) -> Vec<u8> {
+fn encode_message(message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + message.encoded_len());
     bytes.push(FORMAT);
     message.encode(&mut bytes).expect("a Vec grows");
     bytes
 }
 
-fn open<M: Message + Default>(bytes: &[u8]) -> Result<M, DecodeError> {
+fn decode_message<M: Message + Default>(bytes: &[u8]) -> Result<M, DecodeError> {
     match bytes {
         [FORMAT, message @ ..] => Ok(M::decode(message)?),
         [] => Err(corrupt("there are no bytes")),
-        [format, ..] => Err(newer(&format!("format {format}"))),
+        [format, ..] => Err(newer_version(&format!("format {format}"))),
     }
 }
 
-fn newer(what: &str) -> DecodeError {
+fn newer_version(what: &str) -> DecodeError {
     DecodeError::Newer { what: what.to_owned() }
 }
 
-fn corrupt(why: &str) -> DecodeError {
-    DecodeError::Corrupt { why: why.to_owned() }
+fn corrupt(reason: &str) -> DecodeError {
+    DecodeError::Corrupt { why: reason.to_owned() }
 }
 
 /// Unwraps a part that every writer of this format sets. protobuf leaves a `oneof` empty when its case is not known,
 /// so an absent part was written by a newer version.
-fn known<T>(part: Option<T>, what: &str) -> Result<T, DecodeError> {
-    part.ok_or_else(|| newer(what))
+fn required<T>(field: Option<T>, what: &str) -> Result<T, DecodeError> {
+    field.ok_or_else(|| newer_version(what))
 }
 
-fn port(number: u32) -> Result<u16, DecodeError> {
+fn read_port(number: u32) -> Result<u16, DecodeError> {
     u16::try_from(number).map_err(|_| corrupt("a port above 65535"))
 }
 
-fn app_name(name: &str) -> Result<AppName, DecodeError> {
+fn read_app_name(name: &str) -> Result<AppName, DecodeError> {
     AppName::parse(name).map_err(|err| corrupt(&err.to_string()))
 }
 
-fn module_digest(bytes: &[u8]) -> Result<ModuleDigest, DecodeError> {
+fn read_module_digest(bytes: &[u8]) -> Result<ModuleDigest, DecodeError> {
     bytes.try_into().map(ModuleDigest).map_err(|_| corrupt("a digest is not 32 bytes"))
 }
 
@@ -127,9 +131,9 @@ fn write_json(value: &impl Serialize) -> Vec<u8> {
 }
 
 fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, DecodeError> {
-    serde_json::from_slice(json).map_err(|err| newer(&err.to_string()))
+    serde_json::from_slice(json).map_err(|err| newer_version(&err.to_string()))
 }
 
-fn app_spec(json: &[u8]) -> Result<AppSpec, DecodeError> {
-    AppSpec::from_json(json).map_err(|err| newer(&err.to_string()))
+fn read_app_spec(json: &[u8]) -> Result<AppSpec, DecodeError> {
+    AppSpec::from_json(json).map_err(|err| newer_version(&err.to_string()))
 }

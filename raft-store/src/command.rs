@@ -5,9 +5,9 @@ use std::time::Duration;
 use flotilla_spec::{AppName, AppSpec, ModuleDigest, Replicas};
 
 use crate::fleet::{
-    Availability, Balancer, Ballot, CertificateChange, ClusterId, DayOffset, Desired, DrainPhase,
-    GenerationId, HistoryEntry, Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember,
-    RestoreChange, Steer, Step, TargetOrder, TeamChange, Timestamp, Trust, TrustChange,
+    Availability, Balancer, CertificateChange, ClusterId, Desired, DrainPhase, GenerationId, HistoryEntry,
+    Member, ModuleChange, NodeId, NodeKey, Presence, ReplaceMember, RestoreChange, RolloutAction, Step,
+    TargetOverride, TeamChange, Timestamp, Trust, TrustChange, VoterPreference, WallClockOffset,
 };
 
 /// One log entry: commands of several writers, applied in order, each answered on its own.
@@ -100,7 +100,7 @@ pub enum Change {
     /// Says whether a member is to vote.
     SetBallot {
         node: NodeId,
-        ballot: Ballot,
+        ballot: VoterPreference,
     },
     /// Drains a node: it gives up its traffic phase by phase, and what is still open after `deadline` is cut off.
     DrainNode {
@@ -140,7 +140,7 @@ pub enum Change {
     Steer {
         app: AppName,
         if_version: Option<u64>,
-        steer: Steer,
+        steer: RolloutAction,
     },
     /// Overrides the number of replicas that the spec of an app asks for; `None` removes the override.
     ScaleApp {
@@ -152,14 +152,14 @@ pub enum Change {
     SetTarget {
         app: AppName,
         target: String,
-        order: TargetOrder,
+        order: TargetOverride,
     },
     /// Like `SetTarget`, for a target of the serving spec that the wanted spec lacks: during a rollout, or after one
     /// has failed.
     SetServingTarget {
         app: AppName,
         target: String,
-        order: TargetOrder,
+        order: TargetOverride,
     },
     /// Registers a load balancer outside the fleet, which is told from now on where apps serve.
     PutBalancer {
@@ -181,7 +181,7 @@ pub enum Change {
     TakeControl {
         term: u64,
         node: NodeId,
-        day_offset: DayOffset,
+        day_offset: WallClockOffset,
     },
     /// Applies a decision of the coordinator of `term`; refused when another term has taken control.
     Coordinate {
@@ -207,9 +207,9 @@ impl Change {
     }
 
     /// The node that this change adds to the cluster, if it adds one.
-    pub fn newcomer(&self) -> Option<&Member> {
+    pub fn joining_member(&self) -> Option<&Member> {
         if let Self::By { change, .. } = self {
-            return change.newcomer();
+            return change.joining_member();
         }
         if let Self::ReplaceMember(change) = self {
             return Some(&change.member);

@@ -13,17 +13,17 @@
 //! One thread writes (`writer`). The rules and where they come from stand with the code that keeps them.
 //! Nothing here knows what a command means.
 
-mod aside;
+mod ab_file;
 mod chunk;
 pub(crate) mod engine;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
+mod last_known_good;
 mod lock;
 mod open;
 mod record;
 mod recover;
-mod served;
-mod slots;
+mod set_aside;
 pub(crate) mod snapshot;
 mod status;
 pub(crate) mod writer;
@@ -34,17 +34,17 @@ use tokio::sync::watch;
 
 pub(crate) use self::lock::DirLock;
 pub use self::{
+    last_known_good::{LastKnownGood, LastKnownGoodFile},
     open::{OpenError, Store, StoreOptions},
     record::Identity,
-    recover::INDEXES_PASSED_OVER,
-    served::{Served, ServedFile},
+    recover::RECOVERY_INDEX_GAP,
     status::{FsyncObserver, StoreStatus},
 };
 use crate::{Fleet, log::LogStore, state_machine::StateMachine};
 
 /// A store that was opened, checked, and may take part in Raft.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenedStore {
     pub identity: Identity,
     pub log: LogStore,
     pub state_machine: StateMachine,

@@ -15,36 +15,37 @@ use flotilla_spec::{AppName, ModuleDigest};
 use imbl::{OrdMap, Vector};
 use sha2::{Digest as _, Sha256};
 
-use crate::{Change, Command, Level, Rejection, Reply, RequestId, Transition};
+use crate::{Change, Command, Rejection, Reply, RequestId, SchemaVersion, Transition};
 
+mod acme;
 mod app;
 mod assignment;
 mod audit;
 mod balancer;
 mod certificate;
-mod check;
-mod difference;
+mod diff;
 mod drain;
 mod grant;
 mod history;
 mod id;
+mod invariants;
+mod liveness;
 mod member;
 mod module;
-mod order;
+mod node_view;
 mod port;
-mod presence;
 mod recover;
 mod rejoin;
 mod restore;
 mod rollout;
 mod scale;
-mod seen;
+mod security;
 mod target;
 mod team;
 #[doc(hidden)]
 pub mod testing;
-mod trust;
 
+pub use acme::{Challenge, Issuer, OpenOrder, Order, OrderChange};
 pub use app::{App, Cause, Generation, GenerationState, HistoryEntry, spec_digest};
 pub use assignment::{Assignment, Desired, Traffic, traffic};
 pub use audit::{AUDITS_MAX, Audit};
@@ -53,23 +54,22 @@ pub use certificate::{CERTIFICATES_MAX, Certificate, CertificateChange, Origin, 
 pub use drain::{DRAIN_DEADLINE, DRAIN_QUIET, Drain, DrainPhase};
 pub use grant::{Grant, GrantKind};
 pub use history::{EventId, LostChanges};
-pub use id::{ClusterId, DayOffset, GenerationId, NodeId, Timestamp};
-pub use member::{Availability, Ballot, Member};
+pub use id::{ClusterId, GenerationId, NodeId, Timestamp, WallClockOffset};
+pub use liveness::{Absence, Presence};
+pub use member::{Availability, Member, VoterPreference};
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
-pub use order::{Issuer, OpenOrder, Order, OrderChange, Proof};
-pub use port::{Holders, PortId};
-pub use presence::{Absence, Presence};
+pub use port::{PortId, PortOwners};
 pub use recover::FORMER_MAX;
 pub use rejoin::{ALARMS_MAX, Alarm, ExpectedMember, Recovery, RecoveryPoint, ReplaceMember};
 pub use restore::{DeferredBalancer, PortReservations, PortsByNode, RestoreChange};
-pub use rollout::{Promotion, Rollout, RolloutState, Steer, Step};
+pub use rollout::{Promotion, Rollout, RolloutAction, RolloutState, Step};
 pub use scale::{Scale, ScaledBy};
-pub use target::{TARGETS_SET_MAX, TargetOrder, TargetSetting, pools_emptied, targets_of};
-pub use team::{Object, Owner, Quota, Team, TeamChange, Teams};
-pub use trust::{
-    Authority, Blob, Guest, INVITATIONS_MAX, Invitation, KeyDigest, NewDataKey, NodeKey, Predecessor, Role,
+pub use security::{
+    Blob, ClusterCa, INVITATIONS_MAX, Invitation, Invitee, KeyDigest, NewDataKey, NodeKey, Predecessor, Role,
     SECRETS_MAX, Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User, host_of,
 };
+pub use target::{TARGETS_SET_MAX, TargetOverride, TargetSetting, pools_emptied, targets_of};
+pub use team::{Object, Owner, Quota, Team, TeamChange, Teams};
 
 /// Most versions of an app that `history` shows and `rollback --to` can reach.
 pub const HISTORY_MAX: usize = 10;
@@ -81,7 +81,7 @@ pub const EVENT_BYTES_MAX: usize = 1 << 10;
 pub const CLIENTS_MAX: usize = 1_024;
 /// Most apps per region. This is a limit of the product, not of the data structure.
 pub const APPS_MAX: usize = 10_000;
-/// Schema version of a new fleet. Later changes may raise it ([`crate::Level`]), and a node refuses a fleet whose
+/// Schema version of a new fleet. Later changes may raise it ([`crate::SchemaVersion`]), and a node refuses a fleet whose
 /// schema version is higher than the one it knows.
 pub const SCHEMA_VERSION: u32 = 1;
 
@@ -97,7 +97,7 @@ pub struct Fleet {
     /// Members that are away, each with the time it went.
     pub absences: BTreeMap<NodeId, Absence>,
     /// Members whose vote people have decided about; the fleet decides about all others.
-    pub ballots: BTreeMap<NodeId, Ballot>,
+    pub ballots: BTreeMap<NodeId, VoterPreference>,
     /// Recoveries, members that returned under a new id, and alarms about their stores.
     pub recovery: Arc<Recovery>,
     pub apps: OrdMap<AppName, Arc<App>>,
@@ -105,7 +105,7 @@ pub struct Fleet {
     /// The apps that hold each TCP port of a node. An app keeps a port, and a host name there, from the moment a
     /// generation is placed until the last generation that uses it has left the node. What its wanted generation no
     /// longer asks for may by then belong to another app as well.
-    pub ports: OrdMap<(NodeId, PortId), Arc<Holders>>,
+    pub ports: OrdMap<(NodeId, PortId), Arc<PortOwners>>,
     pub assignments: OrdMap<NodeId, OrdMap<(AppName, GenerationId), Arc<Assignment>>>,
     /// Rollouts by the generation they lead to. Each generation has one; only the rollout to an app's wanted
     /// generation may be unfinished. Finished ones stay as long as their generation does.
@@ -134,7 +134,7 @@ pub struct Fleet {
     /// Recent events, oldest first.
     pub events: Vector<Arc<Event>>,
     /// The last request of each client, by client.
-    pub requests: OrdMap<String, Arc<AnsweredRequest>>,
+    pub requests: OrdMap<String, Arc<CompletedRequest>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -147,7 +147,7 @@ pub struct Cluster {
     /// The leader that may advance rollouts. Commands of an older term change nothing.
     pub controller: Controller,
     /// Difference between the fleet's clock and the time of day, as the leader told it last.
-    pub day_offset: DayOffset,
+    pub day_offset: WallClockOffset,
     /// Ids of the cluster before it was founded anew, the latest last.
     pub formerly: Vec<ClusterId>,
 }
@@ -173,65 +173,65 @@ pub struct Event {
 
 /// The last request of a client, with its answer, which a retry gets again.
 #[derive(Clone, Debug, PartialEq)]
-pub struct AnsweredRequest {
+pub struct CompletedRequest {
     pub sequence: u64,
-    pub answer: Answer,
+    pub answer: ApplyResult,
     /// Log index of the answer, by which `CLIENTS_MAX` finds the client that wrote least recently.
     pub index: u64,
 }
 
-pub type Answer = Result<Reply, Rejection>;
+pub type ApplyResult = Result<Reply, Rejection>;
 
 /// When a change happens: the only clock that `apply` knows.
 #[derive(Clone, Copy)]
-struct At {
+struct LogPosition {
     index: u64,
     /// Time on the fleet's clock, from which durations are measured.
     time: Timestamp,
     /// Time of day, for people.
-    day: Timestamp,
+    wall_time: Timestamp,
 }
 
 impl Fleet {
     /// Applies the command at log index `index`. A refused command changes nothing but index, clock and remembered
     /// requests.
-    pub fn apply(&mut self, index: u64, command: &Command) -> Answer {
+    pub fn apply(&mut self, index: u64, command: &Command) -> ApplyResult {
         self.index = index;
         // A leader that has not applied all of the log yet may stamp an earlier time than an entry before has.
         self.time = self.time.max(command.time);
-        if let Some(answer) = command.request.as_ref().and_then(|request| self.answered(request)) {
-            return answer;
+        if let Some(result) = command.request.as_ref().and_then(|request| self.cached_result(request)) {
+            return result;
         }
         // Members of the first version take the command's time as it is, so this one must too while there are any.
-        let all_have_clocks = self.level() >= Level::V0_2;
+        let all_have_clocks = self.supported_schema_version() >= SchemaVersion::V0_2;
         let time = if all_have_clocks { self.time } else { command.time };
-        let at = At { index, time, day: self.day(time) };
-        let answer = self.change(at, &command.change);
-        if answer.is_ok() {
-            self.contains(&command.change);
+        let at = LogPosition { index, time, wall_time: self.wall_time(time) };
+        let result = self.apply_change(at, &command.change);
+        if result.is_ok() {
+            self.raise_schema_version(&command.change);
         }
-        if !all_have_clocks && self.level() >= Level::V0_2 {
+        if !all_have_clocks && self.supported_schema_version() >= SchemaVersion::V0_2 {
             // Until now each member had a clock of its own: one that began with a snapshot of the first version has not
             // seen every time that others have.
-            self.time = self.newest_stamp().max(command.time);
+            self.time = self.latest_timestamp().max(command.time);
         }
         if let Some(request) = &command.request {
-            self.remember(index, request, &answer);
+            self.cache_result(index, request, &result);
         }
-        answer
+        result
     }
 
     /// Converts a time on the fleet's clock into the time of day.
-    pub fn day(&self, time: Timestamp) -> Timestamp {
-        self.cluster.day_offset.day(time)
+    pub fn wall_time(&self, time: Timestamp) -> Timestamp {
+        self.cluster.day_offset.to_wall_clock(time)
     }
 
     /// When the latest thing in the fleet began from which a duration is measured. All members know the same.
-    pub(crate) fn newest_stamp(&self) -> Timestamp {
+    pub(crate) fn latest_timestamp(&self) -> Timestamp {
         let drains = self.members.values().filter_map(|member| member.drain).map(|drain| drain.since);
         let absences = self.absences.values().map(|absence| absence.since);
         let scales = self.apps.values().filter_map(|app| app.scale).map(|scale| scale.since);
-        let assignments = self.assignments.values().flatten().map(|(_, asked)| asked.since);
+        let assignments = self.assignments.values().flatten().map(|(_, assignment)| assignment.since);
         let rollouts = self.rollouts.values().flat_map(|rollout| {
             rollout.steps.values().filter_map(Step::since).chain([rollout.started, rollout.progressed])
         });
@@ -243,7 +243,7 @@ impl Fleet {
         Sha256::digest(crate::codec::encode_fleet(self)).into()
     }
 
-    fn change(&mut self, at: At, change: &Change) -> Answer {
+    fn apply_change(&mut self, at: LogPosition, change: &Change) -> ApplyResult {
         let initialised = !self.cluster.id.0.is_empty();
         if !initialised && !matches!(change, Change::InitCluster { .. } | Change::FoundCluster { .. }) {
             return Err(Rejection::NotInitialised);
@@ -251,7 +251,7 @@ impl Fleet {
         match change {
             Change::InitCluster { id, name, member } => self.init_cluster(at, id, name, member),
             Change::FoundCluster { id, name, member, trust } => {
-                self.found_cluster(at, (id, name), member, trust)
+                self.init_secured_cluster(at, (id, name), member, trust)
             }
             // It was asked for before the cluster was closed, or began to be.
             Change::AddMember { .. } if self.trust.is_some() => {
@@ -271,13 +271,13 @@ impl Fleet {
                 self.change_in_team(at, team, *authorized_at, change)
             }
             Change::By { who, change } => {
-                let answer = self.change(at, change);
-                self.note_change(at, who, change, &answer);
-                answer
+                let result = self.apply_change(at, change);
+                self.record_audit_entry(at, who, change, &result);
+                result
             }
             Change::UpdateMember { node, member } => self.update_member(at, *node, member),
             Change::SetAvailability { node, availability } => self.set_availability(at, *node, *availability),
-            Change::SetBallot { node, ballot } => self.set_ballot(at, *node, *ballot),
+            Change::SetBallot { node, ballot } => self.set_voter_preference(at, *node, *ballot),
             Change::DrainNode { node, deadline, quiet, leaves, cut } => {
                 self.drain_node(at, *node, (*deadline, *quiet), *leaves, *cut)
             }
@@ -289,7 +289,7 @@ impl Fleet {
                 self.roll_back_app(at, app, *to, *if_version, placed)
             }
             Change::Steer { app, if_version, steer } => {
-                self.steer(at, app, *if_version, *steer)?;
+                self.control_rollout(at, app, *if_version, *steer)?;
                 Ok(Reply::Done)
             }
             Change::ScaleApp { app, replicas, if_version } => self.scale_app(at, app, *replicas, *if_version),
@@ -302,7 +302,7 @@ impl Fleet {
             }
             Change::RemoveBalancer { name } => self.remove_balancer(at, name),
             Change::Tell { source, message } => {
-                self.record(at, None, None, format!("sync from {source}: {message}"));
+                self.record_event(at, None, None, format!("sync from {source}: {message}"));
                 Ok(Reply::Done)
             }
             Change::TakeControl { term, node, day_offset } => {
@@ -313,26 +313,30 @@ impl Fleet {
                 if *term != current {
                     return Err(Rejection::StaleTerm { proposed: *term, current });
                 }
-                self.coordinate(at, transition)
+                self.apply_transition(at, transition)
             }
         }
     }
 
-    fn coordinate(&mut self, at: At, transition: &Transition) -> Answer {
+    fn apply_transition(&mut self, at: LogPosition, transition: &Transition) -> ApplyResult {
         match transition {
             Transition::Advance { app, generation, steps, why } => {
                 self.advance(at, app, *generation, steps, why)
             }
             Transition::Complete { app, generation } => self.complete(at, app, *generation),
-            Transition::RollBack { app, generation, reason } => self.turn_back(at, app, *generation, reason),
+            Transition::RollBack { app, generation, reason } => {
+                self.roll_back_rollout(at, app, *generation, reason)
+            }
             Transition::RolledBack { app, generation, missing } => {
-                self.rolled_back(at, app, *generation, missing)
+                self.finish_rollback(at, app, *generation, missing)
             }
             Transition::Pause { app, generation, reason } => self.pause(at, app, *generation, reason),
             Transition::Assign { node, app, generation, desired } => {
                 self.assign(at, *node, app, *generation, *desired)
             }
-            Transition::Forget { node, app, generation } => self.forget(at, *node, app, *generation),
+            Transition::Forget { node, app, generation } => {
+                self.remove_assignment(at, *node, app, *generation)
+            }
             Transition::Place { app, generation, node } => self.place(at, app, *generation, *node),
             Transition::PlaceStable { app, generation, node } => {
                 self.place_stable(at, app, *generation, *node)
@@ -340,12 +344,14 @@ impl Fleet {
             Transition::JoinRollout { app, generation, node } => {
                 self.join_rollout(at, app, *generation, *node)
             }
-            Transition::Note { app, node, message } => self.note(at, app, *node, message),
+            Transition::Note { app, node, message } => self.record_node_message(at, app, *node, message),
             Transition::ChoosePorts { node, app, generation, taken } => {
-                self.choose_other_ports(at, *node, app, *generation, taken)
+                self.replace_ports(at, *node, app, *generation, taken)
             }
             Transition::AdvanceDrain { node, phase, why } => self.advance_drain(at, *node, *phase, why),
-            Transition::TellPresence { node, presence, why } => self.tell_presence(at, *node, *presence, why),
+            Transition::TellPresence { node, presence, why } => {
+                self.record_liveness(at, *node, *presence, why)
+            }
             Transition::Scale { app, replicas, short, reason } => {
                 self.autoscale(at, app, *replicas, *short, reason)
             }
@@ -353,16 +359,22 @@ impl Fleet {
         Ok(Reply::Done)
     }
 
-    fn note(&mut self, at: At, app: &AppName, node: NodeId, message: &str) -> Result<(), Rejection> {
+    fn record_node_message(
+        &mut self,
+        at: LogPosition,
+        app: &AppName,
+        node: NodeId,
+        message: &str,
+    ) -> Result<(), Rejection> {
         if !self.apps.contains_key(app) {
             return Err(Rejection::NoSuchApp { app: app.clone() });
         }
-        let what = format!("node {}: {message}", self.node_name(node));
-        self.record(at, Some(app), Some(node), what);
+        let text = format!("node {}: {message}", self.node_name(node));
+        self.record_event(at, Some(app), Some(node), text);
         Ok(())
     }
 
-    fn answered(&self, request: &RequestId) -> Option<Answer> {
+    fn cached_result(&self, request: &RequestId) -> Option<ApplyResult> {
         let last = self.requests.get(&request.client)?;
         match request.sequence.cmp(&last.sequence) {
             std::cmp::Ordering::Equal => Some(last.answer.clone()),
@@ -374,7 +386,7 @@ impl Fleet {
         }
     }
 
-    fn remember(&mut self, index: u64, request: &RequestId, answer: &Answer) {
+    fn cache_result(&mut self, index: u64, request: &RequestId, result: &ApplyResult) {
         if !self.requests.contains_key(&request.client)
             && self.requests.len() >= CLIENTS_MAX
             && let Some(oldest) = self.requests.iter().min_by_key(|(_, last)| last.index)
@@ -382,11 +394,17 @@ impl Fleet {
             let client = oldest.0.clone();
             self.requests.remove(&client);
         }
-        let answered = AnsweredRequest { sequence: request.sequence, answer: answer.clone(), index };
-        self.requests.insert(request.client.clone(), Arc::new(answered));
+        let completed = CompletedRequest { sequence: request.sequence, answer: result.clone(), index };
+        self.requests.insert(request.client.clone(), Arc::new(completed));
     }
 
-    fn record(&mut self, at: At, app: Option<&AppName>, node: Option<NodeId>, mut message: String) {
+    fn record_event(
+        &mut self,
+        at: LogPosition,
+        app: Option<&AppName>,
+        node: Option<NodeId>,
+        mut message: String,
+    ) {
         if message.len() > EVENT_BYTES_MAX {
             let end = (0..=EVENT_BYTES_MAX - '…'.len_utf8()).rev().find(|end| message.is_char_boundary(*end));
             message.truncate(end.unwrap_or(0));
@@ -395,7 +413,7 @@ impl Fleet {
         if self.events.len() >= EVENTS_MAX {
             self.events.pop_front();
         }
-        let event = Event { index: at.index, time: at.day, app: app.cloned(), node, message };
+        let event = Event { index: at.index, time: at.wall_time, app: app.cloned(), node, message };
         self.events.push_back(Arc::new(event));
     }
 }

@@ -8,11 +8,12 @@ use crate::{Batch, Fleet, codec};
 
 /// One command of each kind, encoded as existing stores hold them.
 pub(crate) static EVERY_COMMAND: LazyLock<Vec<u8>> =
-    LazyLock::new(|| bytes(include_str!("../testdata/batch.hex")));
+    LazyLock::new(|| decode_hex(include_str!("../testdata/batch.hex")));
 /// The encoded fleet that [`EVERY_COMMAND`] makes.
-pub(crate) static FLEET: LazyLock<Vec<u8>> = LazyLock::new(|| bytes(include_str!("../testdata/fleet.hex")));
+pub(crate) static FLEET: LazyLock<Vec<u8>> =
+    LazyLock::new(|| decode_hex(include_str!("../testdata/fleet.hex")));
 
-fn bytes(hex: &str) -> Vec<u8> {
+fn decode_hex(hex: &str) -> Vec<u8> {
     let digits: Vec<u8> =
         hex.bytes().filter_map(|digit| char::from(digit).to_digit(16)?.try_into().ok()).collect();
     digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()
@@ -22,27 +23,27 @@ fn bytes(hex: &str) -> Vec<u8> {
 /// each command: one that got it from the log, and one that came by way of a snapshot.
 pub fn fleet_commands(data: &[u8]) {
     let Ok(batch) = codec::decode_batch(data) else { return };
-    let again = codec::decode_batch(&codec::encode_batch(&batch)).expect("what was written");
-    assert_eq!(again, batch);
-    let grown = codec::decode_fleet(&FLEET).expect("a fleet of our own");
-    for fleet in [Fleet::default(), grown] {
-        both(fleet, &batch, &again);
+    let decoded = codec::decode_batch(&codec::encode_batch(&batch)).expect("what was written");
+    assert_eq!(decoded, batch);
+    let populated = codec::decode_fleet(&FLEET).expect("a fleet of our own");
+    for fleet in [Fleet::default(), populated] {
+        check_replicas_agree(fleet, &batch, &decoded);
     }
 }
 
-fn both(mut first: Fleet, batch: &Batch, again: &Batch) {
+fn check_replicas_agree(mut first: Fleet, batch: &Batch, decoded: &Batch) {
     let restore = |fleet: &Fleet| codec::decode_fleet(&codec::encode_fleet(fleet)).expect("what was written");
     let mut second = restore(&first);
-    let begin = first.index + 1;
-    for (number, (command, same)) in (0_u64..).zip(batch.0.iter().zip(&again.0)) {
+    let first_index = first.index + 1;
+    for (number, (command, decoded_command)) in (0_u64..).zip(batch.0.iter().zip(&decoded.0)) {
         // Two commands in one entry share their index.
-        let index = begin + number / 2;
+        let index = first_index + number / 2;
         let before = first.clone();
-        let answer = first.apply(index, command);
-        assert_eq!(answer, second.apply(index, same), "{command:?}");
+        let result = first.apply(index, command);
+        assert_eq!(result, second.apply(index, decoded_command), "{command:?}");
         assert_eq!(first, second, "{command:?}");
         assert_eq!(first.check(), Ok(()), "after {command:?}");
-        if answer.is_err() {
+        if result.is_err() {
             let (index, time, requests) = (first.index, first.time, first.requests.clone());
             // Who was refused what is remembered.
             let audit = first.audit.clone();
@@ -66,12 +67,12 @@ mod tests {
     use super::{replay::replay, *};
 
     #[test]
-    fn any_commands_leave_two_replicas_the_same() {
+    fn two_replicas_stay_identical_after_any_commands() {
         replay("fleet_commands", 3_000, fleet_commands);
     }
 
     #[test]
-    fn what_was_changed_on_its_way_is_noticed_or_the_same() {
+    fn a_corrupted_record_is_detected_or_decodes_unchanged() {
         replay("stored_records", 3_000, stored_records);
     }
 }

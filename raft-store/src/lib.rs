@@ -14,12 +14,12 @@ mod fleet;
 
 // Their form in the log.
 pub mod codec;
-mod level;
+mod schema_version;
 
 // The way into the log and onto the disk.
 mod disk;
-mod idle;
 mod log;
+mod null_store;
 mod propose;
 mod state_machine;
 pub mod types;
@@ -30,12 +30,12 @@ pub mod fuzz;
 
 pub use command::*;
 pub use disk::{
-    FsyncObserver, INDEXES_PASSED_OVER, Identity, OpenError, Opened, Served, ServedFile, Store, StoreOptions,
-    StoreStatus,
+    FsyncObserver, Identity, LastKnownGood, LastKnownGoodFile, OpenError, OpenedStore, RECOVERY_INDEX_GAP,
+    Store, StoreOptions, StoreStatus,
 };
 pub use fleet::*;
-pub use idle::{IdleLog, IdleStateMachine};
-pub use level::{FIELDS, Level, TooNew};
 pub use log::{LogEnd, LogStore};
+pub use null_store::{NullLogStore, NullStateMachine};
 pub use propose::{ProposeError, ProposeOptions, Proposer, ProposerTask};
+pub use schema_version::{FIELDS, SchemaVersion, TooNew};
 pub use state_machine::{SnapshotBuilder, State as AppliedState, StateMachine};

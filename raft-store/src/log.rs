@@ -19,7 +19,7 @@ use crate::{
     disk::{
         DirLock,
         engine::{Engine, EngineError},
-        writer::{Op, Poisoned, View, Writer},
+        writer::{LogView, PoisonedError, WriteOp, Writer},
     },
     types::{Entry, LogId, StorageError, TypeConfig, Vote},
 };
@@ -48,8 +48,8 @@ impl LogStore {
     }
 
     async fn read(&self, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
-        let begin = self.view().purged.map_or(0, |purged| purged.index + 1);
-        let indexes = indexes.start.max(begin)..indexes.end;
+        let first_retained = self.view().purged.map_or(0, |purged| purged.index + 1);
+        let indexes = indexes.start.max(first_retained)..indexes.end;
         if indexes.is_empty() {
             return Ok(Vec::new());
         }
@@ -70,26 +70,28 @@ impl LogStore {
     }
 
     /// Waits until an entry at index `first` may be written, and refuses one that would leave a gap in the log.
-    async fn wait_for_place(&self, first: u64) -> Result<(), StorageError> {
-        let View { purged, last, .. } = self.view();
+    async fn wait_until_appendable(&self, first: u64) -> Result<(), StorageError> {
+        let LogView { purged, last, .. } = self.view();
         if last.is_some_and(|last| last.index + 1 == first) || (last, purged) == (None, None) {
             return Ok(());
         }
         match purged.map(|purged| (purged, purged.index + 1)) {
             // Such entries are purged already, so no reader ever sees them.
-            Some((_, begin)) if first < begin && last.is_none() => Ok(()),
-            Some((purged, begin)) if first == begin => {
-                self.writer.purge_allowed(&purged).await.map_err(|err| write_error(ErrorSubject::Logs, err))
-            }
+            Some((_, first_retained)) if first < first_retained && last.is_none() => Ok(()),
+            Some((purged, first_retained)) if first == first_retained => self
+                .writer
+                .wait_until_purgeable(&purged)
+                .await
+                .map_err(|err| write_error(ErrorSubject::Logs, err)),
             Some(_) | None => {
-                let why = format!("entry {first} does not follow {last:?}, purged {purged:?}");
-                let poisoned = self.writer.state().poison(&why);
+                let reason = format!("entry {first} does not follow {last:?}, purged {purged:?}");
+                let poisoned = self.writer.state().poison(&reason);
                 Err(write_error(ErrorSubject::LogIndex(first), poisoned))
             }
         }
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> LogView {
         self.writer.state().view().clone()
     }
 }
@@ -136,7 +138,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = self.writer.write(Op::Vote(*vote)).await;
+        let saved = self.writer.write(WriteOp::Vote(*vote)).await;
         saved.map_err(|err| write_error(ErrorSubject::Vote, err))
     }
 
@@ -168,15 +170,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.log_io_completed(Ok(()));
             return Ok(());
         };
-        self.wait_for_place(encoded[0].0).await?;
+        self.wait_until_appendable(encoded[0].0).await?;
         // openraft 0.9 awaits the callback before it does anything else, so waiting here costs nothing.
-        let written = self.writer.write(Op::Append { entries: encoded, last }).await;
+        let written = self.writer.write(WriteOp::Append { entries: encoded, last }).await;
         callback.log_io_completed(written.map_err(std::io::Error::other));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let truncated = self.writer.write(Op::Truncate { since: log_id.index }).await;
+        let truncated = self.writer.write(WriteOp::Truncate { since: log_id.index }).await;
         truncated.map_err(|err| write_error(ErrorSubject::Log(log_id), err))
     }
 
@@ -189,7 +191,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 fn read(engine: &Engine, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, EngineError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
-    engine.each(indexes, |index, entry| {
+    engine.for_each_entry(indexes, |index, entry| {
         bytes += entry.len();
         // The first entry is always returned: after an empty answer openraft would ask for the same range for ever.
         if !entries.is_empty() && bytes > bytes_max {
@@ -217,7 +219,7 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
     start..end
 }
 
-fn write_error(subject: ErrorSubject<NodeId>, err: Poisoned) -> StorageError {
+fn write_error(subject: ErrorSubject<NodeId>, err: PoisonedError) -> StorageError {
     storage_error(subject, ErrorVerb::Write, err)
 }
 

@@ -13,8 +13,8 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    Answer, Batch, Change, Command, NodeId, codec,
-    types::{Answers, Raft},
+    ApplyResult, Batch, Change, Command, NodeId, codec,
+    types::{ApplyResults, Raft},
 };
 
 /// Most commands in one entry.
@@ -67,22 +67,22 @@ pub enum ProposeError {
 /// Handle that hands commands to the [`ProposerTask`]. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Proposer {
-    waiting: mpsc::Sender<Waiting>,
+    waiting: mpsc::Sender<PendingCommand>,
 }
 
 /// Proposes the commands that the [`Proposer`]s hand over, until the last of them is dropped.
 pub struct ProposerTask {
     raft: Raft,
     options: ProposeOptions,
-    incoming: mpsc::Receiver<Waiting>,
-    waiting: VecDeque<Waiting>,
+    incoming: mpsc::Receiver<PendingCommand>,
+    waiting: VecDeque<PendingCommand>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingCommand {
     command: Command,
     bytes: usize,
-    answer: oneshot::Sender<Result<Answer, ProposeError>>,
+    result_tx: oneshot::Sender<Result<ApplyResult, ProposeError>>,
 }
 
 impl Proposer {
@@ -94,20 +94,20 @@ impl Proposer {
 
     /// Proposes a command, and returns its answer once it was applied on this node. Dropping the future before the
     /// command's turn has come withdraws it.
-    pub async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
-        let (command, bytes) = measure(command);
+    pub async fn propose(&self, command: Command) -> Result<ApplyResult, ProposeError> {
+        let (command, bytes) = with_encoded_len(command);
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes, max: COMMAND_BYTES_MAX });
         }
-        let (answer, answered) = oneshot::channel();
-        self.waiting.try_send(Waiting { command, bytes, answer }).map_err(|err| match err {
+        let (result_tx, result_rx) = oneshot::channel();
+        self.waiting.try_send(PendingCommand { command, bytes, result_tx }).map_err(|err| match err {
             mpsc::error::TrySendError::Full(_) => ProposeError::Busy,
             mpsc::error::TrySendError::Closed(_) => {
                 ProposeError::Fatal("the proposer has stopped".to_owned())
             }
         })?;
         // A task that ended without an answer may have proposed the command.
-        answered.await.unwrap_or(Err(ProposeError::Unknown))
+        result_rx.await.unwrap_or(Err(ProposeError::Unknown))
     }
 }
 
@@ -122,7 +122,7 @@ impl ProposerTask {
                 let Ok(next) = self.incoming.try_recv() else { break };
                 self.waiting.push_back(next);
             }
-            self.waiting.retain(|waiting| !waiting.answer.is_closed());
+            self.waiting.retain(|waiting| !waiting.result_tx.is_closed());
             let batch = take_batch(&mut self.waiting);
             if !batch.is_empty() {
                 self.propose(batch).await;
@@ -130,25 +130,25 @@ impl ProposerTask {
         }
     }
 
-    async fn propose(&self, batch: Vec<Waiting>) {
-        let (commands, answers): (Vec<_>, Vec<_>) =
-            batch.into_iter().map(|waiting| (waiting.command, waiting.answer)).unzip();
+    async fn propose(&self, batch: Vec<PendingCommand>) {
+        let (commands, senders): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|waiting| (waiting.command, waiting.result_tx)).unzip();
         match self.write(Batch(commands)).await {
-            Ok(Answers(results)) => {
-                debug_assert_eq!(answers.len(), results.len(), "one answer per command");
-                for (answer, result) in answers.into_iter().zip(results) {
-                    let _gone = answer.send(Ok(result));
+            Ok(ApplyResults(results)) => {
+                debug_assert_eq!(senders.len(), results.len(), "one answer per command");
+                for (sender, result) in senders.into_iter().zip(results) {
+                    let _closed = sender.send(Ok(result));
                 }
             }
             Err(err) => {
-                for answer in answers {
-                    let _gone = answer.send(Err(err.clone()));
+                for sender in senders {
+                    let _closed = sender.send(Err(err.clone()));
                 }
             }
         }
     }
 
-    async fn write(&self, batch: Batch) -> Result<Answers, ProposeError> {
+    async fn write(&self, batch: Batch) -> Result<ApplyResults, ProposeError> {
         self.require_leadership()?;
         let written = tokio::time::timeout(self.options.write_timeout, self.raft.client_write(batch)).await;
         match written {
@@ -174,8 +174,9 @@ impl ProposerTask {
         if metrics.current_leader != Some(metrics.id) {
             return Err(ProposeError::NotLeader { leader: metrics.current_leader });
         }
-        let silence = metrics.millis_since_quorum_ack.map(Duration::from_millis);
-        match silence.is_some_and(|silence| silence > self.options.quorum_timeout) {
+        let since_quorum_ack = metrics.millis_since_quorum_ack.map(Duration::from_millis);
+        match since_quorum_ack.is_some_and(|since_quorum_ack| since_quorum_ack > self.options.quorum_timeout)
+        {
             true => Err(ProposeError::NoQuorum),
             false => Ok(()),
         }
@@ -187,49 +188,49 @@ impl ProposerTask {
 /// Ids come from the log index, so two changes that could make the same kind of id, of one app or of the
 /// members, never share an entry. The later one waits, and with it everything of that app behind it. What
 /// the coordinator decides makes no ids: all of one round may share an entry.
-fn take_batch(waiting: &mut VecDeque<Waiting>) -> Vec<Waiting> {
-    let mut batch: Vec<Waiting> = Vec::new();
+fn take_batch(waiting: &mut VecDeque<PendingCommand>) -> Vec<PendingCommand> {
+    let mut batch: Vec<PendingCommand> = Vec::new();
     let mut bytes = 0;
-    let mut seen: BTreeMap<Subject, Sharing> = BTreeMap::new();
-    let mut left = VecDeque::new();
+    let mut seen: BTreeMap<ConflictKey, EntrySharing> = BTreeMap::new();
+    let mut deferred = VecDeque::new();
     for next in waiting.drain(..) {
-        let (sharing, subjects) = subjects(&next.command.change);
+        let (sharing, keys) = conflict_keys(&next.command.change);
         let fits = batch.is_empty() || (batch.len() < COMMANDS_MAX && bytes + next.bytes <= ENTRY_BYTES_MAX);
-        let is_free = subjects.iter().all(|subject| match (seen.get(subject), sharing) {
-            (None, _) | (Some(Sharing::Yes), Sharing::Yes) => true,
-            (Some(Sharing::Yes | Sharing::No), _) => false,
+        let has_no_conflict = keys.iter().all(|key| match (seen.get(key), sharing) {
+            (None, _) | (Some(EntrySharing::Yes), EntrySharing::Yes) => true,
+            (Some(EntrySharing::Yes | EntrySharing::No), _) => false,
         });
-        let joins = fits && is_free;
-        let from_here = if joins { sharing } else { Sharing::No };
-        seen.extend(subjects.into_iter().map(|subject| (subject, from_here)));
+        let joins = fits && has_no_conflict;
+        let later_sharing = if joins { sharing } else { EntrySharing::No };
+        seen.extend(keys.into_iter().map(|key| (key, later_sharing)));
         match joins {
             true => {
                 bytes += next.bytes;
                 batch.push(next);
             }
-            false => left.push_back(next),
+            false => deferred.push_back(next),
         }
     }
-    *waiting = left;
+    *waiting = deferred;
     batch
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
+enum ConflictKey {
     Members,
     App(AppName),
 }
 
 /// Whether changes of the same subject may be in one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sharing {
+enum EntrySharing {
     Yes,
     No,
 }
 
-fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
-    let subjects = match change {
-        Change::By { change, .. } | Change::InTeam { change, .. } => return subjects(change),
+fn conflict_keys(change: &Change) -> (EntrySharing, Vec<ConflictKey>) {
+    let keys = match change {
+        Change::By { change, .. } | Change::InTeam { change, .. } => return conflict_keys(change),
         Change::InitCluster { .. }
         | Change::FoundCluster { .. }
         | Change::AddMember { .. }
@@ -238,10 +239,12 @@ fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
         | Change::UpdateMember { .. }
         | Change::SetAvailability { .. }
         | Change::SetBallot { .. }
-        | Change::DrainNode { .. } => vec![Subject::Members],
-        Change::ApplyApps { apps } => apps.iter().map(|app| Subject::App(app.spec.name.clone())).collect(),
+        | Change::DrainNode { .. } => vec![ConflictKey::Members],
+        Change::ApplyApps { apps } => {
+            apps.iter().map(|app| ConflictKey::App(app.spec.name.clone())).collect()
+        }
         Change::RestoreApps { apps } => {
-            apps.iter().map(|app| Subject::App(app.apply.spec.name.clone())).collect()
+            apps.iter().map(|app| ConflictKey::App(app.apply.spec.name.clone())).collect()
         }
         Change::DeleteApp { app, .. }
         | Change::Rollback { app, .. }
@@ -249,7 +252,7 @@ fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
         | Change::ScaleApp { app, .. }
         | Change::SetTarget { app, .. }
         | Change::SetServingTarget { app, .. } => {
-            vec![Subject::App(app.clone())]
+            vec![ConflictKey::App(app.clone())]
         }
         Change::PutBalancer { .. }
         | Change::RemoveBalancer { .. }
@@ -262,14 +265,14 @@ fn subjects(change: &Change) -> (Sharing, Vec<Subject>) {
         | Change::Module { .. }
         | Change::TakeControl { .. } => Vec::new(),
         Change::Coordinate { transition, .. } => {
-            let subject = transition.app().map_or(Subject::Members, |app| Subject::App(app.clone()));
-            return (Sharing::Yes, vec![subject]);
+            let key = transition.app().map_or(ConflictKey::Members, |app| ConflictKey::App(app.clone()));
+            return (EntrySharing::Yes, vec![key]);
         }
     };
-    (Sharing::No, subjects)
+    (EntrySharing::No, keys)
 }
 
-fn measure(command: Command) -> (Command, usize) {
+fn with_encoded_len(command: Command) -> (Command, usize) {
     let mut batch = Batch(vec![command]);
     let bytes = codec::encode_batch(&batch).len();
     (batch.0.pop().expect("just put there"), bytes)

@@ -20,17 +20,17 @@ use crate::{
     codec::{self, DecodeError},
     disk::{
         DirLock,
-        snapshot::{self, Contents, SnapshotError, Snapshots},
-        writer::{Op, Poisoned, View, Writer},
+        snapshot::{self, SnapshotContents, SnapshotError, Snapshots},
+        writer::{LogView, PoisonedError, WriteOp, Writer},
     },
     log::storage_error,
-    types::{Answers, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
+    types::{ApplyResults, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig},
 };
 
 /// How often a snapshot that waits for room looks for it.
-const ROOM_LOOK: Duration = Duration::from_millis(500);
+const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Enough for any snapshot.
-const ROOM_PLENTY_BYTES: u64 = 512 << 20;
+const AMPLE_FREE_SPACE_BYTES: u64 = 512 << 20;
 
 #[derive(Debug)]
 pub struct StateMachine {
@@ -72,7 +72,7 @@ enum StateError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Poisoned(#[from] Poisoned),
+    Poisoned(#[from] PoisonedError),
 }
 
 impl StateMachine {
@@ -89,8 +89,9 @@ impl StateMachine {
 }
 
 impl State {
-    pub(crate) fn restore(contents: Option<Contents>) -> Result<Self, DecodeError> {
-        contents.map_or_else(|| Ok(Self::default()), |Contents { meta, body }| Self::read(&meta, &body))
+    pub(crate) fn restore(contents: Option<SnapshotContents>) -> Result<Self, DecodeError> {
+        contents
+            .map_or_else(|| Ok(Self::default()), |SnapshotContents { meta, body }| Self::read(&meta, &body))
     }
 
     /// Reads the body of a snapshot.
@@ -103,17 +104,19 @@ impl State {
     }
 
     /// Applies the next entry of the log.
-    pub fn apply(&mut self, entry: Entry) -> Answers {
+    pub fn apply(&mut self, entry: Entry) -> ApplyResults {
         self.applied = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Blank => Answers::default(),
+            EntryPayload::Blank => ApplyResults::default(),
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                Answers::default()
+                ApplyResults::default()
             }
             EntryPayload::Normal(Batch(commands)) => {
                 let fleet = Arc::make_mut(&mut self.fleet);
-                Answers(commands.iter().map(|command| fleet.apply(entry.log_id.index, command)).collect())
+                ApplyResults(
+                    commands.iter().map(|command| fleet.apply(entry.log_id.index, command)).collect(),
+                )
             }
         }
     }
@@ -126,14 +129,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.state.applied, self.state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Answers>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResults>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let answers = entries.into_iter().map(|entry| self.state.apply(entry)).collect();
+        let results = entries.into_iter().map(|entry| self.state.apply(entry)).collect();
         self.publish.send_replace(self.state.fleet.clone());
-        Ok(answers)
+        Ok(results)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -141,7 +144,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<tokio::fs::File>, StorageError> {
-        let file = self.disk.blocking(ErrorVerb::Write, |disk| Ok(disk.snapshots.receive()?)).await?;
+        let file =
+            self.disk.blocking(ErrorVerb::Write, |disk| Ok(disk.snapshots.create_receive_file()?)).await?;
         Ok(Box::new(tokio::fs::File::from_std(file)))
     }
 
@@ -155,9 +159,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.state =
             self.disk.blocking(ErrorVerb::Write, move |disk| install(&disk.snapshots, &meta, file)).await?;
         if let Some(last) = last {
-            let raised = self.disk.writer.write(Op::Installed { index: last.index }).await;
+            let raised = self.disk.writer.write(WriteOp::SnapshotInstalled { index: last.index }).await;
             raised.map_err(|err| self.disk.fail(ErrorVerb::Write, err.into()))?;
-            self.disk.writer.raise_floor(last.index + 1);
+            self.disk.writer.raise_purge_limit(last.index + 1);
         }
         self.publish.send_replace(self.state.fleet.clone());
         Ok(())
@@ -172,7 +176,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
-        self.wait_for_room().await?;
+        self.wait_for_free_space().await?;
         let state = self.state.clone();
         let (meta, file) = self.disk.blocking(ErrorVerb::Write, move |disk| build(disk, &state)).await?;
         Ok(Snapshot { meta, snapshot: Box::new(tokio::fs::File::from_std(file)) })
@@ -181,13 +185,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
 impl SnapshotBuilder {
     /// openraft ends when a snapshot fails, and can do without one for as long as it takes.
-    async fn wait_for_room(&self) -> Result<(), StorageError> {
+    async fn wait_for_free_space(&self) -> Result<(), StorageError> {
         let store = self.disk.writer.state();
-        if store.status.takes(ROOM_PLENTY_BYTES) {
+        if store.status.has_space_for(AMPLE_FREE_SPACE_BYTES) {
             return Ok(());
         }
         let bytes = codec::encode_fleet(&self.state.fleet).len() as u64;
-        while !store.status.takes(bytes) {
+        while !store.status.has_space_for(bytes) {
             if store.status.is_closing() {
                 let closed = io::Error::other("the store closes, and its disk has no room for a snapshot");
                 return Err(storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, closed));
@@ -195,7 +199,7 @@ impl SnapshotBuilder {
             store
                 .check()
                 .map_err(|err| storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, err))?;
-            tokio::time::sleep(ROOM_LOOK).await;
+            tokio::time::sleep(FREE_SPACE_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -211,22 +215,24 @@ fn build(disk: &Disk, state: &State) -> Result<(SnapshotMeta, File), StateError>
     };
     meta.snapshot_id = snapshot::id(&meta, &body);
     let file = disk.snapshots.write(&meta, &body)?;
-    disk.snapshots.retire_old()?;
-    let View { deleted, last, .. } = disk.writer.state().view().clone();
-    disk.writer.raise_floor(disk.snapshots.floor(deleted.as_ref(), last.as_ref()));
-    disk.writer.state().status.log_covered(covered);
+    disk.snapshots.prune_old()?;
+    let LogView { deleted, last, .. } = disk.writer.state().view().clone();
+    disk.writer.raise_purge_limit(disk.snapshots.purge_limit(deleted.as_ref(), last.as_ref()));
+    disk.writer.state().status.subtract_log_bytes(covered);
     Ok((meta, file))
 }
 
 /// Installs a received snapshot. Everything is checked before anything is replaced.
-fn install(snapshots: &Snapshots, announced: &SnapshotMeta, file: File) -> Result<State, StateError> {
-    let Contents { meta, body } = snapshot::read(file)?;
-    if meta != *announced {
-        return Err(SnapshotError::Other { expected: announced.to_string(), found: meta.to_string() }.into());
+fn install(snapshots: &Snapshots, expected_meta: &SnapshotMeta, file: File) -> Result<State, StateError> {
+    let SnapshotContents { meta, body } = snapshot::read(file)?;
+    if meta != *expected_meta {
+        return Err(
+            SnapshotError::Mismatch { expected: expected_meta.to_string(), found: meta.to_string() }.into()
+        );
     }
-    let state = State::restore(Some(Contents { meta: meta.clone(), body: body.clone() }))?;
+    let state = State::restore(Some(SnapshotContents { meta: meta.clone(), body: body.clone() }))?;
     snapshots.write(&meta, &body)?;
-    snapshots.retire_all_but_current()?;
+    snapshots.prune_all_but_current()?;
     Ok(state)
 }
 
@@ -238,9 +244,9 @@ impl Disk {
         work: impl FnOnce(&Self) -> Result<T, StateError> + Send + 'static,
     ) -> Result<T, StorageError> {
         let disk = self.clone();
-        let done = tokio::task::spawn_blocking(move || work(&disk)).await;
-        let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic).into()));
-        done.map_err(|err| self.fail(verb, err))
+        let result = tokio::task::spawn_blocking(move || work(&disk)).await;
+        let result = result.unwrap_or_else(|panic| Err(io::Error::other(panic).into()));
+        result.map_err(|err| self.fail(verb, err))
     }
 
     fn fail(&self, verb: ErrorVerb, err: StateError) -> StorageError {

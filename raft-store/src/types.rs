@@ -1,6 +1,6 @@
 //! The type configuration of openraft: the only generic corner of the crate.
 //!
-//! `Batch` and `Answers` carry serde implementations only because openraft's `serde` feature asks
+//! `Batch` and `ApplyResults` carry serde implementations only because openraft's `serde` feature asks
 //! for them. Their form is the protobuf of `codec`, so there is one encoding and not two.
 
 use std::time::Duration;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use crate::{Answer, Batch, NodeId, codec};
+use crate::{ApplyResult, Batch, NodeId, codec};
 
 openraft::declare_raft_types!(
     /// A log entry is a `Batch`. A snapshot is an open file at its start, so that it is sent and
     /// received in chunks and never has to be in memory twice.
     pub TypeConfig:
         D = Batch,
-        R = Answers,
+        R = ApplyResults,
         NodeId = NodeId,
         Node = openraft::BasicNode,
         SnapshotData = tokio::fs::File,
@@ -33,7 +33,7 @@ pub type StorageError = openraft::StorageError<NodeId>;
 
 /// Answers to the commands of a batch, in its order; empty for entries that Raft writes for itself.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Answers(pub Vec<Answer>);
+pub struct ApplyResults(pub Vec<ApplyResult>);
 
 /// How patient Raft is. Only the proportion matters for correctness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,16 +105,16 @@ impl<'de> Deserialize<'de> for Batch {
     }
 }
 
-impl Serialize for Answers {
+impl Serialize for ApplyResults {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        codec::encode_answers(&self.0).serialize(serializer)
+        codec::encode_results(&self.0).serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Answers {
+impl<'de> Deserialize<'de> for ApplyResults {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = Vec::<u8>::deserialize(deserializer)?;
-        codec::decode_answers(&bytes).map(Self).map_err(D::Error::custom)
+        codec::decode_results(&bytes).map(Self).map_err(D::Error::custom)
     }
 }
 

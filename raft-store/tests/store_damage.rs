@@ -39,7 +39,7 @@ async fn store() -> TempDir {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
-    Whole,
+    Intact,
     Lost,
 }
 
@@ -58,7 +58,7 @@ async fn outcome(store: &TempDir, what: impl std::fmt::Display, damage: impl FnO
             StorageHelper::new(&mut opened.log, &mut opened.state_machine).get_initial_state().await.unwrap();
             assert_eq!(opened.fleet.borrow().index, LAST, "{what}");
             close(opened).await;
-            Outcome::Whole
+            Outcome::Intact
         }
         Err(OpenError::Lost { why }) => {
             assert!(!why.is_empty());
@@ -69,12 +69,12 @@ async fn outcome(store: &TempDir, what: impl std::fmt::Display, damage: impl FnO
 }
 
 #[tokio::test]
-async fn an_undamaged_copy_is_whole() {
-    assert_eq!(outcome(&store().await, "nothing", |_| {}).await, Outcome::Whole);
+async fn an_undamaged_copy_is_intact() {
+    assert_eq!(outcome(&store().await, "nothing", |_| {}).await, Outcome::Intact);
 }
 
 #[tokio::test]
-async fn a_torn_or_zeroed_tail_of_the_log_is_never_taken_for_a_shorter_log() {
+async fn a_torn_or_zeroed_log_tail_is_never_mistaken_for_a_shorter_log() {
     let store = store().await;
     let mut lost = 0;
     for bytes in [1, 64, 4_096, 40_000, 100_000, 200_000, 400_000] {
@@ -92,7 +92,7 @@ async fn a_torn_or_zeroed_tail_of_the_log_is_never_taken_for_a_shorter_log() {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_of_the_log_is_never_read_as_something_else() {
+async fn a_flipped_bit_in_the_log_never_yields_wrong_data() {
     let store = store().await;
     let used = used_bytes(&store.path().join("log/db"));
     let seed =
@@ -105,14 +105,14 @@ async fn a_flipped_bit_of_the_log_is_never_read_as_something_else() {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let (at, bit) = ((random >> 16) % used, random % 8);
         let found =
-            outcome(&store, format!("bit {bit} of byte {at}"), |dir| flip(&dir.join("log/db"), at, bit));
+            outcome(&store, format!("bit {bit} of byte {at}"), |dir| flip_bit(&dir.join("log/db"), at, bit));
         lost += usize::from(found.await == Outcome::Lost);
     }
     assert!(lost > 0, "no flip was noticed");
 }
 
 #[tokio::test]
-async fn a_log_that_came_back_empty_or_shorter_or_anothers_is_lost() {
+async fn an_empty_truncated_or_foreign_log_is_reported_as_lost() {
     let store = store().await;
     let why = |damage: fn(&Path)| {
         let store = &store;
@@ -135,29 +135,29 @@ async fn a_log_that_came_back_empty_or_shorter_or_anothers_is_lost() {
     let mut opened = create(shorter.path()).await;
     append(&mut opened.log, 0..LAST).await;
     close(opened).await;
-    let mut stranger = identity();
-    stranger.node = 8.into();
-    close(Store::create(other.path(), &stranger, StoreOptions::default()).await.unwrap()).await;
+    let mut other_node = identity();
+    other_node.node = 8.into();
+    close(Store::create(other.path(), &other_node, StoreOptions::default()).await.unwrap()).await;
     for (log, expected) in [(&shorter, "ends at entry 118 though it had reached 119"), (&other, "/8")] {
-        let found = outcome_with_log(&store, log).await;
+        let found = lost_reason_with_log(&store, log).await;
         assert!(found.contains(expected), "{found}");
     }
 }
 
 #[tokio::test]
-async fn one_damaged_identity_file_changes_nothing_and_two_are_lost() {
+async fn one_damaged_identity_file_is_tolerated_and_two_lose_the_store() {
     let store = store().await;
     for (what, files, expected) in [
-        ("node.a", vec!["node.a"], Outcome::Whole),
-        ("node.b", vec!["node.b"], Outcome::Whole),
-        ("mark.a", vec!["mark.a"], Outcome::Whole),
-        ("mark.b", vec!["mark.b"], Outcome::Whole),
+        ("node.a", vec!["node.a"], Outcome::Intact),
+        ("node.b", vec!["node.b"], Outcome::Intact),
+        ("mark.a", vec!["mark.a"], Outcome::Intact),
+        ("mark.b", vec!["mark.b"], Outcome::Intact),
         ("both node files", vec!["node.a", "node.b"], Outcome::Lost),
         ("both mark files", vec!["mark.a", "mark.b"], Outcome::Lost),
     ] {
         for byte in [0, 6, 14, 30] {
             let found =
-                outcome(&store, what, |dir| files.iter().for_each(|file| flip(&dir.join(file), byte, 3)));
+                outcome(&store, what, |dir| files.iter().for_each(|file| flip_bit(&dir.join(file), byte, 3)));
             assert_eq!(found.await, expected, "{what}, byte {byte}");
         }
         let removed = outcome(&store, what, |dir| {
@@ -168,7 +168,7 @@ async fn one_damaged_identity_file_changes_nothing_and_two_are_lost() {
 }
 
 #[tokio::test]
-async fn a_directory_without_identity_but_with_a_log_is_not_taken_for_a_new_one() {
+async fn a_directory_with_a_log_but_no_identity_is_not_mistaken_for_a_new_one() {
     let store = store().await;
     for slot in ["node.a", "node.b"] {
         fs::remove_file(store.path().join(slot)).unwrap();
@@ -179,7 +179,7 @@ async fn a_directory_without_identity_but_with_a_log_is_not_taken_for_a_new_one(
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_replaced_by_the_one_before_it_and_the_log() {
+async fn a_damaged_snapshot_is_recovered_from_the_previous_one_and_the_log() {
     let store = store().await;
     let snapshots = snapshots(store.path());
     let [older, newer] = &snapshots[..] else { panic!("{snapshots:?}") };
@@ -187,23 +187,23 @@ async fn a_damaged_snapshot_is_replaced_by_the_one_before_it_and_the_log() {
     for at in [0, 10, 15, 60, len - 40, len - 1] {
         let damage = |name: &str| {
             let name = name.to_owned();
-            move |dir: &Path| flip(&dir.join("snapshots").join(name), at, 5)
+            move |dir: &Path| flip_bit(&dir.join("snapshots").join(name), at, 5)
         };
-        assert_eq!(outcome(&store, "newer flipped", damage(newer)).await, Outcome::Whole, "byte {at}");
-        assert_eq!(outcome(&store, "older flipped", damage(older)).await, Outcome::Whole, "byte {at}");
+        assert_eq!(outcome(&store, "newer flipped", damage(newer)).await, Outcome::Intact, "byte {at}");
+        assert_eq!(outcome(&store, "older flipped", damage(older)).await, Outcome::Intact, "byte {at}");
     }
     let truncated = outcome(&store, "newer truncated", |dir| {
         let file = OpenOptions::new().write(true).open(dir.join("snapshots").join(newer)).unwrap();
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
     });
-    assert_eq!(truncated.await, Outcome::Whole);
+    assert_eq!(truncated.await, Outcome::Intact);
     // Nothing was purged, so even without any snapshot the log has it all.
     let none = outcome(&store, "both removed", |dir| {
         for name in &snapshots {
             fs::remove_file(dir.join("snapshots").join(name)).unwrap();
         }
     });
-    assert_eq!(none.await, Outcome::Whole);
+    assert_eq!(none.await, Outcome::Intact);
 }
 
 #[tokio::test]
@@ -214,44 +214,44 @@ async fn a_purged_log_without_its_snapshots_is_lost() {
     append(&mut opened.log, LAST + 1..LAST + 2).await;
     close(opened).await;
     let newer = snapshots(store.path()).pop().unwrap();
-    flip(&store.path().join("snapshots").join(&newer), 70, 1);
+    flip_bit(&store.path().join("snapshots").join(&newer), 70, 1);
     let mut opened = open(store.path()).await.expect("the older one and the log behind it");
     StorageHelper::new(&mut opened.log, &mut opened.state_machine).get_initial_state().await.unwrap();
     assert_eq!(opened.fleet.borrow().index, LAST);
     close(opened).await;
     for name in snapshots(store.path()) {
-        flip(&store.path().join("snapshots").join(name), 71, 1);
+        flip_bit(&store.path().join("snapshots").join(name), 71, 1);
     }
     let err = open(store.path()).await.unwrap_err().to_string();
     assert!(err.contains("no good snapshot") && err.contains("digest"), "{err}");
 }
 
 #[tokio::test]
-async fn what_a_crash_leaves_behind_does_no_harm() {
+async fn temporary_files_left_by_a_crash_are_harmless() {
     let store = store().await;
     let found = outcome(&store, "leftovers", |dir| {
         fs::write(dir.join("log/snap.00000000000000AB.generating"), []).unwrap();
         fs::write(dir.join("snapshots/3.tmp"), b"half a snaps").unwrap();
     });
-    assert_eq!(found.await, Outcome::Whole);
+    assert_eq!(found.await, Outcome::Intact);
 }
 
 #[tokio::test]
-async fn a_blob_file_beside_the_log_is_an_alarm() {
+async fn a_sled_blob_file_marks_the_store_as_lost() {
     let store = store().await;
     let found = outcome(&store, "blob", |dir| fs::write(dir.join("log/blobs/123"), b"x").unwrap());
     assert_eq!(found.await, Outcome::Lost);
 }
 
 #[tokio::test]
-async fn a_newer_version_is_told_apart_from_damage() {
+async fn a_newer_format_is_distinguished_from_corruption() {
     let store = store().await;
     let newer = snapshots(store.path()).pop().unwrap();
-    flip(&store.path().join("snapshots").join(newer), 8, 5);
+    flip_bit(&store.path().join("snapshots").join(newer), 8, 5);
     assert!(matches!(open(store.path()).await, Err(OpenError::Newer { .. })));
 }
 
-async fn outcome_with_log(store: &TempDir, log: &TempDir) -> String {
+async fn lost_reason_with_log(store: &TempDir, log: &TempDir) -> String {
     let copy = tempfile::tempdir().unwrap();
     copy_dir(store.path(), copy.path());
     fs::remove_dir_all(copy.path().join("log")).unwrap();
@@ -273,7 +273,7 @@ fn snapshots(dir: &Path) -> Vec<String> {
     names
 }
 
-fn flip(path: &Path, at: u64, bit: u64) {
+fn flip_bit(path: &Path, at: u64, bit: u64) {
     let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();

@@ -9,7 +9,7 @@ extern crate flotilla_panics as tokio;
 use std::{path::Path, process::Command, time::Duration};
 
 use flotilla_raft_store::{
-    Change, ClusterId, Command as Written, FsyncObserver, INDEXES_PASSED_OVER, NodeId, OpenError, Store,
+    Change, ClusterId, Command as Written, FsyncObserver, NodeId, OpenError, RECOVERY_INDEX_GAP, Store,
     StoreOptions, Timestamp,
 };
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
@@ -27,7 +27,7 @@ async fn an_empty_directory_has_no_identity_and_does_not_open() {
 }
 
 #[tokio::test]
-async fn a_store_is_made_once() {
+async fn a_store_can_be_created_only_once() {
     let dir = tempfile::tempdir().unwrap();
     close(create(&dir.path().join("new/deep")).await).await;
     assert_eq!(Store::read_identity(&dir.path().join("new/deep")).unwrap(), Some(identity()));
@@ -36,7 +36,7 @@ async fn a_store_is_made_once() {
 }
 
 #[tokio::test]
-async fn a_directory_of_another_cluster_is_refused() {
+async fn a_directory_of_another_cluster_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     close(create(dir.path()).await).await;
     let expected = ClusterId("another".to_owned());
@@ -52,7 +52,7 @@ async fn a_directory_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
-async fn a_store_is_open_once() {
+async fn a_store_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().unwrap();
     let opened = create(dir.path()).await;
     let second = open(dir.path()).await.map(drop);
@@ -63,7 +63,7 @@ async fn a_store_is_open_once() {
 }
 
 #[tokio::test]
-async fn room_is_a_matter_of_the_free_space_asked_for() {
+async fn the_free_space_check_uses_the_configured_minimum() {
     let dir = tempfile::tempdir().unwrap();
     let opened = create(dir.path()).await;
     let free = opened.status.free_bytes().unwrap();
@@ -71,7 +71,7 @@ async fn room_is_a_matter_of_the_free_space_asked_for() {
     for (min, expected) in [(0, true), (free * 2, false)] {
         let options = StoreOptions { free_space_min_bytes: min, ..Default::default() };
         let opened = Store::open(dir.path(), options).await.unwrap();
-        assert_eq!(opened.status.has_room(), expected);
+        assert_eq!(opened.status.has_free_space(), expected);
         close(opened).await;
     }
 }
@@ -80,7 +80,7 @@ async fn room_is_a_matter_of_the_free_space_asked_for() {
 async fn each_append_is_one_observed_sync() {
     let dir = tempfile::tempdir().unwrap();
     let (sender, syncs) = std::sync::mpsc::channel::<Duration>();
-    let observer = FsyncObserver(std::sync::Arc::new(move |took| sender.send(took).unwrap()));
+    let observer = FsyncObserver(std::sync::Arc::new(move |elapsed| sender.send(elapsed).unwrap()));
     let options = StoreOptions { on_fsync: Some(observer), ..Default::default() };
     let mut opened = Store::create(dir.path(), &identity(), options).await.unwrap();
     append(&mut opened.log, 0..64).await;
@@ -131,9 +131,9 @@ async fn a_full_disk_stops_the_store_and_loses_nothing() {
     let poisoned = opened.status.poisoned();
     let filler = disk.0.path().join("filler");
     fill(&filler, 0);
-    assert!(!opened.status.has_room(), "the soft limit comes first");
+    assert!(!opened.status.has_free_space(), "the soft limit comes first");
     while poisoned.borrow().is_none() {
-        match opened.log.blocking_append([entry_of(acked + 1, 300_000)]).await {
+        match opened.log.blocking_append([entry_with_size(acked + 1, 300_000)]).await {
             Ok(()) => acked += 1,
             Err(_) => assert!(poisoned.borrow().is_some()),
         }
@@ -168,7 +168,7 @@ fn fill(path: &Path, leave: u64) {
 
 /// One of three voters is left. Its last entry was never known to be committed, and may have been acknowledged.
 #[tokio::test]
-async fn a_survivor_founds_the_cluster_anew_with_all_that_its_log_has() {
+async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     let (id, name) = (identity().cluster, "berlin".to_owned());
@@ -205,13 +205,13 @@ async fn a_survivor_founds_the_cluster_anew_with_all_that_its_log_has() {
         let fleet = opened.fleet.clone();
         let (network, status) = (Network::default(), opened.status.clone());
         let raft = start(opened, &network).await;
-        raft.wait(PATIENCE).state(openraft::ServerState::Leader, "nobody is asked").await.unwrap();
+        raft.wait(TIMEOUT).state(openraft::ServerState::Leader, "nobody is asked").await.unwrap();
         let index = raft.metrics().borrow().last_log_index.unwrap();
-        assert!(index > INDEXES_PASSED_OVER && index < INDEXES_PASSED_OVER + 20, "{index}");
+        assert!(index > RECOVERY_INDEX_GAP && index < RECOVERY_INDEX_GAP + 20, "{index}");
         let fleet = fleet.borrow().clone();
         assert_eq!((&fleet.cluster.id, &fleet.cluster.formerly[..]), (&new, &[id.clone()][..]), "{time}");
-        let left: Vec<_> = fleet.members.keys().filter(|node| fleet.member(**node).is_ok()).collect();
-        assert_eq!(left, [&NodeId(7)]);
+        let remaining: Vec<_> = fleet.members.keys().filter(|node| fleet.member(**node).is_ok()).collect();
+        assert_eq!(remaining, [&NodeId(7)]);
         // The entry that was only in the log: it had become a member before it left.
         assert!(fleet.members.contains_key(&NodeId(8)));
         raft.shutdown().await.unwrap();

@@ -31,7 +31,7 @@ struct Acked {
 }
 
 #[test]
-fn what_was_acknowledged_survives_fifty_kills_in_mid_write() {
+fn acknowledged_writes_survive_fifty_kills_while_writing() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = runtime();
     let mut acked = Acked::default();
@@ -39,14 +39,14 @@ fn what_was_acknowledged_survives_fifty_kills_in_mid_write() {
         let (mut child, mut stdout) = spawn_child("child_writes_until_it_is_killed", dir.path());
         wait_for_line(&mut stdout, "writing");
         // A prime, so that the moments are spread over the cycle of operations.
-        let life = Duration::from_millis(5 + kill * 37 % 60);
+        let delay = Duration::from_millis(5 + kill * 37 % 60);
         let killer = std::thread::spawn(move || {
-            std::thread::park_timeout(life);
+            std::thread::park_timeout(delay);
             child.kill().unwrap();
             child.wait().unwrap();
         });
         for line in stdout.lines() {
-            note(&mut acked, &line.unwrap());
+            record_ack(&mut acked, &line.unwrap());
         }
         killer.join().unwrap();
         runtime.block_on(check(dir.path(), &acked, kill));
@@ -71,7 +71,7 @@ fn a_store_opens_after_thirty_kills_while_it_was_opening() {
         close(opened).await;
         Acked { entry: Some(399), term: Some(5) }
     });
-    let usual = time_to_open(dir.path());
+    let open_time = time_to_open(dir.path());
     let mut killed = 0;
     for attempt in 0_u32.. {
         assert!(attempt < 400, "only {killed} kills hit a store that was opening");
@@ -80,7 +80,7 @@ fn a_store_opens_after_thirty_kills_while_it_was_opening() {
         }
         let (mut child, mut stdout) = spawn_child("child_opens", dir.path());
         wait_for_line(&mut stdout, "opening");
-        std::thread::park_timeout(usual.mul_f64(f64::from(attempt * 7 % 20) / 20.0));
+        std::thread::park_timeout(open_time.mul_f64(f64::from(attempt * 7 % 20) / 20.0));
         child.kill().unwrap();
         child.wait().unwrap();
         killed += usize::from(!stdout.lines().any(|line| line.unwrap() == "opened"));
@@ -92,7 +92,7 @@ fn a_store_opens_after_thirty_kills_while_it_was_opening() {
 }
 
 #[test]
-fn a_creation_that_was_killed_is_begun_again() {
+fn store_creation_can_be_retried_after_a_kill() {
     for kill in 0..10 {
         let dir = tempfile::tempdir().unwrap();
         let (mut child, mut stdout) = spawn_child("child_writes_until_it_is_killed", dir.path());
@@ -113,9 +113,9 @@ fn a_creation_that_was_killed_is_begun_again() {
 #[test]
 #[ignore = "the process that the tests above kill"]
 fn child_writes_until_it_is_killed() {
-    let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
+    let Some(dir) = std::env::var_os(DIR_ENV).map(PathBuf::from) else { return };
     runtime().block_on(async {
-        say("\nopening");
+        print_line("\nopening");
         let mut opened = match flotilla_raft_store::Store::read_identity(&dir).unwrap() {
             Some(_) => open(&dir).await.unwrap(),
             None => create(&dir).await,
@@ -136,12 +136,12 @@ fn child_writes_until_it_is_killed() {
             .await
             .unwrap();
         }
-        say("writing");
-        say(&format!("cut {next}"));
+        print_line("writing");
+        print_line(&format!("cut {next}"));
         for round in 0_u64.. {
             let end = next + 1 + round % 5;
             append(&mut opened.log, next..end).await;
-            say(&format!("entry {}", end - 1));
+            print_line(&format!("entry {}", end - 1));
             opened.log.save_committed(Some(log_id(end - 1))).await.unwrap();
             openraft::storage::RaftStateMachine::apply(&mut opened.state_machine, (next..end).map(entry))
                 .await
@@ -149,7 +149,7 @@ fn child_writes_until_it_is_killed() {
             next = end;
             if round % 4 == 1 {
                 opened.log.save_vote(&vote(next)).await.unwrap();
-                say(&format!("term {next}"));
+                print_line(&format!("term {next}"));
             }
             if round % 6 == 2 {
                 build_snapshot(&mut opened).await;
@@ -162,13 +162,13 @@ fn child_writes_until_it_is_killed() {
 #[test]
 #[ignore = "the process that the tests above kill"]
 fn child_opens() {
-    let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
+    let Some(dir) = std::env::var_os(DIR_ENV).map(PathBuf::from) else { return };
     runtime().block_on(async {
-        say("\nopening");
+        print_line("\nopening");
         let opened = open(&dir).await.unwrap();
-        say("opened");
+        print_line("opened");
         close(opened).await;
-        say("closed");
+        print_line("closed");
     });
 }
 
@@ -181,7 +181,7 @@ async fn check(dir: &std::path::Path, acked: &Acked, kill: u64) {
     close(opened).await;
 }
 
-fn note(acked: &mut Acked, line: &str) {
+fn record_ack(acked: &mut Acked, line: &str) {
     match line.split_once(' ') {
         Some(("entry", index)) => acked.entry = Some(index.parse().unwrap()),
         Some(("term", term)) => acked.term = Some(term.parse().unwrap()),
@@ -199,13 +199,13 @@ fn time_to_open(dir: &std::path::Path) -> Duration {
     wait_for_line(&mut stdout, "opening");
     let started = Instant::now();
     wait_for_line(&mut stdout, "opened");
-    let usual = started.elapsed();
+    let open_time = started.elapsed();
     wait_for_line(&mut stdout, "closed");
     child.wait().unwrap();
-    usual
+    open_time
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     println!("{line}");
     std::io::stdout().flush().unwrap();
 }
@@ -215,7 +215,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn a_directory_in_use_by_another_process_is_refused_with_its_number() {
+fn a_directory_in_use_by_another_process_is_rejected_with_its_pid() {
     let dir = tempfile::tempdir().unwrap();
     let (mut child, mut stdout) = spawn_child("child_writes_until_it_is_killed", dir.path());
     wait_for_line(&mut stdout, "writing");
@@ -228,7 +228,7 @@ fn a_directory_in_use_by_another_process_is_refused_with_its_number() {
 }
 
 #[test]
-fn the_test_binary_is_its_own_child() {
+fn the_test_binary_contains_the_child_tests() {
     let output =
         Command::new(std::env::current_exe().unwrap()).arg("--list").stdin(Stdio::null()).output().unwrap();
     let list = String::from_utf8(output.stdout).unwrap();

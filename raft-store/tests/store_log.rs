@@ -6,7 +6,7 @@
 extern crate flotilla_panics as tokio;
 
 use flotilla_raft_store::{
-    Batch, Change, ClusterId, Command, Opened, RequestId, Store, StoreOptions, Timestamp,
+    Batch, Change, ClusterId, Command, OpenedStore, RequestId, Store, StoreOptions, Timestamp,
     types::{Entry, SnapshotMeta},
 };
 use openraft::{
@@ -20,7 +20,7 @@ use self::store_support::*;
 mod store_support;
 
 #[tokio::test]
-async fn everything_is_there_after_reopening() {
+async fn all_data_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     write(&mut opened, 0..100).await;
@@ -35,7 +35,7 @@ async fn everything_is_there_after_reopening() {
 }
 
 #[tokio::test]
-async fn raft_starts_with_the_committed_state_before_it_looks_for_anybody() {
+async fn raft_restores_the_committed_state_before_contacting_peers() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     write(&mut opened, 0..50).await;
@@ -73,7 +73,7 @@ async fn a_truncated_log_stays_truncated_and_grows_again() {
 }
 
 #[tokio::test]
-async fn a_purged_log_keeps_what_leads_from_the_older_snapshot_to_the_newer() {
+async fn a_purged_log_keeps_the_entries_since_the_older_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     write(&mut opened, 0..30).await;
@@ -92,7 +92,7 @@ async fn a_purged_log_keeps_what_leads_from_the_older_snapshot_to_the_newer() {
 }
 
 #[tokio::test]
-async fn a_log_purged_to_its_end_goes_on_after_it() {
+async fn a_fully_purged_log_continues_at_the_next_index() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     for end in [10, 20] {
@@ -110,9 +110,9 @@ async fn a_log_purged_to_its_end_goes_on_after_it() {
 async fn a_read_for_replication_is_bounded_in_bytes_and_never_empty() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
-    let large = |index| entry_of(index, 400 << 10);
+    let large = |index| entry_with_size(index, 400 << 10);
     opened.log.blocking_append((0..5).map(large)).await.unwrap();
-    opened.log.blocking_append([entry_of(5, 3 << 20), entry_of(6, 10)]).await.unwrap();
+    opened.log.blocking_append([entry_with_size(5, 3 << 20), entry_with_size(6, 10)]).await.unwrap();
     for (start, count) in [(0, 2), (2, 2), (4, 1), (5, 1), (6, 1)] {
         let entries = opened.log.limited_get_log_entries(start, 7).await.unwrap();
         assert_eq!(entries.len(), count, "from {start}");
@@ -124,7 +124,7 @@ async fn a_read_for_replication_is_bounded_in_bytes_and_never_empty() {
 }
 
 #[tokio::test]
-async fn an_entry_that_does_not_follow_is_refused_and_stops_the_store() {
+async fn a_non_contiguous_entry_is_rejected_and_stops_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     append(&mut opened.log, 0..5).await;
@@ -139,7 +139,7 @@ async fn an_entry_that_does_not_follow_is_refused_and_stops_the_store() {
 }
 
 #[tokio::test]
-async fn an_installed_snapshot_replaces_all_there_was() {
+async fn an_installed_snapshot_replaces_all_previous_state() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut leader = create(from.path()).await;
     apply_members(&mut leader, &["n1", "n2"]).await;
@@ -180,8 +180,8 @@ async fn a_purge_waits_for_the_snapshot_that_it_relies_on() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_not_whole_is_refused_and_nothing_is_replaced() {
-    for damage in [Damage::Truncated, Damage::Flipped, Damage::Other] {
+async fn a_damaged_snapshot_is_rejected_and_nothing_is_replaced() {
+    for damage in [Damage::Truncated, Damage::Flipped, Damage::WrongMeta] {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let mut leader = create(from.path()).await;
         write(&mut leader, 0..20).await;
@@ -190,7 +190,7 @@ async fn a_snapshot_that_is_not_whole_is_refused_and_nothing_is_replaced() {
         match damage {
             Damage::Truncated => bytes.truncate(half),
             Damage::Flipped => bytes[half] ^= 1,
-            Damage::Other => meta.last_log_id = Some(log_id(500)),
+            Damage::WrongMeta => meta.last_log_id = Some(log_id(500)),
         }
         let mut follower = create(to.path()).await;
         write(&mut follower, 0..5).await;
@@ -207,7 +207,7 @@ async fn a_snapshot_that_is_not_whole_is_refused_and_nothing_is_replaced() {
 }
 
 #[tokio::test]
-async fn the_same_state_is_the_same_snapshot_to_the_byte() {
+async fn the_same_state_produces_byte_identical_snapshots() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut snapshots = Vec::new();
     for dir in [one.path(), two.path()] {
@@ -219,7 +219,7 @@ async fn the_same_state_is_the_same_snapshot_to_the_byte() {
 }
 
 #[tokio::test]
-async fn bytes_of_log_ask_for_a_snapshot_and_the_snapshot_answers() {
+async fn log_growth_requests_a_snapshot_until_one_is_built() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions { snapshot_every_bytes: 50_000, ..Default::default() };
     let mut opened = Store::create(dir.path(), &identity(), options).await.unwrap();
@@ -232,12 +232,12 @@ async fn bytes_of_log_ask_for_a_snapshot_and_the_snapshot_answers() {
 }
 
 #[tokio::test]
-async fn raft_itself_compacts_its_log_and_comes_back_with_the_same_fleet() {
+async fn raft_compacts_its_log_and_restarts_with_the_same_fleet() {
     let dir = tempfile::tempdir().unwrap();
     let opened = create(dir.path()).await;
     let (fleet, status) = (opened.fleet.clone(), opened.status.clone());
     let raft = start(opened, &Network::default()).await;
-    lead(&raft).await;
+    become_leader(&raft).await;
     for end in [20, 40, 60] {
         for index in end - 20..end {
             let openraft::EntryPayload::Normal(batch) = entry(index).payload else { unreachable!() };
@@ -245,14 +245,14 @@ async fn raft_itself_compacts_its_log_and_comes_back_with_the_same_fleet() {
         }
         raft.trigger().snapshot().await.unwrap();
         let applied = raft.metrics().borrow().last_applied.unwrap();
-        raft.wait(PATIENCE).snapshot(applied, "built").await.unwrap();
+        raft.wait(TIMEOUT).snapshot(applied, "built").await.unwrap();
         raft.trigger().purge_log(applied.index).await.unwrap();
-        raft.wait(PATIENCE).purged(Some(applied), "purged").await.unwrap();
+        raft.wait(TIMEOUT).purged(Some(applied), "purged").await.unwrap();
     }
     let before = fleet.borrow().clone();
     raft.shutdown().await.unwrap();
     drop(raft);
-    tokio::time::timeout(PATIENCE.unwrap(), status.closed()).await.unwrap();
+    tokio::time::timeout(TIMEOUT.unwrap(), status.closed()).await.unwrap();
 
     let opened = open(dir.path()).await.unwrap();
     let fleet = opened.fleet.clone();
@@ -268,7 +268,7 @@ async fn a_node_that_is_far_behind_gets_the_snapshot_in_chunks_and_then_the_log(
     let opened = create(one.path()).await;
     let expected = opened.fleet.clone();
     let leader = start(opened, &network).await;
-    lead(&leader).await;
+    become_leader(&leader).await;
     let write = async |apps: std::ops::Range<u64>| {
         for index in apps {
             let request = RequestId { client: format!("client-{index}"), sequence: 1 };
@@ -282,9 +282,9 @@ async fn a_node_that_is_far_behind_gets_the_snapshot_in_chunks_and_then_the_log(
     write(0..40).await;
     leader.trigger().snapshot().await.unwrap();
     let applied = leader.metrics().borrow().last_applied.unwrap();
-    leader.wait(PATIENCE).snapshot(applied, "built").await.unwrap();
+    leader.wait(TIMEOUT).snapshot(applied, "built").await.unwrap();
     leader.trigger().purge_log(applied.index).await.unwrap();
-    leader.wait(PATIENCE).purged(Some(applied), "purged").await.unwrap();
+    leader.wait(TIMEOUT).purged(Some(applied), "purged").await.unwrap();
     assert!(file_bytes(&one.path().join("snapshots")) > 512, "several chunks of 256 bytes");
 
     let mut newcomer = identity();
@@ -295,14 +295,14 @@ async fn a_node_that_is_far_behind_gets_the_snapshot_in_chunks_and_then_the_log(
     leader.add_learner(9.into(), openraft::BasicNode::new("here"), true).await.unwrap();
     write(40..50).await;
     let applied = leader.metrics().borrow().last_applied.unwrap().index;
-    learner.wait(PATIENCE).applied_index(Some(applied), "caught up").await.unwrap();
+    learner.wait(TIMEOUT).applied_index(Some(applied), "caught up").await.unwrap();
     assert_eq!(learner.metrics().borrow().snapshot.unwrap().index, applied - 11, "not entry by entry");
     assert_eq!(fleet.borrow().digest(), expected.borrow().digest());
 
     learner.shutdown().await.unwrap();
     network.peers.lock().unwrap().remove(&9.into());
     drop(learner);
-    tokio::time::timeout(PATIENCE.unwrap(), status.closed()).await.unwrap();
+    tokio::time::timeout(TIMEOUT.unwrap(), status.closed()).await.unwrap();
     open(two.path()).await.expect("the log begins where the snapshot ends");
     leader.shutdown().await.unwrap();
 }
@@ -315,11 +315,11 @@ fn file_bytes(dir: &std::path::Path) -> u64 {
 enum Damage {
     Truncated,
     Flipped,
-    Other,
+    WrongMeta,
 }
 
 /// From entry 2 on, where a real cluster begins: ids come from the index, and the first node has 1.
-async fn apply_members(opened: &mut Opened, names: &[&str]) {
+async fn apply_members(opened: &mut OpenedStore, names: &[&str]) {
     write(opened, 0..2).await;
     let init = Change::InitCluster {
         id: ClusterId("c".to_owned()),
@@ -335,7 +335,7 @@ async fn apply_members(opened: &mut Opened, names: &[&str]) {
     assert_eq!(opened.fleet.borrow().members.len(), names.len());
 }
 
-async fn snapshot_bytes(opened: &mut Opened) -> (SnapshotMeta, Vec<u8>) {
+async fn snapshot_bytes(opened: &mut OpenedStore) -> (SnapshotMeta, Vec<u8>) {
     let mut builder = opened.state_machine.get_snapshot_builder().await;
     let mut snapshot = builder.build_snapshot().await.unwrap();
     let mut bytes = Vec::new();
@@ -345,7 +345,7 @@ async fn snapshot_bytes(opened: &mut Opened) -> (SnapshotMeta, Vec<u8>) {
 }
 
 /// In chunks, through a file of the receiver.
-async fn install(from: &mut Opened, to: &mut Opened) {
+async fn install(from: &mut OpenedStore, to: &mut OpenedStore) {
     let (meta, bytes) = snapshot_bytes(from).await;
     let mut file = to.state_machine.begin_receiving_snapshot().await.unwrap();
     for chunk in bytes.chunks(100) {
@@ -355,7 +355,7 @@ async fn install(from: &mut Opened, to: &mut Opened) {
     to.state_machine.install_snapshot(&meta, file).await.unwrap();
 }
 
-async fn close_with(opened: Opened, log: flotilla_raft_store::LogStore) {
+async fn close_with(opened: OpenedStore, log: flotilla_raft_store::LogStore) {
     drop(log);
     close(opened).await;
 }

@@ -41,7 +41,7 @@ async fn node() -> Node {
     let dir = tempfile::tempdir().unwrap();
     let syncs = Arc::new(AtomicU64::new(0));
     let count = syncs.clone();
-    let on_fsync = FsyncObserver(Arc::new(move |_took| {
+    let on_fsync = FsyncObserver(Arc::new(move |_elapsed| {
         count.fetch_add(1, Ordering::Relaxed);
     }));
     let options = StoreOptions { on_fsync: Some(on_fsync), ..Default::default() };
@@ -56,7 +56,7 @@ async fn node() -> Node {
 
 async fn leader() -> Node {
     let node = node().await;
-    lead(&node.raft).await;
+    become_leader(&node.raft).await;
     node
 }
 
@@ -66,14 +66,14 @@ fn delete(app: usize) -> Command {
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_lead_proposes_nothing() {
+async fn a_node_that_is_not_the_leader_proposes_nothing() {
     let node = node().await;
     assert_eq!(node.proposer.propose(delete(1)).await, Err(ProposeError::NotLeader { leader: None }));
     assert_eq!(node.raft.metrics().borrow().last_log_index, None);
 }
 
 #[tokio::test]
-async fn every_writer_gets_the_answer_to_its_own_command() {
+async fn every_writer_gets_the_result_of_its_own_command() {
     let node = leader().await;
     let Identity { cluster, cluster_name, .. } = identity();
     let init = Change::InitCluster { id: cluster, name: cluster_name, member: member("n1") };
@@ -81,17 +81,17 @@ async fn every_writer_gets_the_answer_to_its_own_command() {
     assert_eq!(node.proposer.propose(init).await, Ok(Ok(Reply::Member { node: NodeId(1) })));
 
     let before = node.syncs.load(Ordering::Relaxed);
-    let answers = join_all((0..64).map(|app| node.proposer.propose(delete(app)))).await;
-    for (app, answer) in answers.into_iter().enumerate() {
+    let results = join_all((0..64).map(|app| node.proposer.propose(delete(app)))).await;
+    for (app, result) in results.into_iter().enumerate() {
         let app = AppName::parse(&format!("app{app}")).unwrap();
-        assert_eq!(answer, Ok(Err(Rejection::NoSuchApp { app })));
+        assert_eq!(result, Ok(Err(Rejection::NoSuchApp { app })));
     }
     let syncs = node.syncs.load(Ordering::Relaxed) - before;
     assert!(syncs <= 3, "64 writers took {syncs} syncs");
 }
 
 #[tokio::test]
-async fn a_retry_under_the_same_request_id_is_answered_as_the_first_time() {
+async fn a_retry_with_the_same_request_id_gets_the_original_result() {
     let node = leader().await;
     let request = Some(RequestId { client: "cli".to_owned(), sequence: 1 });
     let Identity { cluster, cluster_name, .. } = identity();
@@ -103,7 +103,7 @@ async fn a_retry_under_the_same_request_id_is_answered_as_the_first_time() {
 }
 
 #[tokio::test]
-async fn a_command_that_no_message_could_carry_is_refused() {
+async fn a_command_too_large_to_replicate_is_rejected() {
     let node = leader().await;
     let reason = "x".repeat(4 << 20);
     let transition = Transition::RollBack { app: AppName::parse("a").unwrap(), generation: 1.into(), reason };
@@ -113,14 +113,14 @@ async fn a_command_that_no_message_could_carry_is_refused() {
 }
 
 #[tokio::test]
-async fn raft_that_has_stopped_is_fatal() {
+async fn proposing_after_raft_has_stopped_is_a_fatal_error() {
     let node = leader().await;
     node.raft.shutdown().await.unwrap();
     assert!(matches!(node.proposer.propose(delete(1)).await, Err(ProposeError::Fatal(_))));
 }
 
 #[tokio::test]
-async fn a_write_without_a_quorum_is_unknown_and_the_next_one_is_not_even_proposed() {
+async fn a_write_without_a_quorum_has_an_unknown_outcome_and_the_next_one_fails_fast() {
     let mut node = leader().await;
     let dir = tempfile::tempdir().unwrap();
     let mut second = identity();
@@ -132,7 +132,7 @@ async fn a_write_without_a_quorum_is_unknown_and_the_next_one_is_not_even_propos
 
     let (proposer, task) = Proposer::new(follower.clone(), ProposeOptions::default());
     node.tasks.spawn(task.run());
-    follower.wait(PATIENCE).current_leader(identity().node, "knows the leader").await.unwrap();
+    follower.wait(TIMEOUT).current_leader(identity().node, "knows the leader").await.unwrap();
     let leader = Some(identity().node);
     assert_eq!(proposer.propose(delete(1)).await, Err(ProposeError::NotLeader { leader }));
 

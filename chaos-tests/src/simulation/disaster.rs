@@ -229,7 +229,7 @@ impl Disaster {
         let lost_in = |node: &str, store: &str| {
             let which = self.machines.iter().position(|machine| machine.name == node).unwrap();
             let number: usize = store.strip_prefix("lost-").unwrap().parse().unwrap();
-            self.records[which].set_aside[number - 1].whole_fleet().lost_in(&fleet).specs
+            self.records[which].set_aside[number - 1].whole_fleet().lost_changes(&fleet).specs
         };
         let alarms = fleet.recovery.alarms.values();
         let reported: BTreeSet<AppName> = alarms
@@ -380,7 +380,7 @@ impl Disaster {
         let differ = |one: &Member, other: &Member| {
             let (one, other) = (one.fleet(), other.fleet());
             let lacks_history =
-                one.newest_event().is_some_and(|event| one.index <= other.index && other.lacks(event));
+                one.newest_event().is_some_and(|event| one.index <= other.index && other.lacks_event(event));
             lacks_history
                 || (one.index == other.index && (&one.cluster, &one.apps) != (&other.cluster, &other.apps))
         };

@@ -13,10 +13,10 @@ use std::{
 
 use flotilla_api::v1::Reached;
 use flotilla_raft_store::{
-    AppliedState, Fleet, INDEXES_PASSED_OVER, Identity, LogEnd, Timestamp,
+    AppliedState, Fleet, Identity, LogEnd, RECOVERY_INDEX_GAP, Timestamp,
     codec::{self, raft::encode_entry},
     types::{
-        Answers, Entry, LogId, Membership, Snapshot, SnapshotMeta, StorageError, StoredMembership,
+        ApplyResults, Entry, LogId, Membership, Snapshot, SnapshotMeta, StorageError, StoredMembership,
         TypeConfig, Vote,
     },
 };
@@ -83,7 +83,7 @@ impl Kept {
 
     /// The store that `cluster recover` makes of this one.
     pub fn recovered(&self, founder: &Identity, time: Timestamp) -> Self {
-        let index = self.reached() + 1 + INDEXES_PASSED_OVER;
+        let index = self.reached() + 1 + RECOVERY_INDEX_GAP;
         let fleet = self.whole_fleet().recovered(index, time, founder);
         let term = self.vote.map_or(0, |vote| vote.leader_id.term).max(fleet.cluster.controller.term) + 1;
         let last = Some(LogId::new(CommittedLeaderId::new(term, founder.node), index));
@@ -310,7 +310,7 @@ impl Machine {
         self.publish.send_replace(self.state.fleet.clone());
     }
 
-    fn apply_one(&mut self, entry: Entry) -> Answers {
+    fn apply_one(&mut self, entry: Entry) -> ApplyResults {
         self.history.applies(entry.log_id, || encode_entry(&entry));
         let answers = self.state.apply(entry);
         self.history.applied(&self.state.fleet);
@@ -325,7 +325,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok((self.state.applied, self.state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Answers>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResults>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use flotilla_node::simulated::Member;
-use flotilla_raft_store::{Change, RequestId, Steer};
+use flotilla_raft_store::{Change, RequestId, RolloutAction};
 use flotilla_spec::{AppName, AppSpec};
 
 use super::{history::History, random::Random};
@@ -28,7 +28,7 @@ pub(super) async fn write(
     request: RequestId,
     change: Change,
     attempts: u32,
-) -> Option<flotilla_raft_store::Answer> {
+) -> Option<flotilla_raft_store::ApplyResult> {
     for _ in 0..attempts {
         if let Some(leader) = leader(running)
             && let Some(answer) = leader.propose(request.clone(), change.clone()).await
@@ -75,7 +75,11 @@ fn change(member: &Member, random: &Random) -> Change {
             Change::Rollback { app: name, to: None, if_version: None, placed: apps[0].placed.clone() }
         }
         2 => {
-            let steer = random.pick(&[Steer::Resume, Steer::Promote { full: true }, Steer::Abort]);
+            let steer = random.pick(&[
+                RolloutAction::Resume,
+                RolloutAction::Promote { full: true },
+                RolloutAction::Abort,
+            ]);
             Change::Steer { app: name, if_version: None, steer }
         }
         _ => member.place(spec(&name, random)),

@@ -113,7 +113,7 @@ impl World {
     }
 
     /// While it waits for an answer the others go on.
-    async fn write(&mut self, change: Change) -> Option<flotilla_raft_store::Answer> {
+    async fn write(&mut self, change: Change) -> Option<flotilla_raft_store::ApplyResult> {
         self.sequence += 1;
         let request = RequestId { client: "operator".to_owned(), sequence: self.sequence };
         let (running, history) = (self.running.clone(), self.ground.history.clone());

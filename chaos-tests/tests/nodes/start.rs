@@ -17,7 +17,7 @@ use flotilla_chaos_tests::{
     spec,
     wasm::idle_filter,
 };
-use flotilla_raft_store::ServedFile;
+use flotilla_raft_store::LastKnownGoodFile;
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::json;
 use tokio::{net::UdpSocket, process::Command, task::JoinSet, time::timeout};
@@ -157,8 +157,9 @@ impl Deployment {
             .unwrap()
             .len();
         eventually("the node has stored what it serves", SOON, async || {
-            let served = ServedFile::open(&node.data_dir()).1.ok_or("nothing is stored".to_owned())?;
-            let serves = |app: &&_| served.fleet.takes_traffic(served.identity.node, app).is_some();
+            let served = LastKnownGoodFile::open(&node.data_dir()).1.ok_or("nothing is stored".to_owned())?;
+            let serves =
+                |app: &&_| served.fleet.newest_serving_generation(served.identity.node, app).is_some();
             let count = served.fleet.apps.keys().filter(serves).count();
             if count == apps { Ok(()) } else { Err(format!("{count} of {apps} apps")) }
         })

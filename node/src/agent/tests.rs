@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Mutex};
 use axum::{Router, extract::State, http::StatusCode, routing::get};
 use flotilla_proxy::ProxyConfig;
 use flotilla_raft_store::{
-    ApplyApp, Change, ClusterId, Command, DayOffset, Desired, Identity, Timestamp, Transition,
+    ApplyApp, Change, ClusterId, Command, Desired, Identity, Timestamp, Transition, WallClockOffset,
 };
 use flotilla_spec::AppSpec;
 use tokio::{net::TcpListener, task::JoinSet};
@@ -47,7 +47,7 @@ impl Origin {
 
 struct Node {
     fleet: Fleet,
-    published: watch::Sender<Served>,
+    published: watch::Sender<LastKnownGood>,
     reports: watch::Receiver<Running>,
     proxy: Proxy,
     listen: SocketAddr,
@@ -80,7 +80,7 @@ impl Node {
         let mut node = Self { fleet: Fleet::default(), published, reports, proxy, listen, _agent: tasks };
         let (id, name) = (ClusterId("c".to_owned()), "c".to_owned());
         node.apply(Change::InitCluster { id, name, member: member("n1") });
-        node.apply(Change::TakeControl { term: 1, node: ME, day_offset: DayOffset::default() });
+        node.apply(Change::TakeControl { term: 1, node: ME, day_offset: WallClockOffset::default() });
         node
     }
 
@@ -124,14 +124,14 @@ impl Node {
     }
 }
 
-fn asked(fleet: Fleet) -> Served {
+fn asked(fleet: Fleet) -> LastKnownGood {
     let identity = Identity {
         cluster: ClusterId("c".to_owned()),
         cluster_name: "c".to_owned(),
         node: ME,
         node_name: "n1".to_owned(),
     };
-    Served { identity, fleet: Arc::new(fleet) }
+    LastKnownGood { identity, fleet: Arc::new(fleet) }
 }
 
 fn serving_step(fleet: &Fleet) -> flotilla_raft_store::Step {

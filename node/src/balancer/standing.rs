@@ -41,7 +41,9 @@ pub(crate) fn standings(
         let standing = match generation.phase {
             Phase::Serving if !has_target(generation) => Standing::Down,
             // The fleet may have taken the app back before this node has acted on it.
-            Phase::Serving if leaving || fleet.takes_traffic(me, &app).is_none() => Standing::Drain,
+            Phase::Serving if leaving || fleet.newest_serving_generation(me, &app).is_none() => {
+                Standing::Drain
+            }
             Phase::Serving => Standing::Ready,
             Phase::Draining => Standing::Drain,
             Phase::Prepared | Phase::Removing => continue,
@@ -62,7 +64,8 @@ pub(crate) fn awaiting_challenges(
     if is_leaving(fleet, me) {
         return BTreeSet::new();
     }
-    let serves = |app| fleet.assignments.keys().any(|node| fleet.takes_traffic(*node, app).is_some());
+    let serves =
+        |app| fleet.assignments.keys().any(|node| fleet.newest_serving_generation(*node, app).is_some());
     let waiting = challenge::waiting_listeners(fleet, me).into_iter();
     let waiting = waiting.filter(|waiting| !serves(waiting.app) && is_listening(waiting.listen.port));
     waiting.map(|waiting| waiting.app.clone()).collect()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use flotilla_raft_store::{Certificate, CertificateChange, Fleet, Level, Origin, Root, Timestamp};
+use flotilla_raft_store::{Certificate, CertificateChange, Fleet, Origin, Root, SchemaVersion, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, date_time_ymd,
@@ -32,7 +32,7 @@ pub(super) async fn sign(replica: &Replica, all: &[Signing]) -> anyhow::Result<(
     }
     for batch in all.chunks(BATCH) {
         let (fleet, batch) = (replica.fleet(), batch.to_vec());
-        let has_batches = fleet.level() >= Level::V0_3;
+        let has_batches = fleet.supported_schema_version() >= SchemaVersion::V0_3;
         let certificates = tokio::task::spawn_blocking(move || issue(&fleet, batch)).await??;
         if has_batches {
             propose(replica, CertificateChange::PutAll { certificates }).await?;

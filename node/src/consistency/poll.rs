@@ -144,7 +144,7 @@ fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<Target> {
     let mut targets: Vec<_> = members.take(POLLED_MAX).map(|node| target(node, cluster)).collect();
     // After several recoveries, a former member may still be in any of the earlier clusters.
     for predecessor in fleet.cluster.formerly.iter().rev().take(PREDECESSORS_MAX) {
-        let former = fleet.recovery.expected.keys().filter(|node| fleet.is_invited_back(**node));
+        let former = fleet.recovery.expected.keys().filter(|node| fleet.has_rejoin_invitation(**node));
         targets.extend(former.take(POLLED_MAX).map(|node| target(node, predecessor)));
     }
     for seed in seeds.iter().filter(|_| !is_led).take(POLLED_MAX) {
@@ -249,7 +249,7 @@ fn rival(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallRep
         has_removed_us: reply.dismissed,
         lacks_our_history: state.lacks_newest_event,
         lacks_our_write: state.lacks_last_write,
-        has_write_we_lack: their_write.is_some_and(|write| fleet.lacks(write)),
+        has_write_we_lack: their_write.is_some_and(|write| fleet.lacks_event(write)),
         was_outlived: replica.consistency.state().was_led || fleet.newest_event().is_some_and(is_later),
     })
 }
@@ -294,7 +294,7 @@ impl Replica {
     fn replica_state(&self, fleet: &Fleet, theirs: &v1::History, is_leader: bool) -> v1::ReplicaState {
         let history = self.history(fleet);
         let lacks = |event: Option<v1::EventId>| {
-            history.is_some() && event.is_some_and(|id| fleet.lacks(event_id(id)))
+            history.is_some() && event.is_some_and(|id| fleet.lacks_event(event_id(id)))
         };
         let log = self.log().unwrap_or_default();
         let leader = self.lead().leader.and_then(|leader| fleet.members.get(&leader));
@@ -326,7 +326,7 @@ impl Replica {
             return;
         }
         let newest = theirs.newest_event.map(event_id);
-        if newest.is_some_and(|event| event.index <= fleet.index && fleet.lacks(event)) {
+        if newest.is_some_and(|event| event.index <= fleet.index && fleet.lacks_event(event)) {
             return self.consistency.note_difference(node, Difference::History);
         }
         let ours = self.consistency.state().digest.clone();

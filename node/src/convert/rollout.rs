@@ -1,7 +1,7 @@
 //! Rollouts, as people see and steer them.
 
 use flotilla_api::v1;
-use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutState, Steer, Step};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, RolloutState, Step};
 use flotilla_spec::{AppName, RolloutStrategy};
 
 use super::{Malformed, app::matches, app::readiness_to_text, count};
@@ -25,7 +25,7 @@ pub(crate) fn rollout_to_pb(
         history.iter().find(|entry| entry.generation == generation)
     };
     let version = |generation: GenerationId| entry(generation).map(|entry| entry.version);
-    let began = entry(generation).map_or_else(|| fleet.day(rollout.started), |entry| entry.time);
+    let began = entry(generation).map_or_else(|| fleet.wall_time(rollout.started), |entry| entry.time);
     let progressed = rollout.progressed.0.saturating_sub(rollout.started.0);
     // A paused rollout counts too, because nothing more happens by itself.
     let finished = rollout.state.is_finished() || rollout.state == RolloutState::Paused;
@@ -111,14 +111,14 @@ pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: Generat
     format!("{who}{steps}{asks}")
 }
 
-pub(crate) fn steer(word: i32) -> Result<Steer, Malformed> {
+pub(crate) fn steer(word: i32) -> Result<RolloutAction, Malformed> {
     use v1::steer_rollout_request::Word;
     match Word::try_from(word) {
-        Ok(Word::Pause) => Ok(Steer::Pause),
-        Ok(Word::Resume) => Ok(Steer::Resume),
-        Ok(Word::Promote) => Ok(Steer::Promote { full: false }),
-        Ok(Word::PromoteInFull) => Ok(Steer::Promote { full: true }),
-        Ok(Word::Abort) => Ok(Steer::Abort),
+        Ok(Word::Pause) => Ok(RolloutAction::Pause),
+        Ok(Word::Resume) => Ok(RolloutAction::Resume),
+        Ok(Word::Promote) => Ok(RolloutAction::Promote { full: false }),
+        Ok(Word::PromoteInFull) => Ok(RolloutAction::Promote { full: true }),
+        Ok(Word::Abort) => Ok(RolloutAction::Abort),
         Ok(Word::Unspecified) | Err(_) => Err(Malformed("no word to a rollout".to_owned())),
     }
 }

@@ -36,7 +36,7 @@ fn target_to_pb(
     let written: Vec<_> =
         targets_of(fleet.current_spec(app)).filter(|(_, known)| known.address == target).collect();
     let setting = app.targets.get_key_value(target);
-    let set = setting.and_then(|(_, setting)| setting.weight_now());
+    let set = setting.and_then(|(_, setting)| setting.weight_override());
     let seen = observed.map(|observed| seen(fleet, observed, name, target)).unwrap_or_default();
     v1::Target {
         app: name.to_string(),

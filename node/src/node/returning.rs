@@ -4,7 +4,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_raft_store::{ClusterId, Identity, OpenError, Opened, Store};
+use flotilla_raft_store::{ClusterId, Identity, OpenError, OpenedStore, Store};
 use openraft::ServerState;
 use tokio::{task::JoinError, time::timeout};
 use tracing::{error, info, warn};
@@ -29,7 +29,7 @@ const LET_GO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What became of an attempt to open the store.
 pub(super) enum StoreFound {
-    Open(Box<Opened>),
+    Open(Box<OpenedStore>),
     /// The store has forgotten something, and members at these addresses take the node back as a new one.
     Expected(OpenError, Vec<String>),
     Closed(OpenError),

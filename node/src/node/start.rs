@@ -13,7 +13,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_proxy::Proxy;
-use flotilla_raft_store::{Identity, OpenError, Served, ServedFile, Store, StoreStatus};
+use flotilla_raft_store::{Identity, LastKnownGood, LastKnownGoodFile, OpenError, Store, StoreStatus};
 use tracing::{error, info, warn};
 
 use super::{
@@ -37,14 +37,14 @@ struct LocalState {
     /// A rejoin that was begun and has not finished.
     rejoin: Option<Rejoin>,
     /// The last known good state; `None` if there is none for the node's cluster.
-    served: Option<Served>,
-    served_file: ServedFile,
+    served: Option<LastKnownGood>,
+    served_file: LastKnownGoodFile,
 }
 
 impl LocalState {
     /// Reads the data directory, and changes nothing. `handed_over` is newer than the state in the file.
-    fn read(config: &Config, handed_over: Option<Served>) -> anyhow::Result<Self> {
-        let (served_file, remembered) = ServedFile::open(&config.data_dir);
+    fn read(config: &Config, handed_over: Option<LastKnownGood>) -> anyhow::Result<Self> {
+        let (served_file, remembered) = LastKnownGoodFile::open(&config.data_dir);
         let served = handed_over.or(remembered);
         let identity = match (Store::read_identity(&config.data_dir), &served) {
             (Ok(identity), _) => identity,
@@ -102,7 +102,7 @@ impl Node {
 
     /// Starts with the state that an upgrade hands over, and waits for the first attempt to open the store. Further
     /// attempts run in the background: a disk may stay full for a long time.
-    pub(super) async fn resume(&mut self, served: Option<Served>) -> anyhow::Result<()> {
+    pub(super) async fn resume(&mut self, served: Option<LastKnownGood>) -> anyhow::Result<()> {
         self.open(served).await?;
         match self.opening.join_next().await {
             Some(found) => self.come_back(found).await,
@@ -111,7 +111,7 @@ impl Node {
     }
 
     /// Step 1. It precedes every agent of the process, which could not decrypt certificates and secrets otherwise.
-    fn restore(&self, handed_over: Option<Served>) -> anyhow::Result<LocalState> {
+    fn restore(&self, handed_over: Option<LastKnownGood>) -> anyhow::Result<LocalState> {
         let config = &self.shared.config;
         let state = LocalState::read(config, handed_over)?;
         match state.is_member() {
@@ -146,7 +146,7 @@ impl Node {
     }
 
     /// Runs all steps.
-    async fn open(&mut self, handed_over: Option<Served>) -> anyhow::Result<()> {
+    async fn open(&mut self, handed_over: Option<LastKnownGood>) -> anyhow::Result<()> {
         let (shared, config, stop) = (self.shared.clone(), self.shared.config.clone(), self.stop.clone());
         let is_upgrade = handed_over.is_some();
         Store::finish_recovery(&config.data_dir).context("end a recovery that was begun")?;
@@ -164,7 +164,7 @@ impl Node {
 
         let continues = is_upgrade && served.is_some();
         if let Some(served) = served {
-            Store::refuse_locked(&config.data_dir)?;
+            Store::ensure_unlocked(&config.data_dir)?;
             info!(index = served.fleet.index, "serves what it served last");
             self.serve_on(served);
         }
@@ -211,7 +211,7 @@ impl Node {
 /// Fails if no store can be created in the data directory now.
 fn check_disk(config: &Config) -> anyhow::Result<()> {
     data_dir::prepare(&config.data_dir)?;
-    let has_room = StoreStatus::absent(&config.data_dir, &config.store()).takes(NEW_STORE_BYTES);
+    let has_room = StoreStatus::absent(&config.data_dir, &config.store()).has_space_for(NEW_STORE_BYTES);
     anyhow::ensure!(has_room, "the disk of {} is full", config.data_dir.display());
     Ok(())
 }

@@ -22,7 +22,7 @@ use std::{
 
 use anyhow::Context as _;
 use flotilla_proxy::PassedPort;
-use flotilla_raft_store::{Served, codec::encode_fleet};
+use flotilla_raft_store::{LastKnownGood, codec::encode_fleet};
 use nix::unistd::Pid;
 use tokio::{
     sync::mpsc,
@@ -257,7 +257,7 @@ impl Node {
 
     /// Ends this node's membership for the upgrade: nothing is applied, reported or decided here any more. Traffic
     /// goes on as it is. Returns what the node serves.
-    async fn stop_tasks(&mut self) -> Option<Served> {
+    async fn stop_tasks(&mut self) -> Option<LastKnownGood> {
         self.opening.shutdown().await;
         self.postponed_rejoin.shutdown().await;
         self.stop.cancel();
@@ -357,12 +357,12 @@ impl Successor {
     /// Gives the successor the sockets and the store, and waits until it serves.
     fn takes(
         mut self,
-        served: Option<&Served>,
+        served: Option<&LastKnownGood>,
         apps: Vec<PassedPort>,
         own: Vec<(std::net::SocketAddr, OwnedFd)>,
     ) -> Result<Self, String> {
         let node = served.map_or(0, |served| served.identity.node.0);
-        let seen = |served: &Served| encode_fleet(&served.fleet.seen_by(served.identity.node));
+        let seen = |served: &LastKnownGood| encode_fleet(&served.fleet.node_view(served.identity.node));
         let fleet = served.map(seen).unwrap_or_default();
         let yours = Yours {
             node,

@@ -1,6 +1,8 @@
 //! How fast a rollout moves: the size of its waves, and whether it skips canary steps, bakes and promotion. PURE.
 
-use flotilla_raft_store::{AppChanged, Cause, Change, Fleet, GenerationId, Level, Promotion, Steer};
+use flotilla_raft_store::{
+    AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction, SchemaVersion,
+};
 use flotilla_spec::{AppName, MaxParallel, Rollout};
 
 /// Percentage of the nodes in each wave after the first, for `max_parallel = "auto"`.
@@ -12,7 +14,7 @@ const AUTO_PERCENT: u8 = 25;
 /// default, and the pace must not depend on which member is the leader.
 pub(crate) fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
     match policy.parallelism() {
-        MaxParallel::Auto if fleet.level() < Level::V0_3 => MaxParallel::Nodes(1),
+        MaxParallel::Auto if fleet.supported_schema_version() < SchemaVersion::V0_3 => MaxParallel::Nodes(1),
         value @ (MaxParallel::Auto | MaxParallel::Nodes(_) | MaxParallel::Percent(_)) => value,
     }
 }
@@ -56,7 +58,7 @@ pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;
     let is_gated =
         rollout.from.is_some() && !rollout.state.is_finished() && !is_expedited(fleet, app, *generation);
-    let steer = Steer::Promote { full: true };
+    let steer = RolloutAction::Promote { full: true };
     is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer })
 }
 

@@ -264,7 +264,7 @@ impl<'a> View<'a> {
 
     /// Whether the node gives its apps back now.
     fn is_leaving(&self, node: NodeId) -> bool {
-        self.fleet.members.get(&node).is_none_or(|member| member.gives_back())
+        self.fleet.members.get(&node).is_none_or(|member| member.is_releasing_apps())
     }
 
     /// Whether the node does not count although nothing is taken from it either: it is lost, or on its way out and

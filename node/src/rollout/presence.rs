@@ -39,7 +39,7 @@ fn tell(
             (report.live_for >= observed.silence_max).then(|| (Presence::Up, String::new()))
         }
         (None, Some(_)) => None,
-        (None, None) if stops || member.gives_back() => Some((Presence::Stopped, String::new())),
+        (None, None) if stops || member.is_releasing_apps() => Some((Presence::Stopped, String::new())),
         (None, None) => {
             let heard = observed.reports.get(&node);
             let why = match heard {

@@ -38,7 +38,7 @@ pub(super) async fn lost_changes(
     let lost = Store::read_set_aside(&data_dir.join(&store)).await.map_err(|err| unreadable(node, &err))?;
     let current = replica.fleet();
     aside(move || {
-        let changes = lost.lost_in(&current);
+        let changes = lost.lost_changes(&current);
         Ok(v1::ListLostChangesReply {
             store,
             specs: changes.specs.iter().map(|spec| spec.to_json()).collect(),

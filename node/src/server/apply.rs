@@ -47,7 +47,7 @@ pub(super) fn plan(replica: &Asked, request: v1::PlanAppsRequest) -> Result<v1::
     }
     let change = Change::ApplyApps { apps }.in_team(scope.team(), fleet.index);
     let command = Command { request: None, time: replica.now(), change };
-    fleet.check_known(&command.change).map_err(Refusal::from)?;
+    fleet.check_supported(&command.change).map_err(Refusal::from)?;
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => Ok(convert::plan_to_pb(&fleet, &after, &apps)),
         Ok(Reply::Done | Reply::Member { .. }) => {

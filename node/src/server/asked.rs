@@ -2,7 +2,7 @@
 
 use std::{ops::Deref, sync::Arc};
 
-use flotilla_raft_store::{Answer, Change, Fleet, RequestId};
+use flotilla_raft_store::{ApplyResult, Change, Fleet, RequestId};
 use flotilla_spec::AppName;
 use tonic::{Request, Status};
 
@@ -48,7 +48,7 @@ impl Asked {
         &self,
         mut request: Option<RequestId>,
         change: Change,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<ApplyResult, Refusal> {
         // Users choose their client names independently of each other. No user has a `/` in the name.
         if let (Some(id), Some(Who { caller: Caller::User { name, .. }, .. })) = (&mut request, &self.who) {
             id.client = format!("{name}/{}", id.client);

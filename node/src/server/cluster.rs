@@ -10,7 +10,7 @@ use flotilla_api::{
     backup,
     v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
 };
-use flotilla_raft_store::{Answer, Change, Fleet, Object, Reply, RequestId, TrustChange};
+use flotilla_raft_store::{ApplyResult, Change, Fleet, Object, Reply, RequestId, TrustChange};
 use futures_util::Stream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -458,6 +458,6 @@ pub(super) fn request_id(request: Option<v1::RequestId>) -> Option<RequestId> {
     request.map(|id| RequestId { client: id.client, sequence: id.sequence })
 }
 
-fn done(answer: Answer) -> Result<(), Status> {
+fn done(answer: ApplyResult) -> Result<(), Status> {
     answer.map(drop).map_err(|rejection| rejected(&rejection))
 }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, fleet_client::FleetClient, fleet_server};
-use flotilla_raft_store::{Change, Fleet, GenerationId, Level, NodeId, Rejection, Reply, RequestId};
+use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, RequestId, SchemaVersion};
 use flotilla_spec::{AppName, Replicas};
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
@@ -129,7 +129,7 @@ impl fleet_server::Fleet for Service {
         let known = existing(&fleet, &app)?;
         let earlier = match request.to {
             Some(version) => known
-                .earlier(Some(version))
+                .find_version(Some(version))
                 .ok_or_else(|| rejected(&Rejection::NoSuchVersion { app: app.clone(), version }))?,
             None => known.last_completed().ok_or(Refusal::NothingCompleted(app.clone()))?,
         };
@@ -449,14 +449,14 @@ impl fleet_server::Fleet for Service {
         let mut targets = convert::targets_to_pb(&fleet, &request.app, observed.as_ref());
         targets.retain(|target| visibility.shows_app(&fleet, &target.app));
         targets.retain(|target| !request.troubled || convert::is_troubled(target));
-        let now_ms = fleet.day(replica.now()).0;
+        let now_ms = fleet.wall_time(replica.now()).0;
         Ok(Response::new(v1::ListTargetsReply { targets, now_ms, unreported: observed.is_none() }))
     }
 
     async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> Answer<v1::Node> {
         // A leader older than 0.3 would take the name of a removed node for a prefix.
         let fleet = self.shared.replica()?.fleet();
-        if fleet.level() < Level::V0_3
+        if fleet.supported_schema_version() < SchemaVersion::V0_3
             && let Err(refusal @ (Refusal::NodeRemoved(_) | Refusal::AmbiguousNode { .. })) =
                 names::node_of(&fleet, request.get_ref())
         {

@@ -62,7 +62,7 @@ pub(super) fn digest(text: &str) -> Result<ModuleDigest, Status> {
 
 /// Brings the modules that the apps of a backup have. What cannot be had is missed by those apps.
 pub(super) async fn bring_back(replica: &Replica, backup: &Fleet) {
-    let named = backup.named_modules();
+    let named = backup.referenced_modules();
     for (digest, module) in backup.modules.iter().filter(|(digest, _)| named.contains(*digest)) {
         let brought = match replica.fleet().modules.get(digest).filter(|known| known.is_whole) {
             Some(known) => hold(replica, *digest, known).await.map(drop),

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use flotilla_api::v1::{self, set_node_request::Action};
-use flotilla_raft_store::{Availability, Ballot, Change, DRAIN_DEADLINE, DRAIN_QUIET, Fleet, NodeId};
+use flotilla_raft_store::{
+    Availability, Change, DRAIN_DEADLINE, DRAIN_QUIET, Fleet, NodeId, VoterPreference,
+};
 use tonic::Status;
 
 use super::{error::Refusal, names};
@@ -17,8 +19,8 @@ pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(Nod
     let name = &member.name;
     let vote = |ballot| Ok((node, Change::SetBallot { node, ballot }));
     match (request.action(), member.availability) {
-        (Action::Promote, _) => vote(Ballot::Preferred),
-        (Action::Demote, _) => vote(Ballot::Never),
+        (Action::Promote, _) => vote(VoterPreference::Preferred),
+        (Action::Demote, _) => vote(VoterPreference::Never),
         (Action::Cordon, Availability::Active | Availability::Cordoned) => set(Availability::Cordoned),
         (Action::Uncordon, Availability::Active | Availability::Cordoned) => set(Availability::Active),
         (Action::Cordon | Action::Uncordon, _) => refuse(format!("node {name} gives its traffic up now")),

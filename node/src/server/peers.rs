@@ -77,7 +77,7 @@ impl Peer for Service {
             drop(replica.raft.append_entries(known).await);
             return Err(Refusal::DiskFails(why.clone()).into());
         }
-        if !request.entries.is_empty() && !replica.store.takes(0) {
+        if !request.entries.is_empty() && !replica.store.has_space_for(0) {
             return Err(Refusal::DiskFails(replica.disk().trouble).into());
         }
         let answer = replica.raft.append_entries(request).await.map_err(raft_error)?;
@@ -144,7 +144,8 @@ impl Peer for Service {
         replica.check_snapshot(&vote, meta.last_log_id)?;
         replica.heard(&vote);
         // It is received, and then written once more.
-        if replica.without_store.is_some() || !replica.store.takes(head.size_bytes.saturating_mul(2)) {
+        if replica.without_store.is_some() || !replica.store.has_space_for(head.size_bytes.saturating_mul(2))
+        {
             return Err(Refusal::DiskFails(replica.disk().trouble).into());
         }
 

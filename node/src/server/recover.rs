@@ -42,7 +42,7 @@ pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::
             "this node has joined, but has not received the cluster's state yet; recover on another node";
         return Err(Refusal::NothingToRecover(why.to_owned()).into());
     }
-    if !replica.store.has_room() {
+    if !replica.store.has_free_space() {
         // Another store has to be written, and this one is kept.
         return Err(Refusal::DiskFull { free_bytes: replica.store.free_bytes().unwrap_or(0) }.into());
     }
@@ -71,7 +71,7 @@ pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::
         node: me,
         index,
         last_change_ms: fleet.events.back().map_or(0, |event| event.time.0),
-        now_ms: fleet.day(replica.now()).0,
+        now_ms: fleet.wall_time(replica.now()).0,
         seen,
         others: others.into_iter().map(other).collect(),
         apps: u32::try_from(fleet.apps.values().filter(|app| !app.deleted).count()).unwrap_or(u32::MAX),

@@ -6,7 +6,7 @@ use flotilla_api::{
     backup::{self, Backup, BackupKey},
     v1,
 };
-use flotilla_raft_store::{App, CertificateChange, Change, Fleet, Level, Reply, TrustChange, codec};
+use flotilla_raft_store::{App, CertificateChange, Change, Fleet, Reply, SchemaVersion, TrustChange, codec};
 use flotilla_spec::Listen;
 use futures_util::{StreamExt as _, future::try_join_all};
 use tonic::{Code, Status, Streaming};
@@ -166,7 +166,7 @@ fn open(fleet: &Fleet, upload: &Upload) -> Result<(v1::BackupHead, Fleet, Keyrin
     if key.is_none() && !upload.backup_key.is_empty() {
         return Err(Refusal::Backup("does not match its data key".to_owned()).into());
     }
-    if key.is_some() && fleet.level() < Level::V0_3 {
+    if key.is_some() && fleet.supported_schema_version() < SchemaVersion::V0_3 {
         let message = "a restore with a recovery key needs version 0.3 on all nodes";
         return Err(status(
             Code::FailedPrecondition,
@@ -182,7 +182,8 @@ fn open(fleet: &Fleet, upload: &Upload) -> Result<(v1::BackupHead, Fleet, Keyrin
 fn planned(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool) -> Plan {
     let mut fleet = Fleet::clone(&replica.fleet());
     if dry_run {
-        for (digest, module) in saved.named_modules().iter().filter_map(|of| saved.modules.get_key_value(of))
+        for (digest, module) in
+            saved.referenced_modules().iter().filter_map(|of| saved.modules.get_key_value(of))
         {
             // An app whose module has no room is missed with that reason.
             drop(fleet.expect_module(*digest, module.size));

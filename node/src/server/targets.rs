@@ -1,7 +1,7 @@
 //! Requests about single targets of an app.
 
 use flotilla_api::v1::{SetTargetRequest, set_target_request::Action};
-use flotilla_raft_store::{App, Change, Fleet, TargetOrder, pools_emptied};
+use flotilla_raft_store::{App, Change, Fleet, TargetOverride, pools_emptied};
 use tonic::Status;
 
 use super::error::Refusal;
@@ -33,19 +33,19 @@ fn checked_order(
     app: &App,
     request: &SetTargetRequest,
     observed: Option<&Observed>,
-) -> Result<TargetOrder, Status> {
+) -> Result<TargetOverride, Status> {
     let SetTargetRequest { target, weight, even_the_last, .. } = request;
     let order = match request.action() {
-        Action::Drain => TargetOrder::Drain,
-        Action::Undrain => TargetOrder::Undrain,
-        Action::Weigh => TargetOrder::Weigh(*weight),
+        Action::Drain => TargetOverride::Drain,
+        Action::Undrain => TargetOverride::Undrain,
+        Action::Weigh => TargetOverride::Weigh(*weight),
         Action::Unspecified => return Err(Refusal::from(convert::Malformed("no action".to_owned())).into()),
     };
     let name = &app.spec.name;
     if !app.may_set_target(target) {
         return Err(Refusal::NoSuchTarget { app: name.clone(), target: target.clone() }.into());
     }
-    let takes_it_out = matches!(order, TargetOrder::Drain | TargetOrder::Weigh(Some(0)));
+    let takes_it_out = matches!(order, TargetOverride::Drain | TargetOverride::Weigh(Some(0)));
     if takes_it_out && !even_the_last {
         let emptied = pools_emptied(app, target, |other| !convert::is_down(observed, name, other));
         if !emptied.is_empty() {

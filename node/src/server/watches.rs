@@ -119,7 +119,7 @@ impl Events {
             visible(&fleet, &visibility, app)?;
         }
         // By the clock that the events are stamped with, whatever this machine's own says.
-        let now = fleet.day(replica.now());
+        let now = fleet.wall_time(replica.now());
         let since = request.since_ms.map_or(Timestamp(0), |ms| Timestamp(now.0.saturating_sub(ms)));
         let asked = convert::EventsAsked { app, after: request.after, since };
         Ok(Self { fleet: replica.fleet.clone(), visibility, asked, follow: request.follow, is_first: true })

@@ -82,7 +82,7 @@ impl Hands {
         self.running.retain(|key, stand| stand.0 != Phase::Removing || self.pins.get(key) != Some(&0));
         self.pins.values_mut().for_each(|pins| *pins = pins.saturating_sub(1));
         for name in served {
-            if fleet.takes_traffic(id, &name).is_some() {
+            if fleet.newest_serving_generation(id, &name).is_some() {
                 assert!(self.serves(&name).is_some(), "node {id} served {name} and does not any more");
             }
         }

@@ -23,7 +23,7 @@ fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
         | RolloutState::Superseded => false,
     };
     let begun = rollout.steps.values().any(|step| step.share().is_some());
-    stands || (!begun && fleet.takers(name).keys().any(|taker| waits_for_a_user(fleet, taker)))
+    stands || (!begun && fleet.next_host_owners(name).keys().any(|taker| waits_for_a_user(fleet, taker)))
 }
 
 /// What is not yet as it should be in the end.
@@ -42,7 +42,7 @@ pub(crate) fn unrest<'a>(
         }
         for (id, hands) in nodes.clone() {
             let serves = hands.serves(name);
-            if serves != fleet.takes_traffic(id, name) {
+            if serves != fleet.newest_serving_generation(id, name) {
                 return Some(format!("{name}: node {id} serves {serves:?}"));
             }
             // A rollout that stopped where it stood may stand on two generations, and a first one

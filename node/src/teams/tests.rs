@@ -1,8 +1,8 @@
 use std::collections::BTreeSet;
 
 use flotilla_raft_store::{
-    Answer, ApplyApp, Blob, Certificate, CertificateChange, Change, ClusterId, NodeId, Origin, Rejection,
-    TeamChange, Timestamp, Trust, TrustChange, codec,
+    ApplyApp, ApplyResult, Blob, Certificate, CertificateChange, Change, ClusterId, NodeId, Origin,
+    Rejection, TeamChange, Timestamp, Trust, TrustChange, codec,
 };
 use flotilla_spec::AppSpec;
 use serde_json::{Value, json};
@@ -152,7 +152,7 @@ impl Site {
     }
 
     /// Applies a change as a replica does, through the bytes of the log, and checks that a snapshot has all of it.
-    pub(crate) fn write(&mut self, team: Option<&str>, change: Change) -> Answer {
+    pub(crate) fn write(&mut self, team: Option<&str>, change: Change) -> ApplyResult {
         let change = change.in_team(team, self.0.fleet.index);
         let batch = flotilla_raft_store::Batch(vec![flotilla_raft_store::Command {
             request: None,
@@ -430,7 +430,7 @@ fn an_apply_and_a_removal_that_were_authorized_together_do_not_both_happen() {
 #[test]
 fn quotas_stop_growth_and_nothing_else() {
     let mut site = Site::new();
-    let exceeds = |answer: Answer, text: &str| {
+    let exceeds = |answer: ApplyResult, text: &str| {
         assert!(answer.clone().is_err_and(|why| why.to_string().contains(text)), "{answer:?}")
     };
     site.deploy(Some("shop"), spec("one", on(80, &["a.shop.test", "b.shop.test", "c.shop.test"])));
@@ -457,7 +457,7 @@ fn a_node_without_its_store_still_confines_the_apps_of_teams() {
     let mut site = Site::new();
     site.deploy(Some("shop"), spec("web", json!({})));
     site.update("shop", BTreeSet::new(), [(Quota::Connections, 7)].into());
-    let shop = groups(&site.0.fleet.seen_by(NodeId(1))).remove("shop").unwrap();
+    let shop = groups(&site.0.fleet.node_view(NodeId(1))).remove("shop").unwrap();
     assert_eq!((shop.apps.len(), shop.max_connections), (1, 7));
     assert!(shop.networks.allows([10, 1, 0, 1].into()) && !shop.networks.allows([10, 2, 0, 1].into()));
 }

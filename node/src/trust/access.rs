@@ -175,7 +175,7 @@ fn user_named<'a>(fleet: Option<&'a Fleet>, name: &str) -> Option<&'a User> {
 mod tests {
     use std::sync::Arc;
 
-    use flotilla_raft_store::{Guest, KeyDigest, NodeId, Role, Timestamp, Trust};
+    use flotilla_raft_store::{Invitee, KeyDigest, NodeId, Role, Timestamp, Trust};
 
     use super::*;
     use crate::trust::{Origin, caller::Shown};
@@ -184,7 +184,7 @@ mod tests {
 
     fn fleet(change: impl FnOnce(&mut Trust)) -> Fleet {
         let user = serde_json::from_str(r#"{"role":"deployer","apps":["shop-*"],"keys":[]}"#).unwrap();
-        let guest = Guest::User { name: "ann".to_owned(), secret: KeyDigest([1; 32]) };
+        let guest = Invitee::User { name: "ann".to_owned(), secret: KeyDigest([1; 32]) };
         let token = tokens::invitation(guest, (1, Duration::from_secs(1)), "root", None, NOW);
         let (users, invitations) = ([("ann".to_owned(), user)].into(), [("t".to_owned(), token)].into());
         let mut trust = Trust { users, invitations, ..Trust::default() };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use flotilla_api::NODE_NAME;
-use flotilla_raft_store::{Authority, Blob, ClusterId, Timestamp, Trust};
+use flotilla_raft_store::{Blob, ClusterCa, ClusterId, Timestamp, Trust};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
@@ -61,12 +61,12 @@ impl PublicKeyData for PublicKey {
 }
 
 /// Makes the authority of a cluster.
-pub(crate) fn found(cluster: &ClusterId, data_key: &DataKey, now: Timestamp) -> anyhow::Result<Authority> {
+pub(crate) fn found(cluster: &ClusterId, data_key: &DataKey, now: Timestamp) -> anyhow::Result<ClusterCa> {
     let key = KeyPair::generate().context("make the key of the authority")?;
     let mut params = authority(&name_of(cluster));
     set_life(&mut params, now, AUTHORITY_LIFE);
     let certificate = params.self_signed(&key).context("sign the authority")?;
-    Ok(Authority {
+    Ok(ClusterCa {
         certificate: Blob(certificate.der().to_vec()),
         key: data_key.seal(key.serialized_der()),
         cross: Blob::default(),
@@ -79,7 +79,7 @@ pub(crate) fn succeed(
     data_key: &DataKey,
     before: &Signer,
     now: Timestamp,
-) -> anyhow::Result<Authority> {
+) -> anyhow::Result<ClusterCa> {
     let mut next = found(cluster, data_key, now)?;
     next.cross = cross_sign(&next, data_key, before, now)?;
     Ok(next)
@@ -87,7 +87,7 @@ pub(crate) fn succeed(
 
 /// Issues a certificate for the CA `subject` from another CA, so that clients of that one trust both.
 pub(crate) fn cross_sign(
-    subject: &Authority,
+    subject: &ClusterCa,
     data_key: &DataKey,
     signer: &Signer,
     now: Timestamp,
@@ -98,7 +98,7 @@ pub(crate) fn cross_sign(
 }
 
 /// The parameters and the private key of a CA. The name is read from its certificate: the cluster id may have changed.
-fn open(ca: &Authority, data_key: &DataKey) -> anyhow::Result<(CertificateParams, KeyPair)> {
+fn open(ca: &ClusterCa, data_key: &DataKey) -> anyhow::Result<(CertificateParams, KeyPair)> {
     let key = data_key.open(&ca.key).context("failed to decrypt the CA key")?;
     let key = KeyPair::try_from(key.as_slice()).context("failed to parse the CA key")?;
     let (_, certificate) =

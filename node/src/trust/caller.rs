@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use flotilla_raft_store::{Fleet, Guest, KeyDigest, NodeId, Role, Timestamp};
+use flotilla_raft_store::{Fleet, Invitee, KeyDigest, NodeId, Role, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{Origin, Standing, standing_in};
@@ -161,7 +161,7 @@ pub(super) fn judge(connection: &Connection, is_closed: bool, fleet: Option<&Fle
                 Standing::Member(node) => Caller::Node(Some(node)),
                 Standing::Left(node)
                     if fleet.is_some_and(|fleet| {
-                        fleet.is_invited_back(node) || may_return(fleet, &key, now.fleet)
+                        fleet.has_rejoin_invitation(node) || may_return(fleet, &key, now.fleet)
                     }) =>
                 {
                     Caller::Returning(node)
@@ -196,7 +196,7 @@ fn user(fleet: Option<&Fleet>, key: &KeyDigest, until: Timestamp, now: Timestamp
 
 pub(super) fn may_return(fleet: &Fleet, key: &KeyDigest, now: Timestamp) -> bool {
     let Some(trust) = &fleet.trust else { return false };
-    trust.invited(now).any(|(_, invitation)| invitation.guest == Guest::Key(*key))
+    trust.valid_invitations(now).any(|(_, invitation)| invitation.guest == Invitee::Key(*key))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_raft_store::{Blob, ClusterId, Guest, NodeId, NodeKey, Role, Timestamp, Trust, User, host_of};
+use flotilla_raft_store::{Blob, ClusterId, Invitee, NodeId, NodeKey, Role, Timestamp, Trust, User, host_of};
 
 use super::{
     become_known_as,
@@ -73,7 +73,7 @@ pub(crate) fn found(config: &Config, cluster: &ClusterId, founder: &Founder) -> 
         founded.invited = others.cloned().collect();
     }
     if !founded.invited.is_empty() {
-        let guest = Guest::Hosts(founded.invited.iter().map(|address| host_of(address)).collect());
+        let guest = Invitee::Hosts(founded.invited.iter().map(|address| host_of(address)).collect());
         let limits = (u32::try_from(founded.invited.len()).unwrap_or(u32::MAX), founder.join_window);
         let invitation =
             tokens::invitation(guest, limits, "`cluster init`", None, Now { day: now, fleet: now });

@@ -6,7 +6,7 @@ use std::{
 };
 
 use flotilla_api::Method;
-use flotilla_raft_store::Guest;
+use flotilla_raft_store::Invitee;
 use futures_util::{
     FutureExt as _,
     future::{Either, Map, Ready, ready},
@@ -241,10 +241,10 @@ pub(crate) fn check_rate_limit<T>(
     let (hash, now) = (digest(secret), Gate { shared: shared.clone() }.now());
     let trust = shared.fleet().and_then(|fleet| fleet.trust.clone()).unwrap_or_default();
     let is_valid = trust.invitations.values().any(|invitation| match &invitation.guest {
-        Guest::Secret(secret) | Guest::User { secret, .. } => {
+        Invitee::Secret(secret) | Invitee::User { secret, .. } => {
             *secret == hash && tokens::is_valid(invitation, now)
         }
-        Guest::Hosts(_) | Guest::Key(_) => false,
+        Invitee::Hosts(_) | Invitee::Key(_) => false,
     });
     if is_valid { Ok(()) } else { Err(too_many_calls(from)) }
 }

@@ -4,7 +4,7 @@ use std::{net::IpAddr, time::Duration};
 
 use flotilla_api::v1;
 use flotilla_raft_store::{
-    Blob, Change, Fleet, Guest, Invitation, KeyDigest, Member, NodeId, NodeKey, ReplaceMember, Role, Trust,
+    Blob, Change, Fleet, Invitation, Invitee, KeyDigest, Member, NodeId, NodeKey, ReplaceMember, Role, Trust,
     TrustChange,
 };
 use tonic::Status;
@@ -118,7 +118,8 @@ async fn invitation(
     if may_add_nodes(&who.caller) {
         return Ok(None);
     }
-    let is_it = |guest: &Guest, told: &KeyDigest| matches!(guest, Guest::Secret(secret) if secret == told);
+    let is_it =
+        |guest: &Invitee, told: &KeyDigest| matches!(guest, Invitee::Secret(secret) if secret == told);
     // A token that was used long ago is still in the settings of a node that returns after a recovery.
     let token_error = match (!secret.is_empty())
         .then(|| invitation_of(trust, (secret, who.from), Now::at(replica), is_it))
@@ -129,9 +130,9 @@ async fn invitation(
     };
     for (name, invitation) in tokens::valid(trust, Now::at(replica)) {
         let is_meant = match &invitation.guest {
-            Guest::Key(key) => who.key == Some(*key),
-            Guest::Hosts(hosts) => is_one_of(who.from, hosts).await,
-            Guest::Secret(_) | Guest::User { .. } => false,
+            Invitee::Key(key) => who.key == Some(*key),
+            Invitee::Hosts(hosts) => is_one_of(who.from, hosts).await,
+            Invitee::Secret(_) | Invitee::User { .. } => false,
         };
         if is_meant {
             return Ok(Some(name.to_owned()));
@@ -200,7 +201,7 @@ pub(crate) async fn come_back(replica: &Replica, who: Option<&Who>, removed: Nod
     let by = format!("node {}, itself before", replica.fleet().node_name(removed));
     // On the fleet's clock alone: a member must not be lost because the fleet was off.
     let invitation =
-        Invitation { guest: Guest::Key(*key), until: after(replica.now(), RETURN_WITHIN), uses: 1, by };
+        Invitation { guest: Invitee::Key(*key), until: after(replica.now(), RETURN_WITHIN), uses: 1, by };
     invite(replica, format!("return-{removed}"), invitation).await
 }
 
@@ -217,7 +218,7 @@ pub(crate) async fn invite_hosts(
         Some(_) | None => hosts,
     };
     let uses = u32::try_from(hosts.len()).unwrap_or(u32::MAX);
-    let invitation = tokens::invitation(Guest::Hosts(hosts), (uses, within), &by, None, Now::at(replica));
+    let invitation = tokens::invitation(Invitee::Hosts(hosts), (uses, within), &by, None, Now::at(replica));
     invite(replica, format!("hosts-{:08x}", rand::random::<u32>()), invitation).await
 }
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
 use flotilla_raft_store::{
-    Availability, Blob, Change, Fleet, Level, Member, NewDataKey, NodeId, TrustChange,
+    Availability, Blob, Change, Fleet, Member, NewDataKey, NodeId, SchemaVersion, TrustChange,
 };
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
@@ -161,7 +161,8 @@ pub(crate) fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> 
     let fleet = replica.fleet();
     let trust = closed(fleet.trust.as_deref())?;
     if finish {
-        let keeps_tokens = fleet.level() >= Level::V0_3 && tokens::any_pins_old_ca(trust, Now::at(replica));
+        let keeps_tokens = fleet.supported_schema_version() >= SchemaVersion::V0_3
+            && tokens::any_pins_old_ca(trust, Now::at(replica));
         let change = if keeps_tokens { TrustChange::RetireAuthority } else { TrustChange::DropAuthorities };
         return Ok(Change::Trust(change));
     }

@@ -7,7 +7,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_api::Token;
-use flotilla_raft_store::{Blob, Fleet, Guest, Invitation, Timestamp, Trust};
+use flotilla_raft_store::{Blob, Fleet, Invitation, Invitee, Timestamp, Trust};
 
 use super::{after, caller::Now};
 
@@ -36,7 +36,7 @@ impl<'a> Note<'a> {
 
 /// An invitation that is valid for `ttl` from now. `authority` is the CA certificate that its token pins, if it has one.
 pub(super) fn invitation(
-    guest: Guest,
+    guest: Invitee,
     (uses, ttl): (u32, Duration),
     issuer: &str,
     authority: Option<&Blob>,
@@ -52,7 +52,7 @@ pub(super) fn invitation(
 
 /// The calendar time at which an invitation of this fleet expires.
 pub(crate) fn expiry(fleet: &Fleet, invitation: &Invitation) -> Timestamp {
-    Note::of(invitation).expires.unwrap_or_else(|| fleet.day(invitation.until))
+    Note::of(invitation).expires.unwrap_or_else(|| fleet.wall_time(invitation.until))
 }
 
 pub(super) fn is_valid(invitation: &Invitation, now: Now) -> bool {
@@ -62,15 +62,15 @@ pub(super) fn is_valid(invitation: &Invitation, now: Now) -> bool {
 
 /// The invitations that can be used now, by id.
 pub(super) fn valid(trust: &Trust, now: Now) -> impl Iterator<Item = (&str, &Invitation)> {
-    trust.invited(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
+    trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
 }
 
 /// Whether a valid token may pin another CA than the newest.
 pub(super) fn any_pins_old_ca(trust: &Trust, now: Now) -> bool {
     let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
     valid(trust, now).any(|(_, invitation)| match invitation.guest {
-        Guest::Secret(_) | Guest::User { .. } => Note::of(invitation).pin != newest.as_deref(),
-        Guest::Hosts(_) | Guest::Key(_) => false,
+        Invitee::Secret(_) | Invitee::User { .. } => Note::of(invitation).pin != newest.as_deref(),
+        Invitee::Hosts(_) | Invitee::Key(_) => false,
     })
 }
 
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn a_token_expires_by_the_calendar_even_if_the_clock_of_the_fleet_stood_still() {
         let at = |day, fleet| Now { day: Timestamp(day), fleet: Timestamp(fleet) };
-        let (guest, ca) = (Guest::Secret(KeyDigest([1; 32])), Blob(vec![1]));
+        let (guest, ca) = (Invitee::Secret(KeyDigest([1; 32])), Blob(vec![1]));
         let token = invitation(guest, (1, Duration::from_secs(1)), "ann from ::1", Some(&ca), at(5_123, 100));
         let note = Note::of(&token);
         assert_eq!((note.issuer, note.pin), ("ann from ::1", Some(&*Token::pin_of(&ca.0))));

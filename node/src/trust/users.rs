@@ -6,7 +6,7 @@ use std::{
 };
 
 use flotilla_api::{Token, v1};
-use flotilla_raft_store::{Change, Guest, Invitation, KeyDigest, Role, Trust, TrustChange};
+use flotilla_raft_store::{Change, Invitation, Invitee, KeyDigest, Role, Trust, TrustChange};
 use tonic::Status;
 
 use super::{
@@ -53,8 +53,8 @@ pub(crate) fn issue(
     let token = Token::new(&authority.certificate.0, rand::random());
     let secret = digest(&token.secret());
     let guest = match user {
-        Some(name) => Guest::User { name: name.to_owned(), secret },
-        None => Guest::Secret(secret),
+        Some(name) => Invitee::User { name: name.to_owned(), secret },
+        None => Invitee::Secret(secret),
     };
     let by = who.map_or_else(String::new, ToString::to_string);
     let name = format!("token-{:08x}", rand::random::<u32>());
@@ -127,15 +127,15 @@ pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Stat
     let one = |(id, open): (&str, &Invitation)| v1::Invitation {
         id: id.to_owned(),
         guest: match &open.guest {
-            Guest::Hosts(hosts) => format!("nodes at {}", hosts.join(", ")),
-            Guest::Key(_) => "a node that comes back".to_owned(),
-            Guest::Secret(_) if is_stale(open) => "ended by a CA rotation: nodes with the token".to_owned(),
+            Invitee::Hosts(hosts) => format!("nodes at {}", hosts.join(", ")),
+            Invitee::Key(_) => "a node that comes back".to_owned(),
+            Invitee::Secret(_) if is_stale(open) => "ended by a CA rotation: nodes with the token".to_owned(),
             // As a bearer token it needs no CA.
-            Guest::User { name, .. } if is_stale(open) => {
+            Invitee::User { name, .. } if is_stale(open) => {
                 format!("ended by a CA rotation, except for the HTTP API: user {name}")
             }
-            Guest::Secret(_) => "nodes with the token".to_owned(),
-            Guest::User { name, .. } => format!("user {name}"),
+            Invitee::Secret(_) => "nodes with the token".to_owned(),
+            Invitee::User { name, .. } => format!("user {name}"),
         },
         uses: if is_stale(open) { 0 } else { open.uses },
         until_ms: tokens::expiry(&fleet, open).0,
@@ -150,7 +150,7 @@ pub(super) fn invitation_of(
     trust: &Trust,
     (secret, from): (&[u8], IpAddr),
     now: Now,
-    is_it: impl Fn(&Guest, &KeyDigest) -> bool,
+    is_it: impl Fn(&Invitee, &KeyDigest) -> bool,
 ) -> Result<String, Status> {
     let hash = digest(secret);
     let mut matching = trust.invitations.iter().filter(|(_, invitation)| is_it(&invitation.guest, &hash));
@@ -198,10 +198,10 @@ pub(crate) fn enrol(
         return Ok(Enrolment { user: name.clone(), key, change: None });
     }
     let is_it =
-        |guest: &Guest, told: &KeyDigest| matches!(guest, Guest::User { secret, .. } if secret == told);
+        |guest: &Invitee, told: &KeyDigest| matches!(guest, Invitee::User { secret, .. } if secret == told);
     let from = who.map_or(Ipv4Addr::UNSPECIFIED.into(), |who| who.from);
     let invitation = invitation_of(trust, (&request.secret, from), Now::at(replica), is_it)?;
-    let Guest::User { name: user, .. } = trust.invitations[&invitation].guest.clone() else {
+    let Invitee::User { name: user, .. } = trust.invitations[&invitation].guest.clone() else {
         return Err(Status::internal("an invitation of a user is none"));
     };
     let change = TrustChange::AddKey { user: user.clone(), key: public, invitation };

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 
 use flotilla_api::{Method, Token};
-use flotilla_raft_store::{Fleet, Guest, KeyDigest, Role};
+use flotilla_raft_store::{Fleet, Invitee, KeyDigest, Role};
 use tokio::sync::OnceCell;
 use tonic::Status;
 
@@ -88,11 +88,11 @@ fn holder(
     // What is no token is as wrong as a wrong one, and guesses of both kinds are counted.
     let secret = token.parse::<Token>().map(|token| token.secret()).unwrap_or_default();
     let is_it =
-        |guest: &Guest, told: &KeyDigest| matches!(guest, Guest::User { secret, .. } if secret == told);
+        |guest: &Invitee, told: &KeyDigest| matches!(guest, Invitee::User { secret, .. } if secret == told);
     let invitation = invitation_of(trust, (&secret, visit.remote.ip()), now, is_it)?;
     let user = match &trust.invitations[&invitation].guest {
-        Guest::User { name, .. } => trust.users.get_key_value(name),
-        Guest::Hosts(_) | Guest::Key(_) | Guest::Secret(_) => None,
+        Invitee::User { name, .. } => trust.users.get_key_value(name),
+        Invitee::Hosts(_) | Invitee::Key(_) | Invitee::Secret(_) => None,
     };
     let caller = match user {
         Some((name, user)) => Caller::User { name: name.clone(), role: user.role, team: user.team.clone() },

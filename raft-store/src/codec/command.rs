@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use flotilla_spec::Replicas;
 
-use super::{DecodeError, app_name, app_spec, corrupt, fleet, known, read_json, restore, write_json};
+use super::{
+    DecodeError, corrupt, fleet, read_app_name, read_app_spec, read_json, required, restore, write_json,
+};
 use crate::{
-    ApplyApp, Batch, Change, ClusterId, Command, DayOffset, NodeId, RequestId, RestoreApp, TargetOrder,
-    Timestamp,
+    ApplyApp, Batch, Change, ClusterId, Command, NodeId, RequestId, RestoreApp, TargetOverride, Timestamp,
+    WallClockOffset,
 };
 
 mod balancer;
@@ -18,12 +20,12 @@ mod transition;
 pub(super) mod wire;
 
 pub(super) use balancer::{read_balancer, write_balancer};
-pub(super) use member::{read_ballot, write_ballot};
+pub(super) use member::{read_voter_preference, write_voter_preference};
 pub(super) use module::{read_part, write_part};
-pub(super) use transition::{desired, node_step, percent, read_node_step};
+pub(super) use transition::{read_desired, read_node_step, read_percent, write_node_step};
 
-use member::availability;
-use transition::{coordinate, read_word, transition, word};
+use member::read_availability;
+use transition::{read_rollout_action, read_transition, write_rollout_action, write_transition};
 
 impl From<&Batch> for wire::Batch {
     fn from(batch: &Batch) -> Self {
@@ -55,7 +57,7 @@ impl TryFrom<wire::Command> for Command {
     type Error = DecodeError;
     fn try_from(command: wire::Command) -> Result<Self, DecodeError> {
         let request = command.request.map(|id| RequestId { client: id.client, sequence: id.sequence });
-        let change = known(command.change, "a command")?.try_into()?;
+        let change = required(command.change, "a command")?.try_into()?;
         Ok(Self { request, time: Timestamp(command.time), change })
     }
 }
@@ -104,7 +106,7 @@ impl From<&Change> for wire::Change {
                 availability: wire::Availability::from(*availability).into(),
             }),
             Change::SetBallot { node, ballot } => {
-                Self::SetBallot(wire::SetBallot { node: node.0, ballot: write_ballot(*ballot) })
+                Self::SetBallot(wire::SetBallot { node: node.0, ballot: write_voter_preference(*ballot) })
             }
             Change::DrainNode { node, deadline, quiet, leaves, cut } => Self::DrainNode(wire::DrainNode {
                 node: node.0,
@@ -115,18 +117,18 @@ impl From<&Change> for wire::Change {
             }),
             Change::ScaleApp { app, replicas, if_version } => Self::ScaleApp(wire::ScaleApp {
                 app: app.to_string(),
-                replicas: replicas.map(replicas_to_wire),
+                replicas: replicas.map(write_replicas),
                 if_version: *if_version,
             }),
             Change::SetTarget { app, target, order } => Self::SetTarget(wire::SetTarget {
                 app: app.to_string(),
                 target: target.clone(),
-                order: Some(target_order(*order)),
+                order: Some(write_target_override(*order)),
             }),
             Change::SetServingTarget { app, target, order } => Self::SetServingTarget(wire::SetTarget {
                 app: app.to_string(),
                 target: target.clone(),
-                order: Some(target_order(*order)),
+                order: Some(write_target_override(*order)),
             }),
             Change::ApplyApps { apps } => {
                 Self::ApplyApps(wire::ApplyApps { apps: apps.iter().map(Into::into).collect() })
@@ -147,7 +149,7 @@ impl From<&Change> for wire::Change {
             Change::Steer { app, if_version, steer } => Self::Steer(wire::Steer {
                 app: app.to_string(),
                 if_version: *if_version,
-                word: word(*steer).into(),
+                word: write_rollout_action(*steer).into(),
             }),
             Change::PutBalancer { name, balancer, replace } => Self::PutBalancer(wire::PutBalancer {
                 balancer: Some(write_balancer(name, balancer)),
@@ -162,7 +164,7 @@ impl From<&Change> for wire::Change {
                 node: node.0,
                 day_offset_ms: day_offset.0,
             }),
-            Change::Coordinate { term, transition } => Self::Coordinate(coordinate(*term, transition)),
+            Change::Coordinate { term, transition } => Self::Coordinate(write_transition(*term, transition)),
         }
     }
 }
@@ -174,20 +176,20 @@ impl TryFrom<wire::Change> for Change {
             wire::Change::InitCluster(init) => Self::InitCluster {
                 id: ClusterId(init.id),
                 name: init.name,
-                member: known(init.member, "a member")?.try_into()?,
+                member: required(init.member, "a member")?.try_into()?,
             },
             wire::Change::FoundCluster(wire::FoundCluster { cluster, trust }) => {
-                let cluster = known(cluster, "a cluster")?;
+                let cluster = required(cluster, "a cluster")?;
                 Self::FoundCluster {
                     id: ClusterId(cluster.id),
                     name: cluster.name,
-                    member: known(cluster.member, "a member")?.try_into()?,
+                    member: required(cluster.member, "a member")?.try_into()?,
                     trust: read_json(&trust)?,
                 }
             }
             wire::Change::AddMember(member) => Self::AddMember { member: member.try_into()? },
             wire::Change::AdmitMember(admit) => Self::AdmitMember {
-                member: known(admit.member, "a member")?.try_into()?,
+                member: required(admit.member, "a member")?.try_into()?,
                 key: read_json(&admit.key)?,
                 invitation: admit.invitation,
             },
@@ -200,20 +202,20 @@ impl TryFrom<wire::Change> for Change {
             wire::Change::InTeam(wrapper) => Self::InTeam {
                 team: wrapper.team,
                 authorized_at: wrapper.authorized_at,
-                change: Box::new(known(wrapper.change, "a command of a team")?.try_into()?),
+                change: Box::new(required(wrapper.change, "a command of a team")?.try_into()?),
             },
-            wire::Change::By(by) => match known(by.change, "a command")? {
+            wire::Change::By(by) => match required(by.change, "a command")? {
                 // One is enough, and a log must not make its reader go deeper and deeper.
                 wire::Change::By(_) => return Err(corrupt("a change of somebody's change")),
                 change => Self::By { who: by.who, change: Box::new(change.try_into()?) },
             },
             wire::Change::UpdateMember(update) => Self::UpdateMember {
                 node: NodeId(update.node),
-                member: known(update.member, "a member")?.try_into()?,
+                member: required(update.member, "a member")?.try_into()?,
             },
             wire::Change::SetAvailability(set) => Self::SetAvailability {
                 node: NodeId(set.node),
-                availability: availability(set.availability)?,
+                availability: read_availability(set.availability)?,
             },
             wire::Change::ApplyApps(apply) => {
                 let apps = apply.apps.into_iter().map(TryInto::try_into);
@@ -225,21 +227,21 @@ impl TryFrom<wire::Change> for Change {
             }
             wire::Change::Restore(change) => Self::Restore(restore::read_change(change)?),
             wire::Change::DeleteApp(delete) => {
-                Self::DeleteApp { app: app_name(&delete.app)?, if_version: delete.if_version }
+                Self::DeleteApp { app: read_app_name(&delete.app)?, if_version: delete.if_version }
             }
             wire::Change::Rollback(rollback) => Self::Rollback {
-                app: app_name(&rollback.app)?,
+                app: read_app_name(&rollback.app)?,
                 to: rollback.to,
                 if_version: rollback.if_version,
                 placed: rollback.placed.into_iter().map(NodeId).collect(),
             },
             wire::Change::Steer(steer) => Self::Steer {
-                app: app_name(&steer.app)?,
+                app: read_app_name(&steer.app)?,
                 if_version: steer.if_version,
-                steer: read_word(steer.word)?,
+                steer: read_rollout_action(steer.word)?,
             },
             wire::Change::SetBallot(set) => {
-                Self::SetBallot { node: NodeId(set.node), ballot: read_ballot(set.ballot)? }
+                Self::SetBallot { node: NodeId(set.node), ballot: read_voter_preference(set.ballot)? }
             }
             wire::Change::DrainNode(drain) => Self::DrainNode {
                 node: NodeId(drain.node),
@@ -249,22 +251,22 @@ impl TryFrom<wire::Change> for Change {
                 cut: drain.cut,
             },
             wire::Change::ScaleApp(scale) => Self::ScaleApp {
-                app: app_name(&scale.app)?,
-                replicas: scale.replicas.map(replicas),
+                app: read_app_name(&scale.app)?,
+                replicas: scale.replicas.map(read_replicas),
                 if_version: scale.if_version,
             },
             wire::Change::SetTarget(set) => Self::SetTarget {
-                app: app_name(&set.app)?,
+                app: read_app_name(&set.app)?,
                 target: set.target,
-                order: read_target_order(known(set.order, "what to do with a target")?),
+                order: read_target_override(required(set.order, "what to do with a target")?),
             },
             wire::Change::SetServingTarget(set) => Self::SetServingTarget {
-                app: app_name(&set.app)?,
+                app: read_app_name(&set.app)?,
                 target: set.target,
-                order: read_target_order(known(set.order, "what to do with a target")?),
+                order: read_target_override(required(set.order, "what to do with a target")?),
             },
             wire::Change::PutBalancer(put) => {
-                let (name, balancer) = read_balancer(known(put.balancer, "a balancer")?)?;
+                let (name, balancer) = read_balancer(required(put.balancer, "a balancer")?)?;
                 Self::PutBalancer { name, balancer, replace: put.replace }
             }
             wire::Change::RemoveBalancer(name) => Self::RemoveBalancer { name },
@@ -272,10 +274,10 @@ impl TryFrom<wire::Change> for Change {
             wire::Change::TakeControl(take) => Self::TakeControl {
                 term: take.term,
                 node: NodeId(take.node),
-                day_offset: DayOffset(take.day_offset_ms),
+                day_offset: WallClockOffset(take.day_offset_ms),
             },
             wire::Change::Coordinate(coordinate) => {
-                Self::Coordinate { term: coordinate.term, transition: transition(coordinate)? }
+                Self::Coordinate { term: coordinate.term, transition: read_transition(coordinate)? }
             }
         })
     }
@@ -292,7 +294,7 @@ impl TryFrom<wire::ApplyApp> for ApplyApp {
     type Error = DecodeError;
     fn try_from(app: wire::ApplyApp) -> Result<Self, DecodeError> {
         let placed = app.placed.into_iter().map(NodeId).collect();
-        Ok(Self { spec: app_spec(&app.spec)?, if_version: app.if_version, placed })
+        Ok(Self { spec: read_app_spec(&app.spec)?, if_version: app.if_version, placed })
     }
 }
 
@@ -309,40 +311,40 @@ impl TryFrom<wire::RestoreApp> for RestoreApp {
         let without_spec = |_| Err(corrupt("a version of the past without its spec"));
         let past = app.past.into_iter().map(|entry| fleet::read_history(entry, without_spec));
         Ok(Self {
-            apply: known(app.apply, "an app")?.try_into()?,
+            apply: required(app.apply, "an app")?.try_into()?,
             version: app.version,
             past: past.collect::<Result<_, _>>()?,
         })
     }
 }
 
-fn target_order(order: TargetOrder) -> wire::TargetOrder {
-    match order {
-        TargetOrder::Drain => wire::TargetOrder::Drain(wire::Empty {}),
-        TargetOrder::Undrain => wire::TargetOrder::Undrain(wire::Empty {}),
-        TargetOrder::Weigh(Some(weight)) => wire::TargetOrder::Weigh(weight),
-        TargetOrder::Weigh(None) => wire::TargetOrder::WeighAsSpecified(wire::Empty {}),
+fn write_target_override(value: TargetOverride) -> wire::TargetOrder {
+    match value {
+        TargetOverride::Drain => wire::TargetOrder::Drain(wire::Empty {}),
+        TargetOverride::Undrain => wire::TargetOrder::Undrain(wire::Empty {}),
+        TargetOverride::Weigh(Some(weight)) => wire::TargetOrder::Weigh(weight),
+        TargetOverride::Weigh(None) => wire::TargetOrder::WeighAsSpecified(wire::Empty {}),
     }
 }
 
-fn read_target_order(order: wire::TargetOrder) -> TargetOrder {
-    match order {
-        wire::TargetOrder::Drain(_) => TargetOrder::Drain,
-        wire::TargetOrder::Undrain(_) => TargetOrder::Undrain,
-        wire::TargetOrder::Weigh(weight) => TargetOrder::Weigh(Some(weight)),
-        wire::TargetOrder::WeighAsSpecified(_) => TargetOrder::Weigh(None),
+fn read_target_override(value: wire::TargetOrder) -> TargetOverride {
+    match value {
+        wire::TargetOrder::Drain(_) => TargetOverride::Drain,
+        wire::TargetOrder::Undrain(_) => TargetOverride::Undrain,
+        wire::TargetOrder::Weigh(weight) => TargetOverride::Weigh(Some(weight)),
+        wire::TargetOrder::WeighAsSpecified(_) => TargetOverride::Weigh(None),
     }
 }
 
 /// Encodes a number of replicas. No app has 0 replicas, so 0 can say "all".
-pub(super) fn replicas_to_wire(replicas: Replicas) -> u32 {
+pub(super) fn write_replicas(replicas: Replicas) -> u32 {
     match replicas {
         Replicas::All => 0,
         Replicas::Count(count) => count,
     }
 }
 
-pub(super) fn replicas(wire: u32) -> Replicas {
+pub(super) fn read_replicas(wire: u32) -> Replicas {
     match wire {
         0 => Replicas::All,
         count => Replicas::Count(count),

@@ -9,20 +9,21 @@ use std::{collections::BTreeMap, sync::Arc};
 use flotilla_spec::{AppSpec, ModuleDigest};
 
 use super::{
-    DecodeError, app_name, app_spec, command,
-    command::{read_ballot, write_ballot},
-    corrupt, known, module_digest, port, read_json, restore, write_json,
+    DecodeError, command,
+    command::{read_voter_preference, write_voter_preference},
+    corrupt, read_app_name, read_app_spec, read_json, read_module_digest, read_port, required, restore,
+    write_json,
 };
 use crate::{
-    Absence, AnsweredRequest, App, Assignment, Audit, Ballot, Cause, Cluster, ClusterId, Controller,
-    DayOffset, Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId,
-    Promotion, Rollout, RolloutState, Scale, ScaledBy, TargetSetting, Timestamp,
+    Absence, App, Assignment, Audit, Cause, Cluster, ClusterId, CompletedRequest, Controller, Event, Fleet,
+    Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId, Promotion, Rollout,
+    RolloutState, Scale, ScaledBy, TargetSetting, Timestamp, VoterPreference, WallClockOffset,
 };
 
 pub(super) mod wire {
     use prost::{Enumeration, Message};
 
-    use super::super::{answer::wire::Answer, command::wire as command, restore::wire as restore};
+    use super::super::{command::wire as command, reply::wire::Answer, restore::wire as restore};
 
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct Fleet {
@@ -331,12 +332,12 @@ impl From<&Fleet> for wire::Fleet {
                 .absences
                 .get(node)
                 .map(|absence| wire::Absence { since: absence.since.0, planned: absence.planned }),
-            ballot: write_ballot(fleet.ballots.get(node).copied().unwrap_or_default()),
+            ballot: write_voter_preference(fleet.ballots.get(node).copied().unwrap_or_default()),
         });
         // One pass over the assignments: asking each node about each generation would take far longer.
         let mut assignments: BTreeMap<_, Vec<wire::Assignment>> = BTreeMap::new();
-        for (node, of_node) in &fleet.assignments {
-            for (key, assignment) in of_node {
+        for (node, node_assignments) in &fleet.assignments {
+            for (key, assignment) in node_assignments {
                 assignments.entry(key).or_default().push(write_assignment(*node, assignment));
             }
         }
@@ -423,9 +424,9 @@ impl From<&Fleet> for wire::Fleet {
 impl TryFrom<wire::Fleet> for Fleet {
     type Error = DecodeError;
     fn try_from(wire: wire::Fleet) -> Result<Self, DecodeError> {
-        let cluster = known(wire.cluster, "the cluster")?;
-        if cluster.schema_version > u32::from(crate::Level::NEWEST) {
-            return Err(super::newer(&format!("schema version {}", cluster.schema_version)));
+        let cluster = required(wire.cluster, "the cluster")?;
+        if cluster.schema_version > u32::from(crate::SchemaVersion::NEWEST) {
+            return Err(super::newer_version(&format!("schema version {}", cluster.schema_version)));
         }
         let mut fleet = Self {
             index: wire.index,
@@ -438,17 +439,17 @@ impl TryFrom<wire::Fleet> for Fleet {
                     term: cluster.controller_term,
                     node: NodeId(cluster.controller_node),
                 },
-                day_offset: DayOffset(cluster.day_offset_ms),
+                day_offset: WallClockOffset(cluster.day_offset_ms),
                 formerly: cluster.formerly.into_iter().map(ClusterId).collect(),
             },
             ..Self::default()
         };
         for member in wire.members {
-            let read = known(member.member, "a member")?.try_into()?;
-            fleet.members.insert(NodeId(member.node), Arc::new(read));
-            let ballot = read_ballot(member.ballot)?;
-            if ballot != Ballot::Open {
-                fleet.ballots.insert(NodeId(member.node), ballot);
+            let decoded = required(member.member, "a member")?.try_into()?;
+            fleet.members.insert(NodeId(member.node), Arc::new(decoded));
+            let preference = read_voter_preference(member.ballot)?;
+            if preference != VoterPreference::Open {
+                fleet.ballots.insert(NodeId(member.node), preference);
             }
             if let Some(wire::Absence { since, planned }) = member.absence {
                 fleet.absences.insert(NodeId(member.node), Absence { since: Timestamp(since), planned });
@@ -461,7 +462,7 @@ impl TryFrom<wire::Fleet> for Fleet {
             fleet.events.push_back(Arc::new(Event {
                 index: event.index,
                 time: Timestamp(event.time),
-                app: event.app.as_deref().map(app_name).transpose()?,
+                app: event.app.as_deref().map(read_app_name).transpose()?,
                 node: event.node.map(NodeId),
                 message: event.message,
             }));
@@ -496,15 +497,16 @@ impl TryFrom<wire::Fleet> for Fleet {
             fleet.audit.push_back(Arc::new(entry));
         }
         for request in wire.requests {
-            let answer = known(request.answer, "an answer")?.read()?;
-            let answered = AnsweredRequest { sequence: request.sequence, answer, index: request.index };
-            fleet.requests.insert(request.client, Arc::new(answered));
+            let result = required(request.answer, "an answer")?.into_result()?;
+            let completed =
+                CompletedRequest { sequence: request.sequence, answer: result, index: request.index };
+            fleet.requests.insert(request.client, Arc::new(completed));
         }
-        fleet.ports = fleet.held_ports().map_err(|why| corrupt(&why))?;
+        fleet.ports = fleet.held_ports().map_err(|reason| corrupt(&reason))?;
         if fleet.time == Timestamp(0) {
             // A fleet that was written before fleets had a clock: its events are on the same one.
             let events = fleet.events.iter().map(|event| event.time).max().unwrap_or_default();
-            fleet.time = fleet.newest_stamp().max(events);
+            fleet.time = fleet.latest_timestamp().max(events);
         }
         Ok(fleet)
     }
@@ -529,7 +531,7 @@ fn read_module(wire: wire::Module) -> Result<(ModuleDigest, Module), DecodeError
         begun: wire.begun,
         since: Timestamp(wire.since),
     };
-    Ok((module_digest(&wire.digest)?, module))
+    Ok((read_module_digest(&wire.digest)?, module))
 }
 
 pub(super) fn write_history(entry: &HistoryEntry) -> wire::HistoryEntry {
@@ -555,12 +557,12 @@ pub(super) fn read_history(
         version: entry.version,
         generation: GenerationId(entry.generation),
         spec: match entry.spec {
-            Some(spec) => Arc::new(app_spec(&spec)?),
+            Some(spec) => Arc::new(read_app_spec(&spec)?),
             None => spec_of(entry.generation)?,
         },
         time: Timestamp(entry.time),
         cause: entry.rolled_back_to.map_or(Cause::Applied, |version| Cause::RolledBackTo { version }),
-        outcome: entry.outcome.map(rollout_state).transpose()?,
+        outcome: entry.outcome.map(read_rollout_state).transpose()?,
     })
 }
 
@@ -575,7 +577,7 @@ fn write_app(name: String, app: &App) -> wire::App {
         deleted: app.deleted,
         generations: Vec::new(),
         scale: app.scale.map(|scale| wire::Scale {
-            replicas: command::replicas_to_wire(scale.replicas),
+            replicas: command::write_replicas(scale.replicas),
             by_user: scale.by == ScaledBy::User,
             since: scale.since.0,
             short: scale.short,
@@ -594,19 +596,19 @@ fn read_target(wire: wire::TargetSetting) -> (String, TargetSetting) {
 }
 
 fn read_app(fleet: &mut Fleet, app: wire::App) -> Result<(), DecodeError> {
-    let name = app_name(&app.name)?;
+    let name = read_app_name(&app.name)?;
     for generation in app.generations {
         let key = (name.clone(), GenerationId(generation.id));
-        for of_node in generation.assignments {
-            let (node, assignment) = read_assignment(of_node)?;
+        for encoded in generation.assignments {
+            let (node, assignment) = read_assignment(encoded)?;
             fleet.assignments.entry(node).or_default().insert(key.clone(), Arc::new(assignment));
         }
         if let Some(rollout) = generation.rollout {
             fleet.rollouts.insert(key.clone(), Arc::new(rollout.try_into()?));
         }
         let digest = generation.digest.try_into().map_err(|_| corrupt("a digest is not 32 bytes"))?;
-        let state = generation_state(generation.state)?;
-        let spec = Arc::new(app_spec(&generation.spec)?);
+        let state = read_generation_state(generation.state)?;
+        let spec = Arc::new(read_app_spec(&generation.spec)?);
         fleet.generations.insert(key, Arc::new(Generation { spec, digest, state }));
     }
     let spec_of = |generation: u64| {
@@ -614,7 +616,7 @@ fn read_app(fleet: &mut Fleet, app: wire::App) -> Result<(), DecodeError> {
         record.map(|record| record.spec.clone()).ok_or_else(|| corrupt("an app without its generation"))
     };
     let history = app.history.into_iter().map(|entry| read_history(entry, spec_of));
-    let read = App {
+    let decoded = App {
         spec: spec_of(app.wanted)?,
         version: app.version,
         wanted: GenerationId(app.wanted),
@@ -622,14 +624,14 @@ fn read_app(fleet: &mut Fleet, app: wire::App) -> Result<(), DecodeError> {
         history: history.collect::<Result<_, DecodeError>>()?,
         deleted: app.deleted,
         scale: app.scale.map(|scale| Scale {
-            replicas: command::replicas(scale.replicas),
+            replicas: command::read_replicas(scale.replicas),
             by: if scale.by_user { ScaledBy::User } else { ScaledBy::Autoscaler },
             since: Timestamp(scale.since),
             short: scale.short,
         }),
         targets: app.targets.into_iter().map(read_target).collect(),
     };
-    fleet.apps.insert(name, Arc::new(read));
+    fleet.apps.insert(name, Arc::new(decoded));
     Ok(())
 }
 
@@ -646,9 +648,9 @@ fn write_assignment(node: NodeId, assignment: &Assignment) -> wire::Assignment {
 
 fn read_assignment(wire: wire::Assignment) -> Result<(NodeId, Assignment), DecodeError> {
     let assignment = Assignment {
-        desired: command::desired(wire.desired)?,
-        percent: command::percent(wire.percent)?,
-        ports: wire.ports.into_iter().map(port).collect::<Result<_, _>>()?,
+        desired: command::read_desired(wire.desired)?,
+        percent: command::read_percent(wire.percent)?,
+        ports: wire.ports.into_iter().map(read_port).collect::<Result<_, _>>()?,
         index: wire.index,
         since: Timestamp(wire.since),
     };
@@ -661,7 +663,7 @@ impl From<&Rollout> for wire::Rollout {
         Self {
             from: rollout.from.map(|generation| generation.0),
             state: wire::RolloutState::from(rollout.state).into(),
-            steps: steps.map(|(node, step)| command::node_step(*node, step)).collect(),
+            steps: steps.map(|(node, step)| command::write_node_step(*node, step)).collect(),
             started: rollout.started.0,
             progressed: rollout.progressed.0,
             reason: rollout.reason.clone(),
@@ -680,7 +682,7 @@ impl TryFrom<wire::Rollout> for Rollout {
     fn try_from(rollout: wire::Rollout) -> Result<Self, DecodeError> {
         Ok(Self {
             from: rollout.from.map(GenerationId),
-            state: rollout_state(rollout.state)?,
+            state: read_rollout_state(rollout.state)?,
             steps: rollout.steps.into_iter().map(command::read_node_step).collect::<Result<_, _>>()?,
             started: Timestamp(rollout.started),
             progressed: Timestamp(rollout.progressed),
@@ -689,7 +691,7 @@ impl TryFrom<wire::Rollout> for Rollout {
                 Ok(wire::Promotion::AsSpecified) => Promotion::AsSpecified,
                 Ok(wire::Promotion::Promoted) => Promotion::Promoted,
                 Ok(wire::Promotion::Full) => Promotion::Full,
-                Err(_) => return known(None, "the promotion of a rollout"),
+                Err(_) => return required(None, "the promotion of a rollout"),
             },
         })
     }
@@ -707,7 +709,7 @@ impl From<GenerationState> for wire::GenerationState {
     }
 }
 
-fn generation_state(number: i32) -> Result<GenerationState, DecodeError> {
+fn read_generation_state(number: i32) -> Result<GenerationState, DecodeError> {
     use wire::GenerationState as Wire;
     match Wire::try_from(number) {
         Ok(Wire::Staged) => Ok(GenerationState::Staged),
@@ -715,7 +717,7 @@ fn generation_state(number: i32) -> Result<GenerationState, DecodeError> {
         Ok(Wire::Draining) => Ok(GenerationState::Draining),
         Ok(Wire::Retired) => Ok(GenerationState::Retired),
         Ok(Wire::Failed) => Ok(GenerationState::Failed),
-        Ok(Wire::Unknown) | Err(_) => known(None, "the state of a generation"),
+        Ok(Wire::Unknown) | Err(_) => required(None, "the state of a generation"),
     }
 }
 
@@ -733,7 +735,7 @@ impl From<RolloutState> for wire::RolloutState {
     }
 }
 
-fn rollout_state(number: i32) -> Result<RolloutState, DecodeError> {
+fn read_rollout_state(number: i32) -> Result<RolloutState, DecodeError> {
     use wire::RolloutState as Wire;
     match Wire::try_from(number) {
         Ok(Wire::Progressing) => Ok(RolloutState::Progressing),
@@ -743,6 +745,6 @@ fn rollout_state(number: i32) -> Result<RolloutState, DecodeError> {
         Ok(Wire::Completed) => Ok(RolloutState::Completed),
         Ok(Wire::Failed) => Ok(RolloutState::Failed),
         Ok(Wire::Superseded) => Ok(RolloutState::Superseded),
-        Ok(Wire::Unknown) | Err(_) => known(None, "the state of a rollout"),
+        Ok(Wire::Unknown) | Err(_) => required(None, "the state of a rollout"),
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload, LeaderId};
 use prost::Message;
 
-use super::{DecodeError, corrupt, decode_batch, encode_batch, known, open, seal};
+use super::{DecodeError, corrupt, decode_batch, decode_message, encode_batch, encode_message, required};
 use crate::{
     NodeId,
     types::{Entry, LogId, Membership, SnapshotMeta, StoredMembership, Vote},
@@ -88,28 +88,32 @@ struct EntryRecord {
 }
 
 pub fn encode_log_id(log_id: &LogId) -> Vec<u8> {
-    seal(&LogIdRecord::from(log_id))
+    encode_message(&LogIdRecord::from(log_id))
 }
 
 pub fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeError> {
-    Ok(open::<LogIdRecord>(bytes)?.into())
+    Ok(decode_message::<LogIdRecord>(bytes)?.into())
 }
 
 pub fn encode_vote(vote: &Vote) -> Vec<u8> {
-    seal(&VoteRecord { term: vote.leader_id.term, node: vote.leader_id.node_id.0, committed: vote.committed })
+    encode_message(&VoteRecord {
+        term: vote.leader_id.term,
+        node: vote.leader_id.node_id.0,
+        committed: vote.committed,
+    })
 }
 
 pub fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
-    let VoteRecord { term, node, committed } = open(bytes)?;
+    let VoteRecord { term, node, committed } = decode_message(bytes)?;
     Ok(Vote { leader_id: LeaderId::new(term, NodeId(node)), committed })
 }
 
 pub fn encode_membership(membership: &Membership) -> Vec<u8> {
-    seal(&MembershipRecord::from(membership))
+    encode_message(&MembershipRecord::from(membership))
 }
 
 pub fn decode_membership(bytes: &[u8]) -> Result<Membership, DecodeError> {
-    Ok(open::<MembershipRecord>(bytes)?.into())
+    Ok(decode_message::<MembershipRecord>(bytes)?.into())
 }
 
 pub fn encode_entry(entry: &Entry) -> Vec<u8> {
@@ -118,13 +122,13 @@ pub fn encode_entry(entry: &Entry) -> Vec<u8> {
         EntryPayload::Normal(batch) => PayloadRecord::Batch(encode_batch(batch)),
         EntryPayload::Membership(membership) => PayloadRecord::Membership(membership.into()),
     };
-    seal(&EntryRecord { log_id: Some((&entry.log_id).into()), payload: Some(payload) })
+    encode_message(&EntryRecord { log_id: Some((&entry.log_id).into()), payload: Some(payload) })
 }
 
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
-    let EntryRecord { log_id, payload } = open(bytes)?;
+    let EntryRecord { log_id, payload } = decode_message(bytes)?;
     let log_id = log_id.ok_or_else(|| corrupt("a log entry without an id"))?.into();
-    let payload = match known(payload, "the payload of a log entry")? {
+    let payload = match required(payload, "the payload of a log entry")? {
         PayloadRecord::Blank(BlankRecord {}) => EntryPayload::Blank,
         PayloadRecord::Batch(bytes) => EntryPayload::Normal(decode_batch(&bytes)?),
         PayloadRecord::Membership(membership) => EntryPayload::Membership(membership.into()),
@@ -133,7 +137,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
 }
 
 pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Vec<u8> {
-    seal(&SnapshotMetaRecord {
+    encode_message(&SnapshotMetaRecord {
         last_log_id: meta.last_log_id.as_ref().map(Into::into),
         membership: Some(StoredMembershipRecord {
             log_id: meta.last_membership.log_id().as_ref().map(Into::into),
@@ -144,7 +148,7 @@ pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Vec<u8> {
 }
 
 pub fn decode_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, DecodeError> {
-    let SnapshotMetaRecord { last_log_id, membership, id } = open(bytes)?;
+    let SnapshotMetaRecord { last_log_id, membership, id } = decode_message(bytes)?;
     let StoredMembershipRecord { log_id, membership } = membership.unwrap_or_default();
     let membership = membership.unwrap_or_default().into();
     Ok(SnapshotMeta {

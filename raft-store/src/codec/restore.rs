@@ -3,9 +3,9 @@
 use flotilla_spec::AppName;
 
 use super::{
-    DecodeError, app_name,
+    DecodeError,
     command::{read_balancer, write_balancer},
-    known, port,
+    read_app_name, read_port, required,
 };
 use crate::{DeferredBalancer, PortsByNode, RestoreChange};
 
@@ -73,7 +73,7 @@ pub(super) fn write_change(change: &RestoreChange) -> wire::Restore {
 }
 
 pub(super) fn read_change(restore: wire::Restore) -> Result<RestoreChange, DecodeError> {
-    Ok(match known(restore.step, "a step of a restore")? {
+    Ok(match required(restore.step, "a step of a restore")? {
         wire::Step::ReservePorts(wire::Reservations { apps }) => RestoreChange::ReservePorts {
             apps: apps.into_iter().map(read_reservation).collect::<Result<_, _>>()?,
         },
@@ -95,9 +95,9 @@ pub(super) fn write_reservation(app: &AppName, by_node: &PortsByNode) -> wire::R
 pub(super) fn read_reservation(wire: wire::Reservation) -> Result<(AppName, PortsByNode), DecodeError> {
     let mut by_node = PortsByNode::new();
     for wire::NodePorts { node, ports } in wire.nodes {
-        by_node.insert(node, ports.into_iter().map(port).collect::<Result<_, _>>()?);
+        by_node.insert(node, ports.into_iter().map(read_port).collect::<Result<_, _>>()?);
     }
-    Ok((app_name(&wire.app)?, by_node))
+    Ok((read_app_name(&wire.app)?, by_node))
 }
 
 pub(super) fn write_deferred(name: &str, deferred: &DeferredBalancer) -> wire::DeferredBalancer {
@@ -106,6 +106,6 @@ pub(super) fn write_deferred(name: &str, deferred: &DeferredBalancer) -> wire::D
 }
 
 pub(super) fn read_deferred(wire: wire::DeferredBalancer) -> Result<(String, DeferredBalancer), DecodeError> {
-    let (name, balancer) = read_balancer(known(wire.balancer, "a balancer")?)?;
+    let (name, balancer) = read_balancer(required(wire.balancer, "a balancer")?)?;
     Ok((name, DeferredBalancer { node: wire.node, balancer }))
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 pub(super) const CHUNK_BYTES_MAX: usize = 4_096;
 
 /// First byte of the keys of entries, which no other key in the tree has.
-const ENTRY: u8 = b'e';
+const ENTRY_PREFIX: u8 = b'e';
 const FORMAT: u8 = 1;
 /// Size of a chunk's header in bytes: format byte, CRC, number of parts.
 const HEADER_BYTES: usize = 1 + 4 + 2;
@@ -18,22 +18,22 @@ type Key = [u8; KEY_BYTES];
 
 /// Why a chunk, or an entry made of chunks, cannot be what was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Damage {
+pub(crate) enum ChunkError {
     #[error("the key of a log chunk is malformed")]
-    Key,
+    MalformedKey,
     #[error("log entry {index} part {part} is shorter than its header")]
-    Short { index: u64, part: u16 },
+    Truncated { index: u64, part: u16 },
     #[error("log entry {index} part {part} has the unknown format {format}")]
-    Format { index: u64, part: u16, format: u8 },
+    UnknownFormat { index: u64, part: u16, format: u8 },
     #[error("log entry {index} part {part} has a wrong checksum")]
-    Checksum { index: u64, part: u16 },
+    ChecksumMismatch { index: u64, part: u16 },
     #[error("log entry {index} lacks a part")]
     MissingPart { index: u64 },
 }
 
 /// Key of one part of an entry. The numbers are big-endian, so that sled's order of bytes is the order of the log.
 pub(super) fn key(index: u64, part: u16) -> Key {
-    let mut key = [ENTRY; KEY_BYTES];
+    let mut key = [ENTRY_PREFIX; KEY_BYTES];
     key[1..9].copy_from_slice(&index.to_be_bytes());
     key[9..].copy_from_slice(&part.to_be_bytes());
     key
@@ -44,12 +44,12 @@ pub(super) fn keys(indexes: Range<u64>) -> Range<Key> {
     key(indexes.start, 0)..key(indexes.end, 0)
 }
 
-pub(super) fn parse_key(key: &[u8]) -> Result<(u64, u16), Damage> {
+pub(super) fn parse_key(key: &[u8]) -> Result<(u64, u16), ChunkError> {
     match key {
-        &[ENTRY, a, b, c, d, e, f, g, h, x, y] => {
+        &[ENTRY_PREFIX, a, b, c, d, e, f, g, h, x, y] => {
             Ok((u64::from_be_bytes([a, b, c, d, e, f, g, h]), u16::from_be_bytes([x, y])))
         }
-        _ => Err(Damage::Key),
+        _ => Err(ChunkError::MalformedKey),
     }
 }
 
@@ -74,30 +74,30 @@ pub(super) fn split(index: u64, entry: &[u8]) -> impl Iterator<Item = (Key, Vec<
 
 /// Puts entries together again from their chunks, which are fed in the order of their keys.
 #[derive(Debug, Default)]
-pub(super) struct Joiner {
-    partial: Option<Partial>,
+pub(super) struct Reassembler {
+    partial: Option<PartialEntry>,
 }
 
 #[derive(Debug)]
-struct Partial {
+struct PartialEntry {
     index: u64,
     parts: u16,
     parts_seen: u16,
     bytes: Vec<u8>,
 }
 
-impl Joiner {
+impl Reassembler {
     /// Takes the next chunk, and returns the entry's index and bytes if it was the last one of an entry.
-    pub(super) fn feed(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Vec<u8>)>, Damage> {
+    pub(super) fn feed(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Vec<u8>)>, ChunkError> {
         let (index, part) = parse_key(key)?;
-        let (parts, bytes) = open(index, part, key, value)?;
+        let (parts, bytes) = decode_chunk(index, part, key, value)?;
         let mut partial = match self.partial.take() {
-            None if part == 0 => Partial { index, parts, parts_seen: 0, bytes: Vec::new() },
+            None if part == 0 => PartialEntry { index, parts, parts_seen: 0, bytes: Vec::new() },
             Some(partial) if (partial.index, partial.parts_seen, partial.parts) == (index, part, parts) => {
                 partial
             }
-            Some(Partial { index, .. }) => return Err(Damage::MissingPart { index }),
-            None => return Err(Damage::MissingPart { index }),
+            Some(PartialEntry { index, .. }) => return Err(ChunkError::MissingPart { index }),
+            None => return Err(ChunkError::MissingPart { index }),
         };
         partial.bytes.extend_from_slice(bytes);
         partial.parts_seen += 1;
@@ -109,24 +109,29 @@ impl Joiner {
     }
 
     /// Checks that no entry is incomplete after the last chunk.
-    pub(super) fn finish(self) -> Result<(), Damage> {
+    pub(super) fn finish(self) -> Result<(), ChunkError> {
         match self.partial {
             None => Ok(()),
-            Some(Partial { index, .. }) => Err(Damage::MissingPart { index }),
+            Some(PartialEntry { index, .. }) => Err(ChunkError::MissingPart { index }),
         }
     }
 }
 
-fn open<'a>(index: u64, part: u16, key: &[u8], value: &'a [u8]) -> Result<(u16, &'a [u8]), Damage> {
+fn decode_chunk<'a>(
+    index: u64,
+    part: u16,
+    key: &[u8],
+    value: &'a [u8],
+) -> Result<(u16, &'a [u8]), ChunkError> {
     let [format, a, b, c, d, x, y, bytes @ ..] = value else {
-        return Err(Damage::Short { index, part });
+        return Err(ChunkError::Truncated { index, part });
     };
     if *format != FORMAT {
-        return Err(Damage::Format { index, part, format: *format });
+        return Err(ChunkError::UnknownFormat { index, part, format: *format });
     }
     let parts = u16::from_be_bytes([*x, *y]);
     if u32::from_be_bytes([*a, *b, *c, *d]) != checksum(key, parts, bytes) {
-        return Err(Damage::Checksum { index, part });
+        return Err(ChunkError::ChecksumMismatch { index, part });
     }
     Ok((parts, bytes))
 }

@@ -18,16 +18,16 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use super::{
     OpenError,
-    chunk::{self, Damage, Joiner},
-    open::undecodable,
+    chunk::{self, ChunkError, Reassembler},
+    open::decode_error,
     sync_dir,
 };
 use crate::{codec, types::LogId};
 
 const CACHE_BYTES: u64 = 32 << 20;
-const PURGED: &[u8] = b"purged";
+const PURGED_KEY: &[u8] = b"purged";
 /// Key of the record that says whose log this is: a log that was swapped, or that sled lost whole, does not have it.
-const OWNER: &[u8] = b"owner";
+const OWNER_KEY: &[u8] = b"owner";
 /// Number of keys that one sled batch deletes, give or take one entry.
 const DELETE_BATCH: usize = 1_024;
 
@@ -46,7 +46,7 @@ pub(crate) struct EngineWriter {
 
 /// What a scan of the whole log found. All checksums were right and no index was missing.
 #[derive(Debug, Default)]
-pub(crate) struct Scan {
+pub(crate) struct LogScan {
     pub(crate) owner: Option<Vec<u8>>,
     pub(crate) purged: Option<LogId>,
     pub(crate) first: Option<u64>,
@@ -61,11 +61,11 @@ pub(crate) enum EngineError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
-    Damage(#[from] Damage),
+    Chunk(#[from] ChunkError),
     #[error("log entry {index} cannot be decoded: {source}")]
     Decode { index: u64, source: codec::DecodeError },
     #[error("the log jumps from entry {from} to entry {to}")]
-    Hole { from: u64, to: u64 },
+    Gap { from: u64, to: u64 },
     #[error("sled wrote {0}, which it never syncs")]
     Blob(String),
 }
@@ -74,7 +74,7 @@ impl EngineWriter {
     /// Opens the log. On a damaged file this may panic or never return, so the caller runs it in a thread of its own.
     pub(crate) fn open(dir: &Path) -> Result<Self, EngineError> {
         remove_unfinished_snapshots(dir)?;
-        forget_unsynced(dir)?;
+        sync_and_drop_page_cache(dir)?;
         let db = sled::Config::new()
             .path(dir)
             .mode(sled::Mode::LowSpace)
@@ -83,7 +83,7 @@ impl EngineWriter {
             .flush_every_ms(None)
             .open()?;
         let file = File::open(dir.join("db"))?;
-        refuse_blobs(dir)?;
+        ensure_no_blobs(dir)?;
         Ok(Self { engine: Engine { db }, file })
     }
 
@@ -93,7 +93,7 @@ impl EngineWriter {
 
     /// Writes the owner and makes the files that sled created durable, so that they are found after a power cut.
     pub(crate) fn sync_creation(&self, dir: &Path, owner: &[u8]) -> Result<(), EngineError> {
-        self.engine.db.insert(OWNER, owner)?;
+        self.engine.db.insert(OWNER_KEY, owner)?;
         self.sync()?;
         for name in ["db", "conf"] {
             File::open(dir.join(name))?.sync_all()?;
@@ -126,7 +126,7 @@ impl EngineWriter {
 
     /// Records durably that everything up to `upto` is gone, then deletes it.
     pub(crate) fn purge(&self, upto: &LogId) -> Result<(), EngineError> {
-        self.engine.db.insert(PURGED, codec::raft::encode_log_id(upto))?;
+        self.engine.db.insert(PURGED_KEY, codec::raft::encode_log_id(upto))?;
         self.sync()?;
         self.delete_purged(upto)
     }
@@ -139,19 +139,20 @@ impl EngineWriter {
     }
 
     /// Checks every byte of the log.
-    pub(crate) fn scan(&self) -> Result<Scan, EngineError> {
+    pub(crate) fn scan(&self) -> Result<LogScan, EngineError> {
         let db = &self.engine.db;
-        let mut scan = Scan { owner: db.get(OWNER)?.map(|owner| owner.to_vec()), ..Scan::default() };
-        if let Some(bytes) = db.get(PURGED)? {
+        let mut scan =
+            LogScan { owner: db.get(OWNER_KEY)?.map(|owner| owner.to_vec()), ..LogScan::default() };
+        if let Some(bytes) = db.get(PURGED_KEY)? {
             let upto = codec::raft::decode_log_id(&bytes)
                 .map_err(|source| EngineError::Decode { index: 0, source })?;
             self.delete_purged(&upto)?;
             scan.purged = Some(upto);
         }
         let mut last = None;
-        self.engine.each(0..u64::MAX, |index, entry| {
+        self.engine.for_each_entry(0..u64::MAX, |index, entry| {
             if let Some((from, _)) = last.replace((index, entry)).filter(|(from, _)| from + 1 != index) {
-                return Err(EngineError::Hole { from, to: index });
+                return Err(EngineError::Gap { from, to: index });
             }
             scan.first.get_or_insert(index);
             scan.bytes += last.as_ref().map_or(0, |(_, entry)| entry.len() as u64);
@@ -168,26 +169,26 @@ impl EngineWriter {
 
 impl Engine {
     /// Calls `visit` with each entry until it returns `false`.
-    pub(crate) fn each(
+    pub(crate) fn for_each_entry(
         &self,
         indexes: Range<u64>,
         mut visit: impl FnMut(u64, Vec<u8>) -> Result<bool, EngineError>,
     ) -> Result<(), EngineError> {
-        let mut joiner = Joiner::default();
+        let mut reassembler = Reassembler::default();
         for pair in self.db.range(chunk::keys(indexes)) {
             let (key, value) = pair?;
-            if let Some((index, entry)) = joiner.feed(&key, &value)?
+            if let Some((index, entry)) = reassembler.feed(&key, &value)?
                 && !visit(index, entry)?
             {
                 return Ok(());
             }
         }
-        Ok(joiner.finish()?)
+        Ok(reassembler.finish()?)
     }
 
     pub(crate) fn log_id(&self, index: u64) -> Result<Option<LogId>, EngineError> {
         let mut found = None;
-        self.each(index..index + 1, |index, entry| {
+        self.for_each_entry(index..index + 1, |index, entry| {
             let entry =
                 codec::raft::decode_entry(&entry).map_err(|source| EngineError::Decode { index, source })?;
             found = Some(entry.log_id);
@@ -206,8 +207,10 @@ impl EngineError {
                 OpenError::Lost { why: format!("its log is cut off: {err}") }
             }
             Self::Io(err) | Self::Sled(sled::Error::Io(err)) => OpenError::Io(err),
-            Self::Decode { index, source } => undecodable(&format!("log entry {index}"), source),
-            Self::Damage(damage @ Damage::Format { .. }) => OpenError::Newer { what: damage.to_string() },
+            Self::Decode { index, source } => decode_error(&format!("log entry {index}"), source),
+            Self::Chunk(damage @ ChunkError::UnknownFormat { .. }) => {
+                OpenError::Newer { what: damage.to_string() }
+            }
             err => OpenError::Lost { why: err.to_string() },
         }
     }
@@ -231,7 +234,7 @@ fn delete(db: &sled::Tree, keys: impl Iterator<Item = sled::Result<sled::IVec>>)
 }
 
 /// What is in a directory that may not be there yet.
-fn entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> + use<>> {
+fn dir_entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> + use<>> {
     match dir.read_dir() {
         Ok(entries) => Ok(Some(entries).into_iter().flatten()),
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None.into_iter().flatten()),
@@ -242,7 +245,7 @@ fn entries(dir: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> 
 /// Removes unfinished snapshots of sled. A crash while sled writes `snap.<lsn>.generating` leaves an empty file that
 /// its next open takes for the newest snapshot, and then calls the store corrupt.
 fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
-    for entry in entries(dir)? {
+    for entry in dir_entries(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if name.starts_with("snap.") && name.ends_with(".generating") {
@@ -255,8 +258,8 @@ fn remove_unfinished_snapshots(dir: &Path) -> io::Result<()> {
 /// Syncs the files in `dir` and drops them from the page cache, so that what is read next comes from the disk. After a
 /// failed sync the kernel may go on showing what it could not write, also to the next process. That data would count as
 /// part of the log, be acknowledged, and be gone after a power cut.
-fn forget_unsynced(dir: &Path) -> io::Result<()> {
-    for entry in entries(dir)? {
+fn sync_and_drop_page_cache(dir: &Path) -> io::Result<()> {
+    for entry in dir_entries(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {
             let file = File::open(entry.path())?;
@@ -269,7 +272,7 @@ fn forget_unsynced(dir: &Path) -> io::Result<()> {
 }
 
 /// Fails if there is a blob file, which would hold part of the log without ever having been synced.
-fn refuse_blobs(dir: &Path) -> Result<(), EngineError> {
+fn ensure_no_blobs(dir: &Path) -> Result<(), EngineError> {
     match dir.join("blobs").read_dir()?.next() {
         Some(blob) => Err(EngineError::Blob(blob?.path().display().to_string())),
         None => Ok(()),

@@ -3,7 +3,7 @@
 use openraft::EntryPayload;
 
 use super::{
-    chunk::{Damage, Joiner, split},
+    chunk::{ChunkError, Reassembler, split},
     snapshot,
 };
 use crate::{
@@ -18,29 +18,29 @@ use crate::{
 pub fn stored_records(data: &[u8]) {
     let Some((kind, rest)) = data.split_first() else { return };
     match kind % 4 {
-        0 => raw(rest),
-        1 => log_entry(rest),
-        2 => snapshot_file(rest),
-        _ => raw(&flipped(&raft::encode_entry(&entry()), rest)),
+        0 => check_round_trip(rest),
+        1 => check_log_entry(rest),
+        2 => check_snapshot_file(rest),
+        _ => check_round_trip(&flip_bits(&raft::encode_entry(&sample_entry()), rest)),
     }
 }
 
-fn entry() -> Entry {
+fn sample_entry() -> Entry {
     let batch = codec::decode_batch(&EVERY_COMMAND).expect("commands of our own");
     Entry { log_id: Default::default(), payload: EntryPayload::Normal(batch) }
 }
 
-fn flipped(bytes: &[u8], changes: &[u8]) -> Vec<u8> {
+fn flip_bits(bytes: &[u8], mutations: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    for change in changes.chunks_exact(3) {
-        let at = usize::from(u16::from_be_bytes([change[0], change[1]])) % bytes.len();
-        bytes[at] ^= change[2];
+    for mutation in mutations.chunks_exact(3) {
+        let offset = usize::from(u16::from_be_bytes([mutation[0], mutation[1]])) % bytes.len();
+        bytes[offset] ^= mutation[2];
     }
     bytes
 }
 
 /// Checks that an entry that can be read can also be written, and then reads as the same.
-fn raw(bytes: &[u8]) {
+fn check_round_trip(bytes: &[u8]) {
     if let Ok(entry) = raft::decode_entry(bytes) {
         assert_eq!(raft::decode_entry(&raft::encode_entry(&entry)), Ok(entry));
     }
@@ -56,38 +56,38 @@ fn raw(bytes: &[u8]) {
     if let Ok(fleet) = codec::decode_fleet(bytes) {
         assert_eq!(codec::decode_fleet(&codec::encode_fleet(&fleet)), Ok(fleet));
     }
-    if let Ok(answers) = codec::decode_answers(bytes) {
-        assert_eq!(codec::decode_answers(&codec::encode_answers(&answers)), Ok(answers));
+    if let Ok(results) = codec::decode_results(bytes) {
+        assert_eq!(codec::decode_results(&codec::encode_results(&results)), Ok(results));
     }
 }
 
 /// Changes a log entry in the form in which it lies in sled, keys included, and checks that it is refused or the
 /// same.
-fn log_entry(changes: &[u8]) {
-    let (index, entry) = (7, raft::encode_entry(&entry()));
+fn check_log_entry(mutations: &[u8]) {
+    let (index, entry) = (7, raft::encode_entry(&sample_entry()));
     let chunks: Vec<_> = split(index, &entry).collect();
     let written: Vec<u8> = chunks.iter().flat_map(|(key, value)| [&key[..], value].concat()).collect();
-    let read = flipped(&written, changes);
+    let read = flip_bits(&written, mutations);
     let mut rest = &read[..];
-    let mut joiner = Joiner::default();
-    let mut joined = Vec::new();
-    let result: Result<(), Damage> = chunks.iter().try_for_each(|(key, value)| {
-        let (key, behind) = rest.split_at(key.len());
-        let (value, behind) = behind.split_at(value.len());
-        rest = behind;
-        joined.extend(joiner.feed(key, value)?);
+    let mut reassembler = Reassembler::default();
+    let mut entries = Vec::new();
+    let result: Result<(), ChunkError> = chunks.iter().try_for_each(|(key, value)| {
+        let (key, tail) = rest.split_at(key.len());
+        let (value, tail) = tail.split_at(value.len());
+        rest = tail;
+        entries.extend(reassembler.feed(key, value)?);
         Ok(())
     });
-    if result.is_ok() && joiner.finish().is_ok() {
-        assert_eq!(joined, [(index, entry)]);
+    if result.is_ok() && reassembler.finish().is_ok() {
+        assert_eq!(entries, [(index, entry)]);
     }
 }
 
-fn snapshot_file(changes: &[u8]) {
+fn check_snapshot_file(mutations: &[u8]) {
     let mut meta = SnapshotMeta::default();
     meta.snapshot_id = snapshot::id(&meta, &FLEET);
     let written = snapshot::encode(&meta, &FLEET);
-    let read = flipped(&written, changes);
+    let read = flip_bits(&written, mutations);
     if let Ok(contents) = snapshot::decode(&read) {
         assert_eq!((contents.meta, &contents.body), (meta, &*FLEET));
         assert_eq!(read, written);

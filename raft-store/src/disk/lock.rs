@@ -28,7 +28,7 @@ impl DirLock {
         let mut file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(file) => file,
             Err((file, nix::errno::Errno::EWOULDBLOCK)) => {
-                return Err(OpenError::Locked { dir: dir.to_owned(), pid: owner(file) });
+                return Err(OpenError::Locked { dir: dir.to_owned(), pid: holder_pid(file) });
             }
             Err((_, errno)) => return Err(OpenError::Io(errno.into())),
         };
@@ -41,20 +41,20 @@ impl DirLock {
 }
 
 /// Whether another process has the store open. Writes nothing, so that it can be asked on any disk.
-pub(super) fn refuse_locked(dir: &Path) -> Result<(), OpenError> {
+pub(super) fn ensure_unlocked(dir: &Path) -> Result<(), OpenError> {
     // Without the file, or when it cannot be read, nobody is known to have it.
     let Ok(file) = File::open(dir.join("lock")) else { return Ok(()) };
     // Shared, so that two who ask at the same time do not take each other for a node.
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Err((file, nix::errno::Errno::EWOULDBLOCK)) => {
-            Err(OpenError::Locked { dir: dir.to_owned(), pid: owner(file) })
+            Err(OpenError::Locked { dir: dir.to_owned(), pid: holder_pid(file) })
         }
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
 /// Id of the process that holds the lock; `None` in the instant between its taking the lock and writing the number.
-fn owner(mut file: File) -> Option<u32> {
+fn holder_pid(mut file: File) -> Option<u32> {
     let mut text = String::new();
     file.read_to_string(&mut text).ok()?;
     text.trim().parse().ok()

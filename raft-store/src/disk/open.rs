@@ -18,14 +18,14 @@ use tokio::{
 };
 
 use super::{
-    DirLock, FsyncObserver, Identity, Opened, StoreStatus,
-    engine::{EngineError, EngineWriter, Scan},
+    DirLock, FsyncObserver, Identity, OpenedStore, StoreStatus,
+    ab_file::{AbFile, SlotError},
+    engine::{EngineError, EngineWriter, LogScan},
     lock,
     record::{MARK, MARK_FORMAT, MarkRecord, NODE, NODE_FORMAT, NodeRecord},
-    slots::{SlotError, Slots},
-    snapshot::{Damaged, SnapshotError, Snapshots},
+    snapshot::{DamagedSnapshot, SnapshotError, Snapshots},
     status, sync_dir,
-    writer::{Parts, View, Writer},
+    writer::{LogView, Writer, WriterResources},
 };
 use crate::{
     ClusterId, NodeId,
@@ -47,7 +47,7 @@ pub struct StoreOptions {
     pub cluster: Option<ClusterId>,
     /// How long opening or creating the store may take before it counts as lost.
     pub open_deadline: Duration,
-    /// Free space on the disk, in bytes, below which `StoreStatus::has_room` is false.
+    /// Free space on the disk, in bytes, below which `StoreStatus::has_free_space` is false.
     pub free_space_min_bytes: u64,
     /// Growth of the log since the last snapshot, in bytes, at which `StoreStatus::wants_snapshot` becomes true.
     pub snapshot_every_bytes: u64,
@@ -95,17 +95,17 @@ pub enum OpenError {
     Io(#[from] io::Error),
 }
 
-/// The two ways to get an `Opened`.
+/// The two ways to get an `OpenedStore`.
 #[derive(Debug)]
 pub enum Store {}
 
 impl Store {
     /// Reads the identity of the node in `dir`, without opening or locking it. `None`: there is no node.
     pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
-        match Slots::<NodeRecord>::read(dir, NODE, NODE_FORMAT) {
+        match AbFile::<NodeRecord>::read(dir, NODE, NODE_FORMAT) {
             Ok(record) => Ok(Some(record.identity())),
             Err(SlotError::Absent(_)) => {
-                refuse_orphaned_log(dir)?;
+                ensure_no_orphaned_log(dir)?;
                 Ok(None)
             }
             Err(err) => Err(err.into()),
@@ -113,39 +113,43 @@ impl Store {
     }
 
     /// Fails if another process has the store in `dir` open. Call it first, so that a node is not started twice.
-    pub fn refuse_locked(dir: &Path) -> Result<(), OpenError> {
-        lock::refuse_locked(dir)
+    pub fn ensure_unlocked(dir: &Path) -> Result<(), OpenError> {
+        lock::ensure_unlocked(dir)
     }
 
     /// Makes a new store. What an earlier creation that did not finish has left is removed.
-    pub async fn create(dir: &Path, identity: &Identity, options: StoreOptions) -> Result<Opened, OpenError> {
+    pub async fn create(
+        dir: &Path,
+        identity: &Identity,
+        options: StoreOptions,
+    ) -> Result<OpenedStore, OpenError> {
         let (dir, identity) = (dir.to_owned(), identity.clone());
-        in_thread(options.open_deadline, move || create(&dir, &identity, options)).await
+        run_on_thread(options.open_deadline, move || create(&dir, &identity, options)).await
     }
 
     /// Whether a node runs with this directory.
     pub fn is_open(dir: &Path) -> bool {
-        Self::refuse_locked(dir).is_err()
+        Self::ensure_unlocked(dir).is_err()
     }
 
-    pub async fn open(dir: &Path, options: StoreOptions) -> Result<Opened, OpenError> {
+    pub async fn open(dir: &Path, options: StoreOptions) -> Result<OpenedStore, OpenError> {
         let dir = dir.to_owned();
-        in_thread(options.open_deadline, move || open(&dir, options)).await
+        run_on_thread(options.open_deadline, move || open(&dir, options)).await
     }
 }
 
 /// A thread that hangs is left to itself: the caller is told that the store is lost, and exits.
-async fn in_thread(
+async fn run_on_thread(
     deadline: Duration,
-    work: impl FnOnce() -> Result<Opened, OpenError> + Send + 'static,
-) -> Result<Opened, OpenError> {
-    let (result, opened) = oneshot::channel();
+    work: impl FnOnce() -> Result<OpenedStore, OpenError> + Send + 'static,
+) -> Result<OpenedStore, OpenError> {
+    let (sender, opened) = oneshot::channel();
     std::thread::Builder::new().name("flotilla-open".to_owned()).spawn(move || {
         let opened = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
-            Err(OpenError::Lost { why: format!("opening it panicked: {}", panic_text(&*panic)) })
+            Err(OpenError::Lost { why: format!("opening it panicked: {}", panic_message(&*panic)) })
         });
         // Dropped, and thereby closed, if the deadline has passed.
-        let _late = result.send(opened);
+        let _late = sender.send(opened);
     })?;
     match tokio::time::timeout(deadline, opened).await {
         Ok(opened) => opened.expect("the thread always answers"),
@@ -155,7 +159,7 @@ async fn in_thread(
     }
 }
 
-fn create(dir: &Path, identity: &Identity, options: StoreOptions) -> Result<Opened, OpenError> {
+fn create(dir: &Path, identity: &Identity, options: StoreOptions) -> Result<OpenedStore, OpenError> {
     std::fs::create_dir_all(dir)?;
     if let Some(parent) = dir.parent().filter(|parent| parent.is_dir()) {
         sync_dir(parent)?;
@@ -173,15 +177,15 @@ fn create(dir: &Path, identity: &Identity, options: StoreOptions) -> Result<Open
     }
     let engine = EngineWriter::open(&log_dir(dir)).map_err(EngineError::into_open_error)?;
     engine.sync_creation(&log_dir(dir), &identity.owner()).map_err(EngineError::into_open_error)?;
-    Slots::create(dir, MARK, MARK_FORMAT, &MarkRecord::default())?;
+    AbFile::create(dir, MARK, MARK_FORMAT, &MarkRecord::default())?;
     sync_dir(dir)?;
     // Last: a directory without identity is empty, whatever else is in it.
-    Slots::create(dir, NODE, NODE_FORMAT, &NodeRecord::new(identity))?;
+    AbFile::create(dir, NODE, NODE_FORMAT, &NodeRecord::new(identity))?;
     sync_dir(dir)?;
     assemble(dir, options, engine, lock, closed)
 }
 
-fn open(dir: &Path, options: StoreOptions) -> Result<Opened, OpenError> {
+fn open(dir: &Path, options: StoreOptions) -> Result<OpenedStore, OpenError> {
     let Some(identity) = Store::read_identity(dir)? else {
         return Err(OpenError::Absent { dir: dir.to_owned() });
     };
@@ -203,40 +207,41 @@ fn assemble(
     engine: EngineWriter,
     lock: DirLock,
     closed: watch::Receiver<()>,
-) -> Result<Opened, OpenError> {
-    let (node, node_record) = Slots::<NodeRecord>::open(dir, NODE, NODE_FORMAT)?;
-    let (mark, mark_record) = Slots::<MarkRecord>::open(dir, MARK, MARK_FORMAT)?;
+) -> Result<OpenedStore, OpenError> {
+    let (node, node_record) = AbFile::<NodeRecord>::open(dir, NODE, NODE_FORMAT)?;
+    let (mark, mark_record) = AbFile::<MarkRecord>::open(dir, MARK, MARK_FORMAT)?;
     let identity = node_record.identity();
     let scan = engine.scan().map_err(EngineError::into_open_error)?;
     let (snapshots, state, damaged) = Snapshots::load(&snapshot_dir(dir))?;
-    for Damaged { why, .. } in &damaged {
-        if let SnapshotError::Format(_) = why {
-            return Err(OpenError::Newer { what: why.to_string() });
+    for DamagedSnapshot { error, .. } in &damaged {
+        if let SnapshotError::Format(_) = error {
+            return Err(OpenError::Newer { what: error.to_string() });
         }
     }
     let state_index = state.as_ref().and_then(|state| state.meta.last_log_id).map(|last| last.index);
-    let vote = node_record.decode_vote().map_err(|err| undecodable("its vote", err))?;
+    let vote = node_record.decode_vote().map_err(|err| decode_error("its vote", err))?;
     let has_led = vote.is_some_and(|vote| vote.committed && vote.leader_id.node_id == identity.node);
-    let vote = vote.map(|vote| to_be_won_again(vote, identity.node));
-    let committed = mark_record.decode_committed().map_err(|err| undecodable("its mark", err))?;
-    judge(&identity, &mark_record, committed.as_ref(), &scan, state_index).map_err(|why| {
-        let snapshots = damaged.iter().map(|Damaged { path, why }| format!("; {}: {why}", path.display()));
-        lost(format!("{why}{}", snapshots.collect::<String>()))
+    let vote = vote.map(|vote| uncommit_own_vote(vote, identity.node));
+    let committed = mark_record.decode_committed().map_err(|err| decode_error("its mark", err))?;
+    validate_log(&identity, &mark_record, committed.as_ref(), &scan, state_index).map_err(|error| {
+        let snapshots =
+            damaged.iter().map(|DamagedSnapshot { path, error }| format!("; {}: {error}", path.display()));
+        lost(format!("{error}{}", snapshots.collect::<String>()))
     })?;
-    for Damaged { path, why } in &damaged {
-        tracing::warn!(path = %path.display(), error = %why, "snapshot damaged, going on from the log");
+    for DamagedSnapshot { path, error } in &damaged {
+        tracing::warn!(path = %path.display(), error = %error, "snapshot damaged, going on from the log");
     }
-    let reached = [scan.last.map(|last| last.index), scan.purged.map(|purged| purged.index), state_index];
-    let reached = reached.into_iter().flatten().max().unwrap_or(0);
-    let state = State::restore(state).map_err(|err| undecodable("its snapshot", err))?;
+    let last_index = [scan.last.map(|last| last.index), scan.purged.map(|purged| purged.index), state_index];
+    let last_index = last_index.into_iter().flatten().max().unwrap_or(0);
+    let state = State::restore(state).map_err(|err| decode_error("its snapshot", err))?;
 
     let status = StoreStatus::new(dir, &options, closed);
-    status.log_grew(scan.bytes);
-    let floor = snapshots.floor(scan.purged.as_ref(), scan.last.as_ref());
-    let view = View { purged: scan.purged, deleted: scan.purged, last: scan.last, vote, committed };
+    status.add_log_bytes(scan.bytes);
+    let purge_limit = snapshots.purge_limit(scan.purged.as_ref(), scan.last.as_ref());
+    let view = LogView { purged: scan.purged, deleted: scan.purged, last: scan.last, vote, committed };
     let lock = Arc::new(lock);
     let reader = engine.reader();
-    let parts = Parts {
+    let resources = WriterResources {
         engine,
         node,
         node_record,
@@ -245,16 +250,16 @@ fn assemble(
         on_fsync: options.on_fsync,
         _lock: lock.clone(),
     };
-    let writer = Writer::spawn(parts, view, floor, status.clone())?;
+    let writer = Writer::spawn(resources, view, purge_limit, status.clone())?;
     let log = LogStore::new(reader, writer.clone(), lock.clone());
     let (state_machine, fleet) = StateMachine::new(state, snapshots, writer, lock);
-    Ok(Opened { identity, log, state_machine, fleet, status, reached, has_led })
+    Ok(OpenedStore { identity, log, state_machine, fleet, status, reached: last_index, has_led })
 }
 
 /// An office ends with the process. openraft would go on with one that it finds in the store, at once and without a
 /// question; if the directory is an older copy, it would then write other entries where its followers have theirs.
 /// Other votes stay as they are.
-fn to_be_won_again(vote: Vote, node: NodeId) -> Vote {
+fn uncommit_own_vote(vote: Vote, node: NodeId) -> Vote {
     match vote.leader_id.node_id == node {
         true => Vote { committed: false, ..vote },
         false => vote,
@@ -264,12 +269,12 @@ fn to_be_won_again(vote: Vote, node: NodeId) -> Vote {
 /// Whether log, mark and snapshot can be those of a node that has forgotten nothing.
 ///
 /// `state` is the index of the newest good snapshot's last entry.
-fn judge(
+fn validate_log(
     identity: &Identity,
     mark: &MarkRecord,
     committed: Option<&LogId>,
-    scan: &Scan,
-    state: Option<u64>,
+    scan: &LogScan,
+    snapshot_index: Option<u64>,
 ) -> Result<(), String> {
     match scan.owner.as_deref().map(String::from_utf8_lossy) {
         None => return Err("its log came back empty".to_owned()),
@@ -284,19 +289,19 @@ fn judge(
         return Err(format!("its log begins with entry {first} and not with {begin}"));
     }
     // Purged entries were there; entries in an installed snapshot never had to be.
-    let reached = scan.last.map(|last| last.index).max(purged).max(state);
-    if let Some(mark) = mark.last.filter(|mark| reached.is_none_or(|reached| reached < *mark)) {
-        return Err(match reached {
+    let last_index = scan.last.map(|last| last.index).max(purged).max(snapshot_index);
+    if let Some(mark) = mark.last.filter(|mark| last_index.is_none_or(|last_index| last_index < *mark)) {
+        return Err(match last_index {
             None => format!("its log came back empty though it had reached entry {mark}"),
-            Some(reached) => format!("its log ends at entry {reached} though it had reached {mark}"),
+            Some(last_index) => format!("its log ends at entry {last_index} though it had reached {mark}"),
         });
     }
     if let Some(committed) =
-        committed.filter(|committed| reached.is_none_or(|reached| reached < committed.index))
+        committed.filter(|committed| last_index.is_none_or(|last_index| last_index < committed.index))
     {
         return Err(format!("its log does not have the committed entry {}", committed.index));
     }
-    if state < purged {
+    if snapshot_index < purged {
         return Err(format!(
             "entries up to {begin} were purged and no good snapshot has them",
             begin = begin - 1
@@ -331,8 +336,8 @@ fn require_space(dir: &Path) -> Result<(), OpenError> {
 }
 
 /// A log that has entries, but no identity: the two slots were deleted, not never written.
-fn refuse_orphaned_log(dir: &Path) -> Result<(), OpenError> {
-    match Slots::<MarkRecord>::read(dir, MARK, MARK_FORMAT) {
+fn ensure_no_orphaned_log(dir: &Path) -> Result<(), OpenError> {
+    match AbFile::<MarkRecord>::read(dir, MARK, MARK_FORMAT) {
         Err(SlotError::Absent(_)) => Ok(()),
         // A creation that did not finish.
         Ok(MarkRecord { last: None, committed: None }) => Ok(()),
@@ -350,18 +355,18 @@ fn snapshot_dir(dir: &Path) -> PathBuf {
     dir.join("snapshots")
 }
 
-fn lost(why: impl Into<String>) -> OpenError {
-    OpenError::Lost { why: why.into() }
+fn lost(reason: impl Into<String>) -> OpenError {
+    OpenError::Lost { why: reason.into() }
 }
 
-pub(super) fn undecodable(what: &str, err: DecodeError) -> OpenError {
+pub(super) fn decode_error(what: &str, err: DecodeError) -> OpenError {
     match err {
         DecodeError::Newer { what: newer } => OpenError::Newer { what: format!("{what}: {newer}") },
         DecodeError::Corrupt { why } => lost(format!("{what} cannot be decoded: {why}")),
     }
 }
 
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a message")
 }

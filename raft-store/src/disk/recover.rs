@@ -19,10 +19,10 @@ use openraft::{
 };
 
 use super::{
-    DirLock, Identity, OpenError, Opened, Store, StoreOptions,
+    DirLock, Identity, OpenError, OpenedStore, Store, StoreOptions,
+    ab_file::AbFile,
     engine::{EngineError, EngineWriter},
     record::{MARK, MARK_FORMAT, MarkRecord, NODE, NODE_FORMAT, NodeRecord},
-    slots::Slots,
     snapshot::{self, Snapshots},
     sync_dir,
 };
@@ -31,13 +31,13 @@ use crate::{
     types::{LogId, Membership, SnapshotMeta, StorageError, StoredMembership, Vote},
 };
 
-const NEW: &str = "recovered.new";
-const DECIDED: &str = "recovered";
+const STAGING_DIR: &str = "recovered.new";
+const COMMITTED_DIR: &str = "recovered";
 /// Files and folders of a store, in the order in which they are moved. The identity comes last: without it the
 /// directory counts as empty.
-const PARTS: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
+const STORE_FILES: [&str; 6] = ["log", "snapshots", "mark.a", "mark.b", "node.a", "node.b"];
 /// Number of log indexes that a recovery skips. Indexes serve as ids, and lost members may have given some since.
-pub const INDEXES_PASSED_OVER: u64 = 1_000_000;
+pub const RECOVERY_INDEX_GAP: u64 = 1_000_000;
 
 impl Store {
     /// Makes the member that lives in `dir` the first of a new cluster, which begins with what its store has. The
@@ -49,51 +49,51 @@ impl Store {
         address: &str,
         time: Timestamp,
     ) -> Result<Identity, OpenError> {
-        let Replayed { identity, fleet: saved, last, vote } = replay(dir, options).await?;
+        let ReplayedStore { identity, fleet: saved, last, vote } = replay(dir, options).await?;
         let end = last.map_or(0, |last| last.index + 1);
         let identity = Identity { cluster, ..identity };
         // The new term is above every term that this node knows of.
         let terms = [vote.map(|vote| vote.leader_id.term), last.map(|last| last.leader_id.term)];
         let term = terms.into_iter().flatten().chain([saved.cluster.controller.term]).max().unwrap_or(0) + 1;
-        let index = end + INDEXES_PASSED_OVER;
-        let (dir, founder) = (dir.to_owned(), identity.clone());
+        let index = end + RECOVERY_INDEX_GAP;
+        let (dir, new_identity) = (dir.to_owned(), identity.clone());
         let address = address.to_owned();
-        let founded = tokio::task::spawn_blocking(move || {
-            let fleet = saved.recovered(index, time, &founder);
-            found(&dir, &founder, &fleet, term, &address)?;
+        let task = tokio::task::spawn_blocking(move || {
+            let fleet = saved.recovered(index, time, &new_identity);
+            write_recovered_store(&dir, &new_identity, &fleet, term, &address)?;
             Self::finish_recovery(&dir)
         });
-        founded.await.map_err(io::Error::other)??;
+        task.await.map_err(io::Error::other)??;
         Ok(identity)
     }
 
     /// Finishes a recovery that was decided. Must be called before anything else is done with a data directory.
     pub fn finish_recovery(dir: &Path) -> Result<(), OpenError> {
-        let decided = dir.join(DECIDED);
-        if !decided.is_dir() {
+        let committed = dir.join(COMMITTED_DIR);
+        if !committed.is_dir() {
             return Ok(());
         }
         let (_lock, _closed) = DirLock::acquire(dir)?;
         // The log is moved first: as long as it is in the new folder, the old store is where it was or on its way
         // out.
-        if decided.join(PARTS[0]).exists() && PARTS.iter().any(|part| dir.join(part).exists()) {
-            let aside = super::aside::set_aside(dir)?;
-            tracing::warn!(path = %aside.display(), "the store of the old cluster is kept here");
+        if committed.join(STORE_FILES[0]).exists() && STORE_FILES.iter().any(|file| dir.join(file).exists()) {
+            let old_store = super::set_aside::move_store_aside(dir)?;
+            tracing::warn!(path = %old_store.display(), "the store of the old cluster is kept here");
         }
-        for part in PARTS {
-            match std::fs::rename(decided.join(part), dir.join(part)) {
+        for file in STORE_FILES {
+            match std::fs::rename(committed.join(file), dir.join(file)) {
                 Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err.into()),
                 Ok(()) | Err(_) => {}
             }
         }
         sync_dir(dir)?;
-        std::fs::remove_dir_all(decided)?;
+        std::fs::remove_dir_all(committed)?;
         Ok(sync_dir(dir)?)
     }
 }
 
 /// What a store contains when its whole log is applied, committed or not.
-pub(super) struct Replayed {
+pub(super) struct ReplayedStore {
     identity: Identity,
     pub(super) fleet: Fleet,
     last: Option<LogId>,
@@ -101,33 +101,39 @@ pub(super) struct Replayed {
 }
 
 /// Opens the store in `dir`, applies its whole log in memory, and closes it.
-pub(super) async fn replay(dir: &Path, options: StoreOptions) -> Result<Replayed, OpenError> {
-    let Opened { identity, mut log, mut state_machine, fleet, status, .. } =
+pub(super) async fn replay(dir: &Path, options: StoreOptions) -> Result<ReplayedStore, OpenError> {
+    let OpenedStore { identity, mut log, mut state_machine, fleet, status, .. } =
         Store::open(dir, options).await?;
-    let (applied, _) = state_machine.applied_state().await.map_err(unreadable)?;
-    let last = log.get_log_state().await.map_err(unreadable)?.last_log_id.max(applied);
+    let (applied, _) = state_machine.applied_state().await.map_err(read_error)?;
+    let last = log.get_log_state().await.map_err(read_error)?.last_log_id.max(applied);
     let end = last.map_or(0, |last| last.index + 1);
     let mut next = applied.map_or(0, |applied| applied.index + 1);
     while next < end {
-        let entries = log.limited_get_log_entries(next, end).await.map_err(unreadable)?;
-        let Some(read) = entries.last().map(|entry| entry.log_id.index) else { break };
-        state_machine.apply(entries).await.map_err(unreadable)?;
-        next = read + 1;
+        let entries = log.limited_get_log_entries(next, end).await.map_err(read_error)?;
+        let Some(last_read) = entries.last().map(|entry| entry.log_id.index) else { break };
+        state_machine.apply(entries).await.map_err(read_error)?;
+        next = last_read + 1;
     }
-    let vote = log.read_vote().await.map_err(unreadable)?;
-    let replayed = Replayed { identity, fleet: Fleet::clone(&fleet.borrow()), last, vote };
+    let vote = log.read_vote().await.map_err(read_error)?;
+    let replayed = ReplayedStore { identity, fleet: Fleet::clone(&fleet.borrow()), last, vote };
     drop((log, state_machine, fleet));
     status.closed().await;
     Ok(replayed)
 }
 
 /// Writes the new store and decides the recovery.
-fn found(dir: &Path, identity: &Identity, fleet: &Fleet, term: u64, address: &str) -> Result<(), OpenError> {
-    let new = dir.join(NEW);
-    if new.exists() {
-        std::fs::remove_dir_all(&new)?;
+fn write_recovered_store(
+    dir: &Path,
+    identity: &Identity,
+    fleet: &Fleet,
+    term: u64,
+    address: &str,
+) -> Result<(), OpenError> {
+    let staging = dir.join(STAGING_DIR);
+    if staging.exists() {
+        std::fs::remove_dir_all(&staging)?;
     }
-    let (log, snapshots) = (new.join("log"), new.join("snapshots"));
+    let (log, snapshots) = (staging.join("log"), staging.join("snapshots"));
     std::fs::create_dir_all(&log)?;
     std::fs::create_dir(&snapshots)?;
     let engine = EngineWriter::open(&log).map_err(EngineError::into_open_error)?;
@@ -144,20 +150,20 @@ fn found(dir: &Path, identity: &Identity, fleet: &Fleet, term: u64, address: &st
     };
     let body = codec::encode_fleet(fleet);
     meta.snapshot_id = snapshot::id(&meta, &body);
-    let (kept, _, _) = Snapshots::load(&snapshots)?;
-    kept.write(&meta, &body)?;
+    let (snapshot_files, _, _) = Snapshots::load(&snapshots)?;
+    snapshot_files.write(&meta, &body)?;
 
-    Slots::create(&new, MARK, MARK_FORMAT, &MarkRecord::default())?;
+    AbFile::create(&staging, MARK, MARK_FORMAT, &MarkRecord::default())?;
     let mut record = NodeRecord::new(identity);
     // The vote is that of a node that has led, so it stands for election at once.
     record.set_vote(&Vote { leader_id: LeaderId::new(term, identity.node), committed: true });
-    Slots::create(&new, NODE, NODE_FORMAT, &record)?;
-    sync_dir(&new)?;
-    std::fs::rename(new, dir.join(DECIDED))?;
+    AbFile::create(&staging, NODE, NODE_FORMAT, &record)?;
+    sync_dir(&staging)?;
+    std::fs::rename(staging, dir.join(COMMITTED_DIR))?;
     Ok(sync_dir(dir)?)
 }
 
-fn unreadable(err: StorageError) -> OpenError {
+fn read_error(err: StorageError) -> OpenError {
     OpenError::Io(io::Error::other(err))
 }
 
@@ -169,29 +175,29 @@ mod tests {
 
     /// Checks a recovery that was interrupted. `old` lists the parts of the old store that are still there, and
     /// `come` is how many parts of the new one have arrived.
-    fn check(old: &[&str], come: usize) {
+    fn check(old: &[&str], moved: usize) {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, decided) = (dir.path(), dir.path().join(DECIDED));
-        fs::create_dir(&decided).unwrap();
-        old.iter().for_each(|part| fs::write(dir.join(part), "old").unwrap());
-        for (at, part) in PARTS.iter().enumerate() {
-            let to = if at < come { dir } else { &decided };
-            fs::write(to.join(part), "new").unwrap();
+        let (dir, committed) = (dir.path(), dir.path().join(COMMITTED_DIR));
+        fs::create_dir(&committed).unwrap();
+        old.iter().for_each(|file| fs::write(dir.join(file), "old").unwrap());
+        for (position, file) in STORE_FILES.iter().enumerate() {
+            let to = if position < moved { dir } else { &committed };
+            fs::write(to.join(file), "new").unwrap();
         }
         Store::finish_recovery(dir).unwrap();
-        for part in PARTS {
-            assert_eq!(fs::read_to_string(dir.join(part)).unwrap(), "new", "{part}, {old:?}, {come}");
+        for file in STORE_FILES {
+            assert_eq!(fs::read_to_string(dir.join(file)).unwrap(), "new", "{file}, {old:?}, {moved}");
         }
-        assert!(!decided.exists());
+        assert!(!committed.exists());
         let kept = fs::read_dir(dir.join("lost-1")).map_or(0, Iterator::count);
         assert_eq!(kept, old.len(), "nothing of the old store is deleted");
         Store::finish_recovery(dir).unwrap();
     }
 
     #[test]
-    fn a_recovery_that_was_decided_is_ended_wherever_it_stopped() {
-        check(&PARTS, 0);
+    fn a_committed_recovery_completes_wherever_it_was_interrupted() {
+        check(&STORE_FILES, 0);
         check(&["mark.b", "log", "snapshots"], 0);
-        (0..=PARTS.len()).for_each(|come| check(&[], come));
+        (0..=STORE_FILES.len()).for_each(|moved| check(&[], moved));
     }
 }

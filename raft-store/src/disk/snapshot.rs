@@ -29,24 +29,24 @@ const MAGIC: &[u8; 8] = b"flotsnap";
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 4 + 8;
 const DIGEST_BYTES: usize = 32;
-const KEPT: usize = 2;
+const RETAINED_MAX: usize = 2;
 
 /// The snapshots of one data directory, oldest first.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     dir: PathBuf,
-    kept: Mutex<Vec<Kept>>,
-    temporary: AtomicU64,
+    retained: Mutex<Vec<SnapshotFile>>,
+    next_temporary_id: AtomicU64,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct SnapshotFile {
     pub(crate) meta: SnapshotMeta,
     pub(crate) path: PathBuf,
 }
 
 #[derive(Debug)]
-pub(crate) struct Contents {
+pub(crate) struct SnapshotContents {
     pub(crate) meta: SnapshotMeta,
     pub(crate) body: Vec<u8>,
 }
@@ -64,7 +64,7 @@ pub(crate) enum SnapshotError {
     #[error("the snapshot's description cannot be decoded: {0}")]
     Meta(codec::DecodeError),
     #[error("the snapshot is {found}, not {expected} as announced")]
-    Other { expected: String, found: String },
+    Mismatch { expected: String, found: String },
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -72,7 +72,7 @@ pub(crate) enum SnapshotError {
 impl Snapshots {
     /// Reads every snapshot there is. The damaged ones are reported and stay where they are until newer ones
     /// replace them; the contents of the newest good one are returned.
-    pub(super) fn load(dir: &Path) -> io::Result<(Self, Option<Contents>, Vec<Damaged>)> {
+    pub(super) fn load(dir: &Path) -> io::Result<(Self, Option<SnapshotContents>, Vec<DamagedSnapshot>)> {
         let mut paths = Vec::new();
         for entry in dir.read_dir()? {
             let path = entry?.path();
@@ -83,23 +83,27 @@ impl Snapshots {
             }
         }
         paths.sort();
-        let (mut kept, mut newest, mut damaged) = (Vec::new(), None, Vec::new());
+        let (mut retained, mut newest, mut damaged) = (Vec::new(), None, Vec::new());
         for path in paths {
             match File::open(&path).map_err(SnapshotError::Io).and_then(read) {
                 Ok(contents) => {
-                    kept.push(Kept { meta: contents.meta.clone(), path });
+                    retained.push(SnapshotFile { meta: contents.meta.clone(), path });
                     newest = Some(contents);
                 }
                 Err(SnapshotError::Io(err)) => return Err(err),
-                Err(why) => damaged.push(Damaged { path, why }),
+                Err(error) => damaged.push(DamagedSnapshot { path, error }),
             }
         }
-        let snapshots = Self { dir: dir.to_owned(), kept: Mutex::new(kept), temporary: AtomicU64::new(0) };
+        let snapshots = Self {
+            dir: dir.to_owned(),
+            retained: Mutex::new(retained),
+            next_temporary_id: AtomicU64::new(0),
+        };
         Ok((snapshots, newest, damaged))
     }
 
-    pub(crate) fn current(&self) -> Option<Kept> {
-        self.kept().last().cloned()
+    pub(crate) fn current(&self) -> Option<SnapshotFile> {
+        self.retained().last().cloned()
     }
 
     /// Writes a snapshot, which is durable when the function returns. A snapshot older than the current one is of no
@@ -110,57 +114,58 @@ impl Snapshots {
         let mut file = OpenOptions::new().read(true).write(true).create_new(true).open(&temporary)?;
         file.write_all(&encode(meta, body))?;
         file.sync_all()?;
-        let mut kept = self.kept();
-        if kept.last().is_some_and(|current| next_index(&current.meta) > next_index(meta)) {
+        let mut retained = self.retained();
+        if retained.last().is_some_and(|current| next_index(&current.meta) > next_index(meta)) {
             std::fs::remove_file(temporary)?;
             return Ok(file);
         }
         let path = self.dir.join(name);
         std::fs::rename(temporary, &path)?;
         sync_dir(&self.dir)?;
-        kept.retain(|other| other.path != path);
-        kept.push(Kept { meta: meta.clone(), path });
+        retained.retain(|other| other.path != path);
+        retained.push(SnapshotFile { meta: meta.clone(), path });
         Ok(file)
     }
 
-    /// Deletes all snapshots but the newest `KEPT`.
-    pub(crate) fn retire_old(&self) -> io::Result<()> {
-        self.retire_all_but(KEPT)
+    /// Deletes all snapshots but the newest `RETAINED_MAX`.
+    pub(crate) fn prune_old(&self) -> io::Result<()> {
+        self.prune_all_but(RETAINED_MAX)
     }
 
     /// Deletes all snapshots but the current one. Needed after an installation: the log does not lead from an older
     /// snapshot to the installed one.
-    pub(crate) fn retire_all_but_current(&self) -> io::Result<()> {
-        self.retire_all_but(1)
+    pub(crate) fn prune_all_but_current(&self) -> io::Result<()> {
+        self.prune_all_but(1)
     }
 
     /// Index below which log entries may be deleted. It is the end of the older snapshot if the log leads from there
     /// to the newer one, else the end of the newer one.
-    pub(crate) fn floor(&self, deleted: Option<&LogId>, last: Option<&LogId>) -> u64 {
-        let next_indexes: Vec<u64> = self.kept().iter().map(|kept| next_index(&kept.meta)).collect();
-        floor(&next_indexes, deleted.map(|deleted| deleted.index), last.map(|last| last.index))
+    pub(crate) fn purge_limit(&self, deleted: Option<&LogId>, last: Option<&LogId>) -> u64 {
+        let next_indexes: Vec<u64> =
+            self.retained().iter().map(|retained| next_index(&retained.meta)).collect();
+        purge_limit(&next_indexes, deleted.map(|deleted| deleted.index), last.map(|last| last.index))
     }
 
     /// Opens a file without a name for a snapshot that arrives: whatever happens, nothing of it stays behind.
-    pub(crate) fn receive(&self) -> io::Result<File> {
+    pub(crate) fn create_receive_file(&self) -> io::Result<File> {
         let path = self.temporary_path();
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         std::fs::remove_file(path)?;
         Ok(file)
     }
 
-    fn retire_all_but(&self, count: usize) -> io::Result<()> {
-        let mut kept = self.kept();
-        let surplus = kept.len().saturating_sub(count);
-        kept.drain(..surplus);
-        self.remove_others(&kept)
+    fn prune_all_but(&self, count: usize) -> io::Result<()> {
+        let mut retained = self.retained();
+        let surplus = retained.len().saturating_sub(count);
+        retained.drain(..surplus);
+        self.remove_others(&retained)
     }
 
-    fn remove_others(&self, kept: &[Kept]) -> io::Result<()> {
+    fn remove_others(&self, retained: &[SnapshotFile]) -> io::Result<()> {
         for entry in self.dir.read_dir()? {
             let path = entry?.path();
             let is_snapshot = path.extension().is_some_and(|extension| extension == "snap");
-            if is_snapshot && kept.iter().all(|kept| kept.path != path) {
+            if is_snapshot && retained.iter().all(|retained| retained.path != path) {
                 std::fs::remove_file(path)?;
             }
         }
@@ -168,17 +173,17 @@ impl Snapshots {
     }
 
     fn temporary_path(&self) -> PathBuf {
-        self.dir.join(format!("{}.tmp", self.temporary.fetch_add(1, Ordering::Relaxed)))
+        self.dir.join(format!("{}.tmp", self.next_temporary_id.fetch_add(1, Ordering::Relaxed)))
     }
 
-    fn kept(&self) -> MutexGuard<'_, Vec<Kept>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn retained(&self) -> MutexGuard<'_, Vec<SnapshotFile>> {
+        self.retained.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Index below which log entries may be deleted. `next_indexes` has the first index that each snapshot does not
 /// contain, oldest snapshot first.
-fn floor(next_indexes: &[u64], deleted: Option<u64>, last: Option<u64>) -> u64 {
+fn purge_limit(next_indexes: &[u64], deleted: Option<u64>, last: Option<u64>) -> u64 {
     let begin = deleted.map_or(0, |deleted| deleted + 1);
     let end = last.map_or(begin, |last| last + 1);
     let (older, newest) = match *next_indexes {
@@ -192,9 +197,9 @@ fn floor(next_indexes: &[u64], deleted: Option<u64>, last: Option<u64>) -> u64 {
 
 /// A snapshot file whose content is not what was written.
 #[derive(Debug)]
-pub(super) struct Damaged {
+pub(super) struct DamagedSnapshot {
     pub(super) path: PathBuf,
-    pub(super) why: SnapshotError,
+    pub(super) error: SnapshotError,
 }
 
 /// The index of the first entry that the snapshot does not contain.
@@ -203,7 +208,7 @@ pub(crate) fn next_index(meta: &SnapshotMeta) -> u64 {
 }
 
 /// Reads and checks a whole snapshot file, from its beginning.
-pub(crate) fn read(mut file: File) -> Result<Contents, SnapshotError> {
+pub(crate) fn read(mut file: File) -> Result<SnapshotContents, SnapshotError> {
     file.rewind()?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
@@ -238,7 +243,7 @@ pub(super) fn encode(meta: &SnapshotMeta, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<Contents, SnapshotError> {
+pub(super) fn decode(bytes: &[u8]) -> Result<SnapshotContents, SnapshotError> {
     let found = bytes.len() as u64;
     let Some((header, rest)) = bytes.split_at_checked(HEADER_BYTES) else {
         return Err(SnapshotError::Length { expected: HEADER_BYTES as u64, found });
@@ -262,7 +267,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Contents, SnapshotError> {
     let meta_len = usize::try_from(meta_len).expect("no longer than the bytes in memory");
     let (meta, body) = rest[..rest.len() - DIGEST_BYTES].split_at(meta_len);
     let meta = codec::raft::decode_snapshot_meta(meta).map_err(SnapshotError::Meta)?;
-    Ok(Contents { meta, body: body.to_vec() })
+    Ok(SnapshotContents { meta, body: body.to_vec() })
 }
 
 #[cfg(test)]

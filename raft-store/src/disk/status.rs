@@ -70,7 +70,7 @@ impl StoreStatus {
 
     /// Size of the log and the snapshots, in bytes.
     pub fn size_bytes(&self) -> io::Result<u64> {
-        size_of(&self.shared.dir)
+        dir_size(&self.shared.dir)
     }
 
     /// Space on this filesystem that an unprivileged process may still use, in bytes.
@@ -81,13 +81,13 @@ impl StoreStatus {
     /// Whether there is room for new changes; asked before one is proposed. `false` below
     /// `StoreOptions::free_space_min_bytes`, and when the free space is unknown: followers and Raft itself still need
     /// to write, so the last bytes are not for new changes.
-    pub fn has_room(&self) -> bool {
+    pub fn has_free_space(&self) -> bool {
         self.free_bytes().is_ok_and(|free| free >= self.shared.free_space_min_bytes)
     }
 
     /// Whether the disk has room for `bytes` that others have decided, beside the log's own needs. True if the free
     /// space is unknown: the write itself will tell.
-    pub fn takes(&self, bytes: u64) -> bool {
+    pub fn has_space_for(&self, bytes: u64) -> bool {
         let needed = WRITE_SPACE_MIN_BYTES.min(self.shared.free_space_min_bytes).saturating_add(bytes);
         self.free_bytes().map_or(true, |free| free >= needed)
     }
@@ -120,12 +120,12 @@ impl StoreStatus {
         while closed.changed().await.is_ok() {}
     }
 
-    pub(crate) fn poison(&self, why: &dyn fmt::Display) -> Arc<str> {
+    pub(crate) fn poison(&self, reason: &dyn fmt::Display) -> Arc<str> {
         let mut first = None;
         self.shared.poisoned.send_if_modified(|poisoned| {
-            let fresh = poisoned.is_none();
-            first = Some(poisoned.get_or_insert_with(|| why.to_string().into()).clone());
-            fresh
+            let is_first = poisoned.is_none();
+            first = Some(poisoned.get_or_insert_with(|| reason.to_string().into()).clone());
+            is_first
         });
         first.expect("set by the closure")
     }
@@ -140,11 +140,11 @@ impl StoreStatus {
         self.shared.committed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn committed(&self, index: u64) {
+    pub(super) fn set_committed_index(&self, index: u64) {
         self.shared.committed.store(index, Ordering::Relaxed);
     }
 
-    pub(super) fn log_grew(&self, bytes: u64) {
+    pub(super) fn add_log_bytes(&self, bytes: u64) {
         self.shared.log_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -153,7 +153,7 @@ impl StoreStatus {
     }
 
     /// Subtracts `bytes` that a snapshot now covers from those appended since the last snapshot.
-    pub(crate) fn log_covered(&self, bytes: u64) {
+    pub(crate) fn subtract_log_bytes(&self, bytes: u64) {
         self.shared.log_bytes.fetch_sub(bytes.min(self.log_bytes()), Ordering::Relaxed);
     }
 }
@@ -163,12 +163,12 @@ pub(super) fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(stat.blocks_available() * stat.fragment_size())
 }
 
-fn size_of(dir: &Path) -> io::Result<u64> {
+fn dir_size(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in dir.read_dir()? {
         let entry = entry?;
         bytes += match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => size_of(&entry.path())?,
+            Ok(metadata) if metadata.is_dir() => dir_size(&entry.path())?,
             Ok(metadata) => metadata.len(),
             // A snapshot may be deleted between listing and reading its size.
             Err(err) if err.kind() == io::ErrorKind::NotFound => 0,

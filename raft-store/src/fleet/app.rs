@@ -12,8 +12,8 @@ use flotilla_spec::{AppName, AppSpec};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    APPS_MAX, Answer, At, Desired, Fleet, GenerationId, HISTORY_MAX, NodeId, Object, Rollout, RolloutState,
-    Scale, Step, TargetSetting, Timestamp, assignment::stale, port::Claims,
+    APPS_MAX, ApplyResult, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition, NodeId, Object, Rollout,
+    RolloutState, Scale, Step, TargetSetting, Timestamp, assignment::stale, port::PortClaims,
 };
 use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
 
@@ -140,43 +140,48 @@ impl Fleet {
         std::iter::once(&app.spec).chain(serving.map(|serving| &serving.spec))
     }
 
-    pub(super) fn apply_apps(&mut self, at: At, apps: &[ApplyApp]) -> Answer {
+    pub(super) fn apply_apps(&mut self, at: LogPosition, apps: &[ApplyApp]) -> ApplyResult {
         let proposals = apps.iter().map(|app| {
             Proposal::new(Arc::new(app.spec.clone()), app.if_version, &app.placed, Cause::Applied)
         });
-        self.accept(at, proposals.collect())
+        self.apply_proposals(at, proposals.collect())
     }
 
-    pub(super) fn restore_apps(&mut self, at: At, apps: &[RestoreApp]) -> Answer {
+    pub(super) fn restore_apps(&mut self, at: LogPosition, apps: &[RestoreApp]) -> ApplyResult {
         let proposals = apps.iter().map(|RestoreApp { apply, version, past }| {
-            check_past(&apply.spec.name, *version, past)?;
+            check_restored_history(&apply.spec.name, *version, past)?;
             let spec = Arc::new(apply.spec.clone());
             let proposal = Proposal::new(spec, apply.if_version, &apply.placed, Cause::Applied);
             Ok(Proposal { version: *version, past: past.clone(), is_restored: true, ..proposal })
         });
         let proposals = proposals.collect::<Result<_, Rejection>>()?;
-        self.accept(at, proposals)
+        self.apply_proposals(at, proposals)
     }
 
     pub(super) fn roll_back_app(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         to: Option<u64>,
         if_version: Option<u64>,
         placed: &[NodeId],
-    ) -> Answer {
-        let record = self.living(app)?;
-        let entry = record.earlier(to).ok_or_else(|| {
+    ) -> ApplyResult {
+        let record = self.live_app(app)?;
+        let entry = record.find_version(to).ok_or_else(|| {
             let version = to.unwrap_or(record.version.saturating_sub(1));
             Rejection::NoSuchVersion { app: app.clone(), version }
         })?;
         let cause = Cause::RolledBackTo { version: entry.version };
         let proposal = Proposal::new(entry.spec.clone(), if_version, placed, cause);
-        self.accept(at, vec![proposal])
+        self.apply_proposals(at, vec![proposal])
     }
 
-    pub(super) fn delete_app(&mut self, at: At, app: &AppName, if_version: Option<u64>) -> Answer {
+    pub(super) fn delete_app(
+        &mut self,
+        at: LogPosition,
+        app: &AppName,
+        if_version: Option<u64>,
+    ) -> ApplyResult {
         let record = self.apps.get(app).ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })?;
         if !record.deleted {
             self.check_version(app, if_version)?;
@@ -190,7 +195,7 @@ impl Fleet {
             for generation in self.generation_ids(app) {
                 self.withdraw(at, app, generation);
             }
-            self.record(at, Some(app), None, format!("app {app} deleted"));
+            self.record_event(at, Some(app), None, format!("app {app} deleted"));
         }
         let record = &self.apps[app];
         let changed = AppChanged {
@@ -199,12 +204,12 @@ impl Fleet {
             version: record.version,
             generation: record.wanted,
         };
-        self.sweep(at, app);
+        self.collect_garbage(at, app);
         Ok(Reply::Apps { apps: vec![changed] })
     }
 
     /// Applies changes of apps, all or none: nothing is written before every app has passed.
-    fn accept(&mut self, at: At, proposals: Vec<Proposal>) -> Answer {
+    fn apply_proposals(&mut self, at: LogPosition, proposals: Vec<Proposal>) -> ApplyResult {
         let mut names = BTreeSet::new();
         let mut created = 0;
         for proposal in &proposals {
@@ -220,9 +225,9 @@ impl Fleet {
         }
         // A restore brings back what a team had, even above a quota that was lowered.
         self.check_app_quotas(proposals.iter().filter(|one| !one.is_restored).map(|one| &*one.spec))?;
-        let mut claims = Claims::default();
-        let changes = || proposals.iter().filter(|proposal| !self.is_wanted(proposal));
-        changes().for_each(|proposal| claims.change(&proposal.spec, &proposal.placed));
+        let mut claims = PortClaims::default();
+        let changes = || proposals.iter().filter(|proposal| !self.is_unchanged(proposal));
+        changes().for_each(|proposal| claims.record_change(&proposal.spec, &proposal.placed));
         for proposal in changes() {
             self.check_stageable(at, proposal)?;
             if proposal.is_restored {
@@ -232,28 +237,28 @@ impl Fleet {
                 self.claim_fixed_ports(&mut claims, *node, &proposal.spec)?;
             }
         }
-        self.check_moves(&claims)?;
-        let mut judged = Vec::with_capacity(proposals.len());
+        self.check_host_moves(&claims)?;
+        let mut validated = Vec::with_capacity(proposals.len());
         for proposal in proposals {
-            let ports = if self.is_wanted(&proposal) {
+            let ports = if self.is_unchanged(&proposal) {
                 None
             } else {
                 let claim =
                     |node: &NodeId| Ok((*node, self.claim_ports(&mut claims, *node, &proposal.spec)?));
                 Some(proposal.placed.iter().map(claim).collect::<Result<BTreeMap<_, _>, Rejection>>()?)
             };
-            judged.push((proposal, ports));
+            validated.push((proposal, ports));
         }
-        let apps = judged.into_iter().map(|(proposal, ports)| match ports {
+        let apps = validated.into_iter().map(|(proposal, ports)| match ports {
             Some(ports) => self.stage(at, &proposal, ports),
-            None => self.unchanged(&proposal.spec.name),
+            None => self.unchanged_result(&proposal.spec.name),
         });
         Ok(Reply::Apps { apps: apps.collect() })
     }
 
     /// Whether a proposal asks for the spec that is wanted already, which changes nothing. Asking again for a spec
     /// whose rollout has failed is another attempt; a rollout that is paused is resumed, not applied again.
-    fn is_wanted(&self, proposal: &Proposal) -> bool {
+    fn is_unchanged(&self, proposal: &Proposal) -> bool {
         let Some(app) = self.apps.get(&proposal.spec.name).filter(|app| !app.deleted) else { return false };
         let key = (proposal.spec.name.clone(), app.wanted);
         let same = self.generations.get(&key).is_some_and(|wanted| wanted.digest == proposal.digest);
@@ -266,7 +271,7 @@ impl Fleet {
         })
     }
 
-    fn check_stageable(&self, at: At, proposal: &Proposal) -> Result<(), Rejection> {
+    fn check_stageable(&self, at: LogPosition, proposal: &Proposal) -> Result<(), Rejection> {
         let name = &proposal.spec.name;
         if self.generations.contains_key(&(name.clone(), GenerationId(at.index))) {
             return Err(Rejection::Stale { why: format!("app `{name}` was changed in the same log entry") });
@@ -280,7 +285,7 @@ impl Fleet {
         proposal.placed.iter().try_for_each(|node| self.member(*node).map(|_| ()))
     }
 
-    fn unchanged(&self, app: &AppName) -> AppChanged {
+    fn unchanged_result(&self, app: &AppName) -> AppChanged {
         let record = &self.apps[app];
         AppChanged {
             app: app.clone(),
@@ -290,17 +295,22 @@ impl Fleet {
         }
     }
 
-    fn stage(&mut self, at: At, proposal: &Proposal, ports: BTreeMap<NodeId, Vec<u16>>) -> AppChanged {
+    fn stage(
+        &mut self,
+        at: LogPosition,
+        proposal: &Proposal,
+        ports: BTreeMap<NodeId, Vec<u16>>,
+    ) -> AppChanged {
         let name = &proposal.spec.name;
         let generation = GenerationId(at.index);
         self.supersede(at, name);
-        let before = self.apps.get(name).cloned();
-        let living = before.as_ref().filter(|app| !app.deleted);
-        let serving = living.and_then(|app| app.serving);
-        let scale = living.and_then(|app| app.scale);
-        let targets = living.map(|app| app.targets.clone()).unwrap_or_default();
-        let outcome = if living.is_some() { Outcome::Changed } else { Outcome::Created };
-        let (version, mut history) = match before {
+        let previous = self.apps.get(name).cloned();
+        let live = previous.as_ref().filter(|app| !app.deleted);
+        let serving = live.and_then(|app| app.serving);
+        let scale = live.and_then(|app| app.scale);
+        let targets = live.map(|app| app.targets.clone()).unwrap_or_default();
+        let outcome = if live.is_some() { Outcome::Changed } else { Outcome::Created };
+        let (version, mut history) = match previous {
             Some(app) => (app.version + 1, app.history.clone()),
             None => (proposal.version, proposal.past.clone().into()),
         };
@@ -308,13 +318,13 @@ impl Fleet {
             version,
             generation,
             spec: proposal.spec.clone(),
-            time: at.day,
+            time: at.wall_time,
             cause: proposal.cause.clone(),
             outcome: None,
         });
         history.drain(..history.len().saturating_sub(HISTORY_MAX));
 
-        let on: Vec<String> = ports.keys().map(|node| self.node_name(*node)).collect();
+        let node_names: Vec<String> = ports.keys().map(|node| self.node_name(*node)).collect();
         let steps = ports.keys().map(|node| (*node, Step::Preparing { since: at.time })).collect();
         let key = (name.clone(), generation);
         let record = Generation {
@@ -336,33 +346,33 @@ impl Fleet {
         };
         self.apps.insert(name.clone(), Arc::new(app));
         for (node, ports) in ports {
-            self.give(at, node, name, generation, Desired::Prepare, ports);
+            self.insert_assignment(at, node, name, generation, Desired::Prepare, ports);
         }
-        let what = match &proposal.cause {
+        let summary = match &proposal.cause {
             Cause::Applied => format!("version {version} accepted"),
             Cause::RolledBackTo { version: to } => {
                 format!("version {version} accepted: back to version {to}")
             }
         };
-        self.record(
+        self.record_event(
             at,
             Some(name),
             None,
-            format!("{what}; generation {generation} prepares on {}", on.join(", ")),
+            format!("{summary}; generation {generation} prepares on {}", node_names.join(", ")),
         );
-        self.sweep(at, name);
+        self.collect_garbage(at, name);
         AppChanged { app: name.clone(), outcome, version, generation }
     }
 
-    pub(super) fn living(&self, app: &AppName) -> Result<&Arc<App>, Rejection> {
-        let living = self.apps.get(app).filter(|record| !record.deleted);
-        living.ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })
+    pub(super) fn live_app(&self, app: &AppName) -> Result<&Arc<App>, Rejection> {
+        let live = self.apps.get(app).filter(|record| !record.deleted);
+        live.ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })
     }
 
     /// Checks the version that a user expects an app to have. A deleted app is at version 0, like one that never
     /// existed.
     pub(super) fn check_version(&self, app: &AppName, if_version: Option<u64>) -> Result<(), Rejection> {
-        let actual = self.living(app).map_or(0, |record| record.version);
+        let actual = self.live_app(app).map_or(0, |record| record.version);
         match if_version {
             Some(expected) if expected != actual => {
                 Err(Rejection::VersionConflict { app: app.clone(), expected, actual })
@@ -390,7 +400,7 @@ impl Fleet {
     }
 
     /// Records in the history how the rollout to the wanted generation ended.
-    pub(super) fn note_outcome(&mut self, app: &AppName, outcome: RolloutState) {
+    pub(super) fn record_outcome(&mut self, app: &AppName, outcome: RolloutState) {
         let Some(record) = self.apps.get_mut(app) else { return };
         if record.history.back().is_some_and(|last| last.outcome.is_none()) {
             let record = Arc::make_mut(record);
@@ -402,7 +412,7 @@ impl Fleet {
 
     /// Retires generations that are on no node any more, and forgets those that nothing refers to; a
     /// deleted app goes with its last assignment.
-    pub(super) fn sweep(&mut self, at: At, app: &AppName) {
+    pub(super) fn collect_garbage(&mut self, at: LogPosition, app: &AppName) {
         let Some(record) = self.apps.get(app).cloned() else { return };
         let assigned: BTreeSet<GenerationId> = self
             .assignments
@@ -410,26 +420,27 @@ impl Fleet {
             .flat_map(|node| self.assignments_of(*node, app))
             .map(|(generation, _)| generation)
             .collect();
-        let gone = record.deleted && assigned.is_empty();
-        let mut kept: BTreeSet<GenerationId> = record.history.iter().map(|entry| entry.generation).collect();
-        kept.extend(record.serving);
-        kept.insert(record.wanted);
+        let is_removable = record.deleted && assigned.is_empty();
+        let mut referenced: BTreeSet<GenerationId> =
+            record.history.iter().map(|entry| entry.generation).collect();
+        referenced.extend(record.serving);
+        referenced.insert(record.wanted);
         for generation in self.generation_ids(app) {
             if assigned.contains(&generation) {
                 continue;
             }
-            if gone || !kept.contains(&generation) {
+            if is_removable || !referenced.contains(&generation) {
                 self.generations.remove(&(app.clone(), generation));
                 self.rollouts.remove(&(app.clone(), generation));
             } else if self.generations[&(app.clone(), generation)].state == GenerationState::Draining {
                 self.set_generation_state(app, generation, GenerationState::Retired);
             }
         }
-        if gone {
+        if is_removable {
             self.apps.remove(app);
             self.port_reservations.remove(app);
-            self.teams.forget(&Object::App(app.clone()));
-            self.record(at, Some(app), None, format!("app {app} is gone"));
+            self.teams.remove_owner(&Object::App(app.clone()));
+            self.record_event(at, Some(app), None, format!("app {app} is gone"));
         }
     }
 }
@@ -441,7 +452,7 @@ pub fn spec_digest(spec: &AppSpec) -> [u8; 32] {
 
 impl App {
     /// The version with this number; `None` means the one before the wanted version.
-    pub fn earlier(&self, version: Option<u64>) -> Option<&HistoryEntry> {
+    pub fn find_version(&self, version: Option<u64>) -> Option<&HistoryEntry> {
         match version {
             Some(version) => self.history.iter().find(|entry| entry.version == version),
             None => self.history.iter().rev().nth(1),
@@ -466,14 +477,14 @@ impl Proposal {
 }
 
 /// Checks the earlier versions of a restored app: they must have ended, be in order, and come before `version`.
-fn check_past(app: &AppName, version: u64, past: &[HistoryEntry]) -> Result<(), Rejection> {
+fn check_restored_history(app: &AppName, version: u64, history: &[HistoryEntry]) -> Result<(), Rejection> {
     let has_ended = |entry: &HistoryEntry| {
-        let is_over = entry.outcome.is_some_and(RolloutState::is_finished);
-        is_over && entry.spec.name == *app && entry.generation == GenerationId(0)
+        let is_finished = entry.outcome.is_some_and(RolloutState::is_finished);
+        is_finished && entry.spec.name == *app && entry.generation == GenerationId(0)
     };
-    let in_order = past.is_sorted_by(|entry, next| entry.version < next.version);
-    let is_before = past.last().map_or(0, |last| last.version) < version;
-    match past.iter().all(has_ended) && in_order && is_before {
+    let in_order = history.is_sorted_by(|entry, next| entry.version < next.version);
+    let is_before = history.last().map_or(0, |last| last.version) < version;
+    match history.iter().all(has_ended) && in_order && is_before {
         true => Ok(()),
         false => Err(stale("the past of an app makes no sense")),
     }

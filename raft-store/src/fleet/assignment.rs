@@ -18,7 +18,7 @@ use std::sync::Arc;
 use flotilla_spec::AppName;
 use imbl::OrdMap;
 
-use super::{At, Fleet, GenerationId, GenerationState, NodeId, Timestamp};
+use super::{Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp};
 use crate::Rejection;
 
 /// What a node is asked to do with a generation.
@@ -75,15 +75,17 @@ impl Traffic {
 /// How a node shares an app's new traffic among the generations that `can` take any. `of_node` is everything that the
 /// node is asked to do.
 pub fn traffic(
-    of_node: &OrdMap<(AppName, GenerationId), Arc<Assignment>>,
+    node_assignments: &OrdMap<(AppName, GenerationId), Arc<Assignment>>,
     app: &AppName,
-    can: impl Fn(GenerationId) -> bool,
+    is_eligible: impl Fn(GenerationId) -> bool,
 ) -> Option<Traffic> {
     let generations = (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX));
-    let mut serving = of_node
+    let mut serving = node_assignments
         .range(generations)
-        .filter(|((_, generation), asked)| asked.desired == Desired::Serve && can(*generation))
-        .map(|((_, generation), asked)| (*generation, asked.percent));
+        .filter(|((_, generation), assignment)| {
+            assignment.desired == Desired::Serve && is_eligible(*generation)
+        })
+        .map(|((_, generation), assignment)| (*generation, assignment.percent));
     let (newest, percent) = serving.next_back()?;
     let rest = serving.next().map(|(oldest, _)| oldest).filter(|_| percent < 100);
     Some(Traffic { newest, percent: if rest.is_some() { percent } else { 100 }, rest })
@@ -91,7 +93,7 @@ pub fn traffic(
 
 impl Fleet {
     /// The newest generation that takes the app's new traffic on a node.
-    pub fn takes_traffic(&self, node: NodeId, app: &AppName) -> Option<GenerationId> {
+    pub fn newest_serving_generation(&self, node: NodeId, app: &AppName) -> Option<GenerationId> {
         self.traffic(node, app).map(|traffic| traffic.newest)
     }
 
@@ -106,7 +108,7 @@ impl Fleet {
         app: &AppName,
     ) -> impl DoubleEndedIterator<Item = (GenerationId, &'a Arc<Assignment>)> + use<'a> {
         let range = (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX));
-        let assignments = self.assignments.get(&node).map(|of_node| of_node.range(range));
+        let assignments = self.assignments.get(&node).map(|node_assignments| node_assignments.range(range));
         assignments.into_iter().flatten().map(|((_, generation), assignment)| (*generation, assignment))
     }
 
@@ -122,14 +124,17 @@ impl Fleet {
     /// Nodes that have an assignment for the generation.
     pub fn nodes_of(&self, app: &AppName, generation: GenerationId) -> impl Iterator<Item = NodeId> {
         let key = (app.clone(), generation);
-        self.assignments.iter().filter(move |(_, of_node)| of_node.contains_key(&key)).map(|(node, _)| *node)
+        self.assignments
+            .iter()
+            .filter(move |(_, node_assignments)| node_assignments.contains_key(&key))
+            .map(|(node, _)| *node)
     }
 
     /// Asks a node to drain or remove a generation, as the coordinator decided: the generation is done with, or the
     /// node gives the app back and so leaves the rollout it may be part of.
     pub(super) fn assign(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         app: &AppName,
         generation: GenerationId,
@@ -149,22 +154,22 @@ impl Fleet {
         if current == Desired::Serve && desired == Desired::Remove {
             return Err(stale("the node has to drain first"));
         }
-        self.raise(at, node, app, generation, desired);
+        self.advance_desired(at, node, app, generation, desired);
         self.leave_rollout(node, app, generation);
         // A node that drains gives its apps back as part of the drain, which has events of its own.
-        let drains = self.member(node).is_ok_and(|member| member.gives_back());
-        let serves = self.apps.get(app).is_some_and(|record| record.serving == Some(generation));
-        if serves && desired == Desired::Drain && !drains {
-            let what = format!("node {} gives generation {generation} back", self.node_name(node));
-            self.record(at, Some(app), Some(node), what);
+        let is_node_draining = self.member(node).is_ok_and(|member| member.is_releasing_apps());
+        let is_serving = self.apps.get(app).is_some_and(|record| record.serving == Some(generation));
+        if is_serving && desired == Desired::Drain && !is_node_draining {
+            let message = format!("node {} gives generation {generation} back", self.node_name(node));
+            self.record_event(at, Some(app), Some(node), message);
         }
         Ok(())
     }
 
     /// Forgets an assignment once the node has let go of the generation.
-    pub(super) fn forget(
+    pub(super) fn remove_assignment(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         app: &AppName,
         generation: GenerationId,
@@ -174,7 +179,7 @@ impl Fleet {
             return Err(stale("the node is still asked for the generation"));
         }
         self.unassign(node, app, generation);
-        self.sweep(at, app);
+        self.collect_garbage(at, app);
         Ok(())
     }
 
@@ -182,7 +187,7 @@ impl Fleet {
     /// as it can. A node that is giving the generation back keeps it, with its ports.
     pub(super) fn place(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         node: NodeId,
@@ -196,7 +201,7 @@ impl Fleet {
     /// Like `place`, for the stable generation of an unfinished rollout.
     pub(super) fn place_stable(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         node: NodeId,
@@ -219,14 +224,16 @@ impl Fleet {
     /// Assigns an existing generation to one more node. A node that is still draining it keeps its ports.
     pub(super) fn add_assignment(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         app: &AppName,
         generation: GenerationId,
         desired: Desired,
     ) -> Result<(), Rejection> {
-        let held = self.assignment(node, app, generation).map(|asked| (asked.desired, asked.ports.clone()));
-        let ports = match held {
+        let existing = self
+            .assignment(node, app, generation)
+            .map(|assignment| (assignment.desired, assignment.ports.clone()));
+        let ports = match existing {
             Some((Desired::Prepare | Desired::Serve, _)) => {
                 return Err(stale("the node has that generation already"));
             }
@@ -234,14 +241,14 @@ impl Fleet {
             None => self.choose_ports(node, &self.generation(app, generation)?.spec)?,
         };
         let name = self.member(node)?.name.clone();
-        self.record(at, Some(app), Some(node), format!("node {name} gets generation {generation}"));
-        self.give(at, node, app, generation, desired, ports);
+        self.record_event(at, Some(app), Some(node), format!("node {name} gets generation {generation}"));
+        self.insert_assignment(at, node, app, generation, desired, ports);
         Ok(())
     }
 
     /// The ports that a generation would get on a node if new ones were chosen for those in `taken`, which processes
     /// outside the fleet hold. Only ports that the cluster chose can change.
-    pub fn other_ports(
+    pub fn replacement_ports(
         &self,
         node: NodeId,
         app: &AppName,
@@ -257,8 +264,8 @@ impl Fleet {
         let mut ports = current.ports.clone();
         for (entry, listen) in listen.iter().enumerate() {
             if listen.port == 0 && ports.get(entry).is_some_and(|port| taken.contains(port)) {
-                ports[entry] =
-                    self.free_port(node, listen, |port| !taken.contains(&port) && !ports.contains(&port))?;
+                ports[entry] = self
+                    .find_free_port(node, listen, |port| !taken.contains(&port) && !ports.contains(&port))?;
             }
         }
         if ports == current.ports {
@@ -267,40 +274,41 @@ impl Fleet {
         Ok(ports)
     }
 
-    pub(super) fn choose_other_ports(
+    pub(super) fn replace_ports(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         app: &AppName,
         generation: GenerationId,
         taken: &[u16],
     ) -> Result<(), Rejection> {
-        let ports = self.other_ports(node, app, generation, taken)?;
-        let before = self.assignment(node, app, generation).map_or(Vec::new(), |asked| asked.ports.clone());
+        let ports = self.replacement_ports(node, app, generation, taken)?;
+        let old_ports =
+            self.assignment(node, app, generation).map_or(Vec::new(), |current| current.ports.clone());
         let name = self.node_name(node);
-        for (old, new) in before.iter().zip(&ports).filter(|(old, new)| old != new) {
-            let what =
+        for (old, new) in old_ports.iter().zip(&ports).filter(|(old, new)| old != new) {
+            let message =
                 format!("node {name}: another process has port {old}, so generation {generation} gets {new}");
-            self.record(at, Some(app), Some(node), what);
+            self.record_event(at, Some(app), Some(node), message);
         }
         let Ok(spec) = self.generation(app, generation).map(|generation| Arc::clone(&generation.spec)) else {
             return Ok(());
         };
-        if let Some(of_node) = self.assignments.get_mut(&node)
-            && let Some(assignment) = of_node.get_mut(&(app.clone(), generation))
+        if let Some(node_assignments) = self.assignments.get_mut(&node)
+            && let Some(assignment) = node_assignments.get_mut(&(app.clone(), generation))
         {
             let assignment = Arc::make_mut(assignment);
             assignment.ports.clone_from(&ports);
             assignment.index = at.index;
         }
         self.hold_ports(node, &spec, &ports);
-        self.free_ports(node, &spec, &before);
+        self.release_ports(node, &spec, &old_ports);
         Ok(())
     }
 
-    pub(super) fn give(
+    pub(super) fn insert_assignment(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         app: &AppName,
         generation: GenerationId,
@@ -317,16 +325,18 @@ impl Fleet {
     }
 
     /// Raises what a node is asked to do to `desired`, never lowers it.
-    pub(super) fn raise(
+    pub(super) fn advance_desired(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         app: &AppName,
         generation: GenerationId,
         desired: Desired,
     ) {
-        let of_node = self.assignments.get_mut(&node);
-        let Some(assignment) = of_node.and_then(|of_node| of_node.get_mut(&(app.clone(), generation))) else {
+        let node_assignments = self.assignments.get_mut(&node);
+        let Some(assignment) = node_assignments
+            .and_then(|node_assignments| node_assignments.get_mut(&(app.clone(), generation)))
+        else {
             return;
         };
         if assignment.desired < desired {
@@ -338,35 +348,37 @@ impl Fleet {
     }
 
     /// Asks a node to serve a generation with a share of `percent`; never lowers the share.
-    pub(super) fn ask_to_serve(
+    pub(super) fn raise_traffic_share(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         app: &AppName,
         generation: GenerationId,
         percent: u8,
     ) {
-        let of_node = self.assignments.get_mut(&node);
-        let Some(assignment) = of_node.and_then(|of_node| of_node.get_mut(&(app.clone(), generation))) else {
+        let node_assignments = self.assignments.get_mut(&node);
+        let Some(assignment) = node_assignments
+            .and_then(|node_assignments| node_assignments.get_mut(&(app.clone(), generation)))
+        else {
             return;
         };
-        let begins = assignment.desired < Desired::Serve;
-        if begins || (assignment.desired == Desired::Serve && assignment.percent < percent) {
+        let starts_serving = assignment.desired < Desired::Serve;
+        if starts_serving || (assignment.desired == Desired::Serve && assignment.percent < percent) {
             let assignment = Arc::make_mut(assignment);
             assignment.desired = Desired::Serve;
             assignment.percent = percent;
             assignment.index = at.index;
-            assignment.since = if begins { at.time } else { assignment.since };
+            assignment.since = if starts_serving { at.time } else { assignment.since };
         }
     }
 
     /// Takes a generation back from every node: what never served is removed, the rest drains.
-    pub(super) fn withdraw(&mut self, at: At, app: &AppName, generation: GenerationId) {
+    pub(super) fn withdraw(&mut self, at: LogPosition, app: &AppName, generation: GenerationId) {
         let nodes: Vec<NodeId> = self.nodes_of(app, generation).collect();
         for node in nodes {
             match self.assignment(node, app, generation).map(|assignment| assignment.desired) {
-                Some(Desired::Prepare) => self.raise(at, node, app, generation, Desired::Remove),
-                Some(Desired::Serve) => self.raise(at, node, app, generation, Desired::Drain),
+                Some(Desired::Prepare) => self.advance_desired(at, node, app, generation, Desired::Remove),
+                Some(Desired::Serve) => self.advance_desired(at, node, app, generation, Desired::Drain),
                 Some(Desired::Drain | Desired::Remove) | None => {}
             }
         }
@@ -374,12 +386,17 @@ impl Fleet {
     }
 
     /// Takes a generation back where it has not begun to serve. Returns whether it serves on some node.
-    pub(super) fn withdraw_unserved(&mut self, at: At, app: &AppName, generation: GenerationId) -> bool {
+    pub(super) fn withdraw_unserved(
+        &mut self,
+        at: LogPosition,
+        app: &AppName,
+        generation: GenerationId,
+    ) -> bool {
         let nodes: Vec<NodeId> = self.nodes_of(app, generation).collect();
         let mut serves = false;
         for node in nodes {
             match self.assignment(node, app, generation).map(|assignment| assignment.desired) {
-                Some(Desired::Prepare) => self.raise(at, node, app, generation, Desired::Remove),
+                Some(Desired::Prepare) => self.advance_desired(at, node, app, generation, Desired::Remove),
                 Some(Desired::Serve) => serves = true,
                 Some(Desired::Drain | Desired::Remove) | None => {}
             }
@@ -388,15 +405,20 @@ impl Fleet {
     }
 
     /// Forgets everything that a node was asked to do, when the node has left the cluster.
-    pub(super) fn forget_node(&mut self, at: At, node: NodeId) {
-        let keys: Vec<_> =
-            self.assignments.get(&node).into_iter().flat_map(|of_node| of_node.keys()).cloned().collect();
+    pub(super) fn remove_node_assignments(&mut self, at: LogPosition, node: NodeId) {
+        let keys: Vec<_> = self
+            .assignments
+            .get(&node)
+            .into_iter()
+            .flat_map(|node_assignments| node_assignments.keys())
+            .cloned()
+            .collect();
         for (app, generation) in &keys {
             self.unassign(node, app, *generation);
             self.leave_rollout(node, app, *generation);
         }
         for (app, _) in &keys {
-            self.sweep(at, app);
+            self.collect_garbage(at, app);
         }
     }
 
@@ -405,20 +427,20 @@ impl Fleet {
     }
 
     fn unassign(&mut self, node: NodeId, app: &AppName, generation: GenerationId) {
-        let Some(of_node) = self.assignments.get_mut(&node) else { return };
-        let Some(gone) = of_node.remove(&(app.clone(), generation)) else { return };
-        if of_node.is_empty() {
+        let Some(node_assignments) = self.assignments.get_mut(&node) else { return };
+        let Some(removed) = node_assignments.remove(&(app.clone(), generation)) else { return };
+        if node_assignments.is_empty() {
             self.assignments.remove(&node);
         }
         if let Ok(record) = self.generation(app, generation) {
             let spec = Arc::clone(&record.spec);
-            self.free_ports(node, &spec, &gone.ports);
+            self.release_ports(node, &spec, &removed.ports);
         }
     }
 }
 
-pub(super) fn stale(why: &str) -> Rejection {
-    Rejection::Stale { why: why.to_owned() }
+pub(super) fn stale(reason: &str) -> Rejection {
+    Rejection::Stale { why: reason.to_owned() }
 }
 
 fn no_assignment() -> Rejection {

@@ -3,8 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use super::{
-    Answer, At, CertificateChange, EVENT_BYTES_MAX, Fleet, OrderChange, RestoreChange, TargetOrder,
-    Timestamp, TrustChange,
+    ApplyResult, CertificateChange, EVENT_BYTES_MAX, Fleet, LogPosition, OrderChange, RestoreChange,
+    TargetOverride, Timestamp, TrustChange,
 };
 use crate::Change;
 
@@ -24,17 +24,24 @@ pub struct Audit {
 }
 
 impl Fleet {
-    pub(super) fn note_change(&mut self, at: At, who: &str, change: &Change, answer: &Answer) {
+    pub(super) fn record_audit_entry(
+        &mut self,
+        at: LogPosition,
+        who: &str,
+        change: &Change,
+        result: &ApplyResult,
+    ) {
         if self.audit.len() >= AUDITS_MAX {
             self.audit.pop_front();
         }
-        let refusal = answer.as_ref().err().map(|rejection| short(rejection.to_string())).unwrap_or_default();
-        let (who, what) = (short(who.to_owned()), short(self.describe(change)));
-        self.audit.push_back(Arc::new(Audit { index: at.index, time: at.day, who, what, refusal }));
+        let refusal =
+            result.as_ref().err().map(|rejection| truncate_text(rejection.to_string())).unwrap_or_default();
+        let (who, what) = (truncate_text(who.to_owned()), truncate_text(self.describe_change(change)));
+        self.audit.push_back(Arc::new(Audit { index: at.index, time: at.wall_time, who, what, refusal }));
     }
 
     /// Describes a change for the audit. Values of specs are left out, because there are secrets among them.
-    fn describe(&self, change: &Change) -> String {
+    fn describe_change(&self, change: &Change) -> String {
         match change {
             Change::InitCluster { name, .. } | Change::FoundCluster { name, .. } => {
                 format!("make cluster {name}")
@@ -46,10 +53,10 @@ impl Fleet {
             Change::ClearAlarms { ids } => format!("clear alarms {ids:?}"),
             Change::UpdateMember { node, .. } => format!("change node {}", self.node_name(*node)),
             Change::SetAvailability { node, availability } => {
-                format!("make node {} {}", self.node_name(*node), word(availability))
+                format!("make node {} {}", self.node_name(*node), lowercase_debug(availability))
             }
             Change::SetBallot { node, ballot } => {
-                format!("make the vote of node {} {}", self.node_name(*node), word(ballot))
+                format!("make the vote of node {} {}", self.node_name(*node), lowercase_debug(ballot))
             }
             Change::DrainNode { node, leaves: false, .. } => format!("drain node {}", self.node_name(*node)),
             Change::DrainNode { node, .. } => format!("remove node {}", self.node_name(*node)),
@@ -71,13 +78,13 @@ impl Fleet {
                 Some(version) => format!("roll {app} back to version {version}"),
                 None => format!("roll {app} back"),
             },
-            Change::Steer { app, steer, .. } => format!("{} the rollout of {app}", word(steer)),
+            Change::Steer { app, steer, .. } => format!("{} the rollout of {app}", lowercase_debug(steer)),
             Change::ScaleApp { app, .. } => format!("scale {app}"),
             Change::SetTarget { app, target, order } | Change::SetServingTarget { app, target, order } => {
                 match order {
-                    TargetOrder::Drain => format!("drain target {target} of {app}"),
-                    TargetOrder::Undrain => format!("undrain target {target} of {app}"),
-                    TargetOrder::Weigh(_) => format!("weigh target {target} of {app}"),
+                    TargetOverride::Drain => format!("drain target {target} of {app}"),
+                    TargetOverride::Undrain => format!("undrain target {target} of {app}"),
+                    TargetOverride::Weigh(_) => format!("weigh target {target} of {app}"),
                 }
             }
             Change::PutBalancer { name, .. } => format!("put balancer {name}"),
@@ -128,19 +135,19 @@ impl Fleet {
             },
             Change::Module { module, .. } => format!("bring module {module}"),
             Change::Team(change) => change.to_string(),
-            Change::InTeam { team, change, .. } => format!("{} in team {team}", self.describe(change)),
-            Change::By { change, .. } => self.describe(change),
+            Change::InTeam { team, change, .. } => format!("{} in team {team}", self.describe_change(change)),
+            Change::By { change, .. } => self.describe_change(change),
             Change::TakeControl { .. } | Change::Coordinate { .. } => "coordinate".to_owned(),
         }
     }
 }
 
 /// `Pause`: pause.
-fn word(name: &impl fmt::Debug) -> String {
-    format!("{name:?}").to_lowercase()
+fn lowercase_debug(value: &impl fmt::Debug) -> String {
+    format!("{value:?}").to_lowercase()
 }
 
-fn short(mut text: String) -> String {
+fn truncate_text(mut text: String) -> String {
     if text.len() > EVENT_BYTES_MAX {
         let end = (0..=EVENT_BYTES_MAX - '…'.len_utf8()).rev().find(|end| text.is_char_boundary(*end));
         text.truncate(end.unwrap_or(0));
@@ -155,7 +162,7 @@ mod tests {
     use crate::{Batch, Command, codec};
 
     #[test]
-    fn a_refused_change_is_remembered_with_its_reason_and_the_oldest_are_forgotten() {
+    fn a_rejected_change_is_audited_with_its_reason_and_the_oldest_entries_are_dropped() {
         let mut fleet = Fleet::default();
         fleet.cluster.id = crate::ClusterId("c1".to_owned());
         let change = Change::RemoveBalancer { name: "edge".to_owned() };

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_spec::AppName;
 
-use super::{Answer, At, Fleet, NodeId};
+use super::{ApplyResult, Fleet, LogPosition, NodeId};
 use crate::{Rejection, Reply};
 
 /// Most balancers of a fleet. Each costs a task on the leader, and its state is held in memory.
@@ -63,30 +63,36 @@ pub struct Haproxy {
 }
 
 impl Fleet {
-    pub(super) fn put_balancer(&mut self, at: At, name: &str, balancer: &Balancer, replace: bool) -> Answer {
-        let known = self.balancers.get(name);
-        if known.is_some_and(|known| **known == *balancer) {
+    pub(super) fn put_balancer(
+        &mut self,
+        at: LogPosition,
+        name: &str,
+        balancer: &Balancer,
+        replace: bool,
+    ) -> ApplyResult {
+        let existing = self.balancers.get(name);
+        if existing.is_some_and(|existing| **existing == *balancer) {
             return Ok(Reply::Done);
         }
-        if known.is_some() && !replace {
+        if existing.is_some() && !replace {
             return Err(Rejection::BalancerExists { name: name.to_owned() });
         }
-        if known.is_none() && self.balancers.len() >= BALANCERS_MAX {
+        if existing.is_none() && self.balancers.len() >= BALANCERS_MAX {
             return Err(invalid(format!("there are {BALANCERS_MAX} balancers, which is the limit")));
         }
         self.check_balancer(name, balancer)?;
         self.deferred_balancers.remove(name);
         self.balancers.insert(name.to_owned(), Arc::new(balancer.clone()));
-        self.record(at, None, None, format!("balancer {name} is told where apps serve"));
+        self.record_event(at, None, None, format!("balancer {name} is told where apps serve"));
         Ok(Reply::Done)
     }
 
-    pub(super) fn remove_balancer(&mut self, at: At, name: &str) -> Answer {
+    pub(super) fn remove_balancer(&mut self, at: LogPosition, name: &str) -> ApplyResult {
         let was_deferred = self.deferred_balancers.remove(name).is_some();
         if self.balancers.remove(name).is_none() && !was_deferred {
             return Err(Rejection::NoSuchBalancer { name: name.to_owned() });
         }
-        self.record(at, None, None, format!("balancer {name} is told nothing any more"));
+        self.record_event(at, None, None, format!("balancer {name} is told nothing any more"));
         Ok(Reply::Done)
     }
 
@@ -114,7 +120,7 @@ impl Fleet {
             }
             BalancerKind::Envoy { admin, .. } => {
                 for address in admin {
-                    plain("the address of an admin interface", address)?;
+                    check_word("the address of an admin interface", address)?;
                 }
             }
             BalancerKind::AgentCheck { .. } | BalancerKind::TcpCheck { .. } => {}
@@ -126,9 +132,9 @@ impl Fleet {
     }
 
     fn check_haproxy(&self, haproxy: &Haproxy) -> Result<(), Rejection> {
-        plain("the address", &haproxy.address)?;
-        plain("the name of the backend", &haproxy.backend)?;
-        plain("the prefix of the servers", &haproxy.prefix)?;
+        check_word("the address", &haproxy.address)?;
+        check_word("the name of the backend", &haproxy.backend)?;
+        check_word("the prefix of the servers", &haproxy.prefix)?;
         if haproxy.options.len() > TEXT_BYTES_MAX || haproxy.options.contains(['\n', '\r', ';']) {
             return Err(invalid("the options of a server are one line, without `;`".to_owned()));
         }
@@ -156,17 +162,17 @@ impl Fleet {
             return Err(invalid("a balancer cannot find port 0".to_owned()));
         }
         let held = self.ports.iter().find(|((_, taken), _)| taken.number == port);
-        if let Some((node, app)) = held.and_then(|((node, _), holders)| Some((node, holders.apps.first()?))) {
+        if let Some((node, app)) = held.and_then(|((node, _), owners)| Some((node, owners.apps.first()?))) {
             return Err(Rejection::PortTaken { port, node: self.node_name(*node), owner: app.clone() });
         }
         let reserves = |member: &&Arc<super::Member>| member.reserved_ports.contains(&port);
         if let Some(member) = self.members.values().find(reserves) {
             return Err(Rejection::PortReserved { port, node: member.name.clone() });
         }
-        let same = |(other, balancer): &(&String, &Arc<Balancer>)| {
+        let has_same_port = |(other, balancer): &(&String, &Arc<Balancer>)| {
             *other != name && balancer.kind.port() == Some(port)
         };
-        match self.balancers.iter().find(same) {
+        match self.balancers.iter().find(has_same_port) {
             Some((other, _)) => Err(invalid(format!("port {port} is that of balancer `{other}`"))),
             None => Ok(()),
         }
@@ -184,19 +190,19 @@ impl BalancerKind {
 }
 
 /// Checks a text that ends up in the commands of a balancer, which are lines of words.
-fn plain(what: &str, text: &str) -> Result<(), Rejection> {
-    let plain = !text.is_empty()
+fn check_word(field: &str, text: &str) -> Result<(), Rejection> {
+    let is_valid = !text.is_empty()
         && text.len() <= TEXT_BYTES_MAX
         && text.bytes().all(|byte| byte.is_ascii_graphic() && !b";\"'\\#".contains(&byte));
-    match plain {
+    match is_valid {
         true => Ok(()),
         false => Err(invalid(format!(
-            "{what} \"{}\" is not 1 to {TEXT_BYTES_MAX} printable characters without spaces, quotes, `;`, `#`",
+            "{field} \"{}\" is not 1 to {TEXT_BYTES_MAX} printable characters without spaces, quotes, `;`, `#`",
             text.escape_default()
         ))),
     }
 }
 
-fn invalid(why: String) -> Rejection {
-    Rejection::InvalidBalancer { why }
+fn invalid(reason: String) -> Rejection {
+    Rejection::InvalidBalancer { why: reason }
 }

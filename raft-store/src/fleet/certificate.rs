@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, At, Blob, Fleet, Object, OrderChange, Timestamp};
+use super::{ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp};
 use crate::{Rejection, Reply};
 
 /// Most certificates that [`CertificateChange::Put`] lets a fleet have. Version 0.2 knows no other limit.
 pub const CERTIFICATES_MAX: usize = 10_000;
 /// Most certificates of a fleet: all of them are in the memory of every node.
-const TOTAL_MAX: usize = 100_000;
+const BULK_CERTIFICATES_MAX: usize = 100_000;
 
 /// A certificate with its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,8 +76,8 @@ pub enum CertificateChange {
 impl Fleet {
     /// The certificate that the fleet has for a host: one under its very name, or under that of a wildcard above it.
     pub fn certificate_for(&self, host: &str) -> Option<&Arc<Certificate>> {
-        let above = || host.split_once('.').map(|(_, above)| format!("*.{above}"));
-        self.certificates.get(host).or_else(|| self.certificates.get(&above()?))
+        let wildcard = || host.split_once('.').map(|(_, wildcard)| format!("*.{wildcard}"));
+        self.certificates.get(host).or_else(|| self.certificates.get(&wildcard()?))
     }
 
     /// The change that stores one certificate, in a form that older members know as long as that has room for it.
@@ -88,9 +88,9 @@ impl Fleet {
         }
     }
 
-    pub(super) fn change_certificates(&mut self, at: At, change: &CertificateChange) -> Answer {
+    pub(super) fn change_certificates(&mut self, at: LogPosition, change: &CertificateChange) -> ApplyResult {
         if self.trust.is_none() {
-            return Err(refused("the cluster is open: it keeps no keys"));
+            return Err(certificate_rejection("the cluster is open: it keeps no keys"));
         }
         match change {
             CertificateChange::Put { name, certificate } => {
@@ -99,22 +99,22 @@ impl Fleet {
             CertificateChange::PutAll { certificates } => {
                 let certificates: Vec<_> =
                     certificates.iter().map(|(name, certificate)| (name, certificate)).collect();
-                self.put_certificates(at, &certificates, TOTAL_MAX)?;
+                self.put_certificates(at, &certificates, BULK_CERTIFICATES_MAX)?;
             }
             CertificateChange::Remove { name } => {
                 if self.certificates.remove(name).is_none() {
-                    return Err(refused(&format!("there is no certificate {name}")));
+                    return Err(certificate_rejection(&format!("there is no certificate {name}")));
                 }
-                self.teams.forget(&Object::Certificate(name.clone()));
-                self.record(at, None, None, format!("certificate {name} is gone"));
+                self.teams.remove_owner(&Object::Certificate(name.clone()));
+                self.record_event(at, None, None, format!("certificate {name} is gone"));
             }
             CertificateChange::Order(change) => return self.change_orders(at, change),
             CertificateChange::Found(_) if self.root.is_some() => {
-                return Err(refused("the fleet has an authority of its own already"));
+                return Err(certificate_rejection("the fleet has an authority of its own already"));
             }
             CertificateChange::Found(root) => {
                 self.root = Some(Arc::new(root.clone()));
-                self.record(at, None, None, "the fleet has an authority of its own".to_owned());
+                self.record_event(at, None, None, "the fleet has an authority of its own".to_owned());
             }
         }
         Ok(Reply::Done)
@@ -122,32 +122,32 @@ impl Fleet {
 
     fn put_certificates(
         &mut self,
-        at: At,
-        all: &[(&String, &Certificate)],
+        at: LogPosition,
+        certificates: &[(&String, &Certificate)],
         max: usize,
     ) -> Result<(), Rejection> {
-        let new = all.iter().filter(|(name, _)| !self.certificates.contains_key(*name)).count();
-        if new > 0 && self.certificates.len() + new > max {
-            return Err(refused("there are too many certificates"));
+        let added = certificates.iter().filter(|(name, _)| !self.certificates.contains_key(*name)).count();
+        if added > 0 && self.certificates.len() + added > max {
+            return Err(certificate_rejection("there are too many certificates"));
         }
-        for &(name, certificate) in all {
+        for &(name, certificate) in certificates {
             self.certificates
                 .insert(name.clone(), Arc::new(Certificate { since: at.time, ..certificate.clone() }));
             self.orders.remove(name);
         }
-        let event = match all {
+        let event = match certificates {
             [] => return Ok(()),
-            [(name, _)] if new == 0 => format!("certificate {name} is replaced"),
+            [(name, _)] if added == 0 => format!("certificate {name} is replaced"),
             [(name, _)] => format!("certificate {name} is there"),
             [(name, _), rest @ ..] => format!("certificate {name} and {} more are stored", rest.len()),
         };
-        self.record(at, None, None, event);
+        self.record_event(at, None, None, event);
         Ok(())
     }
 }
 
-fn refused(why: &str) -> Rejection {
-    Rejection::Untrusted { why: why.to_owned() }
+fn certificate_rejection(reason: &str) -> Rejection {
+    Rejection::Untrusted { why: reason.to_owned() }
 }
 
 #[cfg(test)]
@@ -155,15 +155,15 @@ mod tests {
     use super::*;
     use crate::{Batch, Change, Command, Timestamp, Trust, codec};
 
-    fn write(fleet: &mut Fleet, change: CertificateChange) -> Answer {
+    fn write(fleet: &mut Fleet, change: CertificateChange) -> ApplyResult {
         let change = Change::By { who: "ann".to_owned(), change: Box::new(Change::Certificate(change)) };
         let batch = Batch(vec![Command { request: None, time: Timestamp(1), change }]);
-        let read = codec::decode_batch(&codec::encode_batch(&batch)).unwrap();
-        fleet.apply(fleet.index + 1, &read.0[0])
+        let decoded = codec::decode_batch(&codec::encode_batch(&batch)).unwrap();
+        fleet.apply(fleet.index + 1, &decoded.0[0])
     }
 
     #[test]
-    fn certificates_are_kept_by_name_and_only_with_a_key_to_seal_theirs() {
+    fn certificates_are_stored_by_name_and_require_a_cluster_with_mtls() {
         let put = |chain: &str| CertificateChange::Put {
             name: "shop".to_owned(),
             certificate: Certificate {
@@ -185,13 +185,16 @@ mod tests {
         assert_eq!(codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap(), fleet, "a snapshot has them");
         write(&mut fleet, remove()).unwrap();
         assert!(fleet.certificates.is_empty());
-        let found =
+        let create_ca =
             |name: &str| CertificateChange::Found(Root { certificate: name.to_owned(), key: Blob(vec![1]) });
-        write(&mut fleet, found("one")).unwrap();
-        write(&mut fleet, found("two")).unwrap_err();
-        let read = codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap();
-        assert_eq!(read.root.unwrap().certificate, "one");
-        let told: Vec<_> = fleet.audit.iter().map(|entry| entry.what.as_str()).collect();
-        assert_eq!(told[2..5], ["put certificate shop", "put certificate shop", "remove certificate shop"]);
+        write(&mut fleet, create_ca("one")).unwrap();
+        write(&mut fleet, create_ca("two")).unwrap_err();
+        let decoded = codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap();
+        assert_eq!(decoded.root.unwrap().certificate, "one");
+        let audited: Vec<_> = fleet.audit.iter().map(|entry| entry.what.as_str()).collect();
+        assert_eq!(
+            audited[2..5],
+            ["put certificate shop", "put certificate shop", "remove certificate shop"]
+        );
     }
 }

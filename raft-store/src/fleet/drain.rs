@@ -6,7 +6,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use super::{Answer, At, Availability, Fleet, Member, NodeId, Timestamp, assignment::stale};
+use super::{ApplyResult, Availability, Fleet, LogPosition, Member, NodeId, Timestamp, assignment::stale};
 use crate::{Rejection, Reply};
 
 /// Deadline of a drain that was asked for without one.
@@ -77,7 +77,7 @@ impl Member {
     }
 
     /// Whether the node gives its apps back now, or has left.
-    pub fn gives_back(&self) -> bool {
+    pub fn is_releasing_apps(&self) -> bool {
         match self.availability {
             Availability::Active | Availability::Cordoned => false,
             Availability::Draining => self.drain.is_none_or(|drain| drain.phase.is_over()),
@@ -91,21 +91,21 @@ impl Fleet {
     /// at once, for a node that is gone.
     pub(super) fn drain_node(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         (deadline, quiet): (Duration, Duration),
         leaves: bool,
         cut: bool,
-    ) -> Answer {
+    ) -> ApplyResult {
         let current = self.member(node)?.clone();
         let others = self.members.keys().filter(|other| **other != node && self.member(**other).is_ok());
         if leaves && others.count() == 0 {
             return Err(Rejection::LastMember { node: current.name.clone() });
         }
         let before = current.drain;
-        let began = DrainPhase::LameDuck;
+        let first_phase = DrainPhase::LameDuck;
         let mut drain = Drain {
-            phase: before.map_or(began, |drain| drain.phase),
+            phase: before.map_or(first_phase, |drain| drain.phase),
             since: before.map_or(at.time, |drain| drain.since),
             started: before.map_or(at.time, |drain| drain.started),
             deadline: Timestamp(at.time.0.saturating_add(millis(deadline))),
@@ -118,33 +118,33 @@ impl Fleet {
         if before == Some(drain) {
             return Ok(Reply::Member { node });
         }
-        let to = if drain.leaves { "to leave the cluster" } else { "for now" };
-        let what = format!("node {} gives its traffic up {to}: {}", current.name, drain.phase);
+        let purpose = if drain.leaves { "to leave the cluster" } else { "for now" };
+        let message = format!("node {} gives its traffic up {purpose}: {}", current.name, drain.phase);
         let member =
             Member { availability: Availability::Draining, drain: Some(drain), ..Member::clone(&current) };
         self.members.insert(node, Arc::new(member));
-        self.record(at, None, Some(node), what);
+        self.record_event(at, None, Some(node), message);
         Ok(Reply::Member { node })
     }
 
     pub(super) fn advance_drain(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         phase: DrainPhase,
-        why: &str,
+        reason: &str,
     ) -> Result<(), Rejection> {
         let current = self.member(node)?;
         let Some(drain) = current.drain else { return Err(stale("the node does not drain")) };
         if drain.phase.is_over() || phase <= drain.phase {
             return Err(stale("the drain is that far already"));
         }
-        let because = if why.is_empty() { String::new() } else { format!(": {why}") };
-        let what = format!("node {}: {phase}{because}", current.name);
+        let suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+        let message = format!("node {}: {phase}{suffix}", current.name);
         let drain = Some(Drain { phase, since: at.time, ..drain });
         let member = Member { drain, ..Member::clone(current) };
         self.members.insert(node, Arc::new(member));
-        self.record(at, None, Some(node), what);
+        self.record_event(at, None, Some(node), message);
         Ok(())
     }
 }

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_grant_is_printed_as_the_flag_that_gives_it() {
+    fn a_grant_is_displayed_as_the_flag_that_creates_it() {
         for (kind, value, flag) in [
             ("host", "*.Shop.Example.", "--host '*.shop.example'"),
             ("host", "[0::1]", "--host ::1"),
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_that_could_mean_something_else_is_refused() {
+    fn an_ambiguous_or_invalid_grant_is_rejected() {
         for (kind, value) in [
             ("host", "*shop.example"),
             ("host", "https://shop.example"),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use flotilla_spec::{AppName, AppSpec};
 
 use super::{EVENTS_MAX, Event, Fleet, Timestamp};
-use crate::INDEXES_PASSED_OVER;
+use crate::RECOVERY_INDEX_GAP;
 
 /// Identifies an event independently of its text, which may differ between versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,8 +51,8 @@ impl Fleet {
 
     /// Whether this fleet's history certainly does not contain the event. False if the event is older than all that
     /// are kept.
-    pub fn lacks(&self, id: EventId) -> bool {
-        let skipped = self.recovery.last.map(|last| last.index + 1..=last.index + INDEXES_PASSED_OVER);
+    pub fn lacks_event(&self, id: EventId) -> bool {
+        let skipped = self.recovery.last.map(|last| last.index + 1..=last.index + RECOVERY_INDEX_GAP);
         if skipped.is_some_and(|skipped| skipped.contains(&id.index)) {
             return true;
         }
@@ -90,7 +90,7 @@ impl Fleet {
 
     /// The changes in this fleet that `current` lacks. If the fork is older than the events that both keep, every app
     /// that differs is listed.
-    pub fn lost_in(&self, current: &Self) -> LostChanges {
+    pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
         let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);
         let events: Vec<_> = self.events.iter().filter(|event| event.index > fork).cloned().collect();
@@ -134,7 +134,7 @@ mod tests {
         write(fleet, time, Change::ApplyApps { apps });
     }
 
-    fn note(fleet: &mut Fleet, time: u64) {
+    fn record_event(fleet: &mut Fleet, time: u64) {
         write(fleet, time, Change::Tell { source: "ci".to_owned(), message: "checked".to_owned() });
     }
 
@@ -148,32 +148,32 @@ mod tests {
     }
 
     #[test]
-    fn the_same_command_at_the_same_index_of_another_history_is_another_event() {
+    fn the_same_command_at_the_same_index_of_a_forked_history_has_a_different_event_id() {
         let (mut one, mut other) = (base(), base());
         apply(&mut one, 10, "shop", 81);
         apply(&mut other, 11, "shop", 81);
-        assert!(one.lacks(other.newest_event().unwrap()));
-        assert!(!one.lacks(base().newest_event().unwrap()));
+        assert!(one.lacks_event(other.newest_event().unwrap()));
+        assert!(!one.lacks_event(base().newest_event().unwrap()));
     }
 
     #[test]
-    fn an_event_that_is_no_longer_kept_counts_as_missing_only_where_a_recovery_skipped_it() {
+    fn an_evicted_event_counts_as_missing_only_if_a_recovery_skipped_its_index() {
         let mut ahead = base();
         apply(&mut ahead, 10, "shop", 81);
-        let founder = Identity {
+        let identity = Identity {
             cluster: ClusterId("b".to_owned()),
             cluster_name: "fra".to_owned(),
             node: NodeId(1),
             node_name: "n1".to_owned(),
         };
-        let mut recovered = base().recovered(base().index + 1 + INDEXES_PASSED_OVER, Timestamp(20), &founder);
-        (0..EVENTS_MAX).for_each(|_| note(&mut recovered, 30));
-        assert!(!recovered.lacks(base().newest_event().unwrap()));
-        assert!(recovered.lacks(ahead.newest_event().unwrap()));
+        let mut recovered = base().recovered(base().index + 1 + RECOVERY_INDEX_GAP, Timestamp(20), &identity);
+        (0..EVENTS_MAX).for_each(|_| record_event(&mut recovered, 30));
+        assert!(!recovered.lacks_event(base().newest_event().unwrap()));
+        assert!(recovered.lacks_event(ahead.newest_event().unwrap()));
     }
 
     #[test]
-    fn the_last_write_is_not_moved_by_what_no_client_waits_for() {
+    fn the_last_write_ignores_commands_that_have_no_client() {
         let mut fleet = base();
         let written = fleet.newest_event();
         write(
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_state_digest_covers_what_is_served_and_not_the_wording_of_events() {
+    fn the_state_digest_covers_specs_but_not_the_wording_of_events() {
         let mut reworded = base();
         Arc::make_mut(reworded.events.back_mut().unwrap()).message = "in other words".to_owned();
         assert_eq!(reworded.state_digest(), base().state_digest());
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_changes_are_those_after_the_fork_and_not_what_the_cluster_changed_later() {
+    fn lost_changes_are_those_after_the_fork_and_exclude_later_changes_in_the_cluster() {
         let (mut lost, mut current) = (base(), base());
         apply(&mut lost, 10, "shop", 81);
         apply(&mut lost, 11, "both", 83);
@@ -205,9 +205,9 @@ mod tests {
         apply(&mut current, 20, "web", 82);
         apply(&mut current, 21, "both", 83);
         apply(&mut current, 22, "new", 84);
-        let changes = lost.lost_in(&current);
+        let changes = lost.lost_changes(&current);
         assert_eq!(changes.specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>(), ["shop"]);
         assert_eq!(changes.deleted, [AppName::parse("mail").unwrap()]);
-        assert_eq!(base().lost_in(&current), LostChanges::default());
+        assert_eq!(base().lost_changes(&current), LostChanges::default());
     }
 }

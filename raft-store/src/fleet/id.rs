@@ -54,16 +54,16 @@ impl Timestamp {
 
 /// Milliseconds to add to the fleet's clock to get the time of day. For people only: no duration depends on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DayOffset(pub i64);
+pub struct WallClockOffset(pub i64);
 
-impl DayOffset {
+impl WallClockOffset {
     /// The offset at a moment when the fleet's clock shows `time` and the time of day is `day`.
-    pub fn between(time: Timestamp, day: Timestamp) -> Self {
+    pub fn between(time: Timestamp, wall_clock: Timestamp) -> Self {
         let millis = |stamp: Timestamp| i64::try_from(stamp.0).unwrap_or(i64::MAX);
-        Self(millis(day) - millis(time))
+        Self(millis(wall_clock) - millis(time))
     }
 
-    pub fn day(self, time: Timestamp) -> Timestamp {
+    pub fn to_wall_clock(self, time: Timestamp) -> Timestamp {
         Timestamp(time.0.saturating_add_signed(self.0))
     }
 }

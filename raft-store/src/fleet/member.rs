@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::assignment::stale;
 use super::{
-    Answer, At, ClusterId, Controller, DRAIN_DEADLINE, DRAIN_QUIET, DayOffset, Drain, Fleet, NodeId,
-    SCHEMA_VERSION,
+    ApplyResult, ClusterId, Controller, DRAIN_DEADLINE, DRAIN_QUIET, Drain, Fleet, LogPosition, NodeId,
+    SCHEMA_VERSION, WallClockOffset,
 };
 use crate::{Rejection, Reply};
 
@@ -56,7 +56,7 @@ pub enum Availability {
 /// The rule that decides whether a member votes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Ballot {
+pub enum VoterPreference {
     /// The fleet: it spreads votes over zones.
     #[default]
     Open,
@@ -67,7 +67,13 @@ pub enum Ballot {
 }
 
 impl Fleet {
-    pub(super) fn init_cluster(&mut self, at: At, id: &ClusterId, name: &str, member: &Member) -> Answer {
+    pub(super) fn init_cluster(
+        &mut self,
+        at: LogPosition,
+        id: &ClusterId,
+        name: &str,
+        member: &Member,
+    ) -> ApplyResult {
         if !self.cluster.id.0.is_empty() {
             return Err(Rejection::AlreadyInitialised { id: self.cluster.id.clone() });
         }
@@ -81,13 +87,13 @@ impl Fleet {
     }
 
     /// Adds a member. It starts as active, whatever its record says.
-    pub(super) fn add_member(&mut self, at: At, node: NodeId, member: &Member) -> Answer {
+    pub(super) fn add_member(&mut self, at: LogPosition, node: NodeId, member: &Member) -> ApplyResult {
         self.check_name_free(&member.name, None)?;
         if self.members.contains_key(&node) {
             return Err(Rejection::Stale { why: format!("node id {node} was given in the same log entry") });
         }
         let member = Member { availability: Availability::Active, drain: None, ..member.clone() };
-        self.record(at, None, Some(node), format!("node {} joined", member.name));
+        self.record_event(at, None, Some(node), format!("node {} joined", member.name));
         self.members.insert(node, Arc::new(member));
         self.add_deferred_balancers(at);
         Ok(Reply::Member { node })
@@ -95,25 +101,30 @@ impl Fleet {
 
     /// Replaces the record of a member but keeps its availability: a node that restarts at another address is still
     /// cordoned.
-    pub(super) fn update_member(&mut self, at: At, node: NodeId, member: &Member) -> Answer {
+    pub(super) fn update_member(&mut self, at: LogPosition, node: NodeId, member: &Member) -> ApplyResult {
         let current = self.member(node)?.clone();
         self.check_name_free(&member.name, Some(node))?;
         let updated = Member { availability: current.availability, drain: current.drain, ..member.clone() };
         if *current == updated {
             return Ok(Reply::Member { node });
         }
-        let mut what = format!("node {} changed", updated.name);
+        let mut message = format!("node {} changed", updated.name);
         if current.cluster_address != updated.cluster_address {
-            what = format!("node {} is now at {}", updated.name, updated.cluster_address);
+            message = format!("node {} is now at {}", updated.name, updated.cluster_address);
         } else if current.binary_version != updated.binary_version {
-            what = format!("node {} now runs {}", updated.name, updated.binary_version);
+            message = format!("node {} now runs {}", updated.name, updated.binary_version);
         }
-        self.record(at, None, Some(node), what);
+        self.record_event(at, None, Some(node), message);
         self.members.insert(node, Arc::new(updated));
         Ok(Reply::Member { node })
     }
 
-    pub(super) fn set_availability(&mut self, at: At, node: NodeId, availability: Availability) -> Answer {
+    pub(super) fn set_availability(
+        &mut self,
+        at: LogPosition,
+        node: NodeId,
+        availability: Availability,
+    ) -> ApplyResult {
         let current = self.member(node)?;
         if current.availability == availability {
             return Ok(Reply::Member { node });
@@ -124,42 +135,53 @@ impl Fleet {
         let name = current.name.clone();
         let member = Member { availability, drain: None, ..Member::clone(current) };
         self.members.insert(node, Arc::new(member));
-        let what = match availability {
+        let message = match availability {
             Availability::Active => "takes apps again",
             Availability::Cordoned => "keeps its apps and gets no new ones",
             Availability::Draining => "gives its apps back",
             Availability::Left => "left",
         };
-        self.record(at, None, Some(node), format!("node {name} {what}"));
+        self.record_event(at, None, Some(node), format!("node {name} {message}"));
         if availability == Availability::Left {
             self.absences.remove(&node);
             self.ballots.remove(&node);
-            self.forget_node(at, node);
-            self.distrust(node);
+            self.remove_node_assignments(at, node);
+            self.revoke_data_key(node);
         }
         Ok(Reply::Member { node })
     }
 
-    pub(super) fn set_ballot(&mut self, at: At, node: NodeId, ballot: Ballot) -> Answer {
+    pub(super) fn set_voter_preference(
+        &mut self,
+        at: LogPosition,
+        node: NodeId,
+        preference: VoterPreference,
+    ) -> ApplyResult {
         let name = self.member(node)?.name.clone();
-        let before = match ballot {
-            Ballot::Open => self.ballots.remove(&node),
-            Ballot::Preferred | Ballot::Never => self.ballots.insert(node, ballot),
+        let before = match preference {
+            VoterPreference::Open => self.ballots.remove(&node),
+            VoterPreference::Preferred | VoterPreference::Never => self.ballots.insert(node, preference),
         };
-        if before.unwrap_or_default() != ballot {
-            let what = match ballot {
-                Ballot::Open => "votes if the fleet chooses it",
-                Ballot::Preferred => "is to vote",
-                Ballot::Never => "is to have no vote",
+        if before.unwrap_or_default() != preference {
+            let message = match preference {
+                VoterPreference::Open => "votes if the fleet chooses it",
+                VoterPreference::Preferred => "is to vote",
+                VoterPreference::Never => "is to have no vote",
             };
-            self.record(at, None, Some(node), format!("node {name} {what}"));
+            self.record_event(at, None, Some(node), format!("node {name} {message}"));
         }
         Ok(Reply::Member { node })
     }
 
     /// Gives control of the rollouts to the leader of a new term. The same leader may repeat it in its term to
     /// correct the time of day.
-    pub(super) fn take_control(&mut self, at: At, term: u64, node: NodeId, day_offset: DayOffset) -> Answer {
+    pub(super) fn take_control(
+        &mut self,
+        at: LogPosition,
+        term: u64,
+        node: NodeId,
+        day_offset: WallClockOffset,
+    ) -> ApplyResult {
         let name = self.member(node)?.name.clone();
         let current = self.cluster.controller;
         let proposed = Controller { term, node };
@@ -172,8 +194,8 @@ impl Fleet {
         }
         self.cluster.controller = proposed;
         self.cluster.day_offset = day_offset;
-        let at = At { day: self.day(at.time), ..at };
-        self.record(at, None, Some(node), format!("node {name} leads (term {term})"));
+        let at = LogPosition { wall_time: self.wall_time(at.time), ..at };
+        self.record_event(at, None, Some(node), format!("node {name} leads (term {term})"));
         Ok(Reply::Done)
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use flotilla_spec::{AppSpec, MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest};
 use imbl::Vector;
 
-use super::{Answer, At, Fleet, GenerationId, Timestamp, assignment::stale};
+use super::{ApplyResult, Fleet, GenerationId, LogPosition, Timestamp, assignment::stale};
 use crate::{Rejection, Reply};
 
 /// Largest size of all modules together, in bytes of code. All nodes have them in memory, and every snapshot has them.
@@ -81,21 +81,26 @@ impl Fleet {
     }
 
     /// Modules that may go at `now`, each with the change for it.
-    pub fn spare_modules(&self, now: Timestamp) -> Vec<(ModuleDigest, ModuleChange)> {
-        let old: Vec<_> = self.modules.iter().filter(|(_, module)| is_old(module, now)).collect();
+    pub fn expired_modules(&self, now: Timestamp) -> Vec<(ModuleDigest, ModuleChange)> {
+        let old: Vec<_> = self.modules.iter().filter(|(_, module)| is_past_retention(module, now)).collect();
         if old.is_empty() {
             return Vec::new();
         }
-        let named = self.named_modules();
-        let spare = old.into_iter().filter(|(digest, _)| !named.contains(*digest));
-        spare.map(|(digest, module)| (*digest, ModuleChange::Forget { begun: module.begun })).collect()
+        let referenced = self.referenced_modules();
+        let expired = old.into_iter().filter(|(digest, _)| !referenced.contains(*digest));
+        expired.map(|(digest, module)| (*digest, ModuleChange::Forget { begun: module.begun })).collect()
     }
 
-    pub(super) fn change_module(&mut self, at: At, digest: ModuleDigest, change: &ModuleChange) -> Answer {
+    pub(super) fn change_module(
+        &mut self,
+        at: LogPosition,
+        digest: ModuleDigest,
+        change: &ModuleChange,
+    ) -> ApplyResult {
         match change {
             ModuleChange::Add { size, offset, part } => self.add_part(at, digest, (*size, *offset), part)?,
             ModuleChange::Complete { begun } => {
-                let module = self.module_of(digest, *begun)?;
+                let module = self.module_mut(digest, *begun)?;
                 if module.stored() != module.size {
                     return Err(stale("parts of the module are missing"));
                 }
@@ -107,17 +112,17 @@ impl Fleet {
                 None => return Err(stale("the module is gone")),
             },
             ModuleChange::Discard { begun } => {
-                let module = self.module_of(digest, *begun)?;
+                let module = self.module_mut(digest, *begun)?;
                 if module.is_whole || module.stored() != module.size {
                     return Err(stale("the module is not known to be damaged"));
                 }
                 self.modules.remove(&digest);
             }
             ModuleChange::Forget { begun } => {
-                if !is_old(self.module_of(digest, *begun)?, at.time) {
+                if !is_past_retention(self.module_mut(digest, *begun)?, at.time) {
                     return Err(stale("somebody has asked for the module"));
                 }
-                if self.named_modules().contains(&digest) {
+                if self.referenced_modules().contains(&digest) {
                     return Err(stale("an app has the module"));
                 }
                 self.modules.remove(&digest);
@@ -128,18 +133,18 @@ impl Fleet {
 
     fn add_part(
         &mut self,
-        at: At,
+        at: LogPosition,
         digest: ModuleDigest,
         (size, offset): (u64, u64),
         part: &ModulePart,
     ) -> Result<(), Rejection> {
-        let most = size.min(MODULE_PART_BYTES_MAX as u64);
-        if part.size == 0 || part.size > most || size > MODULE_BYTES_MAX as u64 {
+        let max_part_size = size.min(MODULE_PART_BYTES_MAX as u64);
+        if part.size == 0 || part.size > max_part_size || size > MODULE_BYTES_MAX as u64 {
             return Err(stale("a part of a module is empty or too large"));
         }
         // A sender that has named a wrong size must not keep others from bringing the module.
-        let has_begun = |module: &Arc<Module>| module.is_whole || module.size == size;
-        if offset == 0 && !self.modules.get(&digest).is_some_and(has_begun) {
+        let is_started = |module: &Arc<Module>| module.is_whole || module.size == size;
+        if offset == 0 && !self.modules.get(&digest).is_some_and(is_started) {
             self.begin_module(at, digest, size)?;
         }
         let module = self.modules.get_mut(&digest).ok_or_else(|| stale("the module has not begun"))?;
@@ -158,7 +163,7 @@ impl Fleet {
         Ok(())
     }
 
-    fn begin_module(&mut self, at: At, digest: ModuleDigest, size: u64) -> Result<(), Rejection> {
+    fn begin_module(&mut self, at: LogPosition, digest: ModuleDigest, size: u64) -> Result<(), Rejection> {
         let others = self.modules.iter().filter(|(other, _)| **other != digest);
         let others: u64 = others.map(|(_, module)| module.size).sum();
         if others + size > MODULES_BYTES_MAX {
@@ -171,7 +176,7 @@ impl Fleet {
 
     /// Lets a plan count a module as present that will be brought before the plan is carried out.
     pub fn expect_module(&mut self, digest: ModuleDigest, size: u64) -> Result<(), Rejection> {
-        let at = At { index: self.index, time: self.time, day: self.day(self.time) };
+        let at = LogPosition { index: self.index, time: self.time, wall_time: self.wall_time(self.time) };
         if !self.modules.contains_key(&digest) {
             self.begin_module(at, digest, size)?;
         }
@@ -181,7 +186,7 @@ impl Fleet {
         Ok(())
     }
 
-    fn module_of(&mut self, digest: ModuleDigest, begun: u64) -> Result<&mut Module, Rejection> {
+    fn module_mut(&mut self, digest: ModuleDigest, begun: u64) -> Result<&mut Module, Rejection> {
         let module = self.modules.get_mut(&digest).filter(|module| module.begun == begun);
         module.map(Arc::make_mut).ok_or_else(|| stale("the module is gone"))
     }
@@ -197,7 +202,7 @@ impl Fleet {
     }
 
     /// Modules that a version of an app names which is still kept, or still on a node.
-    pub fn named_modules(&self) -> BTreeSet<ModuleDigest> {
+    pub fn referenced_modules(&self) -> BTreeSet<ModuleDigest> {
         let on_nodes = self.generations.values().map(|generation| &generation.spec);
         // Those of a backup never were generations.
         let past = self.apps.values().flat_map(|app| &app.history);
@@ -206,6 +211,6 @@ impl Fleet {
     }
 }
 
-fn is_old(module: &Module, now: Timestamp) -> bool {
+fn is_past_retention(module: &Module, now: Timestamp) -> bool {
     now.since(module.since) >= MODULE_KEPT_FOR
 }

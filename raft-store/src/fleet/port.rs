@@ -11,7 +11,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, HTTP3_TAKES_UDP, Listen, Protoco
 use imbl::OrdMap;
 
 use super::{Desired, Fleet, GenerationId, NodeId, RolloutState};
-use crate::{Level, Rejection};
+use crate::{Rejection, SchemaVersion};
 
 type PortKey = (NodeId, PortId);
 
@@ -47,7 +47,7 @@ type OwnedHost = (String, AppName);
 
 /// The apps that share a port of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Holders {
+pub struct PortOwners {
     pub apps: BTreeSet<AppName>,
     /// Owner of each host name that clients may ask for on the port, see [`flotilla_spec::claims`].
     pub hosts: BTreeMap<String, AppName>,
@@ -57,7 +57,7 @@ pub struct Holders {
     pub moving: BTreeMap<String, BTreeSet<AppName>>,
 }
 
-impl Holders {
+impl PortOwners {
     fn claimants(&self, host: &str) -> impl Iterator<Item = &AppName> {
         let moving = self.moving.get(host);
         let owner = self.hosts.get(host).filter(|_| moving.is_none());
@@ -69,7 +69,7 @@ impl Holders {
     }
 
     /// Gives a host name to the newest generation in `claims`, which lists all that claim it.
-    fn rank(&mut self, host: &str, mut claims: Vec<(GenerationId, AppName)>) {
+    fn assign_host(&mut self, host: &str, mut claims: Vec<(GenerationId, AppName)>) {
         claims.sort_unstable();
         match claims.last() {
             Some((_, owner)) => drop(self.hosts.insert(host.to_owned(), owner.clone())),
@@ -86,30 +86,30 @@ impl Holders {
 
 /// Ports that the command at hand takes, collected before it changes anything.
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct PortClaims {
     /// Holders of each port, with the `listen` entry of one of them; the entries of all are alike.
-    taken: BTreeMap<PortKey, (Holders, Listen)>,
+    taken: BTreeMap<PortKey, (PortOwners, Listen)>,
     /// An app with HTTP/3 on each port that has it.
     http3: BTreeMap<(NodeId, u16), AppName>,
     /// New spec of each app that the command changes, and the nodes where it will be.
     changed: BTreeMap<AppName, (Arc<AppSpec>, BTreeSet<NodeId>)>,
     /// Host names that one changed app takes from another: taker, giver.
-    moves: BTreeMap<(AppName, AppName), Move>,
+    host_moves: BTreeMap<(AppName, AppName), HostMove>,
     /// The lowest port of each node that may be free, for entries of UDP, those with HTTP/3 and the others. Without it, a
     /// command for a thousand apps would look at the first thousand ports a thousand times.
-    lowest: BTreeMap<(NodeId, [bool; 2]), u16>,
+    lowest_free: BTreeMap<(NodeId, [bool; 2]), u16>,
     /// Apps that the command restores from a backup.
     pub(super) restored: BTreeSet<AppName>,
 }
 
-struct Move {
+struct HostMove {
     node: NodeId,
     port: u16,
     host: String,
 }
 
-impl Claims {
-    pub(super) fn change(&mut self, spec: &Arc<AppSpec>, placed: &BTreeSet<NodeId>) {
+impl PortClaims {
+    pub(super) fn record_change(&mut self, spec: &Arc<AppSpec>, placed: &BTreeSet<NodeId>) {
         self.changed.insert(spec.name.clone(), (Arc::clone(spec), placed.clone()));
     }
 
@@ -119,15 +119,15 @@ impl Claims {
         app: &AppName,
         hosts: &BTreeSet<String>,
     ) -> Option<(String, AppName)> {
-        let (holders, _) = self.taken.get(&key)?;
-        let mut owned = hosts.iter().filter_map(|host| Some((host, holders.hosts.get(host)?)));
+        let (owners, _) = self.taken.get(&key)?;
+        let mut owned = hosts.iter().filter_map(|host| Some((host, owners.hosts.get(host)?)));
         owned.find(|(_, owner)| *owner != app).map(|(host, owner)| (host.clone(), owner.clone()))
     }
 
     fn take(&mut self, key: PortKey, app: &AppName, hosts: BTreeSet<String>, listen: &Listen) {
-        let (holders, _) = self.taken.entry(key).or_insert_with(|| (Holders::default(), listen.clone()));
-        holders.apps.insert(app.clone());
-        holders.hosts.extend(hosts.into_iter().map(|host| (host, app.clone())));
+        let (owners, _) = self.taken.entry(key).or_insert_with(|| (PortOwners::default(), listen.clone()));
+        owners.apps.insert(app.clone());
+        owners.hosts.extend(hosts.into_iter().map(|host| (host, app.clone())));
         if listen.has_http3() {
             self.http3.entry((key.0, key.1.number)).or_insert_with(|| app.clone());
         }
@@ -135,19 +135,22 @@ impl Claims {
 
     /// Finds an app that takes a name from one which, directly or through others, takes a name from it. The giver of
     /// a name waits for its taker, so the apps of such a circle would wait for each other.
-    fn exchange(&self) -> Option<(&(AppName, AppName), &Move)> {
-        let takers = |giver: &AppName| {
-            let giver = giver.clone();
-            self.moves.keys().filter(move |(_, from)| *from == giver).map(|(taker, _)| taker)
+    fn find_move_cycle(&self) -> Option<(&(AppName, AppName), &HostMove)> {
+        let next_owners = |previous_owner: &AppName| {
+            let previous_owner = previous_owner.clone();
+            self.host_moves
+                .keys()
+                .filter(move |(_, from)| *from == previous_owner)
+                .map(|(next_owner, _)| next_owner)
         };
-        self.moves.iter().find(|((taker, giver), _)| {
-            let (mut met, mut left) = (BTreeSet::new(), vec![taker]);
-            while let Some(app) = left.pop() {
-                if met.insert(app) {
-                    left.extend(takers(app));
+        self.host_moves.iter().find(|((next_owner, previous_owner), _)| {
+            let (mut visited, mut pending) = (BTreeSet::new(), vec![next_owner]);
+            while let Some(app) = pending.pop() {
+                if visited.insert(app) {
+                    pending.extend(next_owners(app));
                 }
             }
-            met.contains(giver)
+            visited.contains(previous_owner)
         })
     }
 }
@@ -155,7 +158,7 @@ impl Claims {
 impl Fleet {
     /// The ports that a generation with this spec would get on a node now, one per `spec.listen`.
     pub fn choose_ports(&self, node: NodeId, spec: &AppSpec) -> Result<Vec<u16>, Rejection> {
-        let mut claims = Claims::default();
+        let mut claims = PortClaims::default();
         self.claim_fixed_ports(&mut claims, node, spec)?;
         self.claim_ports(&mut claims, node, spec)
     }
@@ -164,7 +167,7 @@ impl Fleet {
     /// in the way of a fixed one.
     pub(super) fn claim_fixed_ports(
         &self,
-        claims: &mut Claims,
+        claims: &mut PortClaims,
         node: NodeId,
         spec: &AppSpec,
     ) -> Result<(), Rejection> {
@@ -175,7 +178,7 @@ impl Fleet {
                 return Err(Rejection::PortReserved { port, node: member.name.clone() });
             }
             let key = (node, PortId::of(listen, port));
-            if claims.taken.get(&key).is_some_and(|(holders, _)| holders.apps.contains(&spec.name)) {
+            if claims.taken.get(&key).is_some_and(|(owners, _)| owners.apps.contains(&spec.name)) {
                 // An assignment can have a port only once.
                 return Err(Rejection::PortTaken {
                     port,
@@ -184,7 +187,7 @@ impl Fleet {
                 });
             }
             if let Some(owner) =
-                self.others_on_udp(claims, node, listen, port).find(|owner| **owner != spec.name)
+                self.udp_conflicts(claims, node, listen, port).find(|owner| **owner != spec.name)
             {
                 let (app, owner, node) = (spec.name.clone(), owner.clone(), member.name.clone());
                 return Err(Rejection::CannotShare {
@@ -196,30 +199,34 @@ impl Fleet {
                 });
             }
             let hosts = flotilla_spec::claims(spec, listen);
-            let moves =
-                self.check_shared(claims, node, spec, listen, &hosts).map_err(|(owner, why)| match why {
-                    Some(why) => {
+            let moves = self.check_shared(claims, node, spec, listen, &hosts).map_err(
+                |(owner, reason)| match reason {
+                    Some(reason) => {
                         let (app, node) = (spec.name.clone(), member.name.clone());
-                        Rejection::CannotShare { port, node, app, owner, why }
+                        Rejection::CannotShare { port, node, app, owner, why: reason }
                     }
                     None => Rejection::PortTaken { port, node: member.name.clone(), owner },
-                })?;
+                },
+            )?;
             for (host, from) in moves.into_iter().filter(|(_, from)| claims.changed.contains_key(from)) {
-                claims.moves.entry((spec.name.clone(), from)).or_insert(Move { node, port, host });
+                claims.host_moves.entry((spec.name.clone(), from)).or_insert(HostMove { node, port, host });
             }
             claims.take(key, &spec.name, hosts, listen);
         }
         Ok(())
     }
 
-    pub(super) fn check_moves(&self, claims: &Claims) -> Result<(), Rejection> {
-        let Some(((taker, giver), Move { node, port, host })) = claims.exchange() else { return Ok(()) };
-        let why = format!(
+    pub(super) fn check_host_moves(&self, claims: &PortClaims) -> Result<(), Rejection> {
+        let Some(((next_owner, previous_owner), HostMove { node, port, host })) = claims.find_move_cycle()
+        else {
+            return Ok(());
+        };
+        let reason = format!(
             "it takes the host `{host}` from there, and hosts go back there in the same apply: \
              move those in another one, before or after"
         );
-        let (app, owner) = (taker.clone(), giver.clone());
-        Err(Rejection::CannotShare { port: *port, node: self.node_name(*node), app, owner, why })
+        let (app, owner) = (next_owner.clone(), previous_owner.clone());
+        Err(Rejection::CannotShare { port: *port, node: self.node_name(*node), app, owner, why: reason })
     }
 
     /// Checks whether an app may have a port that others hold, and returns the host names that it takes from apps
@@ -227,7 +234,7 @@ impl Fleet {
     /// both apps want all names that nobody else claims.
     fn check_shared(
         &self,
-        claims: &Claims,
+        claims: &PortClaims,
         node: NodeId,
         spec: &AppSpec,
         listen: &Listen,
@@ -237,49 +244,52 @@ impl Fleet {
         let key = (node, PortId::of(listen, listen.port));
         let held = self.ports.get(&key).map(Arc::as_ref);
         let taken = claims.taken.get(&key);
-        let only_rest = hosts.iter().all(|host| host == ANY_HOST);
+        let is_catch_all = hosts.iter().all(|host| host == ANY_HOST);
         // Members before 0.3 need equal TLS settings too, and cannot change settings together.
-        let is_strict = self.level() < Level::V0_3;
+        let is_strict = self.supported_schema_version() < SchemaVersion::V0_3;
         let differ = |other: &Listen| {
             flotilla_spec::settings_mismatch(listen, other)
                 .or_else(|| flotilla_spec::tls_mismatch(listen, other).filter(|_| is_strict))
         };
         // All holders of the port agree with each other, so one of them speaks for all. One that this command does not
         // change comes first: its settings stay.
-        let stays = |holder: &&AppName| !is_strict && *holder != app && !claims.changed.contains_key(*holder);
-        let staying = held.and_then(|holders| holders.apps.iter().find(stays));
-        let owner = staying.or_else(|| held?.other_than(app));
-        let terms_held = owner.into_iter().flat_map(|owner| {
+        let is_unchanged =
+            |holder: &&AppName| !is_strict && *holder != app && !claims.changed.contains_key(*holder);
+        let unchanged_owner = held.and_then(|owners| owners.apps.iter().find(is_unchanged));
+        let owner = unchanged_owner.or_else(|| held?.other_than(app));
+        let held_conflicts = owner.into_iter().flat_map(|owner| {
             let wanted = self.apps.get(owner).map(|record| record.wanted);
-            self.entries_at(key, owner).filter_map(move |(generation, _, other)| {
-                let is_leaving = staying.is_none() || self.goes_on(owner) && Some(generation) < wanted;
-                let why = if is_leaving && !is_strict {
+            self.listeners_at(key, owner).filter_map(move |(generation, _, other)| {
+                let is_leaving =
+                    unchanged_owner.is_none() || self.has_forward_rollout(owner) && Some(generation) < wanted;
+                let reason = if is_leaving && !is_strict {
                     flotilla_spec::conflict(listen, other)
                 } else {
                     differ(other)
                 };
-                Some((owner, why?))
+                Some((owner, reason?))
             })
         });
-        let terms_taken = taken.and_then(|(holders, other)| Some((holders.other_than(app)?, differ(other)?)));
-        if let Some((owner, why)) = terms_held.chain(terms_taken).next() {
-            return Err((owner.clone(), Some(format!("{why}; make them alike, or take another port"))));
+        let claimed_conflict =
+            taken.and_then(|(owners, other)| Some((owners.other_than(app)?, differ(other)?)));
+        if let Some((owner, reason)) = held_conflicts.chain(claimed_conflict).next() {
+            return Err((owner.clone(), Some(format!("{reason}; make them alike, or take another port"))));
         }
-        let refuse = |host: &str, owner: AppName| {
+        let reject = |host: &str, owner: AppName| {
             let help = "take it from there first, or in the same apply";
-            let why = (!only_rest).then(|| format!("the host `{host}` is its already: {help}"));
-            Err((owner, why))
+            let reason = (!is_catch_all).then(|| format!("the host `{host}` is its already: {help}"));
+            Err((owner, reason))
         };
         if let Some((host, owner)) = claims.taken_by_other(key, app, hosts) {
-            return refuse(&host, owner);
+            return reject(&host, owner);
         }
         let Some(held) = held.filter(|held| held.other_than(app).is_some()) else { return Ok(Vec::new()) };
         let mut moves = Vec::new();
         for host in hosts {
             let others = held.claimants(host).filter(|owner| *owner != app);
-            for owner in others.filter(|_| !self.wants(key, app, host)) {
-                if !self.lets_go(claims, key, owner, host) {
-                    return refuse(host, owner.clone());
+            for owner in others.filter(|_| !self.wants_host(key, app, host)) {
+                if !self.releases_host(claims, key, owner, host) {
+                    return reject(host, owner.clone());
                 }
                 moves.push((host.clone(), owner.clone()));
             }
@@ -289,9 +299,9 @@ impl Fleet {
 
     /// Apps that have the UDP port of an entry for something else: for datagrams if the entry has HTTP/3, and the other
     /// way round. Those who leave count until they have left, because a socket serves one of the two.
-    fn others_on_udp<'a>(
+    fn udp_conflicts<'a>(
         &'a self,
-        claims: &'a Claims,
+        claims: &'a PortClaims,
         node: NodeId,
         listen: &Listen,
         number: u16,
@@ -300,81 +310,88 @@ impl Fleet {
         let is_udp = listen.protocol == Protocol::Udp;
         let held = self.ports.get(if is_udp { &tcp } else { &udp }).filter(|_| is_udp || listen.has_http3());
         let has_http3 =
-            move |app: &&AppName| self.entries_at(tcp, app).any(|(.., listen)| listen.has_http3());
+            move |app: &&AppName| self.listeners_at(tcp, app).any(|(.., listen)| listen.has_http3());
         let held =
-            held.into_iter().flat_map(|holders| &holders.apps).filter(move |app| !is_udp || has_http3(app));
+            held.into_iter().flat_map(|owners| &owners.apps).filter(move |app| !is_udp || has_http3(app));
         let for_datagrams = claims.taken.get(&udp).filter(|_| listen.has_http3());
-        let for_datagrams = for_datagrams.into_iter().flat_map(|(holders, _)| &holders.apps);
+        let for_datagrams = for_datagrams.into_iter().flat_map(|(owners, _)| &owners.apps);
         let for_http3 = claims.http3.get(&(node, number)).filter(|_| is_udp);
         held.chain(for_datagrams).chain(for_http3)
     }
 
     /// Whether an app gives a host name up, so that it has the name only until its wanted generation takes its
     /// traffic.
-    fn lets_go(&self, claims: &Claims, key: PortKey, app: &AppName, host: &str) -> bool {
+    fn releases_host(&self, claims: &PortClaims, key: PortKey, app: &AppName, host: &str) -> bool {
         if let Some((spec, placed)) = claims.changed.get(app) {
             let entries = spec.listen.iter().filter(|listen| PortId::of(listen, listen.port) == key.1);
             let keeps = |listen| flotilla_spec::claims(spec, listen).contains(host);
             return !(placed.contains(&key.0) && entries.into_iter().any(keeps));
         }
-        self.goes_on(app) && !self.wants(key, app, host)
+        self.has_forward_rollout(app) && !self.wants_host(key, app, host)
     }
 
     /// Whether the rollout to an app's wanted generation is under way, paused or complete; false for a deleted app.
-    fn goes_on(&self, app: &AppName) -> bool {
+    fn has_forward_rollout(&self, app: &AppName) -> bool {
         let is_deleted = self.apps.get(app).is_none_or(|record| record.deleted);
-        let goes_on = self.newest_rollout(app).is_some_and(|(_, rollout)| match rollout.state {
+        let is_forward = self.newest_rollout(app).is_some_and(|(_, rollout)| match rollout.state {
             RolloutState::Progressing | RolloutState::Paused | RolloutState::Completed => true,
             RolloutState::RollingBack
             | RolloutState::RolledBack
             | RolloutState::Failed
             | RolloutState::Superseded => false,
         });
-        !is_deleted && goes_on
+        !is_deleted && is_forward
     }
 
     /// Whether the wanted generation of an app claims a host name on a port.
-    fn wants(&self, key: PortKey, app: &AppName, host: &str) -> bool {
+    fn wants_host(&self, key: PortKey, app: &AppName, host: &str) -> bool {
         let Some(wanted) = self.apps.get(app).map(|record| record.wanted) else { return false };
-        let mut entries = self.entries_at(key, app).filter(|(generation, ..)| *generation == wanted);
+        let mut entries = self.listeners_at(key, app).filter(|(generation, ..)| *generation == wanted);
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
     /// The apps that will get host names which `app` still serves and gives up with its wanted generation, with one
     /// such name each. `app` may wait for these apps, because none of them waits for it.
-    pub fn takers(&self, app: &AppName) -> BTreeMap<AppName, String> {
+    pub fn next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
         let wanted = |app: &AppName| self.apps.get(app).map(|record| record.wanted);
-        let mut takers = self.all_takers(app);
-        takers.retain(|taker, _| wanted(taker) >= wanted(app) || self.all_takers(taker).is_empty());
-        takers
+        let mut next_owners = self.all_next_host_owners(app);
+        next_owners.retain(|next_owner, _| {
+            wanted(next_owner) >= wanted(app) || self.all_next_host_owners(next_owner).is_empty()
+        });
+        next_owners
     }
 
-    fn all_takers(&self, app: &AppName) -> BTreeMap<AppName, String> {
-        let mut takers = BTreeMap::new();
-        if !self.goes_on(app) {
-            return takers;
+    fn all_next_host_owners(&self, app: &AppName) -> BTreeMap<AppName, String> {
+        let mut next_owners = BTreeMap::new();
+        if !self.has_forward_rollout(app) {
+            return next_owners;
         }
-        for (key, holders, host) in self.moving_of(app) {
-            let others = holders.claimants(host).filter(|other| *other != app);
-            let mut others = others.filter(|other| self.wants(key, other, host)).peekable();
-            if others.peek().is_some() && self.serves_host(key, app, host) && !self.wants(key, app, host) {
-                takers.extend(others.map(|other| (other.clone(), host.to_owned())));
+        for (key, owners, host) in self.moving_hosts_of(app) {
+            let others = owners.claimants(host).filter(|other| *other != app);
+            let mut others = others.filter(|other| self.wants_host(key, other, host)).peekable();
+            if others.peek().is_some() && self.serves_host(key, app, host) && !self.wants_host(key, app, host)
+            {
+                next_owners.extend(others.map(|other| (other.clone(), host.to_owned())));
             }
         }
-        takers
+        next_owners
     }
 
     /// Host names that older generations of an app claim and that another app has by now, with that app.
     pub(super) fn lost_hosts(&self, app: &AppName) -> BTreeMap<String, AppName> {
-        let of_others = self.moving_of(app).flat_map(|(key, holders, host)| {
-            let others = holders.claimants(host).filter(move |other| *other != app);
-            let has = others.filter(move |other| self.goes_on(other) && self.wants(key, other, host));
-            has.map(|other| (host.to_owned(), other.clone()))
+        let lost = self.moving_hosts_of(app).flat_map(|(key, owners, host)| {
+            let others = owners.claimants(host).filter(move |other| *other != app);
+            let new_owners = others
+                .filter(move |other| self.has_forward_rollout(other) && self.wants_host(key, other, host));
+            new_owners.map(|other| (host.to_owned(), other.clone()))
         });
-        of_others.collect()
+        lost.collect()
     }
 
-    fn moving_of<'a>(&'a self, app: &'a AppName) -> impl Iterator<Item = (PortKey, &'a Holders, &'a str)> {
+    fn moving_hosts_of<'a>(
+        &'a self,
+        app: &'a AppName,
+    ) -> impl Iterator<Item = (PortKey, &'a PortOwners, &'a str)> {
         let keys: BTreeSet<PortKey> = self
             .assignments
             .keys()
@@ -385,23 +402,24 @@ impl Fleet {
             })
             .collect();
         let held = keys.into_iter().filter_map(|key| Some((key, self.ports.get(&key)?.as_ref())));
-        held.flat_map(move |(key, holders)| {
-            let moving = holders.moving.iter().filter(move |(_, apps)| apps.contains(app));
-            moving.map(move |(host, _)| (key, holders, host.as_str()))
+        held.flat_map(move |(key, owners)| {
+            let moving = owners.moving.iter().filter(move |(_, apps)| apps.contains(app));
+            moving.map(move |(host, _)| (key, owners, host.as_str()))
         })
     }
 
     /// Whether the node is asked to serve a generation of the app that claims the host name.
     fn serves_host(&self, key: PortKey, app: &AppName, host: &str) -> bool {
         let serves = |generation| {
-            self.assignment(key.0, app, generation).is_some_and(|asked| asked.desired == Desired::Serve)
+            self.assignment(key.0, app, generation)
+                .is_some_and(|assignment| assignment.desired == Desired::Serve)
         };
-        let mut entries = self.entries_at(key, app).filter(|(generation, ..)| serves(*generation));
+        let mut entries = self.listeners_at(key, app).filter(|(generation, ..)| serves(*generation));
         entries.any(|(_, spec, listen)| flotilla_spec::claims(spec, listen).contains(host))
     }
 
     /// Generations of an app on a node, oldest first, with their `listen` entries for the port.
-    fn entries_at(
+    fn listeners_at(
         &self,
         (node, port): PortKey,
         app: &AppName,
@@ -418,8 +436,8 @@ impl Fleet {
     }
 
     /// The newest generation of an app that claims each host name on a port.
-    fn claims_at(&self, key: PortKey, app: &AppName) -> BTreeMap<String, GenerationId> {
-        let entries = self.entries_at(key, app);
+    fn host_claims_at(&self, key: PortKey, app: &AppName) -> BTreeMap<String, GenerationId> {
+        let entries = self.listeners_at(key, app);
         let claims = entries.flat_map(|(generation, spec, listen)| {
             flotilla_spec::claims(spec, listen).into_iter().map(move |host| (host, generation))
         });
@@ -430,14 +448,14 @@ impl Fleet {
     /// already, or else gets the one that a restore has reserved, or else the lowest free one of the node's pool.
     pub(super) fn claim_ports(
         &self,
-        claims: &mut Claims,
+        claims: &mut PortClaims,
         node: NodeId,
         spec: &AppSpec,
     ) -> Result<Vec<u16>, Rejection> {
         let member = self.member(node)?;
         let before = self.newest_assignment(node, &spec.name).map_or(&[][..], |newest| &newest.ports);
         let reserved: BTreeSet<u16> = member.reserved_ports.iter().copied().collect();
-        let usable = |claims: &Claims, PortId { number, is_udp }: PortId| {
+        let usable = |claims: &PortClaims, PortId { number, is_udp }: PortId| {
             number != 0
                 && !reserved.contains(&number)
                 && !self.is_balancer_port(number)
@@ -454,8 +472,8 @@ impl Fleet {
             let is_own = |port| {
                 self.ports.get(&(node, id(port))).is_none_or(|held| held.other_than(&spec.name).is_none())
             };
-            let usable = |claims: &Claims, port| {
-                usable(claims, id(port)) && self.others_on_udp(claims, node, listen, port).next().is_none()
+            let usable = |claims: &PortClaims, port| {
+                usable(claims, id(port)) && self.udp_conflicts(claims, node, listen, port).next().is_none()
             };
             let mut preferred = [
                 before.get(entry).copied(),
@@ -466,15 +484,15 @@ impl Fleet {
             }
             let sticky = preferred.into_iter().flatten().find(|port| usable(claims, *port) && is_own(*port));
             let chosen = sticky.or_else(|| {
-                let of_node = (node, [id(0).is_udp, listen.has_http3()]);
-                let lowest = claims.lowest.get(&of_node).copied().unwrap_or(from);
-                let mut held = self.held_between(node, id(lowest), to).peekable();
+                let pool_key = (node, [id(0).is_udp, listen.has_http3()]);
+                let lowest = claims.lowest_free.get(&pool_key).copied().unwrap_or(from);
+                let mut held = self.held_ports_between(node, id(lowest), to).peekable();
                 let free = (lowest..=to).find(|port| {
                     held.next_if_eq(port).is_none()
                         && !self.port_reservations.contains(*port)
                         && usable(claims, *port)
                 });
-                claims.lowest.insert(of_node, free.unwrap_or(to));
+                claims.lowest_free.insert(pool_key, free.unwrap_or(to));
                 // A reserved port is the last resort.
                 free.or_else(|| {
                     let mut reserved = (from..=to).filter(|port| self.port_reservations.contains(*port));
@@ -492,7 +510,7 @@ impl Fleet {
 
     /// The lowest port of the node's pool that nobody holds, that the entry can have, and that `fits`. A port that a
     /// restore has reserved is the last resort.
-    pub(super) fn free_port(
+    pub(super) fn find_free_port(
         &self,
         node: NodeId,
         listen: &Listen,
@@ -500,14 +518,14 @@ impl Fleet {
     ) -> Result<u16, Rejection> {
         let member = self.member(node)?;
         let (from, to) = member.port_pool;
-        let mut held = self.held_between(node, PortId::of(listen, from), to).peekable();
-        let claims = Claims::default();
+        let mut held = self.held_ports_between(node, PortId::of(listen, from), to).peekable();
+        let claims = PortClaims::default();
         let mut free = (from..=to).filter(|port| {
             held.next_if_eq(port).is_none()
                 && *port != 0
                 && !self.is_balancer_port(*port)
                 && !member.reserved_ports.contains(port)
-                && self.others_on_udp(&claims, node, listen, *port).next().is_none()
+                && self.udp_conflicts(&claims, node, listen, *port).next().is_none()
                 && fits(*port)
         });
         let lowest = free.next();
@@ -520,7 +538,7 @@ impl Fleet {
     }
 
     /// Ports from `from` to the one numbered `to` that apps hold on a node, in ascending order.
-    fn held_between(&self, node: NodeId, from: PortId, to: u16) -> impl Iterator<Item = u16> {
+    fn held_ports_between(&self, node: NodeId, from: PortId, to: u16) -> impl Iterator<Item = u16> {
         let last = PortId { number: to, ..from };
         let held = (from <= last).then(|| self.ports.range((node, from)..=(node, last)));
         held.into_iter().flatten().map(|((_, port), _)| port.number)
@@ -531,72 +549,73 @@ impl Fleet {
         let app = &spec.name;
         for (listen, port) in spec.listen.iter().zip(ports) {
             let key = (node, PortId::of(listen, *port));
-            let holders = Arc::make_mut(self.ports.entry(key).or_default());
-            holders.apps.insert(app.clone());
+            let owners = Arc::make_mut(self.ports.entry(key).or_default());
+            owners.apps.insert(app.clone());
             let mut moving = BTreeSet::new();
             for host in flotilla_spec::claims(spec, listen) {
-                match holders.hosts.get(&host) {
-                    Some(owner) if owner != app || holders.moving.contains_key(&host) => {
+                match owners.hosts.get(&host) {
+                    Some(owner) if owner != app || owners.moving.contains_key(&host) => {
                         moving.insert(host);
                     }
-                    Some(_) | None => drop(holders.hosts.insert(host, app.clone())),
+                    Some(_) | None => drop(owners.hosts.insert(host, app.clone())),
                 }
             }
-            self.rank_hosts(key, app, &moving);
+            self.reassign_hosts(key, app, &moving);
         }
     }
 
     /// Frees those of `ports` that no other generation of the app uses on the node.
-    pub(super) fn free_ports(&mut self, node: NodeId, spec: &AppSpec, ports: &[u16]) {
+    pub(super) fn release_ports(&mut self, node: NodeId, spec: &AppSpec, ports: &[u16]) {
         let app = &spec.name;
         for (listen, port) in spec.listen.iter().zip(ports) {
             let key = (node, PortId::of(listen, *port));
-            let kept = self.claims_at(key, app);
-            let Some(holders) = self.ports.get_mut(&key).map(Arc::make_mut) else { continue };
+            let kept = self.host_claims_at(key, app);
+            let Some(owners) = self.ports.get_mut(&key).map(Arc::make_mut) else { continue };
             let mut moving = BTreeSet::new();
             for host in flotilla_spec::claims(spec, listen) {
-                if holders.moving.contains_key(&host) {
+                if owners.moving.contains_key(&host) {
                     moving.insert(host);
                 } else if !kept.contains_key(&host) {
-                    holders.hosts.remove(&host);
+                    owners.hosts.remove(&host);
                 }
             }
             if kept.is_empty() {
-                holders.apps.remove(app);
+                owners.apps.remove(app);
             }
-            if holders.apps.is_empty() {
+            if owners.apps.is_empty() {
                 self.ports.remove(&key);
             }
-            self.rank_hosts(key, app, &moving);
+            self.reassign_hosts(key, app, &moving);
         }
     }
 
     /// Decides anew which app owns each of `hosts` on a port. `app` is considered even if it has no claim yet.
-    fn rank_hosts(&mut self, key: PortKey, app: &AppName, hosts: &BTreeSet<String>) {
+    fn reassign_hosts(&mut self, key: PortKey, app: &AppName, hosts: &BTreeSet<String>) {
         if hosts.is_empty() {
             return;
         }
         let Some(held) = self.ports.get(&key) else { return };
-        let mut known: BTreeMap<AppName, BTreeMap<String, GenerationId>> = BTreeMap::new();
+        let mut claims_by_app: BTreeMap<AppName, BTreeMap<String, GenerationId>> = BTreeMap::new();
         let mut ranked = Vec::with_capacity(hosts.len());
         for host in hosts {
             let apps: BTreeSet<&AppName> = held.claimants(host).chain([app]).collect();
             let mut claims = Vec::new();
             for app in apps {
-                let of_app = known.entry(app.clone()).or_insert_with(|| self.claims_at(key, app));
-                claims.extend(of_app.get(host).map(|generation| (*generation, app.clone())));
+                let app_claims =
+                    claims_by_app.entry(app.clone()).or_insert_with(|| self.host_claims_at(key, app));
+                claims.extend(app_claims.get(host).map(|generation| (*generation, app.clone())));
             }
             ranked.push((host, claims));
         }
-        let Some(holders) = self.ports.get_mut(&key).map(Arc::make_mut) else { return };
+        let Some(owners) = self.ports.get_mut(&key).map(Arc::make_mut) else { return };
         for (host, claims) in ranked {
-            holders.rank(host, claims);
+            owners.assign_host(host, claims);
         }
     }
 
     /// Computes from the assignments what the port table must be: every port of every assignment. Fails if the wanted
     /// generations of two apps claim the same host name.
-    pub(crate) fn held_ports(&self) -> Result<OrdMap<PortKey, Arc<Holders>>, String> {
+    pub(crate) fn held_ports(&self) -> Result<OrdMap<PortKey, Arc<PortOwners>>, String> {
         let mut held: BTreeMap<PortKey, BTreeMap<AppName, BTreeMap<String, GenerationId>>> = BTreeMap::new();
         for (node, assignments) in &self.assignments {
             for (key @ (app, number), assignment) in assignments {
@@ -614,10 +633,11 @@ impl Fleet {
             self.apps.get(app).is_some_and(|record| record.wanted == *generation)
         };
         let mut ports = OrdMap::new();
-        for ((node, port), of_apps) in held {
-            let mut holders = Holders { apps: of_apps.keys().cloned().collect(), ..Holders::default() };
+        for ((node, port), claims_by_app) in held {
+            let mut owners =
+                PortOwners { apps: claims_by_app.keys().cloned().collect(), ..PortOwners::default() };
             let mut claims: BTreeMap<String, Vec<(GenerationId, AppName)>> = BTreeMap::new();
-            for (app, hosts) in of_apps {
+            for (app, hosts) in claims_by_app {
                 for (host, generation) in hosts {
                     claims.entry(host).or_default().push((generation, app.clone()));
                 }
@@ -630,9 +650,9 @@ impl Fleet {
                         port.number
                     ));
                 }
-                holders.rank(&host, claims);
+                owners.assign_host(&host, claims);
             }
-            ports.insert((node, port), Arc::new(holders));
+            ports.insert((node, port), Arc::new(owners));
         }
         Ok(ports)
     }

@@ -3,19 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    At, Availability, Cluster, ClusterId, Desired, ExpectedMember, Fleet, Guest, Invitation, NodeId,
-    Promotion, RecoveryPoint, RolloutState, Timestamp, drain::millis, host_of,
+    Availability, Cluster, ClusterId, Desired, ExpectedMember, Fleet, Invitation, Invitee, LogPosition,
+    NodeId, Promotion, RecoveryPoint, RolloutState, Timestamp, drain::millis, host_of,
 };
-use crate::{Identity, Level};
+use crate::{Identity, SchemaVersion};
 
 /// Most earlier clusters of a fleet that are remembered, the latest last. Their members are told where the fleet is
 /// now.
 pub const FORMER_MAX: usize = 16;
 /// How long a former member of a cluster with mTLS may return with its key.
-const RETURN_BY_KEY_WITHIN: Duration = Duration::from_secs(30 * 24 * 3600);
+const REJOIN_BY_KEY_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How long a node with an empty disk may join from the address of a former member. An address proves less than a key,
 /// and may soon belong to another machine.
-const RETURN_BY_ADDRESS_WITHIN: Duration = Duration::from_secs(3600);
+const REJOIN_BY_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 
 impl Cluster {
     /// Id of the cluster in which the certificate authority was made.
@@ -27,12 +27,12 @@ impl Cluster {
 impl Fleet {
     /// The same apps with their generations, under another cluster id and with `founder` as the only member. The other
     /// members get their settings, apps and ports back when they return.
-    pub fn recovered(&self, index: u64, time: Timestamp, founder: &Identity) -> Self {
+    pub fn recovered(&self, index: u64, time: Timestamp, survivor: &Identity) -> Self {
         let mut fleet = self.clone();
         fleet.index = index;
         fleet.time = fleet.time.max(time);
-        let at = At { index, time: fleet.time, day: fleet.day(fleet.time) };
-        let former = std::mem::replace(&mut fleet.cluster.id, founder.cluster.clone());
+        let at = LogPosition { index, time: fleet.time, wall_time: fleet.wall_time(fleet.time) };
+        let former = std::mem::replace(&mut fleet.cluster.id, survivor.cluster.clone());
         fleet.cluster.formerly.push(former);
         let surplus = fleet.cluster.formerly.len().saturating_sub(FORMER_MAX);
         fleet.cluster.formerly.drain(1..=surplus);
@@ -40,42 +40,42 @@ impl Fleet {
             .members
             .keys()
             .copied()
-            .filter(|node| *node != founder.node && fleet.member(*node).is_ok())
+            .filter(|node| *node != survivor.node && fleet.member(*node).is_ok())
             .collect();
         // Members of older versions would drop this record from a snapshot, and must be able to return.
-        if self.level() >= Level::V0_3 {
-            fleet.remember_recovery(RecoveryPoint { index: self.index, time: at.day }, &others);
+        if self.supported_schema_version() >= SchemaVersion::V0_3 {
+            fleet.record_recovery(RecoveryPoint { index: self.index, time: at.wall_time }, &others);
         }
         for node in others {
-            fleet.invite_back(at, node);
-            let answer = fleet.set_availability(at, node, Availability::Left);
-            debug_assert!(answer.is_ok(), "a member may leave: {answer:?}");
+            fleet.invite_to_rejoin(at, node);
+            let result = fleet.set_availability(at, node, Availability::Left);
+            debug_assert!(result.is_ok(), "a member may leave: {result:?}");
         }
         fleet.pause_unpromoted_rollouts(at);
-        let name = fleet.node_name(founder.node);
-        let what = format!("node {name} recovered the cluster from its own store");
-        fleet.record(at, None, Some(founder.node), what);
+        let name = fleet.node_name(survivor.node);
+        let message = format!("node {name} recovered the cluster from its own store");
+        fleet.record_event(at, None, Some(survivor.node), message);
         fleet
     }
 
     /// Whether a recovery removed `node`, and its invitation to return has neither expired nor been revoked.
-    pub fn is_invited_back(&self, node: NodeId) -> bool {
-        let [by_key, _] = return_invitations(node);
-        let is_recent = |last: RecoveryPoint| self.day(self.time).since(last.time) < RETURN_BY_KEY_WITHIN;
+    pub fn has_rejoin_invitation(&self, node: NodeId) -> bool {
+        let [by_key, _] = rejoin_invitation_names(node);
+        let is_recent = |last: RecoveryPoint| self.wall_time(self.time).since(last.time) < REJOIN_BY_KEY_TTL;
         self.recovery.expected.contains_key(&node)
             && self.recovery.last.is_some_and(is_recent)
             && self.trust.as_ref().is_none_or(|trust| trust.invitations.contains_key(&by_key))
     }
 
-    pub(super) fn revoke_return_invitations(&mut self, node: NodeId) {
+    pub(super) fn revoke_rejoin_invitations(&mut self, node: NodeId) {
         let Some(trust) = &mut self.trust else { return };
-        for name in return_invitations(node) {
+        for name in rejoin_invitation_names(node) {
             Arc::make_mut(trust).invitations.remove(&name);
         }
     }
 
-    fn remember_recovery(&mut self, point: RecoveryPoint, removed: &[NodeId]) {
-        self.cluster.schema_version = self.cluster.schema_version.max(Level::V0_3.into());
+    fn record_recovery(&mut self, point: RecoveryPoint, removed: &[NodeId]) {
+        self.cluster.schema_version = self.cluster.schema_version.max(SchemaVersion::V0_3.into());
         Arc::make_mut(&mut self.recovery).last = Some(point);
         for node in removed {
             let member = self.members[node].clone();
@@ -103,12 +103,12 @@ impl Fleet {
     }
 
     /// The last node would become the canary, and that would complete the rollout without its promotion.
-    fn pause_unpromoted_rollouts(&mut self, at: At) {
+    fn pause_unpromoted_rollouts(&mut self, at: LogPosition) {
         for ((app, generation), rollout) in self.rollouts.clone() {
             let is_manual = self.generation(&app, generation).is_ok_and(|new| !new.spec.rollout.auto_promote);
-            let waits =
+            let is_unpromoted =
                 rollout.state == RolloutState::Progressing && rollout.promotion == Promotion::AsSpecified;
-            if is_manual && waits && rollout.from.is_some() {
+            if is_manual && is_unpromoted && rollout.from.is_some() {
                 let reason = "the cluster was recovered; resume the rollout when its nodes are back";
                 let paused = self.pause(at, &app, generation, reason);
                 debug_assert!(paused.is_ok(), "a progressing rollout can be paused: {paused:?}");
@@ -117,23 +117,23 @@ impl Fleet {
     }
 
     /// Invites a node by its key and, in case its disk is lost, by its address.
-    fn invite_back(&mut self, at: At, node: NodeId) {
+    fn invite_to_rejoin(&mut self, at: LogPosition, node: NodeId) {
         let member = self.members[&node].clone();
         let Some(trust) = &mut self.trust else { return };
-        let Some(key) = trust.nodes.get(&node).map(|known| known.digest) else { return };
-        let guests = [
-            (Guest::Key(key), RETURN_BY_KEY_WITHIN),
-            (Guest::Hosts(vec![host_of(&member.cluster_address)]), RETURN_BY_ADDRESS_WITHIN),
+        let Some(key) = trust.nodes.get(&node).map(|node_key| node_key.digest) else { return };
+        let invitees = [
+            (Invitee::Key(key), REJOIN_BY_KEY_TTL),
+            (Invitee::Hosts(vec![host_of(&member.cluster_address)]), REJOIN_BY_ADDRESS_TTL),
         ];
-        for (name, (guest, within)) in return_invitations(node).into_iter().zip(guests) {
-            let until = Timestamp(at.time.0.saturating_add(millis(within)));
+        for (name, (invitee, ttl)) in rejoin_invitation_names(node).into_iter().zip(invitees) {
+            let until = Timestamp(at.time.0.saturating_add(millis(ttl)));
             let by = format!("`cluster recover`, for node {}", member.name);
-            Arc::make_mut(trust).invitations.insert(name, Invitation { guest, until, uses: 1, by });
+            Arc::make_mut(trust).invitations.insert(name, Invitation { guest: invitee, until, uses: 1, by });
         }
     }
 }
 
 /// Names of the invitations for a former member: by its key, and by its address.
-fn return_invitations(node: NodeId) -> [String; 2] {
+fn rejoin_invitation_names(node: NodeId) -> [String; 2] {
     [format!("return-{node}"), format!("return-{node}-address")]
 }

@@ -12,8 +12,8 @@ use flotilla_spec::AppName;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Answer, At, Availability, Ballot, DRAIN_QUIET, Desired, Drain, DrainPhase, Fleet, Member, NodeId,
-    NodeKey, PortId, Timestamp, assignment::stale,
+    ApplyResult, Availability, DRAIN_QUIET, Desired, Drain, DrainPhase, Fleet, LogPosition, Member, NodeId,
+    NodeKey, PortId, Timestamp, VoterPreference, assignment::stale,
 };
 use crate::Reply;
 
@@ -49,7 +49,7 @@ pub struct RecoveryPoint {
 #[serde(deny_unknown_fields)]
 pub struct ExpectedMember {
     pub availability: Availability,
-    pub ballot: Ballot,
+    pub ballot: VoterPreference,
     pub apps: BTreeSet<AppName>,
 }
 
@@ -100,34 +100,34 @@ impl Fleet {
     }
 
     /// Ends the membership of the former id and admits the node under a new one, all or nothing.
-    pub(super) fn replace_member(&mut self, at: At, change: &ReplaceMember) -> Answer {
+    pub(super) fn replace_member(&mut self, at: LogPosition, change: &ReplaceMember) -> ApplyResult {
         let mut next = self.clone();
-        next.replace(at, change)?;
+        next.try_replace_member(at, change)?;
         *self = next;
         Ok(Reply::Member { node: NodeId(at.index) })
     }
 
-    fn replace(&mut self, at: At, change: &ReplaceMember) -> Answer {
+    fn try_replace_member(&mut self, at: LogPosition, change: &ReplaceMember) -> ApplyResult {
         let ReplaceMember { former, member, key, invitation, diverged_store } = change;
         let (former, node) = (*former, NodeId(at.index));
         let expected = self.recovery.expected.get(&former).map(|expected| expected.apps.clone());
-        let (availability, drain, ballot) = self.retire(at, former)?;
+        let (availability, drain, preference) = self.retire_member(at, former)?;
         match (key, self.trust.is_some()) {
             (Some(key), true) => self.admit_member(at, member, key, invitation.as_deref())?,
             (None, false) => self.add_member(at, node, member)?,
             (Some(_), false) | (None, true) => return Err(stale("mTLS was turned on or off meanwhile")),
         };
         self.members.insert(node, Arc::new(Member { availability, drain, ..member.clone() }));
-        if ballot != Ballot::Open {
-            self.ballots.insert(node, ballot);
+        if preference != VoterPreference::Open {
+            self.ballots.insert(node, preference);
         }
         self.move_assignments(former, node);
-        self.reassign(at, node, &expected.unwrap_or_default());
+        self.reassign_apps(at, node, &expected.unwrap_or_default());
         self.move_balancers(former, node);
-        self.revoke_return_invitations(former);
+        self.revoke_rejoin_invitations(former);
         Arc::make_mut(&mut self.recovery).replaced.insert(former, node);
-        let what = format!("node {} rejoined with a new store (id {node}, was {former})", member.name);
-        self.record(at, None, Some(node), what);
+        let message = format!("node {} rejoined with a new store (id {node}, was {former})", member.name);
+        self.record_event(at, None, Some(node), message);
         if let Some(store) = diverged_store {
             self.raise_alarm(at, &member.name, store);
         }
@@ -135,7 +135,7 @@ impl Fleet {
     }
 
     /// Makes `former` a member that has left, and returns what the operator had set for it. Its assignments stay.
-    fn retire(&mut self, at: At, former: NodeId) -> Result<Settings, crate::Rejection> {
+    fn retire_member(&mut self, at: LogPosition, former: NodeId) -> Result<MemberSettings, crate::Rejection> {
         if let Some(expected) = Arc::make_mut(&mut self.recovery).expected.remove(&former) {
             let drain = (expected.availability == Availability::Draining).then_some(Drain {
                 phase: DrainPhase::Empty,
@@ -152,7 +152,7 @@ impl Fleet {
         let left = Member { availability: Availability::Left, drain: None, ..before };
         self.members.insert(former, Arc::new(left));
         self.absences.remove(&former);
-        self.distrust(former);
+        self.revoke_data_key(former);
         Ok(settings)
     }
 
@@ -161,9 +161,9 @@ impl Fleet {
             self.assignments.insert(to, assignments);
         }
         let held = self.ports.range((from, *PortId::all().start())..=(from, *PortId::all().end()));
-        for ((_, port), holders) in held.map(|(key, holders)| (*key, holders.clone())).collect::<Vec<_>>() {
+        for ((_, port), owners) in held.map(|(key, owners)| (*key, owners.clone())).collect::<Vec<_>>() {
             self.ports.remove(&(from, port));
-            self.ports.insert((to, port), holders);
+            self.ports.insert((to, port), owners);
         }
         for (key, mut rollout) in self.rollouts.clone() {
             if let Some(step) = rollout.steps.get(&from).cloned() {
@@ -176,12 +176,17 @@ impl Fleet {
     }
 
     /// Gives a node the apps that it had before a recovery, in the versions that serve now.
-    fn reassign(&mut self, at: At, node: NodeId, apps: &BTreeSet<AppName>) {
+    fn reassign_apps(&mut self, at: LogPosition, node: NodeId, apps: &BTreeSet<AppName>) {
         for name in apps {
             let serving = self.apps.get(name).filter(|app| !app.deleted).and_then(|app| app.serving);
             let Some(generation) = serving else { continue };
             if let Err(rejection) = self.add_assignment(at, node, name, generation, Desired::Serve) {
-                self.record(at, Some(name), Some(node), format!("failed to return to its node: {rejection}"));
+                self.record_event(
+                    at,
+                    Some(name),
+                    Some(node),
+                    format!("failed to return to its node: {rejection}"),
+                );
             }
         }
     }
@@ -192,7 +197,7 @@ impl Fleet {
         }
     }
 
-    fn raise_alarm(&mut self, at: At, node: &str, store: &str) {
+    fn raise_alarm(&mut self, at: LogPosition, node: &str, store: &str) {
         let alarms = &mut Arc::make_mut(&mut self.recovery).alarms;
         if alarms.values().any(|alarm| alarm.node == node && alarm.store == store) {
             return;
@@ -200,16 +205,16 @@ impl Fleet {
         if alarms.len() >= ALARMS_MAX {
             alarms.pop_first();
         }
-        alarms.insert(at.index, Alarm { node: node.to_owned(), store: store.to_owned(), time: at.day });
-        let what = format!("alarm {}: node {node} had diverged; its store is kept in {store}", at.index);
-        self.record(at, None, Some(NodeId(at.index)), what);
+        alarms.insert(at.index, Alarm { node: node.to_owned(), store: store.to_owned(), time: at.wall_time });
+        let message = format!("alarm {}: node {node} had diverged; its store is kept in {store}", at.index);
+        self.record_event(at, None, Some(NodeId(at.index)), message);
     }
 
     /// Clears alarms. Ids that are not raised are ignored, so that a repeated command succeeds.
-    pub(super) fn clear_alarms(&mut self, at: At, ids: &[u64]) -> Answer {
+    pub(super) fn clear_alarms(&mut self, at: LogPosition, ids: &[u64]) -> ApplyResult {
         for id in ids {
             if Arc::make_mut(&mut self.recovery).alarms.remove(id).is_some() {
-                self.record(at, None, None, format!("alarm {id} cleared"));
+                self.record_event(at, None, None, format!("alarm {id} cleared"));
             }
         }
         Ok(Reply::Done)
@@ -217,7 +222,7 @@ impl Fleet {
 }
 
 /// What the operator has set for a member.
-type Settings = (Availability, Option<Drain>, Ballot);
+type MemberSettings = (Availability, Option<Drain>, VoterPreference);
 
 #[cfg(test)]
 mod tests {
@@ -233,13 +238,13 @@ mod tests {
 
     const N2: NodeId = NodeId(2);
 
-    fn write(fleet: &mut Fleet, change: Change) -> Answer {
+    fn write(fleet: &mut Fleet, change: Change) -> ApplyResult {
         let batch = crate::Batch(vec![Command { request: None, time: Timestamp(7), change }]);
         let batch = codec::decode_batch(&codec::encode_batch(&batch)).unwrap();
-        let answer = fleet.apply(fleet.index + 1, &batch.0[0]);
+        let result = fleet.apply(fleet.index + 1, &batch.0[0]);
         assert_eq!(fleet.check(), Ok(()));
         assert_eq!(codec::decode_fleet(&codec::encode_fleet(fleet)).as_ref(), Ok(&*fleet));
-        answer
+        result
     }
 
     /// Two members. The second is demoted, runs an app on a chosen port, and reloads a balancer.
@@ -257,14 +262,14 @@ mod tests {
                 apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1), N2] }],
             },
             Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false },
-            Change::SetBallot { node: N2, ballot: Ballot::Never },
+            Change::SetBallot { node: N2, ballot: VoterPreference::Never },
         ] {
             write(&mut fleet, change).unwrap();
         }
         fleet
     }
 
-    fn rejoin(fleet: &mut Fleet, former: NodeId, name: &str, diverged_store: Option<&str>) -> Answer {
+    fn rejoin(fleet: &mut Fleet, former: NodeId, name: &str, diverged_store: Option<&str>) -> ApplyResult {
         let diverged_store = diverged_store.map(str::to_owned);
         let change = ReplaceMember {
             former,
@@ -281,7 +286,7 @@ mod tests {
         let node = fleet.recovery.current_id(N2);
         assert_ne!(node, N2);
         assert_eq!(fleet.member(node).unwrap().availability, availability);
-        assert_eq!(fleet.ballots, [(node, Ballot::Never)].into());
+        assert_eq!(fleet.ballots, [(node, VoterPreference::Never)].into());
         assert_eq!(fleet.balancers["edge"].kind, BalancerKind::Nginx { node });
         node
     }
@@ -306,8 +311,8 @@ mod tests {
     }
 
     /// Applies an app on both nodes, and returns its name.
-    fn apply(fleet: &mut Fleet, name: &str, more: &str) -> AppName {
-        let text = format!("[[app]]\nname = \"{name}\"\nlisten = [0]\ntargets = [\"a:80\"]\n{more}");
+    fn apply(fleet: &mut Fleet, name: &str, extra_toml: &str) -> AppName {
+        let text = format!("[[app]]\nname = \"{name}\"\nlisten = [0]\ntargets = [\"a:80\"]\n{extra_toml}");
         let spec = parse(&text, Format::Toml).unwrap().remove(0);
         let name = spec.name.clone();
         let apps = vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1), N2] }];
@@ -325,13 +330,13 @@ mod tests {
     }
 
     fn recovered(fleet: &Fleet) -> Fleet {
-        let founder = Identity {
+        let survivor = Identity {
             cluster: ClusterId("b".to_owned()),
             cluster_name: "fra".to_owned(),
             node: NodeId(1),
             node_name: "n1".to_owned(),
         };
-        fleet.recovered(1_000, Timestamp(7), &founder)
+        fleet.recovered(1_000, Timestamp(7), &survivor)
     }
 
     #[test]
@@ -371,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_replacement_changes_nothing() {
+    fn a_rejected_replacement_changes_nothing() {
         let mut fleet = fleet();
         let before = fleet.clone();
         assert!(matches!(rejoin(&mut fleet, N2, "n1", None), Err(Rejection::NameTaken { .. })));
@@ -381,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alarm_outlasts_further_rejoins_until_it_is_cleared() {
+    fn an_alarm_persists_across_rejoins_until_it_is_cleared() {
         let mut fleet = fleet();
         rejoin(&mut fleet, N2, "n2", Some("lost-1")).unwrap();
         let id = fleet.index;

@@ -9,8 +9,8 @@ use flotilla_spec::AppName;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    APPS_MAX, Answer, At, BALANCERS_MAX, Balancer, BalancerKind, Desired, Fleet, GenerationId, NodeId,
-    assignment::stale,
+    APPS_MAX, ApplyResult, BALANCERS_MAX, Balancer, BalancerKind, Desired, Fleet, GenerationId, LogPosition,
+    NodeId, assignment::stale,
 };
 use crate::{Rejection, Reply};
 
@@ -119,7 +119,7 @@ impl Balancer {
 }
 
 impl Fleet {
-    pub(super) fn apply_restore(&mut self, at: At, change: &RestoreChange) -> Answer {
+    pub(super) fn apply_restore(&mut self, at: LogPosition, change: &RestoreChange) -> ApplyResult {
         match change {
             RestoreChange::ReservePorts { apps } => {
                 let added = apps.keys().filter(|app| self.port_reservations.get(app).is_none()).count();
@@ -138,7 +138,7 @@ impl Fleet {
                 }
                 self.deferred_balancers.insert(name.clone(), deferred.clone());
                 let message = format!("balancer {name} will be added when node {} joins", deferred.node);
-                self.record(at, None, None, message);
+                self.record_event(at, None, None, message);
                 // The node may have joined since the restore was planned.
                 self.add_deferred_balancers(at);
             }
@@ -169,14 +169,19 @@ impl Fleet {
     }
 
     /// Adds the deferred balancers whose nodes are members now.
-    pub(super) fn add_deferred_balancers(&mut self, at: At) {
+    pub(super) fn add_deferred_balancers(&mut self, at: LogPosition) {
         for (name, deferred) in std::mem::take(&mut self.deferred_balancers) {
             let Some(node) = self.member_named(&deferred.node) else {
                 self.deferred_balancers.insert(name, deferred);
                 continue;
             };
             if let Err(rejection) = self.put_balancer(at, &name, &deferred.balancer.bound_to(node), true) {
-                self.record(at, None, Some(node), format!("failed to restore balancer {name}: {rejection}"));
+                self.record_event(
+                    at,
+                    None,
+                    Some(node),
+                    format!("failed to restore balancer {name}: {rejection}"),
+                );
             }
         }
     }

@@ -7,7 +7,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_spec::AppName;
 
-use super::{At, Desired, Fleet, GenerationId, GenerationState, NodeId, Timestamp, assignment::stale};
+use super::{
+    Desired, Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp, assignment::stale,
+};
 use crate::Rejection;
 
 /// The way of an app from one generation to the next, node by node.
@@ -41,7 +43,7 @@ pub enum Promotion {
 
 /// What a user can tell a rollout to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Steer {
+pub enum RolloutAction {
     /// Stop where the rollout stands; traffic stays as it is.
     Pause,
     /// Go on in the direction that the rollout had. What failed is tried again, and bakes begin anew.
@@ -129,11 +131,12 @@ impl Step {
         }
     }
 
-    fn begins_bake_again(&self, to: &Self) -> bool {
+    fn restarts_bake(&self, to: &Self) -> bool {
         match (self, to) {
-            (Self::Monitoring { since, percent }, Self::Monitoring { since: later, percent: as_before }) => {
-                later > since && percent == as_before
-            }
+            (
+                Self::Monitoring { since, percent },
+                Self::Monitoring { since: later, percent: new_percent },
+            ) => later > since && percent == new_percent,
             (_, _) => false,
         }
     }
@@ -159,7 +162,7 @@ impl Step {
     }
 
     /// Begins the step anew at `time`: what went before a pause says nothing about what comes after it.
-    fn again(&mut self, time: Timestamp) {
+    fn restart(&mut self, time: Timestamp) {
         match self {
             Self::Preparing { since } | Self::Shifting { since, .. } | Self::Monitoring { since, .. } => {
                 *since = time;
@@ -179,49 +182,50 @@ impl Fleet {
 
     pub(super) fn advance(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         steps: &[(NodeId, Step)],
         why: &str,
     ) -> Result<(), Rejection> {
-        let mut rollout = Rollout::clone(self.rollout_in(RolloutState::Progressing, app, generation)?);
+        let mut rollout =
+            Rollout::clone(self.rollout_in_state(RolloutState::Progressing, app, generation)?);
         for (node, to) in steps {
             let step =
                 rollout.steps.get_mut(node).ok_or_else(|| stale("the node is not part of the rollout"))?;
             if to.share().is_some_and(|percent| !(1..=100).contains(&percent)) {
                 return Err(stale("a share is 1 to 100 percent"));
             }
-            let up = to.rank() > step.rank();
-            if !up && !step.begins_bake_again(to) {
+            let is_forward = to.rank() > step.rank();
+            if !is_forward && !step.restarts_bake(to) {
                 return Err(stale("the node is that far already"));
             }
-            if up {
+            if is_forward {
                 rollout.progressed = rollout.progressed.max(at.time);
             }
             step.clone_from(to);
         }
         // A first generation takes all traffic everywhere, so it is enough to tell when it serves.
         if rollout.from.is_some()
-            && let Some(moved) = self.moved(steps, why)
+            && let Some(progress) = self.describe_steps(steps, why)
         {
-            self.record(at, Some(app), None, format!("generation {generation} {moved}"));
+            self.record_event(at, Some(app), None, format!("generation {generation} {progress}"));
         }
         self.rollouts.insert((app.clone(), generation), Arc::new(rollout));
         for (node, step) in steps {
             if let Some(percent) = step.share() {
-                self.ask_to_serve(at, *node, app, generation, percent);
+                self.raise_traffic_share(at, *node, app, generation, percent);
             }
             if let Step::Failed { reason } = step {
-                let what = format!("node {}: generation {generation}: {reason}", self.node_name(*node));
-                self.record(at, Some(app), Some(*node), what);
+                let message = format!("node {}: generation {generation}: {reason}", self.node_name(*node));
+                self.record_event(at, Some(app), Some(*node), message);
             }
         }
         Ok(())
     }
 
     /// Describes in words the shares that begin and the nodes that are done; `None` if there are neither.
-    fn moved(&self, steps: &[(NodeId, Step)], why: &str) -> Option<String> {
+    fn describe_steps(&self, steps: &[(NodeId, Step)], reason: &str) -> Option<String> {
         let mut shares: BTreeMap<u8, Vec<String>> = BTreeMap::new();
         let mut done = Vec::new();
         for (node, step) in steps {
@@ -235,18 +239,18 @@ impl Fleet {
         }
         let shares = shares.iter().map(|(percent, on)| format!("takes {percent} % on {}", on.join(", ")));
         let done = (!done.is_empty()).then(|| format!("is done on {}", done.join(", ")));
-        let moved: Vec<String> = shares.chain(done).collect();
-        let because = if why.is_empty() { String::new() } else { format!(" ({why})") };
-        (!moved.is_empty()).then(|| format!("{}{because}", moved.join("; ")))
+        let progress: Vec<String> = shares.chain(done).collect();
+        let suffix = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+        (!progress.is_empty()).then(|| format!("{}{suffix}", progress.join("; ")))
     }
 
     pub(super) fn complete(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
     ) -> Result<(), Rejection> {
-        let rollout = self.rollout_in(RolloutState::Progressing, app, generation)?;
+        let rollout = self.rollout_in_state(RolloutState::Progressing, app, generation)?;
         let steps = || rollout.steps.values();
         if !steps().any(|step| *step == Step::Done) || steps().any(|step| matches!(step, Step::Failed { .. }))
         {
@@ -260,35 +264,35 @@ impl Fleet {
         // A node that was down all the time is asked to serve as soon as it returns.
         let nodes: Vec<NodeId> = self.nodes_of(app, generation).collect();
         for node in nodes {
-            self.ask_to_serve(at, node, app, generation, 100);
+            self.raise_traffic_share(at, node, app, generation, 100);
         }
         if let Some(record) = self.apps.get_mut(app) {
             Arc::make_mut(record).serving = Some(generation);
         }
         self.set_generation_state(app, generation, GenerationState::Serving);
-        self.finish(app, generation, RolloutState::Completed);
-        self.record(at, Some(app), None, format!("generation {generation} serves"));
-        self.sweep(at, app);
+        self.finish_rollout(app, generation, RolloutState::Completed);
+        self.record_event(at, Some(app), None, format!("generation {generation} serves"));
+        self.collect_garbage(at, app);
         Ok(())
     }
 
     /// Turns a rollout back. That takes one commit: the older generation is still asked to serve, so asking for the
     /// newer one to drain gives the traffic back to it.
-    pub(super) fn turn_back(
+    pub(super) fn roll_back_rollout(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         reason: &str,
     ) -> Result<(), Rejection> {
-        let from = self.rollout_in(RolloutState::Progressing, app, generation)?.from;
-        self.turn(at, app, generation, from, reason);
+        let from = self.rollout_in_state(RolloutState::Progressing, app, generation)?.from;
+        self.begin_rollback(at, app, generation, from, reason);
         Ok(())
     }
 
-    fn turn(
+    fn begin_rollback(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         from: Option<GenerationId>,
@@ -296,7 +300,7 @@ impl Fleet {
     ) {
         self.set_generation_state(app, generation, GenerationState::Failed);
         self.set_reason(app, generation, reason);
-        self.touch(app, generation, at.time);
+        self.record_progress(app, generation, at.time);
         match from {
             Some(from) => {
                 for other in self.generation_ids(app) {
@@ -309,38 +313,38 @@ impl Fleet {
                 let lost =
                     lost.iter().map(|(host, owner)| format!("; the host `{host}` is app {owner}'s now"));
                 let lost: String = lost.collect();
-                let what = format!("generation {generation} goes back to {from}: {reason}{lost}");
-                self.record(at, Some(app), None, what);
+                let message = format!("generation {generation} goes back to {from}: {reason}{lost}");
+                self.record_event(at, Some(app), None, message);
             }
             // Only this generation is withdrawn: what a superseded rollout may have left serving somewhere is better
             // than nothing.
             None => {
                 self.withdraw(at, app, generation);
-                self.finish(app, generation, RolloutState::Failed);
-                self.record(at, Some(app), None, format!("generation {generation} failed: {reason}"));
+                self.finish_rollout(app, generation, RolloutState::Failed);
+                self.record_event(at, Some(app), None, format!("generation {generation} failed: {reason}"));
             }
         }
-        self.sweep(at, app);
+        self.collect_garbage(at, app);
     }
 
-    pub(super) fn rolled_back(
+    pub(super) fn finish_rollback(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         missing: &str,
     ) -> Result<(), Rejection> {
-        let rollout = Arc::clone(self.rollout_in(RolloutState::RollingBack, app, generation)?);
+        let rollout = Arc::clone(self.rollout_in_state(RolloutState::RollingBack, app, generation)?);
         let from = rollout.from.unwrap_or_default();
         if missing.is_empty() {
-            self.finish(app, generation, RolloutState::RolledBack);
-            self.record(at, Some(app), None, format!("generation {from} serves again"));
+            self.finish_rollout(app, generation, RolloutState::RolledBack);
+            self.record_event(at, Some(app), None, format!("generation {from} serves again"));
             return Ok(());
         }
         let reason = format!("{}; on the way back: {missing}", rollout.reason);
         self.set_reason(app, generation, &reason);
-        self.finish(app, generation, RolloutState::Failed);
-        self.record(
+        self.finish_rollout(app, generation, RolloutState::Failed);
+        self.record_event(
             at,
             Some(app),
             None,
@@ -352,111 +356,128 @@ impl Fleet {
     /// Pauses a rollout, whether it goes forward or back.
     pub(super) fn pause(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         reason: &str,
     ) -> Result<(), Rejection> {
-        if self.rollout_in(RolloutState::RollingBack, app, generation).is_err() {
-            self.rollout_in(RolloutState::Progressing, app, generation)?;
+        if self.rollout_in_state(RolloutState::RollingBack, app, generation).is_err() {
+            self.rollout_in_state(RolloutState::Progressing, app, generation)?;
         }
-        self.stop(at, app, generation, reason);
+        self.set_paused(at, app, generation, reason);
         Ok(())
     }
 
-    fn stop(&mut self, at: At, app: &AppName, generation: GenerationId, reason: &str) {
+    fn set_paused(&mut self, at: LogPosition, app: &AppName, generation: GenerationId, reason: &str) {
         self.set_reason(app, generation, reason);
         self.set_rollout_state(app, generation, RolloutState::Paused);
-        self.record(at, Some(app), None, format!("generation {generation} stops where it stands: {reason}"));
+        self.record_event(
+            at,
+            Some(app),
+            None,
+            format!("generation {generation} stops where it stands: {reason}"),
+        );
     }
 
     /// Applies what a user tells the newest rollout of an app. Saying it twice changes nothing.
-    pub(super) fn steer(
+    pub(super) fn control_rollout(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         if_version: Option<u64>,
-        steer: Steer,
+        action: RolloutAction,
     ) -> Result<(), Rejection> {
         let no_app = || Rejection::NoSuchApp { app: app.clone() };
         self.apps.get(app).filter(|record| !record.deleted).ok_or_else(no_app)?;
         self.check_version(app, if_version)?;
-        let cannot = |why: &str| Err(Rejection::CannotSteer { app: app.clone(), why: why.to_owned() });
+        let reject = |reason: &str| Err(Rejection::CannotSteer { app: app.clone(), why: reason.to_owned() });
         let Some((generation, rollout)) = self.newest_rollout(app) else {
-            return cannot("it has no rollout");
+            return reject("it has no rollout");
         };
         let from = rollout.from;
         // A failed generation only ever goes back.
-        let goes_back =
+        let is_rolling_back =
             self.generation(app, generation).is_ok_and(|record| record.state == GenerationState::Failed);
-        match (steer, rollout.state) {
-            (_, RolloutState::Completed) => return cannot("its last rollout has completed"),
+        match (action, rollout.state) {
+            (_, RolloutState::Completed) => return reject("its last rollout has completed"),
             (_, RolloutState::RolledBack | RolloutState::Failed | RolloutState::Superseded) => {
-                return cannot("its last rollout is over");
+                return reject("its last rollout is over");
             }
-            (Steer::Pause, RolloutState::Progressing) => {
-                self.stop(at, app, generation, "paused by a user");
+            (RolloutAction::Pause, RolloutState::Progressing) => {
+                self.set_paused(at, app, generation, "paused by a user");
             }
-            (Steer::Pause | Steer::Promote { .. }, RolloutState::RollingBack) => {
-                return cannot("it is on its way back already");
+            (RolloutAction::Pause | RolloutAction::Promote { .. }, RolloutState::RollingBack) => {
+                return reject("it is on its way back already");
             }
-            (Steer::Promote { .. }, RolloutState::Paused) if goes_back => {
-                return cannot("it is on its way back already");
+            (RolloutAction::Promote { .. }, RolloutState::Paused) if is_rolling_back => {
+                return reject("it is on its way back already");
             }
-            (Steer::Promote { full }, RolloutState::Progressing | RolloutState::Paused) => {
+            (RolloutAction::Promote { full }, RolloutState::Progressing | RolloutState::Paused) => {
                 if !full && self.generation(app, generation)?.spec.rollout.auto_promote {
-                    return cannot("it promotes itself; a full promotion skips bakes and gates");
+                    return reject("it promotes itself; a full promotion skips bakes and gates");
                 }
                 self.promote(at, app, generation, full);
-                self.go_on(at, app, generation);
+                self.resume_rollout(at, app, generation);
             }
-            (Steer::Resume, RolloutState::Paused) => self.go_on(at, app, generation),
-            (Steer::Abort, RolloutState::Paused) if goes_back => self.go_on(at, app, generation),
-            (Steer::Abort, RolloutState::Progressing | RolloutState::Paused) => {
-                self.turn(at, app, generation, from, "aborted by a user");
+            (RolloutAction::Resume, RolloutState::Paused) => self.resume_rollout(at, app, generation),
+            (RolloutAction::Abort, RolloutState::Paused) if is_rolling_back => {
+                self.resume_rollout(at, app, generation)
             }
-            (Steer::Pause, RolloutState::Paused)
-            | (Steer::Resume, RolloutState::Progressing | RolloutState::RollingBack)
-            | (Steer::Abort, RolloutState::RollingBack) => {}
+            (RolloutAction::Abort, RolloutState::Progressing | RolloutState::Paused) => {
+                self.begin_rollback(at, app, generation, from, "aborted by a user");
+            }
+            (RolloutAction::Pause, RolloutState::Paused)
+            | (RolloutAction::Resume, RolloutState::Progressing | RolloutState::RollingBack)
+            | (RolloutAction::Abort, RolloutState::RollingBack) => {}
         }
         Ok(())
     }
 
-    fn promote(&mut self, at: At, app: &AppName, generation: GenerationId, full: bool) {
+    fn promote(&mut self, at: LogPosition, app: &AppName, generation: GenerationId, full: bool) {
         let to = if full { Promotion::Full } else { Promotion::Promoted };
         let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation)) else { return };
         if rollout.promotion < to {
             Arc::make_mut(rollout).promotion = to;
-            let how = if full { " in full" } else { "" };
-            self.record(at, Some(app), None, format!("generation {generation} promoted{how} by a user"));
+            let suffix = if full { " in full" } else { "" };
+            self.record_event(
+                at,
+                Some(app),
+                None,
+                format!("generation {generation} promoted{suffix} by a user"),
+            );
         }
     }
 
     /// Ends a pause; the rollout goes on in the direction it had.
-    fn go_on(&mut self, at: At, app: &AppName, generation: GenerationId) {
-        let goes_back =
+    fn resume_rollout(&mut self, at: LogPosition, app: &AppName, generation: GenerationId) {
+        let is_rolling_back =
             self.generation(app, generation).is_ok_and(|record| record.state == GenerationState::Failed);
         let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation)) else { return };
         if rollout.state != RolloutState::Paused {
             return;
         }
         let rollout = Arc::make_mut(rollout);
-        rollout.state = if goes_back { RolloutState::RollingBack } else { RolloutState::Progressing };
+        rollout.state = if is_rolling_back { RolloutState::RollingBack } else { RolloutState::Progressing };
         rollout.progressed = at.time;
-        if !goes_back {
+        if !is_rolling_back {
             rollout.reason.clear();
-            rollout.steps.values_mut().for_each(|step| step.again(at.time));
+            rollout.steps.values_mut().for_each(|step| step.restart(at.time));
         }
-        self.record(at, Some(app), None, format!("generation {generation} goes on"));
+        self.record_event(at, Some(app), None, format!("generation {generation} goes on"));
     }
 
     /// Makes room for a later change or a delete. Where the unfinished generation serves, it goes on until its
     /// successor does; where it was only prepared, it is taken away at once.
-    pub(super) fn supersede(&mut self, at: At, app: &AppName) {
+    pub(super) fn supersede(&mut self, at: LogPosition, app: &AppName) {
         let Some((generation, rollout)) = self.newest_rollout(app) else { return };
         if !rollout.state.is_finished() {
-            self.finish(app, generation, RolloutState::Superseded);
-            self.record(at, Some(app), None, format!("the rollout of generation {generation} is superseded"));
+            self.finish_rollout(app, generation, RolloutState::Superseded);
+            self.record_event(
+                at,
+                Some(app),
+                None,
+                format!("the rollout of generation {generation} is superseded"),
+            );
         }
         let serving = self.apps.get(app).and_then(|record| record.serving);
         for other in self.generation_ids(app) {
@@ -469,13 +490,13 @@ impl Fleet {
     /// Adds a node to a rollout that is progressing, or paused on its way forward.
     pub(super) fn join_rollout(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         generation: GenerationId,
         node: NodeId,
     ) -> Result<(), Rejection> {
-        if self.rollout_in(RolloutState::Paused, app, generation).is_err() {
-            self.rollout_in(RolloutState::Progressing, app, generation)?;
+        if self.rollout_in_state(RolloutState::Paused, app, generation).is_err() {
+            self.rollout_in_state(RolloutState::Progressing, app, generation)?;
         }
         if self.generation(app, generation)?.state != GenerationState::Staged {
             return Err(stale("the generation has been withdrawn"));
@@ -485,7 +506,7 @@ impl Fleet {
             Arc::make_mut(rollout).steps.insert(node, Step::Preparing { since: at.time });
         }
         // The rollout may have waited for a promotion for longer than its progress deadline.
-        self.touch(app, generation, at.time);
+        self.record_progress(app, generation, at.time);
         Ok(())
     }
 
@@ -499,7 +520,7 @@ impl Fleet {
         }
     }
 
-    fn rollout_in(
+    fn rollout_in_state(
         &self,
         state: RolloutState,
         app: &AppName,
@@ -513,9 +534,9 @@ impl Fleet {
         Ok(rollout)
     }
 
-    fn finish(&mut self, app: &AppName, generation: GenerationId, state: RolloutState) {
+    fn finish_rollout(&mut self, app: &AppName, generation: GenerationId, state: RolloutState) {
         self.set_rollout_state(app, generation, state);
-        self.note_outcome(app, state);
+        self.record_outcome(app, state);
     }
 
     fn set_rollout_state(&mut self, app: &AppName, generation: GenerationId, state: RolloutState) {
@@ -524,7 +545,7 @@ impl Fleet {
         }
     }
 
-    fn touch(&mut self, app: &AppName, generation: GenerationId, time: Timestamp) {
+    fn record_progress(&mut self, app: &AppName, generation: GenerationId, time: Timestamp) {
         if let Some(rollout) = self.rollouts.get_mut(&(app.clone(), generation)) {
             let rollout = Arc::make_mut(rollout);
             rollout.progressed = rollout.progressed.max(time);

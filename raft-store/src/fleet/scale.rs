@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
-use super::{Answer, At, Fleet, Timestamp, assignment::stale};
+use super::{ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
 use crate::{AppChanged, Outcome, Rejection, Reply};
 
 /// Number of replicas that overrides the one in an app's spec.
@@ -45,13 +45,13 @@ impl Fleet {
     /// current number.
     pub(super) fn scale_app(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         replicas: Option<Replicas>,
         if_version: Option<u64>,
-    ) -> Answer {
+    ) -> ApplyResult {
         self.check_version(app, if_version)?;
-        let record = self.living(app)?;
+        let record = self.live_app(app)?;
         let before = record.scale;
         let scale = match replicas {
             Some(replicas) => Some(Scale { replicas, by: ScaledBy::User, since: at.time, short: 0 }),
@@ -62,21 +62,21 @@ impl Fleet {
                 ..scale
             }),
         };
-        let same =
+        let is_unchanged =
             before.map(|scale| (scale.replicas, scale.by)) == scale.map(|scale| (scale.replicas, scale.by));
         let changed = AppChanged {
             app: app.clone(),
-            outcome: if same { Outcome::Unchanged } else { Outcome::Changed },
+            outcome: if is_unchanged { Outcome::Unchanged } else { Outcome::Changed },
             version: record.version,
             generation: record.wanted,
         };
-        if !same {
-            let what = match replicas {
-                Some(replicas) => format!("scaled to {} by hand", text(replicas)),
+        if !is_unchanged {
+            let message = match replicas {
+                Some(replicas) => format!("scaled to {} by hand", format_replicas(replicas)),
                 None => "scaled by its spec again".to_owned(),
             };
             self.set_scale(app, scale);
-            self.record(at, Some(app), None, what);
+            self.record_event(at, Some(app), None, message);
         }
         Ok(Reply::Apps { apps: vec![changed] })
     }
@@ -84,13 +84,13 @@ impl Fleet {
     /// Applies a decision of the autoscaler. `reason` becomes the text of the event.
     pub(super) fn autoscale(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         replicas: u32,
         short: u32,
         reason: &str,
     ) -> Result<(), Rejection> {
-        let record = self.living(app)?;
+        let record = self.live_app(app)?;
         if record.spec.placement.autoscale.is_none() {
             return Err(stale("the app does not scale by itself"));
         }
@@ -99,13 +99,13 @@ impl Fleet {
             return Err(stale("the app was scaled by hand"));
         }
         let replicas = Replicas::Count(replicas);
-        let moved = before.is_none_or(|scale| scale.replicas != replicas);
-        if !moved && before.is_some_and(|scale| scale.short == short) {
+        let count_changed = before.is_none_or(|scale| scale.replicas != replicas);
+        if !count_changed && before.is_some_and(|scale| scale.short == short) {
             return Err(stale("the app has that many replicas already"));
         }
-        let since = before.filter(|_| !moved).map_or(at.time, |scale| scale.since);
+        let since = before.filter(|_| !count_changed).map_or(at.time, |scale| scale.since);
         self.set_scale(app, Some(Scale { replicas, by: ScaledBy::Autoscaler, since, short }));
-        self.record(at, Some(app), None, reason.to_owned());
+        self.record_event(at, Some(app), None, reason.to_owned());
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl Fleet {
     }
 }
 
-fn text(replicas: Replicas) -> String {
+fn format_replicas(replicas: Replicas) -> String {
     match replicas {
         Replicas::All => "all nodes".to_owned(),
         Replicas::Count(1) => "1 replica".to_owned(),

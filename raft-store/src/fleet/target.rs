@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use flotilla_spec::{AppName, AppSpec, Target};
 
-use super::{Answer, App, At, Fleet, Timestamp, assignment::stale};
+use super::{App, ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
 use crate::{AppChanged, Outcome, Reply};
 
 /// Most targets of an app that people may have decided about.
@@ -23,7 +23,7 @@ pub struct TargetSetting {
 
 /// A decision about a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TargetOrder {
+pub enum TargetOverride {
     /// The target gets no new sessions and requests.
     Drain,
     /// The target gets its share again.
@@ -33,16 +33,16 @@ pub enum TargetOrder {
 }
 
 impl TargetSetting {
-    fn after(self, order: TargetOrder, now: Timestamp) -> Self {
-        match order {
-            TargetOrder::Drain => Self { drained: self.drained.or(Some(now)), ..self },
-            TargetOrder::Undrain => Self { drained: None, ..self },
-            TargetOrder::Weigh(weight) => Self { weight, ..self },
+    fn with_override(self, change: TargetOverride, now: Timestamp) -> Self {
+        match change {
+            TargetOverride::Drain => Self { drained: self.drained.or(Some(now)), ..self },
+            TargetOverride::Undrain => Self { drained: None, ..self },
+            TargetOverride::Weigh(weight) => Self { weight, ..self },
         }
     }
 
     /// The weight that the target has now instead of the one in the spec; 0 = it gets nothing.
-    pub fn weight_now(self) -> Option<u32> {
+    pub fn weight_override(self) -> Option<u32> {
         if self.drained.is_some() { Some(0) } else { self.weight }
     }
 }
@@ -51,12 +51,14 @@ impl App {
     /// Whether people may decide about a target of this name: it is in the spec, was decided about before, or may be an
     /// address behind one of the names in the spec.
     pub fn may_set_target(&self, target: &str) -> bool {
-        let is_name = |known: &Target| {
-            known.address.parse::<SocketAddr>().is_err() && !known.address.starts_with("unix:")
+        let is_host_name = |entry: &Target| {
+            entry.address.parse::<SocketAddr>().is_err() && !entry.address.starts_with("unix:")
         };
-        let is_behind = |known: &Target| is_name(known) && target.parse::<SocketAddr>().is_ok();
+        let may_resolve_to_target =
+            |entry: &Target| is_host_name(entry) && target.parse::<SocketAddr>().is_ok();
         self.targets.contains_key(target)
-            || targets_of(&self.spec).any(|(_, known)| known.address == target || is_behind(known))
+            || targets_of(&self.spec)
+                .any(|(_, entry)| entry.address == target || may_resolve_to_target(entry))
     }
 
     /// Whether people have taken the target out of service.
@@ -78,30 +80,42 @@ impl Fleet {
         Some(App { spec: Arc::clone(&serving.spec), ..app.clone() })
     }
 
-    pub(super) fn set_target(&mut self, at: At, app: &AppName, target: &str, order: TargetOrder) -> Answer {
-        if !self.living(app)?.may_set_target(target) {
+    pub(super) fn set_target(
+        &mut self,
+        at: LogPosition,
+        app: &AppName,
+        target: &str,
+        change: TargetOverride,
+    ) -> ApplyResult {
+        if !self.live_app(app)?.may_set_target(target) {
             return Err(stale("the app has no such target"));
         }
-        self.store_target(at, app, target, order)
+        self.store_target(at, app, target, change)
     }
 
     pub(super) fn set_serving_target(
         &mut self,
-        at: At,
+        at: LogPosition,
         app: &AppName,
         target: &str,
-        order: TargetOrder,
-    ) -> Answer {
-        if !self.with_serving_spec(self.living(app)?).is_some_and(|app| app.may_set_target(target)) {
+        change: TargetOverride,
+    ) -> ApplyResult {
+        if !self.with_serving_spec(self.live_app(app)?).is_some_and(|app| app.may_set_target(target)) {
             return Err(stale("the serving version has no such target"));
         }
-        self.store_target(at, app, target, order)
+        self.store_target(at, app, target, change)
     }
 
-    fn store_target(&mut self, at: At, app: &AppName, target: &str, order: TargetOrder) -> Answer {
-        let record = self.living(app)?;
+    fn store_target(
+        &mut self,
+        at: LogPosition,
+        app: &AppName,
+        target: &str,
+        change: TargetOverride,
+    ) -> ApplyResult {
+        let record = self.live_app(app)?;
         let before = record.targets.get(target).copied().unwrap_or_default();
-        let after = before.after(order, at.day);
+        let after = before.with_override(change, at.wall_time);
         if before == TargetSetting::default() && record.targets.len() >= TARGETS_SET_MAX {
             return Err(stale("too many targets of the app are set by hand"));
         }
@@ -119,13 +133,13 @@ impl Fleet {
                     false => drop(targets.insert(target.to_owned(), after)),
                 }
             }
-            let what = match order {
-                TargetOrder::Drain => "drained by hand".to_owned(),
-                TargetOrder::Undrain => "takes traffic again".to_owned(),
-                TargetOrder::Weigh(Some(weight)) => format!("has weight {weight} by hand"),
-                TargetOrder::Weigh(None) => "has the weight of its spec again".to_owned(),
+            let message = match change {
+                TargetOverride::Drain => "drained by hand".to_owned(),
+                TargetOverride::Undrain => "takes traffic again".to_owned(),
+                TargetOverride::Weigh(Some(weight)) => format!("has weight {weight} by hand"),
+                TargetOverride::Weigh(None) => "has the weight of its spec again".to_owned(),
             };
-            self.record(at, Some(app), None, format!("target {target} {what}"));
+            self.record_event(at, Some(app), None, format!("target {target} {message}"));
         }
         Ok(Reply::Apps { apps: vec![changed] })
     }
@@ -134,14 +148,15 @@ impl Fleet {
 /// Pools of the app that would have no target left to send anything to if `target` got nothing. The pool of `targets`
 /// has no name. `is_up` tells whether a target could take over. PURE.
 pub fn pools_emptied<'a>(app: &'a App, target: &str, is_up: impl Fn(&str) -> bool) -> BTreeSet<&'a str> {
-    let takes = |known: &Target| {
-        let setting = app.targets.get(&known.address).copied().unwrap_or_default();
-        setting.weight_now().unwrap_or(known.weight) > 0
+    let has_weight = |entry: &Target| {
+        let setting = app.targets.get(&entry.address).copied().unwrap_or_default();
+        setting.weight_override().unwrap_or(entry.weight) > 0
     };
-    let pools = targets_of(&app.spec).filter(|(_, known)| known.address == target && takes(known));
+    let pools = targets_of(&app.spec).filter(|(_, entry)| entry.address == target && has_weight(entry));
     let is_last = |pool: &&str| {
-        let mut others = targets_of(&app.spec).filter(|(of, known)| of == pool && known.address != target);
-        !others.any(|(_, other)| takes(other) && is_up(&other.address))
+        let mut others =
+            targets_of(&app.spec).filter(|(pool_name, entry)| pool_name == pool && entry.address != target);
+        !others.any(|(_, other)| has_weight(other) && is_up(&other.address))
     };
     pools.map(|(pool, _)| pool).filter(is_last).collect()
 }

@@ -13,7 +13,7 @@ use flotilla_spec::{AppName, AppSpec, Resource};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, At, CertificateChange, Fleet, Grant, Origin, TrustChange};
+use super::{ApplyResult, CertificateChange, Fleet, Grant, LogPosition, Origin, TrustChange};
 use crate::{Change, Rejection, Reply};
 
 const TEAMS_MAX: usize = 1_024;
@@ -147,12 +147,12 @@ impl Teams {
     }
 
     /// To be called when an object no longer exists.
-    pub(super) fn forget(&mut self, object: &Object) {
+    pub(super) fn remove_owner(&mut self, object: &Object) {
         self.owners.remove(object);
     }
 
-    fn existing(&self, name: &str) -> Result<&Team, Rejection> {
-        self.get(name).ok_or_else(|| refused(format!("there is no team {name}")))
+    fn require(&self, name: &str) -> Result<&Team, Rejection> {
+        self.get(name).ok_or_else(|| team_rejection(format!("there is no team {name}")))
     }
 
     fn fence(&mut self, team: &str) -> &mut Fence {
@@ -172,9 +172,9 @@ impl Fleet {
         users.filter(move |(_, user)| user.team.as_deref() == Some(team)).map(|(name, _)| name.as_str())
     }
 
-    pub(super) fn change_team(&mut self, at: At, change: &TeamChange) -> Answer {
+    pub(super) fn change_team(&mut self, at: LogPosition, change: &TeamChange) -> ApplyResult {
         if self.trust.as_ref().is_none_or(|trust| trust.is_open) {
-            return Err(refused(
+            return Err(team_rejection(
                 "teams need users, and this cluster is open: run `flotilla cluster secure` first",
             ));
         }
@@ -190,25 +190,25 @@ impl Fleet {
             }
             TeamChange::Release { name, objects } => {
                 if let Some(other) = objects.iter().find(|object| self.teams.team_of(object) != Some(name)) {
-                    return Err(refused(format!("team {name} does not own {other}")));
+                    return Err(team_rejection(format!("team {name} does not own {other}")));
                 }
-                objects.iter().for_each(|object| after.teams.forget(object));
+                objects.iter().for_each(|object| after.teams.remove_owner(object));
             }
         }
         self.teams = after.teams;
-        self.record(at, None, None, change.to_string());
+        self.record_event(at, None, None, change.to_string());
         Ok(Reply::Done)
     }
 
     /// Applies a change on behalf of a team, which owns what the change creates.
     pub(super) fn change_in_team(
         &mut self,
-        at: At,
+        at: LogPosition,
         team: &str,
         authorized_at: u64,
         change: &Change,
-    ) -> Answer {
-        self.teams.existing(team)?;
+    ) -> ApplyResult {
+        self.teams.require(team)?;
         let mut after = self.clone();
         let Fence { last_apply, last_removal } = *after.teams.fence(team);
         let (objects, conflicting) = match Effect::of(change)? {
@@ -230,13 +230,15 @@ impl Fleet {
         for object in objects {
             match self.teams.team_of(&object) {
                 Some(owner) if owner == team => {}
-                None if !self.holds(&object) => {
+                None if !self.object_exists(&object) => {
                     after.teams.owners.insert(object, Owner { team: team.to_owned(), since: at.index });
                 }
-                Some(_) | None => return Err(refused(format!("{object} does not belong to team {team}"))),
+                Some(_) | None => {
+                    return Err(team_rejection(format!("{object} does not belong to team {team}")));
+                }
             }
         }
-        let reply = after.change(at, change)?;
+        let reply = after.apply_change(at, change)?;
         if let Change::Trust(TrustChange::PutUser { name, .. }) = change
             && let Some(user) =
                 after.trust.as_mut().and_then(|trust| Arc::make_mut(trust).users.get_mut(name))
@@ -267,7 +269,7 @@ impl Fleet {
     /// The usage of a team if the `changed` specs were wanted. An app counts with the larger of its wanted and its serving
     /// spec, because a rollout can be paused.
     fn usage_with(&self, team: &str, quota: Quota, changed: &BTreeMap<&AppName, &AppSpec>) -> Option<u64> {
-        let of_spec: fn(&AppSpec) -> u64 = match quota {
+        let spec_usage: fn(&AppSpec) -> u64 = match quota {
             Quota::Apps => |_| 1,
             Quota::Hosts => count_hosts,
             Quota::FilterMemory => {
@@ -279,18 +281,18 @@ impl Fleet {
             }
             Quota::Connections => return None,
         };
-        let of_app = |object: &Object| {
+        let app_usage = |object: &Object| {
             let Object::App(name) = object else { return None };
-            let app = self.living(name).ok();
+            let app = self.live_app(name).ok();
             let wanted = changed.get(name).copied().or(app.map(|app| &*app.spec));
             let serving = app.and_then(|app| self.generation(name, app.serving?).ok());
-            wanted.into_iter().chain(serving.map(|serving| &*serving.spec)).map(of_spec).max()
+            wanted.into_iter().chain(serving.map(|serving| &*serving.spec)).map(spec_usage).max()
         };
-        Some(self.teams.objects_of(team).filter_map(of_app).fold(0, u64::saturating_add))
+        Some(self.teams.objects_of(team).filter_map(app_usage).fold(0, u64::saturating_add))
     }
 
     /// Whether an object exists that a team must not take over. The fleet's own certificates can be replaced by imports.
-    fn holds(&self, object: &Object) -> bool {
+    fn object_exists(&self, object: &Object) -> bool {
         match object {
             Object::App(name) => self.apps.contains_key(name),
             Object::Secret(name) => self.trust.as_ref().is_some_and(|trust| trust.secrets.contains_key(name)),
@@ -309,28 +311,28 @@ impl Fleet {
     ) -> Result<(), Rejection> {
         let mut team = self.teams.get(name).cloned().unwrap_or_default();
         if let Some(absent) = revoke.iter().find(|revoked| !team.grants.remove(revoked)) {
-            return Err(refused(format!("team {name} has no grant {absent}")));
+            return Err(team_rejection(format!("team {name} has no grant {absent}")));
         }
         team.grants.extend(grant.iter().cloned());
         team.quotas.extend(quotas);
         team.quotas.retain(|_, limit| *limit > 0);
         if team.grants.len() > GRANTS_MAX {
-            return Err(refused(format!("a team can have at most {GRANTS_MAX} grants")));
+            return Err(team_rejection(format!("a team can have at most {GRANTS_MAX} grants")));
         }
         self.teams.by_name.insert(name.to_owned(), Arc::new(team));
         if self.teams.by_name.len() > TEAMS_MAX {
-            return Err(refused(format!("a fleet can have at most {TEAMS_MAX} teams")));
+            return Err(team_rejection(format!("a fleet can have at most {TEAMS_MAX} teams")));
         }
         Ok(())
     }
 
     fn remove_team(&mut self, name: &str) -> Result<(), Rejection> {
-        self.teams.existing(name)?;
+        self.teams.require(name)?;
         if let Some(user) = self.team_members(name).next() {
-            return Err(refused(format!("user {user} is still a member of team {name}")));
+            return Err(team_rejection(format!("user {user} is still a member of team {name}")));
         }
         if let Some(object) = self.teams.objects_of(name).next() {
-            return Err(refused(format!(
+            return Err(team_rejection(format!(
                 "team {name} still owns {object}: delete it, or run `flotilla team release`"
             )));
         }
@@ -339,11 +341,11 @@ impl Fleet {
         Ok(())
     }
 
-    fn assign_object(&mut self, at: At, team: &str, object: &Object) -> Result<(), Rejection> {
-        self.teams.existing(team)?;
-        if !self.holds(object) {
+    fn assign_object(&mut self, at: LogPosition, team: &str, object: &Object) -> Result<(), Rejection> {
+        self.teams.require(team)?;
+        if !self.object_exists(object) {
             let what = if matches!(object, Object::Certificate(_)) { "no imported" } else { "no" };
-            return Err(refused(format!("there is {what} {object}")));
+            return Err(team_rejection(format!("there is {what} {object}")));
         }
         let oldest_generation = match object {
             Object::App(name) => self.generations_of(name).next().map(|(generation, _)| generation.0),
@@ -384,7 +386,7 @@ impl Effect {
             Change::Certificate(CertificateChange::Remove { name }) => {
                 Self::Remove(Object::Certificate(name.clone()))
             }
-            _ => return Err(refused("this change cannot be made in a team")),
+            _ => return Err(team_rejection("this change cannot be made in a team")),
         })
     }
 }
@@ -395,15 +397,15 @@ fn check_quotas(
     before: &Fleet,
     usage_after: impl Fn(Quota) -> Option<u64>,
 ) -> Result<(), Rejection> {
-    for (&quota, &limit) in &before.teams.existing(team)?.quotas {
+    for (&quota, &limit) in &before.teams.require(team)?.quotas {
         let Some(needed) = usage_after(quota).filter(|needed| *needed > limit) else { continue };
         if Some(needed) > before.team_usage(team, quota) {
             let (flag, unit) = (quota.flag(), if quota == Quota::FilterMemory { "B" } else { "" });
-            let why = format!(
+            let reason = format!(
                 "quota exceeded: team {team} has {flag} {limit}{unit}, and this change needs {needed}{unit}; an admin can \
                  raise it with `flotilla team grant {team} --{flag} {needed}{unit}`"
             );
-            return Err(Rejection::QuotaExceeded { why });
+            return Err(Rejection::QuotaExceeded { why: reason });
         }
     }
     Ok(())
@@ -414,8 +416,8 @@ fn count_hosts(spec: &AppSpec) -> u64 {
     resources.filter(|resource| matches!(resource, Resource::Host(_))).collect::<BTreeSet<_>>().len() as u64
 }
 
-fn refused(why: impl Into<String>) -> Rejection {
-    Rejection::Team { why: why.into() }
+fn team_rejection(reason: impl Into<String>) -> Rejection {
+    Rejection::Team { why: reason.into() }
 }
 
 impl Quota {

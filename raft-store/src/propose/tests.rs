@@ -21,11 +21,11 @@ fn availability(node: u64) -> Change {
 
 /// Takes batches until nothing is left. Each change is known by its place in `changes`.
 fn batches(changes: Vec<(Change, usize)>) -> Vec<Vec<u64>> {
-    let waiting = |(place, (change, bytes))| {
-        let command = Command { request: None, time: Timestamp(place), change };
-        Waiting { command, bytes, answer: oneshot::channel().0 }
+    let waiting = |(position, (change, bytes))| {
+        let command = Command { request: None, time: Timestamp(position), change };
+        PendingCommand { command, bytes, result_tx: oneshot::channel().0 }
     };
-    let mut queue: VecDeque<Waiting> = (0..).zip(changes).map(waiting).collect();
+    let mut queue: VecDeque<PendingCommand> = (0..).zip(changes).map(waiting).collect();
     let mut batches = Vec::new();
     while !queue.is_empty() {
         batches.push(take_batch(&mut queue).iter().map(|waiting| waiting.command.time.0).collect());
@@ -38,12 +38,12 @@ fn check(changes: Vec<Change>, expected: &[&[u64]]) {
 }
 
 #[test]
-fn changes_of_different_apps_share_an_entry() {
+fn changes_to_different_apps_share_an_entry() {
     check(vec![delete("a"), delete("b"), apply(&["c", "d"]), availability(1)], &[&[0, 1, 2, 3]]);
 }
 
 #[test]
-fn two_changes_of_one_app_never_share_an_entry() {
+fn two_changes_to_one_app_never_share_an_entry() {
     check(vec![delete("a"), delete("a"), delete("b")], &[&[0, 2], &[1]]);
     check(vec![delete("a"), apply(&["b", "a"]), delete("a")], &[&[0], &[1], &[2]]);
     let transition = Transition::Complete { app: AppName::parse("a").unwrap(), generation: 4.into() };
@@ -51,7 +51,7 @@ fn two_changes_of_one_app_never_share_an_entry() {
 }
 
 #[test]
-fn what_the_coordinator_decides_of_one_app_shares_an_entry() {
+fn coordinator_decisions_for_one_app_share_an_entry() {
     let app = || AppName::parse("a").unwrap();
     let forget = |node| {
         let transition = Transition::Forget { node: NodeId(node), app: app(), generation: 4.into() };
@@ -63,13 +63,13 @@ fn what_the_coordinator_decides_of_one_app_shares_an_entry() {
 }
 
 #[test]
-fn nothing_of_an_app_overtakes_what_waits_before_it() {
+fn changes_to_an_app_are_never_reordered() {
     // The second change waits for `a`, so the third has to wait for the second although `b` is free.
     check(vec![delete("a"), apply(&["a", "b"]), delete("b")], &[&[0], &[1], &[2]]);
 }
 
 #[test]
-fn two_changes_of_the_members_never_share_an_entry() {
+fn two_membership_changes_never_share_an_entry() {
     check(vec![availability(1), availability(2), delete("a")], &[&[0, 2], &[1]]);
 }
 

@@ -187,12 +187,12 @@ fn arbitrary_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn arbitrary_steer() -> impl Strategy<Value = Steer> {
+fn arbitrary_rollout_action() -> impl Strategy<Value = RolloutAction> {
     prop_oneof![
-        Just(Steer::Pause),
-        Just(Steer::Resume),
-        any::<bool>().prop_map(|full| Steer::Promote { full }),
-        Just(Steer::Abort),
+        Just(RolloutAction::Pause),
+        Just(RolloutAction::Resume),
+        any::<bool>().prop_map(|full| RolloutAction::Promote { full }),
+        Just(RolloutAction::Abort),
     ]
 }
 
@@ -227,7 +227,7 @@ fn arbitrary_transition() -> impl Strategy<Value = Transition> {
 }
 
 /// The first versions of an app, as a backup has them.
-pub(crate) fn past_of(spec: &AppSpec, count: u64) -> Vec<HistoryEntry> {
+pub(crate) fn history_of(spec: &AppSpec, count: u64) -> Vec<HistoryEntry> {
     let entry = |version| HistoryEntry {
         version,
         generation: GenerationId(0),
@@ -246,7 +246,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         apply.prop_map(|(spec, if_version, placed)| ApplyApp { spec, if_version, placed })
     };
     let restore = (apply(), 0..5_u64, 0..4_u64).prop_map(|(apply, version, past)| RestoreApp {
-        past: past_of(&apply.spec, past),
+        past: history_of(&apply.spec, past),
         apply,
         version,
     });
@@ -266,7 +266,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         2 => (arbitrary_node(), arbitrary_availability())
             .prop_map(|(node, availability)| Change::SetAvailability { node, availability }),
         1 => (arbitrary_node(), 0..3_u8).prop_map(|(node, ballot)| {
-            let ballot = [Ballot::Open, Ballot::Preferred, Ballot::Never][usize::from(ballot)];
+            let ballot = [VoterPreference::Open, VoterPreference::Preferred, VoterPreference::Never][usize::from(ballot)];
             Change::SetBallot { node, ballot }
         }),
         4 => vec(apply(), 0..3).prop_map(|apps| Change::ApplyApps { apps }),
@@ -281,7 +281,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         1 => (arbitrary_app(), version()).prop_map(|(app, if_version)| Change::DeleteApp { app, if_version }),
         1 => (arbitrary_app(), version(), version(), arbitrary_nodes())
             .prop_map(|(app, to, if_version, placed)| Change::Rollback { app, to, if_version, placed }),
-            3 => (arbitrary_app(), version(), arbitrary_steer())
+            3 => (arbitrary_app(), version(), arbitrary_rollout_action())
             .prop_map(|(app, if_version, steer)| Change::Steer { app, if_version, steer }),
             1 => (arbitrary_node(), 0..50_u64, any::<(bool, bool)>()).prop_map(|(node, deadline, (leaves, cut))| {
             let (deadline, quiet) = (Duration::from_millis(deadline), Duration::from_millis(deadline / 2));
@@ -296,10 +296,10 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         }),
         2 => (arbitrary_app(), 0..3_u8, option::of(0..3_u32)).prop_map(|(app, target, weight)| {
             let order = match (target, weight) {
-                (0, None) => TargetOrder::Undrain,
-                (_, None) => TargetOrder::Drain,
-                (_, Some(0)) => TargetOrder::Weigh(None),
-                (_, Some(weight)) => TargetOrder::Weigh(Some(weight)),
+                (0, None) => TargetOverride::Undrain,
+                (_, None) => TargetOverride::Drain,
+                (_, Some(0)) => TargetOverride::Weigh(None),
+                (_, Some(weight)) => TargetOverride::Weigh(Some(weight)),
             };
             Change::SetTarget { app, target: format!("10.0.0.{target}:80"), order }
         }),
@@ -313,7 +313,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         }),
         4 => arbitrary_module_change(),
         1 => (0..5_u64, arbitrary_node()).prop_map(|(term, node)| {
-            Change::TakeControl { term, node, day_offset: DayOffset(term.cast_signed() * 700 - 1_500) }
+            Change::TakeControl { term, node, day_offset: WallClockOffset(term.cast_signed() * 700 - 1_500) }
         }),
         48 => (0..5_u64, arbitrary_transition())
             .prop_map(|(term, transition)| Change::Coordinate { term, transition }),
@@ -342,7 +342,7 @@ pub(crate) fn arbitrary_intent() -> impl Strategy<Value = Intent> {
 
 impl Intent {
     /// Three times in four about something that exists, so that random walks get far.
-    pub(crate) fn fit(&self, fleet: &Fleet) -> Change {
+    pub(crate) fn adapt(&self, fleet: &Fleet) -> Change {
         let (first, second, third) = self.pick;
         if fleet.members.is_empty() {
             return Change::InitCluster {
@@ -358,7 +358,7 @@ impl Intent {
             fleet.members.keys().copied().filter(|node| fleet.member(*node).is_ok()).collect();
         match &self.change {
             Change::ApplyApps { apps } => {
-                let fitted = apps.iter().map(|app| ApplyApp {
+                let adapted = apps.iter().map(|app| ApplyApp {
                     placed: members
                         .iter()
                         .copied()
@@ -367,15 +367,15 @@ impl Intent {
                     if_version: None,
                     ..app.clone()
                 });
-                Change::ApplyApps { apps: fitted.collect() }
+                Change::ApplyApps { apps: adapted.collect() }
             }
             Change::RestoreApps { apps } => {
-                let fitted = apps.iter().map(|app| RestoreApp {
+                let adapted = apps.iter().map(|app| RestoreApp {
                     apply: ApplyApp { placed: members.clone(), if_version: None, ..app.apply.clone() },
                     version: app.past.len() as u64 + 1,
                     past: app.past.clone(),
                 });
-                Change::RestoreApps { apps: fitted.collect() }
+                Change::RestoreApps { apps: adapted.collect() }
             }
             Change::Rollback { app, .. } => {
                 Change::Rollback { app: app.clone(), to: None, if_version: None, placed: members }
@@ -394,16 +394,16 @@ impl Intent {
             },
             Change::Coordinate { transition, .. } => {
                 let term = fleet.cluster.controller.term;
-                Change::Coordinate { term, transition: fit_transition(fleet, transition, second, third) }
+                Change::Coordinate { term, transition: adapt_transition(fleet, transition, second, third) }
             }
             other => other.clone(),
         }
     }
 }
 
-fn fit_transition(fleet: &Fleet, transition: &Transition, second: usize, third: usize) -> Transition {
-    let pick = |of: Vec<(AppName, GenerationId)>| {
-        if of.is_empty() { None } else { Some(of[second % of.len()].clone()) }
+fn adapt_transition(fleet: &Fleet, transition: &Transition, second: usize, third: usize) -> Transition {
+    let pick = |keys: Vec<(AppName, GenerationId)>| {
+        if keys.is_empty() { None } else { Some(keys[second % keys.len()].clone()) }
     };
     let assigned: Vec<_> = fleet
         .assignments
@@ -456,11 +456,11 @@ fn fit_transition(fleet: &Fleet, transition: &Transition, second: usize, third: 
 }
 
 /// The fleet after these intents, each applied at the next index.
-pub(crate) fn grow(intents: &[Intent]) -> Fleet {
+pub(crate) fn build_fleet(intents: &[Intent]) -> Fleet {
     let mut fleet = Fleet::default();
     for (index, intent) in (1..).zip(intents) {
-        let command = Command { request: None, time: Timestamp(index * 10), change: intent.fit(&fleet) };
-        let _answer = fleet.apply(index, &command);
+        let command = Command { request: None, time: Timestamp(index * 10), change: intent.adapt(&fleet) };
+        let _result = fleet.apply(index, &command);
     }
     fleet
 }

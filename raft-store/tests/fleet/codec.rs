@@ -5,7 +5,7 @@ use std::{fmt::Write as _, path::PathBuf, time::Duration};
 use flotilla_raft_store::{codec::*, *};
 use proptest::{collection::vec, prelude::*};
 
-use crate::arbitrary::{arbitrary_command, arbitrary_intent, grow, member, name, past_of, spec};
+use crate::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet, history_of, member, name, spec};
 
 /// Encodings that stores out there hold. `UPDATE=1` writes new ones; never overwrite one that was released.
 fn check_golden(file: &str, bytes: &[u8]) -> Vec<u8> {
@@ -81,16 +81,16 @@ fn every_command() -> Batch {
             cut: false,
         },
         Change::ScaleApp { app, replicas: Some(flotilla_spec::Replicas::Count(3)), if_version: None },
-        Change::TakeControl { term: 4, node, day_offset: DayOffset::default() },
+        Change::TakeControl { term: 4, node, day_offset: WallClockOffset::default() },
     ];
-    let words = [
-        Steer::Pause,
-        Steer::Resume,
-        Steer::Promote { full: false },
-        Steer::Promote { full: true },
-        Steer::Abort,
+    let actions = [
+        RolloutAction::Pause,
+        RolloutAction::Resume,
+        RolloutAction::Promote { full: false },
+        RolloutAction::Promote { full: true },
+        RolloutAction::Abort,
     ];
-    changes.extend(words.map(|steer| Change::Steer { app: name(1), if_version: Some(4), steer }));
+    changes.extend(actions.map(|steer| Change::Steer { app: name(1), if_version: Some(4), steer }));
     let haproxy = Haproxy {
         address: "10.0.0.9:9999".to_owned(),
         node: Some(node),
@@ -118,7 +118,7 @@ fn every_command() -> Batch {
 }
 
 /// One answer of each kind.
-fn every_answer() -> Vec<Answer> {
+fn every_result() -> Vec<ApplyResult> {
     let app = name(1);
     let node = "n2".to_owned();
     let outcomes = [Outcome::Created, Outcome::Changed, Outcome::Unchanged, Outcome::Deleted];
@@ -165,29 +165,29 @@ fn every_answer() -> Vec<Answer> {
 fn small_fleet() -> Fleet {
     let mut fleet = Fleet::default();
     for (index, command) in (1..).zip(every_command().0) {
-        let _answer = fleet.apply(index, &Command { request: None, ..command });
+        let _result = fleet.apply(index, &Command { request: None, ..command });
     }
-    for (client, answer) in (1..).zip(every_answer()) {
-        let answered = AnsweredRequest { sequence: 2, answer, index: client };
+    for (client, answer) in (1..).zip(every_result()) {
+        let answered = CompletedRequest { sequence: 2, answer, index: client };
         fleet.requests.insert(format!("client-{client}"), answered.into());
     }
     fleet
 }
 
 #[test]
-fn commands_are_encoded_as_ever() {
+fn the_encoding_of_commands_is_stable() {
     let batch = every_command();
     assert_eq!(decode_batch(&check_golden("batch.hex", &encode_batch(&batch))), Ok(batch));
 }
 
 #[test]
-fn answers_are_encoded_as_ever() {
-    let answers = every_answer();
-    assert_eq!(decode_answers(&check_golden("answers.hex", &encode_answers(&answers))), Ok(answers));
+fn the_encoding_of_results_is_stable() {
+    let results = every_result();
+    assert_eq!(decode_results(&check_golden("answers.hex", &encode_results(&results))), Ok(results));
 }
 
 #[test]
-fn a_fleet_is_encoded_as_ever() {
+fn the_encoding_of_a_fleet_is_stable() {
     let fleet = small_fleet();
     assert!(!fleet.apps.is_empty() && !fleet.rollouts.is_empty() && !fleet.assignments.is_empty());
     assert_eq!(fleet.balancers.len(), 4, "one was removed");
@@ -196,17 +196,17 @@ fn a_fleet_is_encoded_as_ever() {
 
 /// The first release is commit 2eaca63, whose fleets had no time of their own.
 #[test]
-fn a_fleet_of_the_first_release_goes_on_from_its_newest_stamp() {
+fn a_fleet_of_the_first_release_resumes_from_its_newest_timestamp() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/fleet-2eaca63.hex");
     let fleet = decode_fleet(&from_hex(&std::fs::read_to_string(path).unwrap())).unwrap();
-    assert_eq!((fleet.time, fleet.cluster.day_offset), (Timestamp(1_700_000_000_000), DayOffset(0)));
+    assert_eq!((fleet.time, fleet.cluster.day_offset), (Timestamp(1_700_000_000_000), WallClockOffset(0)));
     assert!(!fleet.apps.is_empty() && fleet.balancers.len() == 4);
 }
 
 #[test]
-fn what_comes_back_from_a_backup_is_encoded_as_ever() {
+fn the_encoding_of_restored_apps_is_stable() {
     let spec = spec(&name(1), &[8080]);
-    let past = past_of(&spec, 2);
+    let past = history_of(&spec, 2);
     let apply = ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] };
     let change = Change::RestoreApps { apps: vec![RestoreApp { apply, version: 4, past }] };
     let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
@@ -214,13 +214,13 @@ fn what_comes_back_from_a_backup_is_encoded_as_ever() {
 }
 
 #[test]
-fn what_people_decide_about_targets_is_encoded_as_ever() {
+fn the_encoding_of_target_overrides_is_stable() {
     let orders = [
-        TargetOrder::Drain,
-        TargetOrder::Undrain,
-        TargetOrder::Weigh(Some(0)),
-        TargetOrder::Weigh(Some(7)),
-        TargetOrder::Weigh(None),
+        TargetOverride::Drain,
+        TargetOverride::Undrain,
+        TargetOverride::Weigh(Some(0)),
+        TargetOverride::Weigh(Some(7)),
+        TargetOverride::Weigh(None),
     ];
     let command = |order| {
         let change = Change::SetTarget { app: name(1), target: "10.0.0.1:80".to_owned(), order };
@@ -231,11 +231,11 @@ fn what_people_decide_about_targets_is_encoded_as_ever() {
 }
 
 #[test]
-fn a_setting_for_a_serving_target_is_encoded_as_ever() {
+fn the_encoding_of_a_serving_target_override_is_stable() {
     let change = Change::SetServingTarget {
         app: name(1),
         target: "10.0.0.1:80".to_owned(),
-        order: TargetOrder::Drain,
+        order: TargetOverride::Drain,
     };
     let change = Change::By { who: "admin".to_owned(), change: Box::new(change) };
     let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
@@ -243,7 +243,7 @@ fn a_setting_for_a_serving_target_is_encoded_as_ever() {
 }
 
 #[test]
-fn joins_during_a_rollout_are_encoded_as_ever() {
+fn the_encoding_of_joins_during_a_rollout_is_stable() {
     let (generation, node) = (GenerationId(7), NodeId(2));
     let transitions = [
         Transition::PlaceStable { app: name(1), generation, node },
@@ -258,14 +258,14 @@ fn joins_during_a_rollout_are_encoded_as_ever() {
 }
 
 #[test]
-fn what_a_sync_tells_is_encoded_as_ever() {
+fn the_encoding_of_sync_events_is_stable() {
     let change = Change::Tell { source: "shop".to_owned(), message: "two mistakes".to_owned() };
     let batch = Batch(vec![Command { request: None, time: Timestamp(7), change }]);
     assert_eq!(decode_batch(&check_golden("tell.hex", &encode_batch(&batch))), Ok(batch));
 }
 
 #[test]
-fn what_a_newer_version_wrote_stops_the_node() {
+fn data_written_by_a_newer_version_fails_to_decode() {
     let check = |bytes: &[u8]| {
         let decoded = decode_batch(bytes);
         assert!(matches!(decoded, Err(DecodeError::Newer { .. })), "{bytes:02x?}: {decoded:?}");
@@ -285,13 +285,13 @@ fn what_a_newer_version_wrote_stops_the_node() {
 }
 
 #[test]
-fn nothing_is_not_a_batch() {
+fn empty_input_is_not_a_batch() {
     assert!(matches!(decode_batch(&[]), Err(DecodeError::Corrupt { .. })));
     assert_eq!(decode_batch(&[1]), Ok(Batch(Vec::new())));
 }
 
 #[test]
-fn a_spec_of_the_past_is_written_once() {
+fn a_spec_in_the_history_is_encoded_only_once() {
     let mut fleet = small_fleet();
     fleet.requests.clear();
     let text = encode_fleet(&fleet);
@@ -304,7 +304,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_batch_reads_back(mut commands in vec(arbitrary_command(), 0..6)) {
+    fn a_batch_round_trips(mut commands in vec(arbitrary_command(), 0..6)) {
         // The same changes once more, for a user whose name is written down with them.
         let by_user = |command: &Command| {
             let change = Change::By { who: "ann".to_owned(), change: Box::new(command.change.clone()) };
@@ -316,8 +316,8 @@ proptest! {
     }
 
     #[test]
-    fn a_fleet_reads_back(intents in vec(arbitrary_intent(), 0..80)) {
-        let fleet = grow(&intents);
+    fn a_fleet_round_trips(intents in vec(arbitrary_intent(), 0..80)) {
+        let fleet = build_fleet(&intents);
         let bytes = encode_fleet(&fleet);
         let read = decode_fleet(&bytes).unwrap();
         prop_assert_eq!(&read, &fleet);
@@ -330,12 +330,12 @@ proptest! {
             *first = 1;
         }
         let _batch = decode_batch(&bytes);
-        let _answers = decode_answers(&bytes);
+        let _results = decode_results(&bytes);
         let _fleet = decode_fleet(&bytes);
     }
 
     #[test]
-    fn flipped_bits_never_panic_and_what_reads_can_be_applied(
+    fn flipped_bits_never_panic_and_whatever_decodes_can_be_applied(
         commands in vec(arbitrary_command(), 1..6),
         intents in vec(arbitrary_intent(), 1..40),
         flips in vec(any::<(usize, u8)>(), 1..4),
@@ -347,19 +347,19 @@ proptest! {
             }
             bytes
         };
-        let fleet = grow(&intents);
+        let fleet = build_fleet(&intents);
         let fleets = [decode_fleet(&flip(encode_fleet(&fleet))).ok(), Some(fleet)];
         let flipped = decode_batch(&flip(encode_batch(&Batch(commands.clone())))).unwrap_or(Batch(Vec::new()));
         for mut fleet in fleets.into_iter().flatten() {
             for command in commands.iter().chain(&flipped.0) {
-                let _answer = fleet.apply(fleet.index.wrapping_add(1), command);
+                let _result = fleet.apply(fleet.index.wrapping_add(1), command);
             }
         }
     }
 }
 
 #[test]
-fn changes_of_modules_are_encoded_as_ever() {
+fn the_encoding_of_module_changes_is_stable() {
     let part = ModulePart { size: 9, packed: "packed".into() };
     let changes = [
         ModuleChange::Add { size: 9, offset: 0, part },

@@ -20,8 +20,8 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Batch, Change, ClusterId, Command, DayOffset, Desired, Fleet, GenerationId, Member, NodeId,
-    Step, Timestamp, Transition,
+    ApplyApp, Batch, Change, ClusterId, Command, Desired, Fleet, GenerationId, Member, NodeId, Step,
+    Timestamp, Transition, WallClockOffset,
     codec::{decode_batch, decode_fleet, encode_batch, encode_fleet},
 };
 use flotilla_spec::{AppName, AppSpec};
@@ -46,7 +46,7 @@ impl Leader {
     }
 
     /// A rollout without a bake: asked for, shifted, complete.
-    fn change(&mut self, app: usize, port: u16) -> (AppName, GenerationId) {
+    fn roll_out(&mut self, app: usize, port: u16) -> (AppName, GenerationId) {
         let json = format!(r#"{{"name":"app-{app}","listen":[0],"targets":["10.0.0.1:{port}"]}}"#);
         let spec = AppSpec::from_json(json.as_bytes()).unwrap();
         let name = spec.name.clone();
@@ -72,20 +72,20 @@ impl Leader {
 /// One node's copy, from what came over the wire.
 struct Learner {
     fleet: Arc<Fleet>,
-    installed: Duration,
-    followed: Duration,
+    install_time: Duration,
+    apply_time: Duration,
 }
 
 impl Learner {
     fn install(snapshot: &[u8]) -> Self {
-        let began = Instant::now();
+        let started = Instant::now();
         let fleet = Arc::new(decode_fleet(snapshot).unwrap());
-        Self { fleet, installed: began.elapsed(), followed: Duration::ZERO }
+        Self { fleet, install_time: started.elapsed(), apply_time: Duration::ZERO }
     }
 
     /// Returns the apps of which something has changed.
-    fn follow(&mut self, entries: &[(u64, Vec<u8>)]) -> usize {
-        let began = Instant::now();
+    fn apply_entries(&mut self, entries: &[(u64, Vec<u8>)]) -> usize {
+        let started = Instant::now();
         let before = self.fleet.clone();
         for (index, bytes) in entries {
             let Batch(commands) = decode_batch(bytes).unwrap();
@@ -93,14 +93,14 @@ impl Learner {
             commands.iter().for_each(|command| drop(fleet.apply(*index, command)));
         }
         let changed = self.fleet.apps_changed_since(&before).len();
-        self.followed = began.elapsed();
+        self.apply_time = started.elapsed();
         changed
     }
 }
 
 /// The median and the longest.
-fn of_one(learners: &[Learner], took: impl Fn(&Learner) -> Duration) -> (Duration, Duration) {
-    let mut times: Vec<Duration> = learners.iter().map(took).collect();
+fn median_and_max(learners: &[Learner], duration: impl Fn(&Learner) -> Duration) -> (Duration, Duration) {
+    let mut times: Vec<Duration> = learners.iter().map(duration).collect();
     times.sort_unstable();
     (times[times.len() / 2], times[times.len() - 1])
 }
@@ -110,8 +110,12 @@ fn leader(apps: usize) -> Leader {
     let (id, name) = (ClusterId("c1".to_owned()), "fra".to_owned());
     leader.write(vec![Change::InitCluster { id, name, member: member(1) }]);
     (2..=NODES).for_each(|node| leader.write(vec![Change::AddMember { member: member(node) }]));
-    leader.write(vec![Change::TakeControl { term: 1, node: NodeId(1), day_offset: DayOffset::default() }]);
-    (0..apps).for_each(|app| drop(leader.change(app, 80)));
+    leader.write(vec![Change::TakeControl {
+        term: 1,
+        node: NodeId(1),
+        day_offset: WallClockOffset::default(),
+    }]);
+    (0..apps).for_each(|app| drop(leader.roll_out(app, 80)));
     leader.entries.clear();
     leader
 }
@@ -122,54 +126,56 @@ fn member(number: usize) -> Member {
 }
 
 /// On all processors; the time until the last one is done.
-fn on_all<T: Send>(learners: &mut [T], work: impl Fn(&mut T) + Sync) -> Duration {
+fn run_in_parallel<T: Send>(learners: &mut [T], work: impl Fn(&mut T) + Sync) -> Duration {
     let threads = thread::available_parallelism().map_or(1, usize::from);
-    let began = Instant::now();
+    let started = Instant::now();
     thread::scope(|scope| {
         for part in learners.chunks_mut(learners.len().div_ceil(threads)) {
             scope.spawn(|| part.iter_mut().for_each(&work));
         }
     });
-    began.elapsed()
+    started.elapsed()
 }
 
 /// `APPS=100 cargo test --release -p flotilla-raft-store --test fleet -- learners:: --ignored --nocapture`
 #[test]
 #[ignore = "a measurement"]
-fn one_change_is_at_a_thousand_learners_within_a_second() {
+fn one_change_reaches_a_thousand_learners_within_a_second() {
     let apps = std::env::var("APPS").map_or(100, |text| text.parse().unwrap());
     let mut leader = leader(apps);
     let snapshot = encode_fleet(&leader.fleet);
-    let (app, generation) = leader.change(apps / 2, 81);
+    let (app, generation) = leader.roll_out(apps / 2, 81);
     let digest = leader.fleet.digest();
 
     let mut learners: Vec<Option<Learner>> = (0..NODES).map(|_| None).collect();
-    let installed = on_all(&mut learners, |learner| *learner = Some(Learner::install(&snapshot)));
-    let followed = on_all(&mut learners, |learner| {
-        assert_eq!(learner.as_mut().unwrap().follow(&leader.entries), 1);
+    let install_time = run_in_parallel(&mut learners, |learner| *learner = Some(Learner::install(&snapshot)));
+    let apply_time = run_in_parallel(&mut learners, |learner| {
+        assert_eq!(learner.as_mut().unwrap().apply_entries(&leader.entries), 1);
     });
     let learners: Vec<Learner> = learners.into_iter().flatten().collect();
     let bytes: usize = leader.entries.iter().map(|(_, entry)| entry.len()).sum();
     eprintln!(
-        "{NODES} learners in one process, {apps} apps: snapshot of {} bytes in {installed:.1?}, {} entries of {bytes} bytes in {followed:.1?}",
+        "{NODES} learners in one process, {apps} apps: snapshot of {} bytes in {install_time:.1?}, {} entries of {bytes} bytes in {apply_time:.1?}",
         snapshot.len(),
         leader.entries.len(),
     );
-    let (of_snapshot, of_entries) =
-        (of_one(&learners, |learner| learner.installed), of_one(&learners, |learner| learner.followed));
+    let (snapshot_times, entry_times) = (
+        median_and_max(&learners, |learner| learner.install_time),
+        median_and_max(&learners, |learner| learner.apply_time),
+    );
     eprintln!(
         "of that one learner, median and longest: snapshot {:.1?}, {:.1?}; entries {:.1?}, {:.1?}",
-        of_snapshot.0, of_snapshot.1, of_entries.0, of_entries.1
+        snapshot_times.0, snapshot_times.1, entry_times.0, entry_times.1
     );
     let mut serve = 0;
     for learner in learners {
         assert_eq!(learner.fleet.digest(), digest);
-        let asked = |node: &&NodeId| {
-            let asked = learner.fleet.assignment(**node, &app, generation);
-            asked.is_some_and(|asked| asked.desired == Desired::Serve)
+        let assigned = |node: &&NodeId| {
+            let assigned = learner.fleet.assignment(**node, &app, generation);
+            assigned.is_some_and(|assigned| assigned.desired == Desired::Serve)
         };
-        serve += learner.fleet.members.keys().filter(asked).count();
+        serve += learner.fleet.members.keys().filter(assigned).count();
     }
     assert_eq!(serve, NODES * REPLICAS);
-    assert!(followed < Duration::from_secs(1), "{followed:?}");
+    assert!(apply_time < Duration::from_secs(1), "{apply_time:?}");
 }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    Batch, Change, ClusterId, Command, Identity, LogStore, Member, NodeId, OpenError, Opened, Store,
+    Batch, Change, ClusterId, Command, Identity, LogStore, Member, NodeId, OpenError, OpenedStore, Store,
     StoreOptions, Timestamp, Transition,
     types::{Entry, LogId, Raft, Snapshot, Timings, TypeConfig, Vote, recommended_config},
 };
@@ -31,7 +31,7 @@ use openraft::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-pub(crate) const DIR: &str = "FLOTILLA_TEST_DIR";
+pub(crate) const DIR_ENV: &str = "FLOTILLA_TEST_DIR";
 
 pub(crate) fn identity() -> Identity {
     Identity {
@@ -42,16 +42,16 @@ pub(crate) fn identity() -> Identity {
     }
 }
 
-pub(crate) async fn create(dir: &Path) -> Opened {
+pub(crate) async fn create(dir: &Path) -> OpenedStore {
     Store::create(dir, &identity(), StoreOptions::default()).await.unwrap()
 }
 
-pub(crate) async fn open(dir: &Path) -> Result<Opened, OpenError> {
+pub(crate) async fn open(dir: &Path) -> Result<OpenedStore, OpenError> {
     Store::open(dir, StoreOptions::default()).await
 }
 
 /// Returns when another store may open the directory.
-pub(crate) async fn close(opened: Opened) {
+pub(crate) async fn close(opened: OpenedStore) {
     let status = opened.status.clone();
     drop(opened);
     tokio::time::timeout(Duration::from_secs(10), status.closed()).await.expect("the store closes");
@@ -64,10 +64,10 @@ pub(crate) fn log_id(index: u64) -> LogId {
 /// Every 17th takes several chunks, the others one.
 pub(crate) fn entry(index: u64) -> Entry {
     let bytes = if index % 17 == 3 { 20_000 } else { index * 37 % 500 };
-    entry_of(index, usize::try_from(bytes).unwrap())
+    entry_with_size(index, usize::try_from(bytes).unwrap())
 }
 
-pub(crate) fn entry_of(index: u64, bytes: usize) -> Entry {
+pub(crate) fn entry_with_size(index: u64, bytes: usize) -> Entry {
     let reason = format!("{index:08}").chars().cycle().take(bytes).collect();
     let transition =
         Transition::RollBack { app: AppName::parse("shop").unwrap(), generation: index.into(), reason };
@@ -84,13 +84,13 @@ pub(crate) async fn append(log: &mut LogStore, indexes: Range<u64>) {
 }
 
 /// Appends, commits and applies, as Raft does.
-pub(crate) async fn write(opened: &mut Opened, indexes: Range<u64>) {
+pub(crate) async fn write(opened: &mut OpenedStore, indexes: Range<u64>) {
     append(&mut opened.log, indexes.clone()).await;
     opened.log.save_committed(Some(log_id(indexes.end - 1))).await.unwrap();
     opened.state_machine.apply(indexes.map(entry)).await.unwrap();
 }
 
-pub(crate) async fn build_snapshot(opened: &mut Opened) {
+pub(crate) async fn build_snapshot(opened: &mut OpenedStore) {
     opened.state_machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn vote(term: u64) -> Vote {
 pub(crate) fn spawn_child(name: &str, dir: &Path) -> (Child, BufReader<ChildStdout>) {
     let mut child = Process::new(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", name, "--nocapture"])
-        .env(DIR, dir)
+        .env(DIR_ENV, dir)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -138,15 +138,15 @@ pub(crate) fn spawn_child(name: &str, dir: &Path) -> (Child, BufReader<ChildStdo
 }
 
 /// Reads up to and including the line `wanted`.
-pub(crate) fn wait_for_line(stdout: &mut BufReader<ChildStdout>, wanted: &str) {
+pub(crate) fn wait_for_line(stdout: &mut BufReader<ChildStdout>, expected: &str) {
     let mut line = String::new();
     while stdout.read_line(&mut line).unwrap() > 0 {
-        if line.trim_end() == wanted {
+        if line.trim_end() == expected {
             return;
         }
         line.clear();
     }
-    panic!("the child ended without saying `{wanted}`");
+    panic!("the child ended without saying `{expected}`");
 }
 
 pub(crate) fn copy_dir(from: &Path, to: &Path) {
@@ -169,39 +169,42 @@ pub(crate) struct Network {
 }
 
 /// The way to one peer.
-pub(crate) struct Link {
+pub(crate) struct PeerClient {
     network: Network,
     target: NodeId,
 }
 
-type Called<T, E = Infallible> = Result<T, RPCError<NodeId, BasicNode, RaftError<NodeId, E>>>;
+type RpcResult<T, E = Infallible> = Result<T, RPCError<NodeId, BasicNode, RaftError<NodeId, E>>>;
 
-impl Link {
+impl PeerClient {
     fn peer<E: std::error::Error>(&self) -> Result<Raft, RPCError<NodeId, BasicNode, E>> {
         let peer = self.network.peers.lock().unwrap().get(&self.target).cloned();
-        peer.ok_or_else(|| RPCError::Unreachable(Unreachable::new(&silence())))
+        peer.ok_or_else(|| RPCError::Unreachable(Unreachable::new(&not_connected())))
     }
 
-    fn answer<T, E: std::error::Error>(&self, answer: Result<T, RaftError<NodeId, E>>) -> Called<T, E> {
-        answer.map_err(|err| RPCError::RemoteError(RemoteError::new(self.target, err)))
+    fn map_remote_error<T, E: std::error::Error>(
+        &self,
+        result: Result<T, RaftError<NodeId, E>>,
+    ) -> RpcResult<T, E> {
+        result.map_err(|err| RPCError::RemoteError(RemoteError::new(self.target, err)))
     }
 }
 
 impl openraft::RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Link;
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, _node: &BasicNode) -> Link {
-        Link { network: self.clone(), target }
+    async fn new_client(&mut self, target: NodeId, _node: &BasicNode) -> PeerClient {
+        PeerClient { network: self.clone(), target }
     }
 }
 
-impl openraft::RaftNetwork<TypeConfig> for Link {
+impl openraft::RaftNetwork<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Called<AppendEntriesResponse<NodeId>> {
-        self.answer(self.peer()?.append_entries(rpc).await)
+    ) -> RpcResult<AppendEntriesResponse<NodeId>> {
+        self.map_remote_error(self.peer()?.append_entries(rpc).await)
     }
 
     async fn full_snapshot(
@@ -211,7 +214,7 @@ impl openraft::RaftNetwork<TypeConfig> for Link {
         _: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
-        let peer = self.peer::<Infallible>().map_err(|_| Unreachable::new(&silence()))?;
+        let peer = self.peer::<Infallible>().map_err(|_| Unreachable::new(&not_connected()))?;
         let mut received = peer.begin_receiving_snapshot().await.unwrap();
         let mut chunk = [0; 256];
         loop {
@@ -226,17 +229,17 @@ impl openraft::RaftNetwork<TypeConfig> for Link {
         Ok(installed.unwrap())
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<NodeId>, _: RPCOption) -> Called<VoteResponse<NodeId>> {
-        self.answer(self.peer()?.vote(rpc).await)
+    async fn vote(&mut self, rpc: VoteRequest<NodeId>, _: RPCOption) -> RpcResult<VoteResponse<NodeId>> {
+        self.map_remote_error(self.peer()?.vote(rpc).await)
     }
 }
 
-fn silence() -> std::io::Error {
+fn not_connected() -> std::io::Error {
     std::io::ErrorKind::NotConnected.into()
 }
 
 /// A node that peers reach through `network`.
-pub(crate) async fn start(opened: Opened, network: &Network) -> Raft {
+pub(crate) async fn start(opened: OpenedStore, network: &Network) -> Raft {
     let config = Arc::new(recommended_config(Timings::faster(10)));
     let node = opened.identity.node;
     let raft = Raft::new(node, config, network.clone(), opened.log, opened.state_machine).await.unwrap();
@@ -244,10 +247,10 @@ pub(crate) async fn start(opened: Opened, network: &Network) -> Raft {
     raft
 }
 
-pub(crate) const PATIENCE: Option<Duration> = Some(Duration::from_secs(10));
+pub(crate) const TIMEOUT: Option<Duration> = Some(Duration::from_secs(10));
 
 /// Makes `raft` the only voter and waits until it leads.
-pub(crate) async fn lead(raft: &Raft) {
+pub(crate) async fn become_leader(raft: &Raft) {
     raft.initialize(BTreeSet::from([identity().node])).await.unwrap();
-    raft.wait(PATIENCE).state(openraft::ServerState::Leader, "the only voter leads").await.unwrap();
+    raft.wait(TIMEOUT).state(openraft::ServerState::Leader, "the only voter leads").await.unwrap();
 }

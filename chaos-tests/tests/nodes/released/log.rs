@@ -72,7 +72,7 @@ fn each_entry_of_a_0_1_log_has_the_effect_that_it_had() {
             let answers: Vec<_> = batch.0.iter().map(|command| fleet.apply(index, command)).collect();
             // Fleets of that version had no time of their own.
             let as_then = Fleet { time: Timestamp(0), ..fleet.clone() };
-            let bytes = [codec::encode_answers(&answers), codec::encode_fleet(&as_then)].concat();
+            let bytes = [codec::encode_results(&answers), codec::encode_fleet(&as_then)].concat();
             let now = format!("{:08x}", crc32fast::hash(&bytes));
             assert_eq!(now, then, "log {log}, entry {index}: {batch:#?} {answers:#?}");
         }

@@ -162,7 +162,7 @@ fn every_field_of_a_spec_that_came_later_is_marked() {
         .collect();
     assert!(
         unmarked.is_empty(),
-        "add a line to FIELDS of raft-store/src/level.rs for each:\n{}",
+        "add a line to FIELDS of raft-store/src/schema_version.rs for each:\n{}",
         unmarked.join("\n")
     );
 }

@@ -117,7 +117,7 @@ fn announced(taken: &[Command]) -> Option<&Member> {
     })
 }
 
-/// A fleet with a member of version 0.1, for [`Fleet::check_known`].
+/// A fleet with a member of version 0.1, for [`Fleet::check_supported`].
 fn fleet_of_0_1(taken: &[Command]) -> Fleet {
     let announced = announced(taken).expect("n1 says that it is upgraded").clone();
     let member = Member { binary_version: "0.1.0".to_owned(), ..announced };
@@ -162,7 +162,7 @@ async fn members_of_0_1_elect_a_node_of_today_and_hear_nothing_that_they_do_not_
         let applied = taken.iter().any(|command| matches!(command.change, Change::ApplyApps { .. }));
         assert!(applied, "{taken:?}");
         for command in &*taken {
-            before.check_known(&command.change).unwrap();
+            before.check_supported(&command.change).unwrap();
         }
         // The node asks them things that they do not know, and goes on without an answer.
         assert!(!member.unknown.lock().unwrap().is_empty());

@@ -3,7 +3,7 @@
 use std::{process::Stdio, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use flotilla_raft_store::{OpenOrder, Proof};
+use flotilla_raft_store::{Challenge, OpenOrder};
 use flotilla_spec::ChallengeKind;
 use sha2::{Digest as _, Sha256};
 use tracing::warn;
@@ -14,7 +14,7 @@ use super::{Cause, Client, Failure, failure::one_line};
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Client {
-    pub(super) async fn set_record(&self, host: &str, proof: &Proof) -> Result<(), Failure> {
+    pub(super) async fn set_record(&self, host: &str, proof: &Challenge) -> Result<(), Failure> {
         self.run_dns_command("set", host, proof).await.map_err(|why| Failure::new(Cause::DnsCommand, why))
     }
 
@@ -28,7 +28,7 @@ impl Client {
         }
     }
 
-    async fn run_dns_command(&self, verb: &str, host: &str, proof: &Proof) -> Result<(), String> {
+    async fn run_dns_command(&self, verb: &str, host: &str, proof: &Challenge) -> Result<(), String> {
         let program = self.config.dns_command.as_ref();
         let program = program.ok_or_else(|| format!("node {} has no `dns_command`", self.config.name))?;
         let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context as _;
 use flotilla_proxy::certificate::{self, Facts, select::Validity};
 use flotilla_raft_store::{
-    Availability, Certificate, Level, OpenOrder, OrderChange, Origin, Proof, Timestamp,
+    Availability, Certificate, Challenge, OpenOrder, OrderChange, Origin, SchemaVersion, Timestamp,
 };
 use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
 use instant_acme::{
@@ -56,7 +56,7 @@ impl Client {
         let after = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
         let not_before = Timestamp(self.replica.now().0.saturating_add(after));
         let (host, problem, ends) = (host.to_owned(), failure.message, ends_order);
-        let change = match fleet.level() >= Level::V0_3 {
+        let change = match fleet.supported_schema_version() >= SchemaVersion::V0_3 {
             true => OrderChange::RecordFailure { host, problem, not_before, ends },
             false => OrderChange::Fail { host, problem, not_before, ends },
         };
@@ -160,7 +160,7 @@ impl Client {
         order: &mut Order,
         settings: &Acme,
         host: &str,
-    ) -> Result<Option<Proof>, Failure> {
+    ) -> Result<Option<Challenge>, Failure> {
         let failures = self.state(host).map_or(0, |order| order.failures);
         let mut allowed = challenge::by_preference(&self.replica.fleet(), settings);
         allowed.retain(|kind| *kind != ChallengeKind::Dns || self.config.dns_command.is_some());
@@ -185,7 +185,7 @@ impl Client {
         };
         let challenge = authorization.challenge(type_of(kind)).context("the challenge is gone")?;
         let answer = challenge.key_authorization().as_str().to_owned();
-        Ok(Some(Proof { kind, token: challenge.token.clone(), answer }))
+        Ok(Some(Challenge { kind, token: challenge.token.clone(), answer }))
     }
 
     /// Publishes the challenge response and asks the CA to validate it, unless an earlier attempt has.

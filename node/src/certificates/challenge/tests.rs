@@ -1,7 +1,8 @@
 use std::sync::Arc;
 
 use flotilla_raft_store::{
-    Balancer, BalancerKind, Blob, Generation, GenerationState, Issuer, OpenOrder, Order, Proof, spec_digest,
+    Balancer, BalancerKind, Blob, Challenge, Generation, GenerationState, Issuer, OpenOrder, Order,
+    spec_digest,
 };
 
 use super::*;
@@ -44,7 +45,7 @@ fn waiting(listen: &[&str]) -> (Fleet, AppName) {
 }
 
 fn order(fleet: &mut Fleet, kind: ChallengeKind) {
-    let proof = Proof { kind, token: "t".to_owned(), answer: "a".to_owned() };
+    let proof = Challenge { kind, token: "t".to_owned(), answer: "a".to_owned() };
     let open = OpenOrder { url: "u".to_owned(), key: Blob::default(), proof: Some(proof) };
     fleet.orders.insert("shop.example".to_owned(), Arc::new(Order { open: Some(open), ..Order::default() }));
 }

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{PassedPort, Proxy};
-use flotilla_raft_store::{Desired, Fleet, Identity, NodeId, Served, codec::decode_fleet};
+use flotilla_raft_store::{Desired, Fleet, Identity, LastKnownGood, NodeId, codec::decode_fleet};
 use flotilla_spec::AppName;
 use nix::{
     sys::{
@@ -92,13 +92,17 @@ impl Predecessor {
     }
 
     /// What the previous process served when it started this one; `None` if it belongs to no cluster.
-    pub(crate) fn served(&self, config: &Config) -> Option<Served> {
+    pub(crate) fn served(&self, config: &Config) -> Option<LastKnownGood> {
         self.fleet.clone().map(|fleet| served(NodeId(self.hello.node), fleet, config))
     }
 
     /// Prepares everything that serves, reports that, and takes the sockets over. Returns what the node served last;
     /// `None` if it belongs to no cluster.
-    pub(crate) async fn prepare(&mut self, config: &Config, proxy: &Proxy) -> anyhow::Result<Option<Served>> {
+    pub(crate) async fn prepare(
+        &mut self,
+        config: &Config,
+        proxy: &Proxy,
+    ) -> anyhow::Result<Option<LastKnownGood>> {
         proxy.await_sockets();
         let first = self.fleet.take();
         if let Some(fleet) = &first {
@@ -177,14 +181,14 @@ async fn warm_up(
     }
 }
 
-fn served(node: NodeId, fleet: Fleet, config: &Config) -> Served {
+fn served(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
     let identity = Identity {
         cluster: fleet.cluster.id.clone(),
         cluster_name: fleet.cluster.name.clone(),
         node,
         node_name: config.name.clone(),
     };
-    Served { identity, fleet: Arc::new(fleet) }
+    LastKnownGood { identity, fleet: Arc::new(fleet) }
 }
 
 /// Generations that serve well in the process before this one, and are not ready here yet.

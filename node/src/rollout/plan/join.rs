@@ -7,7 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::{Desired, GenerationId, GenerationState, Level, NodeId, Rollout, Transition};
+use flotilla_raft_store::{
+    Desired, GenerationId, GenerationState, NodeId, Rollout, SchemaVersion, Transition,
+};
 use flotilla_spec::{AppSpec, Replicas};
 
 use super::{Plan, View, Why};
@@ -114,7 +116,7 @@ fn missing(
 
 /// Checks that the generation can be assigned to the node now.
 fn check(view: &View<'_>, node: NodeId, generation: GenerationId, spec: &AppSpec) -> Result<(), Why> {
-    if view.fleet.level() < Level::V0_3 {
+    if view.fleet.supported_schema_version() < SchemaVersion::V0_3 {
         return Err(Why::OlderMembers);
     }
     // A new leader does not know yet which nodes are alive.

@@ -247,7 +247,7 @@ impl Forward<'_> {
             let (generation, rollout) = fleet.newest_rollout(&app)?;
             Some(Taker { app, host, generation, rollout })
         };
-        fleet.takers(self.view.name).into_iter().filter_map(newest).collect()
+        fleet.next_host_owners(self.view.name).into_iter().filter_map(newest).collect()
     }
 
     /// The reason to turn back because an app that was to take a host over went back itself: then this app keeps the

@@ -166,7 +166,7 @@ pub(super) fn exchangeable(view: &View<'_>, asked: &Asked<'_>) -> Option<Vec<u16
     if !is_rejected || !view.has_seen(asked.node, asked.assignment) {
         return None;
     }
-    let other = view.fleet.other_ports(asked.node, view.name, asked.generation, &report.taken_ports);
+    let other = view.fleet.replacement_ports(asked.node, view.name, asked.generation, &report.taken_ports);
     other.is_ok().then(|| report.taken_ports.clone())
 }
 

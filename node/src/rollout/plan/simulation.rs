@@ -13,7 +13,7 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, Fleet, NodeId, Reply, RolloutState, Steer, Step, Transition,
+    ApplyApp, Availability, Change, Fleet, NodeId, Reply, RolloutAction, RolloutState, Step, Transition,
 };
 use flotilla_spec::{AppName, Replicas, RolloutStrategy};
 
@@ -164,12 +164,12 @@ impl World {
             31..33 => self.new_leader(id),
             35..39 => {
                 let steer = self.random.pick(&[
-                    Steer::Pause,
-                    Steer::Resume,
-                    Steer::Resume,
-                    Steer::Promote { full: false },
-                    Steer::Promote { full: true },
-                    Steer::Abort,
+                    RolloutAction::Pause,
+                    RolloutAction::Resume,
+                    RolloutAction::Resume,
+                    RolloutAction::Promote { full: false },
+                    RolloutAction::Promote { full: true },
+                    RolloutAction::Abort,
                 ]);
                 self.user(Change::Steer { app: name, if_version: None, steer });
             }
@@ -434,7 +434,7 @@ fn check_completion(before: &Fleet, observed: &Observed, transition: &Transition
         let report = observed.live(*node).and_then(|seen| seen.generations.get(&(app.clone(), stable)));
         let serves = report
             .is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
-            && before.takes_traffic(*node, app) == Some(stable);
+            && before.newest_serving_generation(*node, app) == Some(stable);
         let could =
             placement::may_have(&spec.placement, member, true) && before.choose_ports(*node, spec).is_ok();
         assert!(

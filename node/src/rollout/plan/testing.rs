@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use flotilla_raft_store::{
-    Answer, Assignment, Change, ClusterId, Command, DayOffset, Desired, Fleet, GenerationId, Member, NodeId,
-    Timestamp,
+    ApplyResult, Assignment, Change, ClusterId, Command, Desired, Fleet, GenerationId, Member, NodeId,
+    Timestamp, WallClockOffset,
 };
 use flotilla_spec::{AppName, AppSpec};
 
@@ -29,7 +29,7 @@ impl Log {
         log
     }
 
-    pub(crate) fn apply(&mut self, change: Change) -> Answer {
+    pub(crate) fn apply(&mut self, change: Change) -> ApplyResult {
         self.index += 1;
         let answer = self.fleet.apply(self.index, &Command { request: None, time: self.now, change });
         assert_eq!(self.fleet.check(), Ok(()));
@@ -38,7 +38,7 @@ impl Log {
 
     pub(crate) fn take_control(&mut self, node: NodeId) {
         let term = self.fleet.cluster.controller.term + 1;
-        self.apply(Change::TakeControl { term, node, day_offset: DayOffset::default() }).unwrap();
+        self.apply(Change::TakeControl { term, node, day_offset: WallClockOffset::default() }).unwrap();
     }
 
     pub(crate) fn pass(&mut self, time: Duration) {

@@ -37,7 +37,7 @@ use std::{
 
 use flotilla_proxy::Tally;
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, GenerationId, Member, NodeId, Reply, Steer, Step, Transition,
+    ApplyApp, Availability, Change, GenerationId, Member, NodeId, Reply, RolloutAction, Step, Transition,
 };
 use flotilla_spec::AppName;
 
@@ -116,11 +116,11 @@ impl Story {
             }
             ["steer", name, word] => {
                 let steer = match *word {
-                    "pause" => Steer::Pause,
-                    "resume" => Steer::Resume,
-                    "promote" => Steer::Promote { full: false },
-                    "promote-in-full" => Steer::Promote { full: true },
-                    "abort" => Steer::Abort,
+                    "pause" => RolloutAction::Pause,
+                    "resume" => RolloutAction::Resume,
+                    "promote" => RolloutAction::Promote { full: false },
+                    "promote-in-full" => RolloutAction::Promote { full: true },
+                    "abort" => RolloutAction::Abort,
                     other => panic!("{other} is no word"),
                 };
                 self.change(Change::Steer { app: app(name), if_version: None, steer }, out);
@@ -423,7 +423,7 @@ impl Story {
             let term = self.log.fleet.cluster.controller.term;
             for transition in made.commands {
                 let change = Change::Coordinate { term, transition };
-                self.log.fleet.check_known(&change).unwrap();
+                self.log.fleet.check_supported(&change).unwrap();
                 self.log.apply(change.clone()).unwrap();
                 assert!(self.log.apply(change).is_err(), "a command did something twice");
             }

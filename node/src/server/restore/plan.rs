@@ -11,8 +11,8 @@ use std::{
 
 use flotilla_raft_store::{
     App, AppChanged, ApplyApp, Availability, Balancer, Change, Command, DeferredBalancer, Fleet,
-    GenerationId, HistoryEntry, Level, NodeId, Outcome, Reply, RestoreApp, RestoreChange, RolloutState,
-    ScaledBy, TargetOrder, TargetSetting, Timestamp,
+    GenerationId, HistoryEntry, NodeId, Outcome, Reply, RestoreApp, RestoreChange, RolloutState, ScaledBy,
+    SchemaVersion, TargetOverride, TargetSetting, Timestamp,
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
@@ -112,7 +112,7 @@ pub(super) fn plan(
 
 /// Whether apps can get their past versions back. Members of an older version would stop at the command for that.
 pub(super) fn can_read_the_past(fleet: &Fleet) -> bool {
-    fleet.level() >= Level::V0_2
+    fleet.supported_schema_version() >= SchemaVersion::V0_2
 }
 
 struct Trial<'a> {
@@ -242,8 +242,9 @@ impl Trial<'_> {
                 self.warn(&format!("the override of target {target} of app {app}"), why);
                 continue;
             }
-            let drain = setting.drained.filter(|_| drained.is_none()).map(|_| ("drain", TargetOrder::Drain));
-            let weigh = setting.weight.map(|weight| ("weight", TargetOrder::Weigh(Some(weight))));
+            let drain =
+                setting.drained.filter(|_| drained.is_none()).map(|_| ("drain", TargetOverride::Drain));
+            let weigh = setting.weight.map(|weight| ("weight", TargetOverride::Weigh(Some(weight))));
             for (what, order) in drain.into_iter().chain(weigh) {
                 let change = Change::SetTarget { app: app.clone(), target: target.clone(), order };
                 self.restore_override(format!("{what} of target {target} of app {app}"), change);
@@ -306,7 +307,7 @@ impl Trial<'_> {
     /// Applies a change to the copy, and adds it to the plan if it is accepted.
     fn attempt(&mut self, change: Change) -> Result<Reply, String> {
         let command = Command { request: None, time: self.now.fleet, change };
-        self.fleet.check_known(&command.change).map_err(|why| why.to_string())?;
+        self.fleet.check_supported(&command.change).map_err(|why| why.to_string())?;
         let mut after = self.fleet.clone();
         let reply = after.apply(self.fleet.index + 1, &command).map_err(|why| why.to_string())?;
         self.fleet = after;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::wire;
-use crate::codec::{DecodeError, app_name, known, port};
+use crate::codec::{DecodeError, read_app_name, read_port, required};
 use crate::{Balancer, BalancerKind, Haproxy, NodeId};
 
 pub(in crate::codec) fn write_balancer(name: &str, balancer: &Balancer) -> wire::Balancer {
@@ -34,7 +34,7 @@ pub(in crate::codec) fn write_balancer(name: &str, balancer: &Balancer) -> wire:
 }
 
 pub(in crate::codec) fn read_balancer(wire: wire::Balancer) -> Result<(String, Balancer), DecodeError> {
-    let kind = match known(wire.kind, "the kind of a balancer")? {
+    let kind = match required(wire.kind, "the kind of a balancer")? {
         wire::BalancerKind::Haproxy(haproxy) => BalancerKind::Haproxy(Haproxy {
             address: haproxy.address,
             node: haproxy.node.map(NodeId),
@@ -42,16 +42,16 @@ pub(in crate::codec) fn read_balancer(wire: wire::Balancer) -> Result<(String, B
             prefix: haproxy.prefix,
             options: haproxy.options,
         }),
-        wire::BalancerKind::AgentCheck(check) => BalancerKind::AgentCheck { port: port(check.port)? },
+        wire::BalancerKind::AgentCheck(check) => BalancerKind::AgentCheck { port: read_port(check.port)? },
         wire::BalancerKind::TcpCheck(check) => {
-            BalancerKind::TcpCheck { port: port(check.port)?, closes_on_drain: check.closes_on_drain }
+            BalancerKind::TcpCheck { port: read_port(check.port)?, closes_on_drain: check.closes_on_drain }
         }
         wire::BalancerKind::Envoy(envoy) => {
-            BalancerKind::Envoy { port: port(envoy.port)?, admin: envoy.admin }
+            BalancerKind::Envoy { port: read_port(envoy.port)?, admin: envoy.admin }
         }
         wire::BalancerKind::Nginx(node) => BalancerKind::Nginx { node: NodeId(node.node) },
     };
-    let apps = wire.apps.iter().map(|app| app_name(app)).collect::<Result<_, _>>()?;
+    let apps = wire.apps.iter().map(|app| read_app_name(app)).collect::<Result<_, _>>()?;
     let min_interval = Duration::from_millis(wire.min_interval_ms);
     Ok((wire.name, Balancer { apps, min_interval, kind }))
 }

@@ -3,24 +3,26 @@
 use std::time::Duration;
 
 use super::{millis, wire};
-use crate::codec::{DecodeError, known, port, read_json, write_json};
-use crate::{Availability, Ballot, Drain, DrainPhase, Member, NodeId, Presence, ReplaceMember, Timestamp};
+use crate::codec::{DecodeError, read_json, read_port, required, write_json};
+use crate::{
+    Availability, Drain, DrainPhase, Member, NodeId, Presence, ReplaceMember, Timestamp, VoterPreference,
+};
 
-pub(in crate::codec) fn write_ballot(ballot: Ballot) -> i32 {
-    let ballot = match ballot {
-        Ballot::Open => wire::Ballot::Open,
-        Ballot::Preferred => wire::Ballot::Preferred,
-        Ballot::Never => wire::Ballot::Never,
+pub(in crate::codec) fn write_voter_preference(preference: VoterPreference) -> i32 {
+    let preference = match preference {
+        VoterPreference::Open => wire::Ballot::Open,
+        VoterPreference::Preferred => wire::Ballot::Preferred,
+        VoterPreference::Never => wire::Ballot::Never,
     };
-    ballot.into()
+    preference.into()
 }
 
-pub(in crate::codec) fn read_ballot(ballot: i32) -> Result<Ballot, DecodeError> {
-    match wire::Ballot::try_from(ballot) {
-        Ok(wire::Ballot::Open) => Ok(Ballot::Open),
-        Ok(wire::Ballot::Preferred) => Ok(Ballot::Preferred),
-        Ok(wire::Ballot::Never) => Ok(Ballot::Never),
-        Err(_) => known(None, "who decides about a vote"),
+pub(in crate::codec) fn read_voter_preference(preference: i32) -> Result<VoterPreference, DecodeError> {
+    match wire::Ballot::try_from(preference) {
+        Ok(wire::Ballot::Open) => Ok(VoterPreference::Open),
+        Ok(wire::Ballot::Preferred) => Ok(VoterPreference::Preferred),
+        Ok(wire::Ballot::Never) => Ok(VoterPreference::Never),
+        Err(_) => required(None, "who decides about a vote"),
     }
 }
 
@@ -62,11 +64,11 @@ impl TryFrom<wire::Member> for Member {
             cluster_address: member.cluster_address,
             admin_address: member.admin_address,
             labels: member.labels,
-            port_pool: (port(member.port_pool_from)?, port(member.port_pool_to)?),
-            reserved_ports: member.reserved_ports.into_iter().map(port).collect::<Result<_, _>>()?,
-            availability: availability(member.availability)?,
+            port_pool: (read_port(member.port_pool_from)?, read_port(member.port_pool_to)?),
+            reserved_ports: member.reserved_ports.into_iter().map(read_port).collect::<Result<_, _>>()?,
+            availability: read_availability(member.availability)?,
             binary_version: member.binary_version,
-            drain: member.drain.map(drain).transpose()?,
+            drain: member.drain.map(read_drain).transpose()?,
             weight: member.weight,
             traffic_address: member.traffic_address,
         })
@@ -90,7 +92,7 @@ impl TryFrom<wire::ReplaceMember> for ReplaceMember {
     fn try_from(change: wire::ReplaceMember) -> Result<Self, DecodeError> {
         Ok(Self {
             former: NodeId(change.former),
-            member: known(change.member, "a member")?.try_into()?,
+            member: required(change.member, "a member")?.try_into()?,
             key: change.key.as_deref().map(read_json).transpose()?,
             invitation: change.invitation,
             diverged_store: change.diverged_store,
@@ -109,19 +111,19 @@ impl From<Availability> for wire::Availability {
     }
 }
 
-pub(super) fn availability(number: i32) -> Result<Availability, DecodeError> {
+pub(super) fn read_availability(number: i32) -> Result<Availability, DecodeError> {
     match wire::Availability::try_from(number) {
         Ok(wire::Availability::Active) => Ok(Availability::Active),
         Ok(wire::Availability::Cordoned) => Ok(Availability::Cordoned),
         Ok(wire::Availability::Draining) => Ok(Availability::Draining),
         Ok(wire::Availability::Left) => Ok(Availability::Left),
-        Ok(wire::Availability::Unknown) | Err(_) => known(None, "the availability of a member"),
+        Ok(wire::Availability::Unknown) | Err(_) => required(None, "the availability of a member"),
     }
 }
 
-pub(super) fn drain(wire: wire::Drain) -> Result<Drain, DecodeError> {
+pub(super) fn read_drain(wire: wire::Drain) -> Result<Drain, DecodeError> {
     Ok(Drain {
-        phase: drain_phase(wire.phase)?,
+        phase: read_drain_phase(wire.phase)?,
         since: Timestamp(wire.since),
         started: Timestamp(wire.started),
         deadline: Timestamp(wire.deadline),
@@ -142,14 +144,14 @@ impl From<DrainPhase> for wire::DrainPhase {
     }
 }
 
-pub(super) fn drain_phase(number: i32) -> Result<DrainPhase, DecodeError> {
+pub(super) fn read_drain_phase(number: i32) -> Result<DrainPhase, DecodeError> {
     match wire::DrainPhase::try_from(number) {
         Ok(wire::DrainPhase::LameDuck) => Ok(DrainPhase::LameDuck),
         Ok(wire::DrainPhase::Quiet) => Ok(DrainPhase::Quiet),
         Ok(wire::DrainPhase::Draining) => Ok(DrainPhase::Draining),
         Ok(wire::DrainPhase::Empty) => Ok(DrainPhase::Empty),
         Ok(wire::DrainPhase::Cut) => Ok(DrainPhase::Cut),
-        Ok(wire::DrainPhase::Unknown) | Err(_) => known(None, "the phase of a drain"),
+        Ok(wire::DrainPhase::Unknown) | Err(_) => required(None, "the phase of a drain"),
     }
 }
 
@@ -163,11 +165,11 @@ impl From<Presence> for wire::Presence {
     }
 }
 
-pub(super) fn presence(number: i32) -> Result<Presence, DecodeError> {
+pub(super) fn read_liveness(number: i32) -> Result<Presence, DecodeError> {
     match wire::Presence::try_from(number) {
         Ok(wire::Presence::Up) => Ok(Presence::Up),
         Ok(wire::Presence::Down) => Ok(Presence::Down),
         Ok(wire::Presence::Stopped) => Ok(Presence::Stopped),
-        Ok(wire::Presence::Unknown) | Err(_) => known(None, "whether a node is there"),
+        Ok(wire::Presence::Unknown) | Err(_) => required(None, "whether a node is there"),
     }
 }

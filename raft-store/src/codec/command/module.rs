@@ -2,7 +2,7 @@
 
 use flotilla_spec::ModuleDigest;
 
-use super::{super::module_digest, DecodeError, known, wire};
+use super::{super::read_module_digest, DecodeError, required, wire};
 use crate::{Change, ModuleChange, ModulePart};
 
 pub(super) fn write(digest: &ModuleDigest, change: &ModuleChange) -> wire::Module {
@@ -21,16 +21,16 @@ pub(super) fn write(digest: &ModuleDigest, change: &ModuleChange) -> wire::Modul
 }
 
 pub(super) fn read(wire: wire::Module) -> Result<Change, DecodeError> {
-    let change = match known(wire.change, "a change of a module")? {
+    let change = match required(wire.change, "a change of a module")? {
         wire::ModuleChange::Add(wire::AddPart { size, offset, part }) => {
-            ModuleChange::Add { size, offset, part: read_part(known(part, "a part of a module")?) }
+            ModuleChange::Add { size, offset, part: read_part(required(part, "a part of a module")?) }
         }
         wire::ModuleChange::Complete(begun) => ModuleChange::Complete { begun },
         wire::ModuleChange::Hold(_) => ModuleChange::Hold,
         wire::ModuleChange::Discard(begun) => ModuleChange::Discard { begun },
         wire::ModuleChange::Forget(begun) => ModuleChange::Forget { begun },
     };
-    Ok(Change::Module { module: module_digest(&wire.digest)?, change })
+    Ok(Change::Module { module: read_module_digest(&wire.digest)?, change })
 }
 
 pub(in super::super) fn write_part(part: &ModulePart) -> wire::ModulePart {

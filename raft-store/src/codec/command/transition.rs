@@ -1,8 +1,8 @@
 //! What the coordinator decides, and what a user tells a rollout, as protobuf.
 
-use super::{member::drain_phase, member::presence, wire};
-use crate::codec::{DecodeError, app_name, corrupt, known, port};
-use crate::{Desired, GenerationId, NodeId, Steer, Step, Timestamp, Transition};
+use super::{member::read_drain_phase, member::read_liveness, wire};
+use crate::codec::{DecodeError, corrupt, read_app_name, read_port, required};
+use crate::{Desired, GenerationId, NodeId, RolloutAction, Step, Timestamp, Transition};
 
 impl From<Desired> for wire::Desired {
     fn from(desired: Desired) -> Self {
@@ -15,40 +15,40 @@ impl From<Desired> for wire::Desired {
     }
 }
 
-pub(in crate::codec) fn desired(number: i32) -> Result<Desired, DecodeError> {
+pub(in crate::codec) fn read_desired(number: i32) -> Result<Desired, DecodeError> {
     match wire::Desired::try_from(number) {
         Ok(wire::Desired::Prepare) => Ok(Desired::Prepare),
         Ok(wire::Desired::Serve) => Ok(Desired::Serve),
         Ok(wire::Desired::Drain) => Ok(Desired::Drain),
         Ok(wire::Desired::Remove) => Ok(Desired::Remove),
-        Ok(wire::Desired::Unknown) | Err(_) => known(None, "what a node is asked to do"),
+        Ok(wire::Desired::Unknown) | Err(_) => required(None, "what a node is asked to do"),
     }
 }
 
 /// Encodes a transition. App and generation stay empty in one that is not about them.
-pub(super) fn coordinate(term: u64, transition: &Transition) -> wire::Coordinate {
+pub(super) fn write_transition(term: u64, transition: &Transition) -> wire::Coordinate {
     use wire::Transition as Wire;
     let empty = wire::Empty {};
     // Not every transition is about an app, or about a generation of it.
-    let none = GenerationId(0);
+    let no_generation = GenerationId(0);
     let (app, generation, transition) = match transition {
         Transition::Note { app, node, message } => {
             let note = wire::Note { node: node.0, message: message.clone() };
-            (Some(app), none, Wire::Note(note))
+            (Some(app), no_generation, Wire::Note(note))
         }
         Transition::AdvanceDrain { node, phase, why } => {
             let phase = wire::DrainPhase::from(*phase).into();
             let drain = wire::AdvanceDrain { node: node.0, phase, why: why.clone() };
-            (None, none, Wire::AdvanceDrain(drain))
+            (None, no_generation, Wire::AdvanceDrain(drain))
         }
         Transition::TellPresence { node, presence, why } => {
             let presence = wire::Presence::from(*presence).into();
-            let told = wire::TellPresence { node: node.0, presence, why: why.clone() };
-            (None, none, Wire::TellPresence(told))
+            let update = wire::TellPresence { node: node.0, presence, why: why.clone() };
+            (None, no_generation, Wire::TellPresence(update))
         }
         Transition::Scale { app, replicas, short, reason } => {
             let scale = wire::Scale { replicas: *replicas, short: *short, reason: reason.clone() };
-            (Some(app), none, Wire::Scale(scale))
+            (Some(app), no_generation, Wire::Scale(scale))
         }
         Transition::ChoosePorts { node, app, generation, taken } => {
             let taken = taken.iter().map(|port| u32::from(*port)).collect();
@@ -58,7 +58,7 @@ pub(super) fn coordinate(term: u64, transition: &Transition) -> wire::Coordinate
             Some(app),
             *generation,
             Wire::Advance(wire::Advance {
-                steps: steps.iter().map(|(node, step)| node_step(*node, step)).collect(),
+                steps: steps.iter().map(|(node, step)| write_node_step(*node, step)).collect(),
                 why: why.clone(),
             }),
         ),
@@ -93,11 +93,11 @@ pub(super) fn coordinate(term: u64, transition: &Transition) -> wire::Coordinate
     wire::Coordinate { term, app, generation: generation.0, transition: Some(transition) }
 }
 
-pub(super) fn transition(coordinate: wire::Coordinate) -> Result<Transition, DecodeError> {
+pub(super) fn read_transition(coordinate: wire::Coordinate) -> Result<Transition, DecodeError> {
     let generation = GenerationId(coordinate.generation);
     // A transition about a node has no app and does not look at this result.
-    let app = app_name(&coordinate.app);
-    Ok(match known(coordinate.transition, "a transition")? {
+    let app = read_app_name(&coordinate.app);
+    Ok(match required(coordinate.transition, "a transition")? {
         wire::Transition::Advance(advance) => {
             let steps = advance.steps.into_iter().map(read_node_step).collect::<Result<_, _>>()?;
             Transition::Advance { app: app?, generation, steps, why: advance.why }
@@ -110,28 +110,32 @@ pub(super) fn transition(coordinate: wire::Coordinate) -> Result<Transition, Dec
         wire::Transition::Pause(why) => Transition::Pause { app: app?, generation, reason: why.reason },
         wire::Transition::Assign(assign) => {
             let node = NodeId(assign.node);
-            Transition::Assign { node, app: app?, generation, desired: desired(assign.desired)? }
+            Transition::Assign { node, app: app?, generation, desired: read_desired(assign.desired)? }
         }
-        wire::Transition::Forget(on) => Transition::Forget { node: NodeId(on.node), app: app?, generation },
-        wire::Transition::Place(on) => Transition::Place { app: app?, generation, node: NodeId(on.node) },
-        wire::Transition::PlaceStable(on) => {
-            Transition::PlaceStable { app: app?, generation, node: NodeId(on.node) }
+        wire::Transition::Forget(fields) => {
+            Transition::Forget { node: NodeId(fields.node), app: app?, generation }
         }
-        wire::Transition::JoinRollout(on) => {
-            Transition::JoinRollout { app: app?, generation, node: NodeId(on.node) }
+        wire::Transition::Place(fields) => {
+            Transition::Place { app: app?, generation, node: NodeId(fields.node) }
+        }
+        wire::Transition::PlaceStable(fields) => {
+            Transition::PlaceStable { app: app?, generation, node: NodeId(fields.node) }
+        }
+        wire::Transition::JoinRollout(fields) => {
+            Transition::JoinRollout { app: app?, generation, node: NodeId(fields.node) }
         }
         wire::Transition::Note(wire::Note { node, message }) => {
             Transition::Note { app: app?, node: NodeId(node), message }
         }
         wire::Transition::ChoosePorts(wire::ChoosePorts { node, taken }) => {
-            let taken = taken.into_iter().map(port).collect::<Result<_, _>>()?;
+            let taken = taken.into_iter().map(read_port).collect::<Result<_, _>>()?;
             Transition::ChoosePorts { node: NodeId(node), app: app?, generation, taken }
         }
         wire::Transition::AdvanceDrain(wire::AdvanceDrain { node, phase, why }) => {
-            Transition::AdvanceDrain { node: NodeId(node), phase: drain_phase(phase)?, why }
+            Transition::AdvanceDrain { node: NodeId(node), phase: read_drain_phase(phase)?, why }
         }
-        wire::Transition::TellPresence(wire::TellPresence { node, presence: said, why }) => {
-            Transition::TellPresence { node: NodeId(node), presence: presence(said)?, why }
+        wire::Transition::TellPresence(wire::TellPresence { node, presence: number, why }) => {
+            Transition::TellPresence { node: NodeId(node), presence: read_liveness(number)?, why }
         }
         wire::Transition::Scale(wire::Scale { replicas, short, reason }) => {
             Transition::Scale { app: app?, replicas, short, reason }
@@ -139,12 +143,12 @@ pub(super) fn transition(coordinate: wire::Coordinate) -> Result<Transition, Dec
     })
 }
 
-pub(in crate::codec) fn node_step(node: NodeId, step: &Step) -> wire::NodeStep {
+pub(in crate::codec) fn write_node_step(node: NodeId, step: &Step) -> wire::NodeStep {
     let step = match step {
         Step::Preparing { since } => wire::Step::Preparing(since.0),
         Step::Ready => wire::Step::Ready(wire::Empty {}),
-        Step::Shifting { since, percent } => wire::Step::Shifting(share(*since, *percent)),
-        Step::Monitoring { since, percent } => wire::Step::Monitoring(share(*since, *percent)),
+        Step::Shifting { since, percent } => wire::Step::Shifting(write_share(*since, *percent)),
+        Step::Monitoring { since, percent } => wire::Step::Monitoring(write_share(*since, *percent)),
         Step::Done => wire::Step::Done(wire::Empty {}),
         Step::Failed { reason } => wire::Step::Failed(reason.clone()),
     };
@@ -152,46 +156,46 @@ pub(in crate::codec) fn node_step(node: NodeId, step: &Step) -> wire::NodeStep {
 }
 
 pub(in crate::codec) fn read_node_step(step: wire::NodeStep) -> Result<(NodeId, Step), DecodeError> {
-    let read = match known(step.step, "a step")? {
+    let decoded = match required(step.step, "a step")? {
         wire::Step::Preparing(since) => Step::Preparing { since: Timestamp(since) },
         wire::Step::Ready(_) => Step::Ready,
-        wire::Step::Shifting(wire::Share { since, percent: of }) => {
-            Step::Shifting { since: Timestamp(since), percent: percent(of)? }
+        wire::Step::Shifting(wire::Share { since, percent: number }) => {
+            Step::Shifting { since: Timestamp(since), percent: read_percent(number)? }
         }
-        wire::Step::Monitoring(wire::Share { since, percent: of }) => {
-            Step::Monitoring { since: Timestamp(since), percent: percent(of)? }
+        wire::Step::Monitoring(wire::Share { since, percent: number }) => {
+            Step::Monitoring { since: Timestamp(since), percent: read_percent(number)? }
         }
         wire::Step::Done(_) => Step::Done,
         wire::Step::Failed(reason) => Step::Failed { reason },
     };
-    Ok((NodeId(step.node), read))
+    Ok((NodeId(step.node), decoded))
 }
 
-pub(super) fn share(since: Timestamp, percent: u8) -> wire::Share {
+pub(super) fn write_share(since: Timestamp, percent: u8) -> wire::Share {
     wire::Share { since: since.0, percent: percent.into() }
 }
 
-pub(in crate::codec) fn percent(number: u32) -> Result<u8, DecodeError> {
+pub(in crate::codec) fn read_percent(number: u32) -> Result<u8, DecodeError> {
     u8::try_from(number).map_err(|_| corrupt(&format!("{number} is no share")))
 }
 
-pub(super) fn word(steer: Steer) -> wire::Word {
-    match steer {
-        Steer::Pause => wire::Word::Pause,
-        Steer::Resume => wire::Word::Resume,
-        Steer::Promote { full: false } => wire::Word::Promote,
-        Steer::Promote { full: true } => wire::Word::PromoteInFull,
-        Steer::Abort => wire::Word::Abort,
+pub(super) fn write_rollout_action(action: RolloutAction) -> wire::Word {
+    match action {
+        RolloutAction::Pause => wire::Word::Pause,
+        RolloutAction::Resume => wire::Word::Resume,
+        RolloutAction::Promote { full: false } => wire::Word::Promote,
+        RolloutAction::Promote { full: true } => wire::Word::PromoteInFull,
+        RolloutAction::Abort => wire::Word::Abort,
     }
 }
 
-pub(super) fn read_word(number: i32) -> Result<Steer, DecodeError> {
+pub(super) fn read_rollout_action(number: i32) -> Result<RolloutAction, DecodeError> {
     match wire::Word::try_from(number) {
-        Ok(wire::Word::Pause) => Ok(Steer::Pause),
-        Ok(wire::Word::Resume) => Ok(Steer::Resume),
-        Ok(wire::Word::Promote) => Ok(Steer::Promote { full: false }),
-        Ok(wire::Word::PromoteInFull) => Ok(Steer::Promote { full: true }),
-        Ok(wire::Word::Abort) => Ok(Steer::Abort),
-        Ok(wire::Word::Unknown) | Err(_) => known(None, "what a user tells a rollout"),
+        Ok(wire::Word::Pause) => Ok(RolloutAction::Pause),
+        Ok(wire::Word::Resume) => Ok(RolloutAction::Resume),
+        Ok(wire::Word::Promote) => Ok(RolloutAction::Promote { full: false }),
+        Ok(wire::Word::PromoteInFull) => Ok(RolloutAction::Promote { full: true }),
+        Ok(wire::Word::Abort) => Ok(RolloutAction::Abort),
+        Ok(wire::Word::Unknown) | Err(_) => required(None, "what a user tells a rollout"),
     }
 }

@@ -16,8 +16,8 @@ fn log_id(index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(1, NodeId(7)), index)
 }
 
-fn scan(purged: Option<u64>, entries: std::ops::Range<u64>) -> Scan {
-    Scan {
+fn scan(purged: Option<u64>, entries: std::ops::Range<u64>) -> LogScan {
+    LogScan {
         owner: Some(identity().owner()),
         purged: purged.map(log_id),
         first: (!entries.is_empty()).then_some(entries.start),
@@ -26,14 +26,19 @@ fn scan(purged: Option<u64>, entries: std::ops::Range<u64>) -> Scan {
     }
 }
 
-fn check(scan: &Scan, mark: Option<u64>, committed: Option<u64>, state: Option<u64>) -> Result<(), String> {
+fn check(
+    scan: &LogScan,
+    mark: Option<u64>,
+    committed: Option<u64>,
+    snapshot_index: Option<u64>,
+) -> Result<(), String> {
     let mark = MarkRecord { last: mark, committed: None };
-    judge(&identity(), &mark, committed.map(log_id).as_ref(), scan, state)
+    validate_log(&identity(), &mark, committed.map(log_id).as_ref(), scan, snapshot_index)
 }
 
 #[test]
-fn a_store_that_has_what_it_acknowledged_may_vote() {
-    for (what, scan, mark, committed, state) in [
+fn a_store_with_all_acknowledged_entries_is_valid() {
+    for (what, scan, mark, committed, snapshot_index) in [
         ("new", scan(None, 0..0), None, None, None),
         ("entries", scan(None, 0..10), Some(9), Some(9), None),
         ("more than the mark knows of", scan(None, 0..10), Some(5), Some(4), None),
@@ -42,16 +47,16 @@ fn a_store_that_has_what_it_acknowledged_may_vote() {
         ("installed, not yet purged", scan(None, 0..10), Some(99), Some(9), Some(99)),
         ("installed into an empty log", scan(None, 0..0), Some(99), None, Some(99)),
     ] {
-        assert_eq!(check(&scan, mark, committed, state), Ok(()), "{what}");
+        assert_eq!(check(&scan, mark, committed, snapshot_index), Ok(()), "{what}");
     }
 }
 
 #[test]
-fn a_store_that_has_forgotten_something_is_lost() {
-    let stranger = Scan { owner: Some(b"c/8".to_vec()), ..Scan::default() };
-    for (scan, mark, committed, state, expected) in [
-        (Scan::default(), None, None, None, "its log came back empty"),
-        (stranger, None, None, None, "its log is that of c/8"),
+fn a_store_that_lacks_acknowledged_entries_is_lost() {
+    let foreign_log = LogScan { owner: Some(b"c/8".to_vec()), ..LogScan::default() };
+    for (scan, mark, committed, snapshot_index, expected) in [
+        (LogScan::default(), None, None, None, "its log came back empty"),
+        (foreign_log, None, None, None, "its log is that of c/8"),
         (scan(None, 0..0), Some(0), None, None, "its log came back empty though it had reached entry 0"),
         (scan(None, 0..9), Some(9), None, None, "its log ends at entry 8 though it had reached 9"),
         (scan(Some(8), 0..0), Some(9), None, Some(8), "its log ends at entry 8 though it had reached 9"),
@@ -69,19 +74,19 @@ fn a_store_that_has_forgotten_something_is_lost() {
         // The installed snapshot was acknowledged, and is damaged.
         (scan(None, 0..10), Some(99), None, None, "its log ends at entry 9 though it had reached 99"),
     ] {
-        assert_eq!(check(&scan, mark, committed, state), Err(expected.to_owned()));
+        assert_eq!(check(&scan, mark, committed, snapshot_index), Err(expected.to_owned()));
     }
 }
 
 #[tokio::test]
-async fn an_opening_that_panics_or_hangs_is_a_lost_store() {
+async fn a_panic_or_hang_during_open_reports_a_lost_store() {
     flotilla_panics::allow("page 3 is odd");
     let long = Duration::from_secs(10);
-    let panicked = in_thread(long, || panic!("page {} is odd", 3)).await.unwrap_err().to_string();
+    let panicked = run_on_thread(long, || panic!("page {} is odd", 3)).await.unwrap_err().to_string();
     assert!(panicked.starts_with("the store is lost: opening it panicked: page 3 is odd"), "{panicked}");
 
     let (release, released) = std::sync::mpsc::channel::<()>();
-    let hung = in_thread(Duration::from_millis(20), move || {
+    let hung = run_on_thread(Duration::from_millis(20), move || {
         let _hangs = released.recv();
         Err(OpenError::Absent { dir: PathBuf::new() })
     });

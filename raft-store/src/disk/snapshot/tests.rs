@@ -11,20 +11,20 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 #[test]
-fn no_flipped_bit_and_no_other_length_passes_for_a_snapshot() {
-    let whole = encode(&meta(7), b"body");
-    assert_eq!(decode(&whole).unwrap().body, b"body");
-    for at in 0..whole.len() {
-        let mut flipped = whole.clone();
-        flipped[at] ^= 16;
-        assert!(decode(&flipped).is_err(), "byte {at}");
-        assert!(decode(&whole[..at]).is_err(), "{at} bytes");
+fn a_snapshot_with_a_flipped_bit_or_wrong_length_is_rejected() {
+    let intact = encode(&meta(7), b"body");
+    assert_eq!(decode(&intact).unwrap().body, b"body");
+    for offset in 0..intact.len() {
+        let mut flipped = intact.clone();
+        flipped[offset] ^= 16;
+        assert!(decode(&flipped).is_err(), "byte {offset}");
+        assert!(decode(&intact[..offset]).is_err(), "{offset} bytes");
     }
-    assert!(decode(&[whole, vec![0]].concat()).is_err());
+    assert!(decode(&[intact, vec![0]].concat()).is_err());
 }
 
 #[test]
-fn the_file_format_is_fixed() {
+fn the_file_format_is_stable() {
     let bytes = encode(&meta(7), b"body");
     let (content, digest) = bytes.split_at(bytes.len() - DIGEST_BYTES);
     let expected = [
@@ -39,21 +39,21 @@ fn the_file_format_is_fixed() {
 }
 
 #[test]
-fn the_last_two_are_kept_and_an_older_one_that_comes_late_is_not() {
+fn the_two_newest_are_retained_and_a_late_older_one_is_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let (snapshots, ..) = Snapshots::load(dir.path()).unwrap();
     for index in [10, 20, 30, 25] {
         snapshots.write(&meta(index), b"body").unwrap();
-        snapshots.retire_old().unwrap();
+        snapshots.prune_old().unwrap();
     }
     let (loaded, newest, damaged) = Snapshots::load(dir.path()).unwrap();
-    let next: Vec<u64> = loaded.kept().iter().map(|kept| next_index(&kept.meta)).collect();
+    let next: Vec<u64> = loaded.retained().iter().map(|file| next_index(&file.meta)).collect();
     assert_eq!((next, newest.unwrap().meta, damaged.len()), (vec![21, 31], meta(30), 0));
     assert_eq!(dir.path().read_dir().unwrap().count(), 2);
 }
 
 #[test]
-fn what_may_be_deleted_always_leaves_two_ways_to_the_state() {
+fn the_purge_limit_preserves_a_fallback_for_the_newest_snapshot() {
     for (what, next_indexes, deleted, last, expected) in [
         ("no snapshot", &[][..], None, Some(50), 0),
         ("the whole log is the other way", &[40], None, Some(50), 0),
@@ -65,6 +65,6 @@ fn what_may_be_deleted_always_leaves_two_ways_to_the_state() {
         ("installed, crashed before the older was removed", &[20, 100], None, Some(50), 100),
         ("a single one and a purged log", &[40], Some(39), Some(50), 40),
     ] {
-        assert_eq!(floor(next_indexes, deleted, last), expected, "{what}");
+        assert_eq!(purge_limit(next_indexes, deleted, last), expected, "{what}");
     }
 }

@@ -1,4 +1,4 @@
-use flotilla_raft_store::{BalancerKind, DayOffset, Haproxy, Member, Step, Transition, codec};
+use flotilla_raft_store::{BalancerKind, Haproxy, Member, Step, Transition, WallClockOffset, codec};
 
 use super::*;
 use crate::rollout::plan::testing::{Log, app, member, spec};
@@ -108,7 +108,7 @@ fn into_a_new_cluster_everything_comes_back_with_its_versions() {
     let replicas = Some(Replicas::Count(1));
     old.0.apply(Change::ScaleApp { app: app("mail"), replicas, if_version: None }).unwrap();
     let target = old.0.fleet.apps[&app("mail")].spec.targets[0].address.clone();
-    let order = TargetOrder::Drain;
+    let order = TargetOverride::Drain;
     old.0.apply(Change::SetTarget { app: app("mail"), target: target.clone(), order }).unwrap();
     let kind = BalancerKind::AgentCheck { port: 7402 };
     let balancer = Balancer { apps: [app("web")].into(), min_interval: std::time::Duration::ZERO, kind };
@@ -207,7 +207,7 @@ fn what_needs_a_node_that_is_not_there_yet_is_named() {
     assert_eq!(codec::decode_fleet(&codec::encode_fleet(&new.0.fleet)).as_ref(), Ok(&new.0.fleet));
 
     // The node with that name has another id in the new cluster.
-    new.0.apply(Change::TakeControl { term: 9, node: ME, day_offset: DayOffset::default() }).unwrap();
+    new.0.apply(Change::TakeControl { term: 9, node: ME, day_offset: WallClockOffset::default() }).unwrap();
     let id = new.join("n2");
     assert_ne!(id, node);
     let BalancerKind::Haproxy(haproxy) = &new.0.fleet.balancers["edge"].kind else { panic!("it is HAProxy") };
@@ -276,7 +276,7 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
     old.serves("admin", "0", "");
     old.serves("gone", "80", "");
     let target = "10.0.0.1:80".to_owned();
-    for order in [TargetOrder::Drain, TargetOrder::Weigh(Some(7))] {
+    for order in [TargetOverride::Drain, TargetOverride::Weigh(Some(7))] {
         old.0.apply(Change::SetTarget { app: app("shop"), target: target.clone(), order }).unwrap();
     }
     let replicas = Some(Replicas::Count(1));

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_raft_store::{Change, Guest, Invitation, Predecessor, Timestamp, Trust, TrustChange, User};
+use flotilla_raft_store::{Change, Invitation, Invitee, Predecessor, Timestamp, Trust, TrustChange, User};
 
 use super::Trial;
 
@@ -66,19 +66,19 @@ impl Trial<'_> {
         users: &BTreeMap<String, User>,
     ) -> BTreeMap<String, Invitation> {
         let mut tokens = BTreeMap::new();
-        for (id, token) in saved.invited(self.backup.time) {
+        for (id, token) in saved.valid_invitations(self.backup.time) {
             let remaining_ms = crate::trust::expiry(self.backup, token).0.saturating_sub(self.now.wall.0);
             match &token.guest {
-                Guest::User { name, .. } if remaining_ms > 0 && users.contains_key(name) => {
+                Invitee::User { name, .. } if remaining_ms > 0 && users.contains_key(name) => {
                     let until = Timestamp(self.now.fleet.0.saturating_add(remaining_ms));
                     tokens.insert(id.to_owned(), Invitation { until, ..token.clone() });
                 }
-                Guest::Secret(_) if remaining_ms > 0 => {
+                Invitee::Secret(_) if remaining_ms > 0 => {
                     let why = "join tokens are not restored; give nodes that use `[join] token_file` a new one \
                                from `flotilla cluster token create`";
                     self.warn(&format!("join token {id}"), why.to_owned());
                 }
-                Guest::User { .. } | Guest::Secret(_) | Guest::Hosts(_) | Guest::Key(_) => {}
+                Invitee::User { .. } | Invitee::Secret(_) | Invitee::Hosts(_) | Invitee::Key(_) => {}
             }
         }
         tokens

@@ -15,30 +15,30 @@ use crate::{
     Fleet,
     log::storage_error,
     types::{
-        Answers, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig, Vote,
+        ApplyResults, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig, Vote,
     },
 };
 
 /// No entry, and the vote in memory alone.
 #[derive(Clone, Debug, Default)]
-pub struct IdleLog {
+pub struct NullLogStore {
     vote: Option<Vote>,
 }
 
 /// Always the same fleet.
 #[derive(Debug)]
-pub struct IdleStateMachine {
+pub struct NullStateMachine {
     _fleet: watch::Sender<Arc<Fleet>>,
 }
 
-impl IdleStateMachine {
+impl NullStateMachine {
     pub fn new(fleet: Arc<Fleet>) -> (Self, watch::Receiver<Arc<Fleet>>) {
         let (sender, receiver) = watch::channel(fleet);
         (Self { _fleet: sender }, receiver)
     }
 }
 
-impl RaftLogReader<TypeConfig> for IdleLog {
+impl RaftLogReader<TypeConfig> for NullLogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend>(
         &mut self,
         _range: RB,
@@ -47,7 +47,7 @@ impl RaftLogReader<TypeConfig> for IdleLog {
     }
 }
 
-impl RaftLogStorage<TypeConfig> for IdleLog {
+impl RaftLogStorage<TypeConfig> for NullLogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
@@ -72,31 +72,31 @@ impl RaftLogStorage<TypeConfig> for IdleLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        Err(nothing(ErrorSubject::Logs))
+        Err(not_open_error(ErrorSubject::Logs))
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        Err(nothing(ErrorSubject::Log(log_id)))
+        Err(not_open_error(ErrorSubject::Log(log_id)))
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        Err(nothing(ErrorSubject::Log(log_id)))
+        Err(not_open_error(ErrorSubject::Log(log_id)))
     }
 }
 
-impl RaftStateMachine<TypeConfig> for IdleStateMachine {
+impl RaftStateMachine<TypeConfig> for NullStateMachine {
     type SnapshotBuilder = NoSnapshot;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         Ok((None, StoredMembership::default()))
     }
 
-    async fn apply<I>(&mut self, _entries: I) -> Result<Vec<Answers>, StorageError>
+    async fn apply<I>(&mut self, _entries: I) -> Result<Vec<ApplyResults>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        Err(nothing(ErrorSubject::StateMachine))
+        Err(not_open_error(ErrorSubject::StateMachine))
     }
 
     async fn get_snapshot_builder(&mut self) -> NoSnapshot {
@@ -104,7 +104,7 @@ impl RaftStateMachine<TypeConfig> for IdleStateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<tokio::fs::File>, StorageError> {
-        Err(nothing(ErrorSubject::Snapshot(None)))
+        Err(not_open_error(ErrorSubject::Snapshot(None)))
     }
 
     async fn install_snapshot(
@@ -112,7 +112,7 @@ impl RaftStateMachine<TypeConfig> for IdleStateMachine {
         _meta: &SnapshotMeta,
         _snapshot: Box<tokio::fs::File>,
     ) -> Result<(), StorageError> {
-        Err(nothing(ErrorSubject::Snapshot(None)))
+        Err(not_open_error(ErrorSubject::Snapshot(None)))
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
@@ -125,10 +125,10 @@ pub struct NoSnapshot;
 
 impl RaftSnapshotBuilder<TypeConfig> for NoSnapshot {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
-        Err(nothing(ErrorSubject::Snapshot(None)))
+        Err(not_open_error(ErrorSubject::Snapshot(None)))
     }
 }
 
-fn nothing(subject: ErrorSubject<crate::NodeId>) -> StorageError {
+fn not_open_error(subject: ErrorSubject<crate::NodeId>) -> StorageError {
     storage_error(subject, ErrorVerb::Write, io::Error::other("the store is not open"))
 }

@@ -14,12 +14,12 @@ impl Store {
     /// Moves the store in `dir` aside, which leaves the directory without one. Returns where the store is now.
     pub fn set_aside(dir: &Path) -> Result<PathBuf, OpenError> {
         let (_lock, _closed) = DirLock::acquire(dir)?;
-        Ok(set_aside(dir)?)
+        Ok(move_store_aside(dir)?)
     }
 
     /// Names of the stores that were set aside in `dir`, oldest first.
     pub fn list_set_aside(dir: &Path) -> io::Result<Vec<String>> {
-        Ok(numbers(dir)?.into_iter().map(|number| format!("{PREFIX}{number}")).collect())
+        Ok(store_numbers(dir)?.into_iter().map(|number| format!("{PREFIX}{number}")).collect())
     }
 
     /// Reads the fleet of a store that was set aside. Entries that it did not know to be committed are applied too: a
@@ -30,22 +30,22 @@ impl Store {
 }
 
 /// Moves the files of a store into a new directory, whose number is higher than that of any other, and returns that.
-pub(super) fn set_aside(dir: &Path) -> io::Result<PathBuf> {
-    let aside = dir.join(format!("{PREFIX}{}", numbers(dir)?.last().map_or(1, |last| last + 1)));
-    std::fs::create_dir(&aside)?;
+pub(super) fn move_store_aside(dir: &Path) -> io::Result<PathBuf> {
+    let destination = dir.join(format!("{PREFIX}{}", store_numbers(dir)?.last().map_or(1, |last| last + 1)));
+    std::fs::create_dir(&destination)?;
     // The identity goes first: without it the directory counts as empty, whatever else is in it.
     for part in ["node.a", "node.b", "mark.a", "mark.b", "log", "snapshots"] {
-        match std::fs::rename(dir.join(part), aside.join(part)) {
+        match std::fs::rename(dir.join(part), destination.join(part)) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
             Ok(()) | Err(_) => {}
         }
     }
-    sync_dir(&aside)?;
+    sync_dir(&destination)?;
     sync_dir(dir)?;
-    Ok(aside)
+    Ok(destination)
 }
 
-fn numbers(dir: &Path) -> io::Result<Vec<u64>> {
+fn store_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name();

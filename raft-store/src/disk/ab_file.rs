@@ -26,11 +26,11 @@ const MAGIC: &[u8; 4] = b"flot";
 const HEADER_BYTES: usize = 4 + 1 + 4 + 4 + 8;
 
 #[derive(Debug)]
-pub(super) struct Slots<R> {
+pub(super) struct AbFile<R> {
     files: [File; 2],
     sequence: u64,
     /// Index of the slot that `put` writes to.
-    turn: usize,
+    write_slot: usize,
     format: u8,
     record: PhantomData<R>,
 }
@@ -50,14 +50,14 @@ pub(super) enum SlotError {
     Io(#[from] io::Error),
 }
 
-impl<R: Message + Default> Slots<R> {
+impl<R: Message + Default> AbFile<R> {
     /// Makes both files, durably and each with `record`. The caller syncs the directory.
     pub(super) fn create(dir: &Path, name: &str, format: u8, record: &R) -> Result<Self, SlotError> {
-        let make =
+        let create_file =
             |path: PathBuf| OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
-        let files = paths(dir, name).map(make);
+        let files = paths(dir, name).map(create_file);
         let [a, b] = files;
-        let mut slots = Self { files: [a?, b?], sequence: 0, turn: 0, format, record: PhantomData };
+        let mut slots = Self { files: [a?, b?], sequence: 0, write_slot: 0, format, record: PhantomData };
         slots.save_both(record)?;
         for file in &slots.files {
             file.sync_all()?;
@@ -67,21 +67,21 @@ impl<R: Message + Default> Slots<R> {
 
     /// Reads the newest valid record. Changes nothing, so it needs no lock.
     pub(super) fn read(dir: &Path, name: &str, format: u8) -> Result<R, SlotError> {
-        let (_, _, record) = newest(&paths(dir, name), format)?;
+        let (_, _, record) = read_newest(&paths(dir, name), format)?;
         Ok(record)
     }
 
     /// Opens the slots for writing, and repairs a damaged or missing one.
     pub(super) fn open(dir: &Path, name: &str, format: u8) -> Result<(Self, R), SlotError> {
         let paths = paths(dir, name);
-        let (slot, sequence, record) = newest(&paths, format)?;
+        let (slot, sequence, record) = read_newest(&paths, format)?;
         let open = |path: &PathBuf| {
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
         };
         let files = [open(&paths[0])?, open(&paths[1])?];
         // The record that was read may be in the page cache alone. Once the other slot has it durably, this one may
         // be overwritten next.
-        let slots = Self { files, sequence, turn: slot, format, record: PhantomData };
+        let slots = Self { files, sequence, write_slot: slot, format, record: PhantomData };
         slots.write(1 - slot, &record)?;
         slots.files[1 - slot].sync_all()?;
         Ok((slots, record))
@@ -90,7 +90,7 @@ impl<R: Message + Default> Slots<R> {
     /// Writes a record to both slots, one after the other; it is durable in both when the function returns.
     pub(super) fn save_both(&mut self, record: &R) -> Result<(), SlotError> {
         self.sequence += 1;
-        for slot in [self.turn, 1 - self.turn] {
+        for slot in [self.write_slot, 1 - self.write_slot] {
             self.write(slot, record)?;
             self.files[slot].sync_data()?;
         }
@@ -100,13 +100,13 @@ impl<R: Message + Default> Slots<R> {
     /// Writes a record to the page cache: until `sync`, it survives a crash of the process but not of the machine.
     pub(super) fn put(&mut self, record: &R) -> Result<(), SlotError> {
         self.sequence += 1;
-        self.write(self.turn, record)
+        self.write(self.write_slot, record)
     }
 
     /// Makes the last `put` durable.
     pub(super) fn sync(&mut self) -> Result<(), SlotError> {
-        self.files[self.turn].sync_data()?;
-        self.turn = 1 - self.turn;
+        self.files[self.write_slot].sync_data()?;
+        self.write_slot = 1 - self.write_slot;
         Ok(())
     }
 
@@ -121,7 +121,7 @@ fn paths(dir: &Path, name: &str) -> [PathBuf; 2] {
     ["a", "b"].map(|slot| dir.join(format!("{name}.{slot}")))
 }
 
-fn newest<R: Message + Default>(paths: &[PathBuf; 2], format: u8) -> Result<(usize, u64, R), SlotError> {
+fn read_newest<R: Message + Default>(paths: &[PathBuf; 2], format: u8) -> Result<(usize, u64, R), SlotError> {
     let mut best: Option<(usize, u64, R)> = None;
     let mut present = false;
     for (slot, path) in paths.iter().enumerate() {

@@ -9,10 +9,10 @@ use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, Node
 impl Fleet {
     /// The assignments of `node`, everything that serving them needs, and the members. Keys and secrets stay encrypted.
     /// Events, answered requests and the apps of other nodes are left out.
-    pub fn seen_by(&self, node: NodeId) -> Self {
-        let asked = self.assignments.get(&node).cloned().unwrap_or_default();
-        let names: BTreeSet<&AppName> = asked.keys().map(|(app, _)| app).collect();
-        let mut seen = Self {
+    pub fn node_view(&self, node: NodeId) -> Self {
+        let assignments = self.assignments.get(&node).cloned().unwrap_or_default();
+        let names: BTreeSet<&AppName> = assignments.keys().map(|(app, _)| app).collect();
+        let mut view = Self {
             index: self.index,
             time: self.time,
             cluster: self.cluster.clone(),
@@ -31,7 +31,7 @@ impl Fleet {
             ports: self
                 .ports
                 .range((node, *PortId::all().start())..=(node, *PortId::all().end()))
-                .map(|(key, of)| (*key, of.clone()))
+                .map(|(key, owners)| (*key, owners.clone()))
                 .collect(),
             ..Self::default()
         };
@@ -40,29 +40,29 @@ impl Fleet {
             let is_kept = |generation: GenerationId| {
                 generation == app.wanted
                     || Some(generation) == app.serving
-                    || asked.contains_key(&(name.clone(), generation))
+                    || assignments.contains_key(&(name.clone(), generation))
             };
             for (generation, record) in self.generations_of(name).filter(|(id, _)| is_kept(*id)) {
                 let key = (name.clone(), generation);
                 let modules = self.modules_of(&record.spec);
-                seen.modules.extend(modules.map(|(digest, module)| (digest, module.clone())));
+                view.modules.extend(modules.map(|(digest, module)| (digest, module.clone())));
                 if let Some(rollout) = self.rollouts.get(&key) {
-                    seen.rollouts.insert(key.clone(), rollout.clone());
+                    view.rollouts.insert(key.clone(), rollout.clone());
                 }
-                seen.generations.insert(key, record.clone());
+                view.generations.insert(key, record.clone());
             }
             let history = app.history.iter().filter(|entry| is_kept(entry.generation)).cloned().collect();
-            seen.apps.insert(name.clone(), Arc::new(App { history, ..App::clone(app) }));
+            view.apps.insert(name.clone(), Arc::new(App { history, ..App::clone(app) }));
         }
-        if !asked.is_empty() {
-            seen.assignments.insert(node, asked);
+        if !assignments.is_empty() {
+            view.assignments.insert(node, assignments);
         }
-        seen
+        view
     }
 
     /// This view, completed from `other`, an earlier state of the same cluster. `None` if there is nothing to add.
     ///
-    /// Version 0.2 left the certificates out of [`Fleet::seen_by`], and a module is missing if its file was damaged.
+    /// Version 0.2 left the certificates out of [`Fleet::node_view`], and a module is missing if its file was damaged.
     pub fn completed_from(&self, other: &Self) -> Option<Self> {
         if self.cluster.id != other.cluster.id {
             return None;
@@ -74,11 +74,11 @@ impl Fleet {
             fleet.root = self.root.clone().or_else(|| other.root.clone());
         }
         for (digest, module) in &other.modules {
-            let is_named = || {
+            let is_referenced = || {
                 let mut filters = self.generations.values().flat_map(|generation| &generation.spec.filter);
                 filters.any(|filter| filter.module() == Some(*digest))
             };
-            if module.is_whole && !self.modules.contains_key(digest) && is_named() {
+            if module.is_whole && !self.modules.contains_key(digest) && is_referenced() {
                 completed.get_or_insert_with(|| self.clone()).modules.insert(*digest, module.clone());
             }
         }

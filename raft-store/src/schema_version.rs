@@ -6,8 +6,8 @@
 //!
 //! To add something to the log or to a spec:
 //! 1. Mark it with the level of the next release: a spec field by a line in [`FIELDS`]; a command, a transition, or a
-//!    new field or value of one in `of_change` or `of_transition`. Users are then refused it until all members know it.
-//! 2. If the fleet does it by itself, ask [`Fleet::level`] first, and go on as before until all members know it.
+//!    new field or value of one in `required_by_change` or `required_by_transition`. Users are then refused it until all members know it.
+//! 2. If the fleet does it by itself, ask [`Fleet::supported_schema_version`] first, and go on as before until all members know it.
 //! 3. Leave a new protobuf field out (0, empty, `None`) if it says nothing new.
 //! 4. Never change the effect that an older command has on a fleet: another effect needs a new command, or a new field.
 
@@ -23,13 +23,13 @@ use crate::{
 
 /// Releases that added something to the log or to specs; each of them is one level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum SchemaVersion {
     V0_1 = 1,
     V0_2 = 2,
     V0_3 = 3,
 }
 
-impl Level {
+impl SchemaVersion {
     /// Newest level, which this binary knows.
     pub const NEWEST: Self = Self::V0_3;
 
@@ -46,40 +46,40 @@ impl Level {
 
 /// Spec fields that the first version did not have, by their path in the canonical form; lists are looked through. An
 /// entry with a value means that only this value of the field is new.
-pub const FIELDS: &[(&str, Option<&str>, Level)] = &[
-    ("timeouts.stream_idle", None, Level::V0_2),
-    ("log", None, Level::V0_2),
-    ("trace", None, Level::V0_2),
-    ("metrics", None, Level::V0_2),
-    ("limits.rate.per", None, Level::V0_2),
-    ("route.rewrite.regex", None, Level::V0_2),
-    ("route.rewrite.replace", None, Level::V0_2),
-    ("hosts", None, Level::V0_2),
-    ("tls", None, Level::V0_2),
-    ("redirect_https", None, Level::V0_2),
-    ("response_headers", None, Level::V0_2),
-    ("listen.answers", None, Level::V0_2),
-    ("timeouts.udp_idle", None, Level::V0_2),
-    ("check.send", None, Level::V0_2),
-    ("check.body", None, Level::V0_2),
-    ("listen.tls.acme", None, Level::V0_2),
-    ("listen.tls.internal", None, Level::V0_2),
-    ("listen.tls.http3", None, Level::V0_2),
-    ("upstream.tls.internal", None, Level::V0_2),
-    ("upstream.tls.insecure_accept_any_certificate", None, Level::V0_2),
-    ("access.forward.tls.insecure_accept_any_certificate", None, Level::V0_2),
-    ("access.ext_authz.tls.insecure_accept_any_certificate", None, Level::V0_2),
-    ("check.close_sessions", None, Level::V0_2),
-    ("compression.codings", None, Level::V0_2),
-    ("error_page", None, Level::V0_2),
-    ("filter", None, Level::V0_2),
-    ("raw_paths", None, Level::V0_3),
-    ("filter.root_id", None, Level::V0_3),
-    ("filter.vm_config", None, Level::V0_3),
-    ("listen.tls.client_auth", None, Level::V0_3),
-    ("listen.tls.client_crl", None, Level::V0_3),
+pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
+    ("timeouts.stream_idle", None, SchemaVersion::V0_2),
+    ("log", None, SchemaVersion::V0_2),
+    ("trace", None, SchemaVersion::V0_2),
+    ("metrics", None, SchemaVersion::V0_2),
+    ("limits.rate.per", None, SchemaVersion::V0_2),
+    ("route.rewrite.regex", None, SchemaVersion::V0_2),
+    ("route.rewrite.replace", None, SchemaVersion::V0_2),
+    ("hosts", None, SchemaVersion::V0_2),
+    ("tls", None, SchemaVersion::V0_2),
+    ("redirect_https", None, SchemaVersion::V0_2),
+    ("response_headers", None, SchemaVersion::V0_2),
+    ("listen.answers", None, SchemaVersion::V0_2),
+    ("timeouts.udp_idle", None, SchemaVersion::V0_2),
+    ("check.send", None, SchemaVersion::V0_2),
+    ("check.body", None, SchemaVersion::V0_2),
+    ("listen.tls.acme", None, SchemaVersion::V0_2),
+    ("listen.tls.internal", None, SchemaVersion::V0_2),
+    ("listen.tls.http3", None, SchemaVersion::V0_2),
+    ("upstream.tls.internal", None, SchemaVersion::V0_2),
+    ("upstream.tls.insecure_accept_any_certificate", None, SchemaVersion::V0_2),
+    ("access.forward.tls.insecure_accept_any_certificate", None, SchemaVersion::V0_2),
+    ("access.ext_authz.tls.insecure_accept_any_certificate", None, SchemaVersion::V0_2),
+    ("check.close_sessions", None, SchemaVersion::V0_2),
+    ("compression.codings", None, SchemaVersion::V0_2),
+    ("error_page", None, SchemaVersion::V0_2),
+    ("filter", None, SchemaVersion::V0_2),
+    ("raw_paths", None, SchemaVersion::V0_3),
+    ("filter.root_id", None, SchemaVersion::V0_3),
+    ("filter.vm_config", None, SchemaVersion::V0_3),
+    ("listen.tls.client_auth", None, SchemaVersion::V0_3),
+    ("listen.tls.client_crl", None, SchemaVersion::V0_3),
     // An absent field means 30 s to the first version, so its members cannot tell the two apart.
-    ("timeouts.response_header", Some("30s"), Level::V0_2),
+    ("timeouts.response_header", Some("30s"), SchemaVersion::V0_2),
 ];
 
 /// The default of `balance.panic_threshold` before 0.3. Older versions omit it from the canonical form.
@@ -87,16 +87,16 @@ const OLD_PANIC_THRESHOLD: u32 = 30;
 
 /// The newest part of a change, which some members may not know yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct News {
-    since: Level,
-    what: String,
+struct RequiredVersion {
+    since: SchemaVersion,
+    feature: String,
 }
 
 /// Why a change cannot be written to the log now.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooNew {
     /// Some members, listed with their versions, do not know `what`.
-    #[error("{}, which {} not know {what}: upgrade {} first", Runs(.members), if .members.len() == 1 { "does" } else { "do" },
+    #[error("{}, which {} not know {what}: upgrade {} first", MemberVersions(.members), if .members.len() == 1 { "does" } else { "do" },
         if .members.len() == 1 { "it" } else { "them" })]
     ForMembers { members: Vec<(String, String)>, what: String },
     #[error(
@@ -105,13 +105,13 @@ pub enum TooNew {
     ForNewcomer { name: String, version: String },
 }
 
-struct Runs<'a>(&'a [(String, String)]);
+struct MemberVersions<'a>(&'a [(String, String)]);
 
-impl fmt::Display for Runs<'_> {
+impl fmt::Display for MemberVersions<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (name, version)) in self.0.iter().enumerate() {
-            let between = if index == 0 { "" } else { " and " };
-            write!(f, "{between}{name} runs {version}")?;
+            let separator = if index == 0 { "" } else { " and " };
+            write!(f, "{separator}{name} runs {version}")?;
         }
         Ok(())
     }
@@ -119,28 +119,31 @@ impl fmt::Display for Runs<'_> {
 
 impl Fleet {
     /// Newest level that every member knows.
-    pub fn level(&self) -> Level {
-        self.present().map(|member| Level::of(&member.binary_version)).min().unwrap_or(Level::V0_1)
+    pub fn supported_schema_version(&self) -> SchemaVersion {
+        self.current_members()
+            .map(|member| SchemaVersion::of(&member.binary_version))
+            .min()
+            .unwrap_or(SchemaVersion::V0_1)
     }
 
     /// Checks that every member, those that are away included, knows all parts of a change before it is written.
-    pub fn check_known(&self, change: &Change) -> Result<(), TooNew> {
-        if let Some(member) = change.newcomer()
-            && u32::from(Level::of(&member.binary_version)) < self.cluster.schema_version
+    pub fn check_supported(&self, change: &Change) -> Result<(), TooNew> {
+        if let Some(member) = change.joining_member()
+            && u32::from(SchemaVersion::of(&member.binary_version)) < self.cluster.schema_version
         {
             let (name, version) = (member.name.clone(), member.binary_version.clone());
             return Err(TooNew::ForNewcomer { name, version });
         }
-        if self.level() == Level::NEWEST {
+        if self.supported_schema_version() == SchemaVersion::NEWEST {
             return Ok(());
         }
-        let Some(News { since, what }) = of_change(change) else { return Ok(()) };
+        let Some(RequiredVersion { since, feature }) = required_by_change(change) else { return Ok(()) };
         let members: Vec<_> = self
-            .present()
-            .filter(|member| Level::of(&member.binary_version) < since)
+            .current_members()
+            .filter(|member| SchemaVersion::of(&member.binary_version) < since)
             .map(|member| (member.name.clone(), member.binary_version.clone()))
             .collect();
-        if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what }) }
+        if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: feature }) }
     }
 
     /// Rewrites a spec into the form that every member stores identically, where that has the same effect.
@@ -149,96 +152,116 @@ impl Fleet {
     /// such members remain. `panic_threshold = 30` was omitted in the same way: older members keep using 30, and newer
     /// ones use 0 until the spec is applied again after the upgrade.
     pub fn normalize_for_members(&self, spec: &mut AppSpec) {
-        if spec.rollout.parallelism() == MaxParallel::Nodes(1) && self.level() < Level::V0_3 {
+        if spec.rollout.parallelism() == MaxParallel::Nodes(1)
+            && self.supported_schema_version() < SchemaVersion::V0_3
+        {
             spec.rollout.max_parallel = MaxParallel::Auto.into();
         }
-        if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD && self.level() < Level::V0_3 {
+        if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD
+            && self.supported_schema_version() < SchemaVersion::V0_3
+        {
             spec.balance.panic_threshold = Balance::PANIC_THRESHOLD_UNSET;
         }
     }
 
     /// Raises the fleet's schema version to that of a change: from now on only nodes that know the change can have
     /// the fleet.
-    pub(crate) fn contains(&mut self, change: &Change) {
-        if let Some(news) = of_change(change) {
-            self.cluster.schema_version = self.cluster.schema_version.max(news.since.into());
+    pub(crate) fn raise_schema_version(&mut self, change: &Change) {
+        if let Some(required) = required_by_change(change) {
+            self.cluster.schema_version = self.cluster.schema_version.max(required.since.into());
         }
     }
 
-    fn present(&self) -> impl Iterator<Item = &Member> {
+    fn current_members(&self) -> impl Iterator<Item = &Member> {
         let members = self.members.values().map(AsRef::as_ref);
         members.filter(|member: &&Member| member.availability != Availability::Left)
     }
 }
 
-impl From<Level> for u32 {
-    fn from(level: Level) -> Self {
-        match level {
-            Level::V0_1 => 1,
-            Level::V0_2 => 2,
-            Level::V0_3 => 3,
+impl From<SchemaVersion> for u32 {
+    fn from(version: SchemaVersion) -> Self {
+        match version {
+            SchemaVersion::V0_1 => 1,
+            SchemaVersion::V0_2 => 2,
+            SchemaVersion::V0_3 => 3,
         }
     }
 }
 
 /// The newest part of a change; `None` if every version knows all of it.
-fn of_change(change: &Change) -> Option<News> {
+fn required_by_change(change: &Change) -> Option<RequiredVersion> {
     match change {
         Change::ApplyApps { apps } => {
-            apps.iter().filter_map(|app| of_spec(&app.spec)).max_by_key(|news| news.since)
+            apps.iter().filter_map(|app| required_by_spec(&app.spec)).max_by_key(|required| required.since)
         }
-        Change::SetBallot { .. } => {
-            Some(News { since: Level::V0_2, what: "votes that people decide about".to_owned() })
-        }
+        Change::SetBallot { .. } => Some(RequiredVersion {
+            since: SchemaVersion::V0_2,
+            feature: "votes that people decide about".to_owned(),
+        }),
         Change::RestoreApps { apps } => {
             let past = apps.iter().flat_map(|app| &app.past).map(|entry| entry.spec.as_ref());
             let specs = apps.iter().map(|app| &app.apply.spec).chain(past);
-            let own = News { since: Level::V0_2, what: "versions that come back from a backup".to_owned() };
-            specs.filter_map(of_spec).chain([own]).max_by_key(|news| news.since)
+            let own = RequiredVersion {
+                since: SchemaVersion::V0_2,
+                feature: "versions that come back from a backup".to_owned(),
+            };
+            specs.filter_map(required_by_spec).chain([own]).max_by_key(|required| required.since)
         }
-        Change::Restore(_) => {
-            Some(News { since: Level::V0_3, what: "port reservations and deferred balancers".to_owned() })
-        }
-        Change::Trust(TrustChange::SetRecoveryKey { .. } | TrustChange::RestoreUsers { .. }) => {
-            Some(News { since: Level::V0_3, what: "recovery keys".to_owned() })
-        }
-        Change::Trust(TrustChange::RetireAuthority) => {
-            Some(News { since: Level::V0_3, what: "tokens that outlive a CA rotation".to_owned() })
-        }
-        Change::Team(_) | Change::InTeam { .. } => {
-            Some(News { since: Level::V0_3, what: "teams".to_owned() })
-        }
-        Change::SetTarget { .. } => {
-            Some(News { since: Level::V0_2, what: "targets that are set by hand".to_owned() })
-        }
-        Change::SetServingTarget { .. } => Some(News {
-            since: Level::V0_3,
-            what: "settings for a target that the newest spec lacks".to_owned(),
+        Change::Restore(_) => Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "port reservations and deferred balancers".to_owned(),
         }),
-        Change::Tell { .. } => {
-            Some(News { since: Level::V0_2, what: "events of those who bring specs".to_owned() })
+        Change::Trust(TrustChange::SetRecoveryKey { .. } | TrustChange::RestoreUsers { .. }) => {
+            Some(RequiredVersion { since: SchemaVersion::V0_3, feature: "recovery keys".to_owned() })
         }
-        Change::Coordinate { transition, .. } => of_transition(transition),
+        Change::Trust(TrustChange::RetireAuthority) => Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "tokens that outlive a CA rotation".to_owned(),
+        }),
+        Change::Team(_) | Change::InTeam { .. } => {
+            Some(RequiredVersion { since: SchemaVersion::V0_3, feature: "teams".to_owned() })
+        }
+        Change::SetTarget { .. } => Some(RequiredVersion {
+            since: SchemaVersion::V0_2,
+            feature: "targets that are set by hand".to_owned(),
+        }),
+        Change::SetServingTarget { .. } => Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "settings for a target that the newest spec lacks".to_owned(),
+        }),
+        Change::Tell { .. } => Some(RequiredVersion {
+            since: SchemaVersion::V0_2,
+            feature: "events of those who bring specs".to_owned(),
+        }),
+        Change::Coordinate { transition, .. } => required_by_transition(transition),
         Change::By { change, .. } => {
-            let own = News { since: Level::V0_2, what: "closed clusters".to_owned() };
-            of_change(change).into_iter().chain([own]).max_by_key(|news| news.since)
+            let own = RequiredVersion { since: SchemaVersion::V0_2, feature: "closed clusters".to_owned() };
+            required_by_change(change).into_iter().chain([own]).max_by_key(|required| required.since)
         }
         Change::FoundCluster { .. } | Change::AdmitMember { .. } | Change::Trust(_) => {
-            Some(News { since: Level::V0_2, what: "closed clusters".to_owned() })
+            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "closed clusters".to_owned() })
         }
-        Change::ReplaceMember(_) | Change::ClearAlarms { .. } => {
-            Some(News { since: Level::V0_3, what: "nodes that rejoin in place".to_owned() })
+        Change::ReplaceMember(_) | Change::ClearAlarms { .. } => Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "nodes that rejoin in place".to_owned(),
+        }),
+        Change::Module { .. } => {
+            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "filters".to_owned() })
         }
-        Change::Module { .. } => Some(News { since: Level::V0_2, what: "filters".to_owned() }),
-        Change::Certificate(CertificateChange::PutAll { .. }) => {
-            Some(News { since: Level::V0_3, what: format!("more than {CERTIFICATES_MAX} certificates") })
-        }
+        Change::Certificate(CertificateChange::PutAll { .. }) => Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: format!("more than {CERTIFICATES_MAX} certificates"),
+        }),
         Change::Certificate(CertificateChange::Order(
             OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. },
-        )) => Some(News { since: Level::V0_3, what: "orders that are independent of each other".to_owned() }),
-        Change::Certificate(_) => {
-            Some(News { since: Level::V0_2, what: "certificates of the fleet".to_owned() })
-        }
+        )) => Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "orders that are independent of each other".to_owned(),
+        }),
+        Change::Certificate(_) => Some(RequiredVersion {
+            since: SchemaVersion::V0_2,
+            feature: "certificates of the fleet".to_owned(),
+        }),
         Change::InitCluster { .. }
         | Change::AddMember { .. }
         | Change::UpdateMember { .. }
@@ -254,11 +277,12 @@ fn of_change(change: &Change) -> Option<News> {
     }
 }
 
-fn of_transition(transition: &Transition) -> Option<News> {
+fn required_by_transition(transition: &Transition) -> Option<RequiredVersion> {
     match transition {
-        Transition::PlaceStable { .. } | Transition::JoinRollout { .. } => {
-            Some(News { since: Level::V0_3, what: "nodes that join during a rollout".to_owned() })
-        }
+        Transition::PlaceStable { .. } | Transition::JoinRollout { .. } => Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "nodes that join during a rollout".to_owned(),
+        }),
         Transition::Advance { .. }
         | Transition::Complete { .. }
         | Transition::RollBack { .. }
@@ -276,49 +300,60 @@ fn of_transition(transition: &Transition) -> Option<News> {
 }
 
 /// The newest part of a spec.
-fn of_spec(spec: &AppSpec) -> Option<News> {
-    of_fields(spec).into_iter().chain(of_values(spec)).max_by_key(|news| news.since)
+fn required_by_spec(spec: &AppSpec) -> Option<RequiredVersion> {
+    required_by_fields(spec).into_iter().chain(required_by_values(spec)).max_by_key(|required| required.since)
 }
 
 /// The newest value of a field that older versions have, too. Newer levels are checked first.
-fn of_values(spec: &AppSpec) -> Option<News> {
+fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     match spec.rollout.parallelism() {
         MaxParallel::Percent(_) => {
-            return Some(News {
-                since: Level::V0_3,
-                what: "a percentage in `rollout.max_parallel`".to_owned(),
+            return Some(RequiredVersion {
+                since: SchemaVersion::V0_3,
+                feature: "a percentage in `rollout.max_parallel`".to_owned(),
             });
         }
         // Older versions omit this value from the canonical form, so they would compute another digest.
         MaxParallel::Nodes(1) => {
-            return Some(News {
-                since: Level::V0_3,
-                what: "an explicit `rollout.max_parallel = 1`".to_owned(),
+            return Some(RequiredVersion {
+                since: SchemaVersion::V0_3,
+                feature: "an explicit `rollout.max_parallel = 1`".to_owned(),
             });
         }
         MaxParallel::Auto | MaxParallel::Nodes(_) => {}
     }
     if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD {
-        return Some(News {
-            since: Level::V0_3,
-            what: "an explicit `balance.panic_threshold = 30`".to_owned(),
+        return Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "an explicit `balance.panic_threshold = 30`".to_owned(),
         });
     }
     if spec.listen.iter().any(|listen| listen.hosts.len() > 1_000) {
-        return Some(News {
-            since: Level::V0_3,
-            what: "more than 1,000 hosts on a port of one app".to_owned(),
+        return Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "more than 1,000 hosts on a port of one app".to_owned(),
         });
     }
     if flotilla_spec::header_secrets(spec).next().is_some() {
-        return Some(News { since: Level::V0_3, what: "a secret as a header value".to_owned() });
+        return Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "a secret as a header value".to_owned(),
+        });
     }
-    let of_routes = spec.route.iter().flat_map(|route| {
+    let route_hosts = spec.route.iter().flat_map(|route| {
         route.matches.host.iter().chain(route.redirect.iter().filter_map(|redirect| redirect.host.as_ref()))
     });
-    if spec.listen.iter().flat_map(|listen| &listen.hosts).chain(of_routes).any(|host| host.starts_with('['))
+    if spec
+        .listen
+        .iter()
+        .flat_map(|listen| &listen.hosts)
+        .chain(route_hosts)
+        .any(|host| host.starts_with('['))
     {
-        return Some(News { since: Level::V0_3, what: "IPv6 addresses as hosts".to_owned() });
+        return Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: "IPv6 addresses as hosts".to_owned(),
+        });
     }
     let values =
         |edits: &HeaderEdits| edits.set.values().chain(edits.add.values()).cloned().collect::<String>();
@@ -328,20 +363,26 @@ fn of_values(spec: &AppSpec) -> Option<News> {
             .find_map(|values| placeholders.iter().copied().find(|placeholder| values.contains(placeholder)))
     };
     if let Some(placeholder) = used(&flotilla_spec::CLIENT_CERT_PLACEHOLDERS) {
-        return Some(News { since: Level::V0_3, what: format!("`{placeholder}` in a header") });
+        return Some(RequiredVersion {
+            since: SchemaVersion::V0_3,
+            feature: format!("`{placeholder}` in a header"),
+        });
     }
     if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
-        return Some(News { since: Level::V0_2, what: "UDP ports".to_owned() });
+        return Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "UDP ports".to_owned() });
     }
-    if let Some(fact) = used(&flotilla_spec::REQUEST_PLACEHOLDERS) {
-        return Some(News { since: Level::V0_2, what: format!("`{fact}` in a header field") });
+    if let Some(variable) = used(&flotilla_spec::REQUEST_PLACEHOLDERS) {
+        return Some(RequiredVersion {
+            since: SchemaVersion::V0_2,
+            feature: format!("`{variable}` in a header field"),
+        });
     }
     let source = targets_of(spec).find_map(|(_, target)| target.source())?;
-    Some(News { since: Level::V0_2, what: format!("targets of `{source}:`") })
+    Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("targets of `{source}:`") })
 }
 
 /// The newest field of a spec. The canonical form leaves out default values, so a field that is there was set.
-fn of_fields(spec: &AppSpec) -> Option<News> {
+fn required_by_fields(spec: &AppSpec) -> Option<RequiredVersion> {
     let json = spec.to_json();
     let text = String::from_utf8_lossy(&json);
     let is_named = |path: &str| {
@@ -352,9 +393,9 @@ fn of_fields(spec: &AppSpec) -> Option<News> {
     candidates.peek()?;
     let spec: Value = serde_json::from_slice(&json).ok()?;
     let found = candidates.filter(|(path, value, _)| is_set(&spec, path, *value));
-    found.max_by_key(|(_, _, since)| *since).map(|(path, value, since)| News {
+    found.max_by_key(|(_, _, since)| *since).map(|(path, value, since)| RequiredVersion {
         since: *since,
-        what: value.map_or_else(|| format!("`{path}`"), |value| format!("`{path} = \"{value}\"`")),
+        feature: value.map_or_else(|| format!("`{path}`"), |value| format!("`{path} = \"{value}\"`")),
     })
 }
 
@@ -404,14 +445,14 @@ mod tests {
         }
 
         #[track_caller]
-        fn check(&self, change: &Change, refusal: &str) {
-            let answer = self.0.check_known(change).map_err(|err| err.to_string());
-            assert_eq!(answer.err().unwrap_or_default(), refusal);
+        fn check(&self, change: &Change, expected_error: &str) {
+            let result = self.0.check_supported(change).map_err(|err| err.to_string());
+            assert_eq!(result.err().unwrap_or_default(), expected_error);
         }
     }
 
     #[test]
-    fn what_a_member_does_not_know_is_refused_by_its_name() {
+    fn an_unsupported_feature_is_rejected_with_its_name_and_the_old_members() {
         let new = apply("stream_idle = \"5m\"");
         Log::new(&["0.2.0", "0.3.1", "1.0.0"]).check(&new, "");
         let mixed = Log::new(&["0.2.0", "0.1.0", "0.2.0"]);
@@ -423,56 +464,56 @@ mod tests {
         mixed.check(&apply("response_header = \"31s\", request = \"40s\""), "");
         let udp = parse("[[app]]\nname = \"dns\"\nlisten = [\"udp:53\"]\ntargets = [\"a:53\"]", Format::Toml);
         let apps = vec![ApplyApp { spec: udp.unwrap().remove(0), if_version: None, placed: vec![NodeId(1)] }];
-        let refusal = "n2 runs 0.1.0, which does not know UDP ports: upgrade it first";
-        mixed.check(&Change::ApplyApps { apps }, refusal);
+        let expected_error = "n2 runs 0.1.0, which does not know UDP ports: upgrade it first";
+        mixed.check(&Change::ApplyApps { apps }, expected_error);
         let logged = apply("idle = \"5m\" }\nlog = { sample = 0.5");
         mixed.check(&logged, "n2 runs 0.1.0, which does not know `log`: upgrade it first");
         let two = Log::new(&["0.1.0", "0.1.9", "0.2.0-rc1"]);
-        let refusal =
+        let expected_error =
             "n1 runs 0.1.0 and n2 runs 0.1.9, which do not know `timeouts.stream_idle`: upgrade them first";
-        two.check(&new, refusal);
+        two.check(&new, expected_error);
     }
 
     #[test]
-    fn an_audited_change_needs_the_level_of_the_change_in_it() {
+    fn an_audited_change_requires_the_version_of_the_inner_change() {
         let change = Change::Trust(TrustChange::SetRecoveryKey { recipient: "age1".to_owned() });
         let audited = Change::By { who: "ann".to_owned(), change: Box::new(change) };
-        let refusal = "n2 runs 0.2.0, which does not know recovery keys: upgrade it first";
-        Log::new(&["0.3.0", "0.2.0"]).check(&audited, refusal);
+        let expected_error = "n2 runs 0.2.0, which does not know recovery keys: upgrade it first";
+        Log::new(&["0.3.0", "0.2.0"]).check(&audited, expected_error);
     }
 
     #[test]
-    fn an_upgrade_ends_the_refusal_and_so_does_leaving() {
+    fn a_change_is_accepted_once_old_members_upgrade_or_leave() {
         let new = apply("stream_idle = \"5m\"");
         let mut log = Log::new(&["0.2.0", "0.1.0", "0.1.0"]);
-        assert_eq!(log.0.level(), Level::V0_1);
+        assert_eq!(log.0.supported_schema_version(), SchemaVersion::V0_1);
         log.write(Change::UpdateMember { node: NodeId(2), member: member("n2", "0.2.0") });
         log.check(&new, "n3 runs 0.1.0, which does not know `timeouts.stream_idle`: upgrade it first");
         log.write(Change::SetAvailability { node: NodeId(3), availability: Availability::Left });
         log.check(&new, "");
-        assert_eq!(log.0.level(), Level::V0_2);
+        assert_eq!(log.0.supported_schema_version(), SchemaVersion::V0_2);
         // And back: one node gets its old binary again.
         log.write(Change::UpdateMember { node: NodeId(2), member: member("n2", "0.1.0") });
         log.check(&new, "n2 runs 0.1.0, which does not know `timeouts.stream_idle`: upgrade it first");
     }
 
     #[test]
-    fn an_old_node_may_join_until_the_log_has_what_it_does_not_know() {
+    fn an_old_node_may_join_until_the_log_contains_an_unsupported_change() {
         let mut log = Log::new(&["0.2.0"]);
         let old = Change::AddMember { member: member("n9", "0.1.0") };
         log.write(apply("idle = \"5m\""));
         log.check(&old, "");
         log.write(apply("stream_idle = \"5m\""));
-        let refusal =
+        let expected_error =
             "n9 runs 0.1.0, which does not know all that this fleet has in its log: upgrade it first";
-        log.check(&old, refusal);
+        log.check(&old, expected_error);
         log.check(&Change::AddMember { member: member("n9", "0.2.0") }, "");
-        let read = crate::codec::decode_fleet(&crate::codec::encode_fleet(&log.0)).unwrap();
-        assert_eq!(read, log.0, "a snapshot remembers it");
+        let decoded = crate::codec::decode_fleet(&crate::codec::encode_fleet(&log.0)).unwrap();
+        assert_eq!(decoded, log.0, "a snapshot remembers it");
     }
 
     #[test]
-    fn a_stored_panic_threshold_keeps_its_bytes_and_an_explicit_30_waits_for_all_members() {
+    fn a_stored_panic_threshold_keeps_its_bytes_and_an_explicit_30_requires_upgraded_members() {
         let (mixed, upgraded) = (Log::new(&["0.3.0", "0.2.0"]), Log::new(&["0.3.0"]));
         let stored = |balance: &str| format!(r#"{{"name":"db","listen":[80],"targets":["a:80"]{balance}}}"#);
         for (balance, percent) in [
@@ -486,14 +527,17 @@ mod tests {
             upgraded.0.normalize_for_members(&mut spec);
             assert_eq!(spec.balance.effective_panic_threshold(), percent);
             assert_eq!(spec.to_json(), stored(balance).as_bytes());
-            assert_eq!(of_spec(&spec).map(|news| news.since), (percent == 30).then_some(Level::V0_3));
+            assert_eq!(
+                required_by_spec(&spec).map(|required| required.since),
+                (percent == 30).then_some(SchemaVersion::V0_3)
+            );
             mixed.0.normalize_for_members(&mut spec);
             assert_eq!(spec.to_json(), stored(if percent == 30 { "" } else { balance }).as_bytes());
         }
     }
 
     #[test]
-    fn new_values_of_max_parallel_wait_for_all_members() {
+    fn new_values_of_max_parallel_require_upgraded_members() {
         let spec = |value: &str| {
             let text = format!(
                 "[[app]]\nname = \"dns\"\nlisten = [\"udp:53\"]\ntargets = [\"a:53\"]\nrollout.max_parallel = {value}"
@@ -511,7 +555,7 @@ mod tests {
             "n2 runs 0.2.0, which does not know a percentage in `rollout.max_parallel`: upgrade it first",
         );
         let mut one = spec("1");
-        assert!(mixed.0.check_known(&change(one.clone())).is_err());
+        assert!(mixed.0.check_supported(&change(one.clone())).is_err());
         upgraded.0.normalize_for_members(&mut one);
         assert_eq!(one, spec("1"));
         mixed.0.normalize_for_members(&mut one);
@@ -520,25 +564,26 @@ mod tests {
 
         upgraded.write(change(spec("\"25%\"")));
         let old = Change::AddMember { member: member("n9", "0.2.0") };
-        assert!(upgraded.0.check_known(&old).is_err());
+        assert!(upgraded.0.check_supported(&old).is_err());
     }
 
     #[test]
-    fn an_ipv6_host_waits_for_all_members() {
+    fn an_ipv6_host_requires_upgraded_members() {
         let (mixed, upgraded) = (Log::new(&["0.3.0", "0.2.0"]), Log::new(&["0.3.0"]));
-        for place in [
+        for field in [
             "hosts = ['HOST']",
             "route = [{ name = 'r', match.host = ['HOST'] }]",
             "route = [{ name = 'r', redirect.host = 'HOST' }]",
         ] {
             let change = |host| {
                 let text =
-                    format!("[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:80']\n{place}");
+                    format!("[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:80']\n{field}");
                 let spec = parse(&text.replace("HOST", host), Format::Toml).unwrap().remove(0);
                 Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }] }
             };
-            let refusal = "n2 runs 0.2.0, which does not know IPv6 addresses as hosts: upgrade it first";
-            mixed.check(&change("::1"), refusal);
+            let expected_error =
+                "n2 runs 0.2.0, which does not know IPv6 addresses as hosts: upgrade it first";
+            mixed.check(&change("::1"), expected_error);
             mixed.check(&change("192.0.2.1"), "");
             upgraded.check(&change("::1"), "");
         }

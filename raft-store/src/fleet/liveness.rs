@@ -1,7 +1,7 @@
 //! Nodes that are away, as the coordinator recorded them: so a leader reports each absence once, and the next leader
 //! does not report it again.
 
-use super::{At, Fleet, NodeId, Timestamp, assignment::stale};
+use super::{Fleet, LogPosition, NodeId, Timestamp, assignment::stale};
 use crate::Rejection;
 
 /// The time since when a member is away, and whether that was planned.
@@ -24,22 +24,22 @@ pub enum Presence {
 }
 
 impl Fleet {
-    pub(super) fn tell_presence(
+    pub(super) fn record_liveness(
         &mut self,
-        at: At,
+        at: LogPosition,
         node: NodeId,
         presence: Presence,
-        why: &str,
+        reason: &str,
     ) -> Result<(), Rejection> {
         let name = self.member(node)?.name.clone();
-        let known = self.absences.get(&node).copied();
-        let what = match (known, presence) {
+        let recorded = self.absences.get(&node).copied();
+        let message = match (recorded, presence) {
             (None, Presence::Up) => return Err(stale("the node is not away")),
             (Some(_), Presence::Down | Presence::Stopped) => return Err(stale("the node is away already")),
             (None, Presence::Down | Presence::Stopped) => {
                 let planned = presence == Presence::Stopped;
                 self.absences.insert(node, Absence { since: at.time, planned });
-                (!planned).then(|| format!("node {name} is down: {why}"))
+                (!planned).then(|| format!("node {name} is down: {reason}"))
             }
             (Some(absence), Presence::Up) => {
                 self.absences.remove(&node);
@@ -49,8 +49,8 @@ impl Fleet {
                 })
             }
         };
-        if let Some(what) = what {
-            self.record(at, None, Some(node), what);
+        if let Some(message) = message {
+            self.record_event(at, None, Some(node), message);
         }
         Ok(())
     }

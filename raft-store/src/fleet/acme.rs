@@ -7,7 +7,7 @@ use std::sync::Arc;
 use flotilla_spec::{Acme, ChallengeKind};
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, At, Blob, Fleet, Origin, Timestamp};
+use super::{ApplyResult, Blob, Fleet, LogPosition, Origin, Timestamp};
 use crate::{Rejection, Reply};
 
 /// The authority that certificates are ordered from.
@@ -48,13 +48,13 @@ pub struct OpenOrder {
     pub key: Blob,
     /// `None`: the authority believes already that the host is ours.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub proof: Option<Proof>,
+    pub proof: Option<Challenge>,
 }
 
 /// What every node shows to an authority that asks whether a host is ours. It is no secret: whoever asks is told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Proof {
+pub struct Challenge {
     pub kind: ChallengeKind,
     pub token: String,
     /// The key authorization of RFC 8555 §8.1.
@@ -106,41 +106,45 @@ pub enum OrderChange {
 }
 
 impl Fleet {
-    pub(super) fn change_orders(&mut self, at: At, change: &OrderChange) -> Answer {
+    pub(super) fn change_orders(&mut self, at: LogPosition, change: &OrderChange) -> ApplyResult {
         match change {
-            OrderChange::Issuer { settings } => self.name_issuer(at, settings),
+            OrderChange::Issuer { settings } => self.set_issuer(at, settings),
             OrderChange::SwitchIssuer { settings } => {
-                self.name_issuer(at, settings);
-                let ordered = self.certificates.iter().filter(|(_, known)| known.origin == Origin::Ordered);
-                let again = Arc::new(Order { is_asked_for: true, ..Order::default() });
-                self.orders.extend(ordered.map(|(host, _)| (host.clone(), again.clone())));
+                self.set_issuer(at, settings);
+                let ordered =
+                    self.certificates.iter().filter(|(_, existing)| existing.origin == Origin::Ordered);
+                let renewal = Arc::new(Order { is_asked_for: true, ..Order::default() });
+                self.orders.extend(ordered.map(|(host, _)| (host.clone(), renewal.clone())));
             }
             OrderChange::Account { account } => {
                 let issuer = self.issuer.as_mut().ok_or_else(|| stale("there is no authority"))?;
                 Arc::make_mut(issuer).account = account.clone();
                 if account.is_empty() {
-                    self.close_orders();
+                    self.abandon_open_orders();
                 }
             }
             OrderChange::Begin { host, order } => {
-                let known = self.orders.get(host).map(|known| Order::clone(known)).unwrap_or_default();
-                if known.open.is_some() {
+                let existing =
+                    self.orders.get(host).map(|existing| Order::clone(existing)).unwrap_or_default();
+                if existing.open.is_some() {
                     return Err(stale(&format!("a certificate for {host} is ordered already")));
                 }
-                self.orders.insert(host.clone(), Arc::new(Order { open: Some(order.clone()), ..known }));
+                self.orders.insert(host.clone(), Arc::new(Order { open: Some(order.clone()), ..existing }));
             }
             OrderChange::Fail { host, problem, not_before, ends }
             | OrderChange::RecordFailure { host, problem, not_before, ends } => {
-                let mut order = self.orders.get(host).map(|known| Order::clone(known)).unwrap_or_default();
+                let mut order =
+                    self.orders.get(host).map(|existing| Order::clone(existing)).unwrap_or_default();
                 let mut event = format!("no certificate for {host} yet: {problem}");
                 if matches!(change, OrderChange::RecordFailure { .. }) {
                     order.first_failed_at.get_or_insert(at.time);
-                    if self.certificates.get(host).is_some_and(|known| known.origin == Origin::Ordered) {
+                    if self.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Ordered)
+                    {
                         event = format!("failed to renew the certificate for {host}: {problem}");
                     }
                 }
                 if order.problem != *problem {
-                    self.record(at, None, None, event);
+                    self.record_event(at, None, None, event);
                 }
                 order.problem.clone_from(problem);
                 order.failures = order.failures.saturating_add(u32::from(*ends));
@@ -149,7 +153,7 @@ impl Fleet {
                 self.orders.insert(host.clone(), Arc::new(order));
             }
             OrderChange::Ask { host } => {
-                let open = self.orders.get(host).and_then(|known| known.open.clone());
+                let open = self.orders.get(host).and_then(|existing| existing.open.clone());
                 let order = Order { open, is_asked_for: true, ..Order::default() };
                 self.orders.insert(host.clone(), Arc::new(order));
             }
@@ -159,38 +163,38 @@ impl Fleet {
     }
 
     /// Orders belong to the account that they were made with.
-    fn close_orders(&mut self) {
+    fn abandon_open_orders(&mut self) {
         let orders: Vec<_> = self.orders.iter().map(|(host, order)| (host.clone(), order.clone())).collect();
         for (host, order) in orders {
             self.orders.insert(host, Arc::new(Order { open: None, ..Order::clone(&order) }));
         }
     }
 
-    fn name_issuer(&mut self, at: At, settings: &Acme) {
+    fn set_issuer(&mut self, at: LogPosition, settings: &Acme) {
         let before = self.issuer.as_ref().map(|issuer| Issuer::clone(issuer));
         if before.as_ref().is_some_and(|before| before.settings == *settings) {
             return;
         }
-        let is_same = |before: &&Issuer| {
+        let is_same_account = |before: &&Issuer| {
             let Acme { directory, external_account, .. } = &before.settings;
             (directory, external_account) == (&settings.directory, &settings.external_account)
         };
-        let account = before.as_ref().filter(is_same).map(|before| before.account.clone());
-        let asked: Vec<_> = self.orders.iter().map(|(host, order)| (host.clone(), order.clone())).collect();
-        for (host, order) in asked {
+        let account = before.as_ref().filter(is_same_account).map(|before| before.account.clone());
+        let orders: Vec<_> = self.orders.iter().map(|(host, order)| (host.clone(), order.clone())).collect();
+        for (host, order) in orders {
             // What another authority has said is of no use, and what has failed may go now.
             let open = order.open.clone().filter(|_| account.is_some());
             let order = Order { open, is_asked_for: order.is_asked_for, ..Order::default() };
             self.orders.insert(host, Arc::new(order));
         }
-        self.record(at, None, None, format!("certificates are ordered from {}", settings.directory));
+        self.record_event(at, None, None, format!("certificates are ordered from {}", settings.directory));
         let issuer = Issuer { settings: settings.clone(), account: account.unwrap_or_default() };
         self.issuer = Some(Arc::new(issuer));
     }
 }
 
-fn stale(why: &str) -> Rejection {
-    Rejection::Stale { why: why.to_owned() }
+fn stale(reason: &str) -> Rejection {
+    Rejection::Stale { why: reason.to_owned() }
 }
 
 #[cfg(test)]
@@ -198,19 +202,20 @@ mod tests {
     use super::*;
     use crate::{Batch, Certificate, CertificateChange, Change, ClusterId, Command, Trust, codec};
 
-    fn write(fleet: &mut Fleet, change: CertificateChange) -> Answer {
+    fn write(fleet: &mut Fleet, change: CertificateChange) -> ApplyResult {
         let command = Command { request: None, time: Timestamp(9), change: Change::Certificate(change) };
-        let read = codec::decode_batch(&codec::encode_batch(&Batch(vec![command]))).unwrap();
-        fleet.apply(fleet.index + 1, &read.0[0])
+        let decoded = codec::decode_batch(&codec::encode_batch(&Batch(vec![command]))).unwrap();
+        fleet.apply(fleet.index + 1, &decoded.0[0])
     }
 
-    fn order(fleet: &mut Fleet, change: OrderChange) -> Answer {
+    fn order(fleet: &mut Fleet, change: OrderChange) -> ApplyResult {
         write(fleet, CertificateChange::Order(change))
     }
 
     fn begin(url: &str) -> OrderChange {
-        let proof = Proof { kind: ChallengeKind::Http, token: "t".to_owned(), answer: "a".to_owned() };
-        let order = OpenOrder { url: url.to_owned(), key: Blob(vec![1]), proof: Some(proof) };
+        let challenge =
+            Challenge { kind: ChallengeKind::Http, token: "t".to_owned(), answer: "a".to_owned() };
+        let order = OpenOrder { url: url.to_owned(), key: Blob(vec![1]), proof: Some(challenge) };
         OrderChange::Begin { host: "shop.example".to_owned(), order }
     }
 
@@ -229,20 +234,20 @@ mod tests {
     }
 
     #[test]
-    fn a_host_has_one_order_at_a_time_and_another_leader_finds_it() {
+    fn a_host_has_one_open_order_at_a_time_and_it_survives_a_snapshot() {
         let mut fleet = fleet();
         order(&mut fleet, begin("one")).unwrap();
         order(&mut fleet, begin("two")).unwrap_err();
         order(&mut fleet, fail(false)).unwrap();
-        let read = codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap();
-        assert_eq!(read, fleet, "a snapshot has it");
-        let known = &fleet.orders["shop.example"];
-        assert_eq!((known.open.as_ref().unwrap().url.as_str(), known.failures), ("one", 0));
+        let decoded = codec::decode_fleet(&codec::encode_fleet(&fleet)).unwrap();
+        assert_eq!(decoded, fleet, "a snapshot has it");
+        let existing = &fleet.orders["shop.example"];
+        assert_eq!((existing.open.as_ref().unwrap().url.as_str(), existing.failures), ("one", 0));
         order(&mut fleet, fail(true)).unwrap();
-        let told = |fleet: &Fleet| {
+        let count_events = |fleet: &Fleet| {
             fleet.events.iter().filter(|event| event.message.contains("no such host")).count()
         };
-        assert_eq!(told(&fleet), 1, "the same problem is told once");
+        assert_eq!(count_events(&fleet), 1, "the same problem is told once");
         order(&mut fleet, begin("two")).unwrap();
         let certificate = Certificate {
             chain: String::new(),
@@ -256,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_to_another_ca_orders_only_what_the_first_one_issued() {
+    fn switching_to_another_ca_reorders_only_acme_certificates() {
         let mut fleet = fleet();
         let certificate =
             |origin| Certificate { chain: String::new(), key: Blob(vec![1]), origin, since: Timestamp(0) };
@@ -279,21 +284,21 @@ mod tests {
     }
 
     #[test]
-    fn another_authority_knows_neither_account_nor_orders() {
+    fn changing_the_acme_server_drops_the_account_and_open_orders() {
         let mut fleet = fleet();
         order(&mut fleet, begin("one")).unwrap();
         order(&mut fleet, fail(false)).unwrap();
         let mut settings = fleet.issuer.clone().unwrap().settings.clone();
         settings.contact = vec!["ops@shop.example".to_owned()];
         order(&mut fleet, OrderChange::Issuer { settings: settings.clone() }).unwrap();
-        let known = |fleet: &Fleet| {
+        let state = |fleet: &Fleet| {
             let order = &fleet.orders["shop.example"];
             let has_account = !fleet.issuer.as_ref().unwrap().account.is_empty();
             (has_account, order.open.is_some(), order.not_before)
         };
-        assert_eq!(known(&fleet), (true, true, Timestamp(0)), "it is tried again at once");
+        assert_eq!(state(&fleet), (true, true, Timestamp(0)), "it is tried again at once");
         settings.directory = "https://two.example/dir".to_owned();
         order(&mut fleet, OrderChange::Issuer { settings }).unwrap();
-        assert_eq!(known(&fleet), (false, false, Timestamp(0)));
+        assert_eq!(state(&fleet), (false, false, Timestamp(0)));
     }
 }

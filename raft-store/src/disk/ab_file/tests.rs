@@ -11,7 +11,7 @@ fn number(value: u64) -> Number {
 }
 
 fn read(dir: &Path) -> Result<u64, SlotError> {
-    Slots::<Number>::read(dir, "n", 1).map(|number| number.value)
+    AbFile::<Number>::read(dir, "n", 1).map(|number| number.value)
 }
 
 fn flip(path: &Path, byte: usize) {
@@ -21,12 +21,12 @@ fn flip(path: &Path, byte: usize) {
 }
 
 #[test]
-fn one_damaged_slot_never_brings_an_older_record_back() {
+fn one_damaged_slot_never_restores_an_older_record() {
     for slot in ["n.a", "n.b"] {
         // Every byte of the header, some of the body, one of the padding.
         for byte in (0..HEADER_BYTES + 2).chain([SLOT_BYTES - 1]) {
             let dir = tempfile::tempdir().unwrap();
-            let mut slots = Slots::create(dir.path(), "n", 1, &number(1)).unwrap();
+            let mut slots = AbFile::create(dir.path(), "n", 1, &number(1)).unwrap();
             slots.save_both(&number(2)).unwrap();
             slots.save_both(&number(3)).unwrap();
             flip(&dir.path().join(slot), byte);
@@ -39,9 +39,9 @@ fn one_damaged_slot_never_brings_an_older_record_back() {
 fn opening_repairs_a_damaged_or_missing_slot() {
     for slot in ["n.a", "n.b"] {
         let dir = tempfile::tempdir().unwrap();
-        Slots::create(dir.path(), "n", 1, &number(8)).unwrap();
+        AbFile::create(dir.path(), "n", 1, &number(8)).unwrap();
         std::fs::remove_file(dir.path().join(slot)).unwrap();
-        assert_eq!(Slots::<Number>::open(dir.path(), "n", 1).unwrap().1, number(8));
+        assert_eq!(AbFile::<Number>::open(dir.path(), "n", 1).unwrap().1, number(8));
         let other = if slot == "n.a" { "n.b" } else { "n.a" };
         flip(&dir.path().join(other), 30);
         assert_eq!(read(dir.path()).unwrap(), 8, "{slot} was repaired");
@@ -51,7 +51,7 @@ fn opening_repairs_a_damaged_or_missing_slot() {
 #[test]
 fn both_slots_damaged_is_an_error_and_not_an_empty_record() {
     let dir = tempfile::tempdir().unwrap();
-    Slots::create(dir.path(), "n", 1, &number(1)).unwrap();
+    AbFile::create(dir.path(), "n", 1, &number(1)).unwrap();
     flip(&dir.path().join("n.a"), 20);
     flip(&dir.path().join("n.b"), 0);
     assert!(matches!(read(dir.path()), Err(SlotError::Damaged(_))));
@@ -61,41 +61,41 @@ fn both_slots_damaged_is_an_error_and_not_an_empty_record() {
 }
 
 #[test]
-fn absent_is_not_damaged() {
+fn missing_files_are_reported_as_absent() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(read(dir.path()), Err(SlotError::Absent(_))));
 }
 
 #[test]
-fn a_record_that_was_synced_is_never_overwritten_by_those_after_it() {
+fn unsynced_writes_never_overwrite_the_last_synced_record() {
     let dir = tempfile::tempdir().unwrap();
-    let mut slots = Slots::create(dir.path(), "n", 1, &number(0)).unwrap();
+    let mut slots = AbFile::create(dir.path(), "n", 1, &number(0)).unwrap();
     for round in 0..4 {
         slots.put(&number(10 * round + 1)).unwrap();
         slots.put(&number(10 * round + 2)).unwrap();
         slots.sync().unwrap();
-        let torn = ["n.a", "n.b"][slots.turn];
+        let torn = ["n.a", "n.b"][slots.write_slot];
         slots.put(&number(10 * round + 3)).unwrap();
         assert_eq!(read(dir.path()).unwrap(), 10 * round + 3);
         // The changed byte stands for a power cut while the unsynced slot was being written.
-        let kept = std::fs::read(dir.path().join(torn)).unwrap();
+        let original = std::fs::read(dir.path().join(torn)).unwrap();
         flip(&dir.path().join(torn), 25);
         assert_eq!(read(dir.path()).unwrap(), 10 * round + 2);
-        std::fs::write(dir.path().join(torn), kept).unwrap();
+        std::fs::write(dir.path().join(torn), original).unwrap();
     }
 }
 
 #[test]
-fn a_newer_format_is_told_apart_from_damage() {
+fn a_newer_format_is_distinguished_from_corruption() {
     let dir = tempfile::tempdir().unwrap();
-    Slots::create(dir.path(), "n", 2, &number(1)).unwrap();
+    AbFile::create(dir.path(), "n", 2, &number(1)).unwrap();
     assert!(matches!(read(dir.path()), Err(SlotError::Newer { format: 2, .. })));
 }
 
 #[test]
-fn a_record_larger_than_a_slot_is_refused() {
+fn a_record_larger_than_a_slot_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let large = vec![1_u8; SLOT_BYTES];
-    let result = Slots::create(dir.path(), "n", 1, &large);
+    let result = AbFile::create(dir.path(), "n", 1, &large);
     assert!(matches!(result, Err(SlotError::TooLarge { .. })));
 }

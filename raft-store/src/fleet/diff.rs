@@ -10,21 +10,21 @@ use super::Fleet;
 impl Fleet {
     /// Apps of which anything differs from `before`: the record, a generation, a rollout, or an assignment.
     pub fn apps_changed_since(&self, before: &Self) -> BTreeSet<AppName> {
-        let apps = changed(&before.apps, &self.apps).cloned();
-        let generations = changed(&before.generations, &self.generations).map(|(app, _)| app.clone());
-        let rollouts = changed(&before.rollouts, &self.rollouts).map(|(app, _)| app.clone());
+        let apps = changed_keys(&before.apps, &self.apps).cloned();
+        let generations = changed_keys(&before.generations, &self.generations).map(|(app, _)| app.clone());
+        let rollouts = changed_keys(&before.rollouts, &self.rollouts).map(|(app, _)| app.clone());
         let mut names: BTreeSet<AppName> = apps.chain(generations).chain(rollouts).collect();
-        let nothing = OrdMap::new();
-        for node in changed(&before.assignments, &self.assignments) {
-            let [before, after] = [before, self].map(|fleet| fleet.assignments.get(node).unwrap_or(&nothing));
-            names.extend(changed(before, after).map(|(app, _)| app.clone()));
+        let empty = OrdMap::new();
+        for node in changed_keys(&before.assignments, &self.assignments) {
+            let [before, after] = [before, self].map(|fleet| fleet.assignments.get(node).unwrap_or(&empty));
+            names.extend(changed_keys(before, after).map(|(app, _)| app.clone()));
         }
         names
     }
 }
 
 /// Keys that were added or removed, or whose value differs.
-fn changed<'a, K: Ord, V: PartialEq>(
+fn changed_keys<'a, K: Ord, V: PartialEq>(
     before: &'a OrdMap<K, V>,
     after: &'a OrdMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use super::{Answer, At, Availability, ClusterId, Fleet, Member, NodeId, Object, Timestamp};
+use super::{ApplyResult, Availability, ClusterId, Fleet, LogPosition, Member, NodeId, Object, Timestamp};
 use crate::{Rejection, Reply};
 
 /// Most invitations of a cluster: all of them are searched for every guest.
@@ -19,7 +19,7 @@ pub const INVITATIONS_MAX: usize = 256;
 /// Most secrets of a cluster: all of them are in the memory of every node. Further ones are refused.
 pub const SECRETS_MAX: usize = 1_024;
 /// Most authorities of a cluster: the old one and the new one of a rotation.
-const AUTHORITIES_MAX: usize = 2;
+const CAS_MAX: usize = 2;
 /// Most predecessors of a cluster: their certificates are sent in every TLS handshake. The oldest are dropped.
 const PREDECESSORS_MAX: usize = 2;
 pub const USERS_MAX: usize = 1_024;
@@ -38,7 +38,7 @@ pub struct Trust {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_certified: bool,
     /// Certificate authorities. The last one signs; certificates of those before it are still believed.
-    pub authorities: Vec<Authority>,
+    pub authorities: Vec<ClusterCa>,
     /// Keys of the nodes. Those of nodes that left are kept, so that such a node can be told that it left.
     pub nodes: BTreeMap<NodeId, NodeKey>,
     pub users: BTreeMap<String, User>,
@@ -74,7 +74,7 @@ pub struct Predecessor {
 /// A certificate authority of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Authority {
+pub struct ClusterCa {
     /// X.509 certificate in DER.
     pub certificate: Blob,
     /// Private key, sealed with the data key of the cluster.
@@ -146,7 +146,7 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Invitation {
-    pub guest: Guest,
+    pub guest: Invitee,
     pub until: Timestamp,
     /// How many guests may still come with the invitation.
     pub uses: u32,
@@ -157,7 +157,7 @@ pub struct Invitation {
 /// How an invited node or user is recognised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Guest {
+pub enum Invitee {
     /// The node calls from one of these hosts, which are names or IPs.
     Hosts(Vec<String>),
     /// The node has this key: it was a member and comes back as a new one.
@@ -199,7 +199,7 @@ pub enum TrustChange {
     },
     /// Adds the authority that signs from now on. Earlier authorities are trusted until they are dropped.
     AddAuthority {
-        authority: Authority,
+        authority: ClusterCa,
         /// The data key that seals from now on; `None` = the current one stays.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         data_key: Option<NewDataKey>,
@@ -253,7 +253,7 @@ impl Trust {
     /// The node that has this key, or had it when it left.
     pub fn node_of(&self, key: &KeyDigest) -> Option<NodeId> {
         // The newest one counts: a node that came back as a new member keeps its key.
-        self.nodes.iter().rev().find(|(_, known)| known.digest == *key).map(|(node, _)| *node)
+        self.nodes.iter().rev().find(|(_, existing)| existing.digest == *key).map(|(node, _)| *node)
     }
 
     pub fn user_of(&self, key: &KeyDigest) -> Option<(&str, &User)> {
@@ -261,17 +261,17 @@ impl Trust {
     }
 
     /// Invitations that are open at the time `now`.
-    pub fn invited(&self, now: Timestamp) -> impl Iterator<Item = (&str, &Invitation)> {
-        let open = self.invitations.iter().filter(move |(_, invitation)| invitation.is_open(now));
-        open.map(|(name, invitation)| (name.as_str(), invitation))
+    pub fn valid_invitations(&self, now: Timestamp) -> impl Iterator<Item = (&str, &Invitation)> {
+        let valid = self.invitations.iter().filter(move |(_, invitation)| invitation.is_valid(now));
+        valid.map(|(name, invitation)| (name.as_str(), invitation))
     }
 }
 
 impl Trust {
-    fn take_data_key(&mut self, new: &NewDataKey) -> Result<(), Rejection> {
+    fn rotate_data_key(&mut self, new: &NewDataKey) -> Result<(), Rejection> {
         let members = || self.nodes.iter().filter(|(_, key)| !key.data_key.is_empty()).map(|(node, _)| node);
         if !members().eq(new.wrapped.keys()) {
-            return Err(untrusted("a node has come or gone meanwhile; try again"));
+            return Err(security_rejection("a node has come or gone meanwhile; try again"));
         }
         self.former_keys.push(new.before.clone());
         for (node, wrapped) in &new.wrapped {
@@ -285,10 +285,10 @@ impl Trust {
     /// Removes a user, with the invitations that would bring that user back.
     fn remove_user(&mut self, name: &str) -> Result<(), Rejection> {
         if self.users.remove(name).is_none() {
-            return Err(untrusted(&format!("there is no user {name}")));
+            return Err(security_rejection(&format!("there is no user {name}")));
         }
-        let is_his = |guest: &Guest| matches!(guest, Guest::User { name: invited, .. } if invited == name);
-        self.invitations.retain(|_, invitation| !is_his(&invitation.guest));
+        let is_for_user = |invitee: &Invitee| matches!(invitee, Invitee::User { name: invited_user, .. } if invited_user == name);
+        self.invitations.retain(|_, invitation| !is_for_user(&invitation.guest));
         Ok(())
     }
 
@@ -300,16 +300,16 @@ impl Trust {
         invitation: &str,
         now: Timestamp,
     ) -> Result<(), Rejection> {
-        let ended = || untrusted("the token has ended or was used");
-        let invited = self.invitations.get_mut(invitation).filter(|invited| invited.is_open(now));
-        let invited = invited.ok_or_else(ended)?;
-        let known = self.users.get_mut(user).ok_or_else(ended)?;
-        invited.uses -= 1;
-        known.keys.retain(|known| *known != key);
-        if known.keys.len() >= USER_KEYS_MAX {
-            known.keys.remove(0);
+        let expired = || security_rejection("the token has ended or was used");
+        let entry = self.invitations.get_mut(invitation).filter(|entry| entry.is_valid(now));
+        let entry = entry.ok_or_else(expired)?;
+        let existing = self.users.get_mut(user).ok_or_else(expired)?;
+        entry.uses -= 1;
+        existing.keys.retain(|existing| *existing != key);
+        if existing.keys.len() >= USER_KEYS_MAX {
+            existing.keys.remove(0);
         }
-        known.keys.push(key);
+        existing.keys.push(key);
         Ok(())
     }
 }
@@ -319,7 +319,9 @@ impl Trust {
         for (name, saved) in users {
             let user = self.users.entry(name.clone()).or_insert_with(|| saved.clone());
             if !user.has_permissions_of(saved) {
-                return Err(untrusted(&format!("user {name} already exists with other permissions")));
+                return Err(security_rejection(&format!(
+                    "user {name} already exists with other permissions"
+                )));
             }
             // The restored keys are older, so they are the first to be dropped.
             let mut keys: Vec<_> =
@@ -328,7 +330,7 @@ impl Trust {
             user.keys = keys.split_off(keys.len().saturating_sub(USER_KEYS_MAX));
         }
         if self.users.len() > USERS_MAX {
-            return Err(untrusted("there are too many users"));
+            return Err(security_rejection("there are too many users"));
         }
         Ok(())
     }
@@ -341,9 +343,9 @@ impl Trust {
         for (id, token) in tokens {
             self.invitations.entry(id.clone()).or_insert_with(|| token.clone());
         }
-        self.invitations.retain(|_, invitation| invitation.is_open(now));
+        self.invitations.retain(|_, invitation| invitation.is_valid(now));
         if self.invitations.len() > INVITATIONS_MAX {
-            return Err(untrusted("there are too many tokens"));
+            return Err(security_rejection("there are too many tokens"));
         }
         Ok(())
     }
@@ -369,109 +371,114 @@ impl Blob {
 }
 
 impl Invitation {
-    fn is_open(&self, now: Timestamp) -> bool {
+    fn is_valid(&self, now: Timestamp) -> bool {
         self.uses > 0 && now < self.until
     }
 }
 
 impl Fleet {
     /// Creates a closed cluster; this is its first command.
-    pub(super) fn found_cluster(
+    pub(super) fn init_secured_cluster(
         &mut self,
-        at: At,
+        at: LogPosition,
         (id, name): (&ClusterId, &str),
         member: &Member,
         trust: &Trust,
-    ) -> Answer {
-        let answer = self.init_cluster(at, id, name, member)?;
+    ) -> ApplyResult {
+        let result = self.init_cluster(at, id, name, member)?;
         self.trust = Some(Arc::new(trust.clone()));
-        Ok(answer)
+        Ok(result)
     }
 
     /// Adds a member to a closed cluster. `invitation` names the one that the node used; `None` if somebody with the
     /// right to do so added it.
     pub(super) fn admit_member(
         &mut self,
-        at: At,
+        at: LogPosition,
         member: &Member,
         key: &NodeKey,
         invitation: Option<&str>,
-    ) -> Answer {
-        let mut trust = self.closed()?;
+    ) -> ApplyResult {
+        let mut trust = self.require_trust()?;
         let mut by = String::new();
         if let Some(name) = invitation {
-            let invited = trust.invitations.get_mut(name).filter(|invited| invited.is_open(at.time));
-            let invited = invited.ok_or_else(|| untrusted("the invitation has ended or was used"))?;
-            invited.uses -= 1;
-            by = format!(", invited by {}", invited.by);
+            let entry = trust.invitations.get_mut(name).filter(|entry| entry.is_valid(at.time));
+            let entry = entry.ok_or_else(|| security_rejection("the invitation has ended or was used"))?;
+            entry.uses -= 1;
+            by = format!(", invited by {}", entry.by);
         }
         let taken = trust.node_of(&key.digest).and_then(|node| self.member(node).ok());
         if let Some(other) = taken {
-            return Err(untrusted(&format!("node {} has the same key", other.name)));
+            return Err(security_rejection(&format!("node {} has the same key", other.name)));
         }
         if key.data_key_number != trust.former_keys.len() {
-            return Err(untrusted("the cluster has got a new key meanwhile; try again"));
+            return Err(security_rejection("the cluster has got a new key meanwhile; try again"));
         }
-        let answer = self.add_member(at, NodeId(at.index), member)?;
+        let result = self.add_member(at, NodeId(at.index), member)?;
         trust.nodes.insert(NodeId(at.index), key.clone());
         self.trust = Some(Arc::new(trust));
-        let what = format!("node {} was let in from {}{by}", member.name, member.cluster_address);
-        self.record(at, None, Some(NodeId(at.index)), what);
-        Ok(answer)
+        let message = format!("node {} was let in from {}{by}", member.name, member.cluster_address);
+        self.record_event(at, None, Some(NodeId(at.index)), message);
+        Ok(result)
     }
 
-    fn begin_to_close(&mut self, at: At, trust: &Trust) -> Answer {
-        if self.trust.as_ref().is_some_and(|known| !known.is_open) {
-            return Err(untrusted("the cluster is closed already"));
+    fn begin_enabling_mtls(&mut self, at: LogPosition, trust: &Trust) -> ApplyResult {
+        if self.trust.as_ref().is_some_and(|existing| !existing.is_open) {
+            return Err(security_rejection("the cluster is closed already"));
         }
         self.trust = Some(Arc::new(trust.clone()));
-        let what = "the cluster is going to be closed: its nodes make certificates";
-        self.record(at, None, None, what.to_owned());
+        let message = "the cluster is going to be closed: its nodes make certificates";
+        self.record_event(at, None, None, message.to_owned());
         Ok(Reply::Done)
     }
 
-    pub(super) fn change_trust(&mut self, at: At, change: &TrustChange) -> Answer {
+    pub(super) fn change_trust(&mut self, at: LogPosition, change: &TrustChange) -> ApplyResult {
         if let TrustChange::Secure { trust } = change {
-            return self.begin_to_close(at, trust);
+            return self.begin_enabling_mtls(at, trust);
         }
-        if let TrustChange::Refused { why, .. } = change {
-            return Err(untrusted(why));
+        if let TrustChange::Refused { why: reason, .. } = change {
+            return Err(security_rejection(reason));
         }
-        let mut trust = self.closed()?;
+        let mut trust = self.require_trust()?;
         match change {
             TrustChange::Secure { .. } | TrustChange::Refused { .. } => {}
             TrustChange::Certified => trust.is_certified = true,
             TrustChange::Close => {
                 (trust.is_open, trust.is_certified) = (false, true);
-                self.record(at, None, None, "the cluster is closed".to_owned());
+                self.record_event(at, None, None, "the cluster is closed".to_owned());
             }
             TrustChange::Reopen if trust.is_open => {
                 self.trust = None;
-                self.record(at, None, None, "the cluster stays open: closing it was called off".to_owned());
+                self.record_event(
+                    at,
+                    None,
+                    None,
+                    "the cluster stays open: closing it was called off".to_owned(),
+                );
                 return Ok(Reply::Done);
             }
-            TrustChange::Reopen => return Err(untrusted("the cluster is closed, and stays so")),
+            TrustChange::Reopen => return Err(security_rejection("the cluster is closed, and stays so")),
             TrustChange::Invite { name, invitation } => {
-                trust.invitations.retain(|_, invitation| invitation.is_open(at.time));
+                trust.invitations.retain(|_, invitation| invitation.is_valid(at.time));
                 if trust.invitations.len() >= INVITATIONS_MAX {
-                    return Err(untrusted("too many invitations are open"));
+                    return Err(security_rejection("too many invitations are open"));
                 }
                 trust.invitations.insert(name.clone(), invitation.clone());
             }
             TrustChange::Uninvite { name } => {
                 if trust.invitations.remove(name).is_none() {
-                    return Err(untrusted(&format!("there is no invitation {name}")));
+                    return Err(security_rejection(&format!("there is no invitation {name}")));
                 }
             }
-            TrustChange::AddAuthority { authority, data_key } => {
-                if trust.authorities.len() >= AUTHORITIES_MAX {
-                    return Err(untrusted("the authority before this one is still believed"));
+            TrustChange::AddAuthority { authority: ca, data_key } => {
+                if trust.authorities.len() >= CAS_MAX {
+                    return Err(security_rejection("the authority before this one is still believed"));
                 }
                 if let Some(data_key) = data_key {
-                    trust.take_data_key(data_key)?;
+                    trust.rotate_data_key(data_key)?;
                 }
-                trust.authorities.push(authority.clone());
-                self.record(at, None, None, "the cluster has a new authority".to_owned());
+                trust.authorities.push(ca.clone());
+                self.record_event(at, None, None, "the cluster has a new authority".to_owned());
             }
             TrustChange::DropAuthorities | TrustChange::RetireAuthority => {
                 if let (TrustChange::RetireAuthority, [old, new]) = (change, trust.authorities.as_slice()) {
@@ -481,47 +488,52 @@ impl Fleet {
                 }
                 // What the one before it said of the newest is kept, for those who have been away.
                 trust.authorities.drain(..trust.authorities.len().saturating_sub(1));
-                self.record(at, None, None, "the authorities of before are not believed any more".to_owned());
+                self.record_event(
+                    at,
+                    None,
+                    None,
+                    "the authorities of before are not believed any more".to_owned(),
+                );
             }
             TrustChange::PutSecret { name, sealed } => {
                 if !trust.secrets.contains_key(name) && trust.secrets.len() >= SECRETS_MAX {
-                    return Err(untrusted("there are too many secrets"));
+                    return Err(security_rejection("there are too many secrets"));
                 }
                 trust.secrets.insert(name.clone(), sealed.clone());
-                self.record(at, None, None, format!("secret {name} is new"));
+                self.record_event(at, None, None, format!("secret {name} is new"));
             }
             TrustChange::RemoveSecret { name } => {
                 if trust.secrets.remove(name).is_none() {
-                    return Err(untrusted(&format!("there is no secret {name}")));
+                    return Err(security_rejection(&format!("there is no secret {name}")));
                 }
-                self.teams.forget(&Object::Secret(name.clone()));
-                self.record(at, None, None, format!("secret {name} is gone"));
+                self.teams.remove_owner(&Object::Secret(name.clone()));
+                self.record_event(at, None, None, format!("secret {name} is gone"));
             }
             TrustChange::PutUser { name, role, apps } => {
                 let keys = trust.users.get(name).map(|user| user.keys.clone()).unwrap_or_default();
                 if keys.is_empty() && trust.users.len() >= USERS_MAX {
-                    return Err(untrusted("there are too many users"));
+                    return Err(security_rejection("there are too many users"));
                 }
                 trust.users.insert(name.clone(), User { role: *role, apps: apps.clone(), team: None, keys });
-                self.record(at, None, None, format!("{name} is {role}"));
+                self.record_event(at, None, None, format!("{name} is {role}"));
             }
             TrustChange::RemoveUser { name } => {
                 trust.remove_user(name)?;
-                self.record(at, None, None, format!("{name} has no access any more"));
+                self.record_event(at, None, None, format!("{name} has no access any more"));
             }
             TrustChange::SetRecoveryKey { recipient } => {
                 trust.recovery_recipient = Some(recipient.clone());
-                self.record(at, None, None, format!("recovery key set to {recipient}"));
+                self.record_event(at, None, None, format!("recovery key set to {recipient}"));
             }
             TrustChange::RestoreUsers { predecessors, users, tokens } => {
                 trust.restore_users(users)?;
                 trust.restore_tokens(tokens, at.time)?;
                 trust.add_predecessors(predecessors);
-                self.record(at, None, None, format!("users restored from a backup: {}", users.len()));
+                self.record_event(at, None, None, format!("users restored from a backup: {}", users.len()));
             }
             TrustChange::AddKey { user, key, invitation } => {
                 trust.add_key(user, *key, invitation, at.time)?;
-                self.record(at, None, None, format!("{user} has a new certificate"));
+                self.record_event(at, None, None, format!("{user} has a new certificate"));
             }
         }
         self.trust = Some(Arc::new(trust));
@@ -530,7 +542,7 @@ impl Fleet {
 
     /// Takes the data key from a node that left, so that it can open nothing new. Its own key is kept to recognise
     /// it.
-    pub(super) fn distrust(&mut self, node: NodeId) {
+    pub(super) fn revoke_data_key(&mut self, node: NodeId) {
         let Some(trust) = &mut self.trust else { return };
         if let Some(key) = Arc::make_mut(trust).nodes.get_mut(&node) {
             key.data_key = Blob::default();
@@ -543,20 +555,20 @@ impl Fleet {
         self.members.get(&node).filter(|member| member.availability != Availability::Left).map(|_| node)
     }
 
-    fn closed(&self) -> Result<Trust, Rejection> {
+    fn require_trust(&self) -> Result<Trust, Rejection> {
         let trust = self.trust.as_ref().map(|trust| Trust::clone(trust));
-        trust.ok_or_else(|| untrusted("the cluster is open: it keeps no keys"))
+        trust.ok_or_else(|| security_rejection("the cluster is open: it keeps no keys"))
     }
 }
 
-/// The host of `host:port` or of `[::1]:port`, as [`Guest::Hosts`] names it.
+/// The host of `host:port` or of `[::1]:port`, as [`Invitee::Hosts`] names it.
 pub fn host_of(address: &str) -> String {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_matches(['[', ']']).to_owned()
 }
 
-fn untrusted(why: &str) -> Rejection {
-    Rejection::Untrusted { why: why.to_owned() }
+fn security_rejection(reason: &str) -> Rejection {
+    Rejection::Untrusted { why: reason.to_owned() }
 }
 
 impl fmt::Display for Role {
@@ -606,27 +618,27 @@ impl fmt::Debug for Blob {
 }
 
 impl Serialize for KeyDigest {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(self)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 
 impl<'de> Deserialize<'de> for KeyDigest {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let bytes = Blob::deserialize(from)?.0;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = Blob::deserialize(deserializer)?.0;
         bytes.try_into().map(Self).map_err(|_| D::Error::custom("a digest has 32 bytes"))
     }
 }
 
 impl Serialize for Blob {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(self)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 
 impl<'de> Deserialize<'de> for Blob {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
         read_hex(&text).map(Self).ok_or_else(|| D::Error::custom("these are no hexadecimal digits"))
     }
 }
@@ -649,20 +661,20 @@ mod tests {
         }
     }
 
-    fn write(fleet: &mut Fleet, time: u64, change: Change) -> Answer {
+    fn write(fleet: &mut Fleet, time: u64, change: Change) -> ApplyResult {
         // The command takes the way that it takes on every replica, through the bytes of the log.
         let batch = crate::Batch(vec![Command { request: None, time: Timestamp(time), change }]);
         let batch = codec::decode_batch(&codec::encode_batch(&batch)).unwrap();
-        let answer = fleet.apply(fleet.index + 1, &batch.0[0]);
+        let result = fleet.apply(fleet.index + 1, &batch.0[0]);
         assert_eq!(
             codec::decode_fleet(&codec::encode_fleet(fleet)).as_ref(),
             Ok(&*fleet),
             "a snapshot has all"
         );
-        answer
+        result
     }
 
-    fn closed() -> Fleet {
+    fn secured_fleet() -> Fleet {
         let mut fleet = Fleet::default();
         let trust = Trust { nodes: [(NodeId(1), key(1))].into(), ..Trust::default() };
         let (id, name) = (ClusterId("c1".to_owned()), "fra".to_owned());
@@ -672,7 +684,7 @@ mod tests {
 
     fn invite(uses: u32) -> Change {
         let invitation = Invitation {
-            guest: Guest::Hosts(vec!["n2".to_owned()]),
+            guest: Invitee::Hosts(vec!["n2".to_owned()]),
             until: Timestamp(100),
             uses,
             by: "ann".to_owned(),
@@ -685,12 +697,12 @@ mod tests {
     }
 
     #[test]
-    fn an_invitation_lets_in_as_many_as_it_says_and_until_it_ends() {
-        let mut fleet = closed();
+    fn an_invitation_admits_nodes_until_it_is_used_up_or_expires() {
+        let mut fleet = secured_fleet();
         write(&mut fleet, 1, invite(1)).unwrap();
         write(&mut fleet, 2, admit("n2", 2)).unwrap();
-        let again = write(&mut fleet, 3, admit("n3", 3)).unwrap_err().to_string();
-        assert_eq!(again, "the invitation has ended or was used");
+        let error = write(&mut fleet, 3, admit("n3", 3)).unwrap_err().to_string();
+        assert_eq!(error, "the invitation has ended or was used");
         write(&mut fleet, 4, invite(9)).unwrap();
         write(&mut fleet, 100, admit("n3", 3)).unwrap_err();
         assert_eq!(fleet.members.len(), 2);
@@ -699,8 +711,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_belongs_to_one_member_and_to_none_once_that_has_left() {
-        let mut fleet = closed();
+    fn a_key_identifies_one_member_and_none_after_that_member_leaves() {
+        let mut fleet = secured_fleet();
         write(&mut fleet, 1, invite(9)).unwrap();
         write(&mut fleet, 2, admit("n2", 1)).unwrap_err();
         write(&mut fleet, 3, admit("n2", 2)).unwrap();
@@ -717,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_cluster_keeps_no_keys() {
+    fn a_cluster_without_mtls_stores_no_keys() {
         let mut fleet = Fleet::default();
         let (id, name) = (ClusterId("c1".to_owned()), "fra".to_owned());
         write(&mut fleet, 0, Change::InitCluster { id, name, member: member("n1") }).unwrap();

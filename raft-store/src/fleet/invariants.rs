@@ -30,9 +30,9 @@ impl Fleet {
             let taken = self.ports.keys().any(|(_, taken)| taken.number == port);
             hold!(!taken, "port {port} is a balancer's and an app's");
         }
-        for module in self.named_modules() {
-            let is_here = self.modules.get(&module).is_some_and(|module| module.is_whole);
-            hold!(is_here, "an app has the module {module}, and the fleet has not");
+        for module in self.referenced_modules() {
+            let is_stored = self.modules.get(&module).is_some_and(|module| module.is_whole);
+            hold!(is_stored, "an app has the module {module}, and the fleet has not");
         }
         let bytes: u64 = self.modules.values().map(|module| module.size).sum();
         hold!(bytes <= MODULES_BYTES_MAX, "there are {bytes} bytes of modules");
@@ -46,8 +46,14 @@ impl Fleet {
         let mut names = BTreeSet::new();
         for member in present {
             hold!(names.insert(&member.name), "two members are named {}", member.name);
-            let drains = member.availability == Availability::Draining;
-            hold!(member.drain.is_some() == drains, "{}: {:?} while {:?}", member.name, member.drain, drains);
+            let is_draining = member.availability == Availability::Draining;
+            hold!(
+                member.drain.is_some() == is_draining,
+                "{}: {:?} while {:?}",
+                member.name,
+                member.drain,
+                is_draining
+            );
         }
         for node in self.absences.keys() {
             hold!(self.member(*node).is_ok(), "node {node} is away and no member");
@@ -96,10 +102,10 @@ impl Fleet {
     }
 
     fn check_assignments(&self) -> Result<(), String> {
-        for (node, of_node) in &self.assignments {
+        for (node, node_assignments) in &self.assignments {
             hold!(self.member(*node).is_ok(), "node {node} has assignments and is no member");
-            hold!(!of_node.is_empty(), "node {node} has an empty table");
-            for ((app, generation), assignment) in of_node {
+            hold!(!node_assignments.is_empty(), "node {node} has an empty table");
+            for ((app, generation), assignment) in node_assignments {
                 let record = self.generation(app, *generation);
                 let Ok(record) = record else {
                     return Err(format!("{app}: node {node} has an unknown {generation}"));
@@ -124,13 +130,13 @@ impl Fleet {
                     "{app}: {generation} has {} % of node {node}",
                     assignment.percent
                 );
-                let serves = assignment.desired <= Desired::Serve;
-                let leaves = match record.state {
+                let is_active = assignment.desired <= Desired::Serve;
+                let is_withdrawn = match record.state {
                     GenerationState::Staged | GenerationState::Serving => false,
                     GenerationState::Draining | GenerationState::Retired | GenerationState::Failed => true,
                 };
                 hold!(
-                    !(serves && leaves),
+                    !(is_active && is_withdrawn),
                     "{app}: {generation} is {:?} and still asked for on {node}",
                     record.state
                 );
@@ -163,10 +169,10 @@ impl Fleet {
                 "{name}: {generation} is unfinished"
             );
             let state = Some(rollout.state);
-            let told = outcomes.get(key).copied();
+            let outcome = outcomes.get(key).copied();
             hold!(
-                told.is_none_or(|told| told == state.filter(|_| !unfinished)),
-                "{name}: {generation} ended as {told:?}"
+                outcome.is_none_or(|outcome| outcome == state.filter(|_| !unfinished)),
+                "{name}: {generation} ended as {outcome:?}"
             );
             hold!(
                 !unfinished || rollout.from == app.serving,
@@ -175,9 +181,9 @@ impl Fleet {
             );
             if rollout.state == RolloutState::Progressing {
                 for (node, step) in &rollout.steps {
-                    let asked = self.assignment(*node, name, *generation);
-                    let desired = asked.map(|assignment| assignment.desired);
-                    let share = asked.map_or(0, |assignment| assignment.percent);
+                    let assigned = self.assignment(*node, name, *generation);
+                    let desired = assigned.map(|assignment| assignment.desired);
+                    let share = assigned.map_or(0, |assignment| assignment.percent);
                     hold!(
                         step.share()
                             .is_none_or(|percent| desired > Some(Desired::Prepare) && percent <= share),

@@ -1,7 +1,7 @@
 //! Answers as protobuf. The fleet keeps them for requests that come twice.
 
-use super::{DecodeError, app_name, corrupt, known, port};
-use crate::{Answer, AppChanged, ClusterId, GenerationId, NodeId, Outcome, Rejection, Reply};
+use super::{DecodeError, corrupt, read_app_name, read_port, required};
+use crate::{AppChanged, ApplyResult, ClusterId, GenerationId, NodeId, Outcome, Rejection, Reply};
 
 pub(super) mod wire {
     use prost::{Enumeration, Message, Oneof};
@@ -129,88 +129,94 @@ pub(super) mod wire {
     }
 }
 
-impl From<&Answer> for wire::Answer {
-    fn from(answer: &Answer) -> Self {
+impl From<&ApplyResult> for wire::Answer {
+    fn from(result: &ApplyResult) -> Self {
         use wire::{Fields, Kind};
-        let none = Fields::default();
-        let kind = match answer {
-            Ok(Reply::Done) => Kind::Done(none),
+        let defaults = Fields::default();
+        let kind = match result {
+            Ok(Reply::Done) => Kind::Done(defaults),
             Ok(Reply::Member { node }) => Kind::Member(node.0),
             Ok(Reply::Apps { apps }) => {
                 Kind::Apps(wire::Apps { apps: apps.iter().map(Into::into).collect() })
             }
-            Err(Rejection::NoSuchApp { app }) => Kind::NoSuchApp(Fields { app: app.to_string(), ..none }),
+            Err(Rejection::NoSuchApp { app }) => Kind::NoSuchApp(Fields { app: app.to_string(), ..defaults }),
             Err(Rejection::VersionConflict { app, expected, actual }) => Kind::VersionConflict(Fields {
                 app: app.to_string(),
                 first: *expected,
                 second: *actual,
-                ..none
+                ..defaults
             }),
             Err(Rejection::PortTaken { port, node, owner }) => Kind::PortTaken(Fields {
                 app: owner.to_string(),
                 text: node.clone(),
                 first: (*port).into(),
-                ..none
+                ..defaults
             }),
             Err(Rejection::CannotShare { port, node, app, owner, why }) => Kind::CannotShare(Fields {
                 app: app.to_string(),
                 text: node.clone(),
                 first: (*port).into(),
                 more: vec![owner.to_string(), why.clone()],
-                ..none
+                ..defaults
             }),
             Err(Rejection::PortReserved { port, node }) => {
-                Kind::PortReserved(Fields { text: node.clone(), first: (*port).into(), ..none })
+                Kind::PortReserved(Fields { text: node.clone(), first: (*port).into(), ..defaults })
             }
             Err(Rejection::PortPoolExhausted { node, from, to }) => Kind::PortPoolExhausted(Fields {
                 text: node.clone(),
                 first: (*from).into(),
                 second: (*to).into(),
-                ..none
+                ..defaults
             }),
             Err(Rejection::NoPlacement { app, why }) => {
-                Kind::NoPlacement(Fields { app: app.to_string(), text: why.clone(), ..none })
+                Kind::NoPlacement(Fields { app: app.to_string(), text: why.clone(), ..defaults })
             }
             Err(Rejection::NoSuchVersion { app, version }) => {
-                Kind::NoSuchVersion(Fields { app: app.to_string(), first: *version, ..none })
+                Kind::NoSuchVersion(Fields { app: app.to_string(), first: *version, ..defaults })
             }
-            Err(Rejection::NoSuchNode { node }) => Kind::NoSuchNode(Fields { first: node.0, ..none }),
-            Err(Rejection::LastMember { node }) => Kind::LastMember(Fields { text: node.clone(), ..none }),
+            Err(Rejection::NoSuchNode { node }) => Kind::NoSuchNode(Fields { first: node.0, ..defaults }),
+            Err(Rejection::LastMember { node }) => {
+                Kind::LastMember(Fields { text: node.clone(), ..defaults })
+            }
             Err(Rejection::NameTaken { name, node }) => {
-                Kind::NameTaken(Fields { text: name.clone(), first: node.0, ..none })
+                Kind::NameTaken(Fields { text: name.clone(), first: node.0, ..defaults })
             }
-            Err(Rejection::TooManyApps { max }) => Kind::TooManyApps(Fields { first: *max as u64, ..none }),
+            Err(Rejection::TooManyApps { max }) => {
+                Kind::TooManyApps(Fields { first: *max as u64, ..defaults })
+            }
             Err(Rejection::CannotSteer { app, why }) => {
-                Kind::CannotSteer(Fields { app: app.to_string(), text: why.clone(), ..none })
+                Kind::CannotSteer(Fields { app: app.to_string(), text: why.clone(), ..defaults })
             }
             Err(Rejection::AlreadyInitialised { id }) => {
-                Kind::AlreadyInitialised(Fields { text: id.0.clone(), ..none })
+                Kind::AlreadyInitialised(Fields { text: id.0.clone(), ..defaults })
             }
-            Err(Rejection::NotInitialised) => Kind::NotInitialised(none),
+            Err(Rejection::NotInitialised) => Kind::NotInitialised(defaults),
             Err(Rejection::NoSuchBalancer { name }) => {
-                Kind::NoSuchBalancer(Fields { text: name.clone(), ..none })
+                Kind::NoSuchBalancer(Fields { text: name.clone(), ..defaults })
             }
             Err(Rejection::BalancerExists { name }) => {
-                Kind::BalancerExists(Fields { text: name.clone(), ..none })
+                Kind::BalancerExists(Fields { text: name.clone(), ..defaults })
             }
             Err(Rejection::InvalidBalancer { why }) => {
-                Kind::InvalidBalancer(Fields { text: why.clone(), ..none })
+                Kind::InvalidBalancer(Fields { text: why.clone(), ..defaults })
             }
-            Err(Rejection::Untrusted { why }) => Kind::Untrusted(Fields { text: why.clone(), ..none }),
-            Err(Rejection::Team { why }) => Kind::Team(Fields { text: why.clone(), ..none }),
+            Err(Rejection::Untrusted { why }) => Kind::Untrusted(Fields { text: why.clone(), ..defaults }),
+            Err(Rejection::Team { why }) => Kind::Team(Fields { text: why.clone(), ..defaults }),
             Err(Rejection::QuotaExceeded { why }) => {
-                Kind::QuotaExceeded(Fields { text: why.clone(), ..none })
+                Kind::QuotaExceeded(Fields { text: why.clone(), ..defaults })
             }
             Err(Rejection::NoModule { app, module }) => {
-                Kind::NoModule(Fields { app: app.to_string(), text: module.to_string(), ..none })
+                Kind::NoModule(Fields { app: app.to_string(), text: module.to_string(), ..defaults })
             }
-            Err(Rejection::NoRoomForModule { max }) => Kind::NoRoomForModule(Fields { first: *max, ..none }),
+            Err(Rejection::NoRoomForModule { max }) => {
+                Kind::NoRoomForModule(Fields { first: *max, ..defaults })
+            }
             Err(Rejection::StaleTerm { proposed, current }) => {
-                Kind::StaleTerm(Fields { first: *proposed, second: *current, ..none })
+                Kind::StaleTerm(Fields { first: *proposed, second: *current, ..defaults })
             }
-            Err(Rejection::Stale { why }) => Kind::Stale(Fields { text: why.clone(), ..none }),
+            Err(Rejection::Stale { why }) => Kind::Stale(Fields { text: why.clone(), ..defaults }),
             Err(Rejection::StaleRequest { client, sequence }) => {
-                Kind::StaleRequest(Fields { text: client.clone(), first: *sequence, ..none })
+                Kind::StaleRequest(Fields { text: client.clone(), first: *sequence, ..defaults })
             }
         };
         Self { kind: Some(kind) }
@@ -219,66 +225,82 @@ impl From<&Answer> for wire::Answer {
 
 impl wire::Answer {
     /// Decodes an answer. The outer result says whether it could be read, the inner one is what was answered.
-    pub(super) fn read(self) -> Result<Answer, DecodeError> {
+    pub(super) fn into_result(self) -> Result<ApplyResult, DecodeError> {
         use wire::Kind;
-        let rejection = match known(self.kind, "an answer")? {
+        let rejection = match required(self.kind, "an answer")? {
             Kind::Done(_) => return Ok(Ok(Reply::Done)),
             Kind::Member(node) => return Ok(Ok(Reply::Member { node: NodeId(node) })),
             Kind::Apps(changed) => {
                 let apps = changed.apps.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
                 return Ok(Ok(Reply::Apps { apps }));
             }
-            Kind::NoSuchApp(of) => Rejection::NoSuchApp { app: app_name(&of.app)? },
-            Kind::VersionConflict(of) => {
-                Rejection::VersionConflict { app: app_name(&of.app)?, expected: of.first, actual: of.second }
-            }
-            Kind::PortTaken(of) => {
-                Rejection::PortTaken { port: narrow(of.first)?, node: of.text, owner: app_name(&of.app)? }
-            }
-            Kind::CannotShare(of) => {
-                let [owner, why] =
-                    of.more.try_into().map_err(|_| corrupt("a refusal to share without owner and reason"))?;
+            Kind::NoSuchApp(fields) => Rejection::NoSuchApp { app: read_app_name(&fields.app)? },
+            Kind::VersionConflict(fields) => Rejection::VersionConflict {
+                app: read_app_name(&fields.app)?,
+                expected: fields.first,
+                actual: fields.second,
+            },
+            Kind::PortTaken(fields) => Rejection::PortTaken {
+                port: read_port_u64(fields.first)?,
+                node: fields.text,
+                owner: read_app_name(&fields.app)?,
+            },
+            Kind::CannotShare(fields) => {
+                let [owner, why] = fields
+                    .more
+                    .try_into()
+                    .map_err(|_| corrupt("a refusal to share without owner and reason"))?;
                 Rejection::CannotShare {
-                    port: narrow(of.first)?,
-                    node: of.text,
-                    app: app_name(&of.app)?,
-                    owner: app_name(&owner)?,
+                    port: read_port_u64(fields.first)?,
+                    node: fields.text,
+                    app: read_app_name(&fields.app)?,
+                    owner: read_app_name(&owner)?,
                     why,
                 }
             }
-            Kind::PortReserved(of) => Rejection::PortReserved { port: narrow(of.first)?, node: of.text },
-            Kind::PortPoolExhausted(of) => Rejection::PortPoolExhausted {
-                node: of.text,
-                from: narrow(of.first)?,
-                to: narrow(of.second)?,
+            Kind::PortReserved(fields) => {
+                Rejection::PortReserved { port: read_port_u64(fields.first)?, node: fields.text }
+            }
+            Kind::PortPoolExhausted(fields) => Rejection::PortPoolExhausted {
+                node: fields.text,
+                from: read_port_u64(fields.first)?,
+                to: read_port_u64(fields.second)?,
             },
-            Kind::NoPlacement(of) => Rejection::NoPlacement { app: app_name(&of.app)?, why: of.text },
-            Kind::NoSuchVersion(of) => {
-                Rejection::NoSuchVersion { app: app_name(&of.app)?, version: of.first }
+            Kind::NoPlacement(fields) => {
+                Rejection::NoPlacement { app: read_app_name(&fields.app)?, why: fields.text }
             }
-            Kind::NoSuchNode(of) => Rejection::NoSuchNode { node: NodeId(of.first) },
-            Kind::LastMember(of) => Rejection::LastMember { node: of.text },
-            Kind::NameTaken(of) => Rejection::NameTaken { name: of.text, node: NodeId(of.first) },
-            Kind::TooManyApps(of) => {
-                Rejection::TooManyApps { max: usize::try_from(of.first).unwrap_or(usize::MAX) }
+            Kind::NoSuchVersion(fields) => {
+                Rejection::NoSuchVersion { app: read_app_name(&fields.app)?, version: fields.first }
             }
-            Kind::CannotSteer(of) => Rejection::CannotSteer { app: app_name(&of.app)?, why: of.text },
-            Kind::AlreadyInitialised(of) => Rejection::AlreadyInitialised { id: ClusterId(of.text) },
+            Kind::NoSuchNode(fields) => Rejection::NoSuchNode { node: NodeId(fields.first) },
+            Kind::LastMember(fields) => Rejection::LastMember { node: fields.text },
+            Kind::NameTaken(fields) => Rejection::NameTaken { name: fields.text, node: NodeId(fields.first) },
+            Kind::TooManyApps(fields) => {
+                Rejection::TooManyApps { max: usize::try_from(fields.first).unwrap_or(usize::MAX) }
+            }
+            Kind::CannotSteer(fields) => {
+                Rejection::CannotSteer { app: read_app_name(&fields.app)?, why: fields.text }
+            }
+            Kind::AlreadyInitialised(fields) => Rejection::AlreadyInitialised { id: ClusterId(fields.text) },
             Kind::NotInitialised(_) => Rejection::NotInitialised,
-            Kind::NoSuchBalancer(of) => Rejection::NoSuchBalancer { name: of.text },
-            Kind::BalancerExists(of) => Rejection::BalancerExists { name: of.text },
-            Kind::InvalidBalancer(of) => Rejection::InvalidBalancer { why: of.text },
-            Kind::Team(of) => Rejection::Team { why: of.text },
-            Kind::QuotaExceeded(of) => Rejection::QuotaExceeded { why: of.text },
-            Kind::Untrusted(of) => Rejection::Untrusted { why: of.text },
-            Kind::NoModule(of) => Rejection::NoModule {
-                app: app_name(&of.app)?,
-                module: of.text.parse().map_err(|why: String| corrupt(&why))?,
+            Kind::NoSuchBalancer(fields) => Rejection::NoSuchBalancer { name: fields.text },
+            Kind::BalancerExists(fields) => Rejection::BalancerExists { name: fields.text },
+            Kind::InvalidBalancer(fields) => Rejection::InvalidBalancer { why: fields.text },
+            Kind::Team(fields) => Rejection::Team { why: fields.text },
+            Kind::QuotaExceeded(fields) => Rejection::QuotaExceeded { why: fields.text },
+            Kind::Untrusted(fields) => Rejection::Untrusted { why: fields.text },
+            Kind::NoModule(fields) => Rejection::NoModule {
+                app: read_app_name(&fields.app)?,
+                module: fields.text.parse().map_err(|why: String| corrupt(&why))?,
             },
-            Kind::NoRoomForModule(of) => Rejection::NoRoomForModule { max: of.first },
-            Kind::StaleTerm(of) => Rejection::StaleTerm { proposed: of.first, current: of.second },
-            Kind::Stale(of) => Rejection::Stale { why: of.text },
-            Kind::StaleRequest(of) => Rejection::StaleRequest { client: of.text, sequence: of.first },
+            Kind::NoRoomForModule(fields) => Rejection::NoRoomForModule { max: fields.first },
+            Kind::StaleTerm(fields) => {
+                Rejection::StaleTerm { proposed: fields.first, current: fields.second }
+            }
+            Kind::Stale(fields) => Rejection::Stale { why: fields.text },
+            Kind::StaleRequest(fields) => {
+                Rejection::StaleRequest { client: fields.text, sequence: fields.first }
+            }
         };
         Ok(Err(rejection))
     }
@@ -309,13 +331,13 @@ impl TryFrom<wire::AppChanged> for AppChanged {
             Ok(wire::Outcome::Changed) => Outcome::Changed,
             Ok(wire::Outcome::Unchanged) => Outcome::Unchanged,
             Ok(wire::Outcome::Deleted) => Outcome::Deleted,
-            Ok(wire::Outcome::Unknown) | Err(_) => return known(None, "the outcome of a change"),
+            Ok(wire::Outcome::Unknown) | Err(_) => return required(None, "the outcome of a change"),
         };
         let generation = GenerationId(changed.generation);
-        Ok(Self { app: app_name(&changed.app)?, outcome, version: changed.version, generation })
+        Ok(Self { app: read_app_name(&changed.app)?, outcome, version: changed.version, generation })
     }
 }
 
-fn narrow(number: u64) -> Result<u16, DecodeError> {
-    port(u32::try_from(number).unwrap_or(u32::MAX))
+fn read_port_u64(number: u64) -> Result<u16, DecodeError> {
+    read_port(u32::try_from(number).unwrap_or(u32::MAX))
 }

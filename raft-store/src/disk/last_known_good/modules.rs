@@ -25,21 +25,21 @@ const DIGEST_BYTES: usize = 32;
 pub(super) struct ModuleFiles {
     dir: PathBuf,
     /// What each of the two records names. A file stays as long as one of them does.
-    named: [BTreeSet<ModuleDigest>; 2],
+    referenced: [BTreeSet<ModuleDigest>; 2],
 }
 
 impl ModuleFiles {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.join("served.modules"), named: Default::default() }
+        Self { dir: dir.join("served.modules"), referenced: Default::default() }
     }
 
     /// Takes note of what the record in `slot` names.
-    pub(super) fn names(&mut self, slot: usize, fleet: &Fleet) {
-        self.named[slot] = fleet.modules.keys().copied().collect();
+    pub(super) fn set_referenced(&mut self, slot: usize, fleet: &Fleet) {
+        self.referenced[slot] = fleet.modules.keys().copied().collect();
     }
 
     /// Gives the fleet the code of its modules. One whose file is missing or damaged is taken away.
-    pub(super) fn fill(&mut self, fleet: &mut Fleet) {
+    pub(super) fn load(&mut self, fleet: &mut Fleet) {
         let modules = std::mem::take(&mut fleet.modules);
         for (digest, mut module) in modules {
             match self.read(digest) {
@@ -50,8 +50,8 @@ impl ModuleFiles {
                 Err(error) => {
                     tracing::warn!(module = %digest, %error, "a module that was served cannot be read");
                     // The next record that names the module writes its file again.
-                    for named in &mut self.named {
-                        named.remove(&digest);
+                    for referenced in &mut self.referenced {
+                        referenced.remove(&digest);
                     }
                 }
             }
@@ -59,35 +59,37 @@ impl ModuleFiles {
     }
 
     /// Writes the code that is not there yet, and returns the fleet without it. Durable when it returns.
-    pub(super) fn keep(&self, fleet: &Fleet) -> io::Result<Fleet> {
+    pub(super) fn store(&self, fleet: &Fleet) -> io::Result<Fleet> {
         let mut without_code = fleet.clone();
         if fleet.modules.is_empty() {
             return Ok(without_code);
         }
         fs::create_dir_all(&self.dir)?;
-        let mut is_new = false;
+        let mut wrote_file = false;
         for (digest, module) in &fleet.modules {
-            let is_known = self.named.iter().any(|named| named.contains(digest));
+            let is_known = self.referenced.iter().any(|referenced| referenced.contains(digest));
             let path = self.path(*digest);
             if !is_known || !path.exists() {
-                write(&path, &codec::encode_parts(&module.parts))?;
-                is_new = true;
+                write(&path, &codec::encode_module_parts(&module.parts))?;
+                wrote_file = true;
             }
             if let Some(module) = without_code.modules.get_mut(digest) {
                 Arc::make_mut(module).parts = Vector::new();
             }
         }
-        if is_new {
+        if wrote_file {
             sync_dir(&self.dir)?;
         }
         Ok(without_code)
     }
 
     /// Removes what neither record names.
-    pub(super) fn clean(&self) {
+    pub(super) fn remove_unreferenced(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
-        let named: BTreeSet<PathBuf> = self.named.iter().flatten().map(|digest| self.path(*digest)).collect();
-        for path in entries.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| !named.contains(path))
+        let referenced: BTreeSet<PathBuf> =
+            self.referenced.iter().flatten().map(|digest| self.path(*digest)).collect();
+        for path in
+            entries.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| !referenced.contains(path))
         {
             if let Err(error) = fs::remove_file(&path) {
                 tracing::debug!(path = %path.display(), %error, "a module that nobody needs stays");
@@ -98,12 +100,12 @@ impl ModuleFiles {
     fn read(&self, digest: ModuleDigest) -> io::Result<Vector<Arc<crate::ModulePart>>> {
         let bytes = fs::read(self.path(digest))?;
         let damaged = || io::Error::other("the file is damaged");
-        let (parts, sum) =
+        let (parts, checksum) =
             bytes.len().checked_sub(DIGEST_BYTES).map(|length| bytes.split_at(length)).ok_or_else(damaged)?;
-        if Sha256::digest(parts).as_slice() != sum {
+        if Sha256::digest(parts).as_slice() != checksum {
             return Err(damaged());
         }
-        codec::decode_parts(parts).map_err(io::Error::other)
+        codec::decode_module_parts(parts).map_err(io::Error::other)
     }
 
     fn path(&self, digest: ModuleDigest) -> PathBuf {

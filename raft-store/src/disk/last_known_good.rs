@@ -32,19 +32,19 @@ const RESERVED_BYTES_MIN: usize = 64 << 10;
 
 /// What is in the file.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Served {
+pub struct LastKnownGood {
     pub identity: Identity,
-    /// The part of the fleet that concerns this node, as [`Fleet::seen_by`] returns it.
+    /// The part of the fleet that concerns this node, as [`Fleet::node_view`] returns it.
     pub fleet: Arc<Fleet>,
 }
 
 /// The only writer of the file that remembers what the node serves.
 #[derive(Debug)]
-pub struct ServedFile {
+pub struct LastKnownGoodFile {
     paths: [PathBuf; 2],
     sequence: u64,
     /// Index in `paths` of the file that is written next.
-    turn: usize,
+    next_slot: usize,
     modules: ModuleFiles,
 }
 
@@ -56,18 +56,18 @@ struct Record {
     fleet: Vec<u8>,
 }
 
-impl ServedFile {
+impl LastKnownGoodFile {
     /// Changes nothing, and never fails: a file that cannot be read is as good as none.
-    pub fn open(dir: &Path) -> (Self, Option<Served>) {
+    pub fn open(dir: &Path) -> (Self, Option<LastKnownGood>) {
         let paths = ["served.a", "served.b"].map(|name| dir.join(name));
-        let mut newest: Option<(u64, usize, Served)> = None;
+        let mut newest: Option<(u64, usize, LastKnownGood)> = None;
         let mut modules = ModuleFiles::new(dir);
         for (slot, path) in paths.iter().enumerate() {
             match read(path) {
-                Ok(Some((sequence, served))) => {
-                    modules.names(slot, &served.fleet);
-                    if newest.as_ref().is_none_or(|(known, ..)| *known < sequence) {
-                        newest = Some((sequence, slot, served));
+                Ok(Some((sequence, state))) => {
+                    modules.set_referenced(slot, &state.fleet);
+                    if newest.as_ref().is_none_or(|(newest_sequence, ..)| *newest_sequence < sequence) {
+                        newest = Some((sequence, slot, state));
                     }
                 }
                 Ok(None) => {}
@@ -78,24 +78,24 @@ impl ServedFile {
             }
         }
         match newest {
-            Some((sequence, slot, mut served)) => {
-                modules.fill(Arc::make_mut(&mut served.fleet));
-                (Self { paths, sequence, turn: 1 - slot, modules }, Some(served))
+            Some((sequence, slot, mut state)) => {
+                modules.load(Arc::make_mut(&mut state.fleet));
+                (Self { paths, sequence, next_slot: 1 - slot, modules }, Some(state))
             }
-            None => (Self { paths, sequence: 0, turn: 0, modules }, None),
+            None => (Self { paths, sequence: 0, next_slot: 0, modules }, None),
         }
     }
 
     /// Durable when it returns.
-    pub fn write(&mut self, served: &Served) -> io::Result<()> {
+    pub fn write(&mut self, state: &LastKnownGood) -> io::Result<()> {
         let sequence = self.sequence + 1;
-        let bytes = encode(sequence, &served.identity, &self.modules.keep(&served.fleet)?);
+        let bytes = encode(sequence, &state.identity, &self.modules.store(&state.fleet)?);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
             .truncate(false)
-            .open(&self.paths[self.turn])?;
+            .open(&self.paths[self.next_slot])?;
         if file.metadata()?.len() < bytes.len() as u64 {
             // Written and not only made long: then the disk has the room.
             let reserved = (2 * bytes.len()).next_power_of_two().max(RESERVED_BYTES_MIN);
@@ -104,9 +104,9 @@ impl ServedFile {
         file.write_all_at(&bytes, 0)?;
         file.sync_data()?;
         self.sequence = sequence;
-        self.modules.names(self.turn, &served.fleet);
-        self.modules.clean();
-        self.turn = 1 - self.turn;
+        self.modules.set_referenced(self.next_slot, &state.fleet);
+        self.modules.remove_unreferenced();
+        self.next_slot = 1 - self.next_slot;
         Ok(())
     }
 }
@@ -125,26 +125,26 @@ fn encode(sequence: u64, identity: &Identity, fleet: &Fleet) -> Vec<u8> {
 }
 
 /// `None`: it is not what was written whole by a version that this one understands.
-fn read(path: &Path) -> io::Result<Option<(u64, Served)>> {
+fn read(path: &Path) -> io::Result<Option<(u64, LastKnownGood)>> {
     let mut bytes = Vec::new();
     File::open(path)?.read_to_end(&mut bytes)?;
     Ok(decode(&bytes))
 }
 
-fn decode(bytes: &[u8]) -> Option<(u64, Served)> {
+fn decode(bytes: &[u8]) -> Option<(u64, LastKnownGood)> {
     let header = bytes.get(..HEADER_BYTES)?;
     if &header[..8] != MAGIC || header[8] != FORMAT {
         return None;
     }
-    let number = |from: usize| Some(u64::from_be_bytes(header[from..from + 8].try_into().ok()?));
-    let end = HEADER_BYTES.checked_add(usize::try_from(number(17)?).ok()?)?;
+    let read_u64 = |from: usize| Some(u64::from_be_bytes(header[from..from + 8].try_into().ok()?));
+    let end = HEADER_BYTES.checked_add(usize::try_from(read_u64(17)?).ok()?)?;
     let digest = bytes.get(end..end.checked_add(DIGEST_BYTES)?)?;
     if Sha256::digest(&bytes[..end]).as_slice() != digest {
         return None;
     }
     let record = Record::decode(&bytes[HEADER_BYTES..end]).ok()?;
     let fleet = codec::decode_fleet(&record.fleet).ok()?;
-    Some((number(9)?, Served { identity: record.node?.identity(), fleet: Arc::new(fleet) }))
+    Some((read_u64(9)?, LastKnownGood { identity: record.node?.identity(), fleet: Arc::new(fleet) }))
 }
 
 #[cfg(test)]
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
     use crate::{ClusterId, Module, ModulePart, NodeId, Timestamp};
 
-    fn served(index: u64) -> Served {
+    fn state_at(index: u64) -> LastKnownGood {
         let identity = Identity {
             cluster: ClusterId("c".to_owned()),
             cluster_name: "fra".to_owned(),
@@ -163,44 +163,44 @@ mod tests {
         };
         let mut fleet = Fleet { index, ..Fleet::default() };
         fleet.cluster.id = identity.cluster.clone();
-        Served { identity, fleet: Arc::new(fleet) }
+        LastKnownGood { identity, fleet: Arc::new(fleet) }
     }
 
     #[test]
-    fn the_newest_whole_one_is_read_whatever_became_of_the_other() {
+    fn the_newest_intact_file_is_read_even_if_the_other_is_corrupt() {
         let dir = tempfile::tempdir().unwrap();
-        let read = || ServedFile::open(dir.path()).1.map(|served| served.fleet.index);
+        let read = || LastKnownGoodFile::open(dir.path()).1.map(|state| state.fleet.index);
         assert_eq!(read(), None);
-        let (mut file, _) = ServedFile::open(dir.path());
+        let (mut file, _) = LastKnownGoodFile::open(dir.path());
         for index in 1..=3 {
-            file.write(&served(index)).unwrap();
+            file.write(&state_at(index)).unwrap();
             assert_eq!(read(), Some(index));
         }
         // The third one is in `a`. Any damage to it, and the second counts.
         let path = dir.path().join("served.a");
-        let whole = std::fs::read(&path).unwrap();
-        let length = encode(3, &served(3).identity, &served(3).fleet).len();
-        for at in 0..length {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 1;
+        let intact = std::fs::read(&path).unwrap();
+        let length = encode(3, &state_at(3).identity, &state_at(3).fleet).len();
+        for offset in 0..length {
+            let mut damaged = intact.clone();
+            damaged[offset] ^= 1;
             std::fs::write(&path, damaged).unwrap();
-            assert_eq!(read(), Some(2), "byte {at}");
-            std::fs::write(&path, &whole[..at]).unwrap();
-            assert_eq!(read(), Some(2), "cut off at {at}");
+            assert_eq!(read(), Some(2), "byte {offset}");
+            std::fs::write(&path, &intact[..offset]).unwrap();
+            assert_eq!(read(), Some(2), "cut off at {offset}");
         }
         // Writing goes on where the damage is.
-        let (mut file, _) = ServedFile::open(dir.path());
-        file.write(&served(9)).unwrap();
+        let (mut file, _) = LastKnownGoodFile::open(dir.path());
+        file.write(&state_at(9)).unwrap();
         assert_eq!(read(), Some(9));
-        assert_eq!(ServedFile::open(dir.path()).1, Some(served(9)));
+        assert_eq!(LastKnownGoodFile::open(dir.path()).1, Some(state_at(9)));
     }
 
     #[test]
-    fn modules_are_there_as_long_as_one_of_the_two_names_them() {
+    fn module_files_are_kept_while_either_record_references_them() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut file, _) = ServedFile::open(dir.path());
+        let (mut file, _) = LastKnownGoodFile::open(dir.path());
         let with = |index: u64, codes: &[&'static str]| {
-            let mut served = served(index);
+            let mut state = state_at(index);
             for code in codes {
                 let part = ModulePart { size: 4, packed: code.as_bytes().into() };
                 let module = Module {
@@ -211,27 +211,27 @@ mod tests {
                     since: Timestamp(index),
                 };
                 let digest = ModuleDigest::of(code.as_bytes());
-                Arc::make_mut(&mut served.fleet).modules.insert(digest, Arc::new(module));
+                Arc::make_mut(&mut state.fleet).modules.insert(digest, Arc::new(module));
             }
-            served
+            state
         };
         let files = || std::fs::read_dir(dir.path().join("served.modules")).unwrap().count();
         file.write(&with(1, &["same", "gone"])).unwrap();
-        assert_eq!(ServedFile::open(dir.path()).1, Some(with(1, &["same", "gone"])));
+        assert_eq!(LastKnownGoodFile::open(dir.path()).1, Some(with(1, &["same", "gone"])));
         file.write(&with(2, &["same"])).unwrap();
         assert_eq!(files(), 2, "the record before has both");
-        let (mut file, last) = ServedFile::open(dir.path());
+        let (mut file, last) = LastKnownGoodFile::open(dir.path());
         assert_eq!(last, Some(with(2, &["same"])));
         file.write(&with(3, &["same", "more"])).unwrap();
         assert_eq!(files(), 2);
         // What is damaged is missing, and nothing else.
         let same = ModuleDigest::of(b"same").to_string().replace(':', "-");
         std::fs::write(dir.path().join("served.modules").join(same), "damaged").unwrap();
-        assert_eq!(ServedFile::open(dir.path()).1, Some(with(3, &["more"])));
+        assert_eq!(LastKnownGoodFile::open(dir.path()).1, Some(with(3, &["more"])));
         // The damaged file is replaced as soon as the module is available again.
-        let (mut file, _) = ServedFile::open(dir.path());
+        let (mut file, _) = LastKnownGoodFile::open(dir.path());
         file.write(&with(3, &["same", "more"])).unwrap();
-        assert_eq!(ServedFile::open(dir.path()).1, Some(with(3, &["same", "more"])));
+        assert_eq!(LastKnownGoodFile::open(dir.path()).1, Some(with(3, &["same", "more"])));
         for index in 4..6 {
             file.write(&with(index, &[])).unwrap();
         }
