@@ -437,7 +437,7 @@ impl Agent {
             let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
             let weights =
                 set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_override()?)));
-            self.proxy.weigh(app.as_str(), &weights.collect());
+            self.proxy.set_weights(app.as_str(), &weights.collect());
         }
     }
 

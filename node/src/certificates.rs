@@ -279,8 +279,10 @@ fn list_all(
 /// `entry` is `None` for a certificate that is on its way.
 fn to_pb(fleet: &Fleet, name: &str, entry: Option<&Entry>) -> v1::Certificate {
     let facts = entry.map(|entry| entry.facts.clone());
-    let facts =
-        facts.unwrap_or_else(|| certificate::Facts { hosts: vec![name.to_owned()], ..Default::default() });
+    let facts = facts.unwrap_or_else(|| certificate::CertificateInfo {
+        hosts: vec![name.to_owned()],
+        ..Default::default()
+    });
     v1::Certificate {
         name: name.to_owned(),
         issuer: facts.issuer,

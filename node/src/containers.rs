@@ -37,7 +37,7 @@ impl Source for Containers {
         match Query::parse(query) {
             Ok(query) => Box::pin(follow(query, endpoints)),
             Err(why) => {
-                endpoints.are_unknown(why);
+                endpoints.set_error(why);
                 Box::pin(ready(()))
             }
         }
@@ -51,8 +51,8 @@ async fn follow(query: Query, endpoints: Endpoints) {
         let mut events = engine.events(&query.filter()).await.ok();
         loop {
             match find(&engine, &query).await {
-                Ok(found) => endpoints.are(found),
-                Err(why) => endpoints.are_unknown(why),
+                Ok(found) => endpoints.set(found),
+                Err(why) => endpoints.set_error(why),
             }
             let Some(open) = &mut events else { break };
             if !changes(open).await {

@@ -48,7 +48,7 @@ pub(crate) async fn run(shared: Shared, mut served: watch::Receiver<LastKnownGoo
         for host in hosts(&fleet, identity.node) {
             known.extend(resolve(&host).await);
         }
-        shared.proxy.know_balancers(known);
+        shared.proxy.set_balancer_addresses(known);
         before = Some(fleet.balancers.clone());
     }
 }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::Tally;
+use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{GenerationId, NodeId, Transition};
 use flotilla_spec::AppName;
 use imbl::ordmap::DiffItem;
@@ -42,7 +42,7 @@ pub(crate) struct Report {
     pub(crate) told_drain: BTreeSet<AppName>,
     /// What specs can name there and not everywhere, see [`crate::extensions`].
     pub(crate) extensions: Arc<BTreeSet<String>>,
-    pub(crate) tallies: BTreeMap<(AppName, GenerationId), Tally>,
+    pub(crate) tallies: BTreeMap<(AppName, GenerationId), GenerationStats>,
     pub(crate) before: BTreeMap<(AppName, GenerationId), Before>,
     pub(crate) generations: Told,
 }

@@ -103,7 +103,8 @@ fn disk_finding(disk: crate::disk::Disk) -> Option<v1::Finding> {
 fn add_traffic(shared: &Shared, survey: &mut v1::NodeSurvey) {
     let readings = shared.exporter.read(&TRAFFIC);
     survey.latency_bounds = LATENCY_BUCKETS.to_vec();
-    survey.apps = convert::app_traffic_to_pb(shared.proxy.tallies(), shared.proxy.loads(), &readings);
+    survey.apps =
+        convert::app_traffic_to_pb(shared.proxy.all_generation_stats(), shared.proxy.loads(), &readings);
     survey.targets = convert::target_traffic_to_pb(&readings);
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_proxy::{GroupConfig, Networks, certificate::Facts};
+use flotilla_proxy::{GroupConfig, Networks, certificate::CertificateInfo};
 use flotilla_raft_store::{Fleet, Grant, Object, Origin, Quota, Team};
 
 mod audit;
@@ -66,7 +66,7 @@ fn granted_hosts(team: &Team) -> impl Iterator<Item = &str> {
 fn has_certificate_for(fleet: &Fleet, hosts: &[String]) -> bool {
     let imports = fleet.certificates.values().filter(|known| known.origin == Origin::Imported);
     let by_name = hosts.iter().filter_map(|host| fleet.certificate_for(host));
-    let mut facts = by_name.chain(imports).filter_map(|known| Facts::of(&known.chain));
+    let mut facts = by_name.chain(imports).filter_map(|known| CertificateInfo::of(&known.chain));
     facts.any(|facts| hosts.iter().any(|host| facts.covers(host.trim_matches(['[', ']']))))
 }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_api::v1::{AppTraffic, TrafficReply};
-use flotilla_proxy::{Tally, metrics::LATENCY_BUCKETS};
+use flotilla_proxy::{GenerationStats, metrics::LATENCY_BUCKETS};
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 use tokio::time::sleep;
@@ -73,14 +73,14 @@ pub(crate) async fn run(shared: Shared) -> anyhow::Result<()> {
     }
 }
 
-type Tallies = BTreeMap<(AppName, GenerationId), Tally>;
+type Tallies = BTreeMap<(AppName, GenerationId), GenerationStats>;
 
 fn tallies(shared: &Shared) -> Tallies {
     let Some(serving) = shared.serving.borrow().clone() else { return Tallies::new() };
     let running = serving.running.borrow().clone();
     let generations = running.generations().keys();
     let tally = |key: &(AppName, GenerationId)| {
-        let tally = shared.proxy.tally(key.0.as_str(), key.1.0)?;
+        let tally = shared.proxy.generation_stats(key.0.as_str(), key.1.0)?;
         (tally.requests > 0).then(|| (key.clone(), tally))
     };
     generations.filter_map(tally).collect()
@@ -89,7 +89,7 @@ fn tallies(shared: &Shared) -> Tallies {
 /// What was done between two looks at the totals. PURE.
 fn since(before: &Tallies, now: &Tallies) -> BTreeMap<AppName, Counted> {
     let mut apps: BTreeMap<AppName, Counted> = BTreeMap::new();
-    let nothing = Tally::default();
+    let nothing = GenerationStats::default();
     for (key, tally) in now {
         // A generation that was prepared anew counts from 0.
         let known = before.get(key).filter(|known| known.requests <= tally.requests).unwrap_or(&nothing);
@@ -173,10 +173,10 @@ mod tests {
         AppName::parse(name).unwrap()
     }
 
-    fn tally(requests: u64, errors: u64) -> Tally {
+    fn tally(requests: u64, errors: u64) -> GenerationStats {
         let mut latency = [0; BUCKETS];
         latency[3] = requests;
-        Tally { requests, errors, latency, ..Tally::default() }
+        GenerationStats { requests, errors, latency, ..GenerationStats::default() }
     }
 
     #[test]

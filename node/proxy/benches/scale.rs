@@ -67,9 +67,10 @@ fn run(row: Row) {
         match row {
             Row::CompileOnly => compile_only().await,
             Row::PortEach(apps) => {
-                serving(apps.min((descriptors() - 500) / 2), "with a port each", port, origin).await;
+                measure_serving(apps.min((open_files_limit() - 500) / 2), "with a port each", port, origin)
+                    .await;
             }
-            Row::OnePort(apps) => serving(apps, "on one port", shared_port, origin).await,
+            Row::OnePort(apps) => measure_serving(apps, "on one port", shared_port, origin).await,
         }
     });
 }
@@ -87,7 +88,7 @@ async fn compile_only() {
 }
 
 /// `what` says where `ports` lets them listen.
-async fn serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortConfig>, origin: SocketAddr) {
+async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortConfig>, origin: SocketAddr) {
     let proxy = start();
     let before = resident_kib();
     let start = Instant::now();
@@ -111,35 +112,35 @@ async fn serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortConfig>, o
     last.pools.get_mut("default").unwrap().targets.truncate(1);
     let address = SocketAddr::new(last.ports[0].address, last.ports[0].port);
     proxy.shift(last).await.unwrap();
-    let cost = thread::spawn(move || cost_of_requests(address, apps - 1)).join().unwrap();
+    let cost = thread::spawn(move || cpu_per_request(address, apps - 1)).join().unwrap();
     println!("a request among {apps} apps {what}: {cost:?} of CPU");
     proxy.shutdown(Duration::ZERO).await;
 }
 
 /// CPU time of the traffic thread per request, most of it in the kernel.
-fn cost_of_requests(address: SocketAddr, app: usize) -> Duration {
+fn cpu_per_request(address: SocketAddr, app: usize) -> Duration {
     let mut client = TcpStream::connect(address).unwrap();
     client.set_nodelay(true).unwrap();
     let request = format!("GET /v5/things/1 HTTP/1.1\r\nhost: h5.app-{app}.test\r\n\r\n");
     let mut round = |times: u32| {
-        let before = traffic_nanos();
+        let before = worker_cpu_nanos();
         for _ in 0..times {
             client.write_all(request.as_bytes()).unwrap();
-            let mut answer = Vec::new();
-            while !answer.ends_with(b"hello world") {
-                let mut piece = [0; 1024];
-                let n = client.read(&mut piece).unwrap();
-                assert!(n > 0, "{}", String::from_utf8_lossy(&answer));
-                answer.extend_from_slice(&piece[..n]);
+            let mut response = Vec::new();
+            while !response.ends_with(b"hello world") {
+                let mut chunk = [0; 1024];
+                let n = client.read(&mut chunk).unwrap();
+                assert!(n > 0, "{}", String::from_utf8_lossy(&response));
+                response.extend_from_slice(&chunk[..n]);
             }
         }
-        Duration::from_nanos(traffic_nanos() - before) / times
+        Duration::from_nanos(worker_cpu_nanos() - before) / times
     };
     round(REQUESTS / 10);
     round(REQUESTS)
 }
 
-fn traffic_nanos() -> u64 {
+fn worker_cpu_nanos() -> u64 {
     let tasks = fs::read_dir("/proc/self/task").unwrap().filter_map(Result::ok).map(|task| task.path());
     let of = |task: std::path::PathBuf| -> Option<u64> {
         let name = fs::read_to_string(task.join("comm")).ok()?;
@@ -167,7 +168,7 @@ fn start_origin() -> SocketAddr {
     address
 }
 
-fn descriptors() -> usize {
+fn open_files_limit() -> usize {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let line = limits.lines().find(|line| line.starts_with("Max open files")).unwrap_or_default();
     line.split_whitespace().nth(3).and_then(|soft| soft.parse().ok()).unwrap_or(1024)

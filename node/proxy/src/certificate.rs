@@ -15,27 +15,27 @@ use x509_parser::{
 use crate::{
     secret::Secret,
     tls::{self, certificates, pem::Pem},
-    worker::file::plain,
+    worker::file_watch::strip_bom,
 };
 
 pub mod select;
 pub mod store;
 
 /// Length of a line of base64 in PEM (RFC 7468 §2).
-const LINE: usize = 64;
+const PEM_LINE_LENGTH: usize = 64;
 
 /// A certificate that goes with its key.
-pub struct Checked {
+pub struct CertifiedPem {
     /// PEM of the certificate, and behind each certificate that of its issuer.
     pub chain: String,
     /// PEM of the private key. It must not be written anywhere in clear text.
     pub key: String,
-    pub facts: Facts,
+    pub facts: CertificateInfo,
 }
 
 /// Facts that a certificate states about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateInfo {
     /// Host names in lower case, and IP addresses, that the certificate is valid for.
     pub hosts: Vec<String>,
     /// Name of the authority that issued the certificate, for people.
@@ -54,13 +54,13 @@ pub struct Facts {
 
 /// Reads a certificate and its key as people save them. `key`: may be the same as `chain`. `Err` says what is wrong, and
 /// repeats nothing of the key.
-pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<Checked, String> {
-    let [chain, key] = [chain, key].map(|bytes| Secret::new(plain(bytes)));
+pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<CertifiedPem, String> {
+    let [chain, key] = [chain, key].map(|bytes| Secret::new(strip_bom(bytes)));
     let chain = Pem::parse(Path::new("the certificate"), &chain)?;
     let key = Pem::parse(Path::new("the key"), &key)?;
-    let certificates::Checked { chain, key } = certificates::check(&chain, &key)?;
-    let facts = chain.first().and_then(Facts::read).ok_or("the certificate cannot be read")?;
-    Ok(Checked {
+    let certificates::ValidatedChain { chain, key } = certificates::check(&chain, &key)?;
+    let facts = chain.first().and_then(CertificateInfo::from_der).ok_or("the certificate cannot be read")?;
+    Ok(CertifiedPem {
         chain: chain.iter().map(|link| pem("CERTIFICATE", link)).collect(),
         key: match &key {
             PrivateKeyDer::Pkcs1(key) => pem("RSA PRIVATE KEY", key.secret_pkcs1_der()),
@@ -76,7 +76,7 @@ pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<Checked, String> {
 pub fn client(roots: Option<Vec<u8>>) -> Result<Arc<ClientConfig>, String> {
     let roots = match roots {
         Some(roots) => {
-            let roots = Secret::new(plain(roots));
+            let roots = Secret::new(strip_bom(roots));
             certificates::roots(&Pem::parse(Path::new("the authority"), &roots)?)?
         }
         None => certificates::system_roots()?,
@@ -86,17 +86,17 @@ pub fn client(roots: Option<Vec<u8>>) -> Result<Arc<ClientConfig>, String> {
     Ok(Arc::new(config.with_no_client_auth()))
 }
 
-impl Facts {
+impl CertificateInfo {
     /// Reads the first certificate of a chain in PEM; `None` if there is none.
-    pub fn of(chain: &str) -> Option<Facts> {
-        Facts::read(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
+    pub fn of(chain: &str) -> Option<CertificateInfo> {
+        CertificateInfo::from_der(&CertificateDer::from_pem_slice(chain.as_bytes()).ok()?)
     }
 
-    pub(crate) fn read(der: &CertificateDer<'static>) -> Option<Facts> {
+    pub(crate) fn from_der(der: &CertificateDer<'static>) -> Option<CertificateInfo> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let validity = certificate.validity();
         let usage = certificate.extended_key_usage().ok().flatten();
-        Some(Facts {
+        Some(CertificateInfo {
             hosts: certificates::hosts(&certificate).ok()?,
             issuer: certificate.issuer().to_string(),
             serial: hex::encode(certificate.raw_serial()),
@@ -113,10 +113,10 @@ impl Facts {
     /// Whether clients that ask for `host` may be shown the certificate. A pattern `*.example.com` is a host as well.
     pub fn covers(&self, host: &str) -> bool {
         let host = host.to_ascii_lowercase();
-        let above = host.split_once('.').map(|(_, above)| above);
-        self.hosts.iter().any(|known| {
-            *known == host || known.strip_prefix("*.").is_some_and(|suffix| Some(suffix) == above)
-        })
+        let parent = host.split_once('.').map(|(_, parent)| parent);
+        self.hosts
+            .iter()
+            .any(|name| *name == host || name.strip_prefix("*.").is_some_and(|suffix| Some(suffix) == parent))
     }
 }
 
@@ -132,7 +132,7 @@ fn pem(label: &str, der: &[u8]) -> String {
     let mut lines = format!("-----BEGIN {label}-----\n");
     let mut rest = text.as_str();
     while !rest.is_empty() {
-        let (line, after) = rest.split_at(LINE.min(rest.len()));
+        let (line, after) = rest.split_at(PEM_LINE_LENGTH.min(rest.len()));
         lines.extend([line, "\n"]);
         rest = after;
     }
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_written_as_it_was_and_one_with_another_key_is_refused() {
+    fn a_certificate_round_trips_and_a_mismatched_key_is_rejected() {
         let key = KeyPair::generate().unwrap();
         let names = ["Shop.example".to_owned(), "*.eu.example".to_owned()];
         let certificate = CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
@@ -155,9 +155,9 @@ mod tests {
         let checked = check(both.clone().into(), both.into()).unwrap();
         assert_eq!(checked.chain, certificate.pem().replace("\r\n", "\n"));
         assert_eq!(checked.key, key.serialize_pem().replace("\r\n", "\n"));
-        let facts = Facts::of(&checked.chain).unwrap();
+        let info = CertificateInfo::of(&checked.chain).unwrap();
         assert_eq!(
-            (&facts, &facts.hosts[..]),
+            (&info, &info.hosts[..]),
             (&checked.facts, &["shop.example", "*.eu.example"].map(str::to_owned)[..])
         );
         for (host, is_covered) in [
@@ -167,21 +167,22 @@ mod tests {
             ("eu.example", false),
             ("a.b.eu.example", false),
         ] {
-            assert_eq!(facts.covers(host), is_covered, "{host}");
+            assert_eq!(info.covers(host), is_covered, "{host}");
         }
         let other = KeyPair::generate().unwrap().serialize_pem();
-        let refused = check(certificate.pem().into(), other.into()).err().unwrap();
-        assert_eq!(refused, "the key is not the key of the certificate");
+        let error = check(certificate.pem().into(), other.into()).err().unwrap();
+        assert_eq!(error, "the key is not the key of the certificate");
     }
 
     #[test]
-    fn facts_have_ip_addresses_and_a_missing_authority_key_identifier() {
+    fn info_reports_ip_addresses_and_a_missing_authority_key_identifier() {
         for has_key_id in [false, true] {
             let mut params = CertificateParams::new(["2001:DB8:0::1".to_owned()]).unwrap();
             params.use_authority_key_identifier_extension = has_key_id;
-            let facts = Facts::of(&params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem()).unwrap();
-            assert_eq!(facts.lacks_authority_key_id, !has_key_id);
-            assert!(facts.covers("2001:db8::1") && !facts.covers("2001:db8::2"));
+            let info = CertificateInfo::of(&params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem())
+                .unwrap();
+            assert_eq!(info.lacks_authority_key_id, !has_key_id);
+            assert!(info.covers("2001:db8::1") && !info.covers("2001:db8::2"));
         }
     }
 }

@@ -6,11 +6,11 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 mod access;
 mod compression;
-mod detail;
 mod error_page;
 mod filter;
 mod limits;
 mod log;
+mod metrics_detail;
 mod pool;
 mod port;
 mod proxy;
@@ -21,25 +21,25 @@ mod trace;
 pub use crate::accept::proxy_protocol::ProxyVersion;
 pub use access::{AccessConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig};
 pub use compression::{CompressionConfig, ContentCoding};
-pub use detail::MetricsDetail;
 pub use error_page::ErrorPageConfig;
 pub use filter::{FilterConfig, FilterFailure, FilterModule};
 pub(crate) use limits::HTTP1_REQUESTS_PER_CONNECTION;
 pub use limits::{Limits, RateConfig, RateKey, Timeouts};
 pub use log::{LogConfig, LogField, LogFormat, LogTo};
+pub use metrics_detail::MetricsDetail;
 pub use pool::{
     BalanceConfig, BreakerConfig, CheckConfig, CheckKind, Family, HashOn, OutlierConfig, PoolConfig,
     ResolveConfig, ResolveMode, TargetConfig, UpstreamProtocol, UpstreamTls,
 };
 pub use port::{
-    Carrier, CertificateSource, ClientAuth, PortConfig, Protocol, ProxyProtocol, SocketOptions, TcpKeepalive,
-    TlsConfig, TlsVersion,
+    CertificateSource, ClientAuth, PortConfig, Protocol, ProxyProtocol, SocketOptions, TcpKeepalive,
+    TlsConfig, TlsVersion, TransportProtocol,
 };
 pub use proxy::{Http2Limits, NamesPolicy, ProxyConfig};
 pub use retry::{HedgeConfig, RetryConfig, RetryMethods, RetryOn};
 pub use route::{
     EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig, RouteTo,
-    SplitConfig, ValueMatch, Wanted,
+    SplitConfig, StringMatch, ValueMatch,
 };
 pub use trace::TraceConfig;
 

@@ -1,7 +1,7 @@
 //! The state of the control side: which generations and ports there are, and when each may close.
 //!
 //! This is the state behind [`crate::Proxy`]. It is changed only under its lock, and never while waiting. After each
-//! change, [`State::settle`] compares what is there with what is wanted and takes the next steps, so no order of calls
+//! change, [`ControlState::reconcile`] compares what is there with what is wanted and takes the next steps, so no order of calls
 //! can leave a port open that is not needed, or close one that is. It looks only at apps that were touched since: a
 //! change to one app costs the same among 10,000 apps as among ten.
 
@@ -16,112 +16,112 @@ use tokio::time::Instant;
 
 use crate::{
     accept::{
-        admission::{Gate, Sources},
-        edge::{Edge, EntryRules},
-        quic::Post,
-        rate::Rates,
+        admission::{ConnectionLimit, SourceCounts},
+        listener_filters::{AccessRules, ListenerFilters},
+        quic::DatagramRouter,
+        rate_limit::RateLimiter,
     },
     certificate::store,
-    config::{AppConfig, Carrier, Limits, NamesPolicy, PortConfig, Protocol},
-    group::{GroupConfig, Groups, Membership},
-    http::guard::{Around, Guards},
-    metrics,
-    port::{Claim, Claims, Slot, Tenant, Terms},
-    serving::{
-        generation::{Generation, Serving, Split},
-        tally::Tally,
+    config::{AppConfig, Limits, NamesPolicy, PortConfig, Protocol, TransportProtocol},
+    generation::{
+        state::{ActiveConfig, Generation, TrafficSplit},
+        stats::GenerationStats,
     },
+    group::{GroupConfig, Groups, Membership},
+    hot_restart::{ClientPolicies, HandedOffPorts, SocketSource},
+    http::auth::{Auth, AuthContext},
+    metrics,
+    port::{HostClaim, HostClaims, ListenerState, PortBinding, SharedSettings},
     socket::PortSockets,
-    succession::{ClientPolicies, PassedOn, Source},
-    tls::{Tls, upstream::Transport},
-    upstream::{Weights, room::Room},
+    tls::{Tls, upstream::UpstreamTransport},
+    upstream::{Weights, concurrency_limit::ConcurrencyLimits},
 };
 
-mod audit;
 mod compile;
-mod door;
+mod drift;
+mod port_owners;
+mod probe_listener;
 mod status;
-mod tenancy;
 #[cfg(test)]
 mod tests;
 
-pub use audit::{Drift, DriftKind};
 pub use compile::Compiled;
-pub(crate) use compile::{Compiler, OfApp, Running, check};
-pub use door::DoorError;
-pub(crate) use door::{DOOR_WORKER, Opened};
+pub(crate) use compile::{AppResources, Compiler, RunningPool, check};
+pub use drift::{Drift, DriftKind};
+use port_owners::{ClaimRank, OwnerStage, Port, PortStage, ServingClaims};
+pub use probe_listener::ProbeListenerError;
+pub(crate) use probe_listener::{PROBE_WORKER, ProbeSocket};
 pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, UnknownGeneration};
-use tenancy::{Leading, Lease, Port, Rank, Stage};
 
 /// Tells the ports of the machine apart. In their order, those that differ only by address stand together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PortKey {
     pub(crate) port: u16,
-    pub(crate) carrier: Carrier,
+    pub(crate) transport: TransportProtocol,
     pub(crate) address: IpAddr,
 }
 
 impl PortKey {
-    pub(crate) fn of(config: &PortConfig) -> PortKey {
-        PortKey { address: config.address, port: config.port, carrier: config.protocol.carrier() }
+    pub(crate) fn from_config(config: &PortConfig) -> PortKey {
+        PortKey { address: config.address, port: config.port, transport: config.protocol.transport() }
     }
 }
 
 /// An effect of a change, which the caller must carry out.
 pub(crate) enum Effect {
     /// Workers must accept connections on the slot.
-    Listen { slot: Arc<Slot>, sockets: Arc<PortSockets> },
+    Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
     /// Workers must start the filters of an app on the slot.
-    StartFilters { slot: u64, tenant: Arc<Tenant> },
-    /// Workers must release the slot, and then [`State::closed`] must be called.
-    Close { key: PortKey, slot: u64 },
+    StartFilters { listener_id: u64, binding: Arc<PortBinding> },
+    /// Workers must release the slot, and then [`ControlState::remove_closed_port`] must be called.
+    Close { key: PortKey, listener_id: u64 },
     /// The sessions that keep a UDP port from closing must end.
-    Hurry { slot: u64 },
+    AbortUdpSessions { listener_id: u64 },
     /// Sessions of this generation must end.
-    Cut { generation: u64 },
+    ForceClose { generation: u64 },
 }
 
 #[derive(Default)]
-pub(crate) struct State {
-    apps: BTreeMap<Arc<str>, App>,
+pub(crate) struct ControlState {
+    apps: BTreeMap<Arc<str>, AppState>,
     /// The ports. They are boxed, because a map that grows at its end is half empty.
     ports: BTreeMap<PortKey, Box<Port>>,
-    cuts: Vec<Cut>,
+    force_closes: Vec<ScheduledClose>,
     /// Apps that may have steps to take in the next `settle`.
-    touched: BTreeSet<Arc<str>>,
+    dirty: BTreeSet<Arc<str>>,
     /// Ports that were bound for one of the touched apps, whatever became of the generation.
     bound: BTreeSet<PortKey>,
     /// Ports that at least one app is about to leave.
     closing: BTreeSet<PortKey>,
     /// Numbers of ports that do not start to listen for now.
     deferred: BTreeSet<u16>,
-    /// Apps whose status may have changed since the last [`State::take_changed`].
+    /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
     /// TLS settings that depend on files; one that several generations share may be listed several times.
     tls: Vec<Weak<Tls>>,
-    transports: Vec<Weak<Transport>>,
-    guards: Vec<Weak<Guards>>,
+    transports: Vec<Weak<UpstreamTransport>>,
+    auth: Vec<Weak<Auth>>,
     /// Weights of targets that replace those of the configurations, by app.
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
     last_id: u64,
     /// See [`crate::Proxy::allow_mixed_port_settings`].
     pub(crate) allows_mixed_port_settings: bool,
-    pub(crate) source: Source,
-    pub(crate) passed_on: PassedOn,
+    pub(crate) source: SocketSource,
+    pub(crate) handed_over: HandedOffPorts,
 }
 
 /// Everything that was made from files.
-pub(crate) struct WithFiles {
+pub(crate) struct Reloadables {
     tls: Vec<Arc<Tls>>,
-    transports: Vec<Arc<Transport>>,
-    guards: Vec<Arc<Guards>>,
+    transports: Vec<Arc<UpstreamTransport>>,
+    auth: Vec<Arc<Auth>>,
 }
 
-impl WithFiles {
+impl Reloadables {
     pub(crate) fn is_empty(&self) -> bool {
-        let WithFiles { tls, transports, guards } = self;
-        tls.is_empty() && transports.is_empty() && guards.is_empty()
+        let Reloadables { tls, transports, auth } = self;
+        tls.is_empty() && transports.is_empty() && auth.is_empty()
     }
 
     /// Returns the certificates that clients get now, one of each name.
@@ -139,7 +139,7 @@ impl WithFiles {
     pub(crate) fn refresh(&self) {
         self.tls.iter().for_each(|tls| tls.refresh());
         self.transports.iter().for_each(|transport| transport.refresh());
-        self.guards.iter().for_each(|guards| guards.refresh());
+        self.auth.iter().for_each(|auth| auth.refresh());
     }
 }
 
@@ -147,125 +147,130 @@ impl WithFiles {
 const EVICTED_HORIZON: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-struct App {
-    gate: Arc<Gate>,
+struct AppState {
+    connection_limit: Arc<ConnectionLimit>,
     membership: Arc<Membership>,
-    sources: Option<Arc<Sources>>,
-    room: Option<Arc<Room>>,
-    rates: Option<Arc<Rates>>,
-    guards: Option<Arc<Guards>>,
+    sources: Option<Arc<SourceCounts>>,
+    concurrency_limits: Option<Arc<ConcurrencyLimits>>,
+    rate_limits: Option<Arc<RateLimiter>>,
+    auth: Option<Arc<Auth>>,
     /// The generations by number. They are boxed, because a map of one has room for eleven.
-    generations: BTreeMap<u64, Box<Entry>>,
+    generations: BTreeMap<u64, Box<GenerationEntry>>,
     /// How two serving generations share the clients; `None` if at most one serves.
-    shared: Option<Shares>,
+    shares: Option<TrafficShares>,
     /// Whether the app's ports close without waiting for the horizon, until a generation is prepared again.
     is_evicted: bool,
 }
 
 /// How two generations share the clients of their app.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Shares {
+pub(crate) struct TrafficShares {
     pub(crate) newer: u64,
     /// Percentage of the clients that go to the newer generation, 1 to 99.
     pub(crate) percent: u8,
     pub(crate) older: u64,
 }
 
-struct Entry {
+struct GenerationEntry {
     generation: Arc<Generation>,
     /// The pools that resolve and check targets; released when nothing can reach the generation.
-    running: Vec<Arc<Running>>,
+    pools: Vec<Arc<RunningPool>>,
     phase: Phase,
     /// Whether it served until another generation took over. It keeps no port open then.
     is_superseded: bool,
-    cut_at: Option<Instant>,
+    force_close_at: Option<Instant>,
 }
 
 /// A removed generation whose sessions may live until `at`.
-struct Cut {
+struct ScheduledClose {
     generation: Arc<Generation>,
     at: Instant,
 }
 
-impl App {
+impl AppState {
     /// Returns what the ports of a new generation do before their protocol begins. Settings that are equal to those of
     /// the latest generation are shared with it.
-    fn edges(&self, compiled: &Compiled) -> Result<Vec<Option<Arc<Edge>>>, String> {
+    fn compile_listener_filters(
+        &self,
+        compiled: &Compiled,
+    ) -> Result<Vec<Option<Arc<ListenerFilters>>>, String> {
         let Compiled { config, router, .. } = compiled;
-        let before = |key: PortKey| {
+        let previous = |key: PortKey| {
             self.generations.values().rev().find_map(|entry| {
-                let at = keys(&entry.generation.config).position(|known| known == key)?;
-                entry.generation.edges[at].as_ref()
+                let at = port_keys(&entry.generation.config).position(|known| known == key)?;
+                entry.generation.listener_filters[at].as_ref()
             })
         };
         // If the app has HTTP ports as well, its routes are for requests and not for TCP sessions.
         let is_tcp = config.ports.iter().all(|port| port.protocol == Protocol::Tcp);
-        let routes_by_name = is_tcp && !router.is_empty();
-        let edges = config.ports.iter().zip(keys(config));
-        edges.map(|(port, key)| Edge::compile(port, routes_by_name, before(key))).collect()
+        let routes_by_sni = is_tcp && !router.is_empty();
+        let ports = config.ports.iter().zip(port_keys(config));
+        ports.map(|(port, key)| ListenerFilters::compile(port, routes_by_sni, previous(key))).collect()
     }
 
     /// Returns the names that the app's generations hold on a port, which keeps it from closing.
-    fn held(&self, key: PortKey) -> HashSet<Claim> {
+    fn held_hosts(&self, key: PortKey) -> HashSet<HostClaim> {
         let holding = self.generations.values().filter(|entry| entry.holds_ports());
-        let claims = holding.filter_map(|entry| claims(&entry.generation, key));
+        let claims = holding.filter_map(|entry| claims_on_port(&entry.generation, key));
         claims.flat_map(|claims| claims.names.iter().cloned()).collect()
     }
 
     /// Whether the app has a name on a port only until its prepared generation serves.
-    fn lets_go(&self, key: PortKey, claim: &Claim) -> bool {
+    fn is_releasing(&self, key: PortKey, claim: &HostClaim) -> bool {
         let newest = self.generations.values().rev().find(|entry| entry.holds_ports());
         newest.is_some_and(|newest| {
-            let keeps = claims(&newest.generation, key).is_some_and(|claims| claims.names.contains(claim));
+            let keeps =
+                claims_on_port(&newest.generation, key).is_some_and(|claims| claims.names.contains(claim));
             newest.phase == Phase::Prepared && !keeps
         })
     }
 
     /// Returns the names that the serving generations claim on a port.
-    fn claims(&self, key: PortKey) -> Leading {
+    fn serving_claims(&self, key: PortKey) -> ServingClaims {
         let serving = self.generations.iter().filter(|(_, entry)| entry.phase == Phase::Serving);
-        let serving = serving.filter_map(|(number, entry)| Some((*number, claims(&entry.generation, key)?)));
+        let serving =
+            serving.filter_map(|(number, entry)| Some((*number, claims_on_port(&entry.generation, key)?)));
         let all = || serving.clone().map(|(_, claims)| claims);
-        let mut leading = Leading { names: HashMap::new(), takes_all_alone: true };
+        let mut serving_claims = ServingClaims { names: HashMap::new(), takes_all_alone: true };
         for (generation, claims) in serving.clone() {
-            leading.takes_all_alone &= claims.takes_all_alone;
+            serving_claims.takes_all_alone &= claims.is_catch_all_if_exclusive;
             for name in &claims.names {
-                let is_whole = all().all(|claims| claims.names.contains(name));
-                leading.names.insert(name.clone(), Rank { is_whole, generation });
+                let is_claimed_by_all = all().all(|claims| claims.names.contains(name));
+                serving_claims.names.insert(name.clone(), ClaimRank { is_claimed_by_all, generation });
             }
         }
-        leading
+        serving_claims
     }
 
     /// Returns the rate limits. Those of the latest generation continue if the settings are equal.
-    fn rates(&mut self, limits: &Limits) -> Option<Arc<Rates>> {
+    fn rate_limiter(&mut self, limits: &Limits) -> Option<Arc<RateLimiter>> {
         let config = limits.rate.as_ref()?;
-        let known = self.rates.take().filter(|known| known.config == *config);
-        let rates = known.unwrap_or_else(|| Arc::new(Rates::new(config)));
-        self.rates = Some(Arc::clone(&rates));
-        Some(rates)
+        let existing = self.rate_limits.take().filter(|existing| existing.config == *config);
+        let limiter = existing.unwrap_or_else(|| Arc::new(RateLimiter::new(config)));
+        self.rate_limits = Some(Arc::clone(&limiter));
+        Some(limiter)
     }
 
     /// Returns what a port should lead to: the generation that serves it, or the two that share it.
-    fn wanted(&self, key: PortKey) -> Option<Serving> {
-        let of = |entry: &Entry| {
-            let at = keys(&entry.generation.config).position(|held| held == key)?;
-            (entry.phase == Phase::Serving).then(|| Serving::new(&entry.generation, at))
+    fn desired_config(&self, key: PortKey) -> Option<ActiveConfig> {
+        let active_config = |entry: &GenerationEntry| {
+            let at = port_keys(&entry.generation.config).position(|held| held == key)?;
+            (entry.phase == Phase::Serving).then(|| ActiveConfig::new(&entry.generation, at))
         };
-        let Some(Shares { newer, percent, older }) = self.shared else {
-            return self.generations.values().map(Box::as_ref).find_map(of);
+        let Some(TrafficShares { newer, percent, older }) = self.shares else {
+            return self.generations.values().map(Box::as_ref).find_map(active_config);
         };
-        let [newer, older] = [newer, older].map(|number| of(self.generations.get(&number)?));
+        let [newer, older] = [newer, older].map(|number| active_config(self.generations.get(&number)?));
         match (newer, older) {
             (Some(newer), Some(older)) => {
-                Some(Serving { split: Some(Split { percent, rest: Arc::new(older) }), ..newer })
+                Some(ActiveConfig { split: Some(TrafficSplit { percent, older: Arc::new(older) }), ..newer })
             }
             (one, other) => one.or(other),
         }
     }
 
     fn percent(&self, number: u64, phase: Phase) -> u8 {
-        match (phase, self.shared) {
+        match (phase, self.shares) {
             (Phase::Serving, Some(shares)) if shares.newer == number => shares.percent,
             (Phase::Serving, Some(shares)) => 100 - shares.percent,
             (Phase::Serving, None) => 100,
@@ -274,7 +279,7 @@ impl App {
     }
 }
 
-impl Entry {
+impl GenerationEntry {
     fn is_leaving(&self) -> bool {
         match self.phase {
             Phase::Prepared | Phase::Serving => false,
@@ -283,9 +288,10 @@ impl Entry {
     }
 
     fn tls_ports(&self) -> impl Iterator<Item = (SocketAddr, &Arc<Tls>)> {
-        let ports = self.generation.config.ports.iter().zip(&self.generation.edges);
-        ports
-            .filter_map(|(port, edge)| Some(((port.address, port.port).into(), edge.as_ref()?.tls.as_ref()?)))
+        let ports = self.generation.config.ports.iter().zip(&self.generation.listener_filters);
+        ports.filter_map(|(port, filters)| {
+            Some(((port.address, port.port).into(), filters.as_ref()?.tls.as_ref()?))
+        })
     }
 
     /// Whether the generation keeps its ports from closing.
@@ -298,10 +304,11 @@ impl Entry {
     }
 }
 
-impl State {
+impl ControlState {
     /// Whether one of the ports is being closed right now. The caller must wait for that before it prepares.
-    pub(crate) fn is_closing_for_good(&self, config: &AppConfig) -> bool {
-        keys(config).any(|key| self.ports.get(&key).is_some_and(|port| port.stage == Stage::Last))
+    pub(crate) fn is_any_port_releasing(&self, config: &AppConfig) -> bool {
+        port_keys(config)
+            .any(|key| self.ports.get(&key).is_some_and(|port| port.stage == PortStage::Releasing))
     }
 
     /// Adds a generation and binds the ports that it needs. Doing it again changes nothing.
@@ -311,17 +318,17 @@ impl State {
         compiler: &Compiler<'_>,
     ) -> Result<(), PrepareError> {
         let config = &compiled.config;
-        let known = self.entry(&config.app, config.generation);
-        if known.is_some_and(|entry| entry.generation.digest != compiled.digest) {
+        let existing = self.entry(&config.app, config.generation);
+        if existing.is_some_and(|entry| entry.generation.digest != compiled.digest) {
             let AppConfig { app, generation, .. } = config;
             return Err(PrepareError::Invalid(format!(
                 "generation {generation} of `{app}` exists and is another one"
             )));
         }
-        let is_alive = known.is_some_and(|entry| !entry.running.is_empty() && entry.holds_ports());
-        let is_leaving = known.is_some_and(|entry| !entry.running.is_empty() && entry.is_leaving());
-        self.check_owners(compiled, compiler.names)?;
-        self.touched.insert(Arc::clone(&config.app));
+        let is_alive = existing.is_some_and(|entry| !entry.pools.is_empty() && entry.holds_ports());
+        let is_leaving = existing.is_some_and(|entry| !entry.pools.is_empty() && entry.is_leaving());
+        self.check_port_conflicts(compiled, compiler.names)?;
+        self.dirty.insert(Arc::clone(&config.app));
         self.bind(compiled, compiler.workers)?;
         if is_alive {
             return Ok(());
@@ -332,53 +339,60 @@ impl State {
         // The generation is served until its ports close, so it is still complete. It stays, and goes on counting its
         // sessions.
         if is_leaving && let Some(entry) = app.generations.get_mut(&config.generation) {
-            (entry.phase, entry.is_superseded, entry.cut_at) = (Phase::Prepared, false, None);
+            (entry.phase, entry.is_superseded, entry.force_close_at) = (Phase::Prepared, false, None);
             return Ok(());
         }
-        let edges = app.edges(compiled).map_err(PrepareError::Invalid)?;
-        for tls in edges.iter().flatten().filter_map(|edge| edge.tls.as_ref()) {
+        let listener_filters = app.compile_listener_filters(compiled).map_err(PrepareError::Invalid)?;
+        for tls in listener_filters.iter().flatten().filter_map(|filters| filters.tls.as_ref()) {
             self.tls.push(Arc::downgrade(tls));
         }
-        let entry_rules = EntryRules::compile(config, &mut app.sources);
-        let around = Around {
+        let access_rules = AccessRules::compile(config, &mut app.sources);
+        let auth_context = AuthContext {
             app: &config.app,
             membership: &app.membership,
             signers: compiler.signers,
             tasks: compiler.tasks,
             runtime: compiler.runtime,
         };
-        let guards = Guards::compile(&config.access, app.guards.as_ref(), &around);
-        let guards = guards.map_err(PrepareError::Invalid)?;
-        self.guards.extend(guards.iter().filter(|guards| guards.has_files()).map(Arc::downgrade));
-        app.guards.clone_from(&guards);
+        let auth = Auth::compile(&config.access, app.auth.as_ref(), &auth_context);
+        let auth = auth.map_err(PrepareError::Invalid)?;
+        self.auth.extend(auth.iter().filter(|auth| auth.has_files()).map(Arc::downgrade));
+        app.auth.clone_from(&auth);
         let limits = &config.limits;
-        let of_app = OfApp {
-            gate: Arc::clone(&app.gate),
+        let resources = AppResources {
+            connection_limit: Arc::clone(&app.connection_limit),
             membership: Arc::clone(&app.membership),
-            room: Room::is_bounded(limits).then(|| Arc::clone(app.room.get_or_insert_default())),
-            rates: app.rates(limits),
-            guards,
-            entry_rules,
-            edges,
+            concurrency_limits: ConcurrencyLimits::is_configured(limits)
+                .then(|| Arc::clone(app.concurrency_limits.get_or_insert_default())),
+            rate_limits: app.rate_limiter(limits),
+            auth,
+            access_rules,
+            listener_filters,
             weights: self.weights.get(&config.app).cloned().unwrap_or_default(),
         };
-        let running: Vec<_> = app.generations.values().flat_map(|entry| entry.running.clone()).collect();
+        let pools: Vec<_> = app.generations.values().flat_map(|entry| entry.pools.clone()).collect();
         self.last_id += 1;
-        let (generation, running) = compile::compile(self.last_id, compiled, &running, of_app, compiler)
+        let (generation, pools) = compile::compile(self.last_id, compiled, &pools, resources, compiler)
             .map_err(PrepareError::Invalid)?;
         for pool in &generation.pools {
-            let of_checks = pool.upstream.transport();
-            self.transports.extend(pool.transport.iter().chain(of_checks).map(Arc::downgrade));
+            let check_transport = pool.upstream.transport();
+            self.transports.extend(pool.transport.iter().chain(check_transport).map(Arc::downgrade));
         }
-        let entry = Entry { generation, running, phase: Phase::Prepared, is_superseded: false, cut_at: None };
+        let entry = GenerationEntry {
+            generation,
+            pools,
+            phase: Phase::Prepared,
+            is_superseded: false,
+            force_close_at: None,
+        };
         app.generations.insert(config.generation, Box::new(entry));
         Ok(())
     }
 
     /// Replaces weights of targets in all generations of an app, also in those that are prepared later.
-    pub(crate) fn weigh(&mut self, app: &str, weights: &Weights, compiler: &Compiler<'_>) {
-        let known = self.weights.get(app);
-        if known.map_or(weights.is_empty(), |known| **known == *weights) {
+    pub(crate) fn set_weights(&mut self, app: &str, weights: &Weights, compiler: &Compiler<'_>) {
+        let current = self.weights.get(app);
+        if current.map_or(weights.is_empty(), |current| **current == *weights) {
             return;
         }
         let weights = Arc::new(weights.clone());
@@ -403,10 +417,10 @@ impl State {
     fn update_pools(&self, app: &str, compiler: &Compiler<'_>) {
         let weights = self.weights.get(app).cloned().unwrap_or_default();
         let entries = self.apps.get(app).into_iter().flat_map(|app| app.generations.values());
-        let mut pools: Vec<&Arc<Running>> = entries.flat_map(|entry| &entry.running).collect();
+        let mut pools: Vec<&Arc<RunningPool>> = entries.flat_map(|entry| &entry.pools).collect();
         pools.sort_by_key(|pool| Arc::as_ptr(pool));
         pools.dedup_by(|one, other| Arc::ptr_eq(one, other));
-        pools.into_iter().for_each(|pool| pool.weigh(&weights, compiler));
+        pools.into_iter().for_each(|pool| pool.set_weights(&weights, compiler));
     }
 
     /// Gives a prepared generation every port that it names. Other generations of the app stop serving.
@@ -416,31 +430,31 @@ impl State {
         number: u64,
         compiler: &Compiler<'_>,
     ) -> Result<Vec<Effect>, UnknownGeneration> {
-        self.make_serve(app, &[number], None, compiler)
+        self.activate(app, &[number], None, compiler)
     }
 
     /// Lets two prepared generations share the clients, on the ports that both name.
-    pub(crate) fn share(
+    pub(crate) fn split_traffic(
         &mut self,
         app: &str,
-        shares: Shares,
+        shares: TrafficShares,
         compiler: &Compiler<'_>,
     ) -> Result<Vec<Effect>, UnknownGeneration> {
-        self.make_serve(app, &[shares.newer, shares.older], Some(shares), compiler)
+        self.activate(app, &[shares.newer, shares.older], Some(shares), compiler)
     }
 
-    fn make_serve(
+    fn activate(
         &mut self,
         app: &str,
         numbers: &[u64],
-        shares: Option<Shares>,
+        shares: Option<TrafficShares>,
         compiler: &Compiler<'_>,
     ) -> Result<Vec<Effect>, UnknownGeneration> {
         let mut ports = BTreeSet::new();
         for &number in numbers {
             let entry = self.entry(app, number).ok_or(UnknownGeneration(number))?;
             let (compiled, phase) = (entry.generation.compiled(), entry.phase);
-            self.touched.insert(Arc::clone(&compiled.config.app));
+            self.dirty.insert(Arc::clone(&compiled.config.app));
             // A generation whose ports were closed or whose checks were stopped needs them again.
             if phase != Phase::Serving
                 && let Err(error) = self.prepare(&compiled, compiler)
@@ -448,52 +462,54 @@ impl State {
                 tracing::error!(app, generation = number, %error, "serve");
                 return Err(UnknownGeneration(number));
             }
-            ports.extend(keys(&compiled.config));
+            ports.extend(port_keys(&compiled.config));
         }
-        let record = self.apps.get_mut(app).ok_or(UnknownGeneration(numbers[0]))?;
-        record.shared = shares;
-        for (number, entry) in &mut record.generations {
+        let app_state = self.apps.get_mut(app).ok_or(UnknownGeneration(numbers[0]))?;
+        app_state.shares = shares;
+        for (number, entry) in &mut app_state.generations {
             if numbers.contains(number) {
                 entry.phase = Phase::Serving;
                 entry.is_superseded = false;
-                entry.cut_at = None;
+                entry.force_close_at = None;
             } else if entry.phase == Phase::Serving {
                 entry.phase = Phase::Prepared;
                 entry.is_superseded = true;
             }
         }
-        if let Some(entry) = record.generations.get(&numbers[0]) {
-            metrics::generation(&entry.generation.config.app, numbers[0]);
+        if let Some(entry) = app_state.generations.get(&numbers[0]) {
+            metrics::set_serving_generation(&entry.generation.config.app, numbers[0]);
         }
         let mut effects = Vec::new();
         for key in ports {
-            effects.extend(self.shift(app, key));
+            effects.extend(self.switch_port(app, key));
             effects.extend(self.ports.get(&key).and_then(|port| port.start_filters(app)));
         }
         Ok(effects)
     }
 
     /// The shift itself: makes a port lead to what should serve it, with one store.
-    fn shift(&mut self, app: &str, key: PortKey) -> Option<Effect> {
-        let record = self.apps.get(app)?;
-        let (serving, leading) = (record.wanted(key)?, record.claims(key));
-        let app = Arc::clone(&serving.generation.config.app);
+    fn switch_port(&mut self, app: &str, key: PortKey) -> Option<Effect> {
+        let app_state = self.apps.get(app)?;
+        let (active, claims) = (app_state.desired_config(key)?, app_state.serving_claims(key));
+        let app = Arc::clone(&active.generation.config.app);
         let port = self.ports.get_mut(&key)?;
-        let options =
-            tenancy::at(&serving.generation, key).map(|config| config.socket.clone()).unwrap_or_default();
+        let options = port_owners::port_config(&active.generation, key)
+            .map(|config| config.socket.clone())
+            .unwrap_or_default();
         port.set_options(&options);
         // Over TCP the server may speak first, and the other generation of a split may be such a one.
-        if serving.protocol == Protocol::Http && serving.split.is_none() && port.stage != Stage::Last {
-            port.sockets.allow_deferring();
+        if active.protocol == Protocol::Http && active.split.is_none() && port.stage != PortStage::Releasing {
+            port.sockets.allow_defer_accept();
         } else {
-            port.sockets.forbid_deferring();
+            port.sockets.disable_defer_accept();
         }
         let apps = &self.apps;
-        let lets_go =
-            |other: &str, claim: &Claim| apps.get(other).is_some_and(|other| other.lets_go(key, claim));
-        self.touched.extend(port.lead(serving, leading, lets_go));
-        note_closing(&mut self.closing, key, port);
-        metrics::listener(&app, key.port, true, false);
+        let is_releasing = |other: &str, claim: &HostClaim| {
+            apps.get(other).is_some_and(|other| other.is_releasing(key, claim))
+        };
+        self.dirty.extend(port.route_to(active, claims, is_releasing));
+        update_closing_set(&mut self.closing, key, port);
+        metrics::set_listener_state(&app, key.port, true, false);
         if self.deferred.contains(&key.port) { None } else { port.listen() }
     }
 
@@ -506,8 +522,8 @@ impl State {
         if !released.is_empty() {
             for (_, port) in self.ports.iter_mut().filter(|(key, _)| released.contains(&key.port)) {
                 effects.extend(port.listen());
-                effects.extend(port.tenancies.keys().filter_map(|app| port.start_filters(app)));
-                self.changed.extend(port.tenancies.keys().cloned());
+                effects.extend(port.owners.keys().filter_map(|app| port.start_filters(app)));
+                self.changed.extend(port.owners.keys().cloned());
             }
         }
         effects
@@ -518,7 +534,7 @@ impl State {
         if entry.phase != Phase::Removing {
             entry.phase = Phase::Draining;
         }
-        self.unshare(app, number);
+        self.end_split(app, number);
         Ok(())
     }
 
@@ -526,13 +542,13 @@ impl State {
         &mut self,
         app: &str,
         number: u64,
-        cut_at: Option<Instant>,
+        force_close_at: Option<Instant>,
     ) -> Result<(), UnknownGeneration> {
         let entry = self.entry_mut(app, number).ok_or(UnknownGeneration(number))?;
         entry.phase = Phase::Removing;
         // A repeated call may shorten the time, but not lengthen it.
-        entry.cut_at = [entry.cut_at, cut_at].into_iter().flatten().min();
-        self.unshare(app, number);
+        entry.force_close_at = [entry.force_close_at, force_close_at].into_iter().flatten().min();
+        self.end_split(app, number);
         Ok(())
     }
 
@@ -543,88 +559,99 @@ impl State {
     }
 
     /// Ends the sharing when one of the two generations goes: the other one gets all clients.
-    fn unshare(&mut self, app: &str, number: u64) {
-        let Some(record) = self.apps.get_mut(app) else { return };
-        let Some(Shares { newer, older, .. }) = record.shared else { return };
+    fn end_split(&mut self, app: &str, number: u64) {
+        let Some(app_state) = self.apps.get_mut(app) else { return };
+        let Some(TrafficShares { newer, older, .. }) = app_state.shares else { return };
         if number != newer && number != older {
             return;
         }
-        record.shared = None;
+        app_state.shares = None;
         let other = if number == newer { older } else { newer };
-        let ports: Vec<PortKey> = record
+        let ports: Vec<PortKey> = app_state
             .generations
             .get(&other)
-            .map(|entry| keys(&entry.generation.config).collect())
+            .map(|entry| port_keys(&entry.generation.config).collect())
             .unwrap_or_default();
         for port in ports {
             // The port listens already, so there is no effect to carry out.
-            let _listens = self.shift(app, port);
+            let _already_listening = self.switch_port(app, port);
         }
     }
 
     /// Takes every step that is due at `now`. Calling it again changes nothing.
-    pub(crate) fn settle(&mut self, now: Instant, horizon: Duration) -> Vec<Effect> {
+    pub(crate) fn reconcile(&mut self, now: Instant, horizon: Duration) -> Vec<Effect> {
         let mut effects = Vec::new();
-        for (key, app) in self.due() {
-            effects.extend(self.settle_port(key, &app, now, horizon));
+        for (key, app) in self.due_ports() {
+            effects.extend(self.reconcile_port(key, &app, now, horizon));
             self.changed.insert(app);
         }
-        effects.extend(self.overdue(now).into_iter().map(|slot| Effect::Hurry { slot }));
-        self.forget(now);
-        self.changed.append(&mut self.touched);
+        effects.extend(
+            self.abort_overdue_udp_ports(now)
+                .into_iter()
+                .map(|listener_id| Effect::AbortUdpSessions { listener_id }),
+        );
+        self.release_unreachable(now);
+        self.changed.append(&mut self.dirty);
         self.bound.clear();
-        self.cuts.retain(|cut| cut.generation.pins.count() > 0);
-        for Cut { generation, .. } in self.cuts.extract_if(.., |cut| cut.at <= now) {
+        self.force_closes.retain(|scheduled| scheduled.generation.users.count() > 0);
+        for ScheduledClose { generation, .. } in
+            self.force_closes.extract_if(.., |scheduled| scheduled.at <= now)
+        {
             metrics::drain_forced(&generation.config.app);
-            effects.push(Effect::Cut { generation: generation.uid });
+            effects.push(Effect::ForceClose { generation: generation.uid });
         }
         effects
     }
 
     /// Returns the UDP ports in their last stage, each with the time at which its sessions must end; `None` = when they
     /// like. A TCP session outlives its port and is cut after that. One of UDP needs the port for as long as it lives.
-    fn last_sessions(&self) -> impl Iterator<Item = (PortKey, Option<Instant>)> {
+    fn udp_session_deadlines(&self) -> impl Iterator<Item = (PortKey, Option<Instant>)> {
         let last = self.closing.iter().filter_map(|key| Some((*key, self.ports.get(key)?)));
         let last = last.filter(|(key, port)| {
-            key.carrier == Carrier::Udp && port.stage == Stage::Last && !port.is_hurried
+            key.transport == TransportProtocol::Udp
+                && port.stage == PortStage::Releasing
+                && !port.sessions_aborted
         });
         last.map(|(key, port)| {
-            let apps = port.tenancies.keys().filter_map(|app| self.apps.get(app));
+            let apps = port.owners.keys().filter_map(|app| self.apps.get(app));
             let entries = apps.flat_map(|app| app.generations.values());
-            let own = entries.filter(|entry| keys(&entry.generation.config).any(|held| held == key));
-            let cuts: Option<Vec<Instant>> = own.map(|entry| entry.cut_at).collect();
-            (key, cuts.and_then(|cuts| cuts.into_iter().max()))
+            let own = entries.filter(|entry| port_keys(&entry.generation.config).any(|held| held == key));
+            let deadlines: Option<Vec<Instant>> = own.map(|entry| entry.force_close_at).collect();
+            (key, deadlines.and_then(|deadlines| deadlines.into_iter().max()))
         })
     }
 
     /// Returns the UDP ports whose last sessions must end now, each once.
-    fn overdue(&mut self, now: Instant) -> Vec<u64> {
-        let due = self.last_sessions().filter(|(_, at)| at.is_some_and(|at| at <= now));
+    fn abort_overdue_udp_ports(&mut self, now: Instant) -> Vec<u64> {
+        let due = self.udp_session_deadlines().filter(|(_, at)| at.is_some_and(|at| at <= now));
         let due: Vec<PortKey> = due.map(|(key, _)| key).collect();
-        due.into_iter().filter_map(|key| self.hurry(key)).collect()
+        due.into_iter().filter_map(|key| self.mark_sessions_aborted(key)).collect()
     }
 
-    fn hurry(&mut self, key: PortKey) -> Option<u64> {
+    fn mark_sessions_aborted(&mut self, key: PortKey) -> Option<u64> {
         let port = self.ports.get_mut(&key)?;
-        port.is_hurried = true;
-        Some(port.slot.id)
+        port.sessions_aborted = true;
+        Some(port.listener.id)
     }
 
     /// Returns the closing UDP ports that a new configuration waits for. Their sessions end, so that it need not wait
     /// until these fall silent.
-    pub(crate) fn make_room(&mut self, config: &AppConfig) -> Vec<Effect> {
-        let last: BTreeSet<PortKey> = self.last_sessions().map(|(key, _)| key).collect();
-        let wanted = keys(config).filter(|key| last.contains(key));
-        wanted.filter_map(|key| self.hurry(key)).map(|slot| Effect::Hurry { slot }).collect()
+    pub(crate) fn abort_blocking_udp_sessions(&mut self, config: &AppConfig) -> Vec<Effect> {
+        let last: BTreeSet<PortKey> = self.udp_session_deadlines().map(|(key, _)| key).collect();
+        let wanted = port_keys(config).filter(|key| last.contains(key));
+        wanted
+            .filter_map(|key| self.mark_sessions_aborted(key))
+            .map(|listener_id| Effect::AbortUdpSessions { listener_id })
+            .collect()
     }
 
     /// Returns the ports where a step may be due: those of touched apps, and those that an app is leaving.
-    fn due(&self) -> BTreeSet<(PortKey, Arc<str>)> {
+    fn due_ports(&self) -> BTreeSet<(PortKey, Arc<str>)> {
         let mut due = BTreeSet::new();
-        for app in &self.touched {
+        for app in &self.dirty {
             let entries = self.apps.get(app).into_iter().flat_map(|app| app.generations.values());
-            let own = entries.flat_map(|entry| keys(&entry.generation.config));
-            let has = |key: &PortKey| self.ports.get(key).is_some_and(|port| port.of(app).is_some());
+            let own = entries.flat_map(|entry| port_keys(&entry.generation.config));
+            let has = |key: &PortKey| self.ports.get(key).is_some_and(|port| port.owner(app).is_some());
             let held = own.chain(self.bound.iter().copied()).filter(has);
             due.extend(held.map(|key| (key, Arc::clone(app))));
         }
@@ -633,22 +660,22 @@ impl State {
             due.extend(closing.map(|(app, ..)| (*key, Arc::clone(app))));
         }
         #[cfg(test)]
-        assert_eq!(due, self.due_of_all(), "a port was forgotten");
+        assert_eq!(due, self.due_ports_by_full_scan(), "a port was forgotten");
         due
     }
 
-    /// Returns the same as [`State::due`], by looking at every port.
+    /// Returns the same as [`ControlState::due_ports`], by looking at every port.
     #[cfg(test)]
-    fn due_of_all(&self) -> BTreeSet<(PortKey, Arc<str>)> {
+    fn due_ports_by_full_scan(&self) -> BTreeSet<(PortKey, Arc<str>)> {
         let of_port = |(key, port): (&PortKey, &Port)| {
-            let touched = self.touched.iter().filter(|app| port.of(app).is_some());
+            let touched = self.dirty.iter().filter(|app| port.owner(app).is_some());
             let closing = port.closing().map(|(app, ..)| app);
             touched.chain(closing).map(|app| (*key, Arc::clone(app))).collect::<Vec<_>>()
         };
         self.ports.iter().map(|(key, port)| (key, &**port)).flat_map(of_port).collect()
     }
 
-    fn settle_port(
+    fn reconcile_port(
         &mut self,
         key: PortKey,
         app: &Arc<str>,
@@ -656,30 +683,32 @@ impl State {
         horizon: Duration,
     ) -> Option<Effect> {
         let port = self.ports.get_mut(&key)?;
-        if self.touched.contains(app) {
-            port.hold(app, self.apps.get(app).map(|app| app.held(key)).unwrap_or_default());
+        if self.dirty.contains(app) {
+            port.set_held_hosts(app, self.apps.get(app).map(|app| app.held_hosts(key)).unwrap_or_default());
         }
         let is_evicted = self.apps.get(app).is_some_and(|app| app.is_evicted);
-        let closes = port.settle(app, now, if is_evicted { horizon.min(EVICTED_HORIZON) } else { horizon });
-        note_closing(&mut self.closing, key, port);
-        let slot = port.slot.id;
-        if port.tenancies.is_empty() && port.stage == Stage::Bound {
+        let closes =
+            port.reconcile(app, now, if is_evicted { horizon.min(EVICTED_HORIZON) } else { horizon });
+        update_closing_set(&mut self.closing, key, port);
+        let listener_id = port.listener.id;
+        if port.owners.is_empty() && port.stage == PortStage::Bound {
             self.ports.remove(&key);
-        } else if port.of(app).is_none() {
-            self.touched.insert(Arc::clone(app));
+        } else if port.owner(app).is_none() {
+            self.dirty.insert(Arc::clone(app));
         }
-        closes.then_some(Effect::Close { key, slot })
+        closes.then_some(Effect::Close { key, listener_id })
     }
 
     /// Releases everything that can no longer be reached.
-    fn forget(&mut self, now: Instant) {
-        let State { apps, ports, cuts, touched, .. } = self;
+    fn release_unreachable(&mut self, now: Instant) {
+        let ControlState { apps, ports, force_closes, dirty, .. } = self;
         let is_served = |generation: &Generation| {
             let app = &generation.config.app;
-            let of = |key| ports.get(&key)?.of(app);
-            keys(&generation.config).any(|key| of(key).is_some_and(|tenancy| tenancy.serves(generation)))
+            let owner_of = |key| ports.get(&key)?.owner(app);
+            port_keys(&generation.config)
+                .any(|key| owner_of(key).is_some_and(|owner| owner.serves(generation)))
         };
-        for name in &*touched {
+        for name in &*dirty {
             let Some(app) = apps.get_mut(name) else { continue };
             app.generations.retain(|_, entry| {
                 if entry.holds_ports() || is_served(&entry.generation) {
@@ -688,12 +717,14 @@ impl State {
                 match entry.phase {
                     Phase::Prepared | Phase::Serving => true,
                     Phase::Draining => {
-                        entry.running.clear();
+                        entry.pools.clear();
                         true
                     }
                     Phase::Removing => {
                         let generation = Arc::clone(&entry.generation);
-                        cuts.extend(entry.cut_at.map(|at| Cut { generation, at: at.max(now) }));
+                        force_closes.extend(
+                            entry.force_close_at.map(|at| ScheduledClose { generation, at: at.max(now) }),
+                        );
                         false
                     }
                 }
@@ -707,42 +738,42 @@ impl State {
     /// Returns the sockets of a port that closes. `None`: the port was passed on and must be left alone, or its clients
     /// would be turned away from the other process, too.
     pub(crate) fn own_sockets(&self, key: PortKey) -> Option<Arc<PortSockets>> {
-        let port = self.ports.get(&key).filter(|_| !self.passed_on.contains(&key))?;
+        let port = self.ports.get(&key).filter(|_| !self.handed_over.contains(&key))?;
         Some(Arc::clone(&port.sockets))
     }
 
     /// Removes a port after the workers have released it.
-    pub(crate) fn closed(&mut self, key: PortKey, now: Instant) {
+    pub(crate) fn remove_closed_port(&mut self, key: PortKey, now: Instant) {
         let Some(port) = self.ports.remove(&key) else { return };
         self.closing.remove(&key);
         for (app, since, _) in port.closing() {
-            metrics::listener(app, key.port, false, false);
-            metrics::drained(app, now.saturating_duration_since(since));
+            metrics::set_listener_state(app, key.port, false, false);
+            metrics::record_drain_duration(app, now.saturating_duration_since(since));
         }
-        self.touched.extend(port.tenancies.into_keys());
+        self.dirty.extend(port.owners.into_keys());
     }
 
     /// Closes every port now, even those that are needed.
     pub(crate) fn close_all(&mut self, now: Instant) -> Vec<Effect> {
-        self.ports.retain(|_, port| port.stage != Stage::Bound);
+        self.ports.retain(|_, port| port.stage != PortStage::Bound);
         self.ports
             .iter_mut()
-            .filter(|(_, port)| port.stage != Stage::Last)
+            .filter(|(_, port)| port.stage != PortStage::Releasing)
             .map(|(key, port)| {
                 port.close_now(now);
-                note_closing(&mut self.closing, *key, port);
-                Effect::Close { key: *key, slot: port.slot.id }
+                update_closing_set(&mut self.closing, *key, port);
+                Effect::Close { key: *key, listener_id: port.listener.id }
             })
             .collect()
     }
 
-    /// Returns when [`State::settle`] has something to do next, if nothing else happens before.
+    /// Returns when [`ControlState::reconcile`] has something to do next, if nothing else happens before.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let ports = self.closing.iter().filter_map(|key| self.ports.get(key));
-        let open = ports.filter(|port| port.stage != Stage::Last);
+        let open = ports.filter(|port| port.stage != PortStage::Releasing);
         let closes = open.flat_map(|port| port.closing().map(|(_, _, until)| until));
-        let last = self.last_sessions().filter_map(|(_, at)| at);
-        closes.chain(last).chain(self.cuts.iter().map(|cut| cut.at)).min()
+        let last = self.udp_session_deadlines().filter_map(|(_, at)| at);
+        closes.chain(last).chain(self.force_closes.iter().map(|scheduled| scheduled.at)).min()
     }
 
     pub(crate) fn take_changed(&mut self) -> BTreeSet<Arc<str>> {
@@ -764,25 +795,25 @@ impl State {
 
     fn generations_of<'a>(
         &'a self,
-        app: &'a App,
+        app: &'a AppState,
         now: Instant,
     ) -> impl Iterator<Item = GenerationStatus> + 'a {
         app.generations.values().map(move |entry| self.generation_status(app, entry, now))
     }
 
-    fn generation_status(&self, app: &App, entry: &Entry, now: Instant) -> GenerationStatus {
+    fn generation_status(&self, app: &AppState, entry: &GenerationEntry, now: Instant) -> GenerationStatus {
         let config = &entry.generation.config;
-        let ports = keys(config).filter_map(|key| {
+        let ports = port_keys(config).filter_map(|key| {
             let port = self.ports.get(&key)?;
-            let state = match (port.stage, port.of(&config.app)?.stage) {
-                (Stage::Last, _) => PortState::Closing { left: Duration::ZERO },
-                (Stage::Bound, _) => PortState::Bound,
-                (Stage::Listening, Lease::Waiting | Lease::Serving) => PortState::Listening,
-                (Stage::Listening, Lease::Closing { until, .. }) => {
+            let state = match (port.stage, port.owner(&config.app)?.stage) {
+                (PortStage::Releasing, _) => PortState::Closing { left: Duration::ZERO },
+                (PortStage::Bound, _) => PortState::Bound,
+                (PortStage::Listening, OwnerStage::Waiting | OwnerStage::Serving) => PortState::Listening,
+                (PortStage::Listening, OwnerStage::Closing { until, .. }) => {
                     PortState::Closing { left: until.saturating_duration_since(now) }
                 }
             };
-            Some(PortStatus { address: key.address, port: key.port, carrier: key.carrier, state })
+            Some(PortStatus { address: key.address, port: key.port, carrier: key.transport, state })
         });
         GenerationStatus {
             app: Arc::clone(&config.app),
@@ -792,17 +823,17 @@ impl State {
             digest: self.served_digest(entry),
             ports: ports.collect(),
             targets: entry.generation.pools.iter().flat_map(|pool| pool.upstream.status()).collect(),
-            pins: entry.generation.pins.count(),
-            tally: entry.generation.tallies.sum(),
+            pins: entry.generation.users.count(),
+            tally: entry.generation.stats.sum(),
         }
     }
 
     /// Returns everything whose files may have changed.
-    pub(crate) fn with_files(&mut self) -> WithFiles {
-        WithFiles {
-            tls: living(&mut self.tls),
-            transports: living(&mut self.transports),
-            guards: living(&mut self.guards),
+    pub(crate) fn reloadables(&mut self) -> Reloadables {
+        Reloadables {
+            tls: upgrade_and_prune(&mut self.tls),
+            transports: upgrade_and_prune(&mut self.transports),
+            auth: upgrade_and_prune(&mut self.auth),
         }
     }
 
@@ -812,21 +843,21 @@ impl State {
 
     /// Returns the number of open connections of an app; `None` if there is no such app.
     pub(crate) fn connections(&self, app: &str) -> Option<usize> {
-        Some(self.apps.get(app)?.gate.count())
+        Some(self.apps.get(app)?.connection_limit.count())
     }
 
-    pub(crate) fn tally(&self, app: &str, number: u64) -> Option<Tally> {
-        Some(self.entry(app, number)?.generation.tallies.sum())
+    pub(crate) fn stats(&self, app: &str, number: u64) -> Option<GenerationStats> {
+        Some(self.entry(app, number)?.generation.stats.sum())
     }
 
-    pub(crate) fn tallies(&self) -> Vec<(Arc<str>, u64, Tally)> {
-        let mut tallies = Vec::new();
+    pub(crate) fn all_stats(&self) -> Vec<(Arc<str>, u64, GenerationStats)> {
+        let mut stats = Vec::new();
         for (name, app) in &self.apps {
             for (number, entry) in &app.generations {
-                tallies.push((Arc::clone(name), *number, entry.generation.tallies.sum()));
+                stats.push((Arc::clone(name), *number, entry.generation.stats.sum()));
             }
         }
-        tallies
+        stats
     }
 
     pub(crate) fn has_ports(&self) -> bool {
@@ -834,21 +865,23 @@ impl State {
     }
 
     pub(crate) fn is_listening(&self, port: u16) -> bool {
-        let at = |address: IpAddr| PortKey { port, carrier: Carrier::Tcp, address };
+        let at = |address: IpAddr| PortKey { port, transport: TransportProtocol::Tcp, address };
         let mut same = self.ports.range(at([0; 4].into())..=at([u8::MAX; 16].into()));
-        same.any(|(_, port)| port.stage == Stage::Listening)
+        same.any(|(_, port)| port.stage == PortStage::Listening)
     }
 
-    pub(crate) fn slot_id(&self, key: PortKey) -> Option<u64> {
-        self.ports.get(&key).map(|port| port.slot.id)
+    pub(crate) fn listener_id(&self, key: PortKey) -> Option<u64> {
+        self.ports.get(&key).map(|port| port.listener.id)
     }
 
-    fn check_owners(&self, compiled: &Compiled, names: NamesPolicy) -> Result<(), PrepareError> {
+    fn check_port_conflicts(&self, compiled: &Compiled, names: NamesPolicy) -> Result<(), PrepareError> {
         let Compiled { config, claims, .. } = compiled;
-        for ((key, wanted), claims) in keys(config).zip(&config.ports).zip(&**claims) {
+        for ((key, wanted), claims) in port_keys(config).zip(&config.ports).zip(&**claims) {
             let Some(port) = self.ports.get(&key) else { continue };
-            let serving = port.of(&config.app).and_then(|own| own.tenant.serving.load_full());
-            if key.carrier == Carrier::Udp && serving.is_some_and(|own| own.protocol != wanted.protocol) {
+            let active = port.owner(&config.app).and_then(|own| own.binding.active.load_full());
+            if key.transport == TransportProtocol::Udp
+                && active.is_some_and(|own| own.protocol != wanted.protocol)
+            {
                 // Whoever receives there is one or the other.
                 return Err(PrepareError::Invalid(format!(
                     "UDP port {} is open, for HTTP/3 or for datagrams as they are: give it up first, and take it again \
@@ -859,20 +892,22 @@ impl State {
             let others = |other: &str| {
                 let entries = self.apps.get(other).into_iter().flat_map(|app| app.generations.values());
                 let holding = entries.filter(|entry| entry.holds_ports());
-                holding.filter_map(|entry| tenancy::at(&entry.generation, key)).collect()
+                holding.filter_map(|entry| port_owners::port_config(&entry.generation, key)).collect()
             };
-            let lets_go = |other: &str, claim: &Claim| match names {
+            let is_releasing = |other: &str, claim: &HostClaim| match names {
                 NamesPolicy::FirstHolder => {
-                    self.apps.get(other).is_some_and(|other| other.lets_go(key, claim))
+                    self.apps.get(other).is_some_and(|other| other.is_releasing(key, claim))
                 }
                 NamesPolicy::NewestGeneration => true,
             };
             let may_mix = self.allows_mixed_port_settings || names == NamesPolicy::NewestGeneration;
-            let differ = |own: &Terms<'_>, other: &Terms<'_>| {
-                if may_mix { own.conflict(other) } else { own.differ(other) }
+            let differ = |own: &SharedSettings<'_>, other: &SharedSettings<'_>| {
+                if may_mix { own.conflict(other) } else { own.mismatch(other) }
             };
-            if let Some(why) = port.refuses(&config.app, wanted, claims, differ, others, lets_go) {
-                return Err(PrepareError::Taken(why));
+            if let Some(reason) =
+                port.find_conflict(&config.app, wanted, claims, differ, others, is_releasing)
+            {
+                return Err(PrepareError::Taken(reason));
             }
         }
         Ok(())
@@ -881,42 +916,43 @@ impl State {
     /// Binds the ports that are not there yet: all of them or none.
     fn bind(&mut self, compiled: &Compiled, workers: usize) -> Result<(), PrepareError> {
         let Compiled { config, claims, .. } = compiled;
-        self.bound.extend(keys(config));
+        self.bound.extend(port_keys(config));
         let mut fresh = Vec::new();
-        for key in keys(config).filter(|key| !self.ports.contains_key(key)).collect::<Vec<_>>() {
-            fresh.push((key, self.open(key, workers)?));
+        for key in port_keys(config).filter(|key| !self.ports.contains_key(key)).collect::<Vec<_>>() {
+            fresh.push((key, self.open_sockets(key, workers)?));
         }
         for (key, sockets) in fresh {
             self.last_id += 1;
-            let PortKey { address, port, carrier } = key;
-            let (tenants, post) = (Arc::default(), OnceLock::new());
-            let slot = Slot { id: self.last_id, address, port, carrier, tenants, post };
-            self.ports.insert(key, Box::new(Port::new(slot, sockets)));
+            let PortKey { address, port, transport } = key;
+            let (bindings, datagram_router) = (Arc::default(), OnceLock::new());
+            let listener =
+                ListenerState { id: self.last_id, address, port, transport, bindings, datagram_router };
+            self.ports.insert(key, Box::new(Port::new(listener, sockets)));
         }
-        for (key, claims) in keys(config).zip(&**claims) {
-            let mut holds = self.apps.get(&config.app).map(|app| app.held(key)).unwrap_or_default();
+        for (key, claims) in port_keys(config).zip(&**claims) {
+            let mut holds = self.apps.get(&config.app).map(|app| app.held_hosts(key)).unwrap_or_default();
             holds.extend(claims.names.iter().cloned());
             if let Some(port) = self.ports.get_mut(&key) {
-                port.hold(&config.app, holds);
+                port.set_held_hosts(&config.app, holds);
             }
         }
         Ok(())
     }
 
     /// Returns the sockets for a new port: inherited ones, or else bound ones.
-    pub(crate) fn open(&mut self, key: PortKey, workers: usize) -> Result<PortSockets, PrepareError> {
+    pub(crate) fn open_sockets(&mut self, key: PortKey, workers: usize) -> Result<PortSockets, PrepareError> {
         if let Some(sockets) = self.source.take(key) {
             return Ok(sockets);
         }
-        let PortKey { address, port, carrier } = key;
+        let PortKey { address, port, transport } = key;
         let at = |address: IpAddr| PortKey { address, ..key };
         let mut same = self.ports.range(at([0; 4].into())..=at([u8::MAX; 16].into()));
         let is_ours = same.any(|(_, of)| !of.sockets.is_empty());
-        let bind = if is_ours { PortSockets::bind_beside } else { PortSockets::bind };
+        let bind = if is_ours { PortSockets::bind_overlapping } else { PortSockets::bind };
         bind(key, workers).map_err(|source| PrepareError::Bind {
             address,
             port,
-            carrier,
+            carrier: transport,
             source,
             owner: None,
         })
@@ -926,16 +962,16 @@ impl State {
         self.ports.iter().filter(|(_, port)| port.sockets.is_empty()).map(|(key, _)| *key).collect()
     }
 
-    pub(crate) fn give(&mut self, key: PortKey, sockets: Arc<PortSockets>) {
+    pub(crate) fn set_sockets(&mut self, key: PortKey, sockets: Arc<PortSockets>) {
         if let Some(port) = self.ports.get_mut(&key) {
             port.sockets = sockets;
         }
     }
 
     /// Returns the sockets of all ports that an app holds and that are not about to close.
-    pub(crate) fn lasting_ports(&self) -> BTreeMap<PortKey, Arc<PortSockets>> {
+    pub(crate) fn held_ports(&self) -> BTreeMap<PortKey, Arc<PortSockets>> {
         let is_held =
-            |port: &Port| port.stage != Stage::Last && port.tenancies.values().any(|of| of.is_held());
+            |port: &Port| port.stage != PortStage::Releasing && port.owners.values().any(|of| of.is_held());
         let held = self.ports.iter().filter(|(_, port)| is_held(port));
         held.map(|(key, port)| (*key, Arc::clone(&port.sockets))).collect()
     }
@@ -962,18 +998,18 @@ impl State {
     }
 
     /// Returns the way of datagrams between the workers; `None` where there is no HTTP/3.
-    pub(crate) fn post(&self, key: PortKey) -> Option<Arc<Post>> {
-        self.ports.get(&key)?.slot.post.get().cloned()
+    pub(crate) fn datagram_router(&self, key: PortKey) -> Option<Arc<DatagramRouter>> {
+        self.ports.get(&key)?.listener.datagram_router.get().cloned()
     }
 
-    fn entry(&self, app: &str, number: u64) -> Option<&Entry> {
+    fn entry(&self, app: &str, number: u64) -> Option<&GenerationEntry> {
         self.apps.get(app)?.generations.get(&number).map(Box::as_ref)
     }
 
     /// Returns an entry for changing it, and marks its app as touched.
-    fn entry_mut(&mut self, app: &str, number: u64) -> Option<&mut Entry> {
+    fn entry_mut(&mut self, app: &str, number: u64) -> Option<&mut GenerationEntry> {
         let (name, _) = self.apps.get_key_value(app)?;
-        self.touched.insert(Arc::clone(name));
+        self.dirty.insert(Arc::clone(name));
         self.apps.get_mut(app)?.generations.get_mut(&number).map(Box::as_mut)
     }
 
@@ -983,11 +1019,11 @@ impl State {
     }
 }
 
-fn keys(config: &AppConfig) -> impl Iterator<Item = PortKey> + '_ {
-    config.ports.iter().map(PortKey::of)
+fn port_keys(config: &AppConfig) -> impl Iterator<Item = PortKey> + '_ {
+    config.ports.iter().map(PortKey::from_config)
 }
 
-fn note_closing(closing: &mut BTreeSet<PortKey>, key: PortKey, port: &Port) {
+fn update_closing_set(closing: &mut BTreeSet<PortKey>, key: PortKey, port: &Port) {
     match port.closing().next() {
         Some(_) => drop(closing.insert(key)),
         None => drop(closing.remove(&key)),
@@ -995,7 +1031,7 @@ fn note_closing(closing: &mut BTreeSet<PortKey>, key: PortKey, port: &Port) {
 }
 
 /// Returns the items that are still in use, each once.
-fn living<T>(list: &mut Vec<Weak<T>>) -> Vec<Arc<T>> {
+fn upgrade_and_prune<T>(list: &mut Vec<Weak<T>>) -> Vec<Arc<T>> {
     let mut all: Vec<Arc<T>> = list.iter().filter_map(Weak::upgrade).collect();
     all.sort_by_key(Arc::as_ptr);
     all.dedup_by(|one, other| Arc::ptr_eq(one, other));
@@ -1003,6 +1039,6 @@ fn living<T>(list: &mut Vec<Weak<T>>) -> Vec<Arc<T>> {
     all
 }
 
-fn claims(generation: &Generation, key: PortKey) -> Option<&Claims> {
-    generation.claims.get(keys(&generation.config).position(|known| known == key)?)
+fn claims_on_port(generation: &Generation, key: PortKey) -> Option<&HostClaims> {
+    generation.host_claims.get(port_keys(&generation.config).position(|known| known == key)?)
 }

@@ -152,31 +152,31 @@ pub(crate) fn list(path: &Path) -> Option<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::worker::file::{self, Print};
+    use crate::worker::file_watch::{self, FileStamp};
 
     #[test]
     fn a_memory_directory_hides_the_disk_and_every_change_is_detected() {
         let disk = tempfile::tempdir().unwrap();
         let path = disk.path().join("users");
         std::fs::write(&path, "on disk").unwrap();
-        let read = || file::read(&path).map(|content| content.reveal().clone());
-        let prints = || [disk.path(), &path].map(|path| Print::of(path.to_owned()));
+        let read = || file_watch::read(&path).map(|content| content.reveal().clone());
+        let stamps = || [disk.path(), &path].map(|path| FileStamp::from_path(path.to_owned()));
 
         let directory = MemoryDirectory::create(disk.path()).unwrap();
         assert!(MemoryDirectory::create(disk.path()).is_none());
-        assert!(read().is_err() && !file::exists(&path));
-        let mut before = prints();
+        assert!(read().is_err() && !file_watch::exists(&path));
+        let mut before = stamps();
         for content in ["one", "two", "two"] {
             assert_eq!(directory.write("users", content.into()), path);
             assert_eq!(read().unwrap(), content.as_bytes());
-            let after = prints();
+            let after = stamps();
             assert!(before[0] != after[0] && before[1] != after[1]);
-            assert_eq!(after, prints());
+            assert_eq!(after, stamps());
             before = after;
         }
-        assert_eq!(file::list(disk.path()).unwrap(), std::slice::from_ref(&path));
+        assert_eq!(file_watch::list(disk.path()).unwrap(), std::slice::from_ref(&path));
         directory.remove("users");
-        assert!(!file::is_file(&path) && file::exists(disk.path()));
+        assert!(!file_watch::is_file(&path) && file_watch::exists(disk.path()));
         drop(directory);
         assert_eq!(read().unwrap(), b"on disk");
     }

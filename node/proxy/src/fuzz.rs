@@ -5,17 +5,17 @@
 //! parser that shares no code with the first. The targets for HTTP/2 and HTTP/3 are beside the private code that they test.
 
 pub(crate) mod body;
-mod edge;
+mod flood;
 mod head;
-mod meter;
+mod listener_filters;
 mod path;
 pub(crate) mod reference;
 mod route;
 
 pub use body::chunked_body;
-pub use edge::{client_hello, proxy_header};
+pub use flood::h2_meter;
 pub use head::http_head;
-pub use meter::h2_meter;
+pub use listener_filters::{client_hello, proxy_header};
 pub use path::http_path;
 pub use route::{http_route, route_rule};
 
@@ -70,37 +70,37 @@ mod tests {
     use super::{replay::replay, *};
 
     #[test]
-    fn proxy_headers_are_read_alike_however_they_arrive() {
+    fn proxy_headers_parse_the_same_however_they_are_fragmented() {
         replay("proxy_header", 3_000, proxy_header);
     }
 
     #[test]
-    fn the_name_in_a_hello_is_the_one_that_a_server_would_see() {
+    fn sni_is_parsed_as_by_rustls() {
         replay("client_hello", 3_000, client_hello);
     }
 
     #[test]
-    fn what_goes_on_is_the_message_that_came() {
+    fn a_forwarded_head_is_equivalent_to_the_received_one() {
         replay("http_head", 3_000, http_head);
     }
 
     #[test]
-    fn a_body_in_chunks_is_the_same_for_a_slower_reader() {
+    fn a_chunked_body_decodes_the_same_for_any_read_size() {
         replay("chunked_body", 3_000, chunked_body);
     }
 
     #[test]
-    fn a_route_is_the_one_that_trying_all_of_them_finds() {
+    fn the_router_agrees_with_a_linear_search() {
         replay("http_route", 3_000, http_route);
     }
 
     #[test]
-    fn no_path_gets_past_a_route_or_out_of_a_prefix() {
+    fn no_path_bypasses_a_route_or_escapes_a_prefix() {
         replay("http_path", 3_000, http_path);
     }
 
     #[test]
-    fn any_rule_is_refused_or_can_be_asked() {
+    fn any_route_rule_is_rejected_or_can_be_evaluated() {
         replay("route_rule", 3_000, route_rule);
     }
 
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_counted_alike_in_any_pieces() {
+    fn http2_frames_are_counted_the_same_for_any_read_size() {
         replay("h2_meter", 3_000, h2_meter);
     }
 }

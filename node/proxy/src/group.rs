@@ -11,7 +11,7 @@ use std::{
 use arc_swap::ArcSwapOption;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::accept::admission::{Gate, Passed};
+use crate::accept::admission::{ConnectionLimit, Permit};
 
 /// Loopback and link-local addresses: the node itself, and cloud metadata services.
 const LOCAL: [IpNet; 5] = [
@@ -58,7 +58,7 @@ impl Networks {
 struct Group {
     networks: Networks,
     max_connections: usize,
-    connections: Arc<Gate>,
+    connections: Arc<ConnectionLimit>,
 }
 
 /// The group that one app is in now, if any. All generations of the app share it.
@@ -74,9 +74,12 @@ impl Membership {
     }
 
     /// Counts a client connection; `None` if the app is in no group.
-    pub(crate) fn admit(&self) -> Result<Option<Passed>, GroupFull> {
+    pub(crate) fn admit(&self) -> Result<Option<Permit>, GroupFull> {
         let group = self.0.load();
-        group.as_ref().map(|group| group.connections.pass(group.max_connections).ok_or(GroupFull)).transpose()
+        group
+            .as_ref()
+            .map(|group| group.connections.try_acquire(group.max_connections).ok_or(GroupFull))
+            .transpose()
     }
 }
 
@@ -85,14 +88,14 @@ impl Membership {
 pub(crate) struct Groups {
     by_app: BTreeMap<Arc<str>, Arc<Group>>,
     /// The counts of connections by group, which outlast changes of its limits.
-    connections: BTreeMap<String, Arc<Gate>>,
+    connections: BTreeMap<String, Arc<ConnectionLimit>>,
 }
 
 impl Groups {
     pub(crate) fn replace(&mut self, configs: BTreeMap<String, GroupConfig>) {
-        let mut before = std::mem::take(self);
+        let mut previous = std::mem::take(self);
         for (name, GroupConfig { apps, networks, max_connections }) in configs {
-            let connections = before.connections.remove(&name).unwrap_or_default();
+            let connections = previous.connections.remove(&name).unwrap_or_default();
             self.connections.insert(name, Arc::clone(&connections));
             let group = Arc::new(Group { networks, max_connections, connections });
             self.by_app.extend(apps.into_iter().map(|app| (app, Arc::clone(&group))));
@@ -102,8 +105,8 @@ impl Groups {
     /// Brings the membership of an app up to date. Returns whether its networks have changed.
     pub(crate) fn update(&self, app: &str, membership: &Membership) -> bool {
         let group = self.by_app.get(app);
-        let before = membership.0.swap(group.cloned());
-        before.as_ref().map(|group| &group.networks) != group.map(|group| &group.networks)
+        let previous = membership.0.swap(group.cloned());
+        previous.as_ref().map(|group| &group.networks) != group.map(|group| &group.networks)
     }
 }
 
@@ -112,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_addresses_need_a_network_of_their_own() {
+    fn local_addresses_must_be_allowed_explicitly() {
         for (networks, ip, is_allowed) in [
             ("10.1.0.0/16", "10.1.2.3", true),
             ("10.1.0.0/16", "::ffff:10.1.2.3", true),

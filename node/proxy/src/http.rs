@@ -10,168 +10,171 @@ use bytes::Bytes;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use self::link::Wire;
+use self::upstream_conn::UpstreamIo;
 use crate::{
-    accept::{admission::Ticket, edge},
-    port::At,
-    serving::{
-        generation::LocalServing,
-        session::{Admitted, End},
+    accept::{admission::ConnectionPermit, listener_filters},
+    generation::{
+        session::{AdmittedConnection, CloseReason},
+        state::WorkerConfig,
     },
-    tcp::{relay, socket::Socket},
+    port::ListenerRef,
+    tcp::{relay, socket::LazySocket},
     worker::Worker,
 };
 
 // The connection of a client.
 pub(crate) mod connection;
 pub(crate) mod deadline;
+pub(crate) mod disconnect;
 pub(crate) mod h2;
 pub(crate) mod h3;
 pub(crate) mod ip_host;
 mod linger;
+mod multiplexed;
 pub(crate) mod parking;
-pub(crate) mod presence;
-mod streams;
 
 // Messages, read and written.
 pub(crate) mod body;
 pub(crate) mod date;
 pub(crate) mod head;
 pub(crate) mod headers;
-pub(crate) mod held;
 pub(crate) mod huffman;
 pub(crate) mod path;
-mod prefixed;
-mod raw;
+mod prefix_int;
+mod raw_target;
+pub(crate) mod read_buf;
 
 // The way of a request through its app.
-pub(crate) mod edit;
+pub(crate) mod auth;
 pub(crate) mod filter;
 pub(crate) mod forward;
-pub(crate) mod guard;
-mod layered;
+mod middleware;
+mod pending_queue;
+pub(crate) mod rewrite;
 pub mod route;
-mod turn;
 
 // The question to an endpoint.
-pub(crate) mod ask;
+pub(crate) mod connection_auth;
 mod hedge;
-pub(crate) mod link;
-pub(crate) mod login;
 pub(crate) mod mirror;
-mod own;
+mod subrequest;
+pub(crate) mod upstream;
+pub(crate) mod upstream_conn;
 
 // The answer.
+mod body_copy;
 mod compress;
+pub(crate) mod direct_response;
+mod error;
 pub(crate) mod error_page;
-mod refusal;
-pub(crate) mod reply;
 mod splice;
-mod transfer;
 
 // For tests.
 #[cfg(test)]
 mod differential;
 
-use connection::{Client, Close, Connection, Tunnel};
-use forward::Parts;
-use headers::Seen;
+use connection::{CloseAction, Connection, Downstream, Tunnel};
+use forward::RequestBuffers;
+use headers::ClientInfo;
 
 /// Serves one accepted connection to its end.
-pub(crate) fn serve<C: Client>(
+pub(crate) fn serve<C: Downstream>(
     worker: Rc<Worker>,
-    at: At,
-    serving: Rc<LocalServing>,
+    listener: ListenerRef,
+    worker_config: Rc<WorkerConfig>,
     stream: C,
-    seen: Seen,
-    admitted: Admitted,
+    client_info: ClientInfo,
+    guard: AdmittedConnection,
 ) -> impl Future<Output = ()> {
     // The generation is not kept here: each request chooses its own.
-    let connection = Connection::new(stream, worker, at, &serving, seen);
-    if let Some(client) = &connection.at.tls {
-        client.closes_with(&connection.deadline.timer);
+    let connection = Connection::new(stream, worker, listener, &worker_config, client_info);
+    if let Some(client) = &connection.listener.tls {
+        client.set_abort_timer(&connection.deadline.timer);
     }
-    go_on(connection, None, admitted)
+    run_connection(connection, None, guard)
 }
 
 /// Serves one connection on a port that several apps share. The host of the first request decides which app the
 /// connection belongs to; until then `serving` is a generation of any one of these apps.
 pub(crate) async fn serve_shared(
     worker: Rc<Worker>,
-    at: At,
-    serving: Rc<LocalServing>,
+    listener: ListenerRef,
+    worker_config: Rc<WorkerConfig>,
     stream: TcpStream,
-    seen: Seen,
+    client_info: ClientInfo,
     client: SocketAddr,
-    ticket: Ticket,
+    permit: ConnectionPermit,
 ) {
-    let mut connection = Connection::new(Socket::from(stream), Rc::clone(&worker), at, &serving, seen);
-    drop(serving);
+    let mut connection =
+        Connection::new(LazySocket::from(stream), Rc::clone(&worker), listener, &worker_config, client_info);
+    drop(worker_config);
     let (first, close) = match poll_fn(|cx| connection.poll_request(cx)).await {
-        Ok(parts) => (Some(parts), None),
+        Ok(bufs) => (Some(bufs), None),
         Err(close) => (None, Some(close)),
     };
-    let serving = match (&first, &close) {
-        (Some(parts), _) => connection.choose(&parts.request),
+    let worker_config = match (&first, &close) {
+        (Some(bufs), _) => connection.select_app(&bufs.request),
         // Each HTTP/2 request chooses its own app, but the connection itself has to be counted for one.
-        (None, Some(Close::Http2)) => Ok(connection.at.home.choose(&worker, connection.seen.asker())),
-        (None, _) => Err(close.unwrap_or(Close::Done)),
+        (None, Some(CloseAction::Http2)) => {
+            Ok(connection.listener.binding.choose(&worker, connection.client_info.split_key()))
+        }
+        (None, _) => Err(close.unwrap_or(CloseAction::Immediate)),
     };
-    let serving = match serving {
-        Ok(serving) => serving,
+    let worker_config = match worker_config {
+        Ok(worker_config) => worker_config,
         Err(close) => {
-            end(&mut connection, close).await;
+            close_connection(&mut connection, close).await;
             return;
         }
     };
-    match edge::enter(&connection.at.home, &serving, ticket, client) {
-        Ok(admitted) if first.is_none() => {
-            drop(serving);
-            let mut admitted = admitted;
-            admitted.end(Box::pin(http2(connection)).await);
+    match listener_filters::admit_to_app(&connection.listener.binding, &worker_config, permit, client) {
+        Ok(guard) if first.is_none() => {
+            drop(worker_config);
+            let mut guard = guard;
+            guard.set_close_reason(Box::pin(serve_http2(connection)).await);
         }
-        Ok(admitted) => {
-            drop(serving);
-            Box::pin(go_on(connection, first, admitted)).await;
+        Ok(guard) => {
+            drop(worker_config);
+            Box::pin(run_connection(connection, first, guard)).await;
         }
-        Err(refused) => {
-            edge::refuse(&worker, &serving, client, refused);
-            let answer = if refused.is_for_good() { FORBIDDEN } else { OVER_LIMIT };
-            end(&mut connection, Close::Answer(Bytes::from_static(answer))).await;
+        Err(rejection) => {
+            listener_filters::record_rejection(&worker, &worker_config, client, rejection);
+            let response = if rejection.is_permanent() { FORBIDDEN } else { OVER_LIMIT };
+            close_connection(&mut connection, CloseAction::Respond(Bytes::from_static(response))).await;
         }
     }
 }
 
 #[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-fn go_on<C: Client>(
+fn run_connection<C: Downstream>(
     mut connection: Connection<C>,
-    first: Option<Box<Parts>>,
-    mut admitted: Admitted,
+    first: Option<Box<RequestBuffers>>,
+    mut guard: AdmittedConnection,
 ) -> impl Future<Output = ()> {
     async move {
         let end = match connection.run(first).await {
-            Close::Tunnel(tunnel) => Box::pin(self::tunnel(connection, tunnel)).await,
-            Close::Http2 => Box::pin(http2(connection)).await,
-            Close::Park => return parking::park(connection, admitted),
-            close => Box::pin(end(&mut connection, close)).await,
+            CloseAction::Tunnel(tunnel) => Box::pin(self::run_tunnel(connection, tunnel)).await,
+            CloseAction::Http2 => Box::pin(serve_http2(connection)).await,
+            CloseAction::Park => return parking::park(connection, guard),
+            close => Box::pin(close_connection(&mut connection, close)).await,
         };
-        admitted.end(end);
+        guard.set_close_reason(end);
     }
 }
 
 /// Goes on in HTTP/2, because the client began with the HTTP/2 preface.
-async fn http2<C: Client>(connection: Connection<C>) -> End {
-    let Connection { io, held, worker, at, deadline, seen, .. } = connection;
-    let begun = held.into_bytes(&worker.buffers);
+async fn serve_http2<C: Downstream>(connection: Connection<C>) -> CloseReason {
+    let Connection { io, read_buf, worker, listener, deadline, client_info, .. } = connection;
+    let buffered = read_buf.into_bytes(&worker.buffers);
     match io.into_stream() {
-        Some(io) => h2::serve(worker, at, deadline.timer, seen, begun, io).await,
-        None => End::Reset,
+        Some(io) => h2::serve(worker, listener, deadline.timer, client_info, buffered, io).await,
+        None => CloseReason::ClientReset,
     }
 }
 
 /// Answers a connection that is over a limit with a 503. Best effort: the connection is closed right after.
-pub(crate) fn refuse(stream: &impl AsFd) {
-    let _unheard = SockRef::from(stream).send_with_flags(OVER_LIMIT, libc::MSG_NOSIGNAL);
+pub(crate) fn reject_over_limit(stream: &impl AsFd) {
+    let _ignored = SockRef::from(stream).send_with_flags(OVER_LIMIT, libc::MSG_NOSIGNAL);
 }
 
 pub(crate) const FORBIDDEN: &[u8] =
@@ -182,35 +185,35 @@ const OVER_LIMIT: &[u8] =
     Retry-After: 1\r\nConnection: close\r\n\r\ntoo many connections\n";
 
 /// Closes a connection that has not become a tunnel or HTTP/2, in the way that `close` asks for.
-async fn end<C: Client>(connection: &mut Connection<C>, close: Close) -> End {
+async fn close_connection<C: Downstream>(connection: &mut Connection<C>, close: CloseAction) -> CloseReason {
     match close {
-        Close::Done | Close::Tunnel(_) | Close::Http2 | Close::Park => {
+        CloseAction::Immediate | CloseAction::Tunnel(_) | CloseAction::Http2 | CloseAction::Park => {
             let Connection { io, worker, deadline, .. } = connection;
-            linger::close_at_once(io, worker, &deadline.timer).await;
-            End::Done
+            linger::close_without_linger(io, worker, &deadline.timer).await;
+            CloseReason::Done
         }
-        Close::Idle => {
-            let Connection { io, held, worker, deadline, .. } = connection;
-            match io.undelivered() {
-                0 => linger::close_at_once(io, worker, &deadline.timer).await,
-                _ => linger::close(io, held, worker, &deadline.timer).await,
+        CloseAction::Idle => {
+            let Connection { io, read_buf, worker, deadline, .. } = connection;
+            match io.unacked_bytes() {
+                0 => linger::close_without_linger(io, worker, &deadline.timer).await,
+                _ => linger::close(io, read_buf, worker, &deadline.timer).await,
             }
-            End::Idle
+            CloseReason::Idle
         }
-        Close::Politely => finish(connection).await,
-        Close::Answer(answer) => {
+        CloseAction::Linger => lingering_close(connection).await,
+        CloseAction::Respond(response) => {
             // These are a few bytes into an empty send buffer; a client that is gone does not want them.
-            let write = poll_fn(|cx| Poll::Ready(Pin::new(&mut connection.io).poll_write(cx, &answer)));
-            let _unheard = write.await;
-            finish(connection).await
+            let write = poll_fn(|cx| Poll::Ready(Pin::new(&mut connection.io).poll_write(cx, &response)));
+            let _ignored = write.await;
+            lingering_close(connection).await
         }
-        Close::BrokeOff => {
+        CloseAction::ResetAfterDelivery => {
             let Connection { io, worker, deadline, .. } = connection;
-            io.delivered(worker, &deadline.timer).await;
+            io.wait_delivered(worker, &deadline.timer).await;
             io.reset();
-            End::Reset
+            CloseReason::ClientReset
         }
-        Close::Reset(end) => {
+        CloseAction::Reset(end) => {
             connection.io.reset();
             end
         }
@@ -218,43 +221,61 @@ async fn end<C: Client>(connection: &mut Connection<C>, close: Close) -> End {
 }
 
 /// Closes a connection so that the last response can arrive although the client may still send.
-async fn finish<C: Client>(connection: &mut Connection<C>) -> End {
-    let Connection { io, held, worker, deadline, .. } = connection;
-    linger::close(io, held, worker, &deadline.timer).await;
-    End::Done
+async fn lingering_close<C: Downstream>(connection: &mut Connection<C>) -> CloseReason {
+    let Connection { io, read_buf, worker, deadline, .. } = connection;
+    linger::close(io, read_buf, worker, &deadline.timer).await;
+    CloseReason::Done
 }
 
 /// Carries bytes both ways after the protocol was switched, until one side ends.
-async fn tunnel<C: Client>(connection: Connection<C>, tunnel: Box<Tunnel>) -> End {
-    let Tunnel { upstream, early, idle, pin, in_flight: _in_flight, active: _active, draft } = *tunnel;
-    let Connection { io, held, worker, deadline, cells, at: At { tls: _tls_client, .. }, .. } = connection;
-    let Some(client) = io.into_stream() else { return End::Reset };
-    deadline.timer.uses(pin.generation());
-    let first: Bytes = held.into_bytes(&worker.buffers);
-    let (timer, first) = (&deadline.timer, [first, early]);
-    let carried = match upstream {
-        Wire::Own(upstream) => relay::join(&worker, timer, client, upstream, idle, &cells, first).await,
-        Wire::Shared(stream) => {
-            Box::pin(relay::relay(&worker, timer, client, *stream, idle, &cells, first)).await
+async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel>) -> CloseReason {
+    let Tunnel {
+        upstream,
+        buffered_upstream,
+        idle_timeout,
+        generation_guard,
+        in_flight: _in_flight,
+        active: _active,
+        log_record,
+    } = *tunnel;
+    let Connection {
+        io,
+        read_buf,
+        worker,
+        deadline,
+        metrics,
+        listener: ListenerRef { tls: _tls_client, .. },
+        ..
+    } = connection;
+    let Some(client) = io.into_stream() else { return CloseReason::ClientReset };
+    deadline.timer.set_generation(generation_guard.generation());
+    let first: Bytes = read_buf.into_bytes(&worker.buffers);
+    let (timer, first) = (&deadline.timer, [first, buffered_upstream]);
+    let result = match upstream {
+        UpstreamIo::Http1(upstream) => {
+            relay::copy_streams(&worker, timer, client, upstream, idle_timeout, &metrics, first).await
+        }
+        UpstreamIo::Http2(stream) => {
+            Box::pin(relay::relay(&worker, timer, client, *stream, idle_timeout, &metrics, first)).await
         }
     };
-    if let Some(draft) = draft {
-        draft.end_session(carried.end.into(), carried.up, carried.down);
+    if let Some(log_record) = log_record {
+        log_record.finish_session(result.reason.into(), result.bytes_up, result.bytes_down);
     }
-    carried.end
+    result.reason
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn bytes<A, B, C, D, E, F, R>(_: fn(A, B, C, D, E, F) -> R) -> usize {
+    fn future_size<A, B, C, D, E, F, R>(_: fn(A, B, C, D, E, F) -> R) -> usize {
         std::mem::size_of::<R>()
     }
 
     #[test]
-    fn an_idle_connection_is_a_small_task() {
-        let bytes = bytes(serve::<Socket>);
+    fn the_task_of_an_idle_connection_is_small() {
+        let bytes = future_size(serve::<LazySocket>);
         assert!(bytes <= 1024, "{bytes}");
     }
 }

@@ -14,8 +14,8 @@ extern crate flotilla_panics as tokio;
 
 // Parts that a connection passes through, in that order.
 mod accept;
+mod generation;
 pub mod http;
-mod serving;
 mod tcp;
 mod tls;
 #[cfg(target_os = "linux")]
@@ -23,6 +23,7 @@ mod udp;
 pub mod upstream;
 
 // Parts that those above are built on.
+mod acme_challenge;
 mod byte_set;
 pub mod certificate;
 pub mod config;
@@ -31,44 +32,43 @@ mod group;
 pub mod log;
 pub mod metrics;
 mod port;
-mod proof;
 mod secret;
 mod socket;
 mod worker;
 
 // Parts that control the others.
 mod control;
+mod hot_restart;
 mod proxy;
-mod succession;
 
+#[doc(hidden)]
+pub mod bench_support;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-#[doc(hidden)]
-pub mod micro;
 
 pub use accept::address::Address;
 pub use config::{AppConfig, ProxyConfig};
 pub use control::{
-    Compiled, DoorError, Drift, DriftKind, GenerationStatus, Phase, PortState, PortStatus, PrepareError,
-    UnknownGeneration,
+    Compiled, Drift, DriftKind, GenerationStatus, Phase, PortState, PortStatus, PrepareError,
+    ProbeListenerError, UnknownGeneration,
 };
 
-pub use group::{GroupConfig, Networks};
-pub use http::guard::{Sign, Signers, Unsigned};
-pub use proof::Proofs;
-pub use proxy::{AppLoad, Changes, Door, Extensions, Proxy};
-pub use serving::{
+pub use acme_challenge::AcmeChallenges;
+pub use generation::{
     layers::{self, Layers},
     shift::ShiftError,
-    tally::Tally,
+    stats::GenerationStats,
 };
+pub use group::{GroupConfig, Networks};
+pub use hot_restart::{ClientPolicies, InheritedPort};
+pub use http::auth::{Sign, Signers, UnsignedRequest};
+pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy};
 #[doc(hidden)]
 pub use socket::mark::Mark;
-pub use succession::{ClientPolicies, PassedPort};
 pub use tls::client_auth::ClientPolicy;
 pub use upstream::{
     EndpointStatus, Resolution, TargetStatus, Weights,
     balance::Strategies,
+    discovery::{Endpoints, Source, Sources},
     grpc_health::grpc_health,
-    source::{Endpoints, Source, Sources},
 };

@@ -16,13 +16,13 @@ use self::families::Family;
 use crate::{
     config::{MetricsDetail, Protocol},
     upstream::connect::Outcome,
-    worker::rounds::Rounds,
+    worker::sweep::SweepList,
 };
 
 pub mod families;
 
 /// Whether anything is counted. It is switched off only to measure the cost of counting (feature `without-metrics`).
-const ON: bool = cfg!(not(feature = "without-metrics"));
+const ENABLED: bool = cfg!(not(feature = "without-metrics"));
 
 /// Upper bounds of the latency buckets, in seconds. A worker keeps one cell per bucket.
 pub const LATENCY_BUCKETS: [f64; 14] =
@@ -40,57 +40,57 @@ pub(crate) trait Flush {
 
 /// All cells of a worker that are in use.
 #[derive(Default)]
-pub(crate) struct Registry(Rounds<Weak<dyn Flush>>);
+pub(crate) struct Registry(SweepList<Weak<dyn Flush>>);
 
 impl Registry {
-    pub(crate) fn add<T: Flush + 'static>(&self, cells: T) -> Rc<T> {
-        let cells = Rc::new(cells);
-        let weak: Weak<dyn Flush> = Rc::downgrade(&(Rc::clone(&cells) as Rc<dyn Flush>));
-        self.0.add(weak);
-        cells
+    pub(crate) fn add<T: Flush + 'static>(&self, group: T) -> Rc<T> {
+        let group = Rc::new(group);
+        let weak: Weak<dyn Flush> = Rc::downgrade(&(Rc::clone(&group) as Rc<dyn Flush>));
+        self.0.push(weak);
+        group
     }
 
     /// Adds everything that was counted since the last time to the shared handles.
     pub(crate) async fn flush(&self) {
-        self.0.go(flush).await;
+        self.0.sweep(flush).await;
     }
 
     /// Adds all counts to the shared handles at once, without giving other tasks their turn.
     pub(crate) fn flush_now(&self) {
-        self.0.run(flush);
+        self.0.sweep_now(flush);
     }
 }
 
 /// Adds the counts of one group of cells. Returns false if it is not in use any more.
-fn flush(cells: &Weak<dyn Flush>) -> bool {
-    cells.upgrade().inspect(|cells| cells.flush()).is_some()
+fn flush(group: &Weak<dyn Flush>) -> bool {
+    group.upgrade().inspect(|group| group.flush()).is_some()
 }
 
 /// One worker's part of a counter.
-pub(crate) struct Count {
+pub(crate) struct LocalCounter {
     pending: Cell<u64>,
     handle: Counter,
 }
 
-impl Count {
-    fn new(handle: Counter) -> Count {
-        Count { pending: Cell::new(0), handle }
+impl LocalCounter {
+    fn new(handle: Counter) -> LocalCounter {
+        LocalCounter { pending: Cell::new(0), handle }
     }
 
-    pub(crate) fn one(&self) {
+    pub(crate) fn inc(&self) {
         self.add(1);
     }
 
     pub(crate) fn add(&self, n: u64) {
-        if ON {
+        if ENABLED {
             self.pending.set(self.pending.get() + n);
         }
     }
 
     /// Makes a counter that no recorder sees.
     #[cfg(any(test, fuzzing))]
-    pub(crate) fn unseen() -> Count {
-        Count::new(Counter::noop())
+    pub(crate) fn noop() -> LocalCounter {
+        LocalCounter::new(Counter::noop())
     }
 
     /// Returns what was counted since the last flush.
@@ -107,65 +107,65 @@ impl Count {
     }
 }
 
-impl Drop for Count {
+impl Drop for LocalCounter {
     fn drop(&mut self) {
         self.flush();
     }
 }
 
 /// One worker's part of a gauge. The value of the gauge is the sum over all workers.
-pub(crate) struct Level {
-    now: Cell<i32>,
+pub(crate) struct LocalGauge {
+    current: Cell<i32>,
     published: Cell<i32>,
     handle: Gauge,
 }
 
-impl Level {
-    fn new(handle: Gauge) -> Level {
-        Level { now: Cell::new(0), published: Cell::new(0), handle }
+impl LocalGauge {
+    fn new(handle: Gauge) -> LocalGauge {
+        LocalGauge { current: Cell::new(0), published: Cell::new(0), handle }
     }
 
-    pub(crate) fn up(&self) {
-        if ON {
-            self.now.set(self.now.get() + 1);
+    pub(crate) fn inc(&self) {
+        if ENABLED {
+            self.current.set(self.current.get() + 1);
         }
     }
 
-    pub(crate) fn down(&self) {
-        if ON {
-            self.now.set(self.now.get() - 1);
+    pub(crate) fn dec(&self) {
+        if ENABLED {
+            self.current.set(self.current.get() - 1);
         }
     }
 
     fn flush(&self) {
-        let change = self.now.get() - self.published.replace(self.now.get());
+        let change = self.current.get() - self.published.replace(self.current.get());
         if change != 0 {
             self.handle.increment(f64::from(change));
         }
     }
 }
 
-impl Drop for Level {
+impl Drop for LocalGauge {
     fn drop(&mut self) {
-        self.now.set(0);
+        self.current.set(0);
         self.flush();
     }
 }
 
 /// One worker's part of a histogram: count and sum per bucket. They are recorded as that many times their mean, which
 /// keeps both the buckets and the total exact.
-pub(crate) struct Timing {
+pub(crate) struct LocalHistogram {
     buckets: [Cell<(u32, f64)>; LATENCY_BUCKETS.len() + 1],
     handle: Histogram,
 }
 
-impl Timing {
-    fn new(handle: Histogram) -> Timing {
-        Timing { buckets: Default::default(), handle }
+impl LocalHistogram {
+    fn new(handle: Histogram) -> LocalHistogram {
+        LocalHistogram { buckets: Default::default(), handle }
     }
 
     pub(crate) fn record(&self, duration: Duration) {
-        if !ON {
+        if !ENABLED {
             return;
         }
         let seconds = duration.as_secs_f64();
@@ -184,7 +184,7 @@ impl Timing {
     }
 }
 
-impl Drop for Timing {
+impl Drop for LocalHistogram {
     fn drop(&mut self) {
         self.flush();
     }
@@ -202,66 +202,73 @@ macro_rules! cells {
 
 cells! {
     /// Metrics of one app on one worker.
-    AppCells {
-        request_duration: Timing, first_byte: Timing, request_bytes: Count, response_bytes: Count,
-        in_flight: Level, pending: Level, rate_limited: Count, retries_ok: Count, retries_failed: Count, retries_over_budget: Count, hedged: Count,
-        closed_done: Count, closed_reset: Count, closed_idle: Count, closed_cut: Count, closed_no_target: Count,
-        rejected_limit: Count, rejected_overload: Count, rejected_no_target: Count, rejected_access: Count, rejected_proxy_header: Count, connection_duration: Timing,
-        received_client: Count, received_upstream: Count, sent_client: Count, sent_upstream: Count,
-        connect_duration: Timing, connects_ok: Count, connects_failed: Count, connects_timeout: Count, connects_lost: Count,
-        begun: Count, parked: Level, upstream_active: Level, pool_hit: Count, pool_new: Count, rules_failed: Count,
-        mirrored_ok: Count, mirrored_failed: Count, mirrored_too_large: Count, mirrored_over_limit: Count,
-        mirrored_unfinished: Count, compressed: Count, compressed_bytes: Count,
+    AppMetrics {
+        request_duration: LocalHistogram, first_byte: LocalHistogram, request_bytes: LocalCounter, response_bytes: LocalCounter,
+        in_flight: LocalGauge, pending: LocalGauge, rate_limited: LocalCounter, retries_ok: LocalCounter, retries_failed: LocalCounter, retries_over_budget: LocalCounter, hedged: LocalCounter,
+        closed_done: LocalCounter, closed_reset: LocalCounter, closed_idle: LocalCounter, closed_cut: LocalCounter, closed_no_target: LocalCounter,
+        rejected_limit: LocalCounter, rejected_overload: LocalCounter, rejected_no_target: LocalCounter, rejected_access: LocalCounter, rejected_proxy_header: LocalCounter, connection_duration: LocalHistogram,
+        received_client: LocalCounter, received_upstream: LocalCounter, sent_client: LocalCounter, sent_upstream: LocalCounter,
+        connect_duration: LocalHistogram, connects_ok: LocalCounter, connects_failed: LocalCounter, connects_timeout: LocalCounter, connects_lost: LocalCounter,
+        started: LocalCounter, parked: LocalGauge, upstream_active: LocalGauge, pool_hit: LocalCounter, pool_new: LocalCounter, expression_failures: LocalCounter,
+        mirrored_ok: LocalCounter, mirrored_failed: LocalCounter, mirrored_too_large: LocalCounter, mirrored_over_limit: LocalCounter,
+        mirrored_unfinished: LocalCounter, compressed: LocalCounter, compressed_bytes: LocalCounter,
     }
 }
 
-impl AppCells {
+impl AppMetrics {
     /// Makes the cells. `begun` counts HTTP requests, and TCP sessions on which the client sent something.
-    pub(crate) fn new(app: &Arc<str>, begun: Counter) -> AppCells {
+    pub(crate) fn new(app: &Arc<str>, started: Counter) -> AppMetrics {
         let closed = |reason| {
-            Count::new(
+            LocalCounter::new(
                 counter!("flotilla_connections_closed_total", "app" => app.clone(), "reason" => reason),
             )
         };
         let rejected = |reason| {
-            Count::new(
+            LocalCounter::new(
                 counter!("flotilla_connections_rejected_total", "app" => app.clone(), "reason" => reason),
             )
         };
         let retries = |result| {
-            Count::new(counter!("flotilla_http_retries_total", "app" => app.clone(), "result" => result))
+            LocalCounter::new(
+                counter!("flotilla_http_retries_total", "app" => app.clone(), "result" => result),
+            )
         };
         let received = |side| {
-            Count::new(counter!("flotilla_received_bytes_total", "app" => app.clone(), "side" => side))
+            LocalCounter::new(counter!("flotilla_received_bytes_total", "app" => app.clone(), "side" => side))
         };
-        let sent =
-            |side| Count::new(counter!("flotilla_sent_bytes_total", "app" => app.clone(), "side" => side));
+        let sent = |side| {
+            LocalCounter::new(counter!("flotilla_sent_bytes_total", "app" => app.clone(), "side" => side))
+        };
         let connects = |result| {
-            Count::new(counter!("flotilla_upstream_connects_total", "app" => app.clone(), "result" => result))
+            LocalCounter::new(
+                counter!("flotilla_upstream_connects_total", "app" => app.clone(), "result" => result),
+            )
         };
         let pool = |result| {
-            Count::new(
+            LocalCounter::new(
                 counter!("flotilla_upstream_pool_requests_total", "app" => app.clone(), "result" => result),
             )
         };
         let mirrored = |result| {
-            Count::new(counter!("flotilla_http_mirrored_total", "app" => app.clone(), "result" => result))
+            LocalCounter::new(
+                counter!("flotilla_http_mirrored_total", "app" => app.clone(), "result" => result),
+            )
         };
-        let timing = |name: &'static str| Timing::new(histogram!(name, "app" => app.clone()));
-        let plain = |name: &'static str| Count::new(counter!(name, "app" => app.clone()));
-        let level = |name: &'static str| Level::new(gauge!(name, "app" => app.clone()));
-        AppCells {
-            request_duration: timing("flotilla_http_request_duration_seconds"),
-            first_byte: timing("flotilla_http_time_to_first_byte_seconds"),
-            request_bytes: plain("flotilla_http_request_bytes_total"),
-            response_bytes: plain("flotilla_http_response_bytes_total"),
-            in_flight: level("flotilla_http_requests_in_flight"),
-            pending: level("flotilla_requests_pending"),
-            rate_limited: plain("flotilla_rate_limited_total"),
+        let app_histogram = |name: &'static str| LocalHistogram::new(histogram!(name, "app" => app.clone()));
+        let app_counter = |name: &'static str| LocalCounter::new(counter!(name, "app" => app.clone()));
+        let app_gauge = |name: &'static str| LocalGauge::new(gauge!(name, "app" => app.clone()));
+        AppMetrics {
+            request_duration: app_histogram("flotilla_http_request_duration_seconds"),
+            first_byte: app_histogram("flotilla_http_time_to_first_byte_seconds"),
+            request_bytes: app_counter("flotilla_http_request_bytes_total"),
+            response_bytes: app_counter("flotilla_http_response_bytes_total"),
+            in_flight: app_gauge("flotilla_http_requests_in_flight"),
+            pending: app_gauge("flotilla_requests_pending"),
+            rate_limited: app_counter("flotilla_rate_limited_total"),
             retries_ok: retries("ok"),
             retries_failed: retries("failed"),
             retries_over_budget: retries("over_budget"),
-            hedged: plain("flotilla_http_hedges_total"),
+            hedged: app_counter("flotilla_http_hedges_total"),
             closed_done: closed("done"),
             closed_reset: closed("reset"),
             closed_idle: closed("idle"),
@@ -272,55 +279,55 @@ impl AppCells {
             rejected_no_target: rejected("no_target"),
             rejected_access: rejected("acl"),
             rejected_proxy_header: rejected("proxy_header"),
-            connection_duration: timing("flotilla_connection_duration_seconds"),
+            connection_duration: app_histogram("flotilla_connection_duration_seconds"),
             received_client: received("client"),
             received_upstream: received("upstream"),
             sent_client: sent("client"),
             sent_upstream: sent("upstream"),
-            connect_duration: timing("flotilla_upstream_connect_duration_seconds"),
+            connect_duration: app_histogram("flotilla_upstream_connect_duration_seconds"),
             connects_ok: connects("ok"),
             connects_failed: connects("failed"),
             connects_timeout: connects("timeout"),
             connects_lost: connects("lost"),
-            begun: Count::new(begun),
-            parked: level("flotilla_connections_parked"),
-            upstream_active: level("flotilla_upstream_connections_active"),
+            started: LocalCounter::new(started),
+            parked: app_gauge("flotilla_connections_parked"),
+            upstream_active: app_gauge("flotilla_upstream_connections_active"),
             pool_hit: pool("hit"),
             pool_new: pool("new"),
-            rules_failed: plain("flotilla_http_rule_failures_total"),
+            expression_failures: app_counter("flotilla_http_rule_failures_total"),
             mirrored_ok: mirrored("ok"),
             mirrored_failed: mirrored("failed"),
             mirrored_too_large: mirrored("too_large"),
             mirrored_over_limit: mirrored("over_limit"),
             mirrored_unfinished: mirrored("unfinished"),
-            compressed: plain("flotilla_http_compressed_total"),
-            compressed_bytes: plain("flotilla_http_compressed_bytes_total"),
+            compressed: app_counter("flotilla_http_compressed_total"),
+            compressed_bytes: app_counter("flotilla_http_compressed_bytes_total"),
         }
     }
 }
 
 /// Metrics of one port of one app on one worker.
-pub(crate) struct PortCells {
-    pub(crate) opened: Count,
-    pub(crate) active: Level,
+pub(crate) struct PortMetrics {
+    pub(crate) opened: LocalCounter,
+    pub(crate) active: LocalGauge,
     app: Arc<str>,
     port: String,
     /// Requests by route and status class. Routes are in file order, and the last entry is for requests that no route
     /// took. A counter is made when it is first needed.
-    requests: Vec<[RefCell<Option<Count>>; 5]>,
+    requests: Vec<[RefCell<Option<LocalCounter>>; 5]>,
     /// How long requests took, by route as above; empty unless the app wants to know.
-    durations: Vec<RefCell<Option<Timing>>>,
+    durations: Vec<RefCell<Option<LocalHistogram>>>,
     routes: Vec<String>,
 }
 
-impl PortCells {
+impl PortMetrics {
     pub(crate) fn new(
         app: &Arc<str>,
         port: u16,
         protocol: Protocol,
         routes: Vec<String>,
         detail: MetricsDetail,
-    ) -> PortCells {
+    ) -> PortMetrics {
         let protocol = match protocol {
             Protocol::Tcp => "tcp",
             Protocol::Http => "http",
@@ -328,10 +335,10 @@ impl PortCells {
             Protocol::Udp => "udp",
         };
         let port = port.to_string();
-        PortCells {
-            opened: Count::new(counter!("flotilla_connections_opened_total",
+        PortMetrics {
+            opened: LocalCounter::new(counter!("flotilla_connections_opened_total",
                 "app" => app.clone(), "port" => port.clone(), "protocol" => protocol)),
-            active: Level::new(
+            active: LocalGauge::new(
                 gauge!("flotilla_connections_active", "app" => app.clone(), "port" => port.clone()),
             ),
             app: app.clone(),
@@ -348,31 +355,31 @@ impl PortCells {
     }
 
     /// Counts one answered request. `route` is an index into the routes; `None` = no route took it.
-    pub(crate) fn request(&self, route: Option<usize>, status: u16, took: Duration) {
+    pub(crate) fn record_request(&self, route: Option<usize>, status: u16, elapsed: Duration) {
         let route = route.unwrap_or(self.routes.len());
         if let Some(duration) = self.durations.get(route) {
-            duration.borrow_mut().get_or_insert_with(|| self.route_duration(route)).record(took);
+            duration.borrow_mut().get_or_insert_with(|| self.new_route_histogram(route)).record(elapsed);
         }
         let class = usize::from(status / 100).clamp(1, 5) - 1;
         let mut cell = self.requests[route][class].borrow_mut();
-        cell.get_or_insert_with(|| self.request_count(route, class)).one();
+        cell.get_or_insert_with(|| self.new_request_counter(route, class)).inc();
     }
 
-    fn route_duration(&self, route: usize) -> Timing {
+    fn new_route_histogram(&self, route: usize) -> LocalHistogram {
         let route = self.routes.get(route).cloned().unwrap_or_default();
         let labels = [("app", self.app.to_string()), ("route", route)];
-        Timing::new(histogram!("flotilla_route_request_duration_seconds", &labels))
+        LocalHistogram::new(histogram!("flotilla_route_request_duration_seconds", &labels))
     }
 
-    fn request_count(&self, route: usize, class: usize) -> Count {
+    fn new_request_counter(&self, route: usize, class: usize) -> LocalCounter {
         let class = ["1xx", "2xx", "3xx", "4xx", "5xx"][class];
         let route = self.routes.get(route).cloned().unwrap_or_default();
-        Count::new(counter!("flotilla_http_requests_total",
+        LocalCounter::new(counter!("flotilla_http_requests_total",
             "app" => self.app.clone(), "port" => self.port.clone(), "code_class" => class, "route" => route))
     }
 }
 
-impl Flush for PortCells {
+impl Flush for PortMetrics {
     fn flush(&self) {
         self.opened.flush();
         self.active.flush();
@@ -391,16 +398,16 @@ impl Flush for PortCells {
 
 cells! {
     /// Metrics of the TLS handshakes of one app on one worker.
-    TlsCells { ok_v12: Count, ok_v13: Count, failed: Count, timeout: Count }
+    TlsMetrics { ok_v12: LocalCounter, ok_v13: LocalCounter, failed: LocalCounter, timeout: LocalCounter }
 }
 
-impl TlsCells {
-    pub(crate) fn new(app: &Arc<str>) -> TlsCells {
+impl TlsMetrics {
+    pub(crate) fn new(app: &Arc<str>) -> TlsMetrics {
         let handshakes = |result, version| {
-            Count::new(counter!("flotilla_tls_handshakes_total",
+            LocalCounter::new(counter!("flotilla_tls_handshakes_total",
                 "app" => app.clone(), "result" => result, "version" => version))
         };
-        TlsCells {
+        TlsMetrics {
             ok_v12: handshakes("ok", "1.2"),
             ok_v13: handshakes("ok", "1.3"),
             failed: handshakes("failed", ""),
@@ -411,36 +418,37 @@ impl TlsCells {
 
 cells! {
     /// Datagrams of one app on one worker.
-    UdpCells { received_client: Count, received_upstream: Count, lost_buffer: Count }
+    UdpMetrics { received_client: LocalCounter, received_upstream: LocalCounter, send_failures: LocalCounter }
 }
 
-impl UdpCells {
-    pub(crate) fn new(app: &Arc<str>) -> UdpCells {
-        let received =
-            |side| Count::new(counter!("flotilla_udp_datagrams_total", "app" => app.clone(), "side" => side));
-        UdpCells {
+impl UdpMetrics {
+    pub(crate) fn new(app: &Arc<str>) -> UdpMetrics {
+        let received = |side| {
+            LocalCounter::new(counter!("flotilla_udp_datagrams_total", "app" => app.clone(), "side" => side))
+        };
+        UdpMetrics {
             received_client: received("client"),
             received_upstream: received("upstream"),
-            lost_buffer: Count::new(counter!("flotilla_udp_unsent_total", "app" => app.clone())),
+            send_failures: LocalCounter::new(counter!("flotilla_udp_unsent_total", "app" => app.clone())),
         }
     }
 }
 
 cells! {
     /// Requests of one app that its guards turned away on one worker: denied, or not checked because of a failure.
-    GuardCells {
-        basic_denied: Count, basic_failed: Count, jwt_denied: Count, jwt_failed: Count, forward_denied: Count,
-        forward_failed: Count, grpc_denied: Count, grpc_failed: Count,
+    AuthMetrics {
+        basic_denied: LocalCounter, basic_failed: LocalCounter, jwt_denied: LocalCounter, jwt_failed: LocalCounter, forward_denied: LocalCounter,
+        forward_failed: LocalCounter, grpc_denied: LocalCounter, grpc_failed: LocalCounter,
     }
 }
 
-impl GuardCells {
-    pub(crate) fn new(app: &Arc<str>) -> GuardCells {
+impl AuthMetrics {
+    pub(crate) fn new(app: &Arc<str>) -> AuthMetrics {
         let refused = |guard, reason| {
-            Count::new(counter!("flotilla_access_refused_total",
+            LocalCounter::new(counter!("flotilla_access_refused_total",
                 "app" => app.clone(), "guard" => guard, "reason" => reason))
         };
-        GuardCells {
+        AuthMetrics {
             basic_denied: refused("basic", "denied"),
             basic_failed: refused("basic", "failed"),
             jwt_denied: refused("jwt", "denied"),
@@ -455,25 +463,25 @@ impl GuardCells {
 
 cells! {
     /// Metrics of one filter on one worker.
-    FilterCells { failed: Count }
+    FilterMetrics { failed: LocalCounter }
 }
 
-impl FilterCells {
-    pub(crate) fn new(app: &Arc<str>, filter: &Arc<str>) -> FilterCells {
+impl FilterMetrics {
+    pub(crate) fn new(app: &Arc<str>, filter: &Arc<str>) -> FilterMetrics {
         let labels = [("app", app.to_string()), ("filter", filter.to_string())];
-        FilterCells { failed: Count::new(counter!("flotilla_filter_failures_total", &labels)) }
+        FilterMetrics { failed: LocalCounter::new(counter!("flotilla_filter_failures_total", &labels)) }
     }
 }
 
 cells! {
     /// Requests and sessions that one worker has in progress at one target.
-    TargetCells { load: Level }
+    TargetMetrics { load: LocalGauge }
 }
 
-impl TargetCells {
-    pub(crate) fn new(app: &Arc<str>, target: &Arc<str>) -> TargetCells {
-        TargetCells {
-            load: Level::new(
+impl TargetMetrics {
+    pub(crate) fn new(app: &Arc<str>, target: &Arc<str>) -> TargetMetrics {
+        TargetMetrics {
+            load: LocalGauge::new(
                 gauge!("flotilla_target_load", "app" => app.clone(), "target" => target.clone()),
             ),
         }
@@ -482,49 +490,49 @@ impl TargetCells {
 
 cells! {
     /// What became of the requests and sessions that one worker has sent to one target, for apps that want to know it.
-    AskedCells { served: Count, error: Count, failed: Count, response: Timing }
+    TargetDetailMetrics { served: LocalCounter, error: LocalCounter, failed: LocalCounter, response: LocalHistogram }
 }
 
-impl AskedCells {
-    pub(crate) fn new(app: &Arc<str>, target: &Arc<str>) -> AskedCells {
+impl TargetDetailMetrics {
+    pub(crate) fn new(app: &Arc<str>, target: &Arc<str>) -> TargetDetailMetrics {
         let requests = |result| {
-            Count::new(counter!("flotilla_target_requests_total",
+            LocalCounter::new(counter!("flotilla_target_requests_total",
                 "app" => app.clone(), "target" => target.clone(), "result" => result))
         };
-        AskedCells {
+        TargetDetailMetrics {
             served: requests("served"),
             error: requests("error"),
             failed: requests("failed"),
-            response: Timing::new(histogram!("flotilla_target_response_duration_seconds",
+            response: LocalHistogram::new(histogram!("flotilla_target_response_duration_seconds",
                 "app" => app.clone(), "target" => target.clone())),
         }
     }
 
-    pub(crate) fn add(&self, outcome: Outcome, took: Duration) {
+    pub(crate) fn record(&self, outcome: Outcome, elapsed: Duration) {
         match outcome {
-            Outcome::Served => self.served.one(),
-            Outcome::Error => self.error.one(),
-            Outcome::Failed => return self.failed.one(),
+            Outcome::Success => self.served.inc(),
+            Outcome::Error => self.error.inc(),
+            Outcome::Failed => return self.failed.inc(),
         }
-        self.response.record(took);
+        self.response.record(elapsed);
     }
 }
 
 cells! {
     /// How often one worker has reached each limit.
-    LimitCells {
-        connections: Count, per_source: Count, in_flight: Count, target_hard: Count, pending: Count,
-        pending_timeout: Count, rate_keys: Count, memory: Count, header_bytes: Count, header_fields: Count, request_line: Count,
-        header_timeout: Count, keep_alive_idle: Count, requests_per_connection: Count, body_idle: Count,
-        body_bytes: Count, framing: Count, proxy_header_timeout: Count, tls_handshake_timeout: Count,
-        h2_resets: Count, h2_pings: Count, h2_settings: Count, h2_frames: Count, h2_streams: Count, h3_resets: Count, unclaimed: Count,
+    LimitMetrics {
+        connections: LocalCounter, per_source: LocalCounter, in_flight: LocalCounter, target_hard: LocalCounter, pending: LocalCounter,
+        pending_timeout: LocalCounter, rate_keys: LocalCounter, memory: LocalCounter, header_bytes: LocalCounter, header_fields: LocalCounter, request_line: LocalCounter,
+        header_timeout: LocalCounter, keep_alive_idle: LocalCounter, requests_per_connection: LocalCounter, body_idle: LocalCounter,
+        body_bytes: LocalCounter, framing: LocalCounter, proxy_header_timeout: LocalCounter, tls_handshake_timeout: LocalCounter,
+        h2_resets: LocalCounter, h2_pings: LocalCounter, h2_settings: LocalCounter, h2_frames: LocalCounter, h2_streams: LocalCounter, h3_resets: LocalCounter, unclaimed_host: LocalCounter,
     }
 }
 
-impl LimitCells {
-    pub(crate) fn new() -> LimitCells {
-        let limit = |name| Count::new(counter!("flotilla_limit_hits_total", "limit" => name));
-        LimitCells {
+impl LimitMetrics {
+    pub(crate) fn new() -> LimitMetrics {
+        let limit = |name| LocalCounter::new(counter!("flotilla_limit_hits_total", "limit" => name));
+        LimitMetrics {
             connections: limit("connections"),
             per_source: limit("connections_per_source"),
             in_flight: limit("in_flight"),
@@ -550,7 +558,7 @@ impl LimitCells {
             h2_frames: limit("h2_frames"),
             h2_streams: limit("h2_streams"),
             h3_resets: limit("h3_resets"),
-            unclaimed: limit("unclaimed_host"),
+            unclaimed_host: limit("unclaimed_host"),
         }
     }
 }
@@ -582,7 +590,7 @@ pub(crate) fn target_ejected(app: &Arc<str>, target: &Arc<str>) {
 }
 
 /// Control side: sets the memory usage and its limit in bytes, and whether the limit is reached.
-pub(crate) fn memory(used: u64, budget: u64, is_overloaded: bool) {
+pub(crate) fn set_memory_usage(used: u64, budget: u64, is_overloaded: bool) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; bytes of memory stay far below 2^53")]
     let [used, budget] = [used as f64, budget as f64];
     gauge!("flotilla_memory_used_bytes").set(used);
@@ -591,18 +599,18 @@ pub(crate) fn memory(used: u64, budget: u64, is_overloaded: bool) {
 }
 
 /// Control side: counts a failed attempt to fetch the keys of tokens.
-pub(crate) fn keys_failed(app: &Arc<str>) {
+pub(crate) fn jwks_fetch_failed(app: &Arc<str>) {
     counter!("flotilla_access_keys_failed_total", "app" => app.clone()).increment(1);
 }
 
 /// Control side: sets the state of a circuit.
-pub(crate) fn circuit(app: &Arc<str>, target: &Arc<str>, state: u8) {
+pub(crate) fn set_circuit_state(app: &Arc<str>, target: &Arc<str>, state: u8) {
     gauge!("flotilla_circuit_state", "app" => app.clone(), "target" => target.clone()).set(f64::from(state));
 }
 
 /// Control side: counts lines of access logs. `lost`: why they were not written; empty if they were.
-pub(crate) fn log_lines(lost: &'static str, lines: u64) {
-    match lost {
+pub(crate) fn log_lines(loss_reason: &'static str, lines: u64) {
+    match loss_reason {
         _ if lines == 0 => {}
         "" => counter!("flotilla_log_lines_total").increment(lines),
         reason => counter!("flotilla_log_lines_lost_total", "reason" => reason).increment(lines),
@@ -627,10 +635,10 @@ pub(crate) fn worker_stalled() {
 }
 
 /// Control side: sets whether one port is serving or draining.
-pub(crate) fn listener(app: &Arc<str>, port: u16, serving: bool, draining: bool) {
-    for (state, is) in [("serving", serving), ("draining", draining)] {
+pub(crate) fn set_listener_state(app: &Arc<str>, port: u16, serving: bool, draining: bool) {
+    for (state, is_active) in [("serving", serving), ("draining", draining)] {
         gauge!("flotilla_listeners", "app" => app.clone(), "port" => port.to_string(), "state" => state)
-            .set(if is { 1.0 } else { 0.0 });
+            .set(if is_active { 1.0 } else { 0.0 });
     }
 }
 
@@ -649,7 +657,7 @@ pub(crate) fn tls_handshake_failed(app: &Arc<str>, reason: &'static str) {
 }
 
 /// Control side: counts a lookup of a name, once for all apps that use the name.
-pub(crate) fn name_looked_up(is_ok: bool) {
+pub(crate) fn dns_lookup_finished(is_ok: bool) {
     counter!("flotilla_dns_lookups_total", "result" => if is_ok { "ok" } else { "failed" }).increment(1);
 }
 
@@ -659,13 +667,13 @@ pub(crate) fn certificates_reloaded(result: &'static str) {
 }
 
 /// Control side: sets the generation that serves an app.
-pub(crate) fn generation(app: &Arc<str>, generation: u64) {
+pub(crate) fn set_serving_generation(app: &Arc<str>, generation: u64) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; generations stay far below 2^53")]
     gauge!("flotilla_listener_generation", "app" => app.clone()).set(generation as f64);
 }
 
 /// Control side: records how long a port took to close after it was last needed.
-pub(crate) fn drained(app: &Arc<str>, after: Duration) {
+pub(crate) fn record_drain_duration(app: &Arc<str>, after: Duration) {
     histogram!("flotilla_listener_drain_duration_seconds", "app" => app.clone()).record(after.as_secs_f64());
 }
 
@@ -679,22 +687,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_that_goes_away_takes_its_part_back() {
-        let level = Level::new(Gauge::noop());
-        level.up();
-        level.up();
-        level.down();
-        level.flush();
-        assert_eq!((level.now.get(), level.published.get()), (1, 1));
+    fn a_local_gauge_publishes_its_current_value_on_flush() {
+        let local_gauge = LocalGauge::new(Gauge::noop());
+        local_gauge.inc();
+        local_gauge.inc();
+        local_gauge.dec();
+        local_gauge.flush();
+        assert_eq!((local_gauge.current.get(), local_gauge.published.get()), (1, 1));
     }
 
     #[test]
-    fn a_duration_lands_in_the_bucket_that_bounds_it() {
-        let timing = Timing::new(Histogram::noop());
+    fn a_duration_is_counted_in_the_first_bucket_that_bounds_it() {
+        let local_histogram = LocalHistogram::new(Histogram::noop());
         for ms in [0, 1, 3, 20_000] {
-            timing.record(Duration::from_millis(ms));
+            local_histogram.record(Duration::from_millis(ms));
         }
-        let counts: Vec<u32> = timing.buckets.iter().map(|bucket| bucket.get().0).collect();
+        let counts: Vec<u32> = local_histogram.buckets.iter().map(|bucket| bucket.get().0).collect();
         assert_eq!(counts, [1, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
     }
 }

@@ -1,8 +1,8 @@
 //! A port: the apps that share it, and how a connection or request finds its app.
 //!
 //! Most ports belong to one app, which takes everything that arrives. Several apps can share a port by the names that
-//! clients ask for: the `Host` of a request, or the server name of a TLS hello. [`Tenants`] is replaced when an app
-//! comes, goes or claims other names. A shift of one app swaps what its own [`Tenant`] leads to and does not touch the
+//! clients ask for: the `Host` of a request, or the server name of a TLS hello. [`PortBindings`] is replaced when an app
+//! comes, goes or claims other names. A shift of one app swaps what its own [`PortBinding`] leads to and does not touch the
 //! others.
 
 use std::{
@@ -19,90 +19,97 @@ use std::{
 use arc_swap::{ArcSwapOption, Cache};
 
 use crate::{
-    accept::{admission::Gate, edge::TlsSession, info::ConnectionInfo, quic::Post},
-    config::Carrier,
-    control::PortKey,
-    http::{filter, head::Head, headers::Seen, ip_host},
-    serving::{
-        crowd::Crowds,
-        generation::{LocalServing, Serving, Split},
-        split::{self, Asker},
+    accept::{
+        admission::ConnectionLimit, info::ConnectionInfo, listener_filters::TlsSession, quic::DatagramRouter,
     },
+    config::TransportProtocol,
+    control::PortKey,
+    generation::{
+        heavy_hitters::HeavyHitters,
+        split::{self, SplitKey},
+        state::{ActiveConfig, TrafficSplit, WorkerConfig},
+    },
+    http::{filter, head::Head, headers::ClientInfo, ip_host},
     tls::client::TlsClient,
-    worker::{Worker, rounds::Rounds},
+    worker::{Worker, sweep::SweepList},
 };
 
-mod claims;
-mod names;
+mod host_table;
+mod virtual_hosts;
 
-pub(crate) use claims::{Claim, Claims, Terms};
-pub(crate) use names::Names;
+pub(crate) use host_table::HostTable;
+pub(crate) use virtual_hosts::{HostClaim, HostClaims, SharedSettings};
 
 /// Generation that an app serves on a port; `None` until it serves the port for the first time.
-type Swap = ArcSwapOption<Serving>;
+type ActiveConfigCell = ArcSwapOption<ActiveConfig>;
 /// The apps of a port; `None` until one of them serves it.
-type Table = ArcSwapOption<Tenants>;
+type BindingsCell = ArcSwapOption<PortBindings>;
 
 /// A port as the workers see it.
-pub(crate) struct Slot {
+pub(crate) struct ListenerState {
     pub(crate) id: u64,
     pub(crate) address: IpAddr,
     pub(crate) port: u16,
-    pub(crate) carrier: Carrier,
-    pub(crate) tenants: Arc<Table>,
+    pub(crate) transport: TransportProtocol,
+    pub(crate) bindings: Arc<BindingsCell>,
     /// The way of datagrams between the workers, on a port with HTTP/3.
-    pub(crate) post: OnceLock<Arc<Post>>,
+    pub(crate) datagram_router: OnceLock<Arc<DatagramRouter>>,
 }
 
-impl Slot {
+impl ListenerState {
     pub(crate) fn key(&self) -> PortKey {
-        PortKey { address: self.address, port: self.port, carrier: self.carrier }
+        PortKey { address: self.address, port: self.port, transport: self.transport }
     }
 
     /// Chooses the app and the generation for a client that asks for `name`, where no worker is at hand. `random` are
     /// random bits for this client. `None`: no app takes it.
-    pub(crate) fn serving(&self, name: ServerName<'_>, asker: Asker, random: u64) -> Option<Arc<Serving>> {
-        let tenants = self.tenants.load();
-        let tenants = tenants.as_ref()?;
-        let tenant = tenants.alone.as_ref().or_else(|| tenants.for_handshake(name))?;
-        let first = tenant.serving.load_full()?;
-        let Some(Split { percent, rest }) = &first.split else { return Some(first) };
+    pub(crate) fn select_config(
+        &self,
+        name: ServerName<'_>,
+        split_key: SplitKey,
+        random: u64,
+    ) -> Option<Arc<ActiveConfig>> {
+        let bindings = self.bindings.load();
+        let bindings = bindings.as_ref()?;
+        let binding = bindings.exclusive.as_ref().or_else(|| bindings.for_handshake(name))?;
+        let first = binding.active.load_full()?;
+        let Some(TrafficSplit { percent, older }) = &first.split else { return Some(first) };
         let newer = first.generation.config.generation;
-        let crowds = tenant.crowds.get_or_init(Box::default);
-        if split::takes(newer, *percent, asker, crowds, random) {
+        let heavy_hitters = binding.heavy_hitters.get_or_init(Box::default);
+        if split::selects_newer(newer, *percent, split_key, heavy_hitters, random) {
             Some(first)
         } else {
-            Some(Arc::clone(rest))
+            Some(Arc::clone(older))
         }
     }
 }
 
 /// One app on one port: the only place where a port meets the generation that serves it. A shift is one swap in here.
-pub(crate) struct Tenant {
+pub(crate) struct PortBinding {
     id: u64,
     pub(crate) app: Arc<str>,
-    pub(crate) serving: Arc<Swap>,
+    pub(crate) active: Arc<ActiveConfigCell>,
     /// Open connections of the app on this port.
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) connection_limit: Arc<ConnectionLimit>,
     /// Addresses and connections that carry too much traffic to be one client. Empty until two generations have shared
     /// the clients.
-    crowds: OnceLock<Box<Crowds>>,
+    heavy_hitters: OnceLock<Box<HeavyHitters>>,
     /// Whether the app has left the port, so that no new client will be led to it.
-    pub(crate) is_gone: AtomicBool,
+    pub(crate) is_removed: AtomicBool,
 }
 
 /// The apps that share a port.
 #[derive(Clone)]
-pub(crate) struct Tenants {
+pub(crate) struct PortBindings {
     /// The app that has the port to itself and gets everything; `None` if several share it.
-    pub(crate) alone: Option<Arc<Tenant>>,
+    pub(crate) exclusive: Option<Arc<PortBinding>>,
     /// Any one of the apps, for the settings that all of them have in common.
-    pub(crate) first: Arc<Tenant>,
-    pub(crate) names: Names,
+    pub(crate) first: Arc<PortBinding>,
+    pub(crate) hosts: HostTable,
     /// The app that gets all names that no app has claimed.
-    pub(crate) any: Option<Arc<Tenant>>,
+    pub(crate) catch_all: Option<Arc<PortBinding>>,
     /// The app that makes the TLS handshake with clients that send no server name, if `any` does not.
-    pub(crate) nameless: Option<Arc<Tenant>>,
+    pub(crate) no_sni_default: Option<Arc<PortBinding>>,
 }
 
 /// What a TLS client says about the server that it wants.
@@ -130,87 +137,89 @@ impl<'a> ServerName<'a> {
     }
 }
 
-impl Tenant {
-    pub(crate) fn new(app: &Arc<str>) -> Tenant {
-        static LAST: AtomicU64 = AtomicU64::new(0);
-        Tenant {
-            id: LAST.fetch_add(1, Relaxed),
+impl PortBinding {
+    pub(crate) fn new(app: &Arc<str>) -> PortBinding {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        PortBinding {
+            id: NEXT_ID.fetch_add(1, Relaxed),
             app: Arc::clone(app),
-            serving: Arc::default(),
-            gate: Arc::default(),
-            crowds: OnceLock::new(),
-            is_gone: AtomicBool::new(false),
+            active: Arc::default(),
+            connection_limit: Arc::default(),
+            heavy_hitters: OnceLock::new(),
+            is_removed: AtomicBool::new(false),
         }
     }
 }
 
-impl Tenants {
+impl PortBindings {
     /// Returns the table for a port that one app has to itself.
-    pub(crate) fn alone(tenant: &Arc<Tenant>) -> Tenants {
-        let (alone, first) = (Some(Arc::clone(tenant)), Arc::clone(tenant));
-        Tenants { alone, first, names: Names::default(), any: None, nameless: None }
+    pub(crate) fn exclusive(binding: &Arc<PortBinding>) -> PortBindings {
+        let (exclusive, first) = (Some(Arc::clone(binding)), Arc::clone(binding));
+        PortBindings { exclusive, first, hosts: HostTable::default(), catch_all: None, no_sni_default: None }
     }
 
     /// Finds the app for `name`, a host as clients write it.
-    fn of(&self, name: Option<&str>) -> Option<&Arc<Tenant>> {
-        name.and_then(|name| self.names.find(name)).or(self.any.as_ref())
+    fn for_host(&self, name: Option<&str>) -> Option<&Arc<PortBinding>> {
+        name.and_then(|name| self.hosts.find(name)).or(self.catch_all.as_ref())
     }
 
-    fn for_handshake(&self, name: ServerName<'_>) -> Option<&Arc<Tenant>> {
+    fn for_handshake(&self, name: ServerName<'_>) -> Option<&Arc<PortBinding>> {
         match name {
-            ServerName::Sent(name) => self.of(Some(name)),
+            ServerName::Sent(name) => self.for_host(Some(name)),
             ServerName::Absent(address) => {
-                self.of(address.map(ip_host::of).as_deref()).or(self.nameless.as_ref())
+                self.for_host(address.map(ip_host::from_ip).as_deref()).or(self.no_sni_default.as_ref())
             }
         }
     }
 }
 
-/// One worker's view of a [`Slot`].
+/// One worker's view of a [`ListenerState`].
 pub(crate) struct LocalPort {
-    pub(crate) slot: Arc<Slot>,
-    tenants: RefCell<Cache<Arc<Table>, Option<Arc<Tenants>>>>,
+    pub(crate) listener: Arc<ListenerState>,
+    bindings: RefCell<Cache<Arc<BindingsCell>, Option<Arc<PortBindings>>>>,
     /// The tenant of a port that has only one, and the table it was read from.
-    alone: RefCell<Option<(Arc<Tenants>, Rc<LocalTenant>)>>,
+    exclusive: RefCell<Option<(Arc<PortBindings>, Rc<LocalBinding>)>>,
     /// The tenants that this worker has served on the port, by id.
-    met: RefCell<HashMap<u64, Rc<LocalTenant>>>,
-    all_met: Rc<Met>,
+    known: RefCell<HashMap<u64, Rc<LocalBinding>>>,
+    all_known: Rc<KnownBindings>,
     /// Connections whose first request was their last, since the accept loop last acted on this number.
-    pub(crate) brief: Cell<u16>,
+    pub(crate) single_request_connections: Cell<u16>,
     /// For tests: makes the accept task panic.
-    pub(crate) fails: Cell<bool>,
+    pub(crate) inject_panic: Cell<bool>,
 }
 
 /// All tenants that a worker has served, by port and id.
-pub(crate) type Met = Rounds<(Weak<LocalPort>, u64)>;
+pub(crate) type KnownBindings = SweepList<(Weak<LocalPort>, u64)>;
 
-/// One worker's view of a [`Tenant`].
-pub(crate) struct LocalTenant {
-    pub(crate) tenant: Arc<Tenant>,
-    slot: Arc<Slot>,
-    serving: RefCell<Cache<Arc<Swap>, Option<Arc<Serving>>>>,
-    current: RefCell<Option<Rc<LocalServing>>>,
+/// One worker's view of a [`PortBinding`].
+pub(crate) struct LocalBinding {
+    pub(crate) shared: Arc<PortBinding>,
+    listener: Arc<ListenerState>,
+    active: RefCell<Cache<Arc<ActiveConfigCell>, Option<Arc<ActiveConfig>>>>,
+    current: RefCell<Option<Rc<WorkerConfig>>>,
 }
 
 /// The port that an HTTP connection came in on, and the app of the connection or of its last request.
 #[derive(Clone)]
-pub(crate) struct At {
+pub(crate) struct ListenerRef {
     pub(crate) port: Rc<LocalPort>,
-    pub(crate) home: Rc<LocalTenant>,
+    pub(crate) binding: Rc<LocalBinding>,
     /// The client, if this proxy terminates its TLS.
     pub(crate) tls: Option<Rc<TlsClient>>,
     /// `None` for a connection without TLS to an app that had no filters when it was accepted.
     pub(crate) info: Option<Arc<ConnectionInfo>>,
 }
 
-impl At {
+impl ListenerRef {
     /// Returns what filters can read about the connection of the client `peer`.
-    pub(crate) fn connection_info(&self, peer: SocketAddr, serving: &Serving) -> Arc<ConnectionInfo> {
-        let info =
-            self.info.clone().unwrap_or_else(|| Arc::new(ConnectionInfo::unrecorded(&self.port.slot, peer)));
+    pub(crate) fn connection_info(&self, peer: SocketAddr, active: &ActiveConfig) -> Arc<ConnectionInfo> {
+        let info = self
+            .info
+            .clone()
+            .unwrap_or_else(|| Arc::new(ConnectionInfo::fallback(&self.port.listener, peer)));
         match &info.tls {
             // Another app of the port has verified the certificate, with a CA that this one does not trust.
-            Some(tls) if tls.peer_certificate.is_some() && !serving.verifies_clients() => {
+            Some(tls) if tls.peer_certificate.is_some() && !active.verifies_clients() => {
                 let tls = Some(TlsSession { peer_certificate: None, ..tls.clone() });
                 Arc::new(ConnectionInfo { tls, ..*info })
             }
@@ -220,173 +229,178 @@ impl At {
 }
 
 impl LocalPort {
-    pub(crate) fn new(slot: Arc<Slot>, all_met: Rc<Met>) -> LocalPort {
-        let tenants = RefCell::new(Cache::new(Arc::clone(&slot.tenants)));
+    pub(crate) fn new(listener: Arc<ListenerState>, all_known: Rc<KnownBindings>) -> LocalPort {
+        let bindings = RefCell::new(Cache::new(Arc::clone(&listener.bindings)));
         LocalPort {
-            slot,
-            tenants,
-            alone: RefCell::default(),
-            met: RefCell::default(),
-            all_met,
-            brief: Cell::new(0),
-            fails: Cell::new(false),
+            listener,
+            bindings,
+            exclusive: RefCell::default(),
+            known: RefCell::default(),
+            all_known,
+            single_request_connections: Cell::new(0),
+            inject_panic: Cell::new(false),
         }
     }
 
     /// Returns the app that has the port to itself; `None` if several share it, or if none serves it yet.
-    pub(crate) fn alone(self: &Rc<Self>) -> Option<Rc<LocalTenant>> {
-        let mut cache = self.tenants.borrow_mut();
-        let tenants = cache.load().as_ref()?;
-        let tenant = tenants.alone.as_ref()?;
-        let mut alone = self.alone.borrow_mut();
-        match &*alone {
-            Some((known, local)) if Arc::ptr_eq(known, tenants) => Some(Rc::clone(local)),
+    pub(crate) fn exclusive(self: &Rc<Self>) -> Option<Rc<LocalBinding>> {
+        let mut cache = self.bindings.borrow_mut();
+        let bindings = cache.load().as_ref()?;
+        let binding = bindings.exclusive.as_ref()?;
+        let mut exclusive = self.exclusive.borrow_mut();
+        match &*exclusive {
+            Some((known, local)) if Arc::ptr_eq(known, bindings) => Some(Rc::clone(local)),
             Some(_) | None => {
-                let local = self.meet(tenant);
-                *alone = Some((Arc::clone(tenants), Rc::clone(&local)));
+                let local = self.local_binding(binding);
+                *exclusive = Some((Arc::clone(bindings), Rc::clone(&local)));
                 Some(local)
             }
         }
     }
 
     /// Finds the app for a connection or request that asks for `name`; `None` if there is none.
-    pub(crate) fn tenant(self: &Rc<Self>, name: Option<&str>) -> Option<Rc<LocalTenant>> {
-        if let Some(alone) = self.alone() {
-            return Some(alone);
+    pub(crate) fn for_host(self: &Rc<Self>, name: Option<&str>) -> Option<Rc<LocalBinding>> {
+        if let Some(exclusive) = self.exclusive() {
+            return Some(exclusive);
         }
-        let mut cache = self.tenants.borrow_mut();
-        Some(self.meet(cache.load().as_ref()?.of(name)?))
+        let mut cache = self.bindings.borrow_mut();
+        Some(self.local_binding(cache.load().as_ref()?.for_host(name)?))
     }
 
     /// Finds the app that makes a TLS handshake; `None` if there is none.
-    pub(crate) fn for_handshake(self: &Rc<Self>, name: ServerName<'_>) -> Option<Rc<LocalTenant>> {
-        if let Some(alone) = self.alone() {
-            return Some(alone);
+    pub(crate) fn for_handshake(self: &Rc<Self>, name: ServerName<'_>) -> Option<Rc<LocalBinding>> {
+        if let Some(exclusive) = self.exclusive() {
+            return Some(exclusive);
         }
-        let mut cache = self.tenants.borrow_mut();
-        Some(self.meet(cache.load().as_ref()?.for_handshake(name)?))
+        let mut cache = self.bindings.borrow_mut();
+        Some(self.local_binding(cache.load().as_ref()?.for_handshake(name)?))
     }
 
     /// Returns any app of the port, for a client whose app is not known yet.
-    pub(crate) fn first(self: &Rc<Self>) -> Option<Rc<LocalTenant>> {
-        if let Some(alone) = self.alone() {
-            return Some(alone);
+    pub(crate) fn first(self: &Rc<Self>) -> Option<Rc<LocalBinding>> {
+        if let Some(exclusive) = self.exclusive() {
+            return Some(exclusive);
         }
-        let mut cache = self.tenants.borrow_mut();
-        let tenants = cache.load().as_ref()?;
-        Some(self.meet(tenants.any.as_ref().unwrap_or(&tenants.first)))
+        let mut cache = self.bindings.borrow_mut();
+        let bindings = cache.load().as_ref()?;
+        Some(self.local_binding(bindings.catch_all.as_ref().unwrap_or(&bindings.first)))
     }
 
     /// Starts this worker's instances of the filters of an app. From then on the regular upkeep keeps them running.
-    pub(crate) fn start_filters(self: &Rc<Self>, worker: &Rc<Worker>, tenant: &Arc<Tenant>) {
-        self.meet(tenant).start_filters(worker);
+    pub(crate) fn start_filters(self: &Rc<Self>, worker: &Rc<Worker>, binding: &Arc<PortBinding>) {
+        self.local_binding(binding).start_filters(worker);
     }
 
-    fn meet(self: &Rc<Self>, tenant: &Arc<Tenant>) -> Rc<LocalTenant> {
-        let mut met = self.met.borrow_mut();
+    fn local_binding(self: &Rc<Self>, binding: &Arc<PortBinding>) -> Rc<LocalBinding> {
+        let mut known = self.known.borrow_mut();
         let fresh = || {
-            self.all_met.add((Rc::downgrade(self), tenant.id));
-            Rc::new(LocalTenant::new(Arc::clone(tenant), Arc::clone(&self.slot)))
+            self.all_known.push((Rc::downgrade(self), binding.id));
+            Rc::new(LocalBinding::new(Arc::clone(binding), Arc::clone(&self.listener)))
         };
-        Rc::clone(met.entry(tenant.id).or_insert_with(fresh))
+        Rc::clone(known.entry(binding.id).or_insert_with(fresh))
     }
 
     /// Releases a table that is no longer current, so that an idle port keeps no old generation. The current one is
     /// read when the next client arrives.
-    pub(crate) fn forget_old(&self) {
-        let mut cache = self.tenants.borrow_mut();
-        let now = cache.load();
-        let mut alone = self.alone.borrow_mut();
-        let is_now = |known: &Arc<Tenants>| now.as_ref().is_some_and(|now| Arc::ptr_eq(known, now));
-        if alone.as_ref().is_some_and(|(known, _)| !is_now(known)) {
-            *alone = None;
+    pub(crate) fn release_stale(&self) {
+        let mut cache = self.bindings.borrow_mut();
+        let latest = cache.load();
+        let mut exclusive = self.exclusive.borrow_mut();
+        let is_current =
+            |known: &Arc<PortBindings>| latest.as_ref().is_some_and(|latest| Arc::ptr_eq(known, latest));
+        if exclusive.as_ref().is_some_and(|(known, _)| !is_current(known)) {
+            *exclusive = None;
         }
     }
 
     /// Releases the old generations of one tenant. Returns false, and forgets the tenant, if it has left the port and
     /// nothing uses it any more.
-    pub(crate) fn forget_old_of(&self, worker: &Rc<Worker>, tenant: u64) -> bool {
-        let mut met = self.met.borrow_mut();
-        let Some(local) = met.get(&tenant) else { return false };
+    pub(crate) fn release_stale_binding(&self, worker: &Rc<Worker>, binding: u64) -> bool {
+        let mut known = self.known.borrow_mut();
+        let Some(local) = known.get(&binding) else { return false };
         // First, so that an instance passes from the old generation to the new one.
         local.start_filters(worker);
-        local.forget_old();
-        let is_used = !local.tenant.is_gone.load(Relaxed) || Rc::strong_count(local) > 1;
+        local.release_stale();
+        let is_used = !local.shared.is_removed.load(Relaxed) || Rc::strong_count(local) > 1;
         if !is_used {
-            met.remove(&tenant);
+            known.remove(&binding);
         }
         is_used
     }
 }
 
-impl LocalTenant {
-    fn new(tenant: Arc<Tenant>, slot: Arc<Slot>) -> LocalTenant {
-        let serving = RefCell::new(Cache::new(Arc::clone(&tenant.serving)));
-        LocalTenant { tenant, slot, serving, current: RefCell::default() }
+impl LocalBinding {
+    fn new(shared: Arc<PortBinding>, listener: Arc<ListenerState>) -> LocalBinding {
+        let active = RefCell::new(Cache::new(Arc::clone(&shared.active)));
+        LocalBinding { shared, listener, active, current: RefCell::default() }
     }
 
     fn start_filters(&self, worker: &Rc<Worker>) {
-        let has_filters =
-            self.serving.borrow_mut().load().as_ref().is_some_and(|serving| serving.has_filters());
-        if has_filters && !self.tenant.is_gone.load(Relaxed) {
-            filter::start_all(worker, &self.look(worker));
+        let has_filters = self.active.borrow_mut().load().as_ref().is_some_and(|active| active.has_filters());
+        if has_filters && !self.shared.is_removed.load(Relaxed) {
+            filter::start_all(worker, &self.current_config(worker));
         }
     }
 
-    fn forget_old(&self) {
-        let mut cache = self.serving.borrow_mut();
-        let serving = cache.load();
+    fn release_stale(&self) {
+        let mut cache = self.active.borrow_mut();
+        let active = cache.load();
         let mut current = self.current.borrow_mut();
-        let is_gone = self.tenant.is_gone.load(Relaxed);
-        let is_old = |local: &Rc<LocalServing>| {
-            is_gone || !serving.as_ref().is_some_and(|serving| Arc::ptr_eq(&local.serving, serving))
+        let is_removed = self.shared.is_removed.load(Relaxed);
+        let is_stale = |local: &Rc<WorkerConfig>| {
+            is_removed || !active.as_ref().is_some_and(|active| Arc::ptr_eq(&local.shared, active))
         };
-        if current.as_ref().is_some_and(is_old) {
+        if current.as_ref().is_some_and(is_stale) {
             *current = None;
         }
     }
 
     /// Chooses the generation for a client: one atomic read, and a comparison as long as nothing changed. If two
     /// generations share the clients, what is known about the client decides.
-    pub(crate) fn choose(&self, worker: &Worker, asker: Asker) -> Rc<LocalServing> {
-        self.divide(worker, self.look(worker), asker)
+    pub(crate) fn choose(&self, worker: &Worker, split_key: SplitKey) -> Rc<WorkerConfig> {
+        self.apply_split(worker, self.current_config(worker), split_key)
     }
 
     /// Chooses the generation for a request, whose client a trusted proxy may have named in the header fields.
-    pub(crate) fn choose_for(&self, worker: &Worker, seen: &mut Seen, request: &Head) -> Rc<LocalServing> {
-        let first = self.look(worker);
-        first.serving.listen(seen, request);
-        if first.rest.is_none() {
+    pub(crate) fn choose_for_request(
+        &self,
+        worker: &Worker,
+        client_info: &mut ClientInfo,
+        request: &Head,
+    ) -> Rc<WorkerConfig> {
+        let first = self.current_config(worker);
+        first.shared.read_forwarded(client_info, request);
+        if first.split.is_none() {
             return first;
         }
-        let chosen = self.divide(worker, first, seen.asker());
+        let chosen = self.apply_split(worker, first, client_info.split_key());
         // Each generation has its own list of trusted proxies, so the chosen one reads the fields again.
-        chosen.serving.listen(seen, request);
+        chosen.shared.read_forwarded(client_info, request);
         chosen
     }
 
-    fn divide(&self, worker: &Worker, first: Rc<LocalServing>, asker: Asker) -> Rc<LocalServing> {
-        let Some((percent, rest)) = &first.rest else { return first };
-        let newer = first.serving.generation.config.generation;
-        let crowds = self.tenant.crowds.get_or_init(Box::default);
-        match split::takes(newer, *percent, asker, crowds, worker.random()) {
+    fn apply_split(&self, worker: &Worker, first: Rc<WorkerConfig>, split_key: SplitKey) -> Rc<WorkerConfig> {
+        let Some((percent, rest)) = &first.split else { return first };
+        let newer = first.shared.generation.config.generation;
+        let heavy_hitters = self.shared.heavy_hitters.get_or_init(Box::default);
+        match split::selects_newer(newer, *percent, split_key, heavy_hitters, worker.random()) {
             true => first,
             false => Rc::clone(rest),
         }
     }
 
     /// Returns what the app serves on this port now.
-    pub(crate) fn look(&self, worker: &Worker) -> Rc<LocalServing> {
-        let mut cache = self.serving.borrow_mut();
-        let serving = cache
+    pub(crate) fn current_config(&self, worker: &Worker) -> Rc<WorkerConfig> {
+        let mut cache = self.active.borrow_mut();
+        let active = cache
             .load()
             .as_ref()
             .expect("a tenant is published once it serves, and keeps what it served last");
         let mut current = self.current.borrow_mut();
         match &*current {
-            Some(local) if Arc::ptr_eq(&local.serving, serving) => Rc::clone(local),
+            Some(local) if Arc::ptr_eq(&local.shared, active) => Rc::clone(local),
             Some(_) | None => {
-                let fresh = Rc::new(LocalServing::new(worker, &self.slot, serving));
+                let fresh = Rc::new(WorkerConfig::new(worker, &self.listener, active));
                 *current = Some(Rc::clone(&fresh));
                 fresh
             }

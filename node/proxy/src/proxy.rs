@@ -22,41 +22,41 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     Layers,
     accept::admission::Admission,
+    acme_challenge::{self, AcmeChallenges},
     certificate::store,
-    config::{AppConfig, Carrier, NamesPolicy, Protocol, ProxyConfig},
+    config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     control::{
-        self, Compiled, Compiler, DOOR_WORKER, DoorError, Drift, Effect, GenerationStatus, Opened, PortKey,
-        PrepareError, Running, Shares, State, UnknownGeneration,
+        self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PortKey,
+        PrepareError, ProbeListenerError, ProbeSocket, RunningPool, TrafficShares, UnknownGeneration,
     },
+    generation::{filters::Filters, stats::GenerationStats},
     group::GroupConfig,
-    http::guard::Signers,
-    log::{self, Log, Traces, Watch},
+    http::auth::Signers,
+    log::{self, AccessLog, Traces, Watch},
     metrics,
-    proof::{self, Proofs},
     secret::Secret,
-    serving::{filters::Filters, tally::Tally},
-    socket::{kernel_horizon, owner},
-    upstream::{Resolver, Weights, balance::Strategies, source::Sources},
+    socket::{default_close_horizon, owner},
+    upstream::{Resolver, Weights, balance::Strategies, discovery::Sources},
     worker::{
-        self, Begun, Command, Early, Shared,
+        self, HandshakeLimits, RequestCounts, WorkerCommand, WorkerShared,
         overload::{self, Overload},
         watchdog::Watchdog,
     },
 };
 
 /// How often the watchdog checks that the workers make progress.
-const WATCH: Duration = Duration::from_secs(1);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for sessions to disappear after it has cut them.
 const CUT_GRACE: Duration = Duration::from_secs(1);
 /// How long a closing port still accepts clients that are in the middle of their TCP handshake: more than a round trip
 /// to the next data centre.
-const LAST_HANDSHAKES: Duration = Duration::from_millis(250);
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
 /// How long to search for the process that holds a port; after that the error does not name it.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an audit waits for each worker to say which ports it accepts on.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the files of certificates and passwords are checked for changes.
-const FILES: Duration = Duration::from_secs(2);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a shutdown checks whether the last session has ended.
 const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
 
@@ -75,12 +75,12 @@ pub struct AppLoad {
 #[derive(Clone)]
 pub struct Proxy(Arc<Inner>);
 
-type Names = Mutex<BTreeSet<Arc<str>>>;
+type ChangedApps = Mutex<BTreeSet<Arc<str>>>;
 
 /// The apps whose status has changed, collected for a caller that asks for them now and then.
 pub struct Changes {
     version: watch::Receiver<u64>,
-    names: Arc<Names>,
+    apps: Arc<ChangedApps>,
 }
 
 impl Changes {
@@ -95,53 +95,53 @@ impl Changes {
     /// Returns the apps for which [`Proxy::status`] may have changed since the last call.
     pub fn take(&mut self) -> BTreeSet<Arc<str>> {
         self.version.mark_unchanged();
-        std::mem::take(&mut *self.names.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.apps.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// A private listener on the loopback interface that leads to one generation; closed when dropped.
-pub struct Door {
+pub struct ProbeListener {
     inner: Weak<Inner>,
-    slot: u64,
+    listener_id: u64,
     address: SocketAddr,
 }
 
-impl Door {
+impl ProbeListener {
     /// The address to connect to.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl Drop for Door {
+impl Drop for ProbeListener {
     fn drop(&mut self) {
         if let Some(inner) = self.inner.upgrade() {
-            let (done, _unheard) = oneshot::channel();
-            inner.command(DOOR_WORKER, Command::Close { slot: self.slot, done });
+            let (done, _receiver) = oneshot::channel();
+            inner.command(PROBE_WORKER, WorkerCommand::Close { listener_id: self.listener_id, done });
         }
     }
 }
 
 struct Inner {
-    shared: Arc<Shared>,
+    shared: Arc<WorkerShared>,
     signers: Signers,
     zone: Option<String>,
-    names: NamesPolicy,
+    names_policy: NamesPolicy,
     /// Resolver for the configured name server; `None` = the resolver of the system.
     resolver: Option<Arc<Resolver>>,
-    horizon: Duration,
-    state: Mutex<State>,
-    commands: Vec<mpsc::Sender<Command>>,
+    close_horizon: Duration,
+    state: Mutex<ControlState>,
+    commands: Vec<mpsc::Sender<WorkerCommand>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     runtimes: Vec<RuntimeMetrics>,
     control: Handle,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// Wakes the control loop to look at the state again.
-    look: Notify,
+    control_wakeup: Notify,
     changed: watch::Sender<u64>,
-    /// The name sets of all living [`Changes`], which [`Inner::bump`] adds changed apps to.
-    followers: Mutex<Vec<Weak<Names>>>,
+    /// The name sets of all living [`Changes`], which [`Inner::notify_changed`] adds changed apps to.
+    subscribers: Mutex<Vec<Weak<ChangedApps>>>,
     /// How long the worker that has stood still for longest had done so at the last check of the watchdog.
     stalled_millis: AtomicU64,
 }
@@ -171,14 +171,14 @@ impl Proxy {
     pub fn start_with(config: ProxyConfig, extensions: Extensions) -> io::Result<Proxy> {
         let Extensions { strategies, layers, signers, sources } = extensions;
         #[cfg(target_os = "linux")]
-        if let Err(error) = crate::socket::descriptors::reserve() {
+        if let Err(error) = crate::socket::fd_table::reserve() {
             tracing::debug!(%error, "make room for descriptors");
         }
         let workers = config.workers.max(1);
-        let (log, records) = Log::new(workers);
+        let (log, records) = AccessLog::new(workers);
         let log = Arc::new(log);
         log::writer::start(&log, records)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WorkerShared {
             strategies,
             layers,
             filters: Filters::default(),
@@ -188,16 +188,16 @@ impl Proxy {
                 config.max_connections_per_source,
                 config.source_bound_from,
             )),
-            early: Early::from(&config),
-            stopping: AtomicU64::new(0),
+            handshake_limits: HandshakeLimits::from(&config),
+            shutdown_idle_millis: AtomicU64::new(0),
             heartbeats: (0..workers).map(|_| AtomicU64::new(0)).collect(),
             listener_restarts: AtomicU64::new(0),
-            begun: Begun::default(),
-            proofs: proof::Ready::default(),
+            request_counts: RequestCounts::default(),
+            acme_challenges: acme_challenge::ChallengeStore::default(),
             quic: OnceLock::new(),
             reset_secret: OnceLock::new(),
             log,
-            give_back: config.give_back,
+            release_memory: config.give_back,
         });
         // The first sample is taken here, so that the limit holds from the first connection on.
         shared.overload.sample();
@@ -212,17 +212,17 @@ impl Proxy {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let resolver = {
-            let _inside = runtime.enter();
-            let is_own = config.name_server.is_some() || !sources.is_empty();
-            is_own.then(|| Resolver::with(config.name_server, sources))
+            let _guard = runtime.enter();
+            let needs_custom_resolver = config.name_server.is_some() || !sources.is_empty();
+            needs_custom_resolver.then(|| Resolver::with_config(config.name_server, sources))
         };
         let inner = Arc::new(Inner {
             shared,
             zone: config.zone,
-            names: config.names,
+            names_policy: config.names,
             resolver,
             signers,
-            horizon: config.close_horizon.unwrap_or_else(kernel_horizon),
+            close_horizon: config.close_horizon.unwrap_or_else(default_close_horizon),
             state: Mutex::default(),
             commands,
             threads: Mutex::new(threads),
@@ -230,17 +230,17 @@ impl Proxy {
             control: runtime.handle().clone(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
-            look: Notify::new(),
+            control_wakeup: Notify::new(),
             changed: watch::Sender::new(0),
-            followers: Mutex::default(),
+            subscribers: Mutex::default(),
             stalled_millis: AtomicU64::new(0),
         });
         let (weak, stop) = (Arc::downgrade(&inner), inner.stop.clone());
-        runtime.spawn(stop.clone().run_until_cancelled_owned(files(weak.clone())));
+        runtime.spawn(stop.clone().run_until_cancelled_owned(watch_files(weak.clone())));
         runtime.spawn(stop.clone().run_until_cancelled_owned(watch_memory(weak.clone())));
         let thread = thread::Builder::new()
             .name("proxy-control".into())
-            .spawn(move || runtime.block_on(stop.run_until_cancelled(control(weak))))?;
+            .spawn(move || runtime.block_on(stop.run_until_cancelled(control_loop(weak))))?;
         // The thread is not among those that a shutdown joins, because it carries the shutdown out.
         drop(thread);
         Ok(Proxy(inner))
@@ -248,13 +248,13 @@ impl Proxy {
 
     /// Sets the addresses of the load balancers in front of this proxy. Each stands for many clients, so the limit per
     /// client address does not apply to it. Replaces the addresses of the last call.
-    pub fn know_balancers(&self, addresses: impl IntoIterator<Item = IpAddr>) {
-        self.0.shared.admission.know_balancers(addresses);
+    pub fn set_balancer_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) {
+        self.0.shared.admission.set_balancers(addresses);
     }
 
     /// Sets what certificate authorities may ask for, on all ports. Replaces what was set before.
-    pub fn prove(&self, proofs: Proofs) -> Result<(), rustls::Error> {
-        self.0.shared.proofs.set(proofs)
+    pub fn set_acme_challenges(&self, challenges: AcmeChallenges) -> Result<(), rustls::Error> {
+        self.0.shared.acme_challenges.set(challenges)
     }
 
     /// Sets the secret by which clients of HTTP/3 hear at once that the process is gone which had their connection. Each
@@ -284,16 +284,16 @@ impl Proxy {
             {
                 let mut state = self.0.state();
                 changed.mark_unchanged();
-                if !state.is_closing_for_good(&app.config) {
+                if !state.is_any_port_releasing(&app.config) {
                     let result = state.prepare(&app, &self.0.compiler());
-                    self.0.settle(state);
+                    self.0.reconcile(state);
                     break result;
                 }
-                let effects = state.make_room(&app.config);
-                self.0.carry_out(effects);
+                let effects = state.abort_blocking_udp_sessions(&app.config);
+                self.0.apply_effects(effects);
             }
             // The old sockets of a port are about to close. The sender lives as long as `self`, so this cannot fail.
-            let _gone = changed.changed().await;
+            let _closed = changed.changed().await;
         };
         match result {
             Err(PrepareError::Bind { address, port, carrier, source, .. })
@@ -308,9 +308,9 @@ impl Proxy {
 
     /// Finds the process that holds a port. The search runs on a thread of its own: with many connections and processes
     /// on the machine it takes seconds, and it is only needed for the error message.
-    async fn owner_of(&self, port: u16, carrier: Carrier) -> Option<String> {
+    async fn owner_of(&self, port: u16, transport: TransportProtocol) -> Option<String> {
         let search = async move {
-            let search = tokio::task::spawn_blocking(move || owner::of_port(port, carrier));
+            let search = tokio::task::spawn_blocking(move || owner::of_port(port, transport));
             tokio::time::timeout(OWNER_TIMEOUT, search).await.ok()?.ok()?
         };
         self.0.tasks.spawn_on(search, &self.0.control).await.ok()?
@@ -323,8 +323,8 @@ impl Proxy {
 
     /// Replaces weights of targets of an app, in all of its generations and until it is called again. Sessions and
     /// requests that have begun go on where they are. This changes no digest.
-    pub fn weigh(&self, app: &str, weights: &Weights) {
-        self.0.state().weigh(app, weights, &self.0.compiler());
+    pub fn set_weights(&self, app: &str, weights: &Weights) {
+        self.0.state().set_weights(app, weights, &self.0.compiler());
     }
 
     /// Gives a prepared generation all new sessions and requests of its ports, atomically per port. Ports that only its
@@ -332,8 +332,8 @@ impl Proxy {
     pub fn serve(&self, app: &str, generation: u64) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
         let effects = state.serve(app, generation, &self.0.compiler())?;
-        self.0.carry_out(effects);
-        self.0.settle(state);
+        self.0.apply_effects(effects);
+        self.0.reconcile(state);
         Ok(())
     }
 
@@ -343,8 +343,8 @@ impl Proxy {
         let mut state = self.0.state();
         let effects = state.defer_listening(ports);
         if !effects.is_empty() {
-            self.0.carry_out(effects);
-            self.0.settle(state);
+            self.0.apply_effects(effects);
+            self.0.reconcile(state);
         }
     }
 
@@ -364,10 +364,10 @@ impl Proxy {
     /// only one of the two generations has is served by that one.
     pub fn share(&self, app: &str, newer: u64, percent: u8, older: u64) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
-        let shares = Shares { newer, percent: percent.clamp(1, 99), older };
-        let effects = state.share(app, shares, &self.0.compiler())?;
-        self.0.carry_out(effects);
-        self.0.settle(state);
+        let shares = TrafficShares { newer, percent: percent.clamp(1, 99), older };
+        let effects = state.split_traffic(app, shares, &self.0.compiler())?;
+        self.0.apply_effects(effects);
+        self.0.reconcile(state);
         Ok(())
     }
 
@@ -375,7 +375,7 @@ impl Proxy {
     pub fn drain(&self, app: &str, generation: u64) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
         state.drain(app, generation)?;
-        self.0.settle(state);
+        self.0.reconcile(state);
         Ok(())
     }
 
@@ -389,7 +389,7 @@ impl Proxy {
     ) -> Result<(), UnknownGeneration> {
         let mut state = self.0.state();
         state.remove(app, generation, cut_after.map(|after| Instant::now() + after))?;
-        self.0.settle(state);
+        self.0.reconcile(state);
         Ok(())
     }
 
@@ -402,16 +402,17 @@ impl Proxy {
 
     /// Opens a private way in to a prepared generation, for as long as the returned door is kept. It is used by no
     /// client. `port` and `protocol` choose among the ports of the generation; the first that fits is taken.
-    pub fn open_door(
+    pub fn open_probe_listener(
         &self,
         app: &str,
         generation: u64,
         port: Option<u16>,
         protocol: Option<Protocol>,
-    ) -> Result<Door, DoorError> {
-        let Opened { slot, sockets, address } = self.0.state().open_door(app, generation, port, protocol)?;
-        let door = Door { inner: Arc::downgrade(&self.0), slot: slot.id, address };
-        self.0.command(DOOR_WORKER, Command::Listen { slot, sockets });
+    ) -> Result<ProbeListener, ProbeListenerError> {
+        let ProbeSocket { listener, sockets, address } =
+            self.0.state().open_probe_listener(app, generation, port, protocol)?;
+        let door = ProbeListener { inner: Arc::downgrade(&self.0), listener_id: listener.id, address };
+        self.0.command(PROBE_WORKER, WorkerCommand::Listen { listener, sockets });
         Ok(door)
     }
 
@@ -433,34 +434,34 @@ impl Proxy {
 
     /// Compares what the workers serve with what was decided, corrects every difference, and returns them.
     pub async fn audit(&self) -> Vec<Drift> {
-        let expected = self.0.state().listening();
-        let mut answers = Vec::new();
+        let expected = self.0.state().expected_listeners();
+        let mut replies = Vec::new();
         self.0.command_all(|| {
-            let (answer, heard) = oneshot::channel();
-            answers.push(heard);
-            Command::Audit { answer }
+            let (reply, receiver) = oneshot::channel();
+            replies.push(receiver);
+            WorkerCommand::ListListeners { reply }
         });
         let mut accepting: Vec<Option<BTreeSet<u64>>> = Vec::new();
-        for answer in answers {
+        for reply in replies {
             // A worker that does not answer is left to the watchdog.
-            let slots = tokio::time::timeout(AUDIT_TIMEOUT, answer).await.ok().and_then(Result::ok);
+            let slots = tokio::time::timeout(AUDIT_TIMEOUT, reply).await.ok().and_then(Result::ok);
             accepting.push(slots.map(BTreeSet::from_iter));
         }
-        let (drifts, effects) = self.0.state().audit(&expected, &accepting);
+        let (drifts, effects) = self.0.state().repair_drift(&expected, &accepting);
         let drifted = drifts.iter().map(|drift| Arc::clone(&drift.app)).collect();
         for (worker, effect) in effects {
             match effect {
-                Effect::Listen { slot, sockets } => {
-                    self.0.command(worker, Command::Listen { slot, sockets });
+                Effect::Listen { listener, sockets } => {
+                    self.0.command(worker, WorkerCommand::Listen { listener, sockets });
                 }
                 Effect::StartFilters { .. }
                 | Effect::Close { .. }
-                | Effect::Cut { .. }
-                | Effect::Hurry { .. } => {}
+                | Effect::ForceClose { .. }
+                | Effect::AbortUdpSessions { .. } => {}
             }
         }
         if !drifts.is_empty() {
-            self.0.bump(&drifted);
+            self.0.notify_changed(&drifted);
         }
         drifts
     }
@@ -477,7 +478,7 @@ impl Proxy {
 
     /// Returns the certificates that clients get now. Of several with one name, it is the one that expires first.
     pub fn certificates(&self) -> Vec<Arc<store::Entry>> {
-        let with_files = self.0.state().with_files();
+        let with_files = self.0.state().reloadables();
         with_files.certificates()
     }
 
@@ -488,7 +489,7 @@ impl Proxy {
 
     /// Whether new connections are turned away because memory is short.
     pub fn is_overloaded(&self) -> bool {
-        self.0.shared.overload.is_on()
+        self.0.shared.overload.is_shedding()
     }
 
     /// Returns how long the worker that has stood still for longest has made no progress, to the second.
@@ -497,13 +498,13 @@ impl Proxy {
     }
 
     /// Returns the totals of one generation; `None` if it does not run.
-    pub fn tally(&self, app: &str, generation: u64) -> Option<Tally> {
-        self.0.state().tally(app, generation)
+    pub fn generation_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
+        self.0.state().stats(app, generation)
     }
 
     /// Returns the totals of all generations that run.
-    pub fn tallies(&self) -> Vec<(Arc<str>, u64, Tally)> {
-        self.0.state().tallies()
+    pub fn all_generation_stats(&self) -> Vec<(Arc<str>, u64, GenerationStats)> {
+        self.0.state().all_stats()
     }
 
     /// Returns a version number that grows whenever phases, targets or ports in [`Proxy::status`] may have changed.
@@ -513,26 +514,26 @@ impl Proxy {
 
     /// Returns a receiver that also collects the names of the apps whose status may have changed.
     pub fn changes(&self) -> Changes {
-        let names = Arc::default();
+        let apps = Arc::default();
         let version = self.0.changed.subscribe();
-        self.0.followers.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&names));
-        Changes { version, names }
+        self.0.subscribers.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&apps));
+        Changes { version, apps }
     }
 
     /// Returns the number of connections that are open now.
     pub fn connections(&self) -> u64 {
-        self.0.shared.admission.open() as u64
+        self.0.shared.admission.open_connections() as u64
     }
 
     /// Returns the current load of each app that has had a client.
     pub fn loads(&self) -> Vec<AppLoad> {
         let state = self.0.state();
-        let met = self.0.shared.begun.counts(|app| state.connections(app).is_some());
+        let counts = self.0.shared.request_counts.counts(|app| state.connections(app).is_some());
         let load = |(app, begun): (Arc<str>, u64)| {
             let connections = state.connections(&app)? as u64;
             Some(AppLoad { app, connections, begun })
         };
-        met.into_iter().filter_map(load).collect()
+        counts.into_iter().filter_map(load).collect()
     }
 
     /// Returns the number of traffic threads, which is also the number of sockets of each port.
@@ -545,7 +546,7 @@ impl Proxy {
         &self.0.runtimes
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ControlState> {
         self.0.state()
     }
 
@@ -556,13 +557,13 @@ impl Proxy {
 
     /// Asks HTTP clients to close with their next response, spread over this time, and closes connections that stay
     /// idle. Ports stay open and everything that arrives is served. `None`: stops asking.
-    pub fn leave(&self, over: Option<Duration>) {
-        self.0.command_all(|| Command::Leave { over });
+    pub fn drain_connections(&self, period: Option<Duration>) {
+        self.0.command_all(|| WorkerCommand::Drain { period });
     }
 
     /// Closes every connection that is open now. Ports stay open.
     pub fn cut(&self) {
-        self.0.command_all(|| Command::CutAll);
+        self.0.command_all(|| WorkerCommand::AbortAll);
     }
 
     /// Shuts down: accepts the connections that are waiting, closes the ports, and asks HTTP clients to close with
@@ -572,35 +573,35 @@ impl Proxy {
         // The work runs on the control runtime, so that the caller needs no runtime of its own.
         let stopped = self.0.tasks.spawn_on(async move { inner.shutdown(deadline).await }, &self.0.control);
         // This fails only if the control thread has ended, and then everything else has ended too.
-        let _gone = stopped.await;
+        let _closed = stopped.await;
     }
 
     /// For tests of the audit: makes a port lead to another prepared generation of its app.
     #[doc(hidden)]
-    pub fn mislead(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
-        self.0.state().mislead(tcp(address, port), app, generation)
+    pub fn inject_wrong_generation(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
+        self.0.state().inject_wrong_generation(tcp_port_key(address, port), app, generation)
     }
 
     /// For tests of the audit: makes a worker stop accepting on a port.
     #[doc(hidden)]
-    pub fn deafen(&self, address: IpAddr, port: u16, worker: usize) {
-        if let Some(slot) = self.0.state().slot_id(tcp(address, port)) {
-            let (done, _unheard) = oneshot::channel();
-            self.0.command(worker, Command::Close { slot, done });
+    pub fn inject_closed_listener(&self, address: IpAddr, port: u16, worker: usize) {
+        if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {
+            let (done, _receiver) = oneshot::channel();
+            self.0.command(worker, WorkerCommand::Close { listener_id, done });
         }
     }
 
     /// For tests of the watchdog: blocks a worker for a while.
     #[doc(hidden)]
     pub fn stall_worker(&self, worker: usize, time: Duration) {
-        self.0.command(worker, Command::Stall { time });
+        self.0.command(worker, WorkerCommand::Stall { time });
     }
 
     /// For tests of the restart: makes the accept task of a port on one worker panic.
     #[doc(hidden)]
     pub fn fail_listener(&self, address: IpAddr, port: u16, worker: usize) {
-        if let Some(slot) = self.0.state().slot_id(tcp(address, port)) {
-            self.0.command(worker, Command::Fail { slot });
+        if let Some(listener_id) = self.0.state().listener_id(tcp_port_key(address, port)) {
+            self.0.command(worker, WorkerCommand::InjectAcceptPanic { listener_id });
         }
     }
 
@@ -612,7 +613,7 @@ impl Proxy {
 }
 
 impl Inner {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ControlState> {
         // A panic while the lock was held left a state that the next `settle` corrects.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -623,65 +624,72 @@ impl Inner {
             workers: self.commands.len(),
             strategies: &self.shared.strategies,
             signers: &self.signers,
-            names: self.names,
+            names: self.names_policy,
             zone: self.zone.as_deref(),
             resolver: self.resolver.as_ref(),
             tasks: &self.tasks,
             runtime: &self.control,
-            changed: Arc::new(move |app, told| {
+            on_change: Arc::new(move |app, messages| {
                 if let Some(inner) = weak.upgrade() {
-                    told.iter().for_each(|text| inner.shared.log.tell(app, text));
-                    inner.bump(&BTreeSet::from([Arc::clone(app)]));
+                    messages.iter().for_each(|text| inner.shared.log.add_note(app, text));
+                    inner.notify_changed(&BTreeSet::from([Arc::clone(app)]));
                 }
             }),
-            keep_warm: Arc::new(move |pool: Weak<Running>| {
+            preconnect: Arc::new(move |pool: Weak<RunningPool>| {
                 if let Some(inner) = workers.upgrade() {
-                    inner.command_all(|| Command::Warm { pool: Weak::clone(&pool) });
+                    inner.command_all(|| WorkerCommand::Preconnect { pool: Weak::clone(&pool) });
                 }
             }),
         }
     }
 
-    fn settle(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let effects = state.settle(Instant::now(), self.horizon);
+    fn reconcile(self: &Arc<Self>, mut state: MutexGuard<'_, ControlState>) {
+        let effects = state.reconcile(Instant::now(), self.close_horizon);
         let changed = state.take_changed();
         drop(state);
-        self.carry_out(effects);
-        self.bump(&changed);
-        self.look.notify_one();
+        self.apply_effects(effects);
+        self.notify_changed(&changed);
+        self.control_wakeup.notify_one();
     }
 
-    fn bump(&self, apps: &BTreeSet<Arc<str>>) {
-        self.followers.lock().unwrap_or_else(PoisonError::into_inner).retain(|follower| {
-            let Some(names) = follower.upgrade() else { return false };
+    fn notify_changed(&self, apps: &BTreeSet<Arc<str>>) {
+        self.subscribers.lock().unwrap_or_else(PoisonError::into_inner).retain(|subscriber| {
+            let Some(names) = subscriber.upgrade() else { return false };
             names.lock().unwrap_or_else(PoisonError::into_inner).extend(apps.iter().cloned());
             true
         });
         self.changed.send_modify(|version| *version += 1);
     }
 
-    fn carry_out(self: &Arc<Self>, effects: Vec<Effect>) {
+    fn apply_effects(self: &Arc<Self>, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Listen { slot, sockets } => self.command_all(|| Command::Listen {
-                    slot: Arc::clone(&slot),
+                Effect::Listen { listener, sockets } => self.command_all(|| WorkerCommand::Listen {
+                    listener: Arc::clone(&listener),
                     sockets: Arc::clone(&sockets),
                 }),
-                Effect::StartFilters { slot, tenant } => {
-                    self.command_all(|| Command::StartFilters { slot, tenant: Arc::clone(&tenant) });
+                Effect::StartFilters { listener_id: listener, binding } => {
+                    self.command_all(|| WorkerCommand::StartFilters {
+                        listener_id: listener,
+                        binding: Arc::clone(&binding),
+                    });
                 }
-                Effect::Cut { generation } => self.command_all(|| Command::Cut { generation }),
-                Effect::Hurry { slot } => self.command_all(|| Command::Hurry { slot }),
-                Effect::Close { key, slot } => {
+                Effect::ForceClose { generation } => {
+                    self.command_all(|| WorkerCommand::AbortGeneration { generation })
+                }
+                Effect::AbortUdpSessions { listener_id: listener } => {
+                    self.command_all(|| WorkerCommand::AbortUdpSessions { listener_id: listener })
+                }
+                Effect::Close { key, listener_id: listener } => {
                     let inner = Arc::clone(self);
                     self.tasks.spawn_on(
                         async move {
-                            inner.turn_away(key).await;
-                            tokio::time::sleep(LAST_HANDSHAKES).await;
-                            inner.close(slot).await;
+                            inner.reject_new_handshakes(key).await;
+                            tokio::time::sleep(HANDSHAKE_GRACE).await;
+                            inner.close(listener).await;
                             let mut state = inner.state();
-                            state.closed(key, Instant::now());
-                            inner.settle(state);
+                            state.remove_closed_port(key, Instant::now());
+                            inner.reconcile(state);
                         },
                         &self.control,
                     );
@@ -691,38 +699,39 @@ impl Inner {
     }
 
     /// Makes a port drop new handshakes, once the kernel keeps no client back. This is the last step before it closes.
-    async fn turn_away(&self, key: PortKey) {
+    async fn reject_new_handshakes(&self, key: PortKey) {
         let Some(sockets) = self.state().own_sockets(key) else { return };
-        if let Some(settled_at) = sockets.forbid_deferring() {
+        if let Some(settled_at) = sockets.disable_defer_accept() {
             tokio::time::sleep_until(settled_at).await;
         }
-        sockets.turn_away();
+        sockets.reject_new_handshakes();
     }
 
     /// Tells every worker to close a slot, and waits until all have done so.
-    async fn close(&self, slot: u64) {
-        let mut answers = Vec::new();
+    async fn close(&self, listener_id: u64) {
+        let mut replies = Vec::new();
         self.command_all(|| {
-            let (done, answer) = oneshot::channel();
-            answers.push(answer);
-            Command::Close { slot, done }
+            let (done, reply) = oneshot::channel();
+            replies.push(reply);
+            WorkerCommand::Close { listener_id, done }
         });
-        for answer in answers {
+        for reply in replies {
             // A worker that does not answer is gone, and its sockets with it.
-            let _gone = answer.await;
+            let _closed = reply.await;
         }
     }
 
-    fn command_all(&self, mut command: impl FnMut() -> Command) {
+    fn command_all(&self, mut command: impl FnMut() -> WorkerCommand) {
         for worker in 0..self.commands.len() {
             self.command(worker, command());
         }
     }
 
-    fn command(&self, worker: usize, command: Command) {
+    fn command(&self, worker: usize, command: WorkerCommand) {
         let Err(error) = self.commands[worker].try_send(command) else { return };
         // Handles such as probe listeners outlive a shutdown, and the workers have already closed their sockets.
-        let has_shut_down = self.commands[worker].is_closed() && self.shared.stopping.load(Relaxed) != 0;
+        let has_shut_down =
+            self.commands[worker].is_closed() && self.shared.shutdown_idle_millis.load(Relaxed) != 0;
         if !has_shut_down {
             tracing::error!(worker, %error, "failed to send a command to a worker");
         }
@@ -731,44 +740,46 @@ impl Inner {
     async fn shutdown(self: Arc<Self>, deadline: Duration) {
         let end = Instant::now() + deadline;
         let idle = u64::try_from(deadline.as_millis() / 2).unwrap_or(u64::MAX).max(1);
-        self.shared.stopping.store(idle, Relaxed);
-        self.close_what_is_open();
-        self.command_all(|| Command::Stop);
+        self.shared.shutdown_idle_millis.store(idle, Relaxed);
+        self.close_all_ports();
+        self.command_all(|| WorkerCommand::Stop);
         self.wait_until_empty(end).await;
-        self.command_all(|| Command::CutAll);
+        self.command_all(|| WorkerCommand::AbortAll);
         self.wait_until_empty(Instant::now() + CUT_GRACE).await;
-        self.command_all(|| Command::Exit);
+        self.command_all(|| WorkerCommand::Exit);
         let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
         // The result is not needed: a worker that panicked has ended as well.
         let _panicked =
             tokio::task::spawn_blocking(|| threads.into_iter().for_each(|thread| drop(thread.join()))).await;
-        self.shared.log.end().await;
+        self.shared.log.flush().await;
     }
 
     async fn wait_until_empty(self: &Arc<Self>, end: Instant) {
-        while Instant::now() < end && (self.shared.admission.open() > 0 || self.state().has_ports()) {
+        while Instant::now() < end
+            && (self.shared.admission.open_connections() > 0 || self.state().has_ports())
+        {
             tokio::time::sleep(SHUTDOWN_POLL).await;
             // A call that was under way on another thread may have opened a port after the others were closed.
-            self.close_what_is_open();
+            self.close_all_ports();
         }
     }
 
-    fn close_what_is_open(self: &Arc<Self>) {
+    fn close_all_ports(self: &Arc<Self>) {
         let closes = self.state().close_all(Instant::now());
-        self.carry_out(closes);
+        self.apply_effects(closes);
     }
 }
 
-fn tcp(address: IpAddr, port: u16) -> PortKey {
-    PortKey { address, port, carrier: Carrier::Tcp }
+fn tcp_port_key(address: IpAddr, port: u16) -> PortKey {
+    PortKey { address, port, transport: TransportProtocol::Tcp }
 }
 
 /// Samples the memory usage, until the proxy ends or if there is no memory limit.
 async fn watch_memory(inner: Weak<Inner>) {
-    let mut look = tokio::time::interval(overload::SAMPLE);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut interval = tokio::time::interval(overload::SAMPLE_INTERVAL);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        look.tick().await;
+        interval.tick().await;
         match inner.upgrade() {
             Some(inner) if inner.shared.overload.budget.is_some() => inner.shared.overload.sample(),
             Some(_) | None => return,
@@ -777,9 +788,9 @@ async fn watch_memory(inner: Weak<Inner>) {
 }
 
 /// Runs on the control thread: closes what is due, and watches the workers.
-async fn control(inner: Weak<Inner>) {
+async fn control_loop(inner: Weak<Inner>) {
     let mut watchdog = Watchdog::default();
-    let mut watch = tokio::time::interval(WATCH);
+    let mut watch = tokio::time::interval(WATCHDOG_INTERVAL);
     watch.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let Some(strong) = inner.upgrade() else { return };
@@ -792,30 +803,30 @@ async fn control(inner: Weak<Inner>) {
         };
         // All arms are cancel-safe: a missed notification is stored, and the timers go on anyway.
         tokio::select! {
-            () = strong.look.notified() => continue,
+            () = strong.control_wakeup.notified() => continue,
             now = watch.tick() => {
-                let beats = strong.shared.heartbeats.iter().map(|beat| beat.load(Relaxed));
-                for worker in watchdog.look(beats, now) {
+                let heartbeats = strong.shared.heartbeats.iter().map(|heartbeat| heartbeat.load(Relaxed));
+                for worker in watchdog.check(heartbeats, now) {
                     metrics::worker_stalled();
                     tracing::warn!(worker, "worker makes no progress");
                 }
-                let stalled = WATCH.saturating_mul(watchdog.looks()).as_millis();
+                let stalled = WATCHDOG_INTERVAL.saturating_mul(watchdog.max_missed_checks()).as_millis();
                 strong.stalled_millis.store(u64::try_from(stalled).unwrap_or(u64::MAX), Relaxed);
             }
             () = sleep => {}
         }
         if due.is_some_and(|due| due <= Instant::now()) {
-            strong.settle(strong.state());
+            strong.reconcile(strong.state());
         }
     }
 }
 
 /// Reads certificates, authorities and passwords again when their files change.
-async fn files(inner: Weak<Inner>) {
+async fn watch_files(inner: Weak<Inner>) {
     loop {
-        tokio::time::sleep(FILES).await;
+        tokio::time::sleep(FILE_POLL_INTERVAL).await;
         let Some(strong) = inner.upgrade() else { return };
-        let with_files = strong.state().with_files();
+        let with_files = strong.state().reloadables();
         drop(strong);
         if with_files.is_empty() {
             continue;

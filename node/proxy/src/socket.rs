@@ -24,25 +24,25 @@ use std::{
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::{
-    accept::quic::Before,
-    config::{Carrier, SocketOptions, TcpKeepalive},
+    accept::quic::OldProcess,
+    config::{SocketOptions, TcpKeepalive, TransportProtocol},
     control::PortKey,
 };
 
-mod defer;
+mod defer_accept;
 #[cfg(target_os = "linux")]
-pub(crate) mod descriptors;
-pub(crate) mod itself;
+pub(crate) mod fd_table;
 pub(crate) mod mark;
 #[cfg(target_os = "linux")]
 mod option;
 pub(crate) mod owner;
+pub(crate) mod self_connect;
 #[cfg(target_os = "linux")]
-mod syns;
+mod syn_filter;
 
-use defer::Deferral;
+use defer_accept::DeferAccept;
 #[cfg(target_os = "linux")]
-use syns::{drop_syns, lift_hop_limit};
+use syn_filter::{drop_syns, lift_hop_limit};
 
 /// Size of the buffers of a UDP socket that has no other, in bytes. The kernel caps it at `net.core.rmem_max` and
 /// `wmem_max`.
@@ -53,12 +53,12 @@ const UDP_BUFFER_BYTES: usize = 4 << 20;
 pub(crate) struct PortSockets {
     sockets: Vec<Socket>,
     /// The line to the process that had the sockets before, on a port with HTTP/3.
-    before: Option<Socket>,
+    old_process: Option<Socket>,
     /// Whether another process has the same sockets, and takes what arrives there once this one closes the port.
-    is_passed_on: AtomicBool,
-    /// Whether [`PortSockets::turn_away`] was called.
+    is_handed_off: AtomicBool,
+    /// Whether [`PortSockets::reject_new_handshakes`] was called.
     drops_syns: AtomicBool,
-    deferral: Mutex<Deferral>,
+    deferral: Mutex<DeferAccept>,
 }
 
 impl PortSockets {
@@ -68,44 +68,44 @@ impl PortSockets {
         // With SO_REUSEPORT, the kernel would let us share the port with any process of the same user, and each would
         // get a part of the connections. Binding once without it reveals such a process.
         drop(open(key, false)?);
-        Self::bind_beside(key, workers)
+        Self::bind_overlapping(key, workers)
     }
 
     /// Binds a port that this process has already at another address. That address may include this one; each
     /// connection then goes to the closest match (ip(7)).
-    pub(crate) fn bind_beside(key: PortKey, workers: usize) -> io::Result<PortSockets> {
+    pub(crate) fn bind_overlapping(key: PortKey, workers: usize) -> io::Result<PortSockets> {
         let sockets = (0..workers.max(1)).map(|_| open(key, true)).collect::<io::Result<_>>()?;
-        Ok(PortSockets::of(sockets))
+        Ok(PortSockets::new(sockets))
     }
 
-    pub(crate) fn carrier(&self) -> Carrier {
+    pub(crate) fn transport(&self) -> TransportProtocol {
         match self.sockets.first().map(Socket::r#type) {
-            Some(Ok(Type::DGRAM)) => Carrier::Udp,
-            _ => Carrier::Tcp,
+            Some(Ok(Type::DGRAM)) => TransportProtocol::Udp,
+            _ => TransportProtocol::Tcp,
         }
     }
 
-    fn of(sockets: Vec<Socket>) -> PortSockets {
+    fn new(sockets: Vec<Socket>) -> PortSockets {
         PortSockets {
             sockets,
-            before: None,
-            is_passed_on: AtomicBool::new(false),
+            old_process: None,
+            is_handed_off: AtomicBool::new(false),
             drops_syns: AtomicBool::new(false),
             deferral: Mutex::default(),
         }
     }
 
-    pub(crate) fn pass_on(&self, is_passed_on: bool) {
-        self.is_passed_on.store(is_passed_on, Relaxed);
+    pub(crate) fn set_handed_off(&self, is_handed_off: bool) {
+        self.is_handed_off.store(is_handed_off, Relaxed);
     }
 
-    pub(crate) fn is_passed_on(&self) -> bool {
-        self.is_passed_on.load(Relaxed)
+    pub(crate) fn is_handed_off(&self) -> bool {
+        self.is_handed_off.load(Relaxed)
     }
 
     /// Stands for the sockets of a port that gets them later.
-    pub(crate) fn none() -> PortSockets {
-        PortSockets::of(Vec::new())
+    pub(crate) fn placeholder() -> PortSockets {
+        PortSockets::new(Vec::new())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -125,9 +125,9 @@ impl PortSockets {
     /// Starts to listen, or changes the backlog of sockets that listen already; those keep the connections that wait.
     pub(crate) fn listen(&self, backlog: u32) -> io::Result<()> {
         let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
-        match self.carrier() {
-            Carrier::Tcp => self.sockets.iter().try_for_each(|socket| socket.listen(backlog)),
-            Carrier::Udp => {
+        match self.transport() {
+            TransportProtocol::Tcp => self.sockets.iter().try_for_each(|socket| socket.listen(backlog)),
+            TransportProtocol::Udp => {
                 self.sockets.iter().for_each(take_datagrams);
                 Ok(())
             }
@@ -136,12 +136,12 @@ impl PortSockets {
 
     /// Sets the options of the listening sockets. Accepted connections inherit them all, which saves the system calls
     /// for each. A UDP port has only the sizes of the buffers.
-    pub(crate) fn set(&self, options: &SocketOptions) -> io::Result<()> {
-        let carrier = self.carrier();
+    pub(crate) fn set_options(&self, options: &SocketOptions) -> io::Result<()> {
+        let transport = self.transport();
         let SocketOptions { backlog: _, nodelay, keepalive, user_timeout, receive_buffer, send_buffer } =
             options;
         for socket in &self.sockets {
-            if carrier == Carrier::Udp {
+            if transport == TransportProtocol::Udp {
                 // One socket has the datagrams of all clients, and the kernel lets its buffers not grow by themselves.
                 let size = |bytes: usize| if bytes == 0 { UDP_BUFFER_BYTES } else { bytes };
                 socket.set_recv_buffer_size(size(*receive_buffer))?;
@@ -150,7 +150,7 @@ impl PortSockets {
             }
             set_buffers(socket, *receive_buffer, *send_buffer)?;
             socket.set_tcp_nodelay(*nodelay)?;
-            match keepalive.as_ref().and_then(TcpKeepalive::of_socket) {
+            match keepalive.as_ref().and_then(TcpKeepalive::to_socket2) {
                 Some(keepalive) => socket.set_tcp_keepalive(&keepalive)?,
                 None => socket.set_keepalive(false)?,
             }
@@ -167,8 +167,8 @@ impl PortSockets {
     ///
     /// Without this, a connection whose last handshake packet arrives between the last accept and the close would be
     /// reset after its client was told that it is established.
-    pub(crate) fn turn_away(&self) {
-        if self.carrier() == Carrier::Udp {
+    pub(crate) fn reject_new_handshakes(&self) {
+        if self.transport() == TransportProtocol::Udp {
             // There are no handshakes, and clients that are known may go on.
             return;
         }
@@ -180,7 +180,7 @@ impl PortSockets {
         }
     }
 
-    /// Removes from an accepted connection what it may have inherited from [`PortSockets::turn_away`].
+    /// Removes from an accepted connection what it may have inherited from [`PortSockets::reject_new_handshakes`].
     pub(crate) fn prepare_accepted(&self, connection: &TcpStream) {
         if self.drops_syns.load(SeqCst)
             && let Err(error) = lift_hop_limit(&SockRef::from(connection))
@@ -191,18 +191,18 @@ impl PortSockets {
 
     /// Returns a duplicate of the socket of `worker` to accept on. If the sockets came from a process with fewer
     /// workers, several workers share one.
-    pub(crate) fn accept_on(&self, worker: usize) -> io::Result<TcpListener> {
+    pub(crate) fn tcp_listener(&self, worker: usize) -> io::Result<TcpListener> {
         Ok(self.socket_of(worker)?.try_clone()?.into())
     }
 
     /// Returns a duplicate of the UDP socket of `worker`, to receive on and to answer from.
-    pub(crate) fn receive_on(&self, worker: usize) -> io::Result<UdpSocket> {
+    pub(crate) fn udp_socket(&self, worker: usize) -> io::Result<UdpSocket> {
         Ok(self.socket_of(worker)?.try_clone()?.into())
     }
 
     /// Returns the way to the process that had the sockets before, and tells that process that this one reads them.
-    pub(crate) fn before(&self) -> Option<Before> {
-        Some(Before::greet(self.before.as_ref()?.try_clone().ok()?))
+    pub(crate) fn connect_old_process(&self) -> Option<OldProcess> {
+        Some(OldProcess::attach(self.old_process.as_ref()?.try_clone().ok()?))
     }
 
     fn socket_of(&self, worker: usize) -> io::Result<&Socket> {
@@ -213,11 +213,11 @@ impl PortSockets {
 
 impl From<Vec<OwnedFd>> for PortSockets {
     fn from(sockets: Vec<OwnedFd>) -> PortSockets {
-        let is_line = |socket: &Socket| socket.local_addr().is_ok_and(|address| address.is_unix());
-        let (mut lines, sockets): (Vec<Socket>, Vec<Socket>) =
-            sockets.into_iter().map(Socket::from).partition(is_line);
-        let deferral = Deferral::inherited(&sockets).into();
-        PortSockets { before: lines.pop(), deferral, ..PortSockets::of(sockets) }
+        let is_channel = |socket: &Socket| socket.local_addr().is_ok_and(|address| address.is_unix());
+        let (mut channels, sockets): (Vec<Socket>, Vec<Socket>) =
+            sockets.into_iter().map(Socket::from).partition(is_channel);
+        let deferral = DeferAccept::inherited(&sockets).into();
+        PortSockets { old_process: channels.pop(), deferral, ..PortSockets::new(sockets) }
     }
 }
 
@@ -225,21 +225,21 @@ impl From<Vec<OwnedFd>> for PortSockets {
 /// grow. One that was set returns to the size of a fresh socket and stays there. The kernel doubles the value it is
 /// given (socket(7)).
 fn set_buffers(socket: &Socket, receive: usize, send: usize) -> io::Result<()> {
-    let fresh = open_any(socket)?;
-    let (usual_receive, usual_send) = (fresh.recv_buffer_size()?, fresh.send_buffer_size()?);
+    let fresh = open_like(socket)?;
+    let (default_receive, default_send) = (fresh.recv_buffer_size()?, fresh.send_buffer_size()?);
     match receive {
-        0 if socket.recv_buffer_size()? == usual_receive => {}
-        0 => socket.set_recv_buffer_size(usual_receive / 2)?,
+        0 if socket.recv_buffer_size()? == default_receive => {}
+        0 => socket.set_recv_buffer_size(default_receive / 2)?,
         bytes => socket.set_recv_buffer_size(bytes)?,
     }
     match send {
-        0 if socket.send_buffer_size()? == usual_send => Ok(()),
-        0 => socket.set_send_buffer_size(usual_send / 2),
+        0 if socket.send_buffer_size()? == default_send => Ok(()),
+        0 => socket.set_send_buffer_size(default_send / 2),
         bytes => socket.set_send_buffer_size(bytes),
     }
 }
 
-fn open_any(like: &Socket) -> io::Result<Socket> {
+fn open_like(like: &Socket) -> io::Result<Socket> {
     let domain = if like.local_addr()?.is_ipv6() { Domain::IPV6 } else { Domain::IPV4 };
     Socket::new(domain, like.r#type()?, None)
 }
@@ -281,23 +281,23 @@ fn lift_hop_limit(_: &Socket) -> io::Result<()> {
 /// A half-open connection whose SYN came just before the port began to close lives until its last SYN-ACK retry. The first
 /// wait is one second and each further one doubles: 63 s for the default of five `tcp_synack_retries`. One second is added
 /// for the precision of the clock.
-pub(crate) fn kernel_horizon() -> Duration {
+pub(crate) fn default_close_horizon() -> Duration {
     const DEFAULT_RETRIES: u32 = 5;
     let retries = fs::read_to_string("/proc/sys/net/ipv4/tcp_synack_retries")
         .ok()
         .and_then(|text| text.trim().parse().ok())
         .unwrap_or(DEFAULT_RETRIES);
-    horizon_of(retries)
+    close_horizon_for(retries)
 }
 
-fn horizon_of(retries: u32) -> Duration {
+fn close_horizon_for(retries: u32) -> Duration {
     // More than 10 retries would be over half an hour; the sysctl allows 255.
     let doublings = (retries + 1).min(11);
     Duration::from_secs((1 << doublings) - 1 + 1)
 }
 
 /// Replaces `::`, which means IPv4 and IPv6, by the IPv4 address if the kernel has no IPv6.
-fn usable(address: IpAddr) -> IpAddr {
+fn supported_address(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V6(v6) if v6.is_unspecified() && !has_ipv6() => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V4(_) | IpAddr::V6(_) => address,
@@ -308,24 +308,24 @@ fn has_ipv6() -> bool {
     Socket::new(Domain::IPV6, Type::STREAM, Some(Protocol::TCP)).is_ok()
 }
 
-fn open(key: PortKey, shared: bool) -> io::Result<Socket> {
-    let address = SocketAddr::new(usable(key.address), key.port);
+fn open(key: PortKey, reuse_port: bool) -> io::Result<Socket> {
+    let address = SocketAddr::new(supported_address(key.address), key.port);
     let domain = Domain::for_address(address);
-    let socket = match key.carrier {
-        Carrier::Tcp => {
+    let socket = match key.transport {
+        TransportProtocol::Tcp => {
             let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
             // Connections of an earlier run that are in TIME_WAIT must not block the port.
             socket.set_reuse_address(true)?;
             socket
         }
         // With SO_REUSEADDR, a UDP socket would take the port away from another process.
-        Carrier::Udp => {
+        TransportProtocol::Udp => {
             let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
             drop_datagrams(&socket)?;
             socket
         }
     };
-    if shared {
+    if reuse_port {
         socket.set_reuse_port(true)?;
     }
     if address.is_ipv6() {
@@ -343,46 +343,46 @@ mod tests {
     #[test]
     fn the_horizon_is_the_sum_of_all_waits_plus_one_second() {
         for (retries, seconds) in [(0, 2), (1, 4), (5, 64), (255, 2048)] {
-            assert_eq!(horizon_of(retries), Duration::from_secs(seconds), "{retries}");
+            assert_eq!(close_horizon_for(retries), Duration::from_secs(seconds), "{retries}");
         }
     }
 
-    fn local(port: u16, carrier: Carrier) -> PortKey {
-        PortKey { address: Ipv4Addr::LOCALHOST.into(), port, carrier }
+    fn local(port: u16, transport: TransportProtocol) -> PortKey {
+        PortKey { address: Ipv4Addr::LOCALHOST.into(), port, transport }
     }
 
     #[test]
-    fn a_port_of_someone_else_is_refused_and_named() {
-        for carrier in [Carrier::Tcp, Carrier::Udp] {
+    fn binding_a_port_in_use_fails_and_its_owner_is_found() {
+        for transport in [TransportProtocol::Tcp, TransportProtocol::Udp] {
             // The other socket shares its port as well, so only the first bind of `PortSockets::bind` can notice it.
-            let other = open(local(0, carrier), true).unwrap();
-            if carrier == Carrier::Tcp {
+            let other = open(local(0, transport), true).unwrap();
+            if transport == TransportProtocol::Tcp {
                 other.listen(1).unwrap();
             }
             let port = other.local_addr().unwrap().as_socket().unwrap().port();
-            let refused = PortSockets::bind(local(port, carrier), 2).unwrap_err();
+            let refused = PortSockets::bind(local(port, transport), 2).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::AddrInUse);
-            let owner = owner::of_port(port, carrier).expect("our own process is visible to us");
+            let owner = owner::of_port(port, transport).expect("our own process is visible to us");
             assert!(owner.contains(&format!("pid {}", std::process::id())), "{owner}");
         }
     }
 
     #[test]
-    fn a_udp_port_takes_datagrams_from_when_it_listens_each_client_at_one_worker() {
+    fn a_udp_port_receives_only_once_it_listens_and_each_client_reaches_one_worker() {
         // A TCP port with the same number is another port.
         let (_other, sockets) = loop {
             let other = TcpListener::bind("127.0.0.1:0").unwrap();
             let port = other.local_addr().unwrap().port();
-            if let Ok(sockets) = PortSockets::bind(local(port, Carrier::Udp), 4) {
+            if let Ok(sockets) = PortSockets::bind(local(port, TransportProtocol::Udp), 4) {
                 break (other, sockets);
             }
         };
-        assert_eq!(sockets.carrier(), Carrier::Udp);
-        let at = sockets.local_address().unwrap();
-        sockets.set(&SocketOptions { receive_buffer: 65_536, ..SocketOptions::default() }).unwrap();
-        let workers: Vec<UdpSocket> = (0..4).map(|worker| sockets.receive_on(worker).unwrap()).collect();
+        assert_eq!(sockets.transport(), TransportProtocol::Udp);
+        let address = sockets.local_address().unwrap();
+        sockets.set_options(&SocketOptions { receive_buffer: 65_536, ..SocketOptions::default() }).unwrap();
+        let workers: Vec<UdpSocket> = (0..4).map(|worker| sockets.udp_socket(worker).unwrap()).collect();
         let client = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let heard = || -> Vec<usize> {
+        let received = || -> Vec<usize> {
             let count = |worker: &UdpSocket| {
                 std::iter::from_fn(|| worker.recv(&mut [0; 9]).ok())
                     .map(|length| assert_eq!(length, 5))
@@ -390,37 +390,37 @@ mod tests {
             };
             workers.iter().map(count).filter(|count| *count > 0).collect()
         };
-        client.send_to(b"early", at).unwrap();
+        client.send_to(b"early", address).unwrap();
         sockets.listen(0).unwrap();
-        assert_eq!(heard(), Vec::<usize>::new());
+        assert_eq!(received(), Vec::<usize>::new());
         for _ in 0..9 {
-            client.send_to(b"hello", at).unwrap();
+            client.send_to(b"hello", address).unwrap();
         }
-        assert_eq!(heard(), [9]);
+        assert_eq!(received(), [9]);
         sockets.listen(0).unwrap();
         workers[0].send_to(b"reply", client.local_addr().unwrap()).unwrap();
         let (_, from) = client.recv_from(&mut [0; 9]).unwrap();
-        assert_eq!(from, at);
+        assert_eq!(from, address);
         // Another process gets the same sockets, and knows what they are.
-        assert_eq!(PortSockets::from(sockets.duplicate().unwrap()).carrier(), Carrier::Udp);
+        assert_eq!(PortSockets::from(sockets.duplicate().unwrap()).transport(), TransportProtocol::Udp);
     }
 
     #[test]
-    fn accepted_connections_have_the_options_of_their_listener_as_of_then() {
-        let sockets = PortSockets::bind(local(0, Carrier::Tcp), 1).unwrap();
+    fn accepted_connections_inherit_the_listener_options_at_accept_time() {
+        let sockets = PortSockets::bind(local(0, TransportProtocol::Tcp), 1).unwrap();
         let accepted = || {
             let _client = std::net::TcpStream::connect(sockets.local_address().unwrap()).unwrap();
             Socket::from(loop {
-                match sockets.accept_on(0).unwrap().accept() {
+                match sockets.tcp_listener(0).unwrap().accept() {
                     Ok((stream, _)) => break stream,
                     Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
                 }
             })
         };
-        sockets.set(&SocketOptions::default()).unwrap();
+        sockets.set_options(&SocketOptions::default()).unwrap();
         sockets.listen(16).unwrap();
-        let usual = accepted();
-        assert_eq!((usual.tcp_nodelay().unwrap(), usual.keepalive().unwrap()), (true, false));
+        let with_defaults = accepted();
+        assert_eq!((with_defaults.tcp_nodelay().unwrap(), with_defaults.keepalive().unwrap()), (true, false));
         let second = Duration::from_secs(1);
         let options = SocketOptions {
             backlog: 7,
@@ -430,7 +430,7 @@ mod tests {
             receive_buffer: 65_536,
             send_buffer: 32_768,
         };
-        sockets.set(&options).unwrap();
+        sockets.set_options(&options).unwrap();
         sockets.listen(options.backlog).unwrap();
         let other = accepted();
         assert_eq!((other.tcp_nodelay().unwrap(), other.keepalive().unwrap()), (false, true));
@@ -440,10 +440,10 @@ mod tests {
         assert_eq!(other.tcp_user_timeout().unwrap(), Some(9 * second));
         // The kernel doubles the value it is given (socket(7)).
         assert_eq!((other.recv_buffer_size().unwrap(), other.send_buffer_size().unwrap()), (131_072, 65_536));
-        assert!(usual.tcp_nodelay().unwrap(), "what was there before stays as it is");
-        sockets.set(&SocketOptions::default()).unwrap();
-        let back = accepted();
-        assert_eq!((back.tcp_nodelay().unwrap(), back.keepalive().unwrap()), (true, false));
+        assert!(with_defaults.tcp_nodelay().unwrap(), "what was there before stays as it is");
+        sockets.set_options(&SocketOptions::default()).unwrap();
+        let restored = accepted();
+        assert_eq!((restored.tcp_nodelay().unwrap(), restored.keepalive().unwrap()), (true, false));
     }
 
     #[test]
@@ -451,7 +451,7 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = free.local_addr().unwrap().port();
         drop(free);
-        let sockets = PortSockets::bind(local(port, Carrier::Tcp), 2).unwrap();
+        let sockets = PortSockets::bind(local(port, TransportProtocol::Tcp), 2).unwrap();
         let refused = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         sockets.listen(16).unwrap();

@@ -1,7 +1,7 @@
 //! TCP sessions: joins one client connection to one upstream connection, byte for byte.
 //!
 //! A session that one side has closed halfway stays open in the other direction. A reset of either side becomes a reset
-//! of the other, after everything that was sent before it. HTTP tunnels use [`join`] as well.
+//! of the other, after everything that was sent before it. HTTP tunnels use [`copy_streams`] as well.
 //!
 //! Small messages are copied through a buffer: one read, one write. A direction that fills its buffer is bulk, and goes
 //! through a pipe inside the kernel from then on, until little data comes at a time.
@@ -31,38 +31,38 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     accept::{
         address::Address,
-        edge::Visitor,
+        listener_filters::DownstreamInfo,
         proxy_protocol::{self, ProxyVersion},
     },
-    http::route::Request,
-    log::{Draft, Trail},
-    metrics::{AppCells, Count},
-    serving::{
-        generation::{LocalServing, Pin, Unchosen},
-        session::{Admitted, End, reset_on_close},
+    generation::{
+        session::{AdmittedConnection, CloseReason, reset_on_close},
+        state::{GenerationGuard, PickError, WorkerConfig},
     },
+    http::route::RouteRequest,
+    log::{AttemptLog, RecordBuilder},
+    metrics::{AppMetrics, LocalCounter},
     upstream::{
-        connect::{Attempts, Chosen, NoRoom, Outcome, Unreachable},
-        key,
-        pool::InFlight,
+        conn_pool::InFlight,
+        connect::{Attempts, ConnectError, Outcome, PickedEndpoint, QueueError},
+        hash_key,
     },
     worker::{
         Worker,
         buffers::Buffer,
-        clock::{Expired, NEVER, Timer},
+        clock::{Expiry, NEVER, Timer},
     },
 };
 
-pub(crate) mod delivery;
-mod direct;
+pub(crate) mod linger;
 pub(crate) mod pipe;
+mod raw_io;
 pub(crate) mod relay;
 pub(crate) mod socket;
 pub(crate) mod stream;
 
-use delivery::SendQueues;
-use direct::forget_readiness;
+use linger::SendQueues;
 use pipe::Pipe;
+use raw_io::clear_readiness;
 use stream::Stream;
 
 /// Smallest splice of a bulk transfer, in bytes; a smaller one ends it. It is half of the full buffer that begins one,
@@ -70,110 +70,146 @@ use stream::Stream;
 const BULK_BYTES_MIN: usize = crate::worker::buffers::BUFFER_BYTES / 2;
 /// Age from which on a session is worth the four system calls that set its keepalive. It is far below the seconds after
 /// which the first probe is due.
-const SETTLED: Duration = Duration::from_secs(1);
+const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// Number of bytes that one direction moves before other tasks get their turn: about a third of a millisecond.
-const TURN_BYTES: u64 = 1024 * 1024;
+const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
 /// The facts about a session that had to be learned before it began.
-pub(crate) struct Before {
+pub(crate) struct Preamble {
     pub(crate) timer: Timer,
-    pub(crate) client: Visitor,
+    pub(crate) client: DownstreamInfo,
     /// Server name that the client asked for in its TLS hello.
-    pub(crate) name: Option<String>,
+    pub(crate) server_name: Option<String>,
     /// Bytes of the client that were read already.
-    pub(crate) read: Bytes,
+    pub(crate) buffered: Bytes,
 }
 
 /// Serves an accepted connection until it ends.
 #[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
 pub(crate) fn serve(
     worker: Rc<Worker>,
-    serving: Rc<LocalServing>,
+    config: Rc<WorkerConfig>,
     client: TcpStream,
-    mut admitted: Admitted,
+    mut admitted: AdmittedConnection,
 ) -> impl Future<Output = ()> {
     async move {
         let timer = worker.clock.timer();
         let peer = || client.peer_addr().ok().map(|peer| peer.ip());
-        let draft = Draft::of_session(&worker, &serving, || {
+        let record = RecordBuilder::for_session(&worker, &config, || {
             (peer(), client.local_addr().map_or(0, |local| local.port()), None)
         });
-        let trail = draft.as_deref().map(|draft| &draft.trail);
-        let session = match connect(&worker, serving, &timer, None, &peer, trail).await {
+        let attempt_log = record.as_deref().map(|record| &record.attempt_log);
+        let session = match connect(&worker, config, &timer, None, &peer, attempt_log).await {
             Ok(session) => session,
-            Err(end) => {
+            Err(reason) => {
                 reset_on_close(&client);
-                admitted.end(end);
-                draft.into_iter().for_each(|draft| draft.end_session(end.into(), 0, 0));
+                admitted.set_close_reason(reason);
+                record.into_iter().for_each(|record| record.finish_session(reason.into(), 0, 0));
                 return;
             }
         };
-        admitted.reached();
+        admitted.record_connected();
         let header = session.send_proxy.map(|version| proxy_header(&worker, version, &client, None));
-        let first = [header.unwrap_or_default(), Bytes::new()];
+        let prefixes = [header.unwrap_or_default(), Bytes::new()];
         // What the proxy itself sends was not received from the client.
-        let own = first[0].len() as u64;
+        let header_len = prefixes[0].len() as u64;
         let endpoint = &session.in_flight.0;
-        let late = Late { keepalive: endpoint.keepalive() };
+        let deferred = DeferredOptions { keepalive: endpoint.keepalive() };
         // A socket file has neither of the options.
-        let late = matches!(endpoint.address, Address::Inet(_)).then_some(late);
-        let carried = match session.upstream {
+        let deferred = matches!(endpoint.address, Address::Inet(_)).then_some(deferred);
+        let result = match session.upstream {
             Stream::Plain(upstream) => {
                 let streams = Streams { client, upstream };
-                carry(&worker, &timer, &streams, session.idle, &session.cells, first, late).await
+                copy_bidirectional(
+                    &worker,
+                    &timer,
+                    &streams,
+                    session.idle,
+                    &session.metrics,
+                    prefixes,
+                    deferred,
+                )
+                .await
             }
             upstream @ Stream::Tls(_) => {
-                late.iter().for_each(|late| late.set(upstream.tcp()));
+                deferred.iter().for_each(|deferred| deferred.apply(upstream.tcp()));
                 let (client, idle) = (client.into(), session.idle);
-                Box::pin(relay::join(&worker, &timer, client, upstream, idle, &session.cells, first)).await
+                Box::pin(relay::copy_streams(
+                    &worker,
+                    &timer,
+                    client,
+                    upstream,
+                    idle,
+                    &session.metrics,
+                    prefixes,
+                ))
+                .await
             }
         };
-        admitted.end(carried.end);
-        if let Some(draft) = draft {
-            draft.end_session(carried.end.into(), carried.up.saturating_sub(own), carried.down);
+        admitted.set_close_reason(result.reason);
+        if let Some(record) = record {
+            record.finish_session(
+                result.reason.into(),
+                result.bytes_up.saturating_sub(header_len),
+                result.bytes_down,
+            );
         }
     }
 }
 
 /// Serves a connection of which some bytes were read already, or which uses TLS.
-pub(crate) async fn serve_known(
+pub(crate) async fn serve_with_preamble(
     worker: Rc<Worker>,
-    serving: Rc<LocalServing>,
+    config: Rc<WorkerConfig>,
     client: Stream,
-    before: Before,
-    mut admitted: Admitted,
+    preamble: Preamble,
+    mut admitted: AdmittedConnection,
 ) {
-    let Before { timer, read, .. } = &before;
-    let draft = Draft::of_session(&worker, &serving, || {
-        let tls = before.client.tls.as_ref().and_then(|tls| tls.version);
-        (Some(before.client.peer.ip()), client.tcp().local_addr().map_or(0, |local| local.port()), tls)
+    let Preamble { timer, buffered, .. } = &preamble;
+    let record = RecordBuilder::for_session(&worker, &config, || {
+        let tls = preamble.client.tls.as_ref().and_then(|tls| tls.version);
+        (Some(preamble.client.peer.ip()), client.tcp().local_addr().map_or(0, |local| local.port()), tls)
     });
-    let trail = draft.as_deref().map(|draft| &draft.trail);
-    let peer = || Some(before.client.peer.ip());
-    let session = match connect(&worker, serving, timer, before.name.as_deref(), &peer, trail).await {
-        Ok(session) => session,
-        Err(end) => {
-            reset_on_close(client.tcp());
-            admitted.end(end);
-            draft.into_iter().for_each(|draft| draft.end_session(end.into(), 0, 0));
-            return;
-        }
-    };
-    let Session { upstream, idle, cells, send_proxy, in_flight, _pin, _active, _bond } = session;
-    Late { keepalive: in_flight.0.keepalive() }.set(upstream.tcp());
+    let attempt_log = record.as_deref().map(|record| &record.attempt_log);
+    let peer = || Some(preamble.client.peer.ip());
+    let session =
+        match connect(&worker, config, timer, preamble.server_name.as_deref(), &peer, attempt_log).await {
+            Ok(session) => session,
+            Err(reason) => {
+                reset_on_close(client.tcp());
+                admitted.set_close_reason(reason);
+                record.into_iter().for_each(|record| record.finish_session(reason.into(), 0, 0));
+                return;
+            }
+        };
+    let Session {
+        upstream,
+        idle,
+        metrics,
+        send_proxy,
+        in_flight,
+        _generation,
+        _upstream_guard,
+        _health_watch,
+    } = session;
+    DeferredOptions { keepalive: in_flight.0.keepalive() }.apply(upstream.tcp());
     let to_upstream = match send_proxy {
-        None => read.clone(),
+        None => buffered.clone(),
         Some(version) => {
-            let header = proxy_header(&worker, version, client.tcp(), Some(&before.client));
-            [header, read.clone()].concat().into()
+            let header = proxy_header(&worker, version, client.tcp(), Some(&preamble.client));
+            [header, buffered.clone()].concat().into()
         }
     };
-    let own = (to_upstream.len() - read.len()) as u64;
-    let first = [to_upstream, Bytes::new()];
-    let carried = relay::join(&worker, timer, client, upstream, idle, &cells, first).await;
-    admitted.end(carried.end);
-    if let Some(draft) = draft {
-        draft.end_session(carried.end.into(), carried.up.saturating_sub(own), carried.down);
+    let header_len = (to_upstream.len() - buffered.len()) as u64;
+    let prefixes = [to_upstream, Bytes::new()];
+    let result = relay::copy_streams(&worker, timer, client, upstream, idle, &metrics, prefixes).await;
+    admitted.set_close_reason(result.reason);
+    if let Some(record) = record {
+        record.finish_session(
+            result.reason.into(),
+            result.bytes_up.saturating_sub(header_len),
+            result.bytes_down,
+        );
     }
 }
 
@@ -181,122 +217,133 @@ pub(crate) async fn serve_known(
 struct Session {
     upstream: Stream,
     idle: Duration,
-    cells: Rc<AppCells>,
+    metrics: Rc<AppMetrics>,
     send_proxy: Option<ProxyVersion>,
-    _pin: Pin,
+    _generation: GenerationGuard,
     in_flight: InFlight,
-    _active: Active,
+    _upstream_guard: UpstreamGuard,
     /// Ends the session with the health of its endpoint, if the app asks for that.
-    _bond: Option<Bond>,
+    _health_watch: Option<HealthWatch>,
 }
 
 /// A task that ends a session when its endpoint is found dead. Dropping it ends only the task.
-struct Bond(AbortHandle);
+struct HealthWatch(AbortHandle);
 
-impl Bond {
-    fn new(life: &Arc<CancellationToken>, timer: &Timer) -> Bond {
-        let (life, session) = (Arc::clone(life), timer.cutter());
+impl HealthWatch {
+    fn new(down_token: &Arc<CancellationToken>, timer: &Timer) -> HealthWatch {
+        let (down_token, session) = (Arc::clone(down_token), timer.abort_handle());
         let task = spawn_local(async move {
-            life.cancelled().await;
-            session.cut();
+            down_token.cancelled().await;
+            session.abort();
         });
-        Bond(task.abort_handle())
+        HealthWatch(task.abort_handle())
     }
 }
 
-impl Drop for Bond {
+impl Drop for HealthWatch {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 /// An open upstream connection; counted until it is dropped.
-pub(crate) struct Active(Rc<AppCells>);
+pub(crate) struct UpstreamGuard(Rc<AppMetrics>);
 
-impl Active {
-    pub(crate) fn new(cells: &Rc<AppCells>) -> Active {
-        cells.upstream_active.up();
-        Active(Rc::clone(cells))
+impl UpstreamGuard {
+    pub(crate) fn new(metrics: &Rc<AppMetrics>) -> UpstreamGuard {
+        metrics.upstream_active.inc();
+        UpstreamGuard(Rc::clone(metrics))
     }
 }
 
-impl Drop for Active {
+impl Drop for UpstreamGuard {
     fn drop(&mut self) {
-        self.0.upstream_active.down();
+        self.0.upstream_active.dec();
     }
 }
 
 async fn connect(
     worker: &Worker,
-    serving: Rc<LocalServing>,
+    config: Rc<WorkerConfig>,
     timer: &Timer,
     name: Option<&str>,
     peer: &dyn Fn() -> Option<IpAddr>,
-    trail: Option<&Trail>,
-) -> Result<Session, End> {
-    let local = &serving.local;
-    let pin = local.pins.pin();
-    timer.uses(pin.generation());
+    attempt_log: Option<&AttemptLog>,
+) -> Result<Session, CloseReason> {
+    let local = &config.local;
+    let guard = local.users.acquire();
+    timer.set_generation(guard.generation());
     let timeouts = &local.generation.config.timeouts;
     let pool = match name {
-        Some(name) => local.generation.router.route(&Request::by_name(name)).and_then(|route| route.pool()),
+        Some(name) => local
+            .generation
+            .router
+            .route(&RouteRequest::from_server_name(name))
+            .and_then(|route| route.pool()),
         None => local.generation.default_pool,
     };
     let pool = pool.map(|pool| &local.pools[pool]);
-    let Some(pool) = pool else { return Err(no_target(&local.cells)) };
+    let Some(pool) = pool else { return Err(no_target(&local.metrics)) };
     // Behind a balancer that does not name its clients, all of them would have the same key.
-    let is_client = |ip: &IpAddr| !serving.serving.trusts(*ip) && !worker.shared.admission.is_balancer(*ip);
-    let key = pool.hash_on().and_then(|_whatever| peer()).filter(is_client).map(key::of_client);
+    let is_client = |ip: &IpAddr| !config.shared.trusts(*ip) && !worker.shared.admission.is_balancer(*ip);
+    let key = pool.hash_on().and_then(|_hash_on| peer()).filter(is_client).map(hash_key::hash_client_ip);
     let deadline = worker.clock.after(timeouts.connect);
     let mut attempts = Attempts::for_session(worker, pool, key, deadline);
-    attempts.trail = trail;
-    let mut chosen = match attempts.choose(worker) {
+    attempts.attempt_log = attempt_log;
+    let mut chosen = match attempts.pick(worker) {
         Ok(chosen) => chosen,
-        Err(Unchosen::Nobody) => return Err(no_target(&local.cells)),
-        Err(Unchosen::Full) => Box::pin(wait(worker, &serving, timer, &mut attempts)).await?,
+        Err(PickError::NoEndpoint) => return Err(no_target(&local.metrics)),
+        Err(PickError::AtCapacity) => {
+            Box::pin(wait_for_capacity(worker, &config, timer, &mut attempts)).await?
+        }
     };
     match attempts.connect(worker, timer, &mut chosen).await {
         Ok(upstream) => {
-            attempts.report(worker, &chosen, Outcome::Served);
-            trail.into_iter().for_each(|trail| trail.reached(&chosen.in_flight.0.address));
+            attempts.report(worker, &chosen, Outcome::Success);
+            attempt_log
+                .into_iter()
+                .for_each(|attempt_log| attempt_log.set_last_target(&chosen.in_flight.0.address));
             Ok(Session {
                 upstream,
                 idle: timeouts.tcp_idle,
-                cells: Rc::clone(&serving.app_cells),
+                metrics: Rc::clone(&config.app_metrics),
                 send_proxy: pool.config.send_proxy,
-                _active: Active::new(&local.cells),
-                _pin: pin,
-                _bond: attempts.life(&chosen).map(|life| Bond::new(life, timer)),
+                _upstream_guard: UpstreamGuard::new(&local.metrics),
+                _generation: guard,
+                _health_watch: attempts
+                    .session_token(&chosen)
+                    .map(|down_token| HealthWatch::new(down_token, timer)),
                 in_flight: chosen.in_flight,
             })
         }
-        Err(Unreachable::Cut) => Err(End::Cut),
-        Err(Unreachable::Failed | Unreachable::Timeout) => Err(End::NoTarget),
+        Err(ConnectError::Aborted) => Err(CloseReason::Cut),
+        Err(ConnectError::Failed | ConnectError::Timeout) => Err(CloseReason::NoTarget),
     }
 }
 
 /// Waits for an endpoint that has room.
-async fn wait(
+async fn wait_for_capacity(
     worker: &Worker,
-    serving: &LocalServing,
+    worker_config: &WorkerConfig,
     timer: &Timer,
     attempts: &mut Attempts<'_>,
-) -> Result<Chosen, End> {
-    let config = &serving.local.generation.config;
+) -> Result<PickedEndpoint, CloseReason> {
+    let config = &worker_config.local.generation.config;
     worker.clock.set(timer, worker.clock.after(config.limits.pending_timeout));
-    let waited = attempts.wait(worker, serving, |cx| worker.clock.poll_expired(timer, cx)).await;
-    attempts.until(worker.clock.after(config.timeouts.connect));
-    waited.map_err(|no_room| match no_room {
-        NoRoom::Nobody => no_target(&serving.local.cells),
-        NoRoom::TooMany => {
-            serving.local.cells.rejected_limit.one();
-            End::NoTarget
+    let waited =
+        attempts.wait_for_capacity(worker, worker_config, |cx| worker.clock.poll_expired(timer, cx)).await;
+    attempts.set_deadline(worker.clock.after(config.timeouts.connect));
+    waited.map_err(|error| match error {
+        QueueError::NoEndpoint => no_target(&worker_config.local.metrics),
+        QueueError::Full => {
+            worker_config.local.metrics.rejected_limit.inc();
+            CloseReason::NoTarget
         }
-        NoRoom::GaveUp(Expired::Cut) => End::Cut,
-        NoRoom::GaveUp(Expired::Deadline) => {
-            worker.limits.pending_timeout.one();
-            serving.local.cells.rejected_limit.one();
-            End::NoTarget
+        QueueError::Cancelled(Expiry::Aborted) => CloseReason::Cut,
+        QueueError::Cancelled(Expiry::Deadline) => {
+            worker.limit_metrics.pending_timeout.inc();
+            worker_config.local.metrics.rejected_limit.inc();
+            CloseReason::NoTarget
         }
     })
 }
@@ -306,34 +353,34 @@ pub(crate) fn proxy_header(
     worker: &Worker,
     version: ProxyVersion,
     stream: &TcpStream,
-    client: Option<&Visitor>,
+    client: Option<&DownstreamInfo>,
 ) -> Bytes {
     let peer = client.map(|client| client.peer).or_else(|| stream.peer_addr().ok());
     let local = client.and_then(|client| client.local).or_else(|| stream.local_addr().ok());
     let tls = client.and_then(|client| client.tls.as_ref());
     let id = format!("{:016x}{:016x}", worker.random(), worker.random());
-    let about = proxy_protocol::About {
+    let tlvs = proxy_protocol::Tlvs {
         alpn: tls.and_then(|tls| tls.alpn.as_deref()),
         authority: tls.and_then(|tls| tls.name.as_deref()),
-        ends_tls: tls.is_some(),
+        terminates_tls: tls.is_some(),
         unique_id: Some(id.as_bytes()),
         received: client.map_or(&[], |client| &client.tlvs),
     };
-    proxy_protocol::write(version, peer.zip(local), &about).into()
+    proxy_protocol::write(version, peer.zip(local), &tlvs).into()
 }
 
-fn no_target(cells: &AppCells) -> End {
-    cells.rejected_no_target.one();
-    End::NoTarget
+fn no_target(metrics: &AppMetrics) -> CloseReason {
+    metrics.rejected_no_target.inc();
+    CloseReason::NoTarget
 }
 
-/// Options that an upstream socket gets only once its session has lasted [`SETTLED`].
-struct Late {
+/// Options that an upstream socket gets only once its session has lasted [`KEEPALIVE_DELAY`].
+struct DeferredOptions {
     keepalive: Option<TcpKeepalive>,
 }
 
-impl Late {
-    fn set(&self, upstream: &TcpStream) {
+impl DeferredOptions {
+    fn apply(&self, upstream: &TcpStream) {
         let Some(keepalive) = &self.keepalive else { return };
         if let Err(error) = SockRef::from(upstream).set_tcp_keepalive(keepalive) {
             tracing::debug!(%error, "set keep-alive");
@@ -349,154 +396,162 @@ pub(crate) struct Streams {
 
 /// How a session ended, and how many bytes went to the upstream and to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Carried {
-    pub(crate) end: End,
-    pub(crate) up: u64,
-    pub(crate) down: u64,
+pub(crate) struct CopyResult {
+    pub(crate) reason: CloseReason,
+    pub(crate) bytes_up: u64,
+    pub(crate) bytes_down: u64,
 }
 
 /// Copies both ways until both have ended. `first` are bytes to send before anything is read: to the upstream, and to
 /// the client.
-pub(crate) async fn join(
+pub(crate) async fn copy_streams(
     worker: &Worker,
     timer: &Timer,
     streams: &Streams,
     idle: Duration,
-    cells: &AppCells,
-    first: [Bytes; 2],
-) -> Carried {
-    carry(worker, timer, streams, idle, cells, first, None).await
+    metrics: &AppMetrics,
+    prefixes: [Bytes; 2],
+) -> CopyResult {
+    copy_bidirectional(worker, timer, streams, idle, metrics, prefixes, None).await
 }
 
-/// Does the same as [`join`], and sets `late` options on the upstream socket.
-async fn carry(
+/// Does the same as [`copy_streams`], and sets `late` options on the upstream socket.
+async fn copy_bidirectional(
     worker: &Worker,
     timer: &Timer,
     streams: &Streams,
     idle: Duration,
-    cells: &AppCells,
-    first: [Bytes; 2],
-    late: Option<Late>,
-) -> Carried {
-    let [to_upstream, to_client] = first;
+    metrics: &AppMetrics,
+    prefixes: [Bytes; 2],
+    deferred: Option<DeferredOptions>,
+) -> CopyResult {
+    let [to_upstream, to_client] = prefixes;
     // Number of bytes that the proxy itself sends first.
     let preface = to_upstream.len() as u64;
     let mut has_begun = false;
-    let mut up = Half::new(to_upstream, &cells.received_client, &cells.sent_upstream);
-    let mut down = Half::new(to_client, &cells.received_upstream, &cells.sent_client);
-    up.is_delayed = late.is_some();
-    let mut late_at = if late.is_some() { worker.clock.after(SETTLED) } else { NEVER };
+    let mut up = Direction::new(to_upstream, &metrics.received_client, &metrics.sent_upstream);
+    let mut down = Direction::new(to_client, &metrics.received_upstream, &metrics.sent_client);
+    up.is_nagle_enabled = deferred.is_some();
+    let mut deferred_at = if deferred.is_some() { worker.clock.after(KEEPALIVE_DELAY) } else { NEVER };
     let mut idle_at = worker.clock.after(idle);
-    worker.clock.set(timer, idle_at.min(late_at));
+    worker.clock.set(timer, idle_at.min(deferred_at));
     let Streams { client, upstream } = streams;
     // A side that has sent everything is not read any more. Without these futures, its reset would go unnoticed while
     // the other direction is idle.
-    let mut client_broke = pin!(client.ready(Interest::ERROR));
-    let mut upstream_broke = pin!(upstream.ready(Interest::ERROR));
-    let mut ending = Ending::default();
+    let mut client_error = pin!(client.ready(Interest::ERROR));
+    let mut upstream_error = pin!(upstream.ready(Interest::ERROR));
+    let mut tracker = CloseTracker::default();
     let mut queues = SendQueues::default();
-    let end = poll_fn(|cx| {
-        let before = up.moved + down.moved;
-        let one = up.poll(cx, worker, client, upstream, down.progress);
-        let other = down.poll(cx, worker, upstream, client, up.progress);
-        if let Some(end) = ending.after(one, other) {
-            return Poll::Ready(end);
+    let reason = poll_fn(|cx| {
+        let before = up.bytes_written + down.bytes_written;
+        let up_result = up.poll(cx, worker, client, upstream, down.state);
+        let down_result = down.poll(cx, worker, upstream, client, up.state);
+        if let Some(reason) = tracker.update(up_result, down_result) {
+            return Poll::Ready(reason);
         }
-        match (one, other) {
-            (Poll::Ready(_), Poll::Pending) if client_broke.as_mut().poll(cx).is_ready() => {
-                return Poll::Ready(End::Reset);
+        match (up_result, down_result) {
+            (Poll::Ready(_), Poll::Pending) if client_error.as_mut().poll(cx).is_ready() => {
+                return Poll::Ready(CloseReason::ClientReset);
             }
-            (Poll::Pending, Poll::Ready(_)) if upstream_broke.as_mut().poll(cx).is_ready() => {
-                return Poll::Ready(End::Broken);
+            (Poll::Pending, Poll::Ready(_)) if upstream_error.as_mut().poll(cx).is_ready() => {
+                return Poll::Ready(CloseReason::Aborted);
             }
             _ => {}
         }
-        if up.moved + down.moved != before {
-            if !has_begun && up.moved > preface {
+        if up.bytes_written + down.bytes_written != before {
+            if !has_begun && up.bytes_written > preface {
                 has_begun = true;
-                cells.begun.one();
+                metrics.started.inc();
             }
             queues = SendQueues::default();
             idle_at = worker.clock.after(idle);
-            worker.clock.set(timer, idle_at.min(late_at));
+            worker.clock.set(timer, idle_at.min(deferred_at));
         }
         let expired = ready!(worker.clock.poll_expired(timer, cx));
-        if expired == Expired::Deadline
+        if expired == Expiry::Deadline
             && worker.clock.now() >= idle_at
-            && queues.are_draining([client, upstream].map(delivery::undelivered))
+            && queues.are_draining([client, upstream].map(linger::undelivered))
         {
             idle_at = worker.clock.after(idle);
         }
-        if expired == Expired::Deadline && worker.clock.now() < idle_at {
-            late_at = NEVER;
-            late.iter().for_each(|late| late.set(upstream));
+        if expired == Expiry::Deadline && worker.clock.now() < idle_at {
+            deferred_at = NEVER;
+            deferred.iter().for_each(|deferred| deferred.apply(upstream));
             worker.clock.set(timer, idle_at);
-            return worker.clock.poll_expired(timer, cx).map(End::from);
+            return worker.clock.poll_expired(timer, cx).map(CloseReason::from);
         }
-        Poll::Ready(End::from(expired))
+        Poll::Ready(CloseReason::from(expired))
     })
     .await;
-    up.free(worker);
-    down.free(worker);
-    let moved = [up.moved, down.moved];
-    match end {
-        End::Reset => delivery::complete(worker, timer, upstream).await,
-        End::Broken => delivery::complete(worker, timer, client).await,
+    up.release_buffers(worker);
+    down.release_buffers(worker);
+    let written = [up.bytes_written, down.bytes_written];
+    match reason {
+        CloseReason::ClientReset => linger::wait_delivered(worker, timer, upstream).await,
+        CloseReason::Aborted => linger::wait_delivered(worker, timer, client).await,
         // The kernel would deliver the rest by itself, but the process must not exit before that.
-        End::Done if worker.is_stopping() => {
-            delivery::complete(worker, timer, client).await;
-            delivery::complete(worker, timer, upstream).await;
+        CloseReason::Done if worker.is_stopping() => {
+            linger::wait_delivered(worker, timer, client).await;
+            linger::wait_delivered(worker, timer, upstream).await;
         }
-        End::Done | End::Idle | End::Cut | End::NoTarget => {}
+        CloseReason::Done | CloseReason::Idle | CloseReason::Cut | CloseReason::NoTarget => {}
     }
-    if end != End::Done {
+    if reason != CloseReason::Done {
         reset_on_close(client);
         reset_on_close(upstream);
     }
-    Carried { end, up: moved[0], down: moved[1] }
+    CopyResult { reason, bytes_up: written[0], bytes_down: written[1] }
 }
 
 /// The end of a direction that has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Broke {
+pub(crate) enum CopyError {
     Source,
     Sink,
 }
 
 /// Decides how a session ends, from the state of its two directions.
 #[derive(Default)]
-pub(crate) struct Ending {
+pub(crate) struct CloseTracker {
     /// Set once a side accepts no more data. It may have sent something before that.
-    broke: Option<End>,
+    write_failure: Option<CloseReason>,
 }
 
-impl Ending {
+impl CloseTracker {
     /// Returns the end of the session; `None` while it goes on. `up` is the direction from the client to the target.
-    pub(crate) fn after(
+    pub(crate) fn update(
         &mut self,
-        up: Poll<Result<(), Broke>>,
-        down: Poll<Result<(), Broke>>,
-    ) -> Option<End> {
+        up: Poll<Result<(), CopyError>>,
+        down: Poll<Result<(), CopyError>>,
+    ) -> Option<CloseReason> {
         match (up, down) {
             // Everything that this side has sent was passed on.
-            (Poll::Ready(Err(Broke::Source)), _) => return Some(self.broke.unwrap_or(End::Reset)),
-            (_, Poll::Ready(Err(Broke::Source))) => return Some(self.broke.unwrap_or(End::Broken)),
-            (_, Poll::Ready(Err(Broke::Sink))) => self.broke = self.broke.or(Some(End::Reset)),
-            (Poll::Ready(Err(Broke::Sink)), _) => self.broke = self.broke.or(Some(End::Broken)),
+            (Poll::Ready(Err(CopyError::Source)), _) => {
+                return Some(self.write_failure.unwrap_or(CloseReason::ClientReset));
+            }
+            (_, Poll::Ready(Err(CopyError::Source))) => {
+                return Some(self.write_failure.unwrap_or(CloseReason::Aborted));
+            }
+            (_, Poll::Ready(Err(CopyError::Sink))) => {
+                self.write_failure = self.write_failure.or(Some(CloseReason::ClientReset))
+            }
+            (Poll::Ready(Err(CopyError::Sink)), _) => {
+                self.write_failure = self.write_failure.or(Some(CloseReason::Aborted))
+            }
             (Poll::Ready(Ok(())) | Poll::Pending, Poll::Ready(Ok(())) | Poll::Pending) => {}
         }
-        let has_ended = match self.broke {
+        let has_ended = match self.write_failure {
             None => up.is_ready() && down.is_ready(),
-            Some(End::Broken) => down.is_ready(),
+            Some(CloseReason::Aborted) => down.is_ready(),
             Some(_) => up.is_ready(),
         };
-        has_ended.then(|| self.broke.unwrap_or(End::Done))
+        has_ended.then(|| self.write_failure.unwrap_or(CloseReason::Done))
     }
 }
 
 /// One direction of a session.
-struct Half<'a> {
-    first: Bytes,
+struct Direction<'a> {
+    prefix: Bytes,
     /// Held only while there are bytes in it, or while there may be more to read.
     buffer: Option<Buffer>,
     filled: Range<usize>,
@@ -506,36 +561,36 @@ struct Half<'a> {
     is_bulk: bool,
     /// Whether the kernel still holds back small writes while data is unacknowledged (Nagle's algorithm, RFC 1122
     /// §4.2.3.4). This does not affect the first write, and many sessions have no other.
-    is_delayed: bool,
+    is_nagle_enabled: bool,
     /// Whether the last write has found the socket full. Until then nobody asks whether it has room.
     is_blocked: bool,
-    progress: Progress,
-    moved: u64,
-    received: &'a Count,
-    sent: &'a Count,
+    state: DirectionState,
+    bytes_written: u64,
+    received: &'a LocalCounter,
+    sent: &'a LocalCounter,
 }
 
 /// The state of one direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum DirectionState {
     Open,
     /// Everything was read, but not everything was written.
     Draining,
     Done,
 }
 
-impl<'a> Half<'a> {
-    fn new(first: Bytes, received: &'a Count, sent: &'a Count) -> Half<'a> {
-        Half {
-            first,
+impl<'a> Direction<'a> {
+    fn new(prefix: Bytes, received: &'a LocalCounter, sent: &'a LocalCounter) -> Direction<'a> {
+        Direction {
+            prefix,
             buffer: None,
             filled: 0..0,
             pipe: None,
             is_bulk: false,
-            is_delayed: false,
+            is_nagle_enabled: false,
             is_blocked: false,
-            progress: Progress::Open,
-            moved: 0,
+            state: DirectionState::Open,
+            bytes_written: 0,
             received,
             sent,
         }
@@ -548,38 +603,38 @@ impl<'a> Half<'a> {
         worker: &Worker,
         from: &TcpStream,
         to: &TcpStream,
-        opposite: Progress,
-    ) -> Poll<Result<(), Broke>> {
-        let turn = self.moved + TURN_BYTES;
+        opposite: DirectionState,
+    ) -> Poll<Result<(), CopyError>> {
+        let yield_at = self.bytes_written + YIELD_AFTER_BYTES;
         loop {
-            if self.progress == Progress::Done {
+            if self.state == DirectionState::Done {
                 return Poll::Ready(Ok(()));
             }
             if ready!(self.write(cx, to)).is_err() {
                 // The other direction then ends with a reset, and nothing that looks like a regular end may precede it.
-                self.progress = Progress::Done;
-                return Poll::Ready(Err(Broke::Sink));
+                self.state = DirectionState::Done;
+                return Poll::Ready(Err(CopyError::Sink));
             }
-            if self.progress == Progress::Draining {
-                self.free(worker);
+            if self.state == DirectionState::Draining {
+                self.release_buffers(worker);
                 // The last direction to end leaves this to the close. Nothing is left to be read there, so the close
                 // sends a FIN as well.
-                if opposite != Progress::Done {
-                    SockRef::from(to).shutdown(Shutdown::Write).map_err(|_| Broke::Sink)?;
+                if opposite != DirectionState::Done {
+                    SockRef::from(to).shutdown(Shutdown::Write).map_err(|_| CopyError::Sink)?;
                 }
-                self.progress = Progress::Done;
+                self.state = DirectionState::Done;
                 continue;
             }
-            let others_wait = self.moved >= turn;
-            if others_wait {
+            let should_yield = self.bytes_written >= yield_at;
+            if should_yield {
                 cx.waker().wake_by_ref();
             }
             // Readiness is checked first, so that an idle session holds no buffer.
-            if others_wait || from.poll_read_ready(cx).map_err(|_| Broke::Source)?.is_pending() {
-                self.free(worker);
+            if should_yield || from.poll_read_ready(cx).map_err(|_| CopyError::Source)?.is_pending() {
+                self.release_buffers(worker);
                 return Poll::Pending;
             }
-            self.read(worker, from).map_err(|_| Broke::Source)?;
+            self.read(worker, from).map_err(|_| CopyError::Source)?;
         }
     }
 
@@ -590,18 +645,18 @@ impl<'a> Half<'a> {
         let buffer = self.buffer.get_or_insert_with(|| worker.buffers.take());
         buffer.clear();
         self.filled = 0..0;
-        match buffer.read_with(|memory| direct::receive(from, memory)) {
-            Ok(0) => self.progress = Progress::Draining,
+        match buffer.read_with(|memory| raw_io::receive(from, memory)) {
+            Ok(0) => self.state = DirectionState::Draining,
             Ok(n) => {
                 self.filled = 0..n;
                 self.received.add(n as u64);
                 self.is_bulk = buffer.is_full();
                 if !self.is_bulk {
-                    forget_readiness(from, Interest::READABLE);
+                    clear_readiness(from, Interest::READABLE);
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                forget_readiness(from, Interest::READABLE)
+                clear_readiness(from, Interest::READABLE)
             }
             Err(error) => return Err(error),
         }
@@ -633,60 +688,60 @@ impl<'a> Half<'a> {
                 ready!(to.poll_write_ready(cx))?;
                 self.is_blocked = false;
             }
-            if self.is_delayed && self.moved > 0 {
+            if self.is_nagle_enabled && self.bytes_written > 0 {
                 to.set_nodelay(true)?;
-                self.is_delayed = false;
+                self.is_nagle_enabled = false;
             }
             match self.try_write(to) {
                 Ok(n) => {
-                    self.moved += n as u64;
+                    self.bytes_written += n as u64;
                     self.sent.add(n as u64);
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.block(to),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.mark_blocked(to),
                 Err(error) => return Poll::Ready(Err(error)),
             }
         }
         Poll::Ready(Ok(()))
     }
 
-    fn block(&mut self, to: &TcpStream) {
+    fn mark_blocked(&mut self, to: &TcpStream) {
         self.is_blocked = true;
-        forget_readiness(to, Interest::WRITABLE);
+        clear_readiness(to, Interest::WRITABLE);
     }
 
     fn has_bytes(&self) -> bool {
-        let piped = self.pipe.as_ref().map_or(0, Pipe::held);
-        !self.first.is_empty() || !self.filled.is_empty() || piped > 0
+        let piped = self.pipe.as_ref().map_or(0, Pipe::buffered);
+        !self.prefix.is_empty() || !self.filled.is_empty() || piped > 0
     }
 
     fn try_write(&mut self, to: &TcpStream) -> io::Result<usize> {
-        if let Some(pipe) = self.pipe.as_mut().filter(|pipe| pipe.held() > 0) {
+        if let Some(pipe) = self.pipe.as_mut().filter(|pipe| pipe.buffered() > 0) {
             return pipe.drain(to.as_fd());
         }
         let bytes: &[u8] = match &self.buffer {
-            Some(buffer) if self.first.is_empty() => &buffer[self.filled.clone()],
-            Some(_) | None => &self.first,
+            Some(buffer) if self.prefix.is_empty() => &buffer[self.filled.clone()],
+            Some(_) | None => &self.prefix,
         };
         let all = bytes.len();
-        let n = direct::send(to, bytes)?;
-        if self.first.is_empty() {
+        let n = raw_io::send(to, bytes)?;
+        if self.prefix.is_empty() {
             self.filled.start += n;
         } else {
-            self.first.advance(n);
+            self.prefix.advance(n);
         }
         if n < all {
-            self.block(to);
+            self.mark_blocked(to);
         }
         Ok(n)
     }
 
     /// Returns the buffer and the pipe to the worker.
-    fn free(&mut self, worker: &Worker) {
+    fn release_buffers(&mut self, worker: &Worker) {
         if let Some(buffer) = self.buffer.take() {
-            worker.buffers.give(buffer);
+            worker.buffers.put(buffer);
         }
         if let Some(pipe) = self.pipe.take() {
-            worker.pipes.give(pipe);
+            worker.pipes.release(pipe);
         }
         self.filled = 0..0;
     }

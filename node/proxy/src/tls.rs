@@ -23,23 +23,23 @@ use crate::{
     certificate::store::{Entry, Store},
     config::{TlsConfig, TlsVersion},
     metrics,
-    worker::file::Print,
+    worker::file_watch::FileStamp,
 };
 
 pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod client_auth;
 mod client_verifier;
+pub(crate) mod error;
 pub(crate) mod failure;
 pub(crate) mod files;
 mod no_verification;
 pub(crate) mod pem;
-pub(crate) mod refusal;
 mod resolver;
 pub(crate) mod upstream;
 
 use client_auth::{ClientPolicy, Policy};
-use resolver::{ForAddress, Resolver};
+use resolver::{AddressResolver, Resolver};
 
 /// The TLS settings of one port.
 pub(crate) struct Tls {
@@ -48,7 +48,7 @@ pub(crate) struct Tls {
     /// The id of the current policy, which every request compares.
     policy_id: AtomicU64,
     /// The files that were read, and in which state. `None` once the policy comes from another process instead.
-    prints: Mutex<Option<Vec<Print>>>,
+    file_stamps: Mutex<Option<Vec<FileStamp>>>,
 }
 
 /// What was loaded from the files of a port.
@@ -60,15 +60,15 @@ pub(crate) struct Settings {
 
 impl Tls {
     /// Reads the files that `config` names. `before`: the same port in an earlier generation, whose tickets stay good.
-    pub(crate) fn load(config: &TlsConfig, before: Option<&Tls>) -> Result<Tls, String> {
+    pub(crate) fn load(config: &TlsConfig, previous: Option<&Tls>) -> Result<Tls, String> {
         // Taken before the files are read, so that a change in between is found the next time.
-        let prints = files::prints(config);
-        let current = Settings::load(config, before.map(Tls::current).as_deref())?;
+        let stamps = files::file_stamps(config);
+        let current = Settings::load(config, previous.map(Tls::current).as_deref())?;
         Ok(Tls {
             config: config.clone(),
             policy_id: AtomicU64::new(current.policy.id),
             current: ArcSwap::from_pointee(current),
-            prints: Mutex::new(Some(prints)),
+            file_stamps: Mutex::new(Some(stamps)),
         })
     }
 
@@ -88,14 +88,14 @@ impl Tls {
 
     /// Reads the files again if they have changed. If they are not in order, the old certificates stay.
     pub(crate) fn refresh(&self) {
-        let mut prints = self.prints.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(prints) = prints.as_mut() else { return };
-        let now = files::prints(&self.config);
-        if now == *prints {
+        let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(stamps) = stamps.as_mut() else { return };
+        let latest = files::file_stamps(&self.config);
+        if latest == *stamps {
             return;
         }
         // Remembered even if the files are not in order, so that a bad file is reported only once.
-        *prints = now;
+        *stamps = latest;
         match Settings::load(&self.config, Some(&self.current())) {
             Ok(current) => {
                 self.publish(current);
@@ -111,14 +111,14 @@ impl Tls {
 
     /// Replaces the client policy with one that does not come from the files, which are not read any more.
     pub(crate) fn enforce(&self, source: &Arc<ClientPolicy>) -> Result<(), String> {
-        let mut prints = self.prints.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = self.current();
-        if before.policy.source.as_ref() != Some(source) {
+        let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = self.current();
+        if previous.policy.source.as_ref() != Some(source) {
             let policy =
                 Policy::new(Some(Arc::clone(source)), Path::new("client_ca"), Path::new("client_crl"))?;
-            self.publish(Settings::new(&self.config, Arc::clone(&before.resolver), policy, None)?);
+            self.publish(Settings::new(&self.config, Arc::clone(&previous.resolver), policy, None)?);
         }
-        *prints = None;
+        *stamps = None;
         Ok(())
     }
 
@@ -130,17 +130,17 @@ impl Tls {
 }
 
 impl Settings {
-    fn load(config: &TlsConfig, before: Option<&Settings>) -> Result<Settings, String> {
+    fn load(config: &TlsConfig, previous: Option<&Settings>) -> Result<Settings, String> {
         let resolver = Arc::new(Resolver::load(config)?);
-        let policy = Policy::load(config, before.map(|before| &before.policy))?;
-        Settings::new(config, resolver, policy, before)
+        let policy = Policy::load(config, previous.map(|previous| &previous.policy))?;
+        Settings::new(config, resolver, policy, previous)
     }
 
     fn new(
         config: &TlsConfig,
         resolver: Arc<Resolver>,
         policy: Arc<Policy>,
-        before: Option<&Settings>,
+        previous: Option<&Settings>,
     ) -> Result<Settings, String> {
         let builder = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(versions(config.min_version))
@@ -154,8 +154,8 @@ impl Settings {
         // The client's ticket holds everything that a resumption needs, so nothing has to be stored here.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         // A ticket vouches for the verification of its client, so it does not outlast the policy.
-        server.ticketer = match before.filter(|before| before.policy.id == policy.id) {
-            Some(before) => Arc::clone(&before.server.ticketer),
+        server.ticketer = match previous.filter(|previous| previous.policy.id == policy.id) {
+            Some(previous) => Arc::clone(&previous.server.ticketer),
             None => rustls::crypto::aws_lc_rs::Ticketer::new().map_err(|error| error.to_string())?,
         };
         Ok(Settings { server: Arc::new(server), resolver, policy })
@@ -168,7 +168,7 @@ impl Settings {
             return Arc::clone(&self.server);
         };
         let mut server = ServerConfig::clone(&self.server);
-        server.cert_resolver = Arc::new(ForAddress { resolver: Arc::clone(&self.resolver), address });
+        server.cert_resolver = Arc::new(AddressResolver { resolver: Arc::clone(&self.resolver), address });
         Arc::new(server)
     }
 }

@@ -34,21 +34,21 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    accept::edge,
-    port::{LocalPort, LocalTenant},
-    serving::{
-        generation::{LocalServing, Unchosen},
-        session::{Admitted, End},
+    accept::listener_filters,
+    generation::{
+        session::{AdmittedConnection, CloseReason},
+        state::{PickError, WorkerConfig},
     },
-    socket::{PortSockets, itself::refuse_itself},
+    port::{LocalBinding, LocalPort},
+    socket::{PortSockets, self_connect::reject_self_connect},
     upstream::{
         connect::{Attempts, Outcome},
-        key,
+        hash_key,
     },
     worker::{
         Worker,
-        clock::{Expired, NEVER, Timer, millis},
-        watched,
+        clock::{Expiry, NEVER, Timer, millis},
+        epoll_set,
     },
 };
 
@@ -57,31 +57,31 @@ mod session;
 
 pub(crate) use batch::Batch;
 use batch::{BATCH, Reply};
-use session::{Again, Flow, Life, Session};
+use session::{FlowKey, RetrySession, Session, SessionState};
 
 /// Time between two looks at sessions that may be over. Each look is at a part of them.
-const LOOK: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of looks that reach every session.
-const LOOKS: usize = 10;
+const SWEEP_STEPS: usize = 10;
 /// How long the socket of a finished request is kept for the client's next one, in milliseconds.
-const KEPT_MILLIS: u64 = 1_000;
+const IDLE_SOCKET_MILLIS: u64 = 1_000;
 /// Largest number of sockets that are kept so. Clients that use a new port for each request need none of them.
-const KEPT_MAX: usize = 256;
+const IDLE_SOCKETS_MAX: usize = 256;
 /// Number of sockets with answers that are handled in one go.
-const EVENTS: usize = 64;
+const EVENTS_PER_POLL: usize = 64;
 /// Number of datagrams of one target that are taken in one go.
-const ANSWERS: usize = 4;
+const RESPONSES_PER_READ: usize = 4;
 /// Largest number of targets that a datagram is sent to, one after the other, because they refuse it.
 const TRIES_MAX: usize = 8;
 /// Number of errors that are skipped on one socket in one go. Reading resumes with its next event.
 const ICMP_ERRORS_MAX: usize = 8;
 
 /// The requests to end a port.
-pub(crate) struct Ends {
+pub(crate) struct ShutdownSignals {
     /// No new sessions may begin.
     pub(crate) close: CancellationToken,
     /// The sessions that are left must end.
-    pub(crate) hurry: CancellationToken,
+    pub(crate) abort: CancellationToken,
 }
 
 /// Serves a port until it is asked to close, and until the last of its sessions has ended then.
@@ -90,23 +90,24 @@ pub(crate) async fn serve(
     port: Rc<LocalPort>,
     socket: std::net::UdpSocket,
     sockets: Arc<PortSockets>,
-    ends: Ends,
+    signals: ShutdownSignals,
 ) -> io::Result<()> {
     let mut relay = Relay::new(worker, port, socket)?;
-    let (mut closes, mut hurries) = (pin!(ends.close.cancelled()), pin!(ends.hurry.cancelled()));
+    let (mut close_signal, mut abort_signal) =
+        (pin!(signals.close.cancelled()), pin!(signals.abort.cancelled()));
     poll_fn(|cx| {
         // What has arrived until now is still served.
-        relay.carry(cx);
-        if !relay.is_closing && closes.as_mut().poll(cx).is_ready() {
-            assert!(!relay.port.fails.take(), "asked to fail");
+        relay.relay_datagrams(cx);
+        if !relay.is_closing && close_signal.as_mut().poll(cx).is_ready() {
+            assert!(!relay.port.inject_panic.take(), "asked to fail");
             relay.is_closing = true;
             // Another process takes the datagrams of the clients from now on.
-            relay.is_deaf = sockets.is_passed_on();
+            relay.is_handed_off = sockets.is_handed_off();
         }
-        if relay.is_closing && hurries.as_mut().poll(cx).is_ready() {
-            relay.end_all(|_| true);
+        if relay.is_closing && abort_signal.as_mut().poll(cx).is_ready() {
+            relay.abort_sessions(|_| true);
         }
-        if relay.is_closing && relay.lives == 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
+        if relay.is_closing && relay.active_count == 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await
 }
@@ -117,26 +118,26 @@ struct Relay {
     port: Rc<LocalPort>,
     socket: UdpSocket,
     sessions: Slab<Session>,
-    by_flow: HashMap<Flow, usize>,
+    by_flow: HashMap<FlowKey, usize>,
     /// Number of sessions that have not ended; the others are only sockets that are kept.
-    lives: usize,
+    active_count: usize,
     /// Number of sessions that take all datagrams of their clients.
-    lasting: usize,
+    per_client_count: usize,
     /// Sessions that have ended, the oldest first, each with the number of its end.
-    kept: VecDeque<(usize, u64)>,
-    ended: u64,
+    idle_sockets: VecDeque<(usize, u64)>,
+    close_seq: u64,
     /// Watches the sockets of the sessions; made with the first one.
-    targets: Option<Targets>,
+    poller: Option<TargetPoller>,
     registry: Option<mio::Registry>,
     /// Generations that sessions use or have used, so that these can be cut.
     generations: Vec<(u64, Timer)>,
-    look: Timer,
-    next: usize,
+    sweep_timer: Timer,
+    sweep_cursor: usize,
     is_closing: bool,
-    is_deaf: bool,
+    is_handed_off: bool,
 }
 
-struct Targets {
+struct TargetPoller {
     poll: AsyncFd<mio::Poll>,
     events: Events,
 }
@@ -144,62 +145,62 @@ struct Targets {
 /// Answers that lie in the batch and are not sent yet.
 #[derive(Default)]
 struct Replies {
-    all: Vec<Reply>,
+    pending: Vec<Reply>,
     /// The first free slot of the batch.
-    free: usize,
+    next_slot: usize,
 }
 
 impl Relay {
     fn new(worker: Rc<Worker>, port: Rc<LocalPort>, socket: std::net::UdpSocket) -> io::Result<Relay> {
-        let at = socket.local_addr()?;
-        batch::prepare(socket.as_fd(), at.is_ipv6(), at.ip().is_unspecified())?;
+        let address = socket.local_addr()?;
+        batch::prepare(socket.as_fd(), address.is_ipv6(), address.ip().is_unspecified())?;
         Ok(Relay {
-            look: worker.clock.timer(),
+            sweep_timer: worker.clock.timer(),
             socket: UdpSocket::from_std(socket)?,
             worker,
             port,
             sessions: Slab::new(),
             by_flow: HashMap::new(),
-            lives: 0,
-            lasting: 0,
-            kept: VecDeque::new(),
-            ended: 0,
-            targets: None,
+            active_count: 0,
+            per_client_count: 0,
+            idle_sockets: VecDeque::new(),
+            close_seq: 0,
+            poller: None,
             registry: None,
             generations: Vec::new(),
-            next: 0,
+            sweep_cursor: 0,
             is_closing: false,
-            is_deaf: false,
+            is_handed_off: false,
         })
     }
 
     /// Carries what has arrived, up to a batch in each direction before other tasks get their turn.
-    fn carry(&mut self, cx: &mut Context<'_>) {
+    fn relay_datagrams(&mut self, cx: &mut Context<'_>) {
         let mut batch = self.worker.datagrams.take().unwrap_or_default();
-        let has_more = [self.take_requests(cx, &mut batch), self.take_answers(cx, &mut batch)];
+        let has_more = [self.relay_requests(cx, &mut batch), self.relay_responses(cx, &mut batch)];
         batch.clear();
         self.worker.datagrams.set(Some(batch));
-        self.look_at_time(cx);
+        self.poll_timers(cx);
         if has_more.contains(&true) {
             cx.waker().wake_by_ref();
         }
     }
 
     /// Carries datagrams of clients. Returns whether there may be more.
-    fn take_requests(&mut self, cx: &mut Context<'_>, batch: &mut Batch) -> bool {
-        while !self.is_deaf && self.socket.poll_recv_ready(cx).is_ready() {
+    fn relay_requests(&mut self, cx: &mut Context<'_>, batch: &mut Batch) -> bool {
+        while !self.is_handed_off && self.socket.poll_recv_ready(cx).is_ready() {
             let receive = || batch.receive(self.socket.as_fd(), 0, BATCH);
             let count = match self.socket.try_io(Interest::READABLE, receive) {
                 Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                 Err(error) => {
-                    tracing::debug!(port = self.port.slot.port, %error, "receive datagrams");
+                    tracing::debug!(port = self.port.listener.port, %error, "receive datagrams");
                     return true;
                 }
             };
             for slot in 0..count {
                 let Some(received) = batch.received(slot) else { continue };
-                let flow = Flow { client: received.from, local: received.to, way: None };
+                let flow = FlowKey { client: received.from, local: received.to, route: None };
                 self.forward(flow, batch.bytes(slot, received.length), received.segment);
             }
             if count == BATCH {
@@ -214,154 +215,168 @@ impl Relay {
     }
 
     /// Sends a datagram of a client to the target of its session, or begins a session.
-    fn forward(&mut self, flow: Flow, bytes: &[u8], segment: usize) {
-        if self.lasting > 0
+    fn forward(&mut self, flow: FlowKey, bytes: &[u8], segment: usize) {
+        if self.per_client_count > 0
             && let Some(&id) = self.by_flow.get(&flow)
         {
-            self.pass(id, bytes, segment);
+            self.send_to_target(id, bytes, segment);
         } else if !self.is_closing {
-            self.begin(flow, bytes, segment, None);
+            self.start_session(flow, bytes, segment, None);
         }
     }
 
     /// Finds or begins the session of a datagram, and sends the datagram there. `again` is what is left of a session
     /// whose target has refused the same datagram.
-    fn begin(&mut self, flow: Flow, bytes: &[u8], segment: usize, again: Option<Again>) {
+    fn start_session(&mut self, flow: FlowKey, bytes: &[u8], segment: usize, retry: Option<RetrySession>) {
         let worker = Rc::clone(&self.worker);
         // A port listens only once a generation serves it, and closes before that is taken away.
-        let Some(tenant) = self.port.first() else { return };
-        let serving = tenant.choose(&worker, edge::peer(&worker, flow.client));
-        let (local, client) = (&serving.local, flow.client.ip());
+        let Some(binding) = self.port.first() else { return };
+        let config = binding.choose(&worker, listener_filters::peer_split_key(&worker, flow.client));
+        let (local, client) = (&config.local, flow.client.ip());
         let pool = local.generation.default_pool.map(|pool| &local.pools[pool]);
         let is_client = !worker.shared.admission.is_balancer(client);
-        let mut again = again.unwrap_or_default();
+        let mut retry = retry.unwrap_or_default();
         loop {
             let attempts = pool.map(|pool| {
-                let key = pool.hash_on().filter(|_| is_client).map(|_| key::of_client(client));
+                let key = pool.hash_on().filter(|_| is_client).map(|_| hash_key::hash_client_ip(client));
                 let mut attempts = Attempts::for_session(&worker, pool, key, NEVER);
-                attempts.avoid(&again.tried);
+                attempts.exclude(&retry.tried);
                 attempts
             });
-            let chosen = attempts.as_ref().map_or(Err(Unchosen::Nobody), |attempts| attempts.choose(&worker));
-            let held = match (chosen, &attempts) {
-                (Ok(chosen), Some(attempts)) => attempts.hold(chosen),
-                (Err(why), _) => return self.refuse(&tenant, &serving, flow, again, why),
+            let chosen =
+                attempts.as_ref().map_or(Err(PickError::NoEndpoint), |attempts| attempts.pick(&worker));
+            let picked = match (chosen, &attempts) {
+                (Ok(chosen), Some(attempts)) => attempts.session_endpoint(chosen),
+                (Err(pick_error), _) => return self.reject(&binding, &config, flow, retry, pick_error),
                 (Ok(_), None) => return,
             };
-            let answers = serving.serving.answers;
-            let way = (answers > 0).then(|| (Rc::as_ptr(held.endpoint()).addr(), local.generation.uid));
-            let flow = Flow { way, ..flow };
-            let known = self.by_flow.get(&flow).copied();
-            if let Some(id) = known.filter(|id| self.sessions[*id].life.is_some()) {
-                return self.pass(id, bytes, segment);
+            let expected_responses = config.shared.udp_responses;
+            let route = (expected_responses > 0)
+                .then(|| (Rc::as_ptr(picked.endpoint()).addr(), local.generation.uid));
+            let flow = FlowKey { route, ..flow };
+            let existing = self.by_flow.get(&flow).copied();
+            if let Some(id) = existing.filter(|id| self.sessions[*id].state.is_some()) {
+                return self.send_to_target(id, bytes, segment);
             }
-            if again.admitted.is_none() {
-                again.admitted = self.admit(&tenant, &serving, flow.client);
+            if retry.admitted.is_none() {
+                retry.admitted = self.admit(&binding, &config, flow.client);
             }
-            let Some(admitted) = again.admitted.take() else { return };
-            let endpoint = Rc::clone(held.endpoint());
-            let id = match known.map_or_else(|| self.open(flow, &endpoint.address), Ok) {
+            let Some(admitted) = retry.admitted.take() else { return };
+            let endpoint = Rc::clone(picked.endpoint());
+            let id = match existing.map_or_else(|| self.open(flow, &endpoint.address), Ok) {
                 Ok(id) => id,
                 Err(error) => {
                     // There is no way to the target, or there are no free descriptors.
                     tracing::debug!(endpoint = %endpoint.address, %error, "open a socket to a target");
-                    held.report(&worker, Outcome::Failed);
-                    endpoint.cells.connects_failed.one();
-                    again.tried.push(endpoint.address.clone());
-                    again.admitted = Some(admitted);
-                    if again.tried.len() >= TRIES_MAX {
-                        return self.refuse(&tenant, &serving, flow, again, Unchosen::Nobody);
+                    picked.report(&worker, Outcome::Failed);
+                    endpoint.app_metrics.connects_failed.inc();
+                    retry.tried.push(endpoint.address.clone());
+                    retry.admitted = Some(admitted);
+                    if retry.tried.len() >= TRIES_MAX {
+                        return self.reject(&binding, &config, flow, retry, PickError::NoEndpoint);
                     }
                     continue;
                 }
             };
-            let port = self.port.slot.port;
-            self.hold(local.generation.uid);
-            let life = Life::begin(&worker, &serving, held, admitted, again, flow.client, port);
-            self.sessions[id].life = Some(Box::new(life));
-            self.lives += 1;
-            if self.lives == 1 {
-                worker.clock.set(&self.look, worker.clock.after(LOOK));
+            let port = self.port.listener.port;
+            self.watch_generation(local.generation.uid);
+            let state = SessionState::new(&worker, &config, picked, admitted, retry, flow.client, port);
+            self.sessions[id].state = Some(Box::new(state));
+            self.active_count += 1;
+            if self.active_count == 1 {
+                worker.clock.set(&self.sweep_timer, worker.clock.after(SWEEP_INTERVAL));
             }
-            return self.pass(id, bytes, segment);
+            return self.send_to_target(id, bytes, segment);
         }
     }
 
     /// Ends an attempt for which no target is left.
-    fn refuse(
+    fn reject(
         &mut self,
-        tenant: &LocalTenant,
-        serving: &LocalServing,
-        flow: Flow,
-        again: Again,
-        why: Unchosen,
+        binding: &LocalBinding,
+        config: &WorkerConfig,
+        flow: FlowKey,
+        retry: RetrySession,
+        pick_error: PickError,
     ) {
-        let admitted = again.admitted.or_else(|| self.admit(tenant, serving, flow.client));
+        let admitted = retry.admitted.or_else(|| self.admit(binding, config, flow.client));
         let Some(mut admitted) = admitted else { return };
-        match why {
-            Unchosen::Nobody => serving.local.cells.rejected_no_target.one(),
+        match pick_error {
+            PickError::NoEndpoint => config.local.metrics.rejected_no_target.inc(),
             // A datagram does not wait until a target has room: its sender sends it again.
-            Unchosen::Full => {
-                self.worker.limits.target_hard.one();
-                serving.local.cells.rejected_limit.one();
+            PickError::AtCapacity => {
+                self.worker.limit_metrics.target_hard.inc();
+                config.local.metrics.rejected_limit.inc();
             }
         }
-        admitted.end(End::NoTarget);
-        let draft =
-            again.draft.or_else(|| session::draft(&self.worker, serving, flow.client, self.port.slot.port));
-        draft.into_iter().for_each(|draft| draft.end_session(End::NoTarget.into(), 0, 0));
+        admitted.set_close_reason(CloseReason::NoTarget);
+        let record = retry
+            .record
+            .or_else(|| session::start_record(&self.worker, config, flow.client, self.port.listener.port));
+        record.into_iter().for_each(|record| record.finish_session(CloseReason::NoTarget.into(), 0, 0));
     }
 
-    fn admit(&self, tenant: &LocalTenant, serving: &LocalServing, client: SocketAddr) -> Option<Admitted> {
+    fn admit(
+        &self,
+        binding: &LocalBinding,
+        config: &WorkerConfig,
+        client: SocketAddr,
+    ) -> Option<AdmittedConnection> {
         let worker = &self.worker;
-        let ticket = edge::ticket(worker, serving, client.ip());
-        match ticket.and_then(|ticket| edge::enter(tenant, serving, ticket, client)) {
+        let permit = listener_filters::acquire_node_permit(worker, config, client.ip());
+        match permit.and_then(|permit| listener_filters::admit_to_app(binding, config, permit, client)) {
             Ok(admitted) => Some(admitted),
             Err(refused) => {
-                edge::refuse(worker, serving, client, refused);
+                listener_filters::record_rejection(worker, config, client, refused);
                 None
             }
         }
     }
 
     /// Opens the socket of a session, and returns the number of the session.
-    fn open(&mut self, flow: Flow, target: &crate::accept::address::Address) -> io::Result<usize> {
+    fn open(&mut self, flow: FlowKey, target: &crate::accept::address::Address) -> io::Result<usize> {
         let address = target.inet().ok_or(io::ErrorKind::Unsupported)?;
         let socket =
             Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;
         socket.connect(&address.into())?;
-        refuse_itself(&socket, address)?;
-        if flow.way.is_none() {
-            batch::join_datagrams(socket.as_fd());
+        reject_self_connect(&socket, address)?;
+        if flow.route.is_none() {
+            batch::enable_gro(socket.as_fd());
         }
         let mut socket = mio::net::UdpSocket::from_std(socket.into());
-        self.watch()?;
+        self.ensure_poller()?;
         let registry = self.registry.as_ref().expect("it was made a line ago");
-        let place = self.sessions.vacant_entry();
-        let id = place.key();
+        let entry = self.sessions.vacant_entry();
+        let id = entry.key();
         registry.register(&mut socket, Token(id), mio::Interest::READABLE)?;
-        place.insert(Session { flow, socket, life: None, seen: self.worker.clock.now(), end: 0 });
+        entry.insert(Session {
+            flow,
+            socket,
+            state: None,
+            last_active: self.worker.clock.now(),
+            close_seq: 0,
+        });
         self.by_flow.insert(flow, id);
-        self.lasting += usize::from(flow.way.is_none());
+        self.per_client_count += usize::from(flow.route.is_none());
         Ok(id)
     }
 
-    fn watch(&mut self) -> io::Result<()> {
+    fn ensure_poller(&mut self) -> io::Result<()> {
         if self.registry.is_some() {
             return Ok(());
         }
-        let (registry, poll) = watched::set()?;
-        self.targets = Some(Targets { poll, events: Events::with_capacity(EVENTS) });
+        let (registry, poll) = epoll_set::create()?;
+        self.poller = Some(TargetPoller { poll, events: Events::with_capacity(EVENTS_PER_POLL) });
         self.registry = Some(registry);
         Ok(())
     }
 
     /// Sends a datagram to the target of a session.
-    fn pass(&mut self, id: usize, bytes: &[u8], segment: usize) {
+    fn send_to_target(&mut self, id: usize, bytes: &[u8], segment: usize) {
         let session = &mut self.sessions[id];
-        let Some(life) = &mut session.life else { return };
-        if life.takes(bytes, segment) {
-            session.seen = self.worker.clock.now();
+        let Some(state) = &mut session.state else { return };
+        if state.on_request(bytes, segment) {
+            session.last_active = self.worker.clock.now();
         }
         let send = || batch::send(session.socket.as_fd(), bytes, segment);
         // An ICMP error for an earlier datagram fails the next send, once.
@@ -370,19 +385,19 @@ impl Relay {
             _ => send(),
         });
         match sent {
-            Ok(()) => life.cells.sent_upstream.add(bytes.len() as u64),
+            Ok(()) => state.metrics.sent_upstream.add(bytes.len() as u64),
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                self.refused(id, bytes, segment)
+                self.handle_port_unreachable(id, bytes, segment)
             }
             // Only "port unreachable" means that the target is down. Any other error loses one datagram (RFC 8085 §5.2).
-            Err(_) => life.udp.lost_buffer.one(),
+            Err(_) => state.udp.send_failures.inc(),
         }
     }
 
     /// Carries answers of targets. Returns whether there may be more.
-    fn take_answers(&mut self, cx: &mut Context<'_>, batch: &mut Batch) -> bool {
-        let Some(mut targets) = self.targets.take() else { return false };
-        let Targets { poll, events } = &mut targets;
+    fn relay_responses(&mut self, cx: &mut Context<'_>, batch: &mut Batch) -> bool {
+        let Some(mut poller) = self.poller.take() else { return false };
+        let TargetPoller { poll, events } = &mut poller;
         let mut replies = Replies::default();
         let has_more = loop {
             let Poll::Ready(Ok(mut ready)) = poll.poll_read_ready_mut(cx) else { break false };
@@ -391,33 +406,33 @@ impl Relay {
                 break true;
             }
             let count = events.iter().count();
-            if count < EVENTS {
+            if count < EVENTS_PER_POLL {
                 ready.clear_ready();
             }
-            events.iter().for_each(|event| self.answer(event.token().0, batch, &mut replies));
-            if count == EVENTS {
+            events.iter().for_each(|event| self.receive_responses(event.token().0, batch, &mut replies));
+            if count == EVENTS_PER_POLL {
                 break true;
             }
         };
-        self.send(batch, &mut replies);
-        self.targets = Some(targets);
+        self.send_replies(batch, &mut replies);
+        self.poller = Some(poller);
         has_more
     }
 
     /// Takes everything that the target of a session has sent.
-    fn answer(&mut self, id: usize, batch: &mut Batch, replies: &mut Replies) {
+    fn receive_responses(&mut self, id: usize, batch: &mut Batch, replies: &mut Replies) {
         let mut errors = 0;
         loop {
-            if replies.free == BATCH {
-                self.send(batch, replies);
+            if replies.next_slot == BATCH {
+                self.send_replies(batch, replies);
             }
             let Some(session) = self.sessions.get_mut(id) else { return };
-            let wanted = ANSWERS.min(BATCH - replies.free);
-            let count = match batch.receive(session.socket.as_fd(), replies.free, wanted) {
+            let wanted = RESPONSES_PER_READ.min(BATCH - replies.next_slot);
+            let count = match batch.receive(session.socket.as_fd(), replies.next_slot, wanted) {
                 Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    return self.refused(id, &[], 0);
+                    return self.handle_port_unreachable(id, &[], 0);
                 }
                 // Another ICMP error, such as "fragmentation needed". Reading has cleared it, and datagrams may follow.
                 Err(_) if errors < ICMP_ERRORS_MAX => {
@@ -426,21 +441,21 @@ impl Relay {
                 }
                 Err(_) => return,
             };
-            let slots = replies.free..replies.free + count;
-            replies.free = slots.end;
+            let slots = replies.next_slot..replies.next_slot + count;
+            replies.next_slot = slots.end;
             let now = self.worker.clock.now();
             for slot in slots {
-                let (Some(received), Some(life)) = (batch.received(slot), &mut session.life) else {
+                let (Some(received), Some(state)) = (batch.received(slot), &mut session.state) else {
                     continue;
                 };
                 let (length, segment) = (received.length, received.segment);
-                life.answered(&self.worker, length, received.datagrams());
-                session.seen = now;
-                let Flow { client: to, local: from, .. } = session.flow;
-                replies.all.push(Reply { slot, length, segment, to, from });
+                state.on_response(&self.worker, length, received.datagrams());
+                session.last_active = now;
+                let FlowKey { client: to, local: from, .. } = session.flow;
+                replies.pending.push(Reply { slot, length, segment, to, from });
             }
-            if session.life.as_ref().is_some_and(|life| life.is_done()) {
-                self.end(id, End::Done);
+            if session.state.as_ref().is_some_and(|state| state.is_done()) {
+                self.close_session(id, CloseReason::Done);
             }
             if count < wanted {
                 return;
@@ -448,34 +463,35 @@ impl Relay {
         }
     }
 
-    fn send(&self, batch: &mut Batch, replies: &mut Replies) {
-        let lost = if replies.all.is_empty() { 0 } else { batch.send(self.socket.as_fd(), &replies.all) };
+    fn send_replies(&self, batch: &mut Batch, replies: &mut Replies) {
+        let lost =
+            if replies.pending.is_empty() { 0 } else { batch.send(self.socket.as_fd(), &replies.pending) };
         if lost > 0
-            && let Some(tenant) = self.port.first()
-            && let Some(udp) = &tenant.look(&self.worker).udp
+            && let Some(binding) = self.port.first()
+            && let Some(udp) = &binding.current_config(&self.worker).udp
         {
-            udp.lost_buffer.add(lost);
+            udp.send_failures.add(lost);
         }
-        replies.all.clear();
-        replies.free = 0;
+        replies.pending.clear();
+        replies.next_slot = 0;
     }
 
     /// Handles the news that nothing listens at the target of a session. `bytes` were not sent because of that; empty:
     /// the news came by itself. What the client has sent and nobody has answered goes to another target.
-    fn refused(&mut self, id: usize, bytes: &[u8], segment: usize) {
+    fn handle_port_unreachable(&mut self, id: usize, bytes: &[u8], segment: usize) {
         let session = self.remove(id);
-        let Some(life) = session.life else { return };
-        let (again, unanswered) = life.refused(&self.worker);
-        let flow = Flow { way: None, ..session.flow };
+        let Some(state) = session.state else { return };
+        let (retry, unanswered) = state.on_port_unreachable(&self.worker);
+        let flow = FlowKey { route: None, ..session.flow };
         let (bytes, segment) = match bytes.is_empty() {
             true => (&unanswered[..], unanswered.len()),
             false => (bytes, segment),
         };
-        match again {
-            Some(again) if !bytes.is_empty() && again.tried.len() < TRIES_MAX => {
-                self.begin(flow, bytes, segment, Some(again));
+        match retry {
+            Some(retry) if !bytes.is_empty() && retry.tried.len() < TRIES_MAX => {
+                self.start_session(flow, bytes, segment, Some(retry));
             }
-            Some(again) => again.give_up(),
+            Some(retry) => retry.fail(),
             // The session had a target, and has lost it: what the client sends now begins another one.
             None if !bytes.is_empty() => self.forward(flow, bytes, segment),
             None => {}
@@ -483,21 +499,24 @@ impl Relay {
     }
 
     /// Ends a session, and keeps its socket for the next request of the client if there may be one.
-    fn end(&mut self, id: usize, end: End) {
+    fn close_session(&mut self, id: usize, reason: CloseReason) {
         let session = &mut self.sessions[id];
-        let Some(life) = session.life.take() else { return };
-        life.end(&self.worker, end);
-        self.lives -= 1;
-        if session.flow.way.is_none() || end != End::Done {
+        let Some(state) = session.state.take() else { return };
+        state.close(&self.worker, reason);
+        self.active_count -= 1;
+        if session.flow.route.is_none() || reason != CloseReason::Done {
             self.remove(id);
             return;
         }
-        self.ended += 1;
-        session.end = self.ended;
-        self.kept.push_back((id, self.ended));
-        if self.kept.len() > KEPT_MAX
-            && let Some((oldest, ended)) = self.kept.pop_front()
-            && self.sessions.get(oldest).is_some_and(|session| session.end == ended && session.life.is_none())
+        self.close_seq += 1;
+        session.close_seq = self.close_seq;
+        self.idle_sockets.push_back((id, self.close_seq));
+        if self.idle_sockets.len() > IDLE_SOCKETS_MAX
+            && let Some((oldest, ended)) = self.idle_sockets.pop_front()
+            && self
+                .sessions
+                .get(oldest)
+                .is_some_and(|session| session.close_seq == ended && session.state.is_none())
         {
             self.remove(oldest);
         }
@@ -507,71 +526,75 @@ impl Relay {
     fn remove(&mut self, id: usize) -> Session {
         let session = self.sessions.remove(id);
         self.by_flow.remove(&session.flow);
-        self.lasting -= usize::from(session.flow.way.is_none());
-        self.lives -= usize::from(session.life.is_some());
+        self.per_client_count -= usize::from(session.flow.route.is_none());
+        self.active_count -= usize::from(session.state.is_some());
         session
     }
 
-    fn end_all(&mut self, is_meant: impl Fn(&Life) -> bool) {
-        let meant = |(id, session): (usize, &Session)| {
-            session.life.as_ref().is_some_and(|life| is_meant(life)).then_some(id)
+    fn abort_sessions(&mut self, predicate: impl Fn(&SessionState) -> bool) {
+        let matching = |(id, session): (usize, &Session)| {
+            session.state.as_ref().is_some_and(|state| predicate(state)).then_some(id)
         };
-        let meant: Vec<usize> = self.sessions.iter().filter_map(meant).collect();
-        meant.into_iter().for_each(|id| self.end(id, End::Cut));
+        let matching: Vec<usize> = self.sessions.iter().filter_map(matching).collect();
+        matching.into_iter().for_each(|id| self.close_session(id, CloseReason::Cut));
     }
 
     /// Makes sure that a cut of this generation is heard.
-    fn hold(&mut self, generation: u64) {
-        if self.generations.iter().all(|(known, _)| *known != generation) {
+    fn watch_generation(&mut self, generation: u64) {
+        if self.generations.iter().all(|(existing, _)| *existing != generation) {
             let timer = self.worker.clock.timer();
-            timer.uses(generation);
+            timer.set_generation(generation);
             self.generations.push((generation, timer));
         }
     }
 
     /// Ends the sessions of generations that are cut, and those in which nothing has moved for too long.
-    fn look_at_time(&mut self, cx: &mut Context<'_>) {
+    fn poll_timers(&mut self, cx: &mut Context<'_>) {
         let worker = Rc::clone(&self.worker);
         let mut cut = Vec::new();
         self.generations.retain(|(generation, timer)| {
-            let is_cut = worker.clock.poll_expired(timer, cx) == Poll::Ready(Expired::Cut);
+            let is_cut = worker.clock.poll_expired(timer, cx) == Poll::Ready(Expiry::Aborted);
             cut.extend(is_cut.then_some(*generation));
             !is_cut
         });
-        cut.into_iter().for_each(|generation| self.end_all(|life| life.generation() == generation));
-        while let Poll::Ready(expired) = worker.clock.poll_expired(&self.look, cx) {
+        cut.into_iter().for_each(|generation| self.abort_sessions(|state| state.generation() == generation));
+        while let Poll::Ready(expired) = worker.clock.poll_expired(&self.sweep_timer, cx) {
             match expired {
-                Expired::Deadline => self.look_at_some(),
+                Expiry::Deadline => self.sweep(),
                 // A cut is for good, and the next sessions need a timer.
-                Expired::Cut => self.look = worker.clock.timer(),
+                Expiry::Aborted => self.sweep_timer = worker.clock.timer(),
             }
-            let next = if self.sessions.is_empty() { NEVER } else { worker.clock.after(LOOK) };
-            worker.clock.set(&self.look, next);
+            let next = if self.sessions.is_empty() { NEVER } else { worker.clock.after(SWEEP_INTERVAL) };
+            worker.clock.set(&self.sweep_timer, next);
         }
     }
 
     /// Looks at the next part of the sessions.
-    fn look_at_some(&mut self) {
+    fn sweep(&mut self) {
         let now = self.worker.clock.now();
-        let part = self.sessions.capacity() / LOOKS + 1;
-        for id in self.next..self.next + part {
+        let step = self.sessions.capacity() / SWEEP_STEPS + 1;
+        for id in self.sweep_cursor..self.sweep_cursor + step {
             let Some(session) = self.sessions.get(id) else { continue };
-            let silent = now.saturating_sub(session.seen);
-            match &session.life {
-                None if silent >= KEPT_MILLIS => drop(self.remove(id)),
-                Some(life) if life.idle > Duration::ZERO && silent >= millis(life.idle) => {
-                    self.end(id, End::Idle);
+            let idle_millis = now.saturating_sub(session.last_active);
+            match &session.state {
+                None if idle_millis >= IDLE_SOCKET_MILLIS => drop(self.remove(id)),
+                Some(state)
+                    if state.idle_timeout > Duration::ZERO && idle_millis >= millis(state.idle_timeout) =>
+                {
+                    self.close_session(id, CloseReason::Idle);
                 }
                 Some(_) | None => {}
             }
         }
-        self.next += part;
-        if self.next >= self.sessions.capacity() {
-            self.next = 0;
+        self.sweep_cursor += step;
+        if self.sweep_cursor >= self.sessions.capacity() {
+            self.sweep_cursor = 0;
             // A generation that nobody uses here any more needs no timer.
             let sessions = &self.sessions;
-            let uses = |of: u64| {
-                sessions.iter().any(|(_, one)| one.life.as_ref().is_some_and(|life| life.generation() == of))
+            let uses = |uid: u64| {
+                sessions.iter().any(|(_, candidate)| {
+                    candidate.state.as_ref().is_some_and(|state| state.generation() == uid)
+                })
             };
             self.generations.retain(|(generation, _)| uses(*generation));
         }

@@ -18,32 +18,34 @@ use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{balance::Layout, keeper::Keeper, record::Record, select::Selection};
-use crate::{accept::address::Address, config::PoolConfig, group::Membership, tls::upstream::Transport};
+use self::{balance::Layout, endpoint_stats::EndpointStats, pool_task::PoolTask, select::Selection};
+use crate::{
+    accept::address::Address, config::PoolConfig, group::Membership, tls::upstream::UpstreamTransport,
+};
 
 pub mod balance;
 mod breaker;
+pub(crate) mod concurrency_limit;
+pub(crate) mod conn_pool;
 pub(crate) mod connect;
+pub(crate) mod discovery;
+pub(crate) mod endpoint_stats;
 pub(crate) mod ewma;
 pub(crate) mod grpc_health;
+pub(crate) mod hash_key;
 mod health;
-mod keeper;
-pub(crate) mod key;
+mod health_check;
 mod outlier;
-pub(crate) mod pool;
-mod probe;
-pub(crate) mod record;
+mod pool_task;
+pub(crate) mod preconnect;
 mod resolve;
 pub(crate) mod retry;
-pub(crate) mod room;
 mod select;
-pub(crate) mod source;
-pub(crate) mod warm;
-mod wheel;
+mod weighted_index;
 
 pub(crate) use resolve::{Resolver, connect_within};
 pub use resolve::{connect, connect_from};
-pub(crate) use wheel::{scale, scale_to};
+pub(crate) use weighted_index::{scale, scale_to};
 
 /// The endpoints of one pool at one moment. The set is immutable; a change publishes a new one.
 #[derive(Debug, Default)]
@@ -56,11 +58,11 @@ pub struct EndpointSet {
     /// for retries that have tried everything in `available`.
     pub reserve: Vec<u32>,
     /// The effective weights of the available endpoints, laid out for the strategies.
-    wheel: wheel::Wheel,
+    weighted_index: weighted_index::WeightedIndex,
     layout: Option<Arc<dyn Any + Send + Sync>>,
     version: u64,
     /// Whether an endpoint has a half-open circuit, so that a pick must ask whether it may try that endpoint.
-    pub(crate) has_trials: bool,
+    pub(crate) has_half_open: bool,
     /// Whether a host has addresses of both families.
     pub(crate) has_dual_stack: bool,
 }
@@ -74,22 +76,22 @@ pub struct Endpoint {
     /// Share of the traffic, relative to the other endpoints; 0 = none.
     pub weight: u32,
     /// Counts of what happens at the endpoint; `None` if nothing is counted.
-    pub(crate) record: Option<Arc<Record>>,
+    pub(crate) stats: Option<Arc<EndpointStats>>,
     /// Whether the endpoint's circuit is half open.
-    pub(crate) is_on_trial: bool,
+    pub(crate) is_half_open: bool,
     /// Number of the host within its target, if the host has addresses of both families.
     pub(crate) dual_stack: Option<u16>,
     /// Cancelled when the checks take the endpoint out, for the sessions that end then; `None`: they go on.
-    pub(crate) life: Option<Arc<CancellationToken>>,
+    pub(crate) down_token: Option<Arc<CancellationToken>>,
 }
 
 impl PartialEq for Endpoint {
     fn eq(&self, other: &Self) -> bool {
-        let Self { address, target, weight, record, is_on_trial, dual_stack, life } = self;
-        (address, target, *weight, *is_on_trial, *dual_stack)
-            == (&other.address, &other.target, other.weight, other.is_on_trial, other.dual_stack)
-            && record.as_ref().map(Arc::as_ptr) == other.record.as_ref().map(Arc::as_ptr)
-            && life.as_ref().map(Arc::as_ptr) == other.life.as_ref().map(Arc::as_ptr)
+        let Self { address, target, weight, stats, is_half_open, dual_stack, down_token } = self;
+        (address, target, *weight, *is_half_open, *dual_stack)
+            == (&other.address, &other.target, other.weight, other.is_half_open, other.dual_stack)
+            && stats.as_ref().map(Arc::as_ptr) == other.stats.as_ref().map(Arc::as_ptr)
+            && down_token.as_ref().map(Arc::as_ptr) == other.down_token.as_ref().map(Arc::as_ptr)
     }
 }
 
@@ -99,30 +101,39 @@ impl EndpointSet {
     pub fn new(endpoints: Vec<Endpoint>, mut available: Vec<u32>) -> Self {
         available.retain(|&i| endpoints[i as usize].weight > 0);
         let chosen = available.iter().map(|&i| (i, endpoints[i as usize].weight)).collect();
-        Self::selected(endpoints, Selection { chosen, ..Selection::default() })
+        Self::from_selection(endpoints, Selection { chosen, ..Selection::default() })
     }
 
-    fn selected(endpoints: Vec<Endpoint>, selection: Selection) -> Self {
-        static LAST: AtomicU64 = AtomicU64::new(0);
+    fn from_selection(endpoints: Vec<Endpoint>, selection: Selection) -> Self {
+        static LAST_VERSION: AtomicU64 = AtomicU64::new(0);
         let Selection { chosen, reserve, is_panic: _ } = selection;
-        let wheel = wheel::Wheel::new(chosen.iter().map(|&(_, weight)| weight));
+        let weighted_index = weighted_index::WeightedIndex::new(chosen.iter().map(|&(_, weight)| weight));
         let available = chosen.into_iter().map(|(endpoint, _)| endpoint).collect();
-        let version = LAST.fetch_add(1, Relaxed) + 1;
-        let has_trials = endpoints.iter().any(|endpoint| endpoint.is_on_trial);
+        let version = LAST_VERSION.fetch_add(1, Relaxed) + 1;
+        let has_half_open = endpoints.iter().any(|endpoint| endpoint.is_half_open);
         let has_dual_stack = endpoints.iter().any(|endpoint| endpoint.dual_stack.is_some());
-        Self { endpoints, available, reserve, wheel, layout: None, version, has_trials, has_dual_stack }
+        Self {
+            endpoints,
+            available,
+            reserve,
+            weighted_index,
+            layout: None,
+            version,
+            has_half_open,
+            has_dual_stack,
+        }
     }
 
     /// Adds the lookup data that a strategy has prepared for this set.
     #[must_use]
-    pub fn laid_out(mut self, layout: &Layout) -> Self {
+    pub fn with_layout(mut self, layout: &Layout) -> Self {
         self.layout = Some(layout(&self));
         self
     }
 
     /// Takes over the lookup data of another set, which depends only on the endpoints and on which of them are
     /// available.
-    fn laid_out_like(mut self, other: &Self) -> Self {
+    fn with_layout_of(mut self, other: &Self) -> Self {
         self.layout.clone_from(&other.layout);
         self
     }
@@ -151,16 +162,16 @@ impl Endpoint {
             address: address.into(),
             target: target.into(),
             weight,
-            record: None,
-            is_on_trial: false,
+            stats: None,
+            is_half_open: false,
             dual_stack: None,
-            life: None,
+            down_token: None,
         }
     }
 
     /// Returns a number that is the same on every node, for strategies that hash.
     pub fn identity(&self) -> u64 {
-        key::hash(self.address.to_string().as_bytes())
+        hash_key::hash(self.address.to_string().as_bytes())
     }
 }
 
@@ -198,7 +209,7 @@ pub struct EndpointStatus {
 
 /// The app and pool that endpoints belong to, and the location of the proxy.
 #[derive(Clone, Copy, Debug)]
-pub struct Place<'a> {
+pub struct PoolContext<'a> {
     pub app: &'a str,
     pub pool: &'a str,
     pub zone: Option<&'a str>,
@@ -218,12 +229,12 @@ pub struct Upstream {
     set: ArcSwap<EndpointSet>,
     status: ArcSwap<Vec<TargetStatus>>,
     /// TLS and other settings for the connections of health checks.
-    transport: Option<Arc<Transport>>,
+    transport: Option<Arc<UpstreamTransport>>,
     weights: ArcSwap<Weights>,
     /// Wakes the task after a change of `weights`.
-    weighed: Notify,
+    weights_changed: Notify,
     /// Whether there is no task, because the endpoints can never change.
-    is_settled: AtomicBool,
+    is_static: AtomicBool,
     exclusions: Exclusions,
 }
 
@@ -231,7 +242,7 @@ pub struct Upstream {
 #[derive(Default)]
 pub(crate) struct Exclusions {
     /// Where the app itself listens: an endpoint there would only get its own connections back.
-    pub(crate) own: Vec<SocketAddr>,
+    pub(crate) listen_addresses: Vec<SocketAddr>,
     pub(crate) membership: Arc<Membership>,
 }
 
@@ -244,7 +255,7 @@ impl Upstream {
     /// block.
     pub fn start(
         pool: &PoolConfig,
-        place: Place<'_>,
+        context: PoolContext<'_>,
         layout: Option<Layout>,
         tasks: &TaskTracker,
         stop: CancellationToken,
@@ -256,7 +267,7 @@ impl Upstream {
             pool,
             exclusions,
             &weights,
-            place,
+            context,
             layout,
             tasks,
             stop,
@@ -272,61 +283,61 @@ impl Upstream {
         pool: &PoolConfig,
         exclusions: Exclusions,
         weights: &Arc<Weights>,
-        place: Place<'_>,
+        context: PoolContext<'_>,
         layout: Option<Layout>,
         tasks: &TaskTracker,
         stop: CancellationToken,
         changed: Arc<OnChange>,
     ) -> Arc<Self> {
-        let transport = keeper::transport_of_checks(pool);
+        let transport = pool_task::health_check_transport(pool);
         let upstream = Arc::new(Self {
             set: ArcSwap::default(),
             status: ArcSwap::default(),
             transport,
             weights: ArcSwap::new(Arc::clone(weights)),
-            weighed: Notify::new(),
-            is_settled: AtomicBool::new(false),
+            weights_changed: Notify::new(),
+            is_static: AtomicBool::new(false),
             exclusions,
         });
-        let keeper = Keeper::new(upstream.clone(), place, pool, layout, resolver);
+        let task = PoolTask::new(upstream.clone(), context, pool, layout, resolver);
         // A single address without checks never changes, so 10,000 apps of that kind cost no task at all.
-        match keeper.is_settled() {
-            true => upstream.is_settled.store(true, Relaxed),
-            false => drop(tasks.spawn(keeper.run(stop, changed))),
+        match task.is_static() {
+            true => upstream.is_static.store(true, Relaxed),
+            false => drop(tasks.spawn(task.run(stop, changed))),
         }
         upstream
     }
 
     /// Replaces weights of targets while the pool runs. Sessions and requests that have begun go on.
-    pub(crate) fn weigh(
+    pub(crate) fn set_weights(
         self: &Arc<Self>,
         weights: &Arc<Weights>,
         pool: &PoolConfig,
-        place: Place<'_>,
+        context: PoolContext<'_>,
         layout: Option<Layout>,
     ) {
         self.weights.store(Arc::clone(weights));
-        match self.is_settled.load(Relaxed) {
+        match self.is_static.load(Relaxed) {
             // No task follows the pool. A new keeper finds the same endpoints and publishes them.
-            true => drop(Keeper::new(Arc::clone(self), place, pool, layout, None)),
-            false => self.weighed.notify_one(),
+            true => drop(PoolTask::new(Arc::clone(self), context, pool, layout, None)),
+            false => self.weights_changed.notify_one(),
         }
     }
 
     /// Where the app itself listens, as far as it was told.
-    pub(crate) fn own(&self) -> &[SocketAddr] {
-        &self.exclusions.own
+    pub(crate) fn listen_addresses(&self) -> &[SocketAddr] {
+        &self.exclusions.listen_addresses
     }
 
     /// Whether an endpoint is a port of the app itself.
-    fn is_own(&self, address: &Address) -> bool {
+    fn is_own_listener(&self, address: &Address) -> bool {
         let Some(to) = address.inet() else { return false };
-        let leads_to = |own: &SocketAddr| {
+        let is_match = |listen: &SocketAddr| {
             // `::` takes IPv4 as well, and `0.0.0.0` nothing else.
-            let takes_all = own.ip().is_unspecified() && (own.is_ipv6() || to.is_ipv4());
-            own.port() == to.port() && (own.ip() == to.ip() || takes_all && is_here(to.ip()))
+            let is_wildcard = listen.ip().is_unspecified() && (listen.is_ipv6() || to.is_ipv4());
+            listen.port() == to.port() && (listen.ip() == to.ip() || is_wildcard && is_local_address(to.ip()))
         };
-        self.own().iter().any(leads_to)
+        self.listen_addresses().iter().any(is_match)
     }
 
     /// Whether an endpoint is outside the networks of the app's group.
@@ -335,7 +346,7 @@ impl Upstream {
     }
 
     /// Returns the settings of the checks that depend on files.
-    pub(crate) fn transport(&self) -> Option<&Arc<Transport>> {
+    pub(crate) fn transport(&self) -> Option<&Arc<UpstreamTransport>> {
         self.transport.as_ref()
     }
 
@@ -352,14 +363,14 @@ impl Upstream {
 
 /// Whether an address is one of this machine. Its own addresses it reaches from there; connecting a UDP socket only looks
 /// up the way. A bind would tell it as well, but not where `ip_nonlocal_bind` is set, as on many balancers.
-fn is_here(ip: IpAddr) -> bool {
+fn is_local_address(ip: IpAddr) -> bool {
     let any =
         if ip.is_ipv6() { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };
-    let way = UdpSocket::bind((any, 0)).and_then(|socket| {
+    let source = UdpSocket::bind((any, 0)).and_then(|socket| {
         socket.connect((ip, 9))?;
         socket.local_addr()
     });
-    ip.is_loopback() || ip.is_unspecified() || way.is_ok_and(|from| from.ip() == ip)
+    ip.is_loopback() || ip.is_unspecified() || source.is_ok_and(|from| from.ip() == ip)
 }
 
 #[cfg(test)]

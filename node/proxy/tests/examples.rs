@@ -38,7 +38,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// An origin that answers everything with its name, until dropped.
 struct Origin {
     address: SocketAddr,
-    answered: Arc<AtomicUsize>,
+    requests: Arc<AtomicUsize>,
     _task: JoinSet<()>,
 }
 
@@ -46,15 +46,15 @@ impl Origin {
     async fn start(name: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let answered = Arc::new(AtomicUsize::new(0));
-        let count = answered.clone();
-        let answer = any(move || {
+        let requests = Arc::new(AtomicUsize::new(0));
+        let count = requests.clone();
+        let handler = any(move || {
             count.fetch_add(1, Relaxed);
             std::future::ready(name)
         });
         let mut task = JoinSet::new();
-        task.spawn(async move { axum::serve(listener, Router::new().fallback(answer)).await.unwrap() });
-        Self { address, answered, _task: task }
+        task.spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await.unwrap() });
+        Self { address, requests, _task: task }
     }
 }
 
@@ -119,7 +119,7 @@ impl Client {
 }
 
 /// One request over a connection of its own.
-async fn ask(address: SocketAddr, method: Method, host: &str, path: &str) -> (StatusCode, String) {
+async fn send_once(address: SocketAddr, method: Method, host: &str, path: &str) -> (StatusCode, String) {
     Client::connect(address).await.unwrap().send(method, host, path).await.unwrap()
 }
 
@@ -131,8 +131,8 @@ async fn balance_gives_each_of_three_upstreams_its_share() {
     args.extend(origins.iter().map(|origin| origin.address.to_string()));
     let _example = start("balance", &args, &[listen]).await;
     eventually("all three answer", async || {
-        ask(listen, Method::GET, "h", "/").await;
-        origins.iter().all(|origin| origin.answered.load(Relaxed) > 0)
+        send_once(listen, Method::GET, "h", "/").await;
+        origins.iter().all(|origin| origin.requests.load(Relaxed) > 0)
     })
     .await;
 
@@ -163,8 +163,8 @@ async fn route_by_host_sends_api_hosts_to_the_api_and_all_others_to_the_frontend
         ("www.api.example.com", "frontend"),
         ("api.example.org", "api"),
     ] {
-        let answer = client.send(Method::GET, host, "/").await.unwrap();
-        assert_eq!(answer, (StatusCode::OK, expected.to_owned()), "{host}");
+        let response = client.send(Method::GET, host, "/").await.unwrap();
+        assert_eq!(response, (StatusCode::OK, expected.to_owned()), "{host}");
     }
 }
 
@@ -177,10 +177,10 @@ struct Load {
 
 impl Load {
     /// `keep`: over one connection for as long as there is load; otherwise over a new one each time.
-    async fn run(&self, address: SocketAddr, keep: bool) -> anyhow::Result<()> {
+    async fn run(&self, address: SocketAddr, keep_alive: bool) -> anyhow::Result<()> {
         let mut client = Client::connect(address).await?;
         while !self.stop.load(Relaxed) {
-            if !keep {
+            if !keep_alive {
                 client = Client::connect(address).await?;
             }
             let (status, body) = client.send(Method::GET, "h", "/").await?;
@@ -201,50 +201,50 @@ async fn admin_api_adds_and_removes_upstreams_without_failing_a_request() {
 
     let load = Arc::new(Load::default());
     let mut clients = JoinSet::new();
-    for keep in [true, true, false, false] {
+    for keep_alive in [true, true, false, false] {
         let load = load.clone();
-        clients.spawn(async move { load.run(listen, keep).await });
+        clients.spawn(async move { load.run(listen, keep_alive).await });
     }
     let path = |upstream: SocketAddr| format!("/upstreams/{upstream}");
     let change = async |method: Method, upstream: SocketAddr, expected: StatusCode| {
-        let (status, body) = ask(admin, method, "admin", &path(upstream)).await;
+        let (status, body) = send_once(admin, method, "admin", &path(upstream)).await;
         assert_eq!(status, expected, "{body}");
     };
     let serving = async || {
-        let list = ask(admin, Method::GET, "admin", "/upstreams").await.1;
+        let list = send_once(admin, Method::GET, "admin", "/upstreams").await.1;
         serde_json::from_str::<Vec<SocketAddr>>(&list).unwrap()
     };
-    let answers = async |origin: usize| {
-        let before = origins[origin].answered.load(Relaxed);
-        eventually("the origin gets requests", async || origins[origin].answered.load(Relaxed) > before + 20)
+    let wait_for_requests = async |origin: usize| {
+        let before = origins[origin].requests.load(Relaxed);
+        eventually("the origin gets requests", async || origins[origin].requests.load(Relaxed) > before + 20)
             .await;
     };
 
-    answers(0).await;
+    wait_for_requests(0).await;
     assert_eq!(serving().await, [a]);
     change(Method::POST, a, StatusCode::OK).await;
     change(Method::DELETE, b, StatusCode::NOT_FOUND).await;
     for _ in 0..5 {
         change(Method::POST, b, StatusCode::CREATED).await;
         change(Method::POST, c, StatusCode::CREATED).await;
-        answers(1).await;
-        answers(2).await;
+        wait_for_requests(1).await;
+        wait_for_requests(2).await;
         change(Method::DELETE, a, StatusCode::NO_CONTENT).await;
         change(Method::DELETE, b, StatusCode::NO_CONTENT).await;
         assert_eq!(serving().await, [c]);
-        answers(2).await;
-        let removed = origins[0].answered.load(Relaxed);
-        answers(2).await;
-        assert_eq!(origins[0].answered.load(Relaxed), removed, "what was removed gets nothing");
+        wait_for_requests(2).await;
+        let removed = origins[0].requests.load(Relaxed);
+        wait_for_requests(2).await;
+        assert_eq!(origins[0].requests.load(Relaxed), removed, "what was removed gets nothing");
         change(Method::POST, a, StatusCode::CREATED).await;
         change(Method::DELETE, c, StatusCode::NO_CONTENT).await;
-        answers(0).await;
+        wait_for_requests(0).await;
     }
 
     load.stop.store(true, Relaxed);
     let mut failures = Vec::new();
-    while let Some(ended) = clients.join_next().await {
-        failures.extend(ended.unwrap().err());
+    while let Some(result) = clients.join_next().await {
+        failures.extend(result.unwrap().err());
     }
     assert!(failures.is_empty(), "{failures:?} in {} requests", load.done.load(Relaxed));
     assert!(load.done.load(Relaxed) > 500, "there was load");
@@ -252,19 +252,19 @@ async fn admin_api_adds_and_removes_upstreams_without_failing_a_request() {
 }
 
 #[tokio::test]
-async fn layers_asks_for_the_password_before_anything_reaches_the_origin() {
+async fn layers_requires_the_password_before_anything_reaches_the_origin() {
     let origin = Origin::start("a").await;
     let listen = free_port().await;
     let args = [listen, origin.address].map(|address| address.to_string());
     let _example = start("layers", &args, &[listen]).await;
-    let (status, body) = ask(listen, Method::GET, "h", "/").await;
+    let (status, body) = send_once(listen, Method::GET, "h", "/").await;
     assert_eq!((status, body.as_str()), (StatusCode::UNAUTHORIZED, "who are you?\n"));
-    assert_eq!(origin.answered.load(Relaxed), 0);
+    assert_eq!(origin.requests.load(Relaxed), 0);
     let request = "GET / HTTP/1.1\r\nhost: h\r\nauthorization: open sesame\r\nconnection: close\r\n\r\n";
     let mut client = TcpStream::connect(listen).await.unwrap();
     client.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    tokio::time::timeout(DEADLINE, client.read_to_string(&mut answer)).await.expect("in time").unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with('a'), "{answer}");
-    assert_eq!(origin.answered.load(Relaxed), 1);
+    let mut response = String::new();
+    tokio::time::timeout(DEADLINE, client.read_to_string(&mut response)).await.expect("in time").unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with('a'), "{response}");
+    assert_eq!(origin.requests.load(Relaxed), 1);
 }

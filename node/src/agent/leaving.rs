@@ -36,10 +36,10 @@ pub(super) fn follow(proxy: &Proxy, wanted: Leaving, done: &mut Leaving) {
         return;
     }
     match wanted {
-        Leaving::No => proxy.leave(None),
-        Leaving::Politely { over } => proxy.leave(Some(over)),
+        Leaving::No => proxy.drain_connections(None),
+        Leaving::Politely { over } => proxy.drain_connections(Some(over)),
         Leaving::Cut { .. } => {
-            proxy.leave(Some(Duration::ZERO));
+            proxy.drain_connections(Some(Duration::ZERO));
             proxy.cut();
         }
     }

@@ -357,7 +357,7 @@ mod tests {
             ports: vec![PortStatus {
                 address: [127, 0, 0, 1].into(),
                 port,
-                carrier: Protocol::Tcp.carrier(),
+                carrier: Protocol::Tcp.transport(),
                 state: PortState::Listening,
             }],
             targets: Vec::new(),

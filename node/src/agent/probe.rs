@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{Door, Proxy, config::Protocol};
+use flotilla_proxy::{ProbeListener, Proxy, config::Protocol};
 use flotilla_spec::{self as spec, AppName};
 use tokio::{
     sync::{Semaphore, watch},
@@ -196,11 +196,11 @@ fn open<'a>(
     proxy: &Proxy,
     key: &Key,
     probe: &spec::Probe,
-    door: &'a mut Option<Door>,
-) -> Result<&'a Door, String> {
+    door: &'a mut Option<ProbeListener>,
+) -> Result<&'a ProbeListener, String> {
     if door.is_none() {
         let protocol = (probe.ask == spec::ProbeType::Http).then_some(Protocol::Http);
-        let opened = proxy.open_door(key.0.as_str(), key.1.0, probe.port, protocol);
+        let opened = proxy.open_probe_listener(key.0.as_str(), key.1.0, probe.port, protocol);
         *door = Some(opened.map_err(|err| err.to_string())?);
     }
     door.as_ref().ok_or_else(|| "there is no door".to_owned())

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
-use flotilla_proxy::{Proofs as Shown, Proxy, config as proxy};
+use flotilla_proxy::{AcmeChallenges as Shown, Proxy, config as proxy};
 use flotilla_raft_store::{Fleet, NodeId, Order};
 use flotilla_spec::{ChallengeKind, Listen};
 use imbl::OrdMap;
@@ -94,7 +94,7 @@ impl Proofs {
             }
         }
         self.certificates = certificates;
-        Ok(proxy.prove(shown)?)
+        Ok(proxy.set_acme_challenges(shown)?)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use flotilla_proxy::{Proxy, Tally};
+use flotilla_proxy::{GenerationStats, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
 use flotilla_spec::AppName;
 use prost::Message as _;
@@ -121,7 +121,7 @@ struct Compared {
 }
 
 impl Compared {
-    fn tallies(&mut self, fleet: &Arc<Fleet>, proxy: &Proxy) -> BTreeMap<Key, Tally> {
+    fn tallies(&mut self, fleet: &Arc<Fleet>, proxy: &Proxy) -> BTreeMap<Key, GenerationStats> {
         for app in fleet.apps_changed_since(&self.fleet) {
             self.know(fleet, &app);
             match compared(fleet, &app) {
@@ -130,7 +130,7 @@ impl Compared {
             }
         }
         self.fleet = fleet.clone();
-        let tally = |key: &Key| Some((key.clone(), proxy.tally(key.0.as_str(), key.1.0)?));
+        let tally = |key: &Key| Some((key.clone(), proxy.generation_stats(key.0.as_str(), key.1.0)?));
         self.of_apps.values().flatten().filter_map(tally).collect()
     }
 
@@ -152,7 +152,8 @@ impl Compared {
             let known = self.before.get(to).copied().filter(|(of, _)| *of == share && share > 0);
             let (_, before) = known.unwrap_or_else(|| {
                 let served = self.known.get(from).map_or(Duration::ZERO, Instant::elapsed);
-                let rejected = proxy.tally(from.0.as_str(), from.1.0).map_or(0, |tally| tally.rejected);
+                let rejected =
+                    proxy.generation_stats(from.0.as_str(), from.1.0).map_or(0, |tally| tally.rejected);
                 (share, Before { rejected: per_minute(rejected, served), ..meter.lately(&to.0) })
             });
             told.insert(to.clone(), (share, before));

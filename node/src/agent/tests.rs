@@ -190,7 +190,7 @@ async fn what_serves_is_reported_by_digest_and_a_drift_is_repaired_and_counted()
     })
     .await;
 
-    assert!(node.proxy.mislead(node.listen.ip(), node.listen.port(), "web", first.1.0));
+    assert!(node.proxy.inject_wrong_generation(node.listen.ip(), node.listen.port(), "web", first.1.0));
     node.until("repaired", &second, |report| report.repairs == 1 && report.digest == digest).await;
     let serving = node.proxy.status().into_iter().find(|status| status.generation == second.1.0).unwrap();
     assert_eq!(serving.phase, flotilla_proxy::Phase::Serving);

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::certificate::Facts;
+use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{App, Certificate, CertificateChange, Fleet, Issuer, OrderChange, Origin};
 use flotilla_spec::AppName;
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -251,7 +251,7 @@ impl Manager {
             let was_early = |(old, life): &(&Arc<Certificate>, Life)| {
                 old.origin == new.origin && new.since.0.saturating_sub(old.since.0) < life.length_ms() / 3
             };
-            let facts = Facts::of(&new.chain).unwrap_or_default();
+            let facts = CertificateInfo::of(&new.chain).unwrap_or_default();
             let life = Life {
                 from: timestamp(facts.not_before),
                 until: timestamp(facts.not_after),

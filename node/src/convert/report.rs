@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_api::v1;
-use flotilla_proxy::Tally;
+use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 
@@ -161,7 +161,7 @@ pub(crate) fn report(report: v1::NodeReport) -> Result<Report, Malformed> {
 pub(super) fn tally_to_pb(
     report: &Report,
     key: &(AppName, GenerationId),
-    tally: &Tally,
+    tally: &GenerationStats,
 ) -> v1::GenerationTally {
     let Before { requests, steady, rejected } = report.before.get(key).copied().unwrap_or_default();
     v1::GenerationTally {
@@ -182,11 +182,11 @@ pub(super) fn tally_to_pb(
 /// Reads a generation's totals. A member of an older version sends neither refused connections nor the load before.
 pub(super) fn tally(
     tally: v1::GenerationTally,
-) -> Result<((AppName, GenerationId), Tally, Before), Malformed> {
+) -> Result<((AppName, GenerationId), GenerationStats, Before), Malformed> {
     let app = AppName::parse(&tally.app).map_err(|err| Malformed(err.to_string()))?;
     let latency = tally.latency.try_into().map_err(|_| Malformed("other latency buckets".to_owned()))?;
     let v1::GenerationTally { requests, errors, unreached, resets, rejected, .. } = tally;
-    let read = Tally { requests, errors, unreached, resets, rejected, latency };
+    let read = GenerationStats { requests, errors, unreached, resets, rejected, latency };
     let before = Before {
         requests: tally.requests_before,
         steady: tally.steady_before,

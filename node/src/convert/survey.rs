@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_api::v1::{self, AppTotals, GenerationTally, TargetTraffic};
-use flotilla_proxy::{AppLoad, Tally};
+use flotilla_proxy::{AppLoad, GenerationStats};
 
 use crate::{metrics::Reading, survey::Finding};
 
@@ -13,7 +13,7 @@ pub(crate) fn finding_to_pb(finding: Finding) -> v1::Finding {
 }
 
 pub(crate) fn app_traffic_to_pb(
-    tallies: Vec<(Arc<str>, u64, Tally)>,
+    tallies: Vec<(Arc<str>, u64, GenerationStats)>,
     loads: Vec<AppLoad>,
     readings: &[Reading],
 ) -> Vec<AppTotals> {

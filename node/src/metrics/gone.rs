@@ -118,7 +118,7 @@ pub(super) fn is_there(fleet: &Fleet, leads: bool, key: &Key) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proxy::{Phase, PortState, PortStatus, Resolution, TargetStatus, config::Carrier};
+    use flotilla_proxy::{Phase, PortState, PortStatus, Resolution, TargetStatus, config::TransportProtocol};
     use flotilla_raft_store::{ApplyApp, Balancer, BalancerKind, Change};
 
     use super::*;
@@ -147,7 +147,7 @@ mod tests {
             ports: vec![PortStatus {
                 address: [0, 0, 0, 0].into(),
                 port: 8080,
-                carrier: Carrier::Tcp,
+                carrier: TransportProtocol::Tcp,
                 state: PortState::Listening,
             }],
             targets: vec![TargetStatus {

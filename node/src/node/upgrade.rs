@@ -21,7 +21,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use flotilla_proxy::PassedPort;
+use flotilla_proxy::InheritedPort;
 use flotilla_raft_store::{LastKnownGood, codec::encode_fleet};
 use nix::unistd::Pid;
 use tokio::{
@@ -134,7 +134,7 @@ impl Node {
                 predecessor.fails(&why);
                 return std::future::pending().await;
             }
-            shared.proxy.disinherit();
+            shared.proxy.close_unused_inherited_sockets();
             sockets::disinherit();
             predecessor.serves()?;
             match predecessor.keeper() {
@@ -231,7 +231,7 @@ impl Node {
         self.give_office_away().await;
         let served = self.stop_tasks().await;
         let left = self.close_store().await;
-        let taken = match left.and_then(|()| Ok(self.shared.proxy.pass_on()?)) {
+        let taken = match left.and_then(|()| Ok(self.shared.proxy.hand_off_sockets()?)) {
             Ok(apps) => {
                 let served = served.clone();
                 let take = move || successor.takes(served.as_ref(), apps, theirs);
@@ -246,7 +246,7 @@ impl Node {
             }
             Err(why) => {
                 warn!(error = why, "the successor has not taken over: back to the cluster");
-                self.shared.proxy.keep();
+                self.shared.proxy.cancel_handoff();
                 sockets::inherit(own);
                 self.resume(served).await.context("failed to resume after a failed upgrade")?;
                 sockets::disinherit();
@@ -358,7 +358,7 @@ impl Successor {
     fn takes(
         mut self,
         served: Option<&LastKnownGood>,
-        apps: Vec<PassedPort>,
+        apps: Vec<InheritedPort>,
         own: Vec<(std::net::SocketAddr, OwnedFd)>,
     ) -> Result<Self, String> {
         let node = served.map_or(0, |served| served.identity.node.0);

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::Tally;
+use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 use imbl::OrdMap;
@@ -42,8 +42,8 @@ pub(crate) struct Observed {
 pub(crate) struct Window {
     /// How long this leader has watched the node.
     pub(crate) age: Duration,
-    pub(crate) new: Tally,
-    pub(crate) old: Tally,
+    pub(crate) new: GenerationStats,
+    pub(crate) old: GenerationStats,
     /// Requests of the app on the node, whichever generation took them.
     pub(crate) here: u64,
     pub(crate) before: Before,
@@ -111,7 +111,7 @@ pub(crate) struct ObservedNode {
     pub(crate) disk: Disk,
     pub(crate) generations: Generations,
     /// Totals of the generations that a rollout compares.
-    pub(crate) tallies: BTreeMap<(AppName, GenerationId), Tally>,
+    pub(crate) tallies: BTreeMap<(AppName, GenerationId), GenerationStats>,
     /// Load before the rollout, by the generation that the rollout leads to.
     pub(crate) before: BTreeMap<(AppName, GenerationId), Before>,
 }

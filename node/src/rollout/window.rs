@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_proxy::Tally;
+use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState, Step, Timestamp};
 use flotilla_spec::AppName;
 
@@ -24,10 +24,10 @@ struct Open {
     /// When the step began; another step opens another window.
     since: Timestamp,
     opened: Timestamp,
-    new: Tally,
+    new: GenerationStats,
     /// Totals of the old generation on every node: where the new generation has a whole node, the old one is compared
     /// elsewhere.
-    old: BTreeMap<NodeId, Tally>,
+    old: BTreeMap<NodeId, GenerationStats>,
     /// Steady rate of the app on every node that the rollout had not reached yet.
     untouched: BTreeMap<NodeId, u64>,
 }
@@ -49,7 +49,7 @@ impl Windows {
             for (&node, step) in &rollout.steps {
                 let Step::Monitoring { since, .. } = *step else { continue };
                 let key = (app.clone(), node);
-                let old = || -> BTreeMap<NodeId, Tally> {
+                let old = || -> BTreeMap<NodeId, GenerationStats> {
                     reports.keys().map(|node| (*node, tally(reports, *node, app, from))).collect()
                 };
                 let new = || tally(reports, node, app, generation);
@@ -101,19 +101,19 @@ impl Windows {
     }
 }
 
-fn tally(reports: &Tallies, node: NodeId, app: &AppName, generation: GenerationId) -> Tally {
+fn tally(reports: &Tallies, node: NodeId, app: &AppName, generation: GenerationId) -> GenerationStats {
     let report = reports.get(&node).and_then(|report| report.tallies.get(&(app.clone(), generation)));
     report.cloned().unwrap_or_default()
 }
 
 /// The difference of two totals. If they went down, the node has started again and counts from 0.
-fn since_then(now: &Tally, then: &Tally) -> Tally {
+fn since_then(now: &GenerationStats, then: &GenerationStats) -> GenerationStats {
     if now.requests < then.requests {
         return now.clone();
     }
     let mut latency = now.latency;
     latency.iter_mut().zip(then.latency).for_each(|(now, then)| *now = now.saturating_sub(then));
-    Tally {
+    GenerationStats {
         requests: now.requests - then.requests,
         errors: now.errors.saturating_sub(then.errors),
         unreached: now.unreached.saturating_sub(then.unreached),
@@ -123,7 +123,7 @@ fn since_then(now: &Tally, then: &Tally) -> Tally {
     }
 }
 
-fn add(sum: &mut Tally, more: &Tally) {
+fn add(sum: &mut GenerationStats, more: &GenerationStats) {
     sum.requests += more.requests;
     sum.errors += more.errors;
     sum.unreached += more.unreached;

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{Phase, Tally};
+use flotilla_proxy::{GenerationStats, Phase};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 
@@ -23,7 +23,7 @@ pub(crate) struct Hands {
     pins: BTreeMap<Key, u64>,
     rejected: BTreeSet<Key>,
     /// Totals of what each generation did here, since the process began.
-    pub(crate) tallies: BTreeMap<Key, Tally>,
+    pub(crate) tallies: BTreeMap<Key, GenerationStats>,
     /// The targets pass their checks.
     pub(crate) well: bool,
     /// Something else holds the ports that are to be bound.

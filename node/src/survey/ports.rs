@@ -1,6 +1,6 @@
 //! Whether the ports that the fleet asks of a node are open there. PURE.
 
-use flotilla_proxy::{GenerationStatus, PortState, config::Carrier};
+use flotilla_proxy::{GenerationStatus, PortState, config::TransportProtocol};
 use flotilla_raft_store::{Desired, Fleet, NodeId};
 use flotilla_spec::Protocol;
 
@@ -19,13 +19,17 @@ pub(super) fn open(fleet: &Fleet, node: NodeId, running: &[GenerationStatus]) ->
     for ((app, generation), asked) in asked.filter(|(_, asked)| asked.desired == Desired::Serve) {
         let is_it = |of: &&GenerationStatus| *of.app == *app.as_str() && of.generation == generation.0;
         let ports = running.iter().filter(is_it).flat_map(|of| &of.ports);
-        let listening: Vec<(u16, Carrier)> = ports
+        let listening: Vec<(u16, TransportProtocol)> = ports
             .filter(|port| port.state == PortState::Listening)
             .map(|port| (port.port, port.carrier))
             .collect();
         let Some(generation) = fleet.generations.get(&(app.clone(), *generation)) else { continue };
         for (listen, port) in generation.spec.listen.iter().zip(&asked.ports) {
-            let carrier = if listen.protocol == Protocol::Udp { Carrier::Udp } else { Carrier::Tcp };
+            let carrier = if listen.protocol == Protocol::Udp {
+                TransportProtocol::Udp
+            } else {
+                TransportProtocol::Tcp
+            };
             match listening.contains(&(*port, carrier)) {
                 true => open.count += 1,
                 false => open.missing.push(Finding {
@@ -51,7 +55,7 @@ mod tests {
     use crate::rollout::plan::testing::{Log, app, spec};
 
     fn port(port: u16, state: PortState) -> PortStatus {
-        PortStatus { address: [0, 0, 0, 0].into(), port, carrier: Carrier::Tcp, state }
+        PortStatus { address: [0, 0, 0, 0].into(), port, carrier: TransportProtocol::Tcp, state }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_proxy::certificate::Facts;
+use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Object};
 use flotilla_spec::AppSpec;
 
@@ -31,7 +31,7 @@ pub(crate) fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
                     let facts = fleet
                         .certificates
                         .get(name)
-                        .and_then(|known| Facts::of(&known.chain))
+                        .and_then(|known| CertificateInfo::of(&known.chain))
                         .unwrap_or_default();
                     check_host_grants(fleet, team, object, facts.hosts.iter().map(String::as_str))
                 }

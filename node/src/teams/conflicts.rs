@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_proxy::certificate::Facts;
+use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage};
 
@@ -25,7 +25,7 @@ pub(super) struct Conflicts<'a> {
     own: InUse<'a>,
     others: InUse<'a>,
     /// The imports that other teams own, by name.
-    foreign_certificates: Vec<(&'a str, Facts)>,
+    foreign_certificates: Vec<(&'a str, CertificateInfo)>,
 }
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ impl<'a> Conflicts<'a> {
         let foreign_certificates =
             fleet.teams.objects().filter(|(_, owner)| Some(*owner) != team).filter_map(|(object, _)| {
                 let Object::Certificate(name) = object else { return None };
-                Some((name.as_str(), Facts::of(&fleet.certificates.get(name)?.chain)?))
+                Some((name.as_str(), CertificateInfo::of(&fleet.certificates.get(name)?.chain)?))
             });
         let foreign_certificates = foreign_certificates.collect();
         Self {
@@ -275,8 +275,8 @@ impl<'a> Conflicts<'a> {
     /// A limited deployer may serve its own hosts with a shared certificate, and do nothing else with one.
     fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), Refusal> {
         self.check_unowned(&Object::Certificate(name.to_owned()))?;
-        let facts = self.fleet.certificates.get(name).and_then(|known| Facts::of(&known.chain));
-        let is_for_own_hosts = |facts: &Facts| {
+        let facts = self.fleet.certificates.get(name).and_then(|known| CertificateInfo::of(&known.chain));
+        let is_for_own_hosts = |facts: &CertificateInfo| {
             spec.listen
                 .iter()
                 .flat_map(|listen| flotilla_spec::claims(spec, listen))

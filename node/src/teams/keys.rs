@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_proxy::certificate::Facts;
+use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Grant, Object, Origin};
 
 use super::{Denial, Scope, conflicts::Conflicts, denial::Missing, granted_hosts, pattern::covers};
@@ -68,7 +68,7 @@ impl Scope {
         check_host_grants(fleet, team, &object, hosts())?;
 
         // A renewal may cover what it covered before: an operator may have put an app below the team's wildcard.
-        let known = before.and_then(|known| Facts::of(&known.chain)).unwrap_or_default().hosts;
+        let known = before.and_then(|known| CertificateInfo::of(&known.chain)).unwrap_or_default().hosts;
         hosts().filter(|host| !known.iter().any(|known| known == host)).try_for_each(|host| {
             let checked = match conflicts.other_host_below(host) {
                 Some(other) => {

@@ -13,13 +13,15 @@ pub(crate) struct Networks(Vec<(u128, u128)>);
 
 impl Networks {
     pub(crate) fn new(networks: &[IpNet]) -> Networks {
-        let mut ranges: Vec<(u128, u128)> =
-            networks.iter().map(|network| (number(network.network()), number(network.broadcast()))).collect();
+        let mut ranges: Vec<(u128, u128)> = networks
+            .iter()
+            .map(|network| (to_u128(network.network()), to_u128(network.broadcast())))
+            .collect();
         ranges.sort_unstable();
         let mut merged: Vec<(u128, u128)> = Vec::with_capacity(ranges.len());
         for (from, to) in ranges {
             match merged.last_mut() {
-                Some(before) if from <= before.1 => before.1 = before.1.max(to),
+                Some(last) if from <= last.1 => last.1 = last.1.max(to),
                 Some(_) | None => merged.push((from, to)),
             }
         }
@@ -31,13 +33,13 @@ impl Networks {
     }
 
     pub(crate) fn contains(&self, ip: IpAddr) -> bool {
-        let ip = number(ip);
+        let ip = to_u128(ip);
         let after = self.0.partition_point(|&(from, _)| from <= ip);
         after > 0 && ip <= self.0[after - 1].1
     }
 }
 
-fn number(ip: IpAddr) -> u128 {
+fn to_u128(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
         IpAddr::V6(ip) => ip.to_bits(),
@@ -47,22 +49,22 @@ fn number(ip: IpAddr) -> u128 {
 /// Rules for client addresses of an app. A match in `deny` always wins; a non-empty allow list keeps out everybody
 /// else.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Access {
+pub(crate) struct IpAccessList {
     allow: Option<Networks>,
     deny: Networks,
 }
 
-impl Access {
+impl IpAccessList {
     /// Compiles the rules; `None` if everybody may connect.
-    pub(crate) fn new(allow: &[IpNet], deny: &[IpNet]) -> Option<Access> {
+    pub(crate) fn new(allow: &[IpNet], deny: &[IpNet]) -> Option<IpAccessList> {
         if allow.is_empty() && deny.is_empty() {
             return None;
         }
         let allow = (!allow.is_empty()).then(|| Networks::new(allow));
-        Some(Access { allow, deny: Networks::new(deny) })
+        Some(IpAccessList { allow, deny: Networks::new(deny) })
     }
 
-    pub(crate) fn admits(&self, ip: IpAddr) -> bool {
+    pub(crate) fn allows(&self, ip: IpAddr) -> bool {
         !self.deny.contains(ip) && self.allow.as_ref().is_none_or(|allow| allow.contains(ip))
     }
 }
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn deny_wins_and_an_allow_list_lets_nobody_else_in() {
+    fn deny_wins_and_an_allow_list_rejects_all_other_addresses() {
         for (allow, deny, ip, want) in [
             ("10.0.0.0/8", "", "10.255.255.255", true),
             ("10.0.0.0/8", "", "11.0.0.0", false),
@@ -96,15 +98,15 @@ mod tests {
             ("2001:db8::/32 192.0.2.7/32", "", "2001:db8:ffff::", true),
             ("192.0.2.64/26 192.0.2.0/25", "", "192.0.2.127", true),
         ] {
-            let access = Access::new(&nets(allow), &nets(deny)).unwrap();
-            assert_eq!(access.admits(ip.parse().unwrap()), want, "allow {allow} deny {deny}: {ip}");
+            let access = IpAccessList::new(&nets(allow), &nets(deny)).unwrap();
+            assert_eq!(access.allows(ip.parse().unwrap()), want, "allow {allow} deny {deny}: {ip}");
         }
-        assert_eq!(Access::new(&[], &[]), None);
+        assert_eq!(IpAccessList::new(&[], &[]), None);
     }
 
     proptest! {
         #[test]
-        fn the_compiled_list_says_what_its_networks_say(
+        fn the_compiled_list_agrees_with_a_linear_search(
             list in proptest::collection::vec((any::<std::net::Ipv4Addr>(), 0u8..=32), 0..20),
             ip in any::<std::net::Ipv4Addr>(),
         ) {

@@ -10,7 +10,7 @@ use std::{
 use socket2::SockAddr;
 
 /// Prefix of a target that is a socket file.
-const FILE: &str = "unix:";
+const UNIX_PREFIX: &str = "unix:";
 
 /// Address of an endpoint. Cloning is cheap: neither kind allocates.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,10 +24,10 @@ pub enum Address {
 impl Address {
     /// Parses `unix:/path`. `None` if the prefix is missing, or if the path is not absolute or longer than the kernel
     /// allows (107 bytes, unix(7)).
-    pub(crate) fn of_file(target: &str) -> Option<Address> {
-        let path = PathBuf::from(target.strip_prefix(FILE)?);
-        let fits = path.is_absolute() && !target.contains('\0') && SockAddr::unix(&path).is_ok();
-        fits.then(|| Address::Unix(path.into()))
+    pub(crate) fn parse_unix(target: &str) -> Option<Address> {
+        let path = PathBuf::from(target.strip_prefix(UNIX_PREFIX)?);
+        let is_valid = path.is_absolute() && !target.contains('\0') && SockAddr::unix(&path).is_ok();
+        is_valid.then(|| Address::Unix(path.into()))
     }
 
     /// Returns the IP address and port; `None` for a socket file.
@@ -40,8 +40,8 @@ impl Address {
 }
 
 /// Whether a target, as the user wrote it, is a socket file.
-pub(crate) fn is_file(target: &str) -> bool {
-    target.starts_with(FILE)
+pub(crate) fn is_unix_socket(target: &str) -> bool {
+    target.starts_with(UNIX_PREFIX)
 }
 
 impl From<SocketAddr> for Address {
@@ -54,7 +54,7 @@ impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Address::Inet(address) => address.fmt(f),
-            Address::Unix(path) => write!(f, "{FILE}{}", path.display()),
+            Address::Unix(path) => write!(f, "{UNIX_PREFIX}{}", path.display()),
         }
     }
 }
@@ -64,15 +64,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_an_absolute_path_that_the_kernel_takes() {
+    fn a_unix_socket_path_must_be_absolute_and_valid_for_the_kernel() {
         let longest = format!("unix:/{}", "a".repeat(106));
         for target in ["unix:/run/app.sock", "unix:/a b:80", &longest] {
-            assert_eq!(Address::of_file(target).map(|address| address.to_string()).as_deref(), Some(target));
+            assert_eq!(
+                Address::parse_unix(target).map(|address| address.to_string()).as_deref(),
+                Some(target)
+            );
         }
         for target in
             ["/run/app.sock", "unix:app.sock", "unix:", "unix:@name", "unix:/a\0b", &format!("{longest}a")]
         {
-            assert_eq!(Address::of_file(target), None, "{target}");
+            assert_eq!(Address::parse_unix(target), None, "{target}");
         }
     }
 }

@@ -19,146 +19,147 @@ use arc_swap::ArcSwap;
 const SHARDS: usize = 64;
 /// Shortest time between two warnings that an address has too many connections, in milliseconds. Mostly there is a
 /// single such address, and it keeps trying.
-const WARN_EVERY: u64 = 60_000;
+const WARN_INTERVAL_MILLIS: u64 = 60_000;
 
 /// The open connections of the process and their limits. A limit of 0 is no limit.
 pub(crate) struct Admission {
     max: usize,
     max_per_source: usize,
     /// Number of open connections from which on the limit per source applies.
-    bound_from: usize,
+    source_limit_threshold: usize,
     open: AtomicUsize,
-    sources: Arc<Sources>,
+    sources: Arc<SourceCounts>,
     /// Addresses of load balancers, each of which stands for many clients.
     balancers: ArcSwap<BTreeSet<IpAddr>>,
     /// When the last warning about the limit per source was logged, in milliseconds; 0 = never.
-    warned: AtomicU64,
+    last_warning_millis: AtomicU64,
 }
 
 /// The ticket of one admitted connection. Dropping it makes room for another.
-pub(crate) struct Ticket {
+pub(crate) struct ConnectionPermit {
     admission: Arc<Admission>,
-    source: Option<SourceTicket>,
+    source: Option<SourcePermit>,
 }
 
 /// The limit that a connection has met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Full {
+pub(crate) enum LimitReached {
     Node,
     Source,
 }
 
 impl Admission {
-    pub(crate) fn new(max: usize, max_per_source: usize, bound_from: usize) -> Admission {
+    pub(crate) fn new(max: usize, max_per_source: usize, source_limit_threshold: usize) -> Admission {
         Admission {
             max,
             max_per_source,
-            bound_from,
+            source_limit_threshold,
             open: AtomicUsize::new(0),
             sources: Arc::default(),
             balancers: ArcSwap::default(),
-            warned: AtomicU64::new(0),
+            last_warning_millis: AtomicU64::new(0),
         }
     }
 
     /// Replaces the addresses of the load balancers, which are not counted as one client each.
-    pub(crate) fn know_balancers(&self, addresses: impl IntoIterator<Item = IpAddr>) {
-        let known: BTreeSet<IpAddr> = addresses.into_iter().map(|ip| ip.to_canonical()).collect();
-        if **self.balancers.load() != known {
-            self.balancers.store(Arc::new(known));
+    pub(crate) fn set_balancers(&self, addresses: impl IntoIterator<Item = IpAddr>) {
+        let balancers: BTreeSet<IpAddr> = addresses.into_iter().map(|ip| ip.to_canonical()).collect();
+        if **self.balancers.load() != balancers {
+            self.balancers.store(Arc::new(balancers));
         }
     }
 
     pub(crate) fn is_balancer(&self, ip: IpAddr) -> bool {
-        let known = self.balancers.load();
-        !known.is_empty() && known.contains(&ip.to_canonical())
+        let balancers = self.balancers.load();
+        !balancers.is_empty() && balancers.contains(&ip.to_canonical())
     }
 
     /// Whether a warning may be logged again; if so, the time is noted. `now` is in milliseconds of any worker's clock,
     /// as all clocks started together.
     pub(crate) fn may_warn(&self, now: u64) -> bool {
-        let last = self.warned.load(Relaxed);
-        let is_due = last == 0 || now >= last.saturating_add(WARN_EVERY);
-        is_due && self.warned.compare_exchange(last, now.max(1), Relaxed, Relaxed).is_ok()
+        let last = self.last_warning_millis.load(Relaxed);
+        let is_due = last == 0 || now >= last.saturating_add(WARN_INTERVAL_MILLIS);
+        is_due && self.last_warning_millis.compare_exchange(last, now.max(1), Relaxed, Relaxed).is_ok()
     }
 
     /// Returns how many connections this address may have now; 0 = no limit.
-    fn max_of(&self, source: IpAddr) -> usize {
-        let has_room = self.open() <= self.bound_from && self.bound_from > 0;
-        if has_room || self.is_balancer(source) { 0 } else { self.max_per_source }
+    fn source_limit(&self, source: IpAddr) -> usize {
+        let is_below_threshold =
+            self.open_connections() <= self.source_limit_threshold && self.source_limit_threshold > 0;
+        if is_below_threshold || self.is_balancer(source) { 0 } else { self.max_per_source }
     }
 
-    pub(crate) fn open(&self) -> usize {
+    pub(crate) fn open_connections(&self) -> usize {
         self.open.load(Relaxed)
     }
 
-    pub(crate) fn admit(self: &Arc<Self>, source: IpAddr) -> Result<Ticket, Full> {
-        let mut ticket = self.enter()?;
-        ticket.attribute(source)?;
-        Ok(ticket)
+    pub(crate) fn admit(self: &Arc<Self>, source: IpAddr) -> Result<ConnectionPermit, LimitReached> {
+        let mut permit = self.admit_without_source()?;
+        permit.assign_source(source)?;
+        Ok(permit)
     }
 
     /// Admits a connection whose client is not known yet.
-    pub(crate) fn enter(self: &Arc<Self>) -> Result<Ticket, Full> {
-        if take(&self.open, self.max) {
-            Ok(Ticket { admission: Arc::clone(self), source: None })
+    pub(crate) fn admit_without_source(self: &Arc<Self>) -> Result<ConnectionPermit, LimitReached> {
+        if try_increment(&self.open, self.max) {
+            Ok(ConnectionPermit { admission: Arc::clone(self), source: None })
         } else {
-            Err(Full::Node)
+            Err(LimitReached::Node)
         }
     }
 }
 
-impl Ticket {
+impl ConnectionPermit {
     /// Counts the connection for its client, once that is known.
-    pub(crate) fn attribute(&mut self, source: IpAddr) -> Result<(), Full> {
-        let max = self.admission.max_of(source);
-        self.source = Some(self.admission.sources.take(source, max).ok_or(Full::Source)?);
+    pub(crate) fn assign_source(&mut self, source: IpAddr) -> Result<(), LimitReached> {
+        let max = self.admission.source_limit(source);
+        self.source = Some(self.admission.sources.try_acquire(source, max).ok_or(LimitReached::Source)?);
         Ok(())
     }
 
-    pub(crate) fn is_of_balancer(&self, source: IpAddr) -> bool {
+    pub(crate) fn is_balancer(&self, source: IpAddr) -> bool {
         self.admission.is_balancer(source)
     }
 }
 
-impl Drop for Ticket {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.admission.open.fetch_sub(1, Relaxed);
     }
 }
 
 /// Numbers of open connections by client address.
-pub(crate) struct Sources {
+pub(crate) struct SourceCounts {
     hasher: RandomState,
     shards: Vec<Mutex<HashMap<IpAddr, usize>>>,
 }
 
 /// One connection of a source. Dropping it makes room for another.
-pub(crate) struct SourceTicket {
-    sources: Arc<Sources>,
+pub(crate) struct SourcePermit {
+    sources: Arc<SourceCounts>,
     source: IpAddr,
 }
 
-impl Default for Sources {
+impl Default for SourceCounts {
     fn default() -> Self {
         Self { hasher: RandomState::new(), shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
     }
 }
 
-impl Sources {
+impl SourceCounts {
     /// Counts a connection; `None` if the source has `max` connections already. 0 = no limit.
-    pub(crate) fn take(self: &Arc<Self>, source: IpAddr, max: usize) -> Option<SourceTicket> {
+    pub(crate) fn try_acquire(self: &Arc<Self>, source: IpAddr, max: usize) -> Option<SourcePermit> {
         // A client that reaches a dual-stack socket over IPv4 is the same source as on an IPv4 socket.
         let source = source.to_canonical();
-        let has_room = self.with(source, |count| {
-            let room = max == 0 || *count < max;
-            *count += usize::from(room);
-            room
+        let is_acquired = self.with_count(source, |count| {
+            let is_below_limit = max == 0 || *count < max;
+            *count += usize::from(is_below_limit);
+            is_below_limit
         });
-        has_room.then(|| SourceTicket { sources: Arc::clone(self), source })
+        is_acquired.then(|| SourcePermit { sources: Arc::clone(self), source })
     }
 
-    fn with<T>(&self, source: IpAddr, change: impl FnOnce(&mut usize) -> T) -> T {
+    fn with_count<T>(&self, source: IpAddr, change: impl FnOnce(&mut usize) -> T) -> T {
         let shard =
             usize::try_from(self.hasher.hash_one(source) % SHARDS as u64).expect("a shard number is small");
         let mut sources = self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner);
@@ -171,33 +172,33 @@ impl Sources {
     }
 }
 
-impl Drop for SourceTicket {
+impl Drop for SourcePermit {
     fn drop(&mut self) {
-        self.sources.with(self.source, |count| *count -= 1);
+        self.sources.with_count(self.source, |count| *count -= 1);
     }
 }
 
 /// Adds one to `count` unless it has reached `max`; 0 = no limit.
-fn take(count: &AtomicUsize, max: usize) -> bool {
+fn try_increment(count: &AtomicUsize, max: usize) -> bool {
     let before = count.fetch_add(1, Relaxed);
-    let room = max == 0 || before < max;
-    if !room {
+    let is_below_limit = max == 0 || before < max;
+    if !is_below_limit {
         count.fetch_sub(1, Relaxed);
     }
-    room
+    is_below_limit
 }
 
 /// Number of open connections of a port or an app, for a limit that all workers share.
 #[derive(Debug, Default)]
-pub(crate) struct Gate(AtomicUsize);
+pub(crate) struct ConnectionLimit(AtomicUsize);
 
-/// The ticket of one connection that has passed a [`Gate`]. Dropping it makes room for another.
-pub(crate) struct Passed(Arc<Gate>);
+/// The ticket of one connection that has passed a [`ConnectionLimit`]. Dropping it makes room for another.
+pub(crate) struct Permit(Arc<ConnectionLimit>);
 
-impl Gate {
+impl ConnectionLimit {
     /// Counts a connection; `None` if `max` connections are open. 0 = no limit.
-    pub(crate) fn pass(self: &Arc<Self>, max: usize) -> Option<Passed> {
-        take(&self.0, max).then(|| Passed(Arc::clone(self)))
+    pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
+        try_increment(&self.0, max).then(|| Permit(Arc::clone(self)))
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -205,7 +206,7 @@ impl Gate {
     }
 }
 
-impl Drop for Passed {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }
@@ -216,19 +217,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_hold_and_places_come_back() {
+    fn limits_are_enforced_and_dropped_permits_are_released() {
         let admission = Arc::new(Admission::new(3, 2, 0));
         let [a, b]: [IpAddr; 2] = ["10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()];
         let mapped: IpAddr = "::ffff:10.0.0.1".parse().unwrap();
         let first = admission.admit(a).unwrap();
         let _second = admission.admit(mapped).unwrap();
-        assert_eq!(admission.admit(a).err(), Some(Full::Source));
+        assert_eq!(admission.admit(a).err(), Some(LimitReached::Source));
         let _third = admission.admit(b).unwrap();
-        assert_eq!(admission.admit(b).err(), Some(Full::Node));
-        assert_eq!(admission.enter().err(), Some(Full::Node));
-        assert_eq!(admission.open(), 3);
+        assert_eq!(admission.admit(b).err(), Some(LimitReached::Node));
+        assert_eq!(admission.admit_without_source().err(), Some(LimitReached::Node));
+        assert_eq!(admission.open_connections(), 3);
         drop(first);
-        assert_eq!(admission.open(), 2);
+        assert_eq!(admission.open_connections(), 2);
         let _again = admission.admit(a).unwrap();
         assert_eq!(
             admission.sources.shards.iter().map(|shard| shard.lock().unwrap().len()).sum::<usize>(),
@@ -237,32 +238,32 @@ mod tests {
     }
 
     #[test]
-    fn a_place_may_learn_later_whose_it_is() {
+    fn a_source_can_be_assigned_to_a_permit_later() {
         let admission = Arc::new(Admission::new(2, 1, 0));
         let ip: IpAddr = "10.0.0.1".parse().unwrap();
-        let mut first = admission.enter().unwrap();
-        let mut second = admission.enter().unwrap();
-        assert_eq!(first.attribute(ip), Ok(()));
-        assert_eq!(second.attribute(ip), Err(Full::Source));
+        let mut first = admission.admit_without_source().unwrap();
+        let mut second = admission.admit_without_source().unwrap();
+        assert_eq!(first.assign_source(ip), Ok(()));
+        assert_eq!(second.assign_source(ip), Err(LimitReached::Source));
         drop(first);
-        assert_eq!(second.attribute(ip), Ok(()));
+        assert_eq!(second.assign_source(ip), Ok(()));
         drop(second);
-        assert_eq!(admission.open(), 0);
+        assert_eq!(admission.open_connections(), 0);
     }
 
     #[test]
-    fn one_address_is_bound_once_half_of_the_places_are_taken_and_a_balancer_never() {
+    fn the_per_source_limit_applies_above_the_threshold_and_never_to_a_balancer() {
         let admission = Arc::new(Admission::new(10, 2, 5));
         let [a, b]: [IpAddr; 2] = ["10.0.0.1".parse().unwrap(), "::ffff:10.0.0.2".parse().unwrap()];
-        let mut open: Vec<Ticket> = (0..5).map(|_| admission.admit(a).unwrap()).collect();
-        assert_eq!(admission.admit(a).err(), Some(Full::Source));
+        let mut open: Vec<ConnectionPermit> = (0..5).map(|_| admission.admit(a).unwrap()).collect();
+        assert_eq!(admission.admit(a).err(), Some(LimitReached::Source));
         open.extend([admission.admit(b).unwrap(), admission.admit(b).unwrap()]);
-        assert_eq!(admission.admit(b).err(), Some(Full::Source));
-        admission.know_balancers([b]);
+        assert_eq!(admission.admit(b).err(), Some(LimitReached::Source));
+        admission.set_balancers([b]);
         open.push(admission.admit("10.0.0.2".parse().unwrap()).unwrap());
-        assert_eq!(admission.admit(a).err(), Some(Full::Source));
-        admission.know_balancers([]);
-        assert_eq!(admission.admit(b).err(), Some(Full::Source));
+        assert_eq!(admission.admit(a).err(), Some(LimitReached::Source));
+        admission.set_balancers([]);
+        assert_eq!(admission.admit(b).err(), Some(LimitReached::Source));
         open.truncate(4);
         assert!(admission.admit(a).is_ok());
     }
@@ -275,10 +276,10 @@ mod tests {
     }
 
     #[test]
-    fn a_gate_of_zero_is_open() {
-        let gate = Arc::new(Gate::default());
-        let _all: Vec<_> = (0..100).map(|_| gate.pass(0).unwrap()).collect();
-        assert!(gate.pass(100).is_none());
-        assert_eq!(gate.0.load(Relaxed), 100);
+    fn a_limit_of_zero_is_unlimited() {
+        let limit = Arc::new(ConnectionLimit::default());
+        let _all: Vec<_> = (0..100).map(|_| limit.try_acquire(0).unwrap()).collect();
+        assert!(limit.try_acquire(100).is_none());
+        assert_eq!(limit.0.load(Relaxed), 100);
     }
 }

@@ -16,37 +16,37 @@ const RECORD_BYTES_MAX: usize = 1 << 14;
 
 /// Result of reading the bytes that have arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Peeked {
+pub(crate) enum PeekResult {
     /// The hello is not complete yet.
     Incomplete,
     /// The hello is complete. It asks for this server name, in lower case, or for none.
-    Name(Option<String>),
+    Complete(Option<String>),
 }
 
 /// The bytes are not the beginning of a TLS session, or the hello is longer than any honest one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no TLS client hello")]
-pub(crate) struct NoHello;
+pub(crate) struct InvalidHello;
 
 /// Reads the hello from all bytes that a client has sent so far.
-pub(crate) fn peek(bytes: &[u8]) -> Result<Peeked, NoHello> {
+pub(crate) fn peek(bytes: &[u8]) -> Result<PeekResult, InvalidHello> {
     let mut message = Vec::new();
     let mut rest = bytes;
     loop {
         // Each byte is checked as soon as it is there, so that nothing waits for a client that speaks another protocol.
         if rest.first().is_some_and(|kind| *kind != HANDSHAKE) || rest.get(1).is_some_and(|major| *major != 3)
         {
-            return Err(NoHello);
+            return Err(InvalidHello);
         }
         let Some((header, body)) = rest.split_at_checked(5) else { return incomplete(bytes) };
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
         if length == 0 || length > RECORD_BYTES_MAX {
-            return Err(NoHello);
+            return Err(InvalidHello);
         }
         message.extend_from_slice(&body[..length.min(body.len())]);
         match peek_message(&message)? {
-            Peeked::Incomplete => {}
-            Peeked::Name(name) => return Ok(Peeked::Name(name)),
+            PeekResult::Incomplete => {}
+            PeekResult::Complete(name) => return Ok(PeekResult::Complete(name)),
         }
         let Some(next) = body.get(length..) else { return incomplete(bytes) };
         rest = next;
@@ -54,56 +54,56 @@ pub(crate) fn peek(bytes: &[u8]) -> Result<Peeked, NoHello> {
 }
 
 /// Reads the hello from the bytes of handshake messages, which QUIC carries without records (RFC 9001 §4.1.3).
-pub(crate) fn peek_message(message: &[u8]) -> Result<Peeked, NoHello> {
+pub(crate) fn peek_message(message: &[u8]) -> Result<PeekResult, InvalidHello> {
     match *message {
-        [kind, ..] if kind != CLIENT_HELLO => Err(NoHello),
+        [kind, ..] if kind != CLIENT_HELLO => Err(InvalidHello),
         [_, a, b, c, ..] => {
             let length = usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c);
             if length > HELLO_BYTES_MAX {
-                return Err(NoHello);
+                return Err(InvalidHello);
             }
             match message.get(4..4 + length) {
-                Some(hello) => name(hello).map(Peeked::Name).ok_or(NoHello),
-                None => Ok(Peeked::Incomplete),
+                Some(hello) => parse_hello(hello).map(PeekResult::Complete).ok_or(InvalidHello),
+                None => Ok(PeekResult::Incomplete),
             }
         }
-        _ => Ok(Peeked::Incomplete),
+        _ => Ok(PeekResult::Incomplete),
     }
 }
 
-fn incomplete(bytes: &[u8]) -> Result<Peeked, NoHello> {
-    if bytes.len() < HELLO_BYTES_MAX { Ok(Peeked::Incomplete) } else { Err(NoHello) }
+fn incomplete(bytes: &[u8]) -> Result<PeekResult, InvalidHello> {
+    if bytes.len() < HELLO_BYTES_MAX { Ok(PeekResult::Incomplete) } else { Err(InvalidHello) }
 }
 
 /// Returns the server name of a complete hello. The outer `None` means that the lengths inside do not fit.
-fn name(hello: &[u8]) -> Option<Option<String>> {
+fn parse_hello(hello: &[u8]) -> Option<Option<String>> {
     let mut hello = Reader(hello);
     hello.take(2 + 32)?;
-    let _session_id = hello.short_vector()?;
-    let _ciphers = hello.vector()?;
-    let _compression = hello.short_vector()?;
+    let _session_id = hello.read_vec8()?;
+    let _ciphers = hello.read_vec16()?;
+    let _compression = hello.read_vec8()?;
     if hello.0.is_empty() {
         return Some(None);
     }
-    let mut extensions = Reader(hello.vector()?);
+    let mut extensions = Reader(hello.read_vec16()?);
     while !extensions.0.is_empty() {
-        let kind = extensions.number()?;
-        let body = extensions.vector()?;
+        let kind = extensions.read_u16()?;
+        let body = extensions.read_vec16()?;
         if kind == SERVER_NAME {
-            return server_name(body);
+            return parse_server_name(body);
         }
     }
     Some(None)
 }
 
-fn server_name(body: &[u8]) -> Option<Option<String>> {
-    let mut names = Reader(Reader(body).vector()?);
+fn parse_server_name(body: &[u8]) -> Option<Option<String>> {
+    let mut names = Reader(Reader(body).read_vec16()?);
     while !names.0.is_empty() {
         let kind = names.take(1)?[0];
-        let name = names.vector()?;
+        let name = names.read_vec16()?;
         if kind == HOST_NAME {
-            let is_name = !name.is_empty() && name.len() <= 255 && name.iter().all(|b| b.is_ascii_graphic());
-            let text = std::str::from_utf8(name).ok().filter(|_| is_name)?;
+            let is_valid = !name.is_empty() && name.len() <= 255 && name.iter().all(|b| b.is_ascii_graphic());
+            let text = std::str::from_utf8(name).ok().filter(|_| is_valid)?;
             return Some(Some(text.trim_end_matches('.').to_ascii_lowercase()));
         }
     }
@@ -119,19 +119,19 @@ impl<'a> Reader<'a> {
         Some(taken)
     }
 
-    fn number(&mut self) -> Option<u16> {
+    fn read_u16(&mut self) -> Option<u16> {
         let bytes = self.take(2)?;
         Some(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
     /// Reads a value that is preceded by its length in two bytes.
-    fn vector(&mut self) -> Option<&'a [u8]> {
-        let length = self.number()?;
+    fn read_vec16(&mut self) -> Option<&'a [u8]> {
+        let length = self.read_u16()?;
         self.take(usize::from(length))
     }
 
     /// Reads a value that is preceded by its length in one byte.
-    fn short_vector(&mut self) -> Option<&'a [u8]> {
+    fn read_vec8(&mut self) -> Option<&'a [u8]> {
         let length = self.take(1)?[0];
         self.take(usize::from(length))
     }
@@ -173,8 +173,8 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_real_hello_is_found_whole_and_in_pieces() {
-        let named = Ok(Peeked::Name(Some("www.example.com".to_owned())));
+    fn sni_is_found_in_a_whole_and_in_a_fragmented_client_hello() {
+        let named = Ok(PeekResult::Complete(Some("www.example.com".to_owned())));
         let hello = hello("WWW.example.com");
         assert_eq!(peek(&hello), named);
         assert_eq!(peek(&[&hello[..], b"more"].concat()), named);
@@ -182,17 +182,17 @@ mod tests {
             assert_eq!(peek(&fragmented(&hello, n)), named, "{n}");
         }
         for n in 0..hello.len() {
-            assert_eq!(peek(&hello[..n]), Ok(Peeked::Incomplete), "{n}");
+            assert_eq!(peek(&hello[..n]), Ok(PeekResult::Incomplete), "{n}");
         }
     }
 
     #[test]
-    fn a_client_that_asks_for_an_address_names_nobody() {
-        assert_eq!(peek(&hello("192.0.2.1")), Ok(Peeked::Name(None)));
+    fn a_client_that_connects_to_an_ip_address_sends_no_sni() {
+        assert_eq!(peek(&hello("192.0.2.1")), Ok(PeekResult::Complete(None)));
     }
 
     #[test]
-    fn other_protocols_and_endless_hellos_are_refused_at_once() {
+    fn other_protocols_and_oversized_hellos_are_rejected_immediately() {
         for bytes in [
             &b"GET / HTTP/1.1\r\n"[..],
             b"SSH-2.0-x\r\n",
@@ -202,16 +202,16 @@ mod tests {
             b"\x16\x03\x01\x00\x04\x01\xff\xff\xff",
             b"\x15\x03\x01",
         ] {
-            assert_eq!(peek(bytes), Err(NoHello), "{bytes:?}");
+            assert_eq!(peek(bytes), Err(InvalidHello), "{bytes:?}");
         }
         let endless =
             fragmented(&[&b"\x16\x03\x01\0\0\x01\x00\x3f\xff"[..], &[0; HELLO_BYTES_MAX]].concat(), 100);
-        assert_eq!(peek(&endless[..HELLO_BYTES_MAX]), Err(NoHello));
+        assert_eq!(peek(&endless[..HELLO_BYTES_MAX]), Err(InvalidHello));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_a_panic(
+        fn arbitrary_input_does_not_panic(
             cut in 0usize..600,
             flips in proptest::collection::vec((0usize..600, any::<u8>()), 0..8),
         ) {

@@ -9,8 +9,8 @@ use std::{
     },
 };
 
-use super::edge::{TlsSession, Visitor};
-use crate::port::Slot;
+use super::listener_filters::{DownstreamInfo, TlsSession};
+use crate::port::ListenerState;
 
 pub(crate) struct ConnectionInfo {
     /// Unique among the connections of this process.
@@ -20,16 +20,16 @@ pub(crate) struct ConnectionInfo {
     pub(crate) tls: Option<TlsSession>,
 }
 
-impl Visitor {
+impl DownstreamInfo {
     /// Records a connection. `local_address` reads the socket's address, and is called only on a wildcard listener.
-    pub(crate) fn info(
+    pub(crate) fn connection_info(
         &self,
-        slot: &Slot,
+        listener: &ListenerState,
         local_address: impl FnOnce() -> Option<SocketAddr>,
     ) -> Arc<ConnectionInfo> {
         static LAST_ID: AtomicU64 = AtomicU64::new(0);
-        let local = self.local.or_else(|| slot.address.is_unspecified().then(local_address).flatten());
-        let local = local.unwrap_or(SocketAddr::new(slot.address, slot.port));
+        let local = self.local.or_else(|| listener.address.is_unspecified().then(local_address).flatten());
+        let local = local.unwrap_or(SocketAddr::new(listener.address, listener.port));
         Arc::new(ConnectionInfo {
             id: LAST_ID.fetch_add(1, Relaxed) + 1,
             local: SocketAddr::new(local.ip().to_canonical(), local.port()),
@@ -40,9 +40,13 @@ impl Visitor {
 
 impl ConnectionInfo {
     /// Describes a plain connection that is older than the first filter of its app, from the listener and the client.
-    pub(crate) fn unrecorded(slot: &Slot, peer: SocketAddr) -> ConnectionInfo {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((slot.id, peer));
+    pub(crate) fn fallback(listener: &ListenerState, peer: SocketAddr) -> ConnectionInfo {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((listener.id, peer));
         // Above all counted ids, and positive for filters that read a signed number.
-        ConnectionInfo { id: hash >> 2 | 1 << 62, local: SocketAddr::new(slot.address, slot.port), tls: None }
+        ConnectionInfo {
+            id: hash >> 2 | 1 << 62,
+            local: SocketAddr::new(listener.address, listener.port),
+            tls: None,
+        }
     }
 }

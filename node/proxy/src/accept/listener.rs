@@ -25,22 +25,22 @@ use tokio_util::sync::CancellationToken;
 #[cfg(target_os = "linux")]
 use crate::udp;
 use crate::{
-    accept::{edge, quic},
-    config::{Carrier, Protocol},
-    http::{self, headers::Seen},
+    accept::{listener_filters, quic},
+    config::{Protocol, TransportProtocol},
+    http::{self, headers::ClientInfo},
     metrics,
-    port::{At, LocalPort, Slot, Tenant},
+    port::{ListenerRef, ListenerState, LocalPort, PortBinding},
     socket::PortSockets,
-    tcp::{self, socket::Socket},
+    tcp::{self, socket::LazySocket},
     worker::Worker,
 };
 
 /// Number of connections accepted in one go before other tasks get their turn.
-const BATCH: usize = 64;
+const ACCEPT_BATCH: usize = 64;
 /// Number of connections with a single request after which a port has the kernel wait for requests.
-const BRIEF_TO_DEFER: u16 = 1000;
+const DEFER_ACCEPT_THRESHOLD: u16 = 1000;
 /// Pause after an accept that failed for lack of descriptors or memory: trying again at once would spin.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// A listening socket whose connections the runtime does not know yet.
 type Listener = AsyncFd<std::net::TcpListener>;
@@ -48,33 +48,35 @@ type Listener = AsyncFd<std::net::TcpListener>;
 /// The accept loops of one worker, by slot id.
 pub(crate) struct Listeners {
     worker: Rc<Worker>,
-    ports: HashMap<u64, Listening>,
+    ports: HashMap<u64, AcceptLoop>,
     tasks: JoinSet<()>,
     by_task: HashMap<Id, u64>,
 }
 
-struct Listening {
+struct AcceptLoop {
     port: Rc<LocalPort>,
     /// The sockets of all workers; the control side decides how long they live.
     sockets: Arc<PortSockets>,
     close: CancellationToken,
     /// Asks the sessions of a closing UDP port to end.
-    hurry: CancellationToken,
+    abort_sessions: CancellationToken,
     done: Option<oneshot::Sender<()>>,
     /// What carries the connections of a port with HTTP/3.
     quic: Option<Rc<quic::Endpoint>>,
 }
 
-impl Listening {
+impl AcceptLoop {
     /// Returns the endpoint, which is made once: a task that is started again finds its connections there.
     fn endpoint(&mut self, worker: &Worker) -> io::Result<Rc<quic::Endpoint>> {
-        if let Some(known) = self.quic.as_ref().filter(|known| known.is_open()) {
-            return Ok(Rc::clone(known));
+        if let Some(existing) = self.quic.as_ref().filter(|existing| existing.is_open()) {
+            return Ok(Rc::clone(existing));
         }
-        let socket = self.sockets.receive_on(worker.index)?;
-        let fresh = Rc::new(quic::Endpoint::open(worker, &self.port.slot, socket, || self.sockets.before())?);
-        self.quic = Some(Rc::clone(&fresh));
-        Ok(fresh)
+        let socket = self.sockets.udp_socket(worker.index)?;
+        let endpoint = Rc::new(quic::Endpoint::open(worker, &self.port.listener, socket, || {
+            self.sockets.connect_old_process()
+        })?);
+        self.quic = Some(Rc::clone(&endpoint));
+        Ok(endpoint)
     }
 }
 
@@ -83,146 +85,151 @@ impl Listeners {
         Listeners { worker, ports: HashMap::new(), tasks: JoinSet::new(), by_task: HashMap::new() }
     }
 
-    pub(crate) fn listen(&mut self, slot: Arc<Slot>, sockets: Arc<PortSockets>) {
-        let id = slot.id;
-        let port = self.worker.port(slot);
-        let (close, hurry) = (CancellationToken::new(), CancellationToken::new());
-        self.ports.insert(id, Listening { port, sockets, close, hurry, done: None, quic: None });
+    pub(crate) fn listen(&mut self, listener: Arc<ListenerState>, sockets: Arc<PortSockets>) {
+        let id = listener.id;
+        let port = self.worker.port(listener);
+        let (close, abort_sessions) = (CancellationToken::new(), CancellationToken::new());
+        self.ports.insert(id, AcceptLoop { port, sockets, close, abort_sessions, done: None, quic: None });
         self.spawn(id);
     }
 
     /// Closes an accept loop. `done` is answered once this worker holds nothing of the socket any more.
-    pub(crate) fn close(&mut self, slot: u64, done: oneshot::Sender<()>) {
-        if let Some(listening) = self.ports.get_mut(&slot) {
-            listening.done = Some(done);
-            listening.close.cancel();
+    pub(crate) fn close(&mut self, listener_id: u64, done: oneshot::Sender<()>) {
+        if let Some(accept_loop) = self.ports.get_mut(&listener_id) {
+            accept_loop.done = Some(done);
+            accept_loop.close.cancel();
         }
     }
 
-    pub(crate) fn start_filters(&self, slot: u64, tenant: &Arc<Tenant>) {
-        if let Some(listening) = self.ports.get(&slot) {
-            listening.port.start_filters(&self.worker, tenant);
+    pub(crate) fn start_filters(&self, listener_id: u64, binding: &Arc<PortBinding>) {
+        if let Some(accept_loop) = self.ports.get(&listener_id) {
+            accept_loop.port.start_filters(&self.worker, binding);
         }
     }
 
     /// Ends the sessions that keep a UDP port from closing.
-    pub(crate) fn hurry(&self, slot: u64) {
-        if let Some(listening) = self.ports.get(&slot) {
-            listening.hurry.cancel();
+    pub(crate) fn abort_sessions(&self, listener_id: u64) {
+        if let Some(accept_loop) = self.ports.get(&listener_id) {
+            accept_loop.abort_sessions.cancel();
         }
     }
 
-    pub(crate) fn accepting(&self) -> Vec<u64> {
+    pub(crate) fn listener_ids(&self) -> Vec<u64> {
         self.ports.keys().copied().collect()
     }
 
-    pub(crate) fn fail(&mut self, slot: u64) {
-        if let Some(listening) = self.ports.get_mut(&slot) {
-            listening.port.fails.set(true);
-            std::mem::take(&mut listening.close).cancel();
+    pub(crate) fn inject_failure(&mut self, listener_id: u64) {
+        if let Some(accept_loop) = self.ports.get_mut(&listener_id) {
+            accept_loop.port.inject_panic.set(true);
+            std::mem::take(&mut accept_loop.close).cancel();
         }
     }
 
     /// Waits for an accept task to end, and starts it again unless it was asked to end. Cancel-safe.
-    pub(crate) async fn ended(&mut self) {
+    pub(crate) async fn supervise(&mut self) {
         let (id, died) = match self.tasks.join_next_with_id().await {
             Some(Ok((id, ()))) => (id, false),
             Some(Err(error)) => (error.id(), true),
             // There is no port yet, so no task will end.
             None => return std::future::pending().await,
         };
-        let Some(slot) = self.by_task.remove(&id) else { return };
-        let Some(listening) = self.ports.get(&slot) else { return };
-        if listening.close.is_cancelled() {
-            let listening = self.ports.remove(&slot).expect("it was there a line ago");
-            drop(listening.sockets);
-            if let Some(done) = listening.done {
+        let Some(listener_id) = self.by_task.remove(&id) else { return };
+        let Some(accept_loop) = self.ports.get(&listener_id) else { return };
+        if accept_loop.close.is_cancelled() {
+            let accept_loop = self.ports.remove(&listener_id).expect("it was there a line ago");
+            drop(accept_loop.sockets);
+            if let Some(done) = accept_loop.done {
                 // Nothing waits for the answer when the whole proxy shuts down.
-                let _unheard = done.send(());
+                let _ignored = done.send(());
             }
             return;
         }
         if died {
-            self.report(&listening.port.slot);
+            self.report_restart(&accept_loop.port.listener);
         }
-        self.spawn(slot);
+        self.spawn(listener_id);
     }
 
-    fn report(&self, slot: &Slot) {
+    fn report_restart(&self, listener: &ListenerState) {
         self.worker.shared.listener_restarts.fetch_add(1, Relaxed);
-        tracing::error!(address = %slot.address, port = slot.port, "listener died, starting it again");
-        if let Some(tenants) = slot.tenants.load().as_ref() {
-            metrics::listener_restarted(&tenants.first.app);
+        tracing::error!(address = %listener.address, port = listener.port, "listener died, starting it again");
+        if let Some(bindings) = listener.bindings.load().as_ref() {
+            metrics::listener_restarted(&bindings.first.app);
         }
     }
 
-    fn spawn(&mut self, slot: u64) {
+    fn spawn(&mut self, listener_id: u64) {
         #[cfg(target_os = "linux")]
-        if self.is_udp(slot) {
-            return self.spawn_udp(slot);
+        if self.is_udp(listener_id) {
+            return self.spawn_udp(listener_id);
         }
-        let Some(listening) = self.ports.get_mut(&slot) else { return };
-        let (worker, port) = (Rc::clone(&self.worker), Rc::clone(&listening.port));
-        let close = listening.close.clone();
-        let task = match port.slot.carrier {
-            Carrier::Tcp => {
-                let sockets = Arc::clone(&listening.sockets);
-                let socket = sockets.accept_on(worker.index).and_then(listen);
+        let Some(accept_loop) = self.ports.get_mut(&listener_id) else { return };
+        let (worker, port) = (Rc::clone(&self.worker), Rc::clone(&accept_loop.port));
+        let close = accept_loop.close.clone();
+        let task = match port.listener.transport {
+            TransportProtocol::Tcp => {
+                let sockets = Arc::clone(&accept_loop.sockets);
+                let socket = sockets.tcp_listener(worker.index).and_then(register_listener);
                 self.tasks.spawn_local(async move {
                     match socket {
                         Ok(socket) => accept(worker, port, &sockets, socket, close).await,
-                        Err(error) => no_socket(&port, &error).await,
+                        Err(error) => back_off_after_socket_error(&port, &error).await,
                     }
                 })
             }
-            Carrier::Udp => {
-                let endpoint = listening.endpoint(&worker);
+            TransportProtocol::Udp => {
+                let endpoint = accept_loop.endpoint(&worker);
                 self.tasks.spawn_local(async move {
                     match endpoint {
                         Ok(endpoint) => quic::accept(worker, port, endpoint, close).await,
-                        Err(error) => no_socket(&port, &error).await,
+                        Err(error) => back_off_after_socket_error(&port, &error).await,
                     }
                 })
             }
         };
-        self.by_task.insert(task.id(), slot);
+        self.by_task.insert(task.id(), listener_id);
     }
 }
 
 /// Waits before the next attempt: there are no free descriptors. A task that ends is started again.
-async fn no_socket(port: &LocalPort, error: &io::Error) {
-    tracing::error!(port = port.slot.port, %error, "duplicate the listening socket");
-    tokio::time::sleep(PAUSE).await;
+async fn back_off_after_socket_error(port: &LocalPort, error: &io::Error) {
+    tracing::error!(port = port.listener.port, %error, "duplicate the listening socket");
+    tokio::time::sleep(ACCEPT_BACKOFF).await;
 }
 
 #[cfg(target_os = "linux")]
 impl Listeners {
     /// Whether datagrams are passed on at the port as they are. An app cannot change that while the port is open.
-    fn is_udp(&self, slot: u64) -> bool {
-        let port = self.ports.get(&slot).map(|listening| &listening.port);
+    fn is_udp(&self, listener_id: u64) -> bool {
+        let port = self.ports.get(&listener_id).map(|accept_loop| &accept_loop.port);
         // A look makes this worker's state of the app, which an app on a TCP port gets only with its first client.
-        let first = port.filter(|port| port.slot.carrier == Carrier::Udp).and_then(|port| port.first());
-        first.is_some_and(|tenant| tenant.look(&self.worker).serving.protocol == Protocol::Udp)
+        let first = port
+            .filter(|port| port.listener.transport == TransportProtocol::Udp)
+            .and_then(|port| port.first());
+        first.is_some_and(|binding| binding.current_config(&self.worker).shared.protocol == Protocol::Udp)
     }
 
-    fn spawn_udp(&mut self, slot: u64) {
-        let Some(Listening { port, sockets, close, hurry, .. }) = self.ports.get(&slot) else { return };
+    fn spawn_udp(&mut self, listener_id: u64) {
+        let Some(AcceptLoop { port, sockets, close, abort_sessions, .. }) = self.ports.get(&listener_id)
+        else {
+            return;
+        };
         let (worker, port, sockets) = (Rc::clone(&self.worker), Rc::clone(port), Arc::clone(sockets));
-        let ends = udp::Ends { close: close.clone(), hurry: hurry.clone() };
+        let shutdown = udp::ShutdownSignals { close: close.clone(), abort: abort_sessions.clone() };
         let task = self.tasks.spawn_local(async move {
-            let served = match sockets.receive_on(worker.index) {
-                Ok(socket) => udp::serve(worker, Rc::clone(&port), socket, sockets, ends).await,
+            let served = match sockets.udp_socket(worker.index) {
+                Ok(socket) => udp::serve(worker, Rc::clone(&port), socket, sockets, shutdown).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = served {
-                no_socket(&port, &error).await;
+                back_off_after_socket_error(&port, &error).await;
             }
         });
-        self.by_task.insert(task.id(), slot);
+        self.by_task.insert(task.id(), listener_id);
     }
 }
 
-fn listen(socket: std::net::TcpListener) -> io::Result<Listener> {
+fn register_listener(socket: std::net::TcpListener) -> io::Result<Listener> {
     // SAFETY: the socket owns its descriptor, and it stays the same one.
     #[expect(
         unsafe_code,
@@ -244,39 +251,39 @@ async fn accept(
         tokio::select! {
             biased;
             () = close.cancelled() => {
-                assert!(!port.fails.take(), "asked to fail");
-                return finish(&worker, &port, sockets, listener);
+                assert!(!port.inject_panic.take(), "asked to fail");
+                return drain_backlog(&worker, &port, sockets, listener);
             }
-            error = accept_some(&worker, &port, sockets, &listener) => {
-                if is_about_one_connection(&error) {
+            error = accept_until_error(&worker, &port, sockets, &listener) => {
+                if is_connection_error(&error) {
                     continue;
                 }
-                tracing::warn!(port = port.slot.port, %error, "accept");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(port = port.listener.port, %error, "accept");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 /// Accepts connections in batches, until an accept fails.
-async fn accept_some(
+async fn accept_until_error(
     worker: &Rc<Worker>,
     port: &Rc<LocalPort>,
     sockets: &PortSockets,
     listener: &Listener,
 ) -> io::Error {
     poll_fn(|cx| {
-        if port.brief.get() >= BRIEF_TO_DEFER {
-            port.brief.set(0);
-            sockets.defer();
+        if port.single_request_connections.get() >= DEFER_ACCEPT_THRESHOLD {
+            port.single_request_connections.set(0);
+            sockets.enable_defer_accept();
         }
-        for _ in 0..BATCH {
+        for _ in 0..ACCEPT_BATCH {
             let mut acceptable = match ready!(listener.poll_read_ready(cx)) {
                 Ok(acceptable) => acceptable,
                 Err(error) => return Poll::Ready(error),
             };
             match acceptable.try_io(|listener| accept_one(listener.get_ref())) {
-                Ok(Ok((stream, peer))) => start(worker, port, sockets, stream, peer),
+                Ok(Ok((stream, peer))) => spawn_connection(worker, port, sockets, stream, peer),
                 Ok(Err(error)) => return Poll::Ready(error),
                 // There are no more; the next round waits for them.
                 Err(_would_block) => {}
@@ -289,13 +296,13 @@ async fn accept_some(
 }
 
 /// Accepts what is left in the backlog of a closing port: those clients were told that they are connected.
-fn finish(worker: &Rc<Worker>, port: &Rc<LocalPort>, sockets: &PortSockets, listener: Listener) {
+fn drain_backlog(worker: &Rc<Worker>, port: &Rc<LocalPort>, sockets: &PortSockets, listener: Listener) {
     // The kernel is asked directly, because the runtime may not know about the last arrivals yet.
     let listener = listener.into_inner();
     loop {
         match accept_one(&listener) {
-            Ok((stream, peer)) => start(worker, port, sockets, stream, peer),
-            Err(error) if is_about_one_connection(&error) => {}
+            Ok((stream, peer)) => spawn_connection(worker, port, sockets, stream, peer),
+            Err(error) if is_connection_error(&error) => {}
             Err(_) => return,
         }
     }
@@ -320,12 +327,12 @@ fn accept_one(listener: &std::net::TcpListener) -> io::Result<(std::net::TcpStre
 
 /// Whether the error is about a connection that ended before it was accepted (accept(2)), so that the next accept may
 /// succeed.
-fn is_about_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted, PermissionDenied};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted | PermissionDenied)
 }
 
-fn start(
+fn spawn_connection(
     worker: &Rc<Worker>,
     port: &Rc<LocalPort>,
     sockets: &PortSockets,
@@ -333,43 +340,45 @@ fn start(
     peer: SocketAddr,
 ) {
     sockets.prepare_accepted(&stream);
-    let registered = |stream| match TcpStream::from_std(stream) {
+    let register = |stream| match TcpStream::from_std(stream) {
         Ok(stream) => Some(stream),
         Err(error) => {
-            tracing::warn!(port = port.slot.port, %error, "register a connection");
+            tracing::warn!(port = port.listener.port, %error, "register a connection");
             None
         }
     };
-    let alone = port.alone();
-    let is_shared = alone.is_none();
-    let Some(tenant) = alone.or_else(|| port.first()) else {
+    let exclusive = port.exclusive();
+    let is_shared = exclusive.is_none();
+    let Some(binding) = exclusive.or_else(|| port.first()) else {
         // A port listens only once a generation serves it, and closes before that is taken away.
-        tracing::error!(port = port.slot.port, "a listening port serves nothing");
+        tracing::error!(port = port.listener.port, "a listening port serves nothing");
         return;
     };
-    let asker = edge::peer(worker, peer);
-    let serving = tenant.choose(worker, asker);
-    if is_shared || serving.serving.edge.is_some() {
-        let Some(stream) = registered(stream) else { return };
+    let split_key = listener_filters::peer_split_key(worker, peer);
+    let worker_config = binding.choose(worker, split_key);
+    if is_shared || worker_config.shared.listener_filters.is_some() {
+        let Some(stream) = register(stream) else { return };
         let (worker, port) = (Rc::clone(worker), Rc::clone(port));
-        spawn_local(edge::serve(worker, port, tenant, serving, stream, peer));
+        spawn_local(listener_filters::serve(worker, port, binding, worker_config, stream, peer));
         return;
     }
-    let Some(admitted) = edge::admit(worker, &tenant, &serving, &stream, peer) else { return };
-    match serving.serving.protocol {
+    let Some(guard) = listener_filters::admit(worker, &binding, &worker_config, &stream, peer) else {
+        return;
+    };
+    match worker_config.shared.protocol {
         Protocol::Tcp | Protocol::Udp => {
-            let Some(stream) = registered(stream) else { return };
-            spawn_local(tcp::serve(Rc::clone(worker), serving, stream, admitted));
+            let Some(stream) = register(stream) else { return };
+            spawn_local(tcp::serve(Rc::clone(worker), worker_config, stream, guard));
         }
         Protocol::Http | Protocol::Http3 => {
-            let seen = Seen::of(peer, asker.whose, port.slot.port, false);
-            let info = serving
-                .serving
-                .has_filters()
-                .then(|| edge::Visitor::new(peer).info(&port.slot, || stream.local_addr().ok()));
-            let at = At { port: Rc::clone(port), home: tenant, info, tls: None };
-            let stream = Socket::fresh(stream, Rc::clone(worker));
-            spawn_local(http::serve(Rc::clone(worker), at, serving, stream, seen, admitted));
+            let client_info = ClientInfo::with_address_kind(peer, split_key.kind, port.listener.port, false);
+            let info = worker_config.shared.has_filters().then(|| {
+                listener_filters::DownstreamInfo::new(peer)
+                    .connection_info(&port.listener, || stream.local_addr().ok())
+            });
+            let listener = ListenerRef { port: Rc::clone(port), binding: binding, info, tls: None };
+            let stream = LazySocket::new(stream, Rc::clone(worker));
+            spawn_local(http::serve(Rc::clone(worker), listener, worker_config, stream, client_info, guard));
         }
     }
 }

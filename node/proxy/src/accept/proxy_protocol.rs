@@ -43,7 +43,7 @@ pub(crate) struct Header {
 
 /// Result of parsing the first bytes of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Parsed {
+pub(crate) enum ParseOutcome {
     /// All bytes belong to the header, and more have to come.
     Incomplete,
     /// The header is complete and this many bytes long. The bytes after it are the client's.
@@ -51,11 +51,11 @@ pub(crate) enum Parsed {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum ParseError {
     #[error("this is no PROXY header")]
-    NotOne,
+    NoSignature,
     #[error("the PROXY line is malformed")]
-    Line,
+    InvalidLine,
     #[error("the version, command or family is not one of the protocol's")]
     Version,
     #[error("the header is longer than {V2_BYTES_MAX} bytes")]
@@ -76,91 +76,95 @@ pub enum ProxyVersion {
 }
 
 /// Parses the first bytes of a connection.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Parsed, Malformed> {
-    if begins(bytes, SIGNATURE) {
+pub(crate) fn parse(bytes: &[u8]) -> Result<ParseOutcome, ParseError> {
+    if matches_prefix(bytes, SIGNATURE) {
         parse_v2(bytes)
-    } else if begins(bytes, b"PROXY ") {
+    } else if matches_prefix(bytes, b"PROXY ") {
         parse_v1(bytes)
     } else {
-        Err(Malformed::NotOne)
+        Err(ParseError::NoSignature)
     }
 }
 
 /// Whether `bytes` begin with `prefix`, or may do so once more bytes have arrived.
-fn begins(bytes: &[u8], prefix: &[u8]) -> bool {
+fn matches_prefix(bytes: &[u8], prefix: &[u8]) -> bool {
     let n = bytes.len().min(prefix.len());
     bytes[..n] == prefix[..n]
 }
 
-fn parse_v1(bytes: &[u8]) -> Result<Parsed, Malformed> {
+fn parse_v1(bytes: &[u8]) -> Result<ParseOutcome, ParseError> {
     let line = &bytes[..bytes.len().min(V1_BYTES_MAX)];
     let Some(end) = memchr::memchr(b'\n', line) else {
-        return if line.len() == V1_BYTES_MAX { Err(Malformed::Line) } else { Ok(Parsed::Incomplete) };
+        return if line.len() == V1_BYTES_MAX {
+            Err(ParseError::InvalidLine)
+        } else {
+            Ok(ParseOutcome::Incomplete)
+        };
     };
-    let line = line[..end].strip_suffix(b"\r").ok_or(Malformed::Line)?;
-    let line = std::str::from_utf8(line).map_err(|_| Malformed::Line)?;
-    let mut words = line.split(' ').skip(1);
-    let mut word = || words.next().ok_or(Malformed::Line);
-    let addresses = match word()? {
+    let line = line[..end].strip_suffix(b"\r").ok_or(ParseError::InvalidLine)?;
+    let line = std::str::from_utf8(line).map_err(|_| ParseError::InvalidLine)?;
+    let mut tokens = line.split(' ').skip(1);
+    let mut next_token = || tokens.next().ok_or(ParseError::InvalidLine);
+    let addresses = match next_token()? {
         // The rest of the line must be ignored (§2.1).
-        "UNKNOWN" => return Ok(Parsed::Complete(Header::default(), end + 1)),
+        "UNKNOWN" => return Ok(ParseOutcome::Complete(Header::default(), end + 1)),
         "TCP4" => {
-            let (from, to) = (word()?, word()?);
+            let (from, to) = (next_token()?, next_token()?);
             (IpAddr::V4(parse_address::<Ipv4Addr>(from)?), IpAddr::V4(parse_address::<Ipv4Addr>(to)?))
         }
         "TCP6" => {
-            let (from, to) = (word()?, word()?);
+            let (from, to) = (next_token()?, next_token()?);
             (IpAddr::V6(parse_address::<Ipv6Addr>(from)?), IpAddr::V6(parse_address::<Ipv6Addr>(to)?))
         }
-        _ => return Err(Malformed::Line),
+        _ => return Err(ParseError::InvalidLine),
     };
-    let ports = (parse_port(word()?)?, parse_port(word()?)?);
-    if word().is_ok() {
-        return Err(Malformed::Line);
+    let ports = (parse_port(next_token()?)?, parse_port(next_token()?)?);
+    if next_token().is_ok() {
+        return Err(ParseError::InvalidLine);
     }
     let addresses = Some((SocketAddr::new(addresses.0, ports.0), SocketAddr::new(addresses.1, ports.1)));
-    Ok(Parsed::Complete(Header { addresses, tlvs: Bytes::new() }, end + 1))
+    Ok(ParseOutcome::Complete(Header { addresses, tlvs: Bytes::new() }, end + 1))
 }
 
-fn parse_address<A: std::str::FromStr>(text: &str) -> Result<A, Malformed> {
-    text.parse().map_err(|_| Malformed::Line)
+fn parse_address<A: std::str::FromStr>(text: &str) -> Result<A, ParseError> {
+    text.parse().map_err(|_| ParseError::InvalidLine)
 }
 
 /// Parses a port number, which has no sign and no leading zero (§2.1).
-fn parse_port(text: &str) -> Result<u16, Malformed> {
+fn parse_port(text: &str) -> Result<u16, ParseError> {
     let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
-    if plain { text.parse().map_err(|_| Malformed::Line) } else { Err(Malformed::Line) }
+    if plain { text.parse().map_err(|_| ParseError::InvalidLine) } else { Err(ParseError::InvalidLine) }
 }
 
-fn parse_v2(bytes: &[u8]) -> Result<Parsed, Malformed> {
-    let Some((prefix, rest)) = bytes.split_at_checked(V2_PREFIX) else { return Ok(Parsed::Incomplete) };
+fn parse_v2(bytes: &[u8]) -> Result<ParseOutcome, ParseError> {
+    let Some((prefix, rest)) = bytes.split_at_checked(V2_PREFIX) else { return Ok(ParseOutcome::Incomplete) };
     let (version, command, family) = (prefix[12] >> 4, prefix[12] & 0x0f, prefix[13]);
     if version != 2 || command > 1 || family >> 4 > 3 || family & 0x0f > 2 {
-        return Err(Malformed::Version);
+        return Err(ParseError::Version);
     }
     let length = usize::from(u16::from_be_bytes([prefix[14], prefix[15]]));
     if length > V2_BYTES_MAX {
-        return Err(Malformed::TooLong);
+        return Err(ParseError::TooLong);
     }
-    let Some(body) = rest.get(..length) else { return Ok(Parsed::Incomplete) };
+    let Some(body) = rest.get(..length) else { return Ok(ParseOutcome::Incomplete) };
     let (addresses, tlvs) = split_addresses(family, body)?;
     check_tlvs(tlvs, &bytes[..V2_PREFIX + length])?;
     // With the command LOCAL, the addresses must be ignored, whatever they are (§2.2).
     let addresses = if command == 0 { None } else { addresses };
     let header = Header { addresses, tlvs: Bytes::copy_from_slice(tlvs) };
-    Ok(Parsed::Complete(header, V2_PREFIX + length))
+    Ok(ParseOutcome::Complete(header, V2_PREFIX + length))
 }
 
 type Addresses = Option<(SocketAddr, SocketAddr)>;
 
-fn split_addresses(family: u8, body: &[u8]) -> Result<(Addresses, &[u8]), Malformed> {
+fn split_addresses(family: u8, body: &[u8]) -> Result<(Addresses, &[u8]), ParseError> {
     let length = match family >> 4 {
         1 => 12,
         2 => 36,
         3 => 216,
         _ => 0,
     };
-    let (block, tlvs) = body.split_at_checked(length).ok_or(Malformed::TooShort)?;
+    let (block, tlvs) = body.split_at_checked(length).ok_or(ParseError::TooShort)?;
     // Only TCP addresses are used: the sender of a datagram cannot be a client here.
     let addresses = match (family, block) {
         (0x11, [a, b, c, d, e, f, g, h, p, q, r, s]) => Some((
@@ -181,21 +185,21 @@ fn split_addresses(family: u8, body: &[u8]) -> Result<(Addresses, &[u8]), Malfor
 }
 
 /// Checks that the TLVs fill their space exactly, and that the checksum is right if there is one.
-fn check_tlvs(tlvs: &[u8], header: &[u8]) -> Result<(), Malformed> {
+fn check_tlvs(tlvs: &[u8], header: &[u8]) -> Result<(), ParseError> {
     let mut at = 0;
     while at < tlvs.len() {
-        let (kind, value) = tlv_at(tlvs, at).ok_or(Malformed::Tlv)?;
+        let (kind, value) = tlv_at(tlvs, at).ok_or(ParseError::Tlv)?;
         if kind == CRC32C {
-            let sent: [u8; 4] = value.try_into().map_err(|_| Malformed::Tlv)?;
+            let sent: [u8; 4] = value.try_into().map_err(|_| ParseError::Tlv)?;
             let from = header.len() - tlvs.len() + at + 3;
             // The checksum is computed with its own field set to zero (§2.2.3).
             let crc = crc32c([&header[..from], &[0; 4], &header[from + 4..]]);
             if crc != u32::from_be_bytes(sent) {
-                return Err(Malformed::Checksum);
+                return Err(ParseError::Checksum);
             }
         }
         if kind == UNIQUE_ID && value.len() > UNIQUE_ID_BYTES_MAX {
-            return Err(Malformed::Tlv);
+            return Err(ParseError::Tlv);
         }
         at += 3 + value.len();
     }
@@ -235,13 +239,13 @@ fn crc32c<const N: usize>(parts: [&[u8]; N]) -> u32 {
 
 /// Content of a header to send, besides the addresses.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct About<'a> {
+pub(crate) struct Tlvs<'a> {
     /// Protocol that the client and this proxy agreed on inside TLS (ALPN).
     pub(crate) alpn: Option<&'a [u8]>,
     /// Server name that the client asked for in its TLS hello.
     pub(crate) authority: Option<&'a str>,
     /// Whether the client used TLS to reach this proxy.
-    pub(crate) ends_tls: bool,
+    pub(crate) terminates_tls: bool,
     /// Id of the session, for logs on both sides.
     pub(crate) unique_id: Option<&'a [u8]>,
     /// TLVs of the header that the client's connection began with.
@@ -252,7 +256,7 @@ pub(crate) struct About<'a> {
 pub(crate) fn write(
     version: ProxyVersion,
     addresses: Option<(SocketAddr, SocketAddr)>,
-    about: &About<'_>,
+    tlvs: &Tlvs<'_>,
 ) -> Vec<u8> {
     let addresses = addresses.map(|(from, to)| same_family(from, to));
     match version {
@@ -265,11 +269,11 @@ pub(crate) fn write(
                 line.into_bytes()
             }
         },
-        ProxyVersion::V2 => write_v2(addresses, about),
+        ProxyVersion::V2 => write_v2(addresses, tlvs),
     }
 }
 
-fn write_v2(addresses: Addresses, about: &About<'_>) -> Vec<u8> {
+fn write_v2(addresses: Addresses, tlvs: &Tlvs<'_>) -> Vec<u8> {
     let mut header = Vec::with_capacity(128);
     header.extend_from_slice(SIGNATURE);
     match addresses {
@@ -284,7 +288,7 @@ fn write_v2(addresses: Addresses, about: &About<'_>) -> Vec<u8> {
             }
             header.extend_from_slice(&from.port().to_be_bytes());
             header.extend_from_slice(&to.port().to_be_bytes());
-            write_about(&mut header, about);
+            write_tlvs(&mut header, tlvs);
         }
     }
     let length = u16::try_from(header.len() - V2_PREFIX).expect("bounded by what is put in");
@@ -292,7 +296,7 @@ fn write_v2(addresses: Addresses, about: &About<'_>) -> Vec<u8> {
     header
 }
 
-fn write_about(header: &mut Vec<u8>, about: &About<'_>) {
+fn write_tlvs(header: &mut Vec<u8>, tlvs: &Tlvs<'_>) {
     let mut put = |kind: u8, value: &[u8]| {
         let Ok(length) = u16::try_from(value.len()) else { return };
         if header.len() + 3 + value.len() <= HEADER_BYTES_MAX {
@@ -302,33 +306,33 @@ fn write_about(header: &mut Vec<u8>, about: &About<'_>) {
         }
     };
     let has = |kind: u8| match kind {
-        ALPN => about.alpn.is_some(),
-        AUTHORITY => about.authority.is_some(),
-        SSL => about.ends_tls,
+        ALPN => tlvs.alpn.is_some(),
+        AUTHORITY => tlvs.authority.is_some(),
+        SSL => tlvs.terminates_tls,
         _ => false,
     };
-    if let Some(alpn) = about.alpn {
+    if let Some(alpn) = tlvs.alpn {
         put(ALPN, alpn);
     }
-    if let Some(authority) = about.authority {
+    if let Some(authority) = tlvs.authority {
         put(AUTHORITY, authority.as_bytes());
     }
-    if about.ends_tls {
+    if tlvs.terminates_tls {
         // No certificate of the client is confirmed: the field after the flags would have to be 0 for that.
         put(SSL, &[CLIENT_SSL, 0, 0, 0, 1]);
     }
     let mut has_id = false;
     let mut at = 0;
-    while let Some((kind, value)) = tlv_at(about.received, at) {
+    while let Some((kind, value)) = tlv_at(tlvs.received, at) {
         at += 3 + value.len();
         has_id |= kind == UNIQUE_ID;
         // These fields are about the connection between the balancer and this proxy, or about the header they came in.
-        let ends_here = matches!(kind, CRC32C | NOOP | NETNS) || has(kind);
-        if !ends_here {
+        let is_dropped = matches!(kind, CRC32C | NOOP | NETNS) || has(kind);
+        if !is_dropped {
             put(kind, value);
         }
     }
-    if let (false, Some(id)) = (has_id, about.unique_id) {
+    if let (false, Some(id)) = (has_id, tlvs.unique_id) {
         put(UNIQUE_ID, id);
     }
 }

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     fn candidate(words: &str) -> Candidate {
-        let has = |word| words.split(' ').any(|said| said == word);
+        let has = |word| words.split(' ').any(|token| token == word);
         Candidate {
             kind: match (has("acme"), has("internal")) {
                 (true, _) => Kind::Acme,
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn the_requested_kind_comes_first_then_validity_then_origin_then_the_exact_name() {
         use Request::{Acme, Any, Internal};
-        for (request, served, beaten) in [
+        for (request, served, outranked) in [
             (Acme, "acme", "internal"),
             (Acme, "acme wildcard", "internal"),
             (Acme, "acme expired", "internal wildcard"),
@@ -144,8 +144,8 @@ mod tests {
             (Any, "import", "import wildcard"),
         ] {
             let first = rank(request, candidate(served)).unwrap();
-            let second = rank(request, candidate(beaten));
-            assert!(second.is_none_or(|second| first < second), "{request:?}: {served} before {beaten}");
+            let second = rank(request, candidate(outranked));
+            assert!(second.is_none_or(|second| first < second), "{request:?}: {served} before {outranked}");
         }
     }
 

@@ -15,7 +15,7 @@ use std::{
 use rustls::sign::CertifiedKey;
 
 use super::{
-    Facts,
+    CertificateInfo,
     select::{Candidate, Kind, Rank, Request, Validity, rank},
 };
 use crate::{files::next_version, secret::Secret, tls::certificates};
@@ -24,7 +24,7 @@ use crate::{files::next_version, secret::Secret, tls::certificates};
 pub struct Entry {
     pub name: String,
     pub kind: Kind,
-    pub facts: Facts,
+    pub facts: CertificateInfo,
     /// Differs between any two entries.
     pub(crate) version: u64,
     /// PEM of the chain and the key; empty if `key` was set from the start.
@@ -57,14 +57,14 @@ impl Entry {
         Some(Entry {
             name: name.to_owned(),
             kind,
-            facts: Facts::of(chain)?,
+            facts: CertificateInfo::of(chain)?,
             version: next_version(),
             pem,
             key: OnceLock::new(),
         })
     }
 
-    pub(crate) fn loaded(name: &str, facts: Facts, key: CertifiedKey) -> Entry {
+    pub(crate) fn from_certified_key(name: &str, facts: CertificateInfo, key: CertifiedKey) -> Entry {
         let key = OnceLock::from(Some(Arc::new(key)));
         Entry {
             name: name.to_owned(),
@@ -230,12 +230,12 @@ mod tests {
     use super::*;
 
     fn entry(name: &str, kind: Kind, host: &str, not_after: i64) -> Entry {
-        let facts = Facts { hosts: vec![host.to_owned()], not_after, ..Facts::default() };
+        let facts = CertificateInfo { hosts: vec![host.to_owned()], not_after, ..CertificateInfo::default() };
         Entry { name: name.to_owned(), kind, facts, version: 0, pem: Secret::default(), key: OnceLock::new() }
     }
 
     #[test]
-    fn hosts_follow_insertions_removals_and_the_time() {
+    fn selection_reflects_insertions_removals_and_expiry() {
         let store = Store::default();
         let names = |host, request, now| -> Vec<String> {
             store.select(host, request, now).iter().map(|(_, entry)| entry.name.clone()).collect()

@@ -23,10 +23,10 @@ pub enum Protocol {
 
 impl Protocol {
     /// Returns what carries the protocol.
-    pub fn carrier(self) -> Carrier {
+    pub fn transport(self) -> TransportProtocol {
         match self {
-            Protocol::Tcp | Protocol::Http => Carrier::Tcp,
-            Protocol::Http3 | Protocol::Udp => Carrier::Udp,
+            Protocol::Tcp | Protocol::Http => TransportProtocol::Tcp,
+            Protocol::Http3 | Protocol::Udp => TransportProtocol::Udp,
         }
     }
 
@@ -41,7 +41,7 @@ impl Protocol {
 
 /// What carries the data of a port. A TCP and a UDP port with the same number are two ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Carrier {
+pub enum TransportProtocol {
     Tcp,
     Udp,
 }
@@ -225,7 +225,7 @@ pub struct TcpKeepalive {
 impl TcpKeepalive {
     /// Converts the settings for a socket; `None` = off. The kernel refuses zeroes, so a value of zero keeps its
     /// default.
-    pub(crate) fn of_socket(&self) -> Option<socket2::TcpKeepalive> {
+    pub(crate) fn to_socket2(&self) -> Option<socket2::TcpKeepalive> {
         let TcpKeepalive { idle, interval, count } = *self;
         if idle.is_zero() {
             return None;

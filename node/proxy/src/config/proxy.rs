@@ -14,7 +14,7 @@ pub struct ProxyConfig {
     /// Largest number of open connections over all ports. A connection beyond it is closed at once and counted.
     pub max_connections: usize,
     /// Largest number of open connections from one client address over all ports. The limit does not apply to load
-    /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::Proxy::know_balancers`].
+    /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::Proxy::set_balancer_addresses`].
     pub max_connections_per_source: usize,
     /// Number of open connections from which on `max_connections_per_source` applies; 0 = always. While there is
     /// room, a balancer that nobody has named is then not limited.
@@ -70,8 +70,8 @@ impl ProxyConfig {
     /// open.
     pub fn source_bound(max_connections: usize, set: Option<usize>) -> (usize, usize) {
         let defaults = ProxyConfig::default();
-        let places = if max_connections == 0 { defaults.max_connections } else { max_connections };
-        set.map_or((defaults.max_connections_per_source, places / 2), |set| (set, 0))
+        let total_limit = if max_connections == 0 { defaults.max_connections } else { max_connections };
+        set.map_or((defaults.max_connections_per_source, total_limit / 2), |set| (set, 0))
     }
 }
 

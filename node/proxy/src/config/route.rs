@@ -57,12 +57,12 @@ pub enum PathMatch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValueMatch {
     pub name: String,
-    pub value: Wanted,
+    pub value: StringMatch,
 }
 
 /// Condition on a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum StringMatch {
     Exact(String),
     /// `true`: the field or parameter is there, whatever its value. `false`: it is not there.
     Present(bool),

@@ -14,34 +14,34 @@ use tokio_util::{
 
 use sha2::{Digest as _, Sha256};
 
-use super::{PortKey, PrepareError, keys};
+use super::{PortKey, PrepareError, port_keys};
 use crate::{
     Layers,
     accept::{
-        address::is_file,
-        admission::Gate,
-        edge::{Edge, EntryRules},
-        rate::Rates,
+        address::is_unix_socket,
+        admission::ConnectionLimit,
+        listener_filters::{AccessRules, ListenerFilters},
+        rate_limit::RateLimiter,
     },
     config::{
         AccessConfig, AppConfig, NamesPolicy, PoolConfig, Protocol, ProxyProtocol, RateKey, UpstreamProtocol,
     },
+    generation::{
+        filters::{Filter, Filters},
+        state::{Generation, Pool, UserCount},
+        stats::SharedStats,
+    },
     group::Membership,
     http::{
+        auth::{Auth, AuthPools, Signers},
         error_page,
-        guard::{GuardPools, Guards, Signers},
         route::{DEFAULT_POOL, PathForm, Router, is_host_pattern},
     },
-    port::Claims,
-    serving::{
-        filters::{Filter, Filters},
-        generation::{Generation, Pins, Pool},
-        tally::Tallies,
-    },
-    tls::upstream::Transport,
+    port::HostClaims,
+    tls::upstream::UpstreamTransport,
     upstream::{
-        Endpoint, Exclusions, Place, Resolver, Upstream, Weights, balance::Strategies, pool::LocalEndpoint,
-        room::Room,
+        Endpoint, Exclusions, PoolContext, Resolver, Upstream, Weights, balance::Strategies,
+        concurrency_limit::ConcurrencyLimits, conn_pool::LocalEndpoint,
     },
     worker::Worker,
 };
@@ -67,51 +67,56 @@ pub(crate) struct Compiler<'a> {
     /// The tasks that resolve and check are spawned here.
     pub(crate) tasks: &'a TaskTracker,
     pub(crate) runtime: &'a tokio::runtime::Handle,
-    pub(crate) changed: OnChange,
+    pub(crate) on_change: OnChange,
     /// Tells the workers to open connections of a pool in advance.
-    pub(crate) keep_warm: Arc<dyn Fn(Weak<Running>) + Send + Sync>,
+    pub(crate) preconnect: Arc<dyn Fn(Weak<RunningPool>) + Send + Sync>,
 }
 
 impl Compiler<'_> {
-    fn place<'a>(&'a self, app: &'a str, pool: &'a str) -> Place<'a> {
-        Place { app, pool, zone: self.zone, workers: self.workers }
+    fn pool_context<'a>(&'a self, app: &'a str, pool: &'a str) -> PoolContext<'a> {
+        PoolContext { app, pool, zone: self.zone, workers: self.workers }
     }
 }
 
 /// A pool whose targets are resolved and checked. Generations of an app with the same settings share it.
-pub(crate) struct Running {
+pub(crate) struct RunningPool {
     app: Arc<str>,
     name: String,
     config: Arc<PoolConfig>,
-    transport: Option<Arc<Transport>>,
+    transport: Option<Arc<UpstreamTransport>>,
     pub(crate) upstream: Arc<Upstream>,
     /// Stops the tasks once the last generation has released the pool.
     _stop: DropGuard,
 }
 
-impl Running {
+impl RunningPool {
     /// Returns a worker's view of one of the endpoints.
     pub(crate) fn endpoint(&self, worker: &Worker, endpoint: &Endpoint) -> Rc<LocalEndpoint> {
         worker.endpoint(&self.app, endpoint, &self.config, self.transport.as_ref())
     }
 
     /// Replaces weights of targets, for the sessions and requests to come.
-    pub(super) fn weigh(&self, weights: &Arc<Weights>, compiler: &Compiler<'_>) {
-        let _inside = compiler.runtime.enter();
+    pub(super) fn set_weights(&self, weights: &Arc<Weights>, compiler: &Compiler<'_>) {
+        let _runtime_guard = compiler.runtime.enter();
         let layout = compiler.strategies.layout(&self.config.balance.strategy);
-        self.upstream.weigh(weights, &self.config, compiler.place(&self.app, &self.name), layout);
+        self.upstream.set_weights(
+            weights,
+            &self.config,
+            compiler.pool_context(&self.app, &self.name),
+            layout,
+        );
     }
 }
 
 /// Things that all generations of an app share.
-pub(crate) struct OfApp {
-    pub(crate) gate: Arc<Gate>,
+pub(crate) struct AppResources {
+    pub(crate) connection_limit: Arc<ConnectionLimit>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) room: Option<Arc<Room>>,
-    pub(crate) rates: Option<Arc<Rates>>,
-    pub(crate) guards: Option<Arc<Guards>>,
-    pub(crate) entry_rules: Option<Arc<EntryRules>>,
-    pub(crate) edges: Vec<Option<Arc<Edge>>>,
+    pub(crate) concurrency_limits: Option<Arc<ConcurrencyLimits>>,
+    pub(crate) rate_limits: Option<Arc<RateLimiter>>,
+    pub(crate) auth: Option<Arc<Auth>>,
+    pub(crate) access_rules: Option<Arc<AccessRules>>,
+    pub(crate) listener_filters: Vec<Option<Arc<ListenerFilters>>>,
     pub(crate) weights: Arc<Weights>,
 }
 
@@ -121,7 +126,7 @@ pub struct Compiled {
     /// The configuration without its routes, which are in `router`.
     pub(crate) config: AppConfig,
     pub(crate) router: Arc<Router>,
-    pub(crate) claims: Arc<[Claims]>,
+    pub(crate) claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
     pub(crate) digest: [u8; 32],
 }
@@ -143,7 +148,7 @@ pub(crate) fn check(
 ) -> Result<Compiled, PrepareError> {
     let invalid = |reason: String| Err(PrepareError::Invalid(reason));
     let mut seen = BTreeSet::new();
-    if let Some(PortKey { port, .. }) = keys(&config).find(|key| !seen.insert(*key)) {
+    if let Some(PortKey { port, .. }) = port_keys(&config).find(|key| !seen.insert(*key)) {
         return invalid(format!("port {port} is named twice"));
     }
     if let Some(port) = config.ports.iter().find(|port| port.port == 0) {
@@ -155,8 +160,8 @@ pub(crate) fn check(
     if has_udp {
         check_udp(&config).map_err(PrepareError::Invalid)?;
     }
-    let routes_by_name = !has_http && !has_udp && !config.routes.is_empty();
-    if has_tcp && !routes_by_name && !config.pools.contains_key(DEFAULT_POOL) {
+    let routes_by_sni = !has_http && !has_udp && !config.routes.is_empty();
+    if has_tcp && !routes_by_sni && !config.pools.contains_key(DEFAULT_POOL) {
         return invalid(format!("a port that is not HTTP needs the pool `{DEFAULT_POOL}`"));
     }
     for port in &config.ports {
@@ -178,11 +183,11 @@ pub(crate) fn check(
         if pool.send_proxy.is_some() && (has_http || pool.tls.is_some()) {
             return invalid(format!("pool `{name}`: PROXY headers are sent for TCP ports, and in the clear"));
         }
-        let is_asked = config.access.grpc.as_ref().is_some_and(|grpc| grpc.pool == *name);
+        let is_auth_pool = config.access.grpc.as_ref().is_some_and(|grpc| grpc.pool == *name);
         if pool.warm > 0 && !has_http {
             return invalid(format!("pool `{name}`: connections are opened ahead for HTTP ports"));
         }
-        if pool.protocol == UpstreamProtocol::Http2 && has_tcp && !is_asked {
+        if pool.protocol == UpstreamProtocol::Http2 && has_tcp && !is_auth_pool {
             return invalid(format!("pool `{name}`: HTTP/2 is for HTTP ports"));
         }
         let strategy = &pool.balance.strategy;
@@ -197,7 +202,7 @@ pub(crate) fn check(
         return invalid("filters are for HTTP ports, and a port is not HTTP".to_owned());
     }
     for page in &config.error_pages {
-        error_page::check(page).map_err(PrepareError::Invalid)?;
+        error_page::validate(page).map_err(PrepareError::Invalid)?;
     }
     let forward = config.access.forward.as_ref().map(|forward| &forward.pool);
     let grpc = config.access.grpc.as_ref().map(|grpc| &grpc.pool);
@@ -207,9 +212,9 @@ pub(crate) fn check(
         }
     }
     let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer } = &config.access;
-    let is_guarded =
+    let has_auth =
         basic.is_some() || jwt.is_some() || forward.is_some() || grpc.is_some() || signer.is_some();
-    if is_guarded && has_tcp {
+    if has_auth && has_tcp {
         return invalid("access: only requests can be looked at, and a port is not HTTP".to_owned());
     }
     let (digest, bytes) = digest(&config);
@@ -218,8 +223,8 @@ pub(crate) fn check(
     }
     crate::files::preflight(&config).map_err(PrepareError::Invalid)?;
     let router = Arc::new(router(&config).map_err(PrepareError::Invalid)?);
-    let filters = filters.of(&config, workers).map_err(PrepareError::Invalid)?;
-    let claims = config.ports.iter().map(|port| Claims::of(&config, port)).collect();
+    let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
+    let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
     // The routes are dropped, because the router has them, and many routes are most of an app's memory.
     let config = AppConfig { routes: Vec::new(), ..config };
     Ok(Compiled { config, router, claims, filters, digest })
@@ -243,7 +248,7 @@ fn check_udp(config: &AppConfig) -> Result<(), String> {
         if pool.tls.is_some() || pool.send_proxy.is_some() {
             return Err(format!("pool `{name}`: there is no TLS and no PROXY header over UDP"));
         }
-        if let Some(file) = pool.targets.iter().find(|target| is_file(&target.address)) {
+        if let Some(file) = pool.targets.iter().find(|target| is_unix_socket(&target.address)) {
             return Err(format!(
                 "pool `{name}`: {} is a socket file, which UDP does not reach",
                 file.address
@@ -274,28 +279,39 @@ fn digest(config: &AppConfig) -> ([u8; 32], usize) {
 pub(crate) fn compile(
     uid: u64,
     compiled: &Compiled,
-    known: &[Arc<Running>],
-    of_app: OfApp,
+    existing: &[Arc<RunningPool>],
+    resources: AppResources,
     compiler: &Compiler<'_>,
-) -> Result<(Arc<Generation>, Vec<Arc<Running>>), String> {
+) -> Result<(Arc<Generation>, Vec<Arc<RunningPool>>), String> {
     let Compiled { config, router, claims, filters, digest } = compiled;
-    let OfApp { gate, membership, room, rates, guards, entry_rules, edges, weights } = of_app;
-    let running: Vec<Arc<Running>> = config
+    let AppResources {
+        connection_limit,
+        membership,
+        concurrency_limits,
+        rate_limits,
+        auth,
+        access_rules,
+        listener_filters,
+        weights,
+    } = resources;
+    let running: Vec<Arc<RunningPool>> = config
         .pools
         .iter()
-        .map(|(name, pool)| -> Result<Arc<Running>, String> {
-            let own = own_ports(config, pool);
-            let is_same = |known: &&Arc<Running>| {
-                known.name == *name && *known.config == *pool && known.upstream.own() == own
+        .map(|(name, pool)| -> Result<Arc<RunningPool>, String> {
+            let listen_addresses = own_ports(config, pool);
+            let is_same = |existing: &&Arc<RunningPool>| {
+                existing.name == *name
+                    && *existing.config == *pool
+                    && existing.upstream.listen_addresses() == listen_addresses
             };
-            let same = known.iter().find(is_same);
+            let same = existing.iter().find(is_same);
             match same {
                 Some(same) => Ok(Arc::clone(same)),
                 None => {
-                    let exclusions = Exclusions { own, membership: Arc::clone(&membership) };
-                    let running = Arc::new(start(config, name, pool, exclusions, &weights, compiler)?);
+                    let exclusions = Exclusions { listen_addresses, membership: Arc::clone(&membership) };
+                    let running = Arc::new(start_pool(config, name, pool, exclusions, &weights, compiler)?);
                     if pool.warm > 0 {
-                        (compiler.keep_warm)(Arc::downgrade(&running));
+                        (compiler.preconnect)(Arc::downgrade(&running));
                     }
                     Ok(running)
                 }
@@ -315,21 +331,21 @@ pub(crate) fn compile(
         digest: *digest,
         pools: pools.collect(),
         default_pool: config.pools.keys().position(|name| name == DEFAULT_POOL),
-        pins: Arc::new(Pins::new(compiler.workers)),
-        tallies: Arc::new(Tallies::new(compiler.workers)),
-        gate,
+        users: Arc::new(UserCount::new(compiler.workers)),
+        stats: Arc::new(SharedStats::new(compiler.workers)),
+        connection_limit,
         membership,
-        room,
-        rates,
-        guards,
-        guard_pools: GuardPools::of(&config.access, config.pools.keys()),
+        concurrency_limits,
+        rate_limits,
+        auth,
+        auth_pools: AuthPools::resolve(&config.access, config.pools.keys()),
         verifies_client_certificates: config
             .ports
             .iter()
             .any(|port| port.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some())),
-        entry_rules,
-        edges,
-        claims: Arc::clone(claims),
+        access_rules,
+        listener_filters,
+        host_claims: Arc::clone(claims),
         filters: Arc::clone(filters),
     };
     Ok((Arc::new(generation), running))
@@ -339,50 +355,53 @@ fn router(config: &AppConfig) -> Result<Router, String> {
     let pools: Vec<String> = config.pools.keys().cloned().collect();
     let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
     let router = Router::compile(&config.routes, &pools, form).map_err(|error| error.to_string())?;
-    Ok(router.with_rate_per_route(config.limits.rate.as_ref().is_some_and(|rate| rate.key == RateKey::Route)))
+    Ok(router.with_per_route_rate_limit(
+        config.limits.rate.as_ref().is_some_and(|rate| rate.key == RateKey::Route),
+    ))
 }
 
 /// The ports of an app that a target of the pool may lead back to. Those of HTTP are not among them: there a request may
 /// come back with another path, and is counted on its way.
 fn own_ports(config: &AppConfig, pool: &PoolConfig) -> Vec<SocketAddr> {
-    let may_lead_to = |port: u16| {
+    let may_target = |port: u16| {
         let mut targets = pool.targets.iter().map(|target| target.address.rsplit_once(':'));
         targets.any(|parts| parts.and_then(|(_, port)| port.parse::<u16>().ok()).is_none_or(|to| to == port))
     };
-    let own = config.ports.iter().filter(|port| !port.protocol.is_http() && may_lead_to(port.port));
+    let own = config.ports.iter().filter(|port| !port.protocol.is_http() && may_target(port.port));
     own.map(|port| SocketAddr::new(port.address, port.port)).collect()
 }
 
-fn start(
+fn start_pool(
     config: &AppConfig,
     name: &str,
     pool: &PoolConfig,
     exclusions: Exclusions,
     weights: &Arc<Weights>,
     compiler: &Compiler<'_>,
-) -> Result<Running, String> {
+) -> Result<RunningPool, String> {
     let has_http = config.ports.iter().any(|port| port.protocol.is_http());
-    let transport = Transport::compile(pool, has_http).map_err(|error| format!("pool `{name}`: {error}"))?;
+    let transport =
+        UpstreamTransport::compile(pool, has_http).map_err(|error| format!("pool `{name}`: {error}"))?;
     let stop = CancellationToken::new();
     let upstream = {
-        let _inside = compiler.runtime.enter();
-        let place = compiler.place(&config.app, name);
+        let _runtime_guard = compiler.runtime.enter();
+        let context = compiler.pool_context(&config.app, name);
         let layout = compiler.strategies.layout(&pool.balance.strategy);
-        let (changed, app) = (Arc::clone(&compiler.changed), Arc::clone(&config.app));
-        let changed = Arc::new(move |told: &[String]| changed(&app, told));
+        let (on_change, app) = (Arc::clone(&compiler.on_change), Arc::clone(&config.app));
+        let on_change = Arc::new(move |events: &[String]| on_change(&app, events));
         let resolver = compiler.resolver.cloned();
         Upstream::start_with(
             resolver,
             pool,
             exclusions,
             weights,
-            place,
+            context,
             layout,
             compiler.tasks,
             stop.clone(),
-            changed,
+            on_change,
         )
     };
     let (app, config) = (Arc::clone(&config.app), Arc::new(pool.clone()));
-    Ok(Running { app, name: name.to_owned(), config, transport, upstream, _stop: stop.drop_guard() })
+    Ok(RunningPool { app, name: name.to_owned(), config, transport, upstream, _stop: stop.drop_guard() })
 }

@@ -2,7 +2,7 @@
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
-use crate::{config::Carrier, serving::tally::Tally, upstream::TargetStatus};
+use crate::{config::TransportProtocol, generation::stats::GenerationStats, upstream::TargetStatus};
 
 /// Stage in the life of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct GenerationStatus {
     /// Number of sessions, requests and tunnels that still use the generation.
     pub pins: u64,
     /// Totals of the generation so far.
-    pub tally: Tally,
+    pub tally: GenerationStats,
 }
 
 /// Status of a port of a generation. A closed port is missing from the status.
@@ -42,7 +42,7 @@ pub struct GenerationStatus {
 pub struct PortStatus {
     pub address: IpAddr,
     pub port: u16,
-    pub carrier: Carrier,
+    pub carrier: TransportProtocol,
     pub state: PortState,
 }
 
@@ -69,21 +69,27 @@ pub enum PrepareError {
     #[error("{0}")]
     Taken(String),
     /// The port could not be bound.
-    #[error("{}", describe(*address, *port, *carrier, source, owner.as_deref()))]
+    #[error("{}", describe_bind_error(*address, *port, *carrier, source, owner.as_deref()))]
     Bind {
         address: IpAddr,
         port: u16,
-        carrier: Carrier,
+        carrier: TransportProtocol,
         source: io::Error,
         /// Name of the process that has the port, if it could be found.
         owner: Option<String>,
     },
 }
 
-fn describe(address: IpAddr, port: u16, carrier: Carrier, source: &io::Error, owner: Option<&str>) -> String {
-    let port = match carrier {
-        Carrier::Tcp => port.to_string(),
-        Carrier::Udp => format!("udp:{port}"),
+fn describe_bind_error(
+    address: IpAddr,
+    port: u16,
+    transport: TransportProtocol,
+    source: &io::Error,
+    owner: Option<&str>,
+) -> String {
+    let port = match transport {
+        TransportProtocol::Tcp => port.to_string(),
+        TransportProtocol::Udp => format!("udp:{port}"),
     };
     match owner {
         Some(owner) => format!("port {port} is in use by {owner}"),

@@ -3,23 +3,23 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::{Layers, serving::filters::Filters, upstream::balance::Strategies};
+use crate::{Layers, generation::filters::Filters, upstream::balance::Strategies};
 
 static NO_SIGNERS: std::sync::LazyLock<crate::Signers> = std::sync::LazyLock::new(Default::default);
 const HORIZON: Duration = Duration::from_secs(64);
 
 /// The state with everything that it needs around it, but without workers.
-struct Table {
-    state: State,
+struct Fixture {
+    state: ControlState,
     strategies: Strategies,
     tasks: TaskTracker,
     now: Instant,
 }
 
-impl Table {
-    fn new() -> Table {
-        Table {
-            state: State::default(),
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture {
+            state: ControlState::default(),
             strategies: Strategies::default(),
             tasks: TaskTracker::new(),
             now: Instant::now(),
@@ -35,7 +35,7 @@ impl Table {
                 &compiler,
             )
             .unwrap();
-        self.settle();
+        self.reconcile();
     }
 
     fn serve(&mut self, config: &AppConfig) {
@@ -43,30 +43,30 @@ impl Table {
         let runtime = tokio::runtime::Handle::current();
         let compiler = compiler(&self.strategies, &self.tasks, &runtime);
         self.state.serve(&config.app, config.generation, &compiler).unwrap();
-        self.settle();
+        self.reconcile();
     }
 
     /// Takes the steps that are due, and returns the ports that close.
-    fn settle(&mut self) -> Vec<PortKey> {
-        let effects = self.state.settle(self.now, HORIZON);
+    fn reconcile(&mut self) -> Vec<PortKey> {
+        let effects = self.state.reconcile(self.now, HORIZON);
         let closes = effects.into_iter().filter_map(|effect| match effect {
             Effect::Close { key, .. } => Some(key),
             Effect::Listen { .. }
             | Effect::StartFilters { .. }
-            | Effect::Cut { .. }
-            | Effect::Hurry { .. } => None,
+            | Effect::ForceClose { .. }
+            | Effect::AbortUdpSessions { .. } => None,
         });
         closes.collect()
     }
 
-    fn pass(&mut self, time: Duration) -> Vec<PortKey> {
+    fn advance(&mut self, time: Duration) -> Vec<PortKey> {
         self.now += time;
-        self.settle()
+        self.reconcile()
     }
 
-    fn serving(&self, config: &AppConfig) -> Arc<Serving> {
-        let key = keys(config).next().unwrap();
-        self.state.ports[&key].of(&config.app).unwrap().tenant.serving.load_full().unwrap()
+    fn active_config(&self, config: &AppConfig) -> Arc<ActiveConfig> {
+        let key = port_keys(config).next().unwrap();
+        self.state.ports[&key].owner(&config.app).unwrap().binding.active.load_full().unwrap()
     }
 }
 
@@ -83,10 +83,10 @@ fn compiler<'a>(
         names: crate::config::NamesPolicy::default(),
         zone: None,
         resolver: None,
-        keep_warm: Arc::new(|_: Weak<Running>| ()),
+        preconnect: Arc::new(|_: Weak<RunningPool>| ()),
         tasks,
         runtime,
-        changed: Arc::new(|_, _| ()),
+        on_change: Arc::new(|_, _| ()),
     }
 }
 
@@ -95,136 +95,137 @@ fn config(app: &str) -> AppConfig {
     AppConfig::tcp(app, listen, ["127.0.0.1:1"])
 }
 
-fn next(config: &AppConfig) -> AppConfig {
+fn next_generation(config: &AppConfig) -> AppConfig {
     AppConfig { generation: config.generation + 1, ..config.clone() }
 }
 
 #[tokio::test]
-async fn a_change_to_one_app_leaves_the_very_same_objects_to_another() {
-    let mut table = Table::new();
+async fn a_change_to_one_app_does_not_rebuild_another_app() {
+    let mut fixture = Fixture::new();
     let (a, b) = (config("a"), config("b"));
-    table.serve(&a);
-    table.serve(&b);
-    let (before, generation) = (table.serving(&b), table.state.generation("b", 1).unwrap());
-    table.serve(&next(&a));
-    table.state.remove("a", 1, None).unwrap();
-    table.settle();
-    table.prepare(&b);
-    assert!(Arc::ptr_eq(&before, &table.serving(&b)));
-    assert!(Arc::ptr_eq(&generation, &table.state.generation("b", 1).unwrap()));
+    fixture.serve(&a);
+    fixture.serve(&b);
+    let (before, generation) = (fixture.active_config(&b), fixture.state.generation("b", 1).unwrap());
+    fixture.serve(&next_generation(&a));
+    fixture.state.remove("a", 1, None).unwrap();
+    fixture.reconcile();
+    fixture.prepare(&b);
+    assert!(Arc::ptr_eq(&before, &fixture.active_config(&b)));
+    assert!(Arc::ptr_eq(&generation, &fixture.state.generation("b", 1).unwrap()));
 }
 
 #[tokio::test]
-async fn a_pool_that_stays_the_same_goes_on_over_a_shift() {
-    let mut table = Table::new();
+async fn an_unchanged_pool_is_shared_by_the_next_generation() {
+    let mut fixture = Fixture::new();
     let first = config("a");
-    table.serve(&first);
-    let mut second = next(&first);
+    fixture.serve(&first);
+    let mut second = next_generation(&first);
     second.timeouts.connect = Duration::from_secs(9);
-    table.serve(&second);
-    let upstream = |number| Arc::clone(&table.state.generation("a", number).unwrap().pools[0].upstream);
+    fixture.serve(&second);
+    let upstream = |number| Arc::clone(&fixture.state.generation("a", number).unwrap().pools[0].upstream);
     assert!(Arc::ptr_eq(&upstream(1), &upstream(2)));
 }
 
 #[tokio::test]
-async fn a_port_closes_exactly_one_horizon_after_it_was_last_wanted() {
-    let mut table = Table::new();
+async fn a_port_closes_exactly_one_close_horizon_after_it_was_last_needed() {
+    let mut fixture = Fixture::new();
     let first = config("a");
-    let key = keys(&first).next().unwrap();
-    table.serve(&first);
-    table.state.drain("a", 1).unwrap();
-    assert_eq!(table.settle(), []);
-    assert!(table.serving(&first).closing);
-    assert_eq!(table.pass(HORIZON - Duration::from_millis(1)), []);
+    let key = port_keys(&first).next().unwrap();
+    fixture.serve(&first);
+    fixture.state.drain("a", 1).unwrap();
+    assert_eq!(fixture.reconcile(), []);
+    assert!(fixture.active_config(&first).closing);
+    assert_eq!(fixture.advance(HORIZON - Duration::from_millis(1)), []);
     // The port is needed again, and then not any more: the time starts anew.
-    table.prepare(&next(&first));
-    assert!(!table.serving(&first).closing);
-    table.state.remove("a", 2, None).unwrap();
-    assert_eq!(table.settle(), []);
-    assert_eq!(table.pass(HORIZON - Duration::from_millis(1)), []);
-    assert_eq!(table.state.next_due(), Some(table.now + Duration::from_millis(1)));
-    assert_eq!(table.pass(Duration::from_millis(1)), [key]);
-    assert_eq!(table.settle(), [], "once is enough");
-    table.state.closed(key, table.now);
-    assert!(!table.state.has_ports());
+    fixture.prepare(&next_generation(&first));
+    assert!(!fixture.active_config(&first).closing);
+    fixture.state.remove("a", 2, None).unwrap();
+    assert_eq!(fixture.reconcile(), []);
+    assert_eq!(fixture.advance(HORIZON - Duration::from_millis(1)), []);
+    assert_eq!(fixture.state.next_due(), Some(fixture.now + Duration::from_millis(1)));
+    assert_eq!(fixture.advance(Duration::from_millis(1)), [key]);
+    assert_eq!(fixture.reconcile(), [], "once is enough");
+    fixture.state.remove_closed_port(key, fixture.now);
+    assert!(!fixture.state.has_ports());
 }
 
 #[tokio::test]
-async fn checks_end_when_nothing_can_reach_a_drained_generation() {
-    let mut table = Table::new();
+async fn health_checks_stop_when_a_drained_generation_is_unreachable() {
+    let mut fixture = Fixture::new();
     let first = config("a");
-    let key = keys(&first).next().unwrap();
-    table.serve(&first);
-    let running = |table: &Table| table.state.entry("a", 1).unwrap().running.len();
-    table.state.drain("a", 1).unwrap();
-    table.settle();
-    assert_eq!(running(&table), 1, "its port still takes sessions");
-    table.pass(HORIZON);
-    table.state.closed(key, table.now);
-    table.settle();
-    assert_eq!(running(&table), 0);
-    table.serve(&first);
-    assert_eq!(running(&table), 1, "served again, checked again");
+    let key = port_keys(&first).next().unwrap();
+    fixture.serve(&first);
+    let running = |fixture: &Fixture| fixture.state.entry("a", 1).unwrap().pools.len();
+    fixture.state.drain("a", 1).unwrap();
+    fixture.reconcile();
+    assert_eq!(running(&fixture), 1, "its port still takes sessions");
+    fixture.advance(HORIZON);
+    fixture.state.remove_closed_port(key, fixture.now);
+    fixture.reconcile();
+    assert_eq!(running(&fixture), 0);
+    fixture.serve(&first);
+    assert_eq!(running(&fixture), 1, "served again, checked again");
 }
 
 #[tokio::test]
-async fn a_port_goes_from_one_app_to_another_without_closing_but_not_while_it_is_served() {
-    let mut table = Table::new();
+async fn a_port_moves_to_another_app_without_closing_but_not_while_it_is_served() {
+    let mut fixture = Fixture::new();
     let a = config("a");
     let b = AppConfig { app: "b".into(), ..a.clone() };
-    table.serve(&a);
+    fixture.serve(&a);
     let runtime = tokio::runtime::Handle::current();
-    let refused = table.state.prepare(
-        &check(b.clone(), &table.strategies, &Layers::default(), &Filters::default(), 1).unwrap(),
-        &compiler(&table.strategies, &table.tasks, &runtime),
+    let result = fixture.state.prepare(
+        &check(b.clone(), &fixture.strategies, &Layers::default(), &Filters::default(), 1).unwrap(),
+        &compiler(&fixture.strategies, &fixture.tasks, &runtime),
     );
-    assert!(matches!(refused, Err(PrepareError::Taken(why)) if why.contains("belongs to app `a`")));
-    table.state.remove("a", 1, None).unwrap();
-    table.settle();
-    table.serve(&b);
-    assert_eq!(table.pass(HORIZON * 2), []);
-    assert_eq!(&*table.serving(&b).generation.config.app, "b");
-    assert!(table.state.generation("a", 1).is_none(), "nothing of it is served any more");
+    assert!(matches!(result, Err(PrepareError::Taken(reason)) if reason.contains("belongs to app `a`")));
+    fixture.state.remove("a", 1, None).unwrap();
+    fixture.reconcile();
+    fixture.serve(&b);
+    assert_eq!(fixture.advance(HORIZON * 2), []);
+    assert_eq!(&*fixture.active_config(&b).generation.config.app, "b");
+    assert!(fixture.state.generation("a", 1).is_none(), "nothing of it is served any more");
 }
 
 #[tokio::test]
-async fn a_cut_comes_at_its_time_and_only_to_what_is_still_used() {
+async fn a_generation_is_force_closed_at_its_deadline_and_only_if_still_in_use() {
     for pins in [0, 1] {
-        let mut table = Table::new();
+        let mut fixture = Fixture::new();
         let first = config("a");
-        table.serve(&first);
-        let generation = table.state.generation("a", 1).unwrap();
-        let local = std::rc::Rc::new(crate::serving::generation::LocalPins::new(&generation, 0));
-        let _pins: Vec<_> = (0..pins).map(|_| local.pin()).collect();
-        table.serve(&next(&first));
+        fixture.serve(&first);
+        let generation = fixture.state.generation("a", 1).unwrap();
+        let local = std::rc::Rc::new(crate::generation::state::LocalUserCount::new(&generation, 0));
+        let _pins: Vec<_> = (0..pins).map(|_| local.acquire()).collect();
+        fixture.serve(&next_generation(&first));
         let after = Duration::from_secs(5);
-        table.state.remove("a", 1, Some(table.now + after)).unwrap();
-        table.settle();
-        assert!(table.state.generation("a", 1).is_none());
-        let cuts =
-            |effects: Vec<Effect>| effects.iter().filter(|one| matches!(one, Effect::Cut { .. })).count();
-        assert_eq!(cuts(table.state.settle(table.now, HORIZON)), 0);
-        assert_eq!(cuts(table.state.settle(table.now + after, HORIZON)), pins);
+        fixture.state.remove("a", 1, Some(fixture.now + after)).unwrap();
+        fixture.reconcile();
+        assert!(fixture.state.generation("a", 1).is_none());
+        let force_closes = |effects: Vec<Effect>| {
+            effects.iter().filter(|one| matches!(one, Effect::ForceClose { .. })).count()
+        };
+        assert_eq!(force_closes(fixture.state.reconcile(fixture.now, HORIZON)), 0);
+        assert_eq!(force_closes(fixture.state.reconcile(fixture.now + after, HORIZON)), pins);
     }
 }
 
 #[tokio::test]
-async fn the_sockets_of_a_port_have_the_options_of_what_serves() {
-    let mut table = Table::new();
+async fn sockets_have_the_options_of_the_serving_generation() {
+    let mut fixture = Fixture::new();
     let first = config("a");
-    table.serve(&first);
-    let key = keys(&first).next().unwrap();
-    let timeout = |table: &Table| {
-        let listener = table.state.ports[&key].sockets.accept_on(0).unwrap();
+    fixture.serve(&first);
+    let key = port_keys(&first).next().unwrap();
+    let timeout = |fixture: &Fixture| {
+        let listener = fixture.state.ports[&key].sockets.tcp_listener(0).unwrap();
         socket2::SockRef::from(&listener).tcp_user_timeout().unwrap()
     };
-    assert_eq!(timeout(&table), None);
-    let mut second = next(&first);
+    assert_eq!(timeout(&fixture), None);
+    let mut second = next_generation(&first);
     second.ports[0].socket.user_timeout = Duration::from_secs(7);
-    table.prepare(&second);
-    assert_eq!(timeout(&table), None, "nothing of it serves yet");
-    table.serve(&second);
-    assert_eq!(timeout(&table), Some(Duration::from_secs(7)));
-    table.serve(&first);
-    assert_eq!(timeout(&table), None);
+    fixture.prepare(&second);
+    assert_eq!(timeout(&fixture), None, "nothing of it serves yet");
+    fixture.serve(&second);
+    assert_eq!(timeout(&fixture), Some(Duration::from_secs(7)));
+    fixture.serve(&first);
+    assert_eq!(timeout(&fixture), None);
 }

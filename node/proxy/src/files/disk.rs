@@ -38,7 +38,7 @@ struct Pending {
 }
 
 /// Removes the operation of this thread from [`PENDING`] when dropped.
-struct Finish;
+struct PendingGuard;
 
 impl Pending {
     fn is_hung(&self) -> bool {
@@ -46,7 +46,7 @@ impl Pending {
     }
 }
 
-impl Drop for Finish {
+impl Drop for PendingGuard {
     fn drop(&mut self) {
         let thread = thread::current().id();
         pending().retain(|operation| operation.thread != thread);
@@ -55,7 +55,7 @@ impl Drop for Finish {
 
 /// Reads a regular file of at most `bytes_max` bytes.
 pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
-    bounded(path, move |path| {
+    with_timeout(path, move |path| {
         let mut bytes = Vec::new();
         // The length in the metadata is no bound: a file may grow, and those in /proc report 0.
         let file = open_regular(path, OpenOptions::new().read(true))?;
@@ -70,12 +70,12 @@ pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
 }
 
 pub(crate) fn metadata(path: &Path) -> io::Result<fs::Metadata> {
-    bounded(path, |path| fs::metadata(path))
+    with_timeout(path, |path| fs::metadata(path))
 }
 
 /// The paths of the entries of a directory, in no particular order.
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    bounded(directory, |directory| fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect())
+    with_timeout(directory, |directory| fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect())
 }
 
 /// Opens a file, unless it is a pipe, a device, a socket or a directory. Call it within [`tracked`].
@@ -103,7 +103,7 @@ pub(crate) fn tracked<T>(path: &Path, operation: impl FnOnce(&Path) -> io::Resul
         let started = Instant::now();
         pending.push(Pending { thread: thread::current().id(), path: path.to_owned(), started });
     }
-    let _finish = Finish;
+    let _guard = PendingGuard;
     operation(path)
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn batch(work: impl FnOnce() + Send + 'static) -> io::Result<()
     Ok(())
 }
 
-fn bounded<T: Send + 'static>(
+fn with_timeout<T: Send + 'static>(
     path: &Path,
     operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -136,8 +136,8 @@ fn bounded<T: Send + 'static>(
     let (path, (done, result)) = (path.to_owned(), mpsc::sync_channel(2));
     let job = move || {
         // The caller may have stopped waiting.
-        let _gone = done.send(None);
-        let _gone = done.send(Some(tracked(&path, operation)));
+        let _ignored = done.send(None);
+        let _ignored = done.send(Some(tracked(&path, operation)));
     };
     helper.send(Box::new(job)).map_err(|_| io::Error::other("the thread for file access has exited"))?;
     // The timeout starts with the operation: a busy machine may take long to schedule the helper.
@@ -199,7 +199,7 @@ mod tests {
         });
         let hang = |path: &Path| {
             let (path, (release, released)) = (path.to_owned(), mpsc::channel::<()>());
-            (release, move || bounded(&path, move |_| released.recv().map_err(io::Error::other)))
+            (release, move || with_timeout(&path, move |_| released.recv().map_err(io::Error::other)))
         };
         let ((release_single, hang_single), (release_batched, hang_batched)) =
             (hang(&single), hang(&batched));

@@ -5,7 +5,7 @@ use std::{io, path::Path};
 
 use crate::{
     config::{AppConfig, CertificateSource},
-    worker::file::{self, Shown},
+    worker::file_watch::{self, DisplayPath},
 };
 
 /// Fails if a file does not respond in time. Other errors are left to the loaders, which know the file's role.
@@ -26,8 +26,10 @@ pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
     }
     paths.sort_unstable();
     paths.dedup();
-    paths.into_iter().try_for_each(|path| match file::read_raw(path) {
-        Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(format!("{}: {error}", Shown(path))),
+    paths.into_iter().try_for_each(|path| match file_watch::read_raw(path) {
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+            Err(format!("{}: {error}", DisplayPath(path)))
+        }
         Ok(_) | Err(_) => Ok(()),
     })
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::SecretValue;
 use crate::{
-    config::{AccessConfig, AppConfig, CertificateSource, RouteConfig, RouteTo, UpstreamTls, Wanted},
-    http::guard,
+    config::{AccessConfig, AppConfig, CertificateSource, RouteConfig, RouteTo, StringMatch, UpstreamTls},
+    http::auth,
     tls::{certificates, client_auth, pem::Pem},
 };
 
@@ -25,7 +25,7 @@ pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
     };
     for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {
         for source in &tls.certificates {
-            certificate(source, file).map_err(role("a server certificate"))?;
+            validate_source(source, file).map_err(role("a server certificate"))?;
         }
         ca(tls.client_ca.as_deref()).map_err(role("the CA of clients"))?;
         if tls.client_crl.as_deref() == Some(file) {
@@ -43,16 +43,16 @@ pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
         let UpstreamTls { server_name: _, ca: roots, identity } = tls;
         ca(Some(roots)).map_err(role("the CA of upstream servers"))?;
         if let Some(source) = identity {
-            certificate(source, file).map_err(role("a client certificate"))?;
+            validate_source(source, file).map_err(role("a client certificate"))?;
         }
     }
     let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _ } = &config.access;
     if let Some(basic) = basic.as_ref().filter(|basic| basic.file.as_deref() == Some(file)) {
-        guard::validate_passwords(basic).map_err(role("a password file"))?;
+        auth::validate_passwords(basic).map_err(role("a password file"))?;
     }
     if let Some(jwt) = jwt {
         if Path::new(&jwt.jwks) == file {
-            guard::validate_key_set(file).map_err(role("a JWT key set"))?;
+            auth::validate_key_set(file).map_err(role("a JWT key set"))?;
         }
         ca(jwt.ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
     }
@@ -72,8 +72,8 @@ fn header_values(route: &RouteConfig) -> impl Iterator<Item = &str> {
         RouteTo::Pool(_) | RouteTo::Split(_) | RouteTo::Redirect(_) => &[],
     };
     let matched = route.headers.iter().chain(&route.query).filter_map(|condition| match &condition.value {
-        Wanted::Exact(value) => Some(value.as_str()),
-        Wanted::Present(_) | Wanted::Regex(_) => None,
+        StringMatch::Exact(value) => Some(value.as_str()),
+        StringMatch::Present(_) | StringMatch::Regex(_) => None,
     });
     edited.chain(fixed).map(|(_, value)| value.as_str()).chain(matched)
 }
@@ -88,7 +88,7 @@ pub fn validate_certificate(file: &Path) -> Result<(), String> {
     certificates::check(&pem, &pem).map(drop)
 }
 
-fn certificate(source: &CertificateSource, file: &Path) -> Result<(), String> {
+fn validate_source(source: &CertificateSource, file: &Path) -> Result<(), String> {
     match source {
         CertificateSource::Files { chain, key } if chain != file && key != file => Ok(()),
         CertificateSource::Files { chain, key } if chain.parent() == key.parent() => {
@@ -99,7 +99,7 @@ fn certificate(source: &CertificateSource, file: &Path) -> Result<(), String> {
         }
         CertificateSource::Files { .. } => certificates::check_key(&Pem::read(file)?),
         CertificateSource::FirstOf(sources) => {
-            sources.iter().try_for_each(|source| certificate(source, file))
+            sources.iter().try_for_each(|source| validate_source(source, file))
         }
         CertificateSource::Named { .. }
         | CertificateSource::Directory(_)

@@ -27,7 +27,7 @@ impl SecretValue {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = name.strip_prefix(PREFIX).unwrap_or(&name);
         match super::header_value(path) {
-            Some(value) => value.map_err(|why| format!("secret `{name}` {why}")),
+            Some(value) => value.map_err(|reason| format!("secret `{name}` {reason}")),
             None => Err(format!("there is no secret `{name}`")),
         }
     }

@@ -10,17 +10,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{
     http::{
-        body::{Arriving, Framing, Incoming, Medium, Source},
-        held::Held,
+        body::{BodyDecoder, BodyIo, BodyReader, BodySource, Framing},
+        read_buf::ReadBuffer,
     },
-    metrics::Count,
-    worker::buffers::Buffers,
+    metrics::LocalCounter,
+    worker::buffers::ReadBufferPool,
 };
 
 /// A connection from which the bytes arrive in pieces.
-struct Pieces<'a>(std::slice::Chunks<'a, u8>);
+struct FragmentedStream<'a>(std::slice::Chunks<'a, u8>);
 
-impl AsyncRead for Pieces<'_> {
+impl AsyncRead for FragmentedStream<'_> {
     fn poll_read(
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -31,7 +31,7 @@ impl AsyncRead for Pieces<'_> {
     }
 }
 
-impl AsyncWrite for Pieces<'_> {
+impl AsyncWrite for FragmentedStream<'_> {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, _: &[u8]) -> Poll<io::Result<usize>> {
         Poll::Ready(Ok(0))
     }
@@ -43,32 +43,33 @@ impl AsyncWrite for Pieces<'_> {
     }
 }
 
-impl Medium for Pieces<'_> {}
+impl BodyIo for FragmentedStream<'_> {}
 
 /// Reads a body and the trailers behind it, when `bytes` arrive in pieces of `piece` bytes. `None` if they are no body
 /// of that framing.
-pub(crate) fn read_body(bytes: &[u8], framing: Framing, piece: usize) -> Option<(Vec<u8>, Vec<u8>)> {
-    let (mut incoming, mut held, buffers) = (Incoming::default(), Held::default(), Buffers::default());
-    incoming.begin(framing, 0);
-    let mut arriving = Arriving {
-        from: &mut Pieces(bytes.chunks(piece)),
-        held: &mut held,
-        body: &mut incoming,
+pub(crate) fn read_body(bytes: &[u8], framing: Framing, read_size: usize) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (mut decoder, mut read_buf, buffers) =
+        (BodyDecoder::default(), ReadBuffer::default(), ReadBufferPool::default());
+    decoder.begin(framing, 0);
+    let mut reader = BodyReader {
+        io: &mut FragmentedStream(bytes.chunks(read_size)),
+        read_buf: &mut read_buf,
+        decoder: &mut decoder,
         buffers: &buffers,
-        received: &Count::unseen(),
+        received: &LocalCounter::noop(),
     };
     let mut body = Vec::new();
     let mut cx = Context::from_waker(Waker::noop());
     loop {
-        match arriving.poll_bytes(&mut cx) {
+        match reader.poll_bytes(&mut cx) {
             Poll::Ready(Ok(())) => {}
             Poll::Ready(Err(_)) => return None,
             Poll::Pending => unreachable!("everything is there"),
         }
-        body.extend_from_slice(arriving.bytes());
-        arriving.consume(arriving.bytes().len());
-        if arriving.is_end() {
-            let trailers = arriving.trailers().to_vec();
+        body.extend_from_slice(reader.bytes());
+        reader.consume(reader.bytes().len());
+        if reader.is_end() {
+            let trailers = reader.trailers().to_vec();
             return Some((body, trailers));
         }
     }
@@ -78,15 +79,15 @@ pub(crate) fn read_body(bytes: &[u8], framing: Framing, piece: usize) -> Option<
 /// input.
 pub fn chunked_body(data: &[u8]) {
     let whole = read_body(data, Framing::Chunked, 4096);
-    for piece in [1, 2, 7] {
-        assert_eq!(read_body(data, Framing::Chunked, piece), whole, "in pieces of {piece}");
+    for read_size in [1, 2, 7] {
+        assert_eq!(read_body(data, Framing::Chunked, read_size), whole, "in pieces of {read_size}");
     }
     if let Some((body, _)) = whole {
-        assert_eq!(unchunked(data).as_deref(), Some(&body[..]));
+        assert_eq!(reference_decode(data).as_deref(), Some(&body[..]));
     }
 }
 
-fn unchunked(mut bytes: &[u8]) -> Option<Vec<u8>> {
+fn reference_decode(mut bytes: &[u8]) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;

@@ -4,8 +4,8 @@ use http::Method;
 
 use crate::http::{
     body::Framing,
-    head::{FIELDS_MAX, Head},
-    headers::{self, BadRequest, Onward, Outward, Seen},
+    head::{HEADER_COUNT_MAX, Head},
+    headers::{self, BadRequest, ClientInfo, RequestOptions, ResponseOptions},
 };
 
 const MAX: usize = 64 * 1024;
@@ -27,14 +27,14 @@ struct Message {
 pub fn http_head(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     match kind % 4 {
-        0 => request(bytes, false),
-        1 => request(bytes, true),
-        2 => response(bytes),
-        _ => list(bytes),
+        0 => check_request(bytes, false),
+        1 => check_request(bytes, true),
+        2 => check_response(bytes),
+        _ => check_header_list(bytes),
     }
 }
 
-fn request(bytes: &[u8], is_secure: bool) {
+fn check_request(bytes: &[u8], is_secure: bool) {
     let mut head = Head::default();
     let Ok(Some(used)) = head.parse_request(bytes, MAX) else { return };
     for n in [used / 3, used / 2, used - 1] {
@@ -44,15 +44,15 @@ fn request(bytes: &[u8], is_secure: bool) {
     while let Some(rest) = message.strip_prefix(b"\r\n") {
         message = rest;
     }
-    let came = strict(message).expect("what is taken is strictly a head");
-    assert_eq!(came.fields, fields_of(&head));
-    let target = came.line.split(|byte| *byte == b' ').nth(1).expect("a target").to_vec();
+    let received = parse_strict(message).expect("what is taken is strictly a head");
+    assert_eq!(received.fields, fields_of(&head));
+    let target = received.line.split(|byte| *byte == b' ').nth(1).expect("a target").to_vec();
     assert!(!target.contains(&b'#'));
-    forwarded(&mut head, &came, is_secure);
+    check_forwarded(&mut head, &received, is_secure);
 }
 
 /// Parses lines of `name: value` after one with method and target.
-fn list(bytes: &[u8]) {
+fn check_header_list(bytes: &[u8]) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let mut words = lines.next().unwrap_or_default().splitn(2, |byte| *byte == b' ');
     let mut request = http::Request::builder()
@@ -64,47 +64,48 @@ fn list(bytes: &[u8]) {
     }
     let Ok((parts, ())) = request.body(()).map(http::Request::into_parts) else { return };
     let mut head = Head::default();
-    if head.take_request(&parts, bytes.len().is_multiple_of(2), MAX).is_err() {
+    if head.set_request_parts(&parts, bytes.len().is_multiple_of(2), MAX).is_err() {
         return;
     }
     let path = parts.uri.path_and_query().map_or("", |path| path.as_str());
     let line = format!("{} {path} HTTP/1.1", parts.method).into_bytes();
-    let came = Message { line, fields: fields_of(&head) };
-    forwarded(&mut head, &came, true);
+    let received = Message { line, fields: fields_of(&head) };
+    check_forwarded(&mut head, &received, true);
 }
 
 /// Checks what a request has become.
-fn forwarded(head: &mut Head, came: &Message, is_secure: bool) {
+fn check_forwarded(head: &mut Head, received: &Message, is_secure: bool) {
     let Ok(method) = Method::from_bytes(head.method()) else { return };
-    let Ok(body) = checked(head, &method) else { return };
+    let Ok(body) = validate_request(head, &method) else { return };
     if method == Method::CONNECT {
-        head.take_authority_form();
+        head.parse_authority_form();
     }
     let upgrade = method != Method::CONNECT && headers::is_upgrade(head);
-    let seen = Seen::new("192.0.2.7:4711".parse().expect("an address"), 8080, is_secure);
-    let host = head.authority().map(<[u8]>::to_vec).or_else(|| value_of(came, "host"));
-    headers::sanitize_request(head, &seen, Onward { upgrade, body, target: "target" });
+    let client_info = ClientInfo::new("192.0.2.7:4711".parse().expect("an address"), 8080, is_secure);
+    let host = head.authority().map(<[u8]>::to_vec).or_else(|| value_of(received, "host"));
+    headers::sanitize_request(head, &client_info, RequestOptions { upgrade, body, default_host: "target" });
     let mut out = Vec::new();
     head.write_request_line(&mut out);
-    head.write_fields(&mut out);
+    head.write_headers(&mut out);
     out.extend_from_slice(b"\r\n");
-    let shown = out.escape_ascii().to_string();
-    let went = strict(&out).unwrap_or_else(|| panic!("not strictly a head: {shown}"));
+    let escaped = out.escape_ascii().to_string();
+    let sent = parse_strict(&out).unwrap_or_else(|| panic!("not strictly a head: {escaped}"));
 
-    assert_eq!(went.line, line_of(&came.line), "{shown}");
-    let named = named(came);
-    let kept = came.fields.iter().filter(|(name, value)| {
+    assert_eq!(sent.line, expected_request_line(&received.line), "{escaped}");
+    let named = connection_options(received);
+    let kept = received.fields.iter().filter(|(name, value)| {
         let is_named = named.contains(name) && *name != b"host" && *name != b"content-length";
-        let is_login = *name == b"proxy-authorization" && crate::http::login::is_connection_based(value);
-        !is_named && (stays(name) || is_login) && (*name != b"expect" || body != Framing::Length(0))
+        let is_login =
+            *name == b"proxy-authorization" && crate::http::connection_auth::is_connection_based(value);
+        !is_named && (is_forwarded(name) || is_login) && (*name != b"expect" || body != Framing::Length(0))
     });
     let kept = kept.cloned().map(|(name, value)| match &host {
         Some(host) if name == b"host" => (name, host.clone()),
         Some(_) | None => (name, value),
     });
     let kept: Vec<Field> = kept.collect();
-    let (same, added) = went.fields.split_at(kept.len().min(went.fields.len()));
-    assert_eq!(same, kept, "{shown}");
+    let (same, added) = sent.fields.split_at(kept.len().min(sent.fields.len()));
+    assert_eq!(same, kept, "{escaped}");
     let ours: [&[u8]; 8] = [
         b"host",
         b"x-forwarded-host",
@@ -116,32 +117,34 @@ fn forwarded(head: &mut Head, came: &Message, is_secure: bool) {
         b"te",
     ];
     let upgraded = added.iter().filter(|(name, _)| name == b"upgrade").count();
-    assert_eq!(upgraded, usize::from(upgrade), "{shown}");
+    assert_eq!(upgraded, usize::from(upgrade), "{escaped}");
     let is_ours = |name: &Vec<u8>| ours.contains(&name.as_slice()) || name == b"upgrade";
-    assert!(added.iter().all(|(name, _)| is_ours(name)), "{shown}");
+    assert!(added.iter().all(|(name, _)| is_ours(name)), "{escaped}");
 
-    assert_eq!(values(&went, "host").len(), 1, "{shown}");
-    assert_eq!(value_of(&went, "host").unwrap_or_default(), host.unwrap_or(b"target".to_vec()), "{shown}");
-    assert_eq!(values(&went, "x-forwarded-for"), [b"192.0.2.7"], "{shown}");
-    let (lengths, encodings) = (values(&went, "content-length"), values(&went, "transfer-encoding"));
+    assert_eq!(values(&sent, "host").len(), 1, "{escaped}");
+    assert_eq!(value_of(&sent, "host").unwrap_or_default(), host.unwrap_or(b"target".to_vec()), "{escaped}");
+    assert_eq!(values(&sent, "x-forwarded-for"), [b"192.0.2.7"], "{escaped}");
+    let (lengths, encodings) = (values(&sent, "content-length"), values(&sent, "transfer-encoding"));
     match body {
-        Framing::Length(0) => assert!(encodings.is_empty() && lengths.iter().all(|l| is_zero(l)), "{shown}"),
-        Framing::Length(_) => assert!(encodings.is_empty() && lengths.len() == 1, "{shown}"),
+        Framing::Length(0) => {
+            assert!(encodings.is_empty() && lengths.iter().all(|l| is_zero(l)), "{escaped}")
+        }
+        Framing::Length(_) => assert!(encodings.is_empty() && lengths.len() == 1, "{escaped}"),
         Framing::Chunked | Framing::UntilClose => {
-            assert!(encodings == [b"chunked"] && lengths.is_empty(), "{shown}");
+            assert!(encodings == [b"chunked"] && lengths.is_empty(), "{escaped}");
         }
     }
     let mut again = Head::default();
-    if went.fields.len() <= FIELDS_MAX && value_of(&went, "host").is_some_and(|host| !host.is_empty()) {
-        assert_eq!(again.parse_request(&out, 2 * MAX), Ok(Some(out.len())), "{shown}");
-        let checked = checked(&again, &method);
+    if sent.fields.len() <= HEADER_COUNT_MAX && value_of(&sent, "host").is_some_and(|host| !host.is_empty()) {
+        assert_eq!(again.parse_request(&out, 2 * MAX), Ok(Some(out.len())), "{escaped}");
+        let checked = validate_request(&again, &method);
         let framing = if body == Framing::UntilClose { Framing::Chunked } else { body };
-        assert_eq!(checked, Ok(framing), "{shown}");
+        assert_eq!(checked, Ok(framing), "{escaped}");
     }
 }
 
 /// Checks a request like a route that takes CONNECT, which has no body and names its host in one way only.
-fn checked(head: &Head, method: &Method) -> Result<Framing, BadRequest> {
+fn validate_request(head: &Head, method: &Method) -> Result<Framing, BadRequest> {
     if *method != Method::CONNECT {
         return headers::check_request(head, method);
     }
@@ -154,51 +157,51 @@ fn checked(head: &Head, method: &Method) -> Result<Framing, BadRequest> {
     Ok(Framing::Length(0))
 }
 
-fn response(bytes: &[u8]) {
+fn check_response(bytes: &[u8]) {
     let mut head = Head::default();
     let Ok(Some(_)) = head.parse_response(bytes, MAX) else { return };
     let bodiless = bytes.len().is_multiple_of(2);
     let Ok(framing) = headers::check_response(&head, bodiless) else { return };
-    let came = Message { line: Vec::new(), fields: fields_of(&head) };
+    let received = Message { line: Vec::new(), fields: fields_of(&head) };
     let status = head.status();
     let chunked = !bodiless && matches!(framing, Framing::Chunked | Framing::UntilClose);
-    let outward = Outward { upgrade: false, chunked, connection: Some("close"), date: b"now" };
-    headers::sanitize_response(&mut head, &outward);
+    let options = ResponseOptions { upgrade: false, chunked, connection: Some("close"), date: b"now" };
+    headers::sanitize_response(&mut head, &options);
     let mut out = Vec::new();
     head.write_status_line(&mut out);
-    head.write_fields(&mut out);
+    head.write_headers(&mut out);
     out.extend_from_slice(b"\r\n");
-    let shown = out.escape_ascii().to_string();
-    let went = strict(&out).unwrap_or_else(|| panic!("not strictly a head: {shown}"));
-    assert!(went.line.starts_with(format!("HTTP/1.1 {status:03} ").as_bytes()), "{shown}");
-    let (lengths, encodings) = (values(&went, "content-length"), values(&went, "transfer-encoding"));
-    assert_eq!(encodings.len(), usize::from(chunked), "{shown}");
-    assert!(lengths.len() <= usize::from(!chunked), "{shown}");
-    assert_eq!(values(&went, "connection"), [b"close"], "{shown}");
-    let named = named(&came);
-    let may_stay = |field: &&Field| !named.contains(&field.0) && came.fields.contains(field);
-    let stayed = went.fields.iter().filter(may_stay).count();
+    let escaped = out.escape_ascii().to_string();
+    let sent = parse_strict(&out).unwrap_or_else(|| panic!("not strictly a head: {escaped}"));
+    assert!(sent.line.starts_with(format!("HTTP/1.1 {status:03} ").as_bytes()), "{escaped}");
+    let (lengths, encodings) = (values(&sent, "content-length"), values(&sent, "transfer-encoding"));
+    assert_eq!(encodings.len(), usize::from(chunked), "{escaped}");
+    assert!(lengths.len() <= usize::from(!chunked), "{escaped}");
+    assert_eq!(values(&sent, "connection"), [b"close"], "{escaped}");
+    let named = connection_options(&received);
+    let may_stay = |field: &&Field| !named.contains(&field.0) && received.fields.contains(field);
+    let stayed = sent.fields.iter().filter(may_stay).count();
     let is_ours =
         |(name, _): &&Field| [&b"date"[..], b"transfer-encoding", b"connection"].contains(&name.as_slice());
-    let others = went.fields.iter().filter(|field| !may_stay(field));
-    assert!(others.clone().all(|field| is_ours(&field) || field.0 == b"content-length"), "{shown}");
-    assert!(stayed + others.count() == went.fields.len());
-    if went.fields.len() <= FIELDS_MAX {
-        assert_eq!(Head::default().parse_response(&out, 2 * MAX), Ok(Some(out.len())), "{shown}");
+    let others = sent.fields.iter().filter(|field| !may_stay(field));
+    assert!(others.clone().all(|field| is_ours(&field) || field.0 == b"content-length"), "{escaped}");
+    assert!(stayed + others.count() == sent.fields.len());
+    if sent.fields.len() <= HEADER_COUNT_MAX {
+        assert_eq!(Head::default().parse_response(&out, 2 * MAX), Ok(Some(out.len())), "{escaped}");
     }
 }
 
 /// Parses a head strictly by RFC 9112 §2-§5: lines end with CRLF, and the last one is empty.
-fn strict(bytes: &[u8]) -> Option<Message> {
+fn parse_strict(bytes: &[u8]) -> Option<Message> {
     let mut lines = Vec::new();
     let mut rest = bytes;
     loop {
         let end = rest.windows(2).position(|pair| pair == b"\r\n")?;
-        let (line, behind) = (&rest[..end], &rest[end + 2..]);
+        let (line, after) = (&rest[..end], &rest[end + 2..]);
         if line.iter().any(|byte| matches!(byte, b'\r' | b'\n' | 0)) {
             return None;
         }
-        rest = behind;
+        rest = after;
         if line.is_empty() {
             break;
         }
@@ -210,8 +213,8 @@ fn strict(bytes: &[u8]) -> Option<Message> {
     let field = |line: &&[u8]| {
         let colon = line.iter().position(|byte| *byte == b':')?;
         let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
-        let fits = !name.is_empty() && name.iter().all(is_token) && value.iter().all(is_text);
-        fits.then(|| (name.to_ascii_lowercase(), value.to_vec()))
+        let is_valid = !name.is_empty() && name.iter().all(is_token) && value.iter().all(is_text);
+        is_valid.then(|| (name.to_ascii_lowercase(), value.to_vec()))
     };
     let fields = fields.iter().map(field).collect::<Option<Vec<_>>>()?;
     (rest.is_empty() && line.iter().all(is_text)).then(|| Message { line: line.to_vec(), fields })
@@ -231,14 +234,14 @@ fn value_of(message: &Message, name: &str) -> Option<Vec<u8>> {
 }
 
 /// Returns the fields that `Connection` names.
-fn named(message: &Message) -> Vec<Vec<u8>> {
+fn connection_options(message: &Message) -> Vec<Vec<u8>> {
     let members = values(message, "connection").into_iter().flat_map(|line| line.split(|byte| *byte == b','));
     members.map(|member| member.trim_ascii().to_ascii_lowercase()).collect()
 }
 
 /// Whether a field of a request is passed on, because it does not belong to this hop only.
-fn stays(name: &[u8]) -> bool {
-    let gone: [&[u8]; 11] = [
+fn is_forwarded(name: &[u8]) -> bool {
+    let removed: [&[u8]; 11] = [
         b"connection",
         b"keep-alive",
         b"proxy-connection",
@@ -251,7 +254,7 @@ fn stays(name: &[u8]) -> bool {
         b"forwarded",
         b"x-real-ip",
     ];
-    !gone.contains(&name) && !name.starts_with(b"x-forwarded-")
+    !removed.contains(&name) && !name.starts_with(b"x-forwarded-")
 }
 
 fn is_zero(length: &[u8]) -> bool {
@@ -259,8 +262,8 @@ fn is_zero(length: &[u8]) -> bool {
 }
 
 /// Returns the request line as it is forwarded: only path and query, and the proxy's own version.
-fn line_of(came: &[u8]) -> Vec<u8> {
-    let words: Vec<&[u8]> = came.split(|byte| *byte == b' ').collect();
+fn expected_request_line(received: &[u8]) -> Vec<u8> {
+    let words: Vec<&[u8]> = received.split(|byte| *byte == b' ').collect();
     let target = words[1];
     let lower = target.to_ascii_lowercase();
     let path = match [&b"http://"[..], b"https://"].into_iter().find(|scheme| lower.starts_with(scheme)) {

@@ -7,10 +7,10 @@ use http::Method;
 use crate::{
     config::{PathMatch, RewriteConfig, RouteConfig},
     http::{
-        edit::Rewrite,
         head::Head,
         path::{self, OriginalPath},
-        route::{Deciders, PathForm, Request, Router, SafePath},
+        rewrite::Rewrite,
+        route::{PathConsumers, PathForm, RouteRequest, Router, SafePath},
     },
 };
 
@@ -39,22 +39,24 @@ pub fn http_path(data: &[u8]) {
     let mut actual: Vec<Vec<u8>> = decoded_segments(&normalized);
     actual.retain(|segment| !segment.is_empty());
     assert_eq!(actual, expected, "{sent} keeps its meaning");
-    if let Some(readings) = path::readings(&sent) {
+    if let Some(readings) = path::interpretations(&sent) {
         let readings: Vec<String> = readings.collect();
         assert_eq!(readings[0], normalized);
         assert!(!path::is_plain(&sent) || readings == [sent.as_str()]);
     }
 
-    let request = Request { path: &normalized, method: &Method::GET, ..Request::by_name("a") }.encoded(&sent);
+    let request =
+        RouteRequest { path: &normalized, method: &Method::GET, ..RouteRequest::from_server_name("a") }
+            .with_sent_path(&sent);
     let route = ROUTER.route(&request).expect("there is a default pool");
-    let Ok((route, safe_path)) = ROUTER.check_readings(&request, &sent, route, Deciders::Routes) else {
+    let Ok((route, safe_path)) = ROUTER.check_ambiguity(&request, &sent, route, PathConsumers::Routes) else {
         return;
     };
     if route.index.is_some() {
         return;
     }
     let forwarded = if safe_path == SafePath::AsSent { &sent } else { &normalized };
-    for segments in servers(forwarded) {
+    for segments in server_interpretations(forwarded) {
         assert!(segments.first().is_none_or(|first| first != b"admin"), "{sent} gets past the route");
     }
 
@@ -66,7 +68,9 @@ pub fn http_path(data: &[u8]) {
         (*forwarded != normalized).then(|| Box::new(OriginalPath { sent: sent.clone(), normalized }));
     if rewrite.apply_normalized(&mut head, &mut original).is_ok() {
         assert_eq!(head.query(), query);
-        for segments in servers(original.as_ref().map_or(head.path(), |original| &original.sent)) {
+        for segments in
+            server_interpretations(original.as_ref().map_or(head.path(), |original| &original.sent))
+        {
             assert!(segments.first().is_some_and(|first| first == b"app"), "{sent} leaves the prefix");
         }
     }
@@ -79,7 +83,7 @@ enum Slashes {
 }
 
 /// The segments that several kinds of servers find in a path. Shares no code with `http::path`.
-fn servers(path: &str) -> [Vec<Vec<u8>>; 5] {
+fn server_interpretations(path: &str) -> [Vec<Vec<u8>>; 5] {
     let split = |path: &[u8], separators: &[u8]| -> Vec<Vec<u8>> {
         path.split(|byte| separators.contains(byte)).skip(1).map(<[u8]>::to_vec).collect()
     };

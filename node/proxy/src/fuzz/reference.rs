@@ -26,7 +26,7 @@ static CODES: LazyLock<Vec<((u8, u32), u8)>> = LazyLock::new(|| {
     octets.into_iter().map(code).collect()
 });
 
-fn huffman(coded: &[u8]) -> Option<Vec<u8>> {
+fn decode_huffman(coded: &[u8]) -> Option<Vec<u8>> {
     let (mut decoded, mut length, mut bits) = (Vec::new(), 0, 0);
     for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
         (length, bits) = (length + 1, bits << 1 | u32::from(bit));
@@ -43,7 +43,7 @@ fn huffman(coded: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Decodes an integer with a prefix of `bits` bits (RFC 7541 §5.1). The implementation limit is four more bytes.
-fn integer(input: &mut &[u8], bits: u32) -> Option<usize> {
+fn decode_integer(input: &mut &[u8], bits: u32) -> Option<usize> {
     let mask = (1 << bits) - 1;
     let prefix = usize::from(*input.split_off_first()?) & mask;
     if prefix < mask {
@@ -55,11 +55,11 @@ fn integer(input: &mut &[u8], bits: u32) -> Option<usize> {
 }
 
 /// Decodes a string whose length has a prefix of `bits` bits (RFC 7541 §5.2).
-fn string(input: &mut &[u8], bits: u32) -> Option<Vec<u8>> {
+fn decode_string(input: &mut &[u8], bits: u32) -> Option<Vec<u8>> {
     let is_huffman = input.first()? & 1 << bits != 0;
-    let length = integer(input, bits)?;
+    let length = decode_integer(input, bits)?;
     let bytes = input.split_off(..length)?;
-    if is_huffman { huffman(bytes) } else { Some(bytes.to_vec()) }
+    if is_huffman { decode_huffman(bytes) } else { Some(bytes.to_vec()) }
 }
 
 fn static_entry(table: StaticTable, index: usize) -> Option<Header> {
@@ -92,7 +92,7 @@ impl Hpack {
         let (block, mut headers) = (&mut block, Vec::new());
         while let Some(first) = block.first() {
             match first {
-                0x80.. => headers.push(self.entry(integer(block, 7)?)?),
+                0x80.. => headers.push(self.entry(decode_integer(block, 7)?)?),
                 0x40.. => {
                     let header = self.literal(block, 6)?;
                     self.dynamic_table.insert(0, header.clone());
@@ -101,7 +101,7 @@ impl Hpack {
                 }
                 0x20.. => {
                     self.table_size =
-                        integer(block, 5).filter(|size| *size <= self.limit && headers.is_empty())?;
+                        decode_integer(block, 5).filter(|size| *size <= self.limit && headers.is_empty())?;
                     self.evict();
                 }
                 _ => headers.push(self.literal(block, 4)?),
@@ -116,8 +116,8 @@ impl Hpack {
         let (mut state, mut block) = (self.clone(), Vec::new());
         let string = |bytes: &[u8]| [&[u8::try_from(bytes.len()).expect("a short string")], bytes].concat();
         for header in headers {
-            let known = (0..65).zip(&state.dynamic_table).find(|(_, entry)| *entry == header);
-            let encoded = match known {
+            let indexed = (0..65).zip(&state.dynamic_table).find(|(_, entry)| *entry == header);
+            let encoded = match indexed {
                 Some((age, _)) => vec![0x80 + 62 + age],
                 None => {
                     [vec![choices.pick(&[0x40, 0x00, 0x10])], string(&header.0), string(&header.1)].concat()
@@ -136,11 +136,11 @@ impl Hpack {
     }
 
     fn literal(&self, block: &mut &[u8], bits: u32) -> Option<Header> {
-        let name = match integer(block, bits)? {
-            0 => string(block, 7)?,
+        let name = match decode_integer(block, bits)? {
+            0 => decode_string(block, 7)?,
             index => self.entry(index)?.0,
         };
-        Some((name, string(block, 7)?))
+        Some((name, decode_string(block, 7)?))
     }
 
     fn evict(&mut self) {
@@ -151,17 +151,19 @@ impl Hpack {
 }
 
 /// Decodes a QPACK field section without a dynamic table (RFC 9204 §4.5). `None` is a compression error.
-pub(crate) fn qpack(table: StaticTable, mut section: &[u8]) -> Option<Vec<Header>> {
+pub(crate) fn decode_qpack(table: StaticTable, mut section: &[u8]) -> Option<Vec<Header>> {
     let (section, mut headers) = (&mut section, Vec::new());
-    integer(section, 8).filter(|required_insert_count| *required_insert_count == 0)?;
+    decode_integer(section, 8).filter(|required_insert_count| *required_insert_count == 0)?;
     // §4.5.1.2: the sign bit would make the base negative.
     section.first().filter(|first| **first < 0x80)?;
-    integer(section, 7)?;
+    decode_integer(section, 7)?;
     while let Some(first) = section.first() {
         headers.push(match first {
-            0xc0.. => static_entry(table, integer(section, 6)?)?,
-            0x50..0x60 | 0x70..0x80 => (static_entry(table, integer(section, 4)?)?.0, string(section, 7)?),
-            0x20..0x40 => (string(section, 3)?, string(section, 7)?),
+            0xc0.. => static_entry(table, decode_integer(section, 6)?)?,
+            0x50..0x60 | 0x70..0x80 => {
+                (static_entry(table, decode_integer(section, 4)?)?.0, decode_string(section, 7)?)
+            }
+            0x20..0x40 => (decode_string(section, 3)?, decode_string(section, 7)?),
             _ => return None,
         });
     }
@@ -215,7 +217,7 @@ pub(crate) fn check_request(head: &Head, sent: &[Header]) {
 
     let mut text = Vec::new();
     head.write_request_line(&mut text);
-    head.write_fields(&mut text);
+    head.write_headers(&mut text);
     text.extend_from_slice(b"\r\n");
     let mut parsed = Head::default();
     assert_eq!(parsed.parse_request(&text, usize::MAX), Ok(Some(text.len())), "{}", text.escape_ascii());

@@ -5,11 +5,11 @@ use regex::bytes::RegexBuilder;
 
 use super::Choices;
 use crate::{
-    config::{PathMatch, RouteConfig, ValueMatch, Wanted},
+    config::{PathMatch, RouteConfig, StringMatch, ValueMatch},
     http::{
         head::Head,
         headers::host_of,
-        route::{PathForm, Request, Router},
+        route::{PathForm, RouteRequest, Router},
     },
 };
 
@@ -33,7 +33,7 @@ pub fn http_route(data: &[u8]) {
         let mut head = Head::default();
         let Ok(Some(_)) = head.parse_request(text.as_bytes(), 64 * 1024) else { continue };
         let Ok(method) = Method::from_bytes(head.method()) else { continue };
-        let asked = Request {
+        let input = RouteRequest {
             host: host_of(&head).as_bytes(),
             path: head.path(),
             is_encoded: false,
@@ -41,10 +41,10 @@ pub fn http_route(data: &[u8]) {
             method: &method,
             client: b"192.0.2.7",
             head: Some(&head),
-            failed: None,
+            eval_failures: None,
         };
-        let got = router.route(&asked).map(|route| route.index);
-        let first = routes.iter().position(|route| takes(route, &asked));
+        let got = router.route(&input).map(|route| route.index);
+        let first = routes.iter().position(|route| route_matches(route, &input));
         let has_default = has_default && method != Method::CONNECT;
         let want = if first.is_none() && !has_default { None } else { Some(first) };
         assert_eq!(got, want, "{text:?} among {routes:?}");
@@ -59,7 +59,7 @@ pub fn route_rule(data: &[u8]) {
     let mut head = Head::default();
     let request = b"GET /v1/x?a=1&b=&a=2 HTTP/1.1\r\nHost: A:80\r\nx-beta: 1\r\nCookie: a=b\r\n\r\n";
     assert_eq!(head.parse_request(request, 64 * 1024), Ok(Some(request.len())));
-    let asked = Request {
+    let input = RouteRequest {
         host: host_of(&head).as_bytes(),
         path: head.path(),
         is_encoded: false,
@@ -67,10 +67,10 @@ pub fn route_rule(data: &[u8]) {
         method: &Method::GET,
         client: b"192.0.2.7",
         head: Some(&head),
-        failed: None,
+        eval_failures: None,
     };
-    let first = router.route(&asked).is_some();
-    assert_eq!(router.route(&asked).is_some(), first, "the same request, the same answer");
+    let first = router.route(&input).is_some();
+    assert_eq!(router.route(&input).is_some(), first, "the same request, the same answer");
 }
 
 fn route(number: usize, choices: &mut Choices<'_>) -> RouteConfig {
@@ -82,15 +82,15 @@ fn route(number: usize, choices: &mut Choices<'_>) -> RouteConfig {
         _ if choices.one_in(4) => Some(PathMatch::Regex(choices.text().to_owned())),
         _ => Some(PathMatch::Regex(choices.pick(&PATTERNS).to_owned())),
     };
-    let asks = |choices: &mut Choices<'_>| -> Vec<ValueMatch> {
-        (0..choices.below(5).saturating_sub(2)).map(|_| ask(choices)).collect()
+    let matchers = |choices: &mut Choices<'_>| -> Vec<ValueMatch> {
+        (0..choices.below(5).saturating_sub(2)).map(|_| value_match(choices)).collect()
     };
     RouteConfig {
         connect: path.is_none() && choices.one_in(4),
         path,
         methods: (0..choices.below(4).saturating_sub(1)).map(|_| choices.pick(&METHODS).to_owned()).collect(),
-        headers: asks(choices),
-        query: asks(choices),
+        headers: matchers(choices),
+        query: matchers(choices),
         ..RouteConfig::hosts(&format!("r{number}"), hosts, "web")
     }
 }
@@ -118,12 +118,12 @@ fn path(choices: &mut Choices<'_>) -> String {
     format!("/{}", segments.join("/"))
 }
 
-fn ask(choices: &mut Choices<'_>) -> ValueMatch {
+fn value_match(choices: &mut Choices<'_>) -> ValueMatch {
     let value = match choices.below(4) {
-        0 => Wanted::Exact(choices.pick(&VALUES).to_owned()),
-        1 => Wanted::Present(true),
-        2 => Wanted::Present(false),
-        _ => Wanted::Regex(choices.pick(&PATTERNS).to_owned()),
+        0 => StringMatch::Exact(choices.pick(&VALUES).to_owned()),
+        1 => StringMatch::Present(true),
+        2 => StringMatch::Present(false),
+        _ => StringMatch::Regex(choices.pick(&PATTERNS).to_owned()),
     };
     ValueMatch { name: choices.pick(&NAMES).to_owned(), value }
 }
@@ -139,17 +139,17 @@ fn request(choices: &mut Choices<'_>) -> String {
         .map(|_| choices.pick(&NAMES).to_owned() + choices.pick(&["", "=", "=1", "=ab", "=b&"]))
         .collect();
     let query = if parameters.is_empty() { String::new() } else { format!("?{}", parameters.join("&")) };
-    let fields: String = (0..choices.below(4))
+    let header_lines: String = (0..choices.below(4))
         .map(|_| format!("{}: {}\r\n", choices.pick(&["x", "X", "x-beta", "Y"]), choices.pick(&VALUES)))
         .collect();
-    format!("{method} {}{query} HTTP/1.1\r\nHost: {host}\r\n{fields}\r\n", path(choices))
+    format!("{method} {}{query} HTTP/1.1\r\nHost: {host}\r\n{header_lines}\r\n", path(choices))
 }
 
 /// Matches a request by the letter of the docs of [`RouteConfig`].
-fn takes(route: &RouteConfig, request: &Request<'_>) -> bool {
+fn route_matches(route: &RouteConfig, request: &RouteRequest<'_>) -> bool {
     let Some(head) = request.head else { return false };
-    let host = name_of(host_of(head));
-    let by_host = route.hosts.is_empty() || route.hosts.iter().any(|pattern| is_host(pattern, &host));
+    let host = normalize_host(host_of(head));
+    let by_host = route.hosts.is_empty() || route.hosts.iter().any(|pattern| host_matches(pattern, &host));
     let by_path = match &route.path {
         None => true,
         Some(PathMatch::Exact(exact)) => request.path == exact,
@@ -162,7 +162,7 @@ fn takes(route: &RouteConfig, request: &Request<'_>) -> bool {
     let by_method = (route.methods.is_empty()
         || route.methods.iter().any(|method| *request.method == **method))
         && (route.connect || *request.method != Method::CONNECT);
-    let fields = |name: &str| -> Vec<Vec<u8>> {
+    let header_values = |name: &str| -> Vec<Vec<u8>> {
         let named = head.iter().filter(|field| field.name.eq_ignore_ascii_case(name.as_bytes()));
         named.map(|field| field.value.to_vec()).collect()
     };
@@ -174,12 +174,12 @@ fn takes(route: &RouteConfig, request: &Request<'_>) -> bool {
     by_host
         && by_path
         && by_method
-        && route.headers.iter().all(|ask| fits(&ask.value, &fields(&ask.name)))
-        && route.query.iter().all(|ask| fits(&ask.value, &parameters(&ask.name)))
+        && route.headers.iter().all(|matcher| value_matches(&matcher.value, &header_values(&matcher.name)))
+        && route.query.iter().all(|matcher| value_matches(&matcher.value, &parameters(&matcher.name)))
 }
 
 /// Returns a host in lower case, without its port and without a trailing dot.
-fn name_of(host: &str) -> String {
+fn normalize_host(host: &str) -> String {
     let lower = host.to_ascii_lowercase();
     let name = match lower.rfind(':') {
         Some(_) if lower.starts_with('[') && lower.ends_with(']') => &lower[..],
@@ -189,7 +189,7 @@ fn name_of(host: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_owned()
 }
 
-fn is_host(pattern: &str, host: &str) -> bool {
+fn host_matches(pattern: &str, host: &str) -> bool {
     let pattern = pattern.to_ascii_lowercase();
     if let Some(suffix) = pattern.strip_prefix("*.") {
         let suffix = suffix.strip_suffix('.').unwrap_or(suffix);
@@ -204,11 +204,11 @@ fn is_host(pattern: &str, host: &str) -> bool {
     host == pattern.strip_suffix('.').unwrap_or(&pattern)
 }
 
-fn fits(wanted: &Wanted, values: &[Vec<u8>]) -> bool {
-    match wanted {
-        Wanted::Exact(exact) => values.iter().any(|value| value == exact.as_bytes()),
-        Wanted::Present(present) => *present != values.is_empty(),
-        Wanted::Regex(pattern) => values.iter().any(|value| is_match(pattern, value)),
+fn value_matches(condition: &StringMatch, values: &[Vec<u8>]) -> bool {
+    match condition {
+        StringMatch::Exact(exact) => values.iter().any(|value| value == exact.as_bytes()),
+        StringMatch::Present(present) => *present != values.is_empty(),
+        StringMatch::Regex(pattern) => values.iter().any(|value| is_match(pattern, value)),
     }
 }
 

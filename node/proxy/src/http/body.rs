@@ -18,16 +18,16 @@ use tokio::{
 };
 
 use super::{
+    disconnect::{self, DisconnectWatch, Disconnected},
     head::{self, protected::ProtectedNames},
     headers,
-    held::Held,
-    presence::{self, Departure, Presence},
-    splice::{self, Rest},
+    read_buf::ReadBuffer,
+    splice::{self, RemainingBody},
 };
 use crate::{
-    metrics::Count,
-    tcp::{pipe::Pipe, socket::Socket, stream::Stream},
-    worker::buffers::{Buffers, Recycle, emptied},
+    metrics::LocalCounter,
+    tcp::{pipe::Pipe, socket::LazySocket, stream::Stream},
+    worker::buffers::{ReadBufferPool, Recycle, take_cleared},
 };
 
 /// Longest line with the size of a chunk and its extensions, in bytes. Known extensions have about a hundred.
@@ -43,14 +43,14 @@ const COPY_MAX: usize = 4 * 1024;
 
 /// A connection, or one stream of a connection. It carries either text, or frames that say themselves where a body
 /// ends.
-pub(crate) trait Medium: AsyncRead + AsyncWrite + Unpin {
+pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     /// Whether bodies go in frames instead of text.
     fn is_framed(&self) -> bool {
         false
     }
     /// Sends some of `bytes`, and returns how many. If the third argument is there, these are the last bytes of the
     /// body, and it holds the trailers as field lines.
-    fn poll_frame(
+    fn poll_send_frame(
         &mut self,
         cx: &mut Context<'_>,
         bytes: &[u8],
@@ -65,63 +65,63 @@ pub(crate) trait Medium: AsyncRead + AsyncWrite + Unpin {
     /// Writes the trailers of a body that came in frames, as field lines.
     fn take_trailers(&mut self, _: &mut Vec<u8>) {}
     /// Ready once the other end of a framed stream waits for nothing more.
-    fn poll_gone(&mut self, _: &mut Context<'_>) -> Poll<()> {
+    fn poll_peer_closed(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
     /// Whether there is a TCP socket that bytes may be written to directly.
-    fn is_plain(&self) -> bool {
-        self.plain().is_some()
+    fn is_plain_tcp(&self) -> bool {
+        self.plain_tcp().is_some()
     }
     /// The TCP socket, if bytes may be written to it directly; `None` with TLS or HTTP/2.
-    fn plain(&self) -> Option<&TcpStream> {
+    fn plain_tcp(&self) -> Option<&TcpStream> {
         None
     }
     /// Ready once the connection can tell that the other end has gone.
-    fn poll_watched(&mut self, _: &mut Context<'_>) -> Poll<()> {
+    fn poll_registered(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
     /// A future that is ready once a client that no longer sends has gone. `None`: this cannot be watched.
-    fn departure(&self) -> Option<Departure> {
+    fn watch_disconnect(&self) -> Option<Disconnected> {
         None
     }
 }
 
-impl Medium for Socket {
+impl BodyIo for LazySocket {
     #[cfg(target_os = "linux")]
     fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.send_with_end(bytes) {
+        match self.send_with_fin(bytes) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Pin::new(self).poll_write(cx, bytes),
             sent => Poll::Ready(sent),
         }
     }
 
-    fn is_plain(&self) -> bool {
+    fn is_plain_tcp(&self) -> bool {
         true
     }
 
-    fn plain(&self) -> Option<&TcpStream> {
-        self.known().ok()
+    fn plain_tcp(&self) -> Option<&TcpStream> {
+        self.register().ok()
     }
 
-    fn poll_watched(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        Socket::poll_watched(self, cx)
+    fn poll_registered(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        LazySocket::poll_registered(self, cx)
     }
 
-    fn departure(&self) -> Option<Departure> {
-        presence::departure(self.known().ok()?)
+    fn watch_disconnect(&self) -> Option<Disconnected> {
+        disconnect::watch_for_reset(self.register().ok()?)
     }
 }
 
-impl Medium for Stream {
-    fn plain(&self) -> Option<&TcpStream> {
+impl BodyIo for Stream {
+    fn plain_tcp(&self) -> Option<&TcpStream> {
         match self {
             Stream::Plain(stream) => Some(stream),
             Stream::Tls(_) => None,
         }
     }
 
-    fn departure(&self) -> Option<Departure> {
-        presence::departure(self.tcp())
+    fn watch_disconnect(&self) -> Option<Disconnected> {
+        disconnect::watch_for_reset(self.tcp())
     }
 }
 
@@ -138,7 +138,7 @@ pub(crate) enum Framing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BodyError {
     /// The sender went away in the middle of the body.
-    BrokeOff,
+    Incomplete,
     /// The framing of the body is malformed.
     Framing,
     /// The body is larger than the app allows.
@@ -148,20 +148,20 @@ pub(crate) enum BodyError {
 }
 
 /// A body with its framing taken off.
-pub(crate) trait Source {
+pub(crate) trait BodySource {
     /// Ready once there are bytes, or there will be no more.
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>>;
     fn bytes(&self) -> &[u8];
     fn consume(&mut self, n: usize);
-    /// Whether the body ends with what [`Source::bytes`] returns.
+    /// Whether the body ends with what [`BodySource::bytes`] returns.
     fn is_end(&self) -> bool;
     /// Whether no bytes are there, and so many are still to come that moving them inside the kernel pays off; see
     /// `splice`.
-    fn is_long(&self) -> bool {
+    fn should_splice(&self) -> bool {
         false
     }
     /// What the kernel needs to move the rest of a long body. `None`: it cannot.
-    fn rest(&mut self) -> Option<Rest<'_>> {
+    fn splice_source(&mut self) -> Option<RemainingBody<'_>> {
         None
     }
     /// The trailers as field lines. Complete once the body has ended.
@@ -170,11 +170,11 @@ pub(crate) trait Source {
 
 /// How far a body has been read.
 #[derive(Default)]
-pub(crate) struct Incoming {
-    stage: Stage,
+pub(crate) struct BodyDecoder {
+    state: DecodeState,
     line_ends: LineEnds,
     /// Where in the buffer the bytes without framing lie. What is still framed lies behind them.
-    ready: Range<usize>,
+    decoded: Range<usize>,
     trailers: Vec<u8>,
     /// Names that are removed from the trailers; `None` for a response.
     protected: Option<ProtectedNames>,
@@ -183,7 +183,7 @@ pub(crate) struct Incoming {
     /// Largest body, in bytes.
     bytes_max: u64,
     /// Whether the sender of the body is still there.
-    pub(super) sender: Presence,
+    pub(super) sender: DisconnectWatch,
 }
 
 /// The line ends that chunked framing may use.
@@ -197,11 +197,11 @@ enum LineEnds {
 
 /// The part of a body that is read next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
+enum DecodeState {
     #[default]
     Done,
     /// This many bytes of a body of known length.
-    Left(u64),
+    Length(u64),
     ChunkSize,
     /// This many bytes of the current chunk.
     Chunk(u64),
@@ -211,26 +211,31 @@ enum Stage {
     UntilClose,
 }
 
-impl Recycle for Incoming {
+impl Recycle for BodyDecoder {
     fn recycle(&mut self) {
-        *self = Incoming { trailers: emptied(&mut self.trailers), ..Incoming::default() };
+        *self = BodyDecoder { trailers: take_cleared(&mut self.trailers), ..BodyDecoder::default() };
     }
 }
 
-impl Incoming {
+impl BodyDecoder {
     /// Begins a new body. `bytes_max`: the largest body, in bytes; 0 = no limit.
     pub(crate) fn begin(&mut self, framing: Framing, bytes_max: u64) {
-        let stage = match framing {
-            Framing::Length(0) => Stage::Done,
-            Framing::Length(bytes) => Stage::Left(bytes),
-            Framing::Chunked => Stage::ChunkSize,
-            Framing::UntilClose => Stage::UntilClose,
+        let state = match framing {
+            Framing::Length(0) => DecodeState::Done,
+            Framing::Length(bytes) => DecodeState::Length(bytes),
+            Framing::Chunked => DecodeState::ChunkSize,
+            Framing::UntilClose => DecodeState::UntilClose,
         };
         let bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
-        *self = Incoming { stage, bytes_max, trailers: emptied(&mut self.trailers), ..Incoming::default() };
+        *self = BodyDecoder {
+            state,
+            bytes_max,
+            trailers: take_cleared(&mut self.trailers),
+            ..BodyDecoder::default()
+        };
     }
 
-    /// Begins the body of a response, like [`Incoming::begin`].
+    /// Begins the body of a response, like [`BodyDecoder::begin`].
     pub(crate) fn begin_response(&mut self, framing: Framing, bytes_max: u64) {
         self.begin(framing, bytes_max);
         self.line_ends = LineEnds::CrlfOrLf;
@@ -249,15 +254,15 @@ impl Incoming {
     }
 
     /// Reads a body of known length on to the end of its frames, where trailers may follow. The frames check the length.
-    pub(crate) fn end_with_frames(&mut self) {
-        if let Stage::Left(_) = self.stage {
-            self.stage = Stage::UntilClose;
+    pub(crate) fn read_until_end_stream(&mut self) {
+        if let DecodeState::Length(_) = self.state {
+            self.state = DecodeState::UntilClose;
         }
     }
 
     /// Whether the whole body has been read, though maybe not used.
     pub(crate) fn is_done(&self) -> bool {
-        self.stage == Stage::Done
+        self.state == DecodeState::Done
     }
 
     /// Bytes of the body read so far.
@@ -266,83 +271,88 @@ impl Incoming {
     }
 
     /// How many bytes of a body of known length are still to come; 0 for other bodies.
-    pub(crate) fn left(&self) -> u64 {
-        match self.stage {
-            Stage::Left(left) => left,
-            Stage::Done
-            | Stage::ChunkSize
-            | Stage::Chunk(_)
-            | Stage::ChunkEnd
-            | Stage::Trailers
-            | Stage::UntilClose => 0,
+    pub(crate) fn remaining(&self) -> u64 {
+        match self.state {
+            DecodeState::Length(remaining) => remaining,
+            DecodeState::Done
+            | DecodeState::ChunkSize
+            | DecodeState::Chunk(_)
+            | DecodeState::ChunkEnd
+            | DecodeState::Trailers
+            | DecodeState::UntilClose => 0,
         }
     }
 
     /// Counts `n` bytes of the body that were moved without being read here.
-    pub(crate) fn pass(&mut self, n: u64) {
-        if let Stage::Left(left) = self.stage {
-            self.stage = if left == n { Stage::Done } else { Stage::Left(left - n) };
+    pub(crate) fn record_spliced(&mut self, n: u64) {
+        if let DecodeState::Length(remaining) = self.state {
+            self.state = if remaining == n { DecodeState::Done } else { DecodeState::Length(remaining - n) };
             self.bytes += n;
         }
     }
 
     /// Skips what has been read of the body. True if that was all of it.
-    pub(crate) fn skip(&mut self, held: &mut Held) -> bool {
-        while self.stage != Stage::Done && !held.is_empty() {
-            let before = held.start;
-            self.ready = 0..0;
-            if self.decode(held).is_err() || held.start == before {
+    pub(crate) fn discard_buffered(&mut self, read_buf: &mut ReadBuffer) -> bool {
+        while self.state != DecodeState::Done && !read_buf.is_empty() {
+            let before = read_buf.start;
+            self.decoded = 0..0;
+            if self.decode(read_buf).is_err() || read_buf.start == before {
                 return false;
             }
         }
-        self.stage == Stage::Done
+        self.state == DecodeState::Done
     }
 
     /// Takes the framing off what was read. The bytes of the body then lie in one piece.
-    fn decode(&mut self, held: &mut Held) -> Result<(), BodyError> {
-        debug_assert!(self.ready.is_empty(), "what was read before is still wanted");
-        let Held { buffer: Some(buffer), start } = held else { return Ok(()) };
+    fn decode(&mut self, read_buf: &mut ReadBuffer) -> Result<(), BodyError> {
+        debug_assert!(self.decoded.is_empty(), "what was read before is still wanted");
+        let ReadBuffer { buffer: Some(buffer), start } = read_buf else { return Ok(()) };
         let buffer: &mut [u8] = buffer;
         let end = buffer.len();
-        self.ready = *start..*start;
+        self.decoded = *start..*start;
         while *start < end {
-            match self.stage {
-                Stage::Done => break,
-                Stage::UntilClose => self.take(buffer, start, end, u64::MAX),
-                Stage::Left(left) => {
-                    let left = left - self.take(buffer, start, end, left);
-                    self.stage = if left == 0 { Stage::Done } else { Stage::Left(left) };
+            match self.state {
+                DecodeState::Done => break,
+                DecodeState::UntilClose => self.take_data(buffer, start, end, u64::MAX),
+                DecodeState::Length(remaining) => {
+                    let remaining = remaining - self.take_data(buffer, start, end, remaining);
+                    self.state =
+                        if remaining == 0 { DecodeState::Done } else { DecodeState::Length(remaining) };
                     0
                 }
-                Stage::Chunk(left) => {
-                    let left = left - self.take(buffer, start, end, left);
-                    self.stage = if left == 0 { Stage::ChunkEnd } else { Stage::Chunk(left) };
+                DecodeState::Chunk(remaining) => {
+                    let remaining = remaining - self.take_data(buffer, start, end, remaining);
+                    self.state =
+                        if remaining == 0 { DecodeState::ChunkEnd } else { DecodeState::Chunk(remaining) };
                     0
                 }
-                Stage::ChunkEnd => {
+                DecodeState::ChunkEnd => {
                     *start += match buffer[*start..end] {
                         [b'\r', b'\n', ..] => 2,
                         [b'\r'] => break,
                         [b'\n', ..] if self.line_ends == LineEnds::CrlfOrLf => 1,
                         _ => return Err(BodyError::Framing),
                     };
-                    self.stage = Stage::ChunkSize;
+                    self.state = DecodeState::ChunkSize;
                     0
                 }
-                Stage::ChunkSize => {
-                    let Some((size, used)) = chunk_size(&buffer[*start..end], self.line_ends)? else { break };
+                DecodeState::ChunkSize => {
+                    let Some((size, used)) = parse_chunk_size(&buffer[*start..end], self.line_ends)? else {
+                        break;
+                    };
                     *start += used;
-                    self.stage = if size == 0 { Stage::Trailers } else { Stage::Chunk(size) };
+                    self.state = if size == 0 { DecodeState::Trailers } else { DecodeState::Chunk(size) };
                     0
                 }
-                Stage::Trailers => {
-                    let Some(used) = trailers(&buffer[*start..end], self.line_ends, &mut self.trailers)?
+                DecodeState::Trailers => {
+                    let Some(used) =
+                        parse_trailers(&buffer[*start..end], self.line_ends, &mut self.trailers)?
                     else {
                         break;
                     };
                     self.filter_trailers();
                     *start += used;
-                    self.stage = Stage::Done;
+                    self.state = DecodeState::Done;
                     0
                 }
             };
@@ -351,13 +361,13 @@ impl Incoming {
     }
 
     /// Takes up to `max` bytes that belong to the body, and moves them behind those taken before. Returns how many.
-    fn take(&mut self, buffer: &mut [u8], start: &mut usize, end: usize, max: u64) -> u64 {
+    fn take_data(&mut self, buffer: &mut [u8], start: &mut usize, end: usize, max: u64) -> u64 {
         let n = usize::try_from(max).map_or(end - *start, |max| max.min(end - *start));
-        if self.ready.is_empty() {
-            self.ready = *start..*start + n;
+        if self.decoded.is_empty() {
+            self.decoded = *start..*start + n;
         } else {
-            buffer.copy_within(*start..*start + n, self.ready.end);
-            self.ready.end += n;
+            buffer.copy_within(*start..*start + n, self.decoded.end);
+            self.decoded.end += n;
         }
         *start += n;
         self.bytes += n as u64;
@@ -366,97 +376,97 @@ impl Incoming {
 }
 
 /// A body that arrives on a connection, with everything needed to read it.
-pub(crate) struct Arriving<'a, R> {
-    pub(crate) from: &'a mut R,
-    pub(crate) held: &'a mut Held,
-    pub(crate) body: &'a mut Incoming,
-    pub(crate) buffers: &'a Buffers,
+pub(crate) struct BodyReader<'a, R> {
+    pub(crate) io: &'a mut R,
+    pub(crate) read_buf: &'a mut ReadBuffer,
+    pub(crate) decoder: &'a mut BodyDecoder,
+    pub(crate) buffers: &'a ReadBufferPool,
     /// Counts the bytes received.
-    pub(crate) received: &'a Count,
+    pub(crate) received: &'a LocalCounter,
 }
 
-impl<R> Arriving<'_, R> {
+impl<R> BodyReader<'_, R> {
     /// Gives the buffer back if nothing in it is still wanted.
     pub(super) fn release(&mut self) {
-        if self.body.ready.is_empty() {
-            self.held.release(self.buffers);
+        if self.decoder.decoded.is_empty() {
+            self.read_buf.release_if_empty(self.buffers);
         }
     }
 }
 
-impl<R: Medium> Source for Arriving<'_, R> {
+impl<R: BodyIo> BodySource for BodyReader<'_, R> {
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         loop {
-            if !self.body.ready.is_empty() || self.body.is_done() {
+            if !self.decoder.decoded.is_empty() || self.decoder.is_done() {
                 return Poll::Ready(Ok(()));
             }
-            if !self.held.is_empty() {
-                self.body.decode(self.held)?;
-                if !self.body.ready.is_empty() || self.body.is_done() {
+            if !self.read_buf.is_empty() {
+                self.decoder.decode(self.read_buf)?;
+                if !self.decoder.decoded.is_empty() || self.decoder.is_done() {
                     return Poll::Ready(Ok(()));
                 }
-                if self.held.is_full() {
+                if self.read_buf.is_full() {
                     // A chunk or trailer line that does not end; its own limit is far below the size of the buffer.
                     return Poll::Ready(Err(BodyError::Framing));
                 }
             }
-            match ready!(self.held.poll_fill(cx, self.buffers, self.from)) {
-                Ok(0) if self.body.stage == Stage::UntilClose => {
-                    self.body.stage = Stage::Done;
-                    self.from.take_trailers(&mut self.body.trailers);
-                    self.body.filter_trailers();
+            match ready!(self.read_buf.poll_fill(cx, self.buffers, self.io)) {
+                Ok(0) if self.decoder.state == DecodeState::UntilClose => {
+                    self.decoder.state = DecodeState::Done;
+                    self.io.take_trailers(&mut self.decoder.trailers);
+                    self.decoder.filter_trailers();
                 }
                 Ok(n) if n > 0 => self.received.add(n as u64),
                 // Many servers close a TLS connection without close_notify.
                 Err(error)
                     if error.kind() == io::ErrorKind::UnexpectedEof
-                        && self.body.stage == Stage::UntilClose
-                        && !self.from.is_framed() =>
+                        && self.decoder.state == DecodeState::UntilClose
+                        && !self.io.is_framed() =>
                 {
-                    self.body.stage = Stage::Done;
+                    self.decoder.state = DecodeState::Done;
                 }
                 ended => {
-                    self.body.sender = Presence::after(&ended);
-                    return Poll::Ready(Err(BodyError::BrokeOff));
+                    self.decoder.sender = DisconnectWatch::from_last_read(&ended);
+                    return Poll::Ready(Err(BodyError::Incomplete));
                 }
             }
         }
     }
 
     fn bytes(&self) -> &[u8] {
-        match &self.held.buffer {
-            Some(buffer) if !self.body.ready.is_empty() => &buffer[self.body.ready.clone()],
+        match &self.read_buf.buffer {
+            Some(buffer) if !self.decoder.decoded.is_empty() => &buffer[self.decoder.decoded.clone()],
             Some(_) | None => &[],
         }
     }
 
     fn consume(&mut self, n: usize) {
-        self.body.ready.start += n;
+        self.decoder.decoded.start += n;
     }
 
     fn is_end(&self) -> bool {
-        self.body.is_done()
+        self.decoder.is_done()
     }
 
-    fn is_long(&self) -> bool {
-        self.held.is_empty()
-            && self.body.ready.is_empty()
-            && self.body.left() >= splice::BYTES_MIN
-            && self.from.is_plain()
+    fn should_splice(&self) -> bool {
+        self.read_buf.is_empty()
+            && self.decoder.decoded.is_empty()
+            && self.decoder.remaining() >= splice::BYTES_MIN
+            && self.io.is_plain_tcp()
     }
 
-    fn rest(&mut self) -> Option<Rest<'_>> {
-        Some(Rest { from: self.from.plain()?, body: self.body, received: self.received })
+    fn splice_source(&mut self) -> Option<RemainingBody<'_>> {
+        Some(RemainingBody { from: self.io.plain_tcp()?, body: self.decoder, received: self.received })
     }
 
     fn trailers(&self) -> &[u8] {
-        &self.body.trailers
+        &self.decoder.trailers
     }
 }
 
 /// Reads the line before a chunk (RFC 9112 §7.1). Returns the size of the chunk and the length of the line. Extensions
 /// are for this hop alone and are dropped.
-fn chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, usize)>, BodyError> {
+fn parse_chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, usize)>, BodyError> {
     let Some(end) = memchr(b'\n', &bytes[..bytes.len().min(CHUNK_LINE_MAX)]) else {
         return if bytes.len() < CHUNK_LINE_MAX { Ok(None) } else { Err(BodyError::Framing) };
     };
@@ -485,7 +495,7 @@ fn chunk_size(bytes: &[u8], line_ends: LineEnds) -> Result<Option<(u64, usize)>,
 
 /// Reads the trailer section, and writes the trailers that may be passed on to `out`. Returns the length of the section
 /// once all of it is there.
-fn trailers(bytes: &[u8], line_ends: LineEnds, out: &mut Vec<u8>) -> Result<Option<usize>, BodyError> {
+fn parse_trailers(bytes: &[u8], line_ends: LineEnds, out: &mut Vec<u8>) -> Result<Option<usize>, BodyError> {
     if bytes.starts_with(b"\r\n") {
         return Ok(Some(2));
     }
@@ -494,8 +504,11 @@ fn trailers(bytes: &[u8], line_ends: LineEnds, out: &mut Vec<u8>) -> Result<Opti
     let mut fields = [httparse::EMPTY_HEADER; TRAILERS_MAX];
     match httparse::parse_headers(section, &mut fields) {
         Ok(httparse::Status::Complete((used, fields))) if used == section.len() => {
-            for field in fields.iter().filter(|field| headers::is_trailer(head::tag(field.name.as_bytes()))) {
-                head::lines::write_line(field.name.as_bytes(), field.value, out);
+            for field in fields
+                .iter()
+                .filter(|field| headers::is_allowed_in_trailers(head::header_kind(field.name.as_bytes())))
+            {
+                head::header_lines::write_line(field.name.as_bytes(), field.value, out);
             }
             Ok(Some(section.len()))
         }
@@ -521,7 +534,7 @@ fn trailers_length(bytes: &[u8], line_ends: LineEnds) -> Result<Option<usize>, B
 
 /// How a body is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Encode {
+pub(crate) enum BodyEncoding {
     /// The body goes without framing: its length was announced, or the connection ends with it.
     #[default]
     Plain,
@@ -530,18 +543,18 @@ pub(crate) enum Encode {
 
 /// A message on its way out.
 #[derive(Default)]
-pub(crate) struct Outgoing {
+pub(crate) struct MessageWriter {
     /// Bytes to be written first: a head, the size of a chunk, a small body.
-    front: Vec<u8>,
-    front_sent: usize,
+    prefix: Vec<u8>,
+    prefix_sent: usize,
     /// How many bytes of the source are to be written behind `front`, from where they lie.
-    body: usize,
+    body_len: usize,
     /// Bytes to be written behind those of the source.
-    back: Vec<u8>,
-    back_sent: usize,
-    encode: Encode,
+    suffix: Vec<u8>,
+    suffix_sent: usize,
+    encoding: BodyEncoding,
     /// Whether `front` holds only a head so far: the first bytes of the body then leave with it.
-    is_fresh: bool,
+    is_head_only: bool,
     /// Whether the latest move went to a stream of HTTP/2 or HTTP/3.
     is_framed: bool,
     /// Whether the end of the message has been laid out or sent.
@@ -551,74 +564,74 @@ pub(crate) struct Outgoing {
     /// Whether `splice` may move long stretches of the body.
     may_splice: bool,
     /// Whether to stop before such a stretch.
-    hands_over: bool,
+    yields_to_splice: bool,
     /// Holds bytes of the body that the kernel has taken from the source and the other side has not yet.
     pub(super) pipe: Option<Pipe>,
     /// Bytes of this message written so far.
-    moved: u64,
+    written: u64,
 }
 
 /// The side that ended a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MoveError {
+pub(crate) enum TransferError {
     Source(BodyError),
-    Target,
+    Destination,
 }
 
-impl Recycle for Outgoing {
+impl Recycle for MessageWriter {
     fn recycle(&mut self) {
-        *self = Outgoing {
-            front: emptied(&mut self.front),
-            back: emptied(&mut self.back),
-            ..Outgoing::default()
+        *self = MessageWriter {
+            prefix: take_cleared(&mut self.prefix),
+            suffix: take_cleared(&mut self.suffix),
+            ..MessageWriter::default()
         };
     }
 }
 
-impl Outgoing {
+impl MessageWriter {
     /// The bytes that are written first, from the beginning of the message.
-    pub(crate) fn front(&self) -> &[u8] {
-        &self.front
+    pub(crate) fn prefix(&self) -> &[u8] {
+        &self.prefix
     }
 
     /// Forgets whatever was left of the last message.
     pub(crate) fn reset(&mut self) {
-        self.front.clear();
-        self.back.clear();
-        (self.front_sent, self.body, self.back_sent) = (0, 0, 0);
-        self.moved = 0;
+        self.prefix.clear();
+        self.suffix.clear();
+        (self.prefix_sent, self.body_len, self.suffix_sent) = (0, 0, 0);
+        self.written = 0;
         self.pipe = None;
     }
 
     /// Begins a message and returns the buffer for its head. Messages without a body that are not yet written stay in
     /// front of it.
-    pub(crate) fn begin(&mut self, encode: Encode) -> &mut Vec<u8> {
-        self.encode = encode;
-        self.is_fresh = true;
+    pub(crate) fn begin(&mut self, encoding: BodyEncoding) -> &mut Vec<u8> {
+        self.encoding = encoding;
+        self.is_head_only = true;
         self.is_complete = false;
         self.is_last = false;
-        self.let_splice(false);
-        &mut self.front
+        self.allow_splice(false);
+        &mut self.prefix
     }
 
     /// The message as text, as far as it is laid out.
-    pub(crate) fn text(&self) -> &[u8] {
-        &self.front
+    pub(crate) fn serialized(&self) -> &[u8] {
+        &self.prefix
     }
 
     /// Bytes of this message written so far.
-    pub(crate) fn moved(&self) -> u64 {
-        self.moved
+    pub(crate) fn bytes_written(&self) -> u64 {
+        self.written
     }
 
     /// Starts over with the same bytes. Only for a message without a body.
     pub(crate) fn rewind(&mut self) {
-        self.front_sent = 0;
+        self.prefix_sent = 0;
     }
 
     /// Starts over with a message that went in frames. Its source must start over as well.
     pub(crate) fn rewind_frames(&mut self) {
-        (self.front_sent, self.moved, self.is_complete) = (0, 0, false);
+        (self.prefix_sent, self.written, self.is_complete) = (0, 0, false);
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -626,54 +639,54 @@ impl Outgoing {
     }
 
     /// Whether a pending move waits for the receiver to accept data, and not for `source` to provide it.
-    pub(super) fn is_blocked(&self, source: &impl Source) -> bool {
+    pub(super) fn is_blocked(&self, source: &impl BodySource) -> bool {
         // In frames, the head has been sent separately and stays in `front`.
-        let has_text = self.has_bytes() && !self.is_framed;
+        let has_text = self.has_pending() && !self.is_framed;
         has_text || self.pipe.is_some() || !source.bytes().is_empty()
     }
 
     /// Sets whether `splice` may move long stretches of the body.
-    pub(super) fn let_splice(&mut self, may_splice: bool) {
-        (self.may_splice, self.hands_over) = (may_splice, may_splice);
+    pub(super) fn allow_splice(&mut self, may_splice: bool) {
+        (self.may_splice, self.yields_to_splice) = (may_splice, may_splice);
     }
 
-    /// Sets whether [`Outgoing::poll_move`] stops before a long stretch of the body, if `splice` may move it.
-    pub(super) fn hand_over(&mut self, hands_over: bool) {
-        self.hands_over = self.may_splice && hands_over;
+    /// Sets whether [`MessageWriter::poll_write_message`] stops before a long stretch of the body, if `splice` may move it.
+    pub(super) fn set_yield_to_splice(&mut self, yields_to_splice: bool) {
+        self.yields_to_splice = self.may_splice && yields_to_splice;
     }
 
     /// Counts `n` bytes that were written by `splice`.
-    pub(crate) fn passed(&mut self, n: u64) {
-        self.moved += n;
+    pub(crate) fn record_spliced(&mut self, n: u64) {
+        self.written += n;
     }
 
     /// Writes as much as possible. Ready once everything is written, or a long stretch is left to `splice`.
-    pub(crate) fn poll_move<S: Source, W: Medium>(
+    pub(crate) fn poll_write_message<S: BodySource, W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
         source: &mut S,
         to: &mut W,
-        sent: &Count,
-    ) -> Poll<Result<(), MoveError>> {
+        sent: &LocalCounter,
+    ) -> Poll<Result<(), TransferError>> {
         self.is_framed = to.is_framed();
         if self.is_framed {
-            return self.poll_frames(cx, source, to, sent);
+            return self.poll_write_frames(cx, source, to, sent);
         }
         loop {
-            if self.hands_over && !self.is_fresh && !self.has_bytes() && source.is_long() {
+            if self.yields_to_splice && !self.is_head_only && !self.has_pending() && source.should_splice() {
                 return Poll::Ready(Ok(()));
             }
-            if !self.is_complete && (self.is_fresh || !self.has_bytes()) {
+            if !self.is_complete && (self.is_head_only || !self.has_pending()) {
                 match source.poll_bytes(cx) {
-                    Poll::Ready(Ok(())) => self.stage(source),
-                    Poll::Ready(Err(error)) => return Poll::Ready(Err(MoveError::Source(error))),
-                    Poll::Pending if self.has_bytes() => {}
+                    Poll::Ready(Ok(())) => self.stage_next(source),
+                    Poll::Ready(Err(error)) => return Poll::Ready(Err(TransferError::Source(error))),
+                    Poll::Pending if self.has_pending() => {}
                     Poll::Pending => return Poll::Pending,
                 }
             }
-            while self.has_bytes() {
+            while self.has_pending() {
                 let n = match ready!(self.poll_write(cx, source.bytes(), to)) {
-                    Ok(0) | Err(_) => return Poll::Ready(Err(MoveError::Target)),
+                    Ok(0) | Err(_) => return Poll::Ready(Err(TransferError::Destination)),
                     Ok(n) => n,
                 };
                 sent.add(n as u64);
@@ -686,22 +699,22 @@ impl Outgoing {
     }
 
     /// Writes the body in frames; the head was sent on its own.
-    fn poll_frames<S: Source, W: Medium>(
+    fn poll_write_frames<S: BodySource, W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
         source: &mut S,
         to: &mut W,
-        sent: &Count,
-    ) -> Poll<Result<(), MoveError>> {
+        sent: &LocalCounter,
+    ) -> Poll<Result<(), TransferError>> {
         while !self.is_complete {
-            ready!(source.poll_bytes(cx)).map_err(MoveError::Source)?;
+            ready!(source.poll_bytes(cx)).map_err(TransferError::Source)?;
             let bytes = source.bytes();
             let end = source.is_end().then(|| source.trailers());
-            let Ok(n) = ready!(to.poll_frame(cx, bytes, end)) else {
-                return Poll::Ready(Err(MoveError::Target));
+            let Ok(n) = ready!(to.poll_send_frame(cx, bytes, end)) else {
+                return Poll::Ready(Err(TransferError::Destination));
             };
             self.is_complete = n == bytes.len() && end.is_some();
-            self.moved += n as u64;
+            self.written += n as u64;
             sent.add(n as u64);
             source.consume(n);
         }
@@ -709,101 +722,101 @@ impl Outgoing {
     }
 
     /// Writes only the head, and nothing of the body.
-    pub(crate) fn poll_head<W: Medium>(
+    pub(crate) fn poll_write_head<W: BodyIo>(
         &mut self,
         cx: &mut Context<'_>,
         to: &mut W,
-        sent: &Count,
-    ) -> Poll<Result<(), MoveError>> {
-        while self.front_sent < self.front.len() && !to.is_framed() {
-            let n = match ready!(Pin::new(&mut *to).poll_write(cx, &self.front[self.front_sent..])) {
-                Ok(0) | Err(_) => return Poll::Ready(Err(MoveError::Target)),
+        sent: &LocalCounter,
+    ) -> Poll<Result<(), TransferError>> {
+        while self.prefix_sent < self.prefix.len() && !to.is_framed() {
+            let n = match ready!(Pin::new(&mut *to).poll_write(cx, &self.prefix[self.prefix_sent..])) {
+                Ok(0) | Err(_) => return Poll::Ready(Err(TransferError::Destination)),
                 Ok(n) => n,
             };
             sent.add(n as u64);
-            self.front_sent += n;
-            self.moved += n as u64;
+            self.prefix_sent += n;
+            self.written += n as u64;
         }
         Poll::Ready(Ok(()))
     }
 
     /// Frees what an unusual message needed. `max`: how many bytes may stay allocated.
     pub(crate) fn shrink(&mut self, max: usize) {
-        if self.front.capacity() > max {
-            self.front = Vec::new();
+        if self.prefix.capacity() > max {
+            self.prefix = Vec::new();
         }
         self.pipe = None;
     }
 
-    fn has_bytes(&self) -> bool {
-        self.front_sent < self.front.len() || self.body > 0 || self.back_sent < self.back.len()
+    fn has_pending(&self) -> bool {
+        self.prefix_sent < self.prefix.len() || self.body_len > 0 || self.suffix_sent < self.suffix.len()
     }
 
     /// Lays out the next piece of the message.
-    fn stage<S: Source>(&mut self, source: &mut S) {
-        if !std::mem::take(&mut self.is_fresh) {
-            self.front.clear();
-            self.front_sent = 0;
+    fn stage_next<S: BodySource>(&mut self, source: &mut S) {
+        if !std::mem::take(&mut self.is_head_only) {
+            self.prefix.clear();
+            self.prefix_sent = 0;
         }
-        self.back.clear();
-        self.back_sent = 0;
+        self.suffix.clear();
+        self.suffix_sent = 0;
         let n = source.bytes().len();
         self.is_complete = source.is_end();
-        if self.encode == Encode::Chunked {
+        if self.encoding == BodyEncoding::Chunked {
             if n > 0 {
-                write_hex(n, &mut self.front);
-                self.back.extend_from_slice(b"\r\n");
+                write_chunk_size(n, &mut self.prefix);
+                self.suffix.extend_from_slice(b"\r\n");
             }
             if self.is_complete {
-                self.back.extend_from_slice(b"0\r\n");
-                self.back.extend_from_slice(source.trailers());
-                self.back.extend_from_slice(b"\r\n");
+                self.suffix.extend_from_slice(b"0\r\n");
+                self.suffix.extend_from_slice(source.trailers());
+                self.suffix.extend_from_slice(b"\r\n");
             }
         }
         if n <= COPY_MAX {
-            self.front.extend_from_slice(source.bytes());
+            self.prefix.extend_from_slice(source.bytes());
             source.consume(n);
-            self.front.extend_from_slice(&self.back);
-            self.back.clear();
+            self.prefix.extend_from_slice(&self.suffix);
+            self.suffix.clear();
         } else {
-            self.body = n;
+            self.body_len = n;
         }
     }
 
-    fn poll_write<W: Medium>(
+    fn poll_write<W: BodyIo>(
         &self,
         cx: &mut Context<'_>,
         body: &[u8],
         to: &mut W,
     ) -> Poll<io::Result<usize>> {
-        let front = &self.front[self.front_sent..];
-        let (body, back) = (&body[..self.body], &self.back[self.back_sent..]);
+        let prefix = &self.prefix[self.prefix_sent..];
+        let (body, suffix) = (&body[..self.body_len], &self.suffix[self.suffix_sent..]);
         let to = Pin::new(to);
-        match (front.is_empty(), body.is_empty(), back.is_empty()) {
+        match (prefix.is_empty(), body.is_empty(), suffix.is_empty()) {
             (false, true, true) if self.is_last && self.is_complete => {
-                to.get_mut().poll_write_last(cx, front)
+                to.get_mut().poll_write_last(cx, prefix)
             }
-            (false, true, true) => to.poll_write(cx, front),
+            (false, true, true) => to.poll_write(cx, prefix),
             (true, false, true) => to.poll_write(cx, body),
-            (true, true, _) => to.poll_write(cx, back),
-            (_, _, _) => to.poll_write_vectored(cx, &[front, body, back].map(IoSlice::new)),
+            (true, true, _) => to.poll_write(cx, suffix),
+            (_, _, _) => to.poll_write_vectored(cx, &[prefix, body, suffix].map(IoSlice::new)),
         }
     }
 
     /// Notes that `n` bytes were written. Returns how many of them came from the source.
     fn advance(&mut self, n: usize) -> usize {
-        self.moved += n as u64;
-        let front = n.min(self.front.len() - self.front_sent);
-        let body = (n - front).min(self.body);
-        self.front_sent += front;
-        self.body -= body;
-        self.back_sent += n - front - body;
+        self.written += n as u64;
+        let prefix = n.min(self.prefix.len() - self.prefix_sent);
+        let body = (n - prefix).min(self.body_len);
+        self.prefix_sent += prefix;
+        self.body_len -= body;
+        self.suffix_sent += n - prefix - body;
         body
     }
 }
 
 /// Writes the line before a chunk of `n` bytes.
-fn write_hex(n: usize, out: &mut Vec<u8>) {
+fn write_chunk_size(n: usize, out: &mut Vec<u8>) {
     let digits = (usize::BITS - n.leading_zeros()).div_ceil(4).max(1);
     for digit in (0..digits).rev() {
         out.push(b"0123456789abcdef"[n >> (4 * digit) & 15]);

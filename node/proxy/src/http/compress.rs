@@ -6,8 +6,8 @@
 use std::task::{Context, Poll};
 
 use super::{
-    body::{BodyError, Framing, Source},
-    head::{Field, Head, Tag, tokens},
+    body::{BodyError, BodySource, Framing},
+    head::{Head, HeaderField, KnownHeader, tokens},
 };
 use crate::config::{CompressionConfig, ContentCoding};
 
@@ -19,29 +19,29 @@ use encoder::Encoder;
 const STEP_BYTES: usize = 32 * 1024;
 
 /// How many bytes of a body are compressed before other connections get their turn. This takes some milliseconds.
-const TURN_BYTES: usize = 256 * 1024;
+const TIME_SLICE_BYTES: usize = 256 * 1024;
 
 /// Whether a response is compressed, and what its head says about that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Coding {
+pub(crate) enum CodingChoice {
     /// The response is not compressed, for any client.
-    AsItIs,
+    Identity,
     /// The response goes out as it is, but another client would get it compressed.
-    Varies,
-    Is(ContentCoding),
+    VaryOnly,
+    Compressed(ContentCoding),
 }
 
 /// The weight of a coding that is named without one, in thousandths.
-const WHOLE: u16 = 1000;
+const DEFAULT_QVALUE: u16 = 1000;
 
 /// Returns the coding that the client likes best (RFC 9110 §12.5.3), and of those that it likes alike the first one of
 /// `codings`.
-pub(crate) fn preferred(request: &Head, codings: &[ContentCoding]) -> Option<ContentCoding> {
+pub(crate) fn negotiate(request: &Head, codings: &[ContentCoding]) -> Option<ContentCoding> {
     let (mut zstd, mut brotli, mut gzip, mut any) = (0, 0, None, 0);
-    for coding in named(request, b"accept-encoding").flat_map(tokens) {
+    for coding in header_values(request, b"accept-encoding").flat_map(tokens) {
         let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let name = parts.next().unwrap_or_default();
-        let weight = parts.find_map(weight).unwrap_or(WHOLE);
+        let weight = parts.find_map(parse_qvalue).unwrap_or(DEFAULT_QVALUE);
         match name {
             _ if name.eq_ignore_ascii_case(b"gzip") || name.eq_ignore_ascii_case(b"x-gzip") => {
                 gzip = Some(weight);
@@ -63,13 +63,13 @@ pub(crate) fn preferred(request: &Head, codings: &[ContentCoding]) -> Option<Con
 }
 
 /// Reads a weight such as `q=0.5`, in thousandths; `None`: the parameter is none.
-fn weight(parameter: &[u8]) -> Option<u16> {
+fn parse_qvalue(parameter: &[u8]) -> Option<u16> {
     let text = parameter.strip_prefix(b"q=").or_else(|| parameter.strip_prefix(b"Q="))?;
-    let (whole, part) = text.split_first()?;
-    if *whole != b'0' {
-        return Some(WHOLE);
+    let (integer, fraction) = text.split_first()?;
+    if *integer != b'0' {
+        return Some(DEFAULT_QVALUE);
     }
-    let digits = part.strip_prefix(b".").unwrap_or_default().iter().copied().chain([b'0'; 3]);
+    let digits = fraction.strip_prefix(b".").unwrap_or_default().iter().copied().chain([b'0'; 3]);
     let digits = digits.take(3).map(|digit| u16::from(digit.saturating_sub(b'0').min(9)));
     Some(digits.fold(0, |sum, digit| sum * 10 + digit))
 }
@@ -80,61 +80,67 @@ pub(crate) fn choose(
     config: &CompressionConfig,
     response: &Head,
     body: Framing,
-    wanted: Option<ContentCoding>,
-) -> Coding {
-    let is_unchanged = response.status() == 304;
-    let is_long = match body {
+    accepted: Option<ContentCoding>,
+) -> CodingChoice {
+    let is_not_modified = response.status() == 304;
+    let is_large_enough = match body {
         Framing::Length(bytes) => bytes > 0 && bytes >= config.bytes_min,
         Framing::Chunked | Framing::UntilClose => true,
     };
     // A part of a file is not compressed, and without a body there is nothing to compress.
-    let is_whole = !matches!(response.status(), 100..200 | 204 | 205 | 206);
+    let has_full_body = !matches!(response.status(), 100..200 | 204 | 205 | 206);
     // Digests and ranges would no longer fit the bytes (RFC 9530).
-    let is_bound = response.iter().any(|field| {
+    let depends_on_bytes = response.iter().any(|header| {
         [&b"content-encoding"[..], b"content-range", b"content-digest", b"repr-digest", b"digest"]
             .iter()
-            .any(|name| field.name.eq_ignore_ascii_case(name))
+            .any(|name| header.name.eq_ignore_ascii_case(name))
     });
-    let may_change = !named(response, b"cache-control")
+    let may_transform = !header_values(response, b"cache-control")
         .flat_map(tokens)
         .any(|token| token.eq_ignore_ascii_case(b"no-transform"));
-    if is_unchanged {
+    if is_not_modified {
         // RFC 9110 §15.4.5: it has the `Vary` of the whole response. Most do not say of which type that would be.
-        let may_fit = !is_bound && may_change && (!has_type(response) || is_of_type(config, response));
-        return if may_fit { Coding::Varies } else { Coding::AsItIs };
+        let may_be_compressible = !depends_on_bytes
+            && may_transform
+            && (!has_content_type(response) || has_compressible_type(config, response));
+        return if may_be_compressible { CodingChoice::VaryOnly } else { CodingChoice::Identity };
     }
-    let fits = is_long && is_whole && !is_bound && may_change && is_of_type(config, response);
-    match (fits, wanted) {
-        (false, _) => Coding::AsItIs,
-        (true, None) => Coding::Varies,
-        (true, Some(coding)) => Coding::Is(coding),
+    let is_compressible = is_large_enough
+        && has_full_body
+        && !depends_on_bytes
+        && may_transform
+        && has_compressible_type(config, response);
+    match (is_compressible, accepted) {
+        (false, _) => CodingChoice::Identity,
+        (true, None) => CodingChoice::VaryOnly,
+        (true, Some(coding)) => CodingChoice::Compressed(coding),
     }
 }
 
-fn has_type(response: &Head) -> bool {
-    named(response, b"content-type").next().is_some()
+fn has_content_type(response: &Head) -> bool {
+    header_values(response, b"content-type").next().is_some()
 }
 
 /// Whether the response's type, without its parameters, is one of the configured ones, such as `text/html` or `text/*`.
-fn is_of_type(config: &CompressionConfig, response: &Head) -> bool {
-    let Some(kind) = named(response, b"content-type").next() else { return false };
-    let kind = kind.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
-    config.types.iter().any(|wanted| match wanted.strip_suffix('*') {
-        Some(family) => {
-            kind.get(..family.len()).is_some_and(|kind| kind.eq_ignore_ascii_case(family.as_bytes()))
-        }
-        None => kind.eq_ignore_ascii_case(wanted.as_bytes()),
+fn has_compressible_type(config: &CompressionConfig, response: &Head) -> bool {
+    let Some(media_type) = header_values(response, b"content-type").next() else { return false };
+    let media_type = media_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
+    config.types.iter().any(|pattern| match pattern.strip_suffix('*') {
+        Some(family) => media_type
+            .get(..family.len())
+            .is_some_and(|media_type| media_type.eq_ignore_ascii_case(family.as_bytes())),
+        None => media_type.eq_ignore_ascii_case(pattern.as_bytes()),
     })
 }
 
 /// Writes into the head of a response what was chosen.
-pub(crate) fn announce(coding: Coding, response: &mut Head) {
+pub(crate) fn update_headers(coding: CodingChoice, response: &mut Head) {
     let coding = match coding {
-        Coding::AsItIs => return,
-        Coding::Varies => None,
-        Coding::Is(coding) => Some(coding),
+        CodingChoice::Identity => return,
+        CodingChoice::VaryOnly => None,
+        CodingChoice::Compressed(coding) => Some(coding),
     };
-    let varies = named(response, b"vary")
+    let varies = header_values(response, b"vary")
         .flat_map(tokens)
         .any(|name| name == b"*" || name.eq_ignore_ascii_case(b"accept-encoding"));
     if !varies {
@@ -142,25 +148,26 @@ pub(crate) fn announce(coding: Coding, response: &mut Head) {
     }
     let Some(coding) = coding else { return };
     // RFC 9110 §8.8.3.3: a compressed body is not the same byte for byte, so its validator is weak.
-    let strong = named(response, b"etag").next().filter(|etag| etag.starts_with(b"\"")).map(<[u8]>::to_vec);
-    let is_gone = |field: &Field<'_>| {
-        field.tag == Tag::ContentLength
-            || field.name.eq_ignore_ascii_case(b"accept-ranges")
-            || strong.is_some() && field.name.eq_ignore_ascii_case(b"etag")
+    let strong =
+        header_values(response, b"etag").next().filter(|etag| etag.starts_with(b"\"")).map(<[u8]>::to_vec);
+    let is_obsolete = |header: &HeaderField<'_>| {
+        header.kind == KnownHeader::ContentLength
+            || header.name.eq_ignore_ascii_case(b"accept-ranges")
+            || strong.is_some() && header.name.eq_ignore_ascii_case(b"etag")
     };
-    response.retain(|field| !is_gone(&field));
+    response.retain(|header| !is_obsolete(&header));
     if let Some(etag) = strong {
         response.add("ETag", &[b"W/", &etag]);
     }
     response.add("Content-Encoding", &[coding.name().as_bytes()]);
 }
 
-fn named<'a>(head: &'a Head, name: &'static [u8]) -> impl Iterator<Item = &'a [u8]> {
-    head.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
+fn header_values<'a>(head: &'a Head, name: &'static [u8]) -> impl Iterator<Item = &'a [u8]> {
+    head.iter().filter(move |header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
 }
 
 /// The compression of one response.
-pub(crate) struct Packer {
+pub(crate) struct Compressor {
     encoder: Encoder,
     /// How many bytes of the encoder's output were written.
     sent: usize,
@@ -168,30 +175,30 @@ pub(crate) struct Packer {
     is_flushed: bool,
     is_done: bool,
     /// Why the body broke off. What was put in before still goes out first.
-    broke: Option<BodyError>,
+    source_error: Option<BodyError>,
     /// How many bytes were compressed in this turn.
-    turn: usize,
+    slice_bytes: usize,
     /// How many bytes a turn may have.
-    turn_bytes: usize,
+    slice_bytes_max: usize,
 }
 
-impl Packer {
-    pub(crate) fn new(coding: ContentCoding, config: &CompressionConfig) -> Packer {
-        Packer {
+impl Compressor {
+    pub(crate) fn new(coding: ContentCoding, config: &CompressionConfig) -> Compressor {
+        Compressor {
             encoder: Encoder::new(coding, config.level),
             sent: 0,
             is_flushed: true,
             is_done: false,
-            broke: None,
-            turn: 0,
-            turn_bytes: usize::MAX,
+            source_error: None,
+            slice_bytes: 0,
+            slice_bytes_max: usize::MAX,
         }
     }
 
     /// Lets other connections of the worker go on now and then, because compressing takes more time than anything else
     /// here.
-    pub(crate) fn in_turns(mut self) -> Packer {
-        self.turn_bytes = TURN_BYTES;
+    pub(crate) fn with_time_slices(mut self) -> Compressor {
+        self.slice_bytes_max = TIME_SLICE_BYTES;
         self
     }
 
@@ -201,65 +208,69 @@ impl Packer {
 }
 
 /// A source that compresses the body of another source.
-pub(crate) struct Squeezed<'a, S> {
+pub(crate) struct CompressedBody<'a, S> {
     pub(crate) source: &'a mut S,
-    pub(crate) packer: &'a mut Packer,
+    pub(crate) compressor: &'a mut Compressor,
 }
 
-impl<S: Source> Source for Squeezed<'_, S> {
+impl<S: BodySource> BodySource for CompressedBody<'_, S> {
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        let Squeezed { source, packer } = self;
+        let CompressedBody { source, compressor } = self;
         loop {
-            if !packer.bytes().is_empty() || packer.is_done {
+            if !compressor.bytes().is_empty() || compressor.is_done {
                 return Poll::Ready(Ok(()));
             }
-            if let Some(error) = packer.broke {
+            if let Some(error) = compressor.source_error {
                 return Poll::Ready(Err(error));
             }
-            if packer.turn >= packer.turn_bytes {
-                packer.turn = 0;
+            if compressor.slice_bytes >= compressor.slice_bytes_max {
+                compressor.slice_bytes = 0;
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            packer.encoder.output_mut().clear();
-            packer.sent = 0;
+            compressor.encoder.output_mut().clear();
+            compressor.sent = 0;
             let written = match source.poll_bytes(cx) {
                 Poll::Ready(Ok(())) => {
                     let n = source.bytes().len().min(STEP_BYTES);
-                    let written = packer.encoder.write(&source.bytes()[..n]);
+                    let written = compressor.encoder.write(&source.bytes()[..n]);
                     source.consume(n);
-                    packer.turn += n;
-                    packer.is_flushed = false;
-                    packer.is_done = source.bytes().is_empty() && source.is_end();
-                    if packer.is_done { written.and_then(|()| packer.encoder.finish()) } else { written }
+                    compressor.slice_bytes += n;
+                    compressor.is_flushed = false;
+                    compressor.is_done = source.bytes().is_empty() && source.is_end();
+                    if compressor.is_done {
+                        written.and_then(|()| compressor.encoder.finish())
+                    } else {
+                        written
+                    }
                 }
                 Poll::Ready(Err(error)) => {
-                    packer.broke = Some(error);
-                    if packer.is_flushed { Ok(()) } else { packer.encoder.flush() }
+                    compressor.source_error = Some(error);
+                    if compressor.is_flushed { Ok(()) } else { compressor.encoder.flush() }
                 }
-                Poll::Pending if packer.is_flushed => return Poll::Pending,
+                Poll::Pending if compressor.is_flushed => return Poll::Pending,
                 Poll::Pending => {
-                    packer.is_flushed = true;
-                    packer.encoder.flush()
+                    compressor.is_flushed = true;
+                    compressor.encoder.flush()
                 }
             };
             // Writing to a vector cannot fail.
             if written.is_err() {
-                return Poll::Ready(Err(BodyError::BrokeOff));
+                return Poll::Ready(Err(BodyError::Incomplete));
             }
         }
     }
 
     fn bytes(&self) -> &[u8] {
-        self.packer.bytes()
+        self.compressor.bytes()
     }
 
     fn consume(&mut self, n: usize) {
-        self.packer.sent += n;
+        self.compressor.sent += n;
     }
 
     fn is_end(&self) -> bool {
-        self.packer.is_done
+        self.compressor.is_done
     }
 
     fn trailers(&self) -> &[u8] {

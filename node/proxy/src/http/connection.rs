@@ -12,30 +12,30 @@ use bytes::Bytes;
 
 use super::{
     FORBIDDEN,
-    ask::PrivateConnections,
-    body::Medium,
-    deadline::{Awaited, Deadline},
-    forward::{Parts, Then, exchange},
-    head::{Head, Malformed, may_be_whole, partial},
-    headers::{self, Seen},
-    held::Held,
-    link::Wire,
+    body::BodyIo,
+    deadline::{Deadline, TimeoutKind},
+    disconnect::DisconnectWatch,
+    forward::{KeepAlive, RequestBuffers, serve_request},
+    head::{Head, MalformedHead, check_partial, may_be_complete},
+    headers::{self, ClientInfo},
     parking,
-    presence::Presence,
+    read_buf::ReadBuffer,
+    upstream::PrivateConnections,
+    upstream_conn::UpstreamIo,
 };
 use crate::{
-    log::{Draft, Reason},
-    metrics::{AppCells, LimitCells},
-    port::At,
-    serving::{
-        generation::{LocalServing, Pin},
-        session::{End, reset_on_close},
+    generation::{
+        session::{CloseReason, reset_on_close},
+        state::{GenerationGuard, WorkerConfig},
     },
-    tcp::{Active, delivery, socket::Socket, stream::Stream},
-    upstream::pool::InFlight,
+    log::{Reason, RecordBuilder},
+    metrics::{AppMetrics, LimitMetrics},
+    port::ListenerRef,
+    tcp::{UpstreamGuard, linger, socket::LazySocket, stream::Stream},
+    upstream::conn_pool::InFlight,
     worker::{
         Worker,
-        clock::{Expired, Timer},
+        clock::{Expiry, Timer},
     },
 };
 
@@ -49,9 +49,9 @@ const HEADER_BYTES_MAX: usize = 64 * 1024;
 const PREFACE_LINE: &[u8] = b"PRI * HTTP/2.0";
 
 /// The transport of a client: a TCP socket, a TLS session, or one stream of an HTTP/2 or HTTP/3 connection.
-pub(crate) trait Client: Medium {
-    /// Whether heads are handed over with [`Client::send_head`] instead of being written as text. The same as
-    /// [`Medium::is_framed`], for the whole type.
+pub(crate) trait Downstream: BodyIo {
+    /// Whether heads are handed over with [`Downstream::send_head`] instead of being written as text. The same as
+    /// [`BodyIo::is_framed`], for the whole type.
     const IS_FRAMED: bool = false;
     /// Name of the protocol in logs. `None`: each request says whether it is HTTP/1.0 or HTTP/1.1.
     const VERSION: Option<&'static str> = None;
@@ -64,19 +64,19 @@ pub(crate) trait Client: Medium {
         Err(io::ErrorKind::Unsupported.into())
     }
     /// Sends a whole response that was written as text.
-    fn answer(&mut self, _: &[u8]) -> io::Result<()> {
+    fn send_raw_response(&mut self, _: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
     /// Decides where the large future lives that ends with the head of a response: by default inside the task.
-    fn lodge<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         future
     }
     /// Makes sure that the connection ends with a reset, so that a cut response cannot be taken for a complete one.
     fn reset(&mut self);
     /// Waits until the client has received everything that was sent, so that a reset no longer destroys any of it.
-    fn delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()>;
+    fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()>;
     /// Returns the number of bytes that wait in a socket of its own for the client's acknowledgement.
-    fn undelivered(&self) -> u32 {
+    fn unacked_bytes(&self) -> u32 {
         0
     }
     /// The bare byte stream, for another protocol. `None` where no other protocol can follow.
@@ -93,73 +93,73 @@ pub(crate) trait Client: Medium {
     }
     /// Whether the end of the connection needs a message of its own. TLS has one, and may also hold back bytes until
     /// then.
-    fn says_goodbye(&self) -> bool {
+    fn needs_shutdown(&self) -> bool {
         false
     }
 }
 
-impl Client for Socket {
+impl Downstream for LazySocket {
     fn reset(&mut self) {
-        self.known().map(reset_on_close).unwrap_or_default();
+        self.register().map(reset_on_close).unwrap_or_default();
     }
 
-    async fn delivered(&mut self, worker: &Worker, timer: &Timer) {
-        if let Ok(stream) = self.known() {
-            delivery::complete(worker, timer, stream).await;
+    async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
+        if let Ok(stream) = self.register() {
+            linger::wait_delivered(worker, timer, stream).await;
         }
     }
 
-    fn undelivered(&self) -> u32 {
-        self.known().map_or(0, delivery::undelivered)
+    fn unacked_bytes(&self) -> u32 {
+        self.register().map_or(0, linger::undelivered)
     }
 
     fn into_stream(self) -> Option<Stream> {
-        self.into_known().ok().map(Stream::Plain)
+        self.into_tokio().ok().map(Stream::Plain)
     }
 
     fn into_std(self) -> io::Result<std::net::TcpStream> {
-        self.into_unknown()
+        self.into_std()
     }
 }
 
-impl Client for Stream {
+impl Downstream for Stream {
     fn reset(&mut self) {
         reset_on_close(self.tcp());
     }
 
-    fn delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()> {
-        delivery::complete_stream(worker, timer, self)
+    fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) -> impl Future<Output = ()> {
+        linger::flush_and_wait_delivered(worker, timer, self)
     }
 
-    fn undelivered(&self) -> u32 {
-        delivery::undelivered(self.tcp())
+    fn unacked_bytes(&self) -> u32 {
+        linger::undelivered(self.tcp())
     }
 
     fn into_stream(self) -> Option<Stream> {
         Some(self)
     }
 
-    fn says_goodbye(&self) -> bool {
+    fn needs_shutdown(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 }
 
 /// How a connection is to be closed, or what becomes of it instead.
-pub(crate) enum Close {
+pub(crate) enum CloseAction {
     /// Close so that the last answer can arrive.
-    Politely,
+    Linger,
     /// Close now: the client has said that it sends no more, so no reset can destroy the last answer.
-    Done,
-    /// Send this answer, then close as with [`Close::Politely`].
-    Answer(Bytes),
+    Immediate,
+    /// Send this answer, then close as with [`CloseAction::Linger`].
+    Respond(Bytes),
     /// The connection was idle for too long. Close at once, unless the last response is still on its way.
     Idle,
     /// Do not close: the connection is idle and goes on without a task, see `parking`.
     Park,
     /// Reset the connection at once.
-    Reset(End),
+    Reset(CloseReason),
     /// Reset the connection once everything sent so far has arrived: a response broke off and must not look complete.
-    BrokeOff,
+    ResetAfterDelivery,
     /// Do not close: the connection becomes a tunnel.
     Tunnel(Box<Tunnel>),
     /// Do not close: the client speaks HTTP/2, and has sent nothing else before.
@@ -168,42 +168,42 @@ pub(crate) enum Close {
 
 /// A connection that switched protocols (101, or a 2xx to CONNECT): from now on only bytes are carried.
 pub(crate) struct Tunnel {
-    pub(crate) upstream: Wire,
+    pub(crate) upstream: UpstreamIo,
     /// Bytes that the endpoint sent right behind the head of its response.
-    pub(crate) early: Bytes,
+    pub(crate) buffered_upstream: Bytes,
     /// How long the tunnel may stay without a byte before it is closed.
-    pub(crate) idle: Duration,
-    pub(crate) pin: Pin,
+    pub(crate) idle_timeout: Duration,
+    pub(crate) generation_guard: GenerationGuard,
     pub(crate) in_flight: InFlight,
     /// Counts the connection as open. `None`: requests share it, and it is counted once.
-    pub(crate) active: Option<Active>,
+    pub(crate) active: Option<UpstreamGuard>,
     /// The record of the request for the log, which ends with the tunnel.
-    pub(crate) draft: Option<Box<Draft>>,
+    pub(crate) log_record: Option<Box<RecordBuilder>>,
 }
 
 /// The state of one client connection. An idle connection keeps no generation alive.
 pub(crate) struct Connection<C> {
     pub(crate) io: C,
-    pub(crate) held: Held,
+    pub(crate) read_buf: ReadBuffer,
     pub(crate) worker: Rc<Worker>,
-    pub(crate) at: At,
+    pub(crate) listener: ListenerRef,
     pub(crate) deadline: Deadline,
     /// The client's address, and whether it speaks TLS. Read anew for each request if a trusted proxy is in front.
-    pub(crate) seen: Seen,
+    pub(crate) client_info: ClientInfo,
     /// Counters of the app that took the latest request.
-    pub(crate) cells: Rc<AppCells>,
+    pub(crate) metrics: Rc<AppMetrics>,
     /// Upstream connections on which this client has logged in with NTLM or Negotiate.
-    pub(crate) private: PrivateConnections,
+    pub(crate) private_conns: PrivateConnections,
     /// How long the connection may stay idle between two requests; zero = no limit.
-    idle: Duration,
+    idle_timeout: Duration,
     /// How long the head of a request may take.
-    header: Duration,
+    header_timeout: Duration,
     /// Largest head of a request, in bytes.
     header_bytes_max: usize,
     /// Longest request line, in bytes.
     line_bytes_max: u16,
     /// Most header fields of a request.
-    fields_max: u8,
+    headers_max: u8,
     /// Most requests on this connection; 0 = no limit.
     pub(super) requests_max: u32,
     /// How many bytes of an unfinished head were searched for its end already.
@@ -211,90 +211,101 @@ pub(crate) struct Connection<C> {
     /// Requests read so far.
     pub(super) requests: u32,
     /// Whether the node is stopping and the time this connection may be idle was shortened for that.
-    hurries: bool,
+    is_draining: bool,
     /// A random place in the order in which connections are asked to close when the node stops, so that they do not all
     /// go at once.
-    pub(super) lot: u16,
+    pub(super) drain_order: u16,
 }
 
-impl<C: Client> Connection<C> {
+impl<C: Downstream> Connection<C> {
     pub(crate) fn new(
         io: C,
         worker: Rc<Worker>,
-        at: At,
-        serving: &LocalServing,
-        seen: Seen,
+        listener: ListenerRef,
+        worker_config: &WorkerConfig,
+        client_info: ClientInfo,
     ) -> Connection<C> {
-        let mut connection = Connection::on(io, Deadline::new(&worker.clock), worker, at, serving, seen);
+        let mut connection = Connection::with_deadline(
+            io,
+            Deadline::new(&worker.clock),
+            worker,
+            listener,
+            worker_config,
+            client_info,
+        );
         // A client that connects ahead of time and then says nothing is closed without an answer.
-        connection.deadline.bound(connection.worker.clock.after(connection.header));
-        connection.deadline.enter(&connection.worker.clock, Awaited::NextRequest, connection.header);
+        connection.deadline.set_hard_deadline(connection.worker.clock.after(connection.header_timeout));
+        connection.deadline.start(
+            &connection.worker.clock,
+            TimeoutKind::NextRequest,
+            connection.header_timeout,
+        );
         connection
     }
 
     /// Creates a connection without starting the timeout for the first head: for HTTP/2 streams, whose requests are
     /// read elsewhere, and for parked connections.
-    pub(crate) fn on(
+    pub(crate) fn with_deadline(
         io: C,
         deadline: Deadline,
         worker: Rc<Worker>,
-        at: At,
-        serving: &LocalServing,
-        seen: Seen,
+        listener: ListenerRef,
+        worker_config: &WorkerConfig,
+        client_info: ClientInfo,
     ) -> Connection<C> {
-        let lot = u16::try_from(worker.random() >> 48).unwrap_or(0);
+        let drain_order = u16::try_from(worker.random() >> 48).unwrap_or(0);
         let mut connection = Connection {
             io,
-            held: Held::default(),
+            read_buf: ReadBuffer::default(),
             deadline,
             worker,
-            at,
-            seen,
-            cells: Rc::clone(&serving.app_cells),
-            private: PrivateConnections::default(),
-            idle: Duration::ZERO,
-            header: Duration::ZERO,
+            listener,
+            client_info,
+            metrics: Rc::clone(&worker_config.app_metrics),
+            private_conns: PrivateConnections::default(),
+            idle_timeout: Duration::ZERO,
+            header_timeout: Duration::ZERO,
             header_bytes_max: 0,
             line_bytes_max: 0,
-            fields_max: 0,
+            headers_max: 0,
             requests_max: 0,
             scanned: 0,
             requests: 0,
-            hurries: false,
-            lot,
+            is_draining: false,
+            drain_order,
         };
-        connection.follow(serving);
+        connection.apply_config(worker_config);
         connection
     }
 
     /// Answers requests until there are no more. `first`: a request that was read already.
-    pub(crate) async fn run(&mut self, mut first: Option<Box<Parts>>) -> Close {
+    pub(crate) async fn run(&mut self, mut first: Option<Box<RequestBuffers>>) -> CloseAction {
         loop {
-            let mut parts = match first.take() {
-                Some(parts) => parts,
+            let mut bufs = match first.take() {
+                Some(bufs) => bufs,
                 None => match poll_fn(|cx| self.poll_request(cx)).await {
-                    Ok(parts) => parts,
+                    Ok(bufs) => bufs,
                     Err(close) => return close,
                 },
             };
             // On the heap, so that an idle connection does not carry it: allocating again what was freed a moment ago
             // costs next to nothing, but 900 bytes for each of 50,000 connections do.
-            let then = Box::pin(exchange(self, &mut parts)).await;
-            self.worker.exchanges.give(parts);
-            match then {
-                Then::Next => {
+            let keep_alive = Box::pin(serve_request(self, &mut bufs)).await;
+            self.worker.request_buffers.put(bufs);
+            match keep_alive {
+                KeepAlive::Reuse => {
                     self.enter_idle();
                     if self.requests == 1
-                        && self.held.is_empty()
+                        && self.read_buf.is_empty()
                         && self.may_park()
-                        && parking::is_crowded(&self.worker)
+                        && parking::should_park_eagerly(&self.worker)
                     {
-                        return Close::Park;
+                        return CloseAction::Park;
                     }
                 }
-                Then::Close(close) => {
-                    if self.requests == 1 && matches!(close, Close::Done) {
-                        self.at.port.brief.update(|brief| brief.saturating_add(1));
+                KeepAlive::Close(close) => {
+                    if self.requests == 1 && matches!(close, CloseAction::Immediate) {
+                        self.listener.port.single_request_connections.update(|brief| brief.saturating_add(1));
                     }
                     return close;
                 }
@@ -303,259 +314,286 @@ impl<C: Client> Connection<C> {
     }
 
     /// Chooses the app and the generation for a request. `Err`: no app takes it, and this is how to close.
-    pub(crate) fn choose(&mut self, request: &Head) -> Result<Rc<LocalServing>, Close> {
-        if let Some(proof) = self.worker.shared.proofs.answer(request) {
-            return Err(Close::Answer(proof));
+    pub(crate) fn select_app(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
+        if let Some(challenge_response) = self.worker.shared.acme_challenges.http_response(request) {
+            return Err(CloseAction::Respond(challenge_response));
         }
-        let serving = match self.at.port.alone() {
-            Some(alone) => {
-                let serving = alone.choose_for(&self.worker, &mut self.seen, request);
-                self.at.home = alone;
-                serving
+        let worker_config = match self.listener.port.exclusive() {
+            Some(binding) => {
+                let worker_config = binding.choose_for_request(&self.worker, &mut self.client_info, request);
+                self.listener.binding = binding;
+                worker_config
             }
-            None => self.choose_by_host(request)?,
+            None => self.select_app_by_host(request)?,
         };
         if self
-            .at
+            .listener
             .tls
             .as_ref()
-            .is_some_and(|client| !client.is_admitted(&self.at.home.tenant, &serving.serving))
+            .is_some_and(|client| !client.is_admitted(&self.listener.binding.shared, &worker_config.shared))
         {
-            serving.local.cells.rejected_access.one();
+            worker_config.local.metrics.rejected_access.inc();
             // RFC 9110 §15.5.20: a connection that is made for this host may be admitted.
-            return Err(Close::Answer(Bytes::from_static(MISDIRECTED)));
+            return Err(CloseAction::Respond(Bytes::from_static(MISDIRECTED)));
         }
-        self.follow(&serving);
-        Ok(serving)
+        self.apply_config(&worker_config);
+        Ok(worker_config)
     }
 
     /// Chooses the app by the request's host, on a port that several apps share.
     #[cold]
-    fn choose_by_host(&mut self, request: &Head) -> Result<Rc<LocalServing>, Close> {
-        let Some(tenant) = self.at.port.tenant(Some(headers::host_of(request))) else {
-            self.worker.limits.unclaimed.one();
+    fn select_app_by_host(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
+        let Some(binding) = self.listener.port.for_host(Some(headers::host_of(request))) else {
+            self.worker.limit_metrics.unclaimed_host.inc();
             // RFC 9110 §15.5.20: with TLS, another connection that asks for another name may reach that host.
-            let answer = if self.seen.is_secure { MISDIRECTED } else { NOT_FOUND };
-            return Err(Close::Answer(Bytes::from_static(answer)));
+            let response = if self.client_info.is_secure { MISDIRECTED } else { NOT_FOUND };
+            return Err(CloseAction::Respond(Bytes::from_static(response)));
         };
-        let serving = tenant.choose_for(&self.worker, &mut self.seen, request);
-        if serving.serving.entry_rules.as_ref().is_some_and(|entry_rules| !entry_rules.admits(self.seen.ip)) {
-            serving.local.cells.rejected_access.one();
-            serving.tally.iter().for_each(|tally| tally.rejected());
-            return Err(Close::Answer(Bytes::from_static(FORBIDDEN)));
+        let worker_config = binding.choose_for_request(&self.worker, &mut self.client_info, request);
+        if worker_config
+            .shared
+            .access_rules
+            .as_ref()
+            .is_some_and(|entry_rules| !entry_rules.allows(self.client_info.ip))
+        {
+            worker_config.local.metrics.rejected_access.inc();
+            worker_config.stats.iter().for_each(|stats| stats.record_rejected());
+            return Err(CloseAction::Respond(Bytes::from_static(FORBIDDEN)));
         }
-        self.at.home = tenant;
-        Ok(serving)
+        self.listener.binding = binding;
+        Ok(worker_config)
     }
 
     /// Whether new requests should use another connection, because the node or this app is closing.
-    pub(crate) fn is_unwanted(&self) -> bool {
-        let is_closing = || self.at.home.look(&self.worker).serving.closing;
-        self.worker.asks_to_go(self.lot) || is_closing()
+    pub(crate) fn should_close(&self) -> bool {
+        let is_closing = || self.listener.binding.current_config(&self.worker).shared.closing;
+        self.worker.should_drain(self.drain_order) || is_closing()
     }
 
     /// Counts a request. True if it is the last one that this connection may carry. The limit of HTTP/2 and HTTP/3 is
     /// enforced by their sessions.
-    pub(crate) fn next_request(&mut self) -> bool {
+    pub(crate) fn count_request(&mut self) -> bool {
         self.requests += 1;
-        self.cells.begun.one();
+        self.metrics.started.inc();
         !C::IS_FRAMED && self.requests_max != 0 && self.requests >= self.requests_max
     }
 
     /// Takes over the timeouts, limits and counters of the chosen generation.
-    fn follow(&mut self, serving: &LocalServing) {
-        let config = &serving.local.generation.config;
+    fn apply_config(&mut self, worker_config: &WorkerConfig) {
+        let config = &worker_config.local.generation.config;
         let header = config.timeouts.request_header;
-        self.idle = config.timeouts.idle;
-        self.header = if header.is_zero() { HEADER_TIMEOUT } else { header };
+        self.idle_timeout = config.timeouts.idle;
+        self.header_timeout = if header.is_zero() { HEADER_TIMEOUT } else { header };
         self.header_bytes_max = match config.limits.max_header_bytes {
             0 => HEADER_BYTES_MAX,
             bytes => bytes,
         };
         self.line_bytes_max = config.limits.max_request_line_bytes;
-        self.fields_max = config.limits.max_header_fields;
+        self.headers_max = config.limits.max_header_fields;
         self.requests_max = config.limits.max_requests_per_connection;
-        if !Rc::ptr_eq(&self.cells, &serving.app_cells) {
-            self.cells = Rc::clone(&serving.app_cells);
+        if !Rc::ptr_eq(&self.metrics, &worker_config.app_metrics) {
+            self.metrics = Rc::clone(&worker_config.app_metrics);
         }
     }
 
     fn enter_idle(&mut self) {
-        self.held.release(&self.worker.buffers);
-        self.deadline.timer.uses(0);
-        self.hurries = self.worker.asks_to_go(self.lot);
-        let idle = if self.hurries { self.worker.idle_while_going() } else { self.idle };
-        self.deadline.bound(self.worker.clock.after(idle));
-        let wait = if self.may_park() { parking::AFTER } else { idle };
-        self.deadline.enter(&self.worker.clock, Awaited::NextRequest, wait);
+        self.read_buf.release_if_empty(&self.worker.buffers);
+        self.deadline.timer.set_generation(0);
+        self.is_draining = self.worker.should_drain(self.drain_order);
+        let idle = if self.is_draining { self.worker.drain_idle_timeout() } else { self.idle_timeout };
+        self.deadline.set_hard_deadline(self.worker.clock.after(idle));
+        let wait = if self.may_park() { parking::PARK_AFTER } else { idle };
+        self.deadline.start(&self.worker.clock, TimeoutKind::NextRequest, wait);
     }
 
     fn may_park(&self) -> bool {
-        !self.hurries && self.io.is_plain() && (self.idle.is_zero() || self.idle > parking::AFTER)
+        !self.is_draining
+            && self.io.is_plain_tcp()
+            && (self.idle_timeout.is_zero() || self.idle_timeout > parking::PARK_AFTER)
     }
 
     /// Restores the state of a connection that was parked. `idle_until`: when it has been idle for too long, in
     /// milliseconds of the worker's clock.
-    pub(super) fn resume(&mut self, requests: u32, lot: u16, idle_until: u64) {
-        (self.requests, self.lot) = (requests, lot);
-        self.deadline.bound(idle_until);
-        self.deadline.enter(&self.worker.clock, Awaited::NextRequest, parking::AFTER);
+    pub(super) fn resume(&mut self, requests: u32, drain_order: u16, idle_until: u64) {
+        (self.requests, self.drain_order) = (requests, drain_order);
+        self.deadline.set_hard_deadline(idle_until);
+        self.deadline.start(&self.worker.clock, TimeoutKind::NextRequest, parking::PARK_AFTER);
     }
 
     fn enter_head(&mut self) {
         // Bound and window are the same, so a head that trickles in does not get more time for each byte.
-        self.deadline.bound(self.worker.clock.after(self.header));
-        self.deadline.enter(&self.worker.clock, Awaited::Head, self.header);
+        self.deadline.set_hard_deadline(self.worker.clock.after(self.header_timeout));
+        self.deadline.start(&self.worker.clock, TimeoutKind::Head, self.header_timeout);
     }
 
     /// Reads until the head of a request is whole.
-    pub(super) fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<Box<Parts>, Close>> {
+    pub(super) fn poll_request(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Box<RequestBuffers>, CloseAction>> {
         // The node is stopping, and this idle connection still has its usual idle timeout: shorten it.
-        if self.deadline.awaited() == Awaited::NextRequest
-            && self.worker.asks_to_go(self.lot)
-            && !self.hurries
+        if self.deadline.kind() == TimeoutKind::NextRequest
+            && self.worker.should_drain(self.drain_order)
+            && !self.is_draining
         {
             self.enter_idle();
         }
         loop {
-            if !self.held.is_empty() {
-                match self.take_head() {
-                    Ok(Some(parts)) => return Poll::Ready(Ok(parts)),
+            if !self.read_buf.is_empty() {
+                match self.parse_head() {
+                    Ok(Some(bufs)) => return Poll::Ready(Ok(bufs)),
                     Ok(None) => {}
-                    Err(malformed) => return Poll::Ready(Err(self.refuse(malformed))),
+                    Err(malformed) => return Poll::Ready(Err(self.reject_malformed(malformed))),
                 }
-                if self.deadline.awaited() == Awaited::NextRequest {
+                if self.deadline.kind() == TimeoutKind::NextRequest {
                     self.enter_head();
                 }
             }
-            let Connection { io, held, worker, .. } = self;
-            match held.poll_fill(cx, &worker.buffers, io) {
-                Poll::Ready(Ok(n)) if n > 0 => self.cells.received_client.add(n as u64),
+            let Connection { io, read_buf, worker, .. } = self;
+            match read_buf.poll_fill(cx, &worker.buffers, io) {
+                Poll::Ready(Ok(n)) if n > 0 => self.metrics.received_client.add(n as u64),
                 // Between two requests a client may end its side of the connection and still read the last answer.
-                Poll::Ready(ended) if self.held.is_empty() && Presence::after(&ended).is_silent() => {
-                    return Poll::Ready(Err(Close::Done));
+                Poll::Ready(ended)
+                    if self.read_buf.is_empty()
+                        && DisconnectWatch::from_last_read(&ended).is_half_closed() =>
+                {
+                    return Poll::Ready(Err(CloseAction::Immediate));
                 }
-                Poll::Ready(Ok(_) | Err(_)) => return Poll::Ready(Err(Close::Reset(End::Reset))),
+                Poll::Ready(Ok(_) | Err(_)) => {
+                    return Poll::Ready(Err(CloseAction::Reset(CloseReason::ClientReset)));
+                }
                 Poll::Pending => break,
             }
         }
-        self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| Err(self.expire(expired)))
+        self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| Err(self.on_timeout(expired)))
     }
 
     /// Takes a request head off the front of the bytes read so far. `None`: the head is not complete yet.
-    fn take_head(&mut self) -> Result<Option<Box<Parts>>, Malformed> {
+    fn parse_head(&mut self) -> Result<Option<Box<RequestBuffers>>, MalformedHead> {
         let max = self.header_bytes_max;
-        let bytes = self.held.bytes();
-        if self.scanned > 0 && !may_be_whole(bytes, self.scanned) {
-            partial(bytes, max)?;
+        let bytes = self.read_buf.bytes();
+        if self.scanned > 0 && !may_be_complete(bytes, self.scanned) {
+            check_partial(bytes, max)?;
         } else {
-            let mut parts = self.worker.exchanges.take();
-            let parsed = parts.request.parse_request(bytes, max);
+            let mut bufs = self.worker.request_buffers.take();
+            let parsed = bufs.request.parse_request(bytes, max);
             if let Ok(Some(used)) = parsed {
-                parts.request.check_size(self.line_bytes_max, self.fields_max)?;
-                self.held.consume(used);
+                bufs.request.check_size(self.line_bytes_max, self.headers_max)?;
+                self.read_buf.consume(used);
                 self.scanned = 0;
-                return Ok(Some(parts));
+                return Ok(Some(bufs));
             }
-            self.worker.exchanges.give(parts);
+            self.worker.request_buffers.put(bufs);
             parsed?;
         }
         self.scanned = bytes.len();
-        if self.held.is_full() {
-            self.held.grow(max);
+        if self.read_buf.is_full() {
+            self.read_buf.grow(max);
         }
         Ok(None)
     }
 
     /// Decides what a passed deadline means, from what the connection waits for.
-    fn expire(&self, expired: Expired) -> Close {
-        match (expired, self.deadline.awaited()) {
-            (Expired::Cut, _) => Close::Reset(End::Cut),
-            (Expired::Deadline, Awaited::NextRequest) if self.worker.clock.now() < self.deadline.latest() => {
-                Close::Park
+    fn on_timeout(&self, expired: Expiry) -> CloseAction {
+        match (expired, self.deadline.kind()) {
+            (Expiry::Aborted, _) => CloseAction::Reset(CloseReason::Cut),
+            (Expiry::Deadline, TimeoutKind::NextRequest)
+                if self.worker.clock.now() < self.deadline.hard_deadline() =>
+            {
+                CloseAction::Park
             }
-            (Expired::Deadline, Awaited::NextRequest) => {
-                self.worker.limits.keep_alive_idle.one();
-                Close::Idle
+            (Expiry::Deadline, TimeoutKind::NextRequest) => {
+                self.worker.limit_metrics.keep_alive_idle.inc();
+                CloseAction::Idle
             }
-            (Expired::Deadline, Awaited::Head | Awaited::Upstream | Awaited::Body) => self.too_late(),
+            (Expiry::Deadline, TimeoutKind::Head | TimeoutKind::Upstream | TimeoutKind::Body) => {
+                self.on_header_timeout()
+            }
         }
     }
 
     /// Counts a request whose head came too slowly, and returns how to close.
-    pub(super) fn too_late(&self) -> Close {
-        self.worker.limits.header_timeout.one();
-        self.log_unread(408, Reason::ClientTimeout);
-        Close::Answer(Bytes::from_static(TIMED_OUT))
+    pub(super) fn on_header_timeout(&self) -> CloseAction {
+        self.worker.limit_metrics.header_timeout.inc();
+        self.log_unparsed(408, Reason::ClientTimeout);
+        CloseAction::Respond(Bytes::from_static(TIMED_OUT))
     }
 
     /// Returns when the head of a request that begins now must be complete, in milliseconds of the worker's clock.
-    pub(super) fn head_until(&self) -> u64 {
-        self.worker.clock.after(self.header)
+    pub(super) fn header_deadline(&self) -> u64 {
+        self.worker.clock.after(self.header_timeout)
     }
 
     /// Answers a malformed request, or switches to HTTP/2 if it is the HTTP/2 preface.
-    fn refuse(&self, malformed: Malformed) -> Close {
-        if self.requests == 0 && self.held.bytes().starts_with(PREFACE_LINE) {
-            return Close::Http2;
+    fn reject_malformed(&self, malformed: MalformedHead) -> CloseAction {
+        if self.requests == 0 && self.read_buf.bytes().starts_with(PREFACE_LINE) {
+            return CloseAction::Http2;
         }
-        tracing::debug!(peer = self.seen.client(), ?malformed, "request refused");
+        tracing::debug!(peer = self.client_info.client(), ?malformed, "request refused");
         if self.requests == 0 {
-            let serving = self.at.home.choose(&self.worker, self.seen.asker());
-            serving.tally.iter().for_each(|tally| tally.rejected());
+            let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
+            worker_config.stats.iter().for_each(|stats| stats.record_rejected());
         }
-        let answer = malformed.answer(&self.worker.limits);
-        self.log_unread(status_of(answer), Reason::BadRequest);
-        Close::Answer(Bytes::from_static(answer))
+        let response = malformed.error_response(&self.worker.limit_metrics);
+        self.log_unparsed(parse_status(response), Reason::BadRequest);
+        CloseAction::Respond(Bytes::from_static(response))
     }
 
     /// Records a request whose head was not read to its end.
-    fn log_unread(&self, status: u16, why: Reason) {
-        let serving = self.at.home.choose(&self.worker, self.seen.asker());
-        let port = self.at.port.slot.port;
-        Draft::unread(&self.worker, &serving, &self.seen, port, C::VERSION, (status, why));
+    fn log_unparsed(&self, status: u16, reason: Reason) {
+        let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
+        let port = self.listener.port.listener.port;
+        RecordBuilder::log_unparsed_request(
+            &self.worker,
+            &worker_config,
+            &self.client_info,
+            port,
+            C::VERSION,
+            (status, reason),
+        );
     }
 
     /// Takes over the head of a request that came as a list of fields, from HTTP/2 or HTTP/3.
-    pub(crate) fn take_list(
+    pub(crate) fn head_from_parts(
         &self,
-        list: &http::request::Parts,
-        is_whole: bool,
+        request_parts: &http::request::Parts,
+        end_stream: bool,
         request: &mut Head,
-    ) -> Result<(), Malformed> {
-        request.take_request(list, is_whole, self.header_bytes_max)?;
-        self.take_read(request)
+    ) -> Result<(), MalformedHead> {
+        request.set_request_parts(request_parts, end_stream, self.header_bytes_max)?;
+        self.accept_decoded_head(request)
     }
 
     /// Takes over the head of a request that was read elsewhere.
-    pub(crate) fn take_read(&self, request: &Head) -> Result<(), Malformed> {
+    pub(crate) fn accept_decoded_head(&self, request: &Head) -> Result<(), MalformedHead> {
         if request.len() > self.header_bytes_max {
-            return Err(Malformed::HeaderBytes);
+            return Err(MalformedHead::HeadTooLarge);
         }
-        request.check_size(self.line_bytes_max, self.fields_max)?;
-        self.cells.received_client.add(request.len() as u64);
+        request.check_size(self.line_bytes_max, self.headers_max)?;
+        self.metrics.received_client.add(request.len() as u64);
         Ok(())
     }
 }
 
-impl Malformed {
+impl MalformedHead {
     /// The answer to send for a malformed head. Counts it under the limit that it broke.
-    pub(crate) fn answer(self, limits: &LimitCells) -> &'static [u8] {
-        let (limit, answer) = match self {
-            Malformed::RequestLine => (&limits.request_line, URI_TOO_LONG),
-            Malformed::HeaderBytes => (&limits.header_bytes, HEADER_TOO_LARGE),
-            Malformed::HeaderFields => (&limits.header_fields, HEADER_TOO_LARGE),
-            Malformed::Syntax | Malformed::BareLineFeed | Malformed::EmptyLines | Malformed::Target => {
-                (&limits.framing, BAD_REQUEST)
-            }
+    pub(crate) fn error_response(self, limits: &LimitMetrics) -> &'static [u8] {
+        let (limit, response) = match self {
+            MalformedHead::RequestLineTooLong => (&limits.request_line, URI_TOO_LONG),
+            MalformedHead::HeadTooLarge => (&limits.header_bytes, HEADER_TOO_LARGE),
+            MalformedHead::TooManyHeaders => (&limits.header_fields, HEADER_TOO_LARGE),
+            MalformedHead::Syntax
+            | MalformedHead::BareLineFeed
+            | MalformedHead::TooManyEmptyLines
+            | MalformedHead::InvalidTarget => (&limits.framing, BAD_REQUEST),
         };
-        limit.one();
-        answer
+        limit.inc();
+        response
     }
 }
 
 /// The status of a response as text.
-fn status_of(response: &[u8]) -> u16 {
+fn parse_status(response: &[u8]) -> u16 {
     let digits = response.iter().skip(b"HTTP/1.1 ".len()).take(3);
     digits.fold(0, |status, digit| status * 10 + u16::from(digit - b'0'))
 }

@@ -6,24 +6,24 @@ use std::{
 };
 
 /// The length of a date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
-const BYTES: usize = 29;
+const DATE_LEN: usize = 29;
 
 /// The current date as text.
-pub(crate) struct Date {
-    text: RefCell<[u8; BYTES]>,
+pub(crate) struct CachedDate {
+    text: RefCell<[u8; DATE_LEN]>,
     /// The second of the worker's clock in which `text` was written.
     second: Cell<u64>,
 }
 
-impl Default for Date {
+impl Default for CachedDate {
     fn default() -> Self {
-        Date { text: RefCell::new([b' '; BYTES]), second: Cell::new(u64::MAX) }
+        CachedDate { text: RefCell::new([b' '; DATE_LEN]), second: Cell::new(u64::MAX) }
     }
 }
 
-impl Date {
+impl CachedDate {
     /// The date at `now`, in milliseconds of the worker's clock.
-    pub(crate) fn at(&self, now: u64) -> [u8; BYTES] {
+    pub(crate) fn at(&self, now: u64) -> [u8; DATE_LEN] {
         if self.second.replace(now / 1000) != now / 1000 {
             #[allow(clippy::disallowed_methods, reason = "the time of day is what is asked for")]
             let time = SystemTime::now();
@@ -39,8 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_date_is_written_as_http_wants_it_and_again_only_in_another_second() {
-        let date = Date::default();
+    fn the_date_is_a_valid_http_date_and_is_formatted_once_per_second() {
+        let date = CachedDate::default();
         let first = date.at(1500);
         assert!(httpdate::parse_http_date(std::str::from_utf8(&first).unwrap()).is_ok());
         date.text.borrow_mut()[0] = b'x';

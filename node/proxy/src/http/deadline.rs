@@ -5,11 +5,11 @@ use std::{
     time::Duration,
 };
 
-use crate::worker::clock::{Clock, Expired, NEVER, Timer, millis};
+use crate::worker::clock::{Clock, Expiry, NEVER, Timer, millis};
 
 /// The event that a connection waits for. It decides what happens when the deadline passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Awaited {
+pub(crate) enum TimeoutKind {
     /// Waiting for the next request; no byte of it has come.
     NextRequest,
     /// Waiting for the rest of a request's head.
@@ -23,54 +23,59 @@ pub(crate) enum Awaited {
 /// The deadline of one connection or request.
 pub(crate) struct Deadline {
     pub(crate) timer: Timer,
-    awaited: Awaited,
+    kind: TimeoutKind,
     /// How long the wait may go without a byte, in milliseconds. Each byte moves the deadline, but never beyond
     /// `latest`.
-    window: u64,
+    timeout_ms: u64,
     /// When every wait ends, in milliseconds of the worker's clock.
-    latest: u64,
+    hard_deadline: u64,
 }
 
 impl Deadline {
     pub(crate) fn new(clock: &Clock) -> Deadline {
-        Deadline { timer: clock.timer(), awaited: Awaited::NextRequest, window: NEVER, latest: NEVER }
+        Deadline {
+            timer: clock.timer(),
+            kind: TimeoutKind::NextRequest,
+            timeout_ms: NEVER,
+            hard_deadline: NEVER,
+        }
     }
 
-    pub(crate) fn awaited(&self) -> Awaited {
-        self.awaited
+    pub(crate) fn kind(&self) -> TimeoutKind {
+        self.kind
     }
 
-    pub(crate) fn latest(&self) -> u64 {
-        self.latest
+    pub(crate) fn hard_deadline(&self) -> u64 {
+        self.hard_deadline
     }
 
     /// Sets the moment that no wait may outlast, in milliseconds of the worker's clock.
-    pub(crate) fn bound(&mut self, latest: u64) {
-        self.latest = latest;
+    pub(crate) fn set_hard_deadline(&mut self, hard_deadline: u64) {
+        self.hard_deadline = hard_deadline;
     }
 
     /// Begins a wait that may go without a byte for at most `window`; zero = no limit.
-    pub(crate) fn enter(&mut self, clock: &Clock, awaited: Awaited, window: Duration) {
-        self.awaited = awaited;
-        self.window = if window.is_zero() { NEVER } else { millis(window) };
+    pub(crate) fn start(&mut self, clock: &Clock, kind: TimeoutKind, timeout: Duration) {
+        self.kind = kind;
+        self.timeout_ms = if timeout.is_zero() { NEVER } else { millis(timeout) };
         self.extend(clock);
     }
 
     /// Moves the deadline after a byte has moved.
     pub(crate) fn extend(&self, clock: &Clock) {
-        let deadline = clock.now().saturating_add(self.window);
-        clock.set(&self.timer, deadline.min(self.latest));
+        let deadline = clock.now().saturating_add(self.timeout_ms);
+        clock.set(&self.timer, deadline.min(self.hard_deadline));
     }
 
     /// Resets the deadline so that another request can use it. False if it was cut: then it must not be used again.
     pub(crate) fn clear(&mut self) -> bool {
-        let Deadline { timer, awaited, window, latest } = self;
-        (*awaited, *window, *latest) = (Awaited::NextRequest, NEVER, NEVER);
-        timer.uses(0);
+        let Deadline { timer, kind, timeout_ms, hard_deadline } = self;
+        (*kind, *timeout_ms, *hard_deadline) = (TimeoutKind::NextRequest, NEVER, NEVER);
+        timer.set_generation(0);
         timer.clear()
     }
 
-    pub(crate) fn poll_expired(&self, clock: &Clock, cx: &Context<'_>) -> Poll<Expired> {
+    pub(crate) fn poll_expired(&self, clock: &Clock, cx: &Context<'_>) -> Poll<Expiry> {
         clock.poll_expired(&self.timer, cx)
     }
 }

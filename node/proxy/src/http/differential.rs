@@ -1,7 +1,7 @@
 //! Compares our reader with that of hyper: a message that both accept must be the same message to both.
 //!
 //! Both get random messages, valid and nearly valid ones. A message that ours refuses proves nothing, because it is the
-//! stricter one. The exceptions, where hyper refuses what ours accepts, are in [`only_ours`].
+//! stricter one. The exceptions, where hyper refuses what ours accepts, are in [`is_known_difference`].
 
 use std::{cell::RefCell, convert::Infallible, rc::Rc};
 
@@ -22,27 +22,27 @@ struct Message {
     /// The path and query.
     path: String,
     /// Names in lower case, and values.
-    fields: Vec<(String, Vec<u8>)>,
+    headers: Vec<(String, Vec<u8>)>,
     body: Vec<u8>,
 }
 
 /// The message as our reader sees it. `piece`: the body arrives in pieces of this many bytes.
-fn ours(bytes: &[u8], piece: usize) -> Option<Message> {
+fn parse_with_proxy(bytes: &[u8], piece: usize) -> Option<Message> {
     let mut head = Head::default();
     let used = head.parse_request(bytes, 64 * 1024).ok()??;
     let method = Method::from_bytes(head.method()).ok()?;
     let framing = headers::check_request(&head, &method).ok()?;
-    let fields = head
+    let headers = head
         .iter()
-        .map(|field| (String::from_utf8_lossy(field.name).to_lowercase(), field.value.to_vec()))
+        .map(|header| (String::from_utf8_lossy(header.name).to_lowercase(), header.value.to_vec()))
         .collect();
     let (body, _) = read_body(&bytes[used..], framing, piece)?;
     let path = head.path_and_query().to_owned();
-    Some(Message { method: method.as_str().to_owned(), path, fields, body })
+    Some(Message { method: method.as_str().to_owned(), path, headers, body })
 }
 
 /// The message as hyper sees it.
-async fn theirs(bytes: &[u8]) -> Option<Message> {
+async fn parse_with_hyper(bytes: &[u8]) -> Option<Message> {
     let (mut client, server) = tokio::io::duplex(64 * 1024);
     client.write_all(bytes).await.expect("all of it fits");
     let read = Rc::new(RefCell::new(None));
@@ -54,13 +54,14 @@ async fn theirs(bytes: &[u8]) -> Option<Message> {
             let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
             // RFC 9112 §3.2.1: an empty path is sent as `/`.
             let path = if path.starts_with('?') { format!("/{path}") } else { path.to_owned() };
-            let fields = parts.headers.iter();
-            let fields = fields.map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect();
+            let headers = parts.headers.iter();
+            let headers =
+                headers.map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect();
             if let Ok(body) = body.collect().await {
                 let message = Message {
                     method: parts.method.to_string(),
                     path,
-                    fields,
+                    headers,
                     body: body.to_bytes().to_vec(),
                 };
                 first.borrow_mut().get_or_insert(message);
@@ -78,12 +79,12 @@ async fn theirs(bytes: &[u8]) -> Option<Message> {
 }
 
 /// Whether this is a message that ours accepts on purpose and hyper does not.
-fn only_ours(bytes: &[u8], message: &Message) -> bool {
+fn is_known_difference(bytes: &[u8], message: &Message) -> bool {
     let target = bytes.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
     // Some clients send these characters in targets, though no address has them, and origins read them.
     target.iter().any(|byte| b"\\^[]|{}\"".contains(byte) || !byte.is_ascii())
         // A host may be a name to our reader but not to the `http` crate. Nobody in between compares it.
-        || message.fields.iter().any(|(name, _)| name == "host") && bytes.starts_with(b"OPTIONS *")
+        || message.headers.iter().any(|(name, _)| name == "host") && bytes.starts_with(b"OPTIONS *")
 }
 
 /// Mostly one of the `usual` strings, and now and then an `odd` one.
@@ -121,7 +122,7 @@ fn message() -> impl Strategy<Value = Vec<u8>> {
             &[" HTTP/1.0", " HTTP/1.2", " HTTP/2.0", "", " http/1.1", " HTTP/1.1 ", "  HTTP/1.1"],
         ),
     );
-    let field = (
+    let header = (
         mostly(
             &["X", "Content-Length", "Transfer-Encoding", "Connection", "Cookie"],
             &["Host", "", "X Y", " X", "content-length", "Content_Length", "X\0", "TE", "Expect"],
@@ -170,67 +171,67 @@ fn message() -> impl Strategy<Value = Vec<u8>> {
             "5\r\nhello\r\n\r\n0\r\n\r\n",
         ],
     );
-    let fields = vec(field, 0..4);
+    let headers = vec(header, 0..4);
     (
         mostly(&[""], &["\r\n", "\n", "\r\n\r\n\r\n", " "]),
         line,
         line_end(),
         mostly(&["Host: a\r\n"], &["", "Host: a\n", "Host: a, b\r\n", "Host:\r\n"]),
-        fields,
+        headers,
         mostly(&["\r\n"], &["\n", "", "\r"]),
         body,
     )
-        .prop_map(|(before, (method, space, target, version), end, host, fields, empty, body)| {
-            let fields: String = fields.into_iter().map(|(a, b, c, d)| a + &b + &c + &d).collect();
-            format!("{before}{method}{space}{target}{version}{end}{host}{fields}{empty}{body}").into_bytes()
+        .prop_map(|(before, (method, space, target, version), end, host, headers, empty, body)| {
+            let headers: String = headers.into_iter().map(|(a, b, c, d)| a + &b + &c + &d).collect();
+            format!("{before}{method}{space}{target}{version}{end}{host}{headers}{empty}{body}").into_bytes()
         })
 }
 
 fn check(runtime: &tokio::runtime::Runtime, bytes: &[u8]) -> bool {
-    let shown = bytes.escape_ascii();
-    let Some(mine) = ours(bytes, 4096) else { return false };
+    let escaped = bytes.escape_ascii();
+    let Some(mine) = parse_with_proxy(bytes, 4096) else { return false };
     for piece in [1, 3] {
-        assert_eq!(ours(bytes, piece).as_ref(), Some(&mine), "in pieces of {piece}: {shown}");
+        assert_eq!(parse_with_proxy(bytes, piece).as_ref(), Some(&mine), "in pieces of {piece}: {escaped}");
     }
-    match runtime.block_on(theirs(bytes)) {
-        Some(other) => assert_eq!(sorted(mine), sorted(other), "{shown}"),
-        None => assert!(only_ours(bytes, &mine), "hyper refuses {shown}"),
+    match runtime.block_on(parse_with_hyper(bytes)) {
+        Some(other) => assert_eq!(sorted(mine), sorted(other), "{escaped}"),
+        None => assert!(is_known_difference(bytes, &mine), "hyper refuses {escaped}"),
     }
     true
 }
 
 /// Fields of one name keep their order; those of different names need not (RFC 9110 §5.3).
 fn sorted(mut message: Message) -> Message {
-    message.fields.sort_by(|a, b| a.0.cmp(&b.0));
+    message.headers.sort_by(|a, b| a.0.cmp(&b.0));
     message
 }
 
 #[test]
-fn whatever_we_take_hyper_takes_for_the_same_message() {
+fn hyper_parses_every_accepted_message_identically() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let seed = std::env::var("SEED").map_or(7, |seed| seed.parse().unwrap());
     let count = std::env::var("MESSAGES").map_or(20_000, |count| count.parse().unwrap());
     let config = ProptestConfig { cases: count, failure_persistence: None, ..ProptestConfig::default() };
     let rng = TestRng::from_seed(proptest::test_runner::RngAlgorithm::ChaCha, &[seed; 32]);
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(config, rng);
-    let taken = RefCell::new(0_u32);
+    let accepted = RefCell::new(0_u32);
     let result = runner.run(&message(), |bytes| {
-        *taken.borrow_mut() += u32::from(check(&runtime, &bytes));
+        *accepted.borrow_mut() += u32::from(check(&runtime, &bytes));
         Ok(())
     });
     assert!(result.is_ok(), "SEED={seed}: {}", result.unwrap_err());
     // If nearly all messages were refused, the test would prove nothing.
-    assert!(taken.take() > count / 20, "most messages are refused");
+    assert!(accepted.take() > count / 20, "most messages are refused");
 }
 
 #[test]
-fn the_differences_are_these() {
+fn known_differences_from_hyper_are_unchanged() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let of = |text: &str| {
+    let accepts = |text: &str| {
         let bytes = text.as_bytes();
-        (ours(bytes, 4096).is_some(), runtime.block_on(theirs(bytes)).is_some())
+        (parse_with_proxy(bytes, 4096).is_some(), runtime.block_on(parse_with_hyper(bytes)).is_some())
     };
-    let post = |fields: &str, body: &str| format!("POST / HTTP/1.1\r\nHost: a\r\n{fields}\r\n{body}");
+    let post = |headers: &str, body: &str| format!("POST / HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}");
     for (what, message, want) in [
         ("nothing", post("Content-Length: 1\r\n", "x"), (true, true)),
         ("no Host", "GET / HTTP/1.1\r\n\r\n".to_owned(), (false, true)),
@@ -248,6 +249,6 @@ fn the_differences_are_these() {
             (false, true),
         ),
     ] {
-        assert_eq!(of(&message), want, "{what}: ours, theirs");
+        assert_eq!(accepts(&message), want, "{what}: ours, theirs");
     }
 }

@@ -5,22 +5,21 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 
 use super::{
-    ask::{Answered, is_grpc},
-    body::{Arriving, Framing, Incoming, Source as _},
-    edit,
-    guard::{challenge_of, is_about_request},
+    auth::{challenge_of, is_forwardable_header},
+    body::{BodyDecoder, BodyReader, BodySource as _, Framing},
+    direct_response::LocalResponse,
+    error::ProxyError,
     head::Head,
-    headers,
-    refusal::Refusal,
-    reply::Answer,
+    headers, rewrite,
+    upstream::{UpstreamResponse, is_grpc},
 };
-use crate::{config::ErrorPageConfig, metrics::AppCells, worker::Worker};
+use crate::{config::ErrorPageConfig, metrics::AppMetrics, worker::Worker};
 
 /// Largest body of a response that is read to its end only to use the connection again, in bytes.
-const SKIPPED_BYTES_MAX: u64 = 64 * 1024;
+const DISCARD_BYTES_MAX: u64 = 64 * 1024;
 
 /// Fields that are about the body of a response, beside all that begin with `content-`.
-const ABOUT_BODY: [&[u8]; 7] = [
+const BODY_HEADERS: [&[u8]; 7] = [
     b"accept-ranges",
     b"digest",
     b"etag",
@@ -31,93 +30,105 @@ const ABOUT_BODY: [&[u8]; 7] = [
 ];
 
 /// Checks that a page can be sent.
-pub(crate) fn check(page: &ErrorPageConfig) -> Result<(), String> {
-    edit::field("Content-Type", &page.content_type)
+pub(crate) fn validate(page: &ErrorPageConfig) -> Result<(), String> {
+    rewrite::validate_header("Content-Type", &page.content_type)
         .map(drop)
         .map_err(|error| format!("a page for errors: {error}"))
 }
 
 /// Returns the page for an answer of the proxy itself. One that a route or a service gives keeps its own body.
-pub(super) fn of_refusal(pages: &[ErrorPageConfig], refusal: &Refusal, request: &Head) -> Option<Answer> {
+pub(super) fn for_proxy_error(
+    pages: &[ErrorPageConfig],
+    error: &ProxyError,
+    request: &Head,
+) -> Option<LocalResponse> {
     if pages.is_empty() || is_grpc(request) {
         return None;
     }
-    let (status, fields) = match refusal {
-        Refusal::Answer(answer) => match challenge_of(answer) {
-            Some(challenge) => (answer.status, challenge.to_vec()),
-            None if answer.body.is_empty() => (answer.status, answer.fields.clone()),
+    let (status, headers) = match error {
+        ProxyError::LocalResponse(local_response) => match challenge_of(local_response) {
+            Some(challenge) => (local_response.status, challenge.to_vec()),
+            None if local_response.body.is_empty() => {
+                (local_response.status, local_response.header_lines.clone())
+            }
             None => return None,
         },
-        refusal => {
-            let again = refusal.retry_after().map(|seconds| format!("Retry-After: {seconds}\r\n"));
-            (refusal.answer().0, again.unwrap_or_default().into_bytes())
+        error => {
+            let retry_after = error.retry_after().map(|seconds| format!("Retry-After: {seconds}\r\n"));
+            (error.status_and_body().0, retry_after.unwrap_or_default().into_bytes())
         }
     };
-    pages.iter().find(|page| is_for(page, status)).map(|page| answer(page, status, fields))
+    pages.iter().find(|page| matches_status(page, status)).map(|page| build_response(page, status, headers))
 }
 
 /// Returns the page for a response of an endpoint, with the fields that are not about the body that it replaces.
-pub(super) fn instead_of(pages: &[ErrorPageConfig], request: &Head, response: &Head) -> Option<Answer> {
+pub(super) fn for_upstream_response(
+    pages: &[ErrorPageConfig],
+    request: &Head,
+    response: &Head,
+) -> Option<LocalResponse> {
     let status = response.status();
-    let page = pages.iter().find(|page| page.of_endpoints && is_for(page, status))?;
+    let page = pages.iter().find(|page| page.of_endpoints && matches_status(page, status))?;
     // Browsers do not display a challenge, and skipping its body could close the connection that the login is on.
-    if is_grpc(request) || is_grpc(response) || super::login::is_challenge(response) {
+    if is_grpc(request) || is_grpc(response) || super::connection_auth::is_challenge(response) {
         return None;
     }
-    let is_about_body = |name: &[u8]| {
-        name.get(..8).is_some_and(|begin| begin.eq_ignore_ascii_case(b"content-"))
-            || ABOUT_BODY.iter().any(|about| name.eq_ignore_ascii_case(about))
+    let is_body_header = |name: &[u8]| {
+        name.get(..8).is_some_and(|prefix| prefix.eq_ignore_ascii_case(b"content-"))
+            || BODY_HEADERS.iter().any(|body_header| name.eq_ignore_ascii_case(body_header))
     };
-    let kept =
-        response.iter().filter(|field| is_about_request(response, field.name) && !is_about_body(field.name));
-    let fields =
-        kept.flat_map(|field| [field.name, b": ", field.value, b"\r\n"]).collect::<Vec<_>>().concat();
-    Some(answer(page, status, fields))
+    let kept = response
+        .iter()
+        .filter(|header| is_forwardable_header(response, header.name) && !is_body_header(header.name));
+    let headers =
+        kept.flat_map(|header| [header.name, b": ", header.value, b"\r\n"]).collect::<Vec<_>>().concat();
+    Some(build_response(page, status, headers))
 }
 
-fn is_for(page: &ErrorPageConfig, status: u16) -> bool {
+fn matches_status(page: &ErrorPageConfig, status: u16) -> bool {
     status >= 400 && page.statuses.iter().any(|(from, to)| (*from..=*to).contains(&status))
 }
 
-fn answer(page: &ErrorPageConfig, status: u16, mut fields: Vec<u8>) -> Answer {
+fn build_response(page: &ErrorPageConfig, status: u16, mut header_lines: Vec<u8>) -> LocalResponse {
     for part in ["Content-Type: ", &page.content_type, "\r\n"] {
-        fields.extend_from_slice(part.as_bytes());
+        header_lines.extend_from_slice(part.as_bytes());
     }
-    Answer { status, fields, body: Bytes::copy_from_slice(page.body.as_bytes()) }
+    LocalResponse { status, header_lines, body: Bytes::copy_from_slice(page.body.as_bytes()) }
 }
 
 /// Leaves out the body of a response. If all of it has come with the head, the connection can be used again; nobody
 /// waits for the rest.
-pub(super) fn skip(
-    mut answered: Answered,
+pub(super) fn discard_body(
+    mut upstream_response: UpstreamResponse,
     response: &Head,
-    download: &mut Incoming,
+    download: &mut BodyDecoder,
     is_head: bool,
     worker: &Worker,
-    cells: &AppCells,
+    metrics: &AppMetrics,
 ) {
     let Ok(framing) = headers::check_response(response, is_head) else { return };
-    download.begin_response(framing, SKIPPED_BYTES_MAX);
-    let mut arriving = Arriving {
-        from: &mut answered.link.stream,
-        held: &mut answered.link.held,
-        body: download,
+    download.begin_response(framing, DISCARD_BYTES_MAX);
+    let mut reader = BodyReader {
+        io: &mut upstream_response.conn.stream,
+        read_buf: &mut upstream_response.conn.read_buf,
+        decoder: download,
         buffers: &worker.buffers,
-        received: &cells.received_upstream,
+        received: &metrics.received_upstream,
     };
     let mut cx = Context::from_waker(Waker::noop());
     let is_read = loop {
-        match arriving.poll_bytes(&mut cx) {
+        match reader.poll_bytes(&mut cx) {
             Poll::Ready(Ok(())) => {
-                arriving.consume(arriving.bytes().len());
-                if arriving.is_end() {
+                reader.consume(reader.bytes().len());
+                if reader.is_end() {
                     break true;
                 }
             }
             Poll::Ready(Err(_)) | Poll::Pending => break false,
         }
     };
-    answered.release(worker, is_read && framing != Framing::UntilClose && !headers::is_last(response));
+    upstream_response
+        .release(worker, is_read && framing != Framing::UntilClose && !headers::closes_connection(response));
 }
 
 #[cfg(test)]
@@ -141,39 +152,42 @@ mod tests {
     }
 
     #[test]
-    fn the_first_page_for_a_status_stands_for_the_words_of_the_proxy() {
+    fn the_first_matching_page_replaces_the_default_error_body() {
         let pages = [page(503, 503, false, "soon"), page(400, 599, false, "sorry")];
         let request = head("GET / HTTP/1.1\nHost: a");
-        let body = |refusal: &Refusal| of_refusal(&pages, refusal, &request).map(|answer| answer.body);
-        assert_eq!(body(&Refusal::Busy), Some("soon".into()));
-        assert_eq!(body(&Refusal::NoRoute), Some("sorry".into()));
-        let busy = of_refusal(&pages, &Refusal::Busy, &request).unwrap();
-        assert_eq!(busy.fields, b"Retry-After: 1\r\nContent-Type: text/html\r\n");
-        let given = |status, body: &'static str| {
-            Refusal::answer_with(Answer { status, fields: Vec::new(), body: body.into() })
+        let body = |error: &ProxyError| {
+            for_proxy_error(&pages, error, &request).map(|local_response| local_response.body)
         };
-        assert_eq!(body(&given(503, "")), Some("soon".into()));
-        assert_eq!(body(&given(503, "maintenance")), None, "a route has its own words");
-        assert_eq!(body(&given(302, "")), None);
+        assert_eq!(body(&ProxyError::ConcurrencyLimited), Some("soon".into()));
+        assert_eq!(body(&ProxyError::NoRoute), Some("sorry".into()));
+        let busy = for_proxy_error(&pages, &ProxyError::ConcurrencyLimited, &request).unwrap();
+        assert_eq!(busy.header_lines, b"Retry-After: 1\r\nContent-Type: text/html\r\n");
+        let direct = |status, body: &'static str| {
+            ProxyError::from_response(LocalResponse { status, header_lines: Vec::new(), body: body.into() })
+        };
+        assert_eq!(body(&direct(503, "")), Some("soon".into()));
+        assert_eq!(body(&direct(503, "maintenance")), None, "a route has its own words");
+        assert_eq!(body(&direct(302, "")), None);
         let grpc = head("POST /a.B/C HTTP/1.1\nHost: a\nContent-Type: application/grpc+proto");
-        assert!(of_refusal(&pages, &Refusal::Busy, &grpc).is_none());
+        assert!(for_proxy_error(&pages, &ProxyError::ConcurrencyLimited, &grpc).is_none());
     }
 
     #[test]
-    fn a_page_in_place_of_an_endpoints_keeps_what_is_not_about_its_body() {
+    fn replacing_an_upstream_error_keeps_headers_unrelated_to_the_body() {
         let pages = [page(500, 599, false, "own"), page(500, 599, true, "sorry")];
         let request = head("GET / HTTP/1.1\nHost: a");
         let response = head(
             "HTTP/1.1 503 X\nContent-Length: 9\nContent-Type: text/x\nContent-Encoding: br\nETag: \"1\"\nConnection: x-a\n\
              X-A: 1\nSet-Cookie: a=b\nRetry-After: 7",
         );
-        let answer = instead_of(&pages, &request, &response).unwrap();
-        assert_eq!((answer.status, &answer.body[..]), (503, &b"sorry"[..]));
-        let fields = String::from_utf8(answer.fields).unwrap();
-        assert_eq!(fields, "Set-Cookie: a=b\r\nRetry-After: 7\r\nContent-Type: text/html\r\n");
-        assert!(instead_of(&pages, &request, &head("HTTP/1.1 404 X")).is_none());
+        let local_response = for_upstream_response(&pages, &request, &response).unwrap();
+        assert_eq!((local_response.status, &local_response.body[..]), (503, &b"sorry"[..]));
+        let headers = String::from_utf8(local_response.header_lines).unwrap();
+        assert_eq!(headers, "Set-Cookie: a=b\r\nRetry-After: 7\r\nContent-Type: text/html\r\n");
+        assert!(for_upstream_response(&pages, &request, &head("HTTP/1.1 404 X")).is_none());
         assert!(
-            instead_of(&pages, &request, &head("HTTP/1.1 503 X\nContent-Type: application/grpc")).is_none()
+            for_upstream_response(&pages, &request, &head("HTTP/1.1 503 X\nContent-Type: application/grpc"))
+                .is_none()
         );
     }
 }

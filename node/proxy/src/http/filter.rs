@@ -14,188 +14,191 @@ pub(super) use flotilla_filter::Direction;
 use flotilla_filter::{Crash, LocalReply, Verdict};
 
 use super::{
-    ask::is_grpc,
-    body::{BodyError, Framing, Source},
+    body::{BodyError, BodySource, Framing},
     deadline::Deadline,
-    edit::is_editable,
-    head::{Head, Tag, lines::write_line},
-    refusal::Refusal,
-    reply::{Answer, is_bodiless},
+    direct_response::{LocalResponse, is_bodiless},
+    error::ProxyError,
+    head::{Head, KnownHeader, header_lines::write_line},
+    rewrite::is_editable,
+    upstream::is_grpc,
 };
 use crate::{
     config::FilterFailure,
-    serving::generation::LocalServing,
-    worker::{Worker, clock::Expired},
+    generation::state::WorkerConfig,
+    worker::{Worker, clock::Expiry},
 };
 
-mod errand;
-mod local;
+mod context;
+mod http_call;
+mod instance;
 mod local_response;
 mod properties;
-mod view;
 
-use errand::{lines_of, pairs_of};
-use local::Running;
-pub(crate) use local::{LocalFilter, start_all};
-pub(crate) use view::{Facts, View};
+pub(crate) use context::{FilterContext, RequestInfo};
+use http_call::{parse_header_lines, write_header_lines};
+use instance::InstanceHandle;
+pub(crate) use instance::{LocalFilter, start_all};
 
-pub(crate) type Instance = flotilla_filter::Instance<View>;
+pub(crate) type Instance = flotilla_filter::Instance<FilterContext>;
 
 /// Most bytes of a body that filters may hold back.
-const HELD_BYTES_MAX: usize = 16 << 20;
+const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
 /// An exchange on its way through the filters of its app. Dropping it tells them that the exchange is over.
-pub(crate) struct Filtered {
+pub(crate) struct FilterChain {
     worker: Rc<Worker>,
-    serving: Rc<LocalServing>,
-    view: Arc<View>,
-    links: Vec<Link>,
+    worker_config: Rc<WorkerConfig>,
+    context: Arc<FilterContext>,
+    entries: Vec<ChainEntry>,
     /// The bodies, by [`Direction`].
-    bodies: [Body; 2],
+    bodies: [BodyState; 2],
     /// Why the exchange does not go on.
-    stop: Option<Refusal>,
+    error: Option<ProxyError>,
 }
 
 /// One filter of an exchange.
-struct Link {
+struct ChainEntry {
     local: Rc<LocalFilter>,
-    running: Running,
+    instance: InstanceHandle,
     /// The id by which the filter knows the exchange.
     id: i32,
     /// Whether the exchange goes past this filter, because it has failed and may.
-    is_out: bool,
+    is_bypassed: bool,
     /// Whether the filter has been called with the request headers.
     has_seen_request: bool,
     /// What the filter holds back, by [`Direction`].
-    holds: [Option<End>; 2],
+    paused: [Option<NextPart>; 2],
 }
 
 /// What comes behind the bytes of a body that are there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum NextPart {
     /// More bytes.
-    More,
-    Nothing,
+    Data,
+    EndOfStream,
     Trailers,
 }
 
 /// A body on its way through the filters.
 #[derive(Default)]
-struct Body {
+struct BodyState {
     /// Whether the filters look at it.
-    is_read: bool,
+    is_filtered: bool,
     /// Bytes that have passed all filters, and how many of them were used.
-    passed: Vec<u8>,
-    used: usize,
+    output: Vec<u8>,
+    consumed: usize,
     /// Whether all of it has gone into the first filter.
-    has_ended: bool,
+    input_ended: bool,
     /// Whether all of it has passed the last filter.
-    is_whole: bool,
+    is_complete: bool,
     /// The trailers as field lines.
     trailers: Vec<u8>,
     /// How many bytes are still to come, if the length was announced.
-    left: Option<u64>,
+    remaining: Option<u64>,
 }
 
-impl Filtered {
+impl FilterChain {
     /// Creates a context for the request in each filter, after waiting for those that are being restarted.
     pub(super) async fn open(
         worker: &Rc<Worker>,
-        serving: &Rc<LocalServing>,
+        worker_config: &Rc<WorkerConfig>,
         request: &Head,
-        facts: Facts,
+        info: RequestInfo,
         deadline: &Deadline,
-    ) -> Result<Filtered, Refusal> {
-        let view = Arc::new(View::new(facts, request.clone()));
-        let filters = &serving.local.filters;
-        let mut filtered = Filtered {
+    ) -> Result<FilterChain, ProxyError> {
+        let context = Arc::new(FilterContext::new(info, request.clone()));
+        let filters = &worker_config.local.filters;
+        let mut chain = FilterChain {
             worker: Rc::clone(worker),
-            serving: Rc::clone(serving),
-            view,
-            links: Vec::with_capacity(filters.len()),
+            worker_config: Rc::clone(worker_config),
+            context,
+            entries: Vec::with_capacity(filters.len()),
             bodies: Default::default(),
-            stop: None,
+            error: None,
         };
         for local in filters {
-            let running = match local.running(worker, serving) {
-                Some(running) => Some(running),
-                None => Box::pin(within(worker, deadline, local.wait_until_running(worker, serving))).await?,
+            let instance = match local.current_instance(worker, worker_config) {
+                Some(instance) => Some(instance),
+                None => {
+                    Box::pin(with_deadline(worker, deadline, local.wait_for_instance(worker, worker_config)))
+                        .await?
+                }
             };
-            let opened = running.map(|running| {
-                let opened = running.borrow_mut().open(Arc::clone(&filtered.view));
-                (running, opened)
+            let opened = instance.map(|instance| {
+                let opened = instance.borrow_mut().open(Arc::clone(&chain.context));
+                (instance, opened)
             });
             match opened {
-                Some((running, Ok(id))) => {
-                    let (local, holds) = (Rc::clone(local), [None; 2]);
-                    filtered.links.push(Link {
+                Some((instance, Ok(id))) => {
+                    let (local, paused) = (Rc::clone(local), [None; 2]);
+                    chain.entries.push(ChainEntry {
                         local,
-                        running,
+                        instance,
                         id,
-                        is_out: false,
+                        is_bypassed: false,
                         has_seen_request: false,
-                        holds,
+                        paused,
                     });
                 }
                 Some((_, Err(crash))) => {
-                    local.fail(&crash);
-                    may_go_on(local)?;
+                    local.record_failure(&crash);
+                    ensure_fail_open(local)?;
                 }
-                None => may_go_on(local)?,
+                None => ensure_fail_open(local)?,
             }
         }
-        Ok(filtered)
+        Ok(chain)
     }
 
     /// Passes the request headers through the filters, and copies the result to `request`. `body`: how its body is
     /// framed, which may change.
-    pub(super) async fn request(
+    pub(super) async fn on_request_headers(
         &mut self,
         request: &mut Head,
         body: &mut Framing,
         deadline: &Deadline,
-    ) -> Result<(), Refusal> {
-        let passed = self.head(Direction::Request, *body == Framing::Length(0), deadline).await;
-        let mut parts = self.view.parts();
-        parts.is_open[Direction::Request as usize] = false;
-        passed?;
-        *body = frame_request(&mut parts.request, *body, self.has_reader(Direction::Request));
-        request.clone_from(&parts.request);
-        drop(parts);
-        self.expect(Direction::Request, *body, *body);
+    ) -> Result<(), ProxyError> {
+        let result = self.run_headers(Direction::Request, *body == Framing::Length(0), deadline).await;
+        let mut state = self.context.state();
+        state.is_mutable[Direction::Request as usize] = false;
+        result?;
+        *body = frame_request(&mut state.request, *body, self.has_body_callback(Direction::Request));
+        request.clone_from(&state.request);
+        drop(state);
+        self.prepare_body(Direction::Request, *body, *body);
         Ok(())
     }
 
     /// Shows the filters the head of a response, and takes over their changes. `body`: how its body is framed. Returns
     /// whether the body may get another length than it has.
-    pub(super) async fn respond(
+    pub(super) async fn on_response_headers(
         &mut self,
         response: &mut Head,
         body: Framing,
         endpoint: Option<String>,
         deadline: &Deadline,
-    ) -> Result<bool, Refusal> {
-        let (status, length) = (response.status(), view::content_length(response));
+    ) -> Result<bool, ProxyError> {
+        let (status, length) = (response.status(), context::content_length(response));
         {
-            let mut parts = self.view.parts();
-            parts.response = Some(std::mem::take(response));
-            parts.is_open[Direction::Response as usize] = true;
-            parts.upstream = endpoint;
+            let mut state = self.context.state();
+            state.response = Some(std::mem::take(response));
+            state.is_mutable[Direction::Response as usize] = true;
+            state.upstream = endpoint;
         }
-        let shown = self.head(Direction::Response, body == Framing::Length(0), deadline).await;
-        let mut parts = self.view.parts();
-        parts.is_open[Direction::Response as usize] = false;
-        let is_head = parts.request.method() == b"HEAD";
-        if let Some(head) = &parts.response {
+        let result = self.run_headers(Direction::Response, body == Framing::Length(0), deadline).await;
+        let mut state = self.context.state();
+        state.is_mutable[Direction::Response as usize] = false;
+        let is_head = state.request.method() == b"HEAD";
+        if let Some(head) = &state.response {
             response.clone_from(head);
         }
-        drop(parts);
-        shown?;
+        drop(state);
+        result?;
         if !is_head && is_bodiless(status) != is_bodiless(response.status()) {
             // The new status contradicts the framing of the target's response, so only its headers are used.
-            let mut fields = view::pairs(response, false);
+            let mut fields = context::pairs(response, false);
             fields.retain(|(name, _)| name != b"date");
-            return Err(self.answer(LocalReply {
+            return Err(self.local_reply(LocalReply {
                 status: response.status(),
                 fields,
                 ..LocalReply::default()
@@ -205,147 +208,160 @@ impl Filtered {
         let body = match body {
             // Here `content-length` describes a body that is not sent (RFC 9110 §8.6).
             _ if is_head || status == 304 => body,
-            Framing::Length(1..) if self.has_reader(Direction::Response) => {
-                view::content_length(response).map_or(Framing::UntilClose, Framing::Length)
+            Framing::Length(1..) if self.has_body_callback(Direction::Response) => {
+                context::content_length(response).map_or(Framing::UntilClose, Framing::Length)
             }
             // The body cannot get another length, or is streamed without one.
             Framing::Length(_) | Framing::Chunked | Framing::UntilClose => {
-                view::set_content_length(response, length);
+                context::set_content_length(response, length);
                 body
             }
         };
-        self.expect(Direction::Response, received, body);
+        self.prepare_body(Direction::Response, received, body);
         Ok(body == Framing::UntilClose)
     }
 
     /// Whether a filter has a callback for the body of this direction.
-    fn has_reader(&self, way: Direction) -> bool {
-        self.links.iter().any(|link| !link.is_out && link.running.borrow().reads_body(way))
+    fn has_body_callback(&self, direction: Direction) -> bool {
+        self.entries.iter().any(|entry| !entry.is_bypassed && entry.instance.borrow().reads_body(direction))
     }
 
     /// Prepares for a body that arrives with the framing `received` and leaves with the framing `body`.
-    fn expect(&mut self, way: Direction, received: Framing, body: Framing) {
-        self.bodies[way as usize] = Body {
-            is_read: received != Framing::Length(0) && self.has_reader(way),
-            left: match body {
+    fn prepare_body(&mut self, direction: Direction, received: Framing, body: Framing) {
+        self.bodies[direction as usize] = BodyState {
+            is_filtered: received != Framing::Length(0) && self.has_body_callback(direction),
+            remaining: match body {
                 Framing::Length(length) => Some(length),
                 Framing::Chunked | Framing::UntilClose => None,
             },
-            ..Body::default()
+            ..BodyState::default()
         };
     }
 
-    /// Whether the body has to go through [`Sifted`].
-    pub(super) fn reads(&self, way: Direction) -> bool {
-        self.bodies[way as usize].is_read
+    /// Whether the body has to go through [`FilteredBody`].
+    pub(super) fn filters_body(&self, direction: Direction) -> bool {
+        self.bodies[direction as usize].is_filtered
     }
 
     /// Why the exchange does not go on, once a body has broken off with [`BodyError::Filter`].
-    pub(super) fn take_stop(&mut self) -> Option<Refusal> {
-        self.stop.take()
+    pub(super) fn take_error(&mut self) -> Option<ProxyError> {
+        self.error.take()
     }
 
     /// Ready once a filter has responded or closed the stream on its own, such as after a call that did not pause the
-    /// request. [`Filtered::take_stop`] then returns the outcome.
+    /// request. [`FilterChain::take_error`] then returns the outcome.
     pub(super) fn poll_interrupt(&mut self, cx: &Context<'_>) -> Poll<()> {
-        if self.stop.is_none() {
-            let verdict = self.links.iter().filter(|link| !link.is_out).find_map(|link| {
-                match link.running.borrow_mut().poll_interrupt(link.id, cx) {
-                    Poll::Ready(verdict) => Some(verdict),
-                    Poll::Pending => None,
-                }
-            });
-            self.stop = verdict.map(|verdict| match verdict {
-                Verdict::Reply(reply) => self.answer(reply),
-                Verdict::Close | Verdict::Go | Verdict::Wait => Refusal::Gone,
+        if self.error.is_none() {
+            let verdict =
+                self.entries.iter().filter(|entry| !entry.is_bypassed).find_map(|entry| {
+                    match entry.instance.borrow_mut().poll_interrupt(entry.id, cx) {
+                        Poll::Ready(verdict) => Some(verdict),
+                        Poll::Pending => None,
+                    }
+                });
+            self.error = verdict.map(|verdict| match verdict {
+                Verdict::Reply(reply) => self.local_reply(reply),
+                Verdict::Close | Verdict::Go | Verdict::Wait => ProxyError::ClientDisconnected,
             });
         }
-        if self.stop.is_some() { Poll::Ready(()) } else { Poll::Pending }
+        if self.error.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// The index of the filter that sees what goes this way as the `turn`-th one, from 0.
-    fn at(&self, way: Direction, turn: usize) -> usize {
-        match way {
-            Direction::Request => turn,
-            Direction::Response => self.links.len() - 1 - turn,
+    fn index_at(&self, direction: Direction, position: usize) -> usize {
+        match direction {
+            Direction::Request => position,
+            Direction::Response => self.entries.len() - 1 - position,
         }
     }
 
-    async fn head(&mut self, way: Direction, is_end: bool, deadline: &Deadline) -> Result<(), Refusal> {
-        for turn in 0..self.links.len() {
-            let at = self.at(way, turn);
-            if self.links[at].is_out {
+    async fn run_headers(
+        &mut self,
+        direction: Direction,
+        end_of_stream: bool,
+        deadline: &Deadline,
+    ) -> Result<(), ProxyError> {
+        for position in 0..self.entries.len() {
+            let index = self.index_at(direction, position);
+            if self.entries[index].is_bypassed {
                 continue;
             }
-            self.links[at].has_seen_request = true;
+            self.entries[index].has_seen_request = true;
             let count = {
-                let parts = self.view.parts();
-                match way {
-                    Direction::Request => view::count(&parts.request),
-                    Direction::Response => parts.response.as_ref().map_or(0, view::count),
+                let state = self.context.state();
+                match direction {
+                    Direction::Request => context::count(&state.request),
+                    Direction::Response => state.response.as_ref().map_or(0, context::count),
                 }
             };
-            let mut verdict = self.tell(at, |instance, id| instance.head(id, way, count, is_end))?;
+            let mut verdict =
+                self.invoke(index, |instance, id| instance.head(id, direction, count, end_of_stream))?;
             if verdict == Verdict::Wait {
-                let link = &self.links[at];
-                let decided = poll_fn(|cx| link.running.borrow_mut().poll(link.id, way, cx));
-                let decided = within(&self.worker, deadline, decided).await?;
-                verdict = self.judge(at, decided)?;
+                let entry = &self.entries[index];
+                let result = poll_fn(|cx| entry.instance.borrow_mut().poll(entry.id, direction, cx));
+                let result = with_deadline(&self.worker, deadline, result).await?;
+                verdict = self.apply_failure_policy(index, result)?;
             }
             match verdict {
                 Verdict::Go | Verdict::Wait => {}
-                Verdict::Reply(reply) => return Err(self.answer(reply)),
-                Verdict::Close => return Err(Refusal::Gone),
+                Verdict::Reply(reply) => return Err(self.local_reply(reply)),
+                Verdict::Close => return Err(ProxyError::ClientDisconnected),
             }
         }
         Ok(())
     }
 
     /// Tells a filter of something, and does what it asks for.
-    fn tell(
+    fn invoke(
         &mut self,
-        at: usize,
+        index: usize,
         event: impl FnOnce(&mut Instance, i32) -> Result<Verdict, Crash>,
-    ) -> Result<Verdict, Refusal> {
-        let link = &self.links[at];
-        let has_crashed = link.running.borrow().has_crashed();
-        let told = event(&mut link.running.borrow_mut(), link.id);
-        if told.is_ok() {
-            link.local.settle(&self.worker, &self.serving, &link.running);
-        } else if !has_crashed && let Err(crash) = &told {
-            link.local.fail(crash);
+    ) -> Result<Verdict, ProxyError> {
+        let entry = &self.entries[index];
+        let has_crashed = entry.instance.borrow().has_crashed();
+        let result = event(&mut entry.instance.borrow_mut(), entry.id);
+        if result.is_ok() {
+            entry.local.dispatch_pending(&self.worker, &self.worker_config, &entry.instance);
+        } else if !has_crashed && let Err(crash) = &result {
+            entry.local.record_failure(crash);
         }
-        self.judge(at, told)
+        self.apply_failure_policy(index, result)
     }
 
     /// Decides what a failure of a filter means for the exchange.
-    fn judge(&mut self, at: usize, told: Result<Verdict, Crash>) -> Result<Verdict, Refusal> {
-        let rejected = self.view.parts().rejected.take();
+    fn apply_failure_policy(
+        &mut self,
+        index: usize,
+        result: Result<Verdict, Crash>,
+    ) -> Result<Verdict, ProxyError> {
+        let rejected = self.context.state().rejected.take();
         if let Some(name) = rejected {
-            let local = &self.links[at].local;
-            local.fail(&Crash(format!("it set the header `{name}` to something that cannot be sent")));
-            may_go_on(local)?;
+            let local = &self.entries[index].local;
+            local.record_failure(&Crash(format!(
+                "it set the header `{name}` to something that cannot be sent"
+            )));
+            ensure_fail_open(local)?;
         }
-        told.or_else(|_crash| {
-            may_go_on(&self.links[at].local)?;
-            self.links[at].is_out = true;
+        result.or_else(|_crash| {
+            ensure_fail_open(&self.entries[index].local)?;
+            self.entries[index].is_bypassed = true;
             Ok(Verdict::Go)
         })
     }
 
     /// The answer that a filter gives itself.
-    fn answer(&self, reply: LocalReply) -> Refusal {
-        let reply = if is_grpc(&self.view.parts().request) { reply.into_grpc() } else { reply };
+    fn local_reply(&self, reply: LocalReply) -> ProxyError {
+        let reply = if is_grpc(&self.context.state().request) { reply.into_grpc() } else { reply };
         let LocalReply { status, fields, mut body, grpc_status: _ } = reply;
         let mut lines = Vec::new();
         let mut add = |name: &[u8], value: &[u8]| write_line(name, value.trim_ascii(), &mut lines);
-        let is_proper = |name: &[u8], value: &[u8]| {
+        let is_valid = |name: &[u8], value: &[u8]| {
             let name = http::HeaderName::from_bytes(name);
             name.is_ok_and(|name| is_editable(&name)) && http::HeaderValue::from_bytes(value).is_ok()
         };
         fields
             .iter()
-            .filter(|(name, value)| is_proper(name, value))
+            .filter(|(name, value)| is_valid(name, value))
             .for_each(|(name, value)| add(name, value));
         if is_bodiless(status) {
             body.clear();
@@ -354,117 +370,133 @@ impl Filtered {
         if !body.is_empty() && !fields.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"content-type")) {
             write_line(b"content-type", b"text/plain", &mut lines);
         }
-        Refusal::answer_with(Answer { status, fields: lines, body: body.into() })
+        ProxyError::from_response(LocalResponse { status, header_lines: lines, body: body.into() })
     }
 
     /// Takes bytes of a body through the filters, from the one at `from` in their order.
-    fn pass(&mut self, way: Direction, from: usize, mut bytes: Vec<u8>, end: End) -> Result<(), Refusal> {
-        for turn in from..self.links.len() {
+    fn run_body(
+        &mut self,
+        direction: Direction,
+        from: usize,
+        mut bytes: Vec<u8>,
+        next: NextPart,
+    ) -> Result<(), ProxyError> {
+        for position in from..self.entries.len() {
             // Without a callback there is no verdict, and what the next filter holds must stay held.
-            if bytes.is_empty() && end == End::More {
+            if bytes.is_empty() && next == NextPart::Data {
                 return Ok(());
             }
-            let at = self.at(way, turn);
-            if self.links[at].is_out || !self.links[at].running.borrow().reads_body(way) {
+            let index = self.index_at(direction, position);
+            if self.entries[index].is_bypassed || !self.entries[index].instance.borrow().reads_body(direction)
+            {
                 continue;
             }
             let mut verdict = Verdict::Go;
-            if !bytes.is_empty() || end == End::Nothing {
-                verdict =
-                    self.tell(at, |instance, id| instance.body(id, way, &bytes, end == End::Nothing))?;
+            if !bytes.is_empty() || next == NextPart::EndOfStream {
+                verdict = self.invoke(index, |instance, id| {
+                    instance.body(id, direction, &bytes, next == NextPart::EndOfStream)
+                })?;
             }
-            if end == End::Trailers
+            if next == NextPart::Trailers
                 && matches!(verdict, Verdict::Go | Verdict::Wait)
-                && !self.links[at].is_out
+                && !self.entries[index].is_bypassed
             {
-                let count = self.view.parts().trailers[way as usize].len();
-                verdict = self.tell(at, |instance, id| instance.trailers(id, way, count))?;
+                let count = self.context.state().trailers[direction as usize].len();
+                verdict = self.invoke(index, |instance, id| instance.trailers(id, direction, count))?;
             }
-            let link = &mut self.links[at];
-            let mut instance = link.running.borrow_mut();
+            let entry = &mut self.entries[index];
+            let mut instance = entry.instance.borrow_mut();
             match verdict {
                 Verdict::Go => {
                     bytes.clear();
-                    instance.take_body(link.id, way, &mut bytes);
-                    link.holds[way as usize] = None;
+                    instance.take_body(entry.id, direction, &mut bytes);
+                    entry.paused[direction as usize] = None;
                 }
                 Verdict::Wait => {
-                    let held = instance.buffered_len(link.id, way);
-                    link.holds[way as usize] = Some(end);
-                    return if held > HELD_BYTES_MAX { Err(Refusal::TooLarge) } else { Ok(()) };
+                    let buffered = instance.buffered_len(entry.id, direction);
+                    entry.paused[direction as usize] = Some(next);
+                    return if buffered > BUFFERED_BYTES_MAX {
+                        Err(ProxyError::BodyTooLarge)
+                    } else {
+                        Ok(())
+                    };
                 }
                 Verdict::Reply(reply) => {
                     drop(instance);
-                    return Err(self.answer(reply));
+                    return Err(self.local_reply(reply));
                 }
-                Verdict::Close => return Err(Refusal::Gone),
+                Verdict::Close => return Err(ProxyError::ClientDisconnected),
             }
         }
-        let body = &mut self.bodies[way as usize];
-        if let Some(left) = &mut body.left {
-            let fits = left.checked_sub(bytes.len() as u64).filter(|left| end == End::More || *left == 0);
-            let Some(now) = fits else {
+        let body = &mut self.bodies[direction as usize];
+        if let Some(remaining) = &mut body.remaining {
+            let checked = remaining
+                .checked_sub(bytes.len() as u64)
+                .filter(|remaining| next == NextPart::Data || *remaining == 0);
+            let Some(new_remaining) = checked else {
                 tracing::warn!(
-                    app = %self.serving.local.generation.config.app,
+                    app = %self.worker_config.local.generation.config.app,
                     "a filter has produced a body whose length is not its `content-length`"
                 );
-                return Err(Refusal::Filter);
+                return Err(ProxyError::FilterFailed);
             };
-            *left = now;
+            *remaining = new_remaining;
         }
-        body.passed.append(&mut bytes);
-        if end != End::More {
-            body.is_whole = true;
-            body.trailers = lines_of(&self.view.parts().trailers[way as usize]);
+        body.output.append(&mut bytes);
+        if next != NextPart::Data {
+            body.is_complete = true;
+            body.trailers = write_header_lines(&self.context.state().trailers[direction as usize]);
         }
         Ok(())
     }
 
     /// Lets go on what filters have held back and hold no longer.
-    fn release(&mut self, way: Direction, cx: &Context<'_>) -> Result<(), Refusal> {
-        for turn in (0..self.links.len()).rev() {
-            let at = self.at(way, turn);
-            let Some(end) = self.links[at].holds[way as usize] else { continue };
-            let link = &self.links[at];
-            let Poll::Ready(decided) = link.running.borrow_mut().poll(link.id, way, cx) else { continue };
-            match self.judge(at, decided)? {
+    fn resume(&mut self, direction: Direction, cx: &Context<'_>) -> Result<(), ProxyError> {
+        for position in (0..self.entries.len()).rev() {
+            let index = self.index_at(direction, position);
+            let Some(next) = self.entries[index].paused[direction as usize] else { continue };
+            let entry = &self.entries[index];
+            let Poll::Ready(result) = entry.instance.borrow_mut().poll(entry.id, direction, cx) else {
+                continue;
+            };
+            match self.apply_failure_policy(index, result)? {
                 Verdict::Go => {
                     let mut bytes = Vec::new();
-                    let link = &mut self.links[at];
-                    link.holds[way as usize] = None;
-                    link.running.borrow_mut().take_body(link.id, way, &mut bytes);
-                    self.pass(way, turn + 1, bytes, end)?;
+                    let entry = &mut self.entries[index];
+                    entry.paused[direction as usize] = None;
+                    entry.instance.borrow_mut().take_body(entry.id, direction, &mut bytes);
+                    self.run_body(direction, position + 1, bytes, next)?;
                 }
                 Verdict::Wait => {}
-                Verdict::Reply(reply) => return Err(self.answer(reply)),
-                Verdict::Close => return Err(Refusal::Gone),
+                Verdict::Reply(reply) => return Err(self.local_reply(reply)),
+                Verdict::Close => return Err(ProxyError::ClientDisconnected),
             }
         }
         Ok(())
     }
 
-    /// Ready once there are bytes that have passed all filters, as [`Source::poll_bytes`]. `source`: where the body comes from.
-    pub(super) fn poll<S: Source + ?Sized>(
+    /// Ready once there are bytes that have passed all filters, as [`BodySource::poll_bytes`]. `source`: where the body comes from.
+    pub(super) fn poll_body<S: BodySource + ?Sized>(
         &mut self,
-        way: Direction,
+        direction: Direction,
         cx: &mut Context<'_>,
         source: &mut S,
     ) -> Poll<Result<(), BodyError>> {
         loop {
-            let body = &mut self.bodies[way as usize];
-            if body.used < body.passed.len() || body.is_whole {
+            let body = &mut self.bodies[direction as usize];
+            if body.consumed < body.output.len() || body.is_complete {
                 return Poll::Ready(Ok(()));
             }
-            body.passed.clear();
-            body.used = 0;
-            if self.stop.is_some() {
+            body.output.clear();
+            body.consumed = 0;
+            if self.error.is_some() {
                 return Poll::Ready(Err(BodyError::Filter));
             }
-            let has_ended = body.has_ended;
-            let mut moved = self.release(way, cx);
-            let body = &self.bodies[way as usize];
-            if moved.is_ok() && body.passed.is_empty() && !body.is_whole {
-                if has_ended {
+            let input_ended = body.input_ended;
+            let mut result = self.resume(direction, cx);
+            let body = &self.bodies[direction as usize];
+            if result.is_ok() && body.output.is_empty() && !body.is_complete {
+                if input_ended {
                     return Poll::Pending;
                 }
                 match source.poll_bytes(cx) {
@@ -474,56 +506,57 @@ impl Filtered {
                 }
                 let bytes = source.bytes().to_vec();
                 source.consume(bytes.len());
-                self.view.parts().body_bytes[way as usize] += bytes.len() as u64;
-                let end = match source.is_end() {
-                    false => End::More,
-                    true if source.trailers().is_empty() => End::Nothing,
+                self.context.state().body_bytes[direction as usize] += bytes.len() as u64;
+                let next = match source.is_end() {
+                    false => NextPart::Data,
+                    true if source.trailers().is_empty() => NextPart::EndOfStream,
                     true => {
-                        self.view.parts().trailers[way as usize] = pairs_of(source.trailers());
-                        End::Trailers
+                        self.context.state().trailers[direction as usize] =
+                            parse_header_lines(source.trailers());
+                        NextPart::Trailers
                     }
                 };
-                self.bodies[way as usize].has_ended = end != End::More;
-                moved = self.pass(way, 0, bytes, end);
+                self.bodies[direction as usize].input_ended = next != NextPart::Data;
+                result = self.run_body(direction, 0, bytes, next);
             }
-            if let Err(refusal) = moved {
-                self.stop = Some(refusal);
+            if let Err(proxy_error) = result {
+                self.error = Some(proxy_error);
             }
         }
     }
 }
 
-impl Filtered {
-    pub(super) fn bytes(&self, way: Direction) -> &[u8] {
-        let body = &self.bodies[way as usize];
-        &body.passed[body.used..]
+impl FilterChain {
+    pub(super) fn bytes(&self, direction: Direction) -> &[u8] {
+        let body = &self.bodies[direction as usize];
+        &body.output[body.consumed..]
     }
 
-    pub(super) fn consume(&mut self, way: Direction, n: usize) {
-        self.bodies[way as usize].used += n;
+    pub(super) fn consume(&mut self, direction: Direction, n: usize) {
+        self.bodies[direction as usize].consumed += n;
     }
 
-    pub(super) fn is_end(&self, way: Direction) -> bool {
-        self.bodies[way as usize].is_whole
+    pub(super) fn is_end(&self, direction: Direction) -> bool {
+        self.bodies[direction as usize].is_complete
     }
 
-    pub(super) fn trailers(&self, way: Direction) -> &[u8] {
-        &self.bodies[way as usize].trailers
+    pub(super) fn trailers(&self, direction: Direction) -> &[u8] {
+        &self.bodies[direction as usize].trailers
     }
 }
 
 /// Waits for a filter until the deadline of the request.
-async fn within<T>(
+async fn with_deadline<T>(
     worker: &Worker,
     deadline: &Deadline,
     future: impl Future<Output = T>,
-) -> Result<T, Refusal> {
+) -> Result<T, ProxyError> {
     let mut future = pin!(future);
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Ok(output)),
         Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expired| match expired {
-            Expired::Deadline => Err(Refusal::ResponseTimeout),
-            Expired::Cut => Err(Refusal::Cut),
+            Expiry::Deadline => Err(ProxyError::ResponseTimeout),
+            Expiry::Aborted => Err(ProxyError::Aborted),
         }),
     })
     .await
@@ -532,15 +565,15 @@ async fn within<T>(
 /// Makes the framing headers of a request agree with the `content-length` that the filters have left, and returns the framing
 /// towards the target. `may_change`: a filter can change the body.
 fn frame_request(request: &mut Head, received: Framing, may_change: bool) -> Framing {
-    let announced = request.facts().length;
-    if received == Framing::Length(0) || !may_change || view::content_length(request) == announced {
-        view::set_content_length(request, announced);
+    let announced = request.framing().content_length;
+    if received == Framing::Length(0) || !may_change || context::content_length(request) == announced {
+        context::set_content_length(request, announced);
         return received;
     }
     // With a length of 0 the client's body would not be read at all, so that one is sent chunked too.
-    let length = view::content_length(request).filter(|length| *length > 0);
-    view::set_content_length(request, length);
-    request.retain(|field| field.tag != Tag::TransferEncoding);
+    let length = context::content_length(request).filter(|length| *length > 0);
+    context::set_content_length(request, length);
+    request.retain(|field| field.kind != KnownHeader::TransferEncoding);
     if length.is_none() {
         request.add("Transfer-Encoding", &[b"chunked"]);
     }
@@ -548,53 +581,53 @@ fn frame_request(request: &mut Head, received: Framing, may_change: bool) -> Fra
 }
 
 /// Whether exchanges go on without a filter that has failed.
-fn may_go_on(local: &LocalFilter) -> Result<(), Refusal> {
+fn ensure_fail_open(local: &LocalFilter) -> Result<(), ProxyError> {
     match local.filter.config.failure {
-        FilterFailure::Closed => Err(Refusal::Filter),
+        FilterFailure::Closed => Err(ProxyError::FilterFailed),
         FilterFailure::Open => Ok(()),
     }
 }
 
-impl Drop for Filtered {
+impl Drop for FilterChain {
     fn drop(&mut self) {
-        for link in &self.links {
-            if link.running.borrow().has_crashed() {
+        for entry in &self.entries {
+            if entry.instance.borrow().has_crashed() {
                 continue;
             }
-            let closed = link.running.borrow_mut().close(link.id);
+            let closed = entry.instance.borrow_mut().close(entry.id);
             match closed {
-                Ok(()) => link.local.settle(&self.worker, &self.serving, &link.running),
-                Err(crash) => link.local.fail(&crash),
+                Ok(()) => entry.local.dispatch_pending(&self.worker, &self.worker_config, &entry.instance),
+                Err(crash) => entry.local.record_failure(&crash),
             }
         }
     }
 }
 
 /// A body that goes through the filters of its exchange.
-pub(super) struct Sifted<'a, S: ?Sized> {
+pub(super) struct FilteredBody<'a, S: ?Sized> {
     pub(super) source: &'a mut S,
-    pub(super) filtered: &'a mut Filtered,
-    pub(super) way: Direction,
+    pub(super) chain: &'a mut FilterChain,
+    pub(super) direction: Direction,
 }
 
-impl<S: Source + ?Sized> Source for Sifted<'_, S> {
+impl<S: BodySource + ?Sized> BodySource for FilteredBody<'_, S> {
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        self.filtered.poll(self.way, cx, self.source)
+        self.chain.poll_body(self.direction, cx, self.source)
     }
 
     fn bytes(&self) -> &[u8] {
-        self.filtered.bytes(self.way)
+        self.chain.bytes(self.direction)
     }
 
     fn consume(&mut self, n: usize) {
-        self.filtered.consume(self.way, n);
+        self.chain.consume(self.direction, n);
     }
 
     fn is_end(&self) -> bool {
-        self.filtered.is_end(self.way)
+        self.chain.is_end(self.direction)
     }
 
     fn trailers(&self) -> &[u8] {
-        self.filtered.trailers(self.way)
+        self.chain.trailers(self.direction)
     }
 }

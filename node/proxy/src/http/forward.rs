@@ -1,7 +1,7 @@
-//! The request pipeline of HTTP/1, HTTP/2 and HTTP/3: [`exchange`] lists its phases, and `docs/pipeline.md` describes them.
+//! The request pipeline of HTTP/1, HTTP/2 and HTTP/3: [`serve_request`] lists its phases, and `docs/pipeline.md` describes them.
 //!
 //! The task of the connection drives both directions. Nothing is allocated for a request: the worker lends what is
-//! needed as [`Parts`].
+//! needed as [`RequestBuffers`].
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
@@ -9,90 +9,100 @@ use tokio::time::Instant;
 
 use self::{
     admit::{
-        Destination, Routed, authorize, client_certificate, limit_rate, match_route, normalize, parse,
+        Destination, RoutedRequest, authorize, client_certificate, limit_rate, match_route, normalize, parse,
         proxy_headers, request_filters, rewrite,
     },
-    asking::Asking,
-    respond::{Behind, refuse, response_filters, response_headers, stream, switch},
+    downstream::DownstreamBody,
+    respond::{
+        ResponseKind, response_filters, response_headers, send_local_response, stream_body, switch_protocols,
+    },
 };
 use super::{
-    ask::{Answered, Owner, Question, ask},
-    body::{Arriving, Encode, Framing, Incoming, Outgoing},
-    connection::{Client, Close, Connection},
-    deadline::Awaited,
-    filter::Filtered,
-    guard::Fields,
+    auth::HeaderMutations,
+    body::{BodyDecoder, BodyEncoding, BodyReader, Framing, MessageWriter},
+    connection::{CloseAction, Connection, Downstream},
+    deadline::TimeoutKind,
+    error::ProxyError,
+    filter::FilterChain,
     head::Head,
-    hedge::hedged,
-    layered::Layered,
-    mirror::Copy,
+    hedge::send_hedged,
+    middleware::MiddlewareCall,
+    mirror::MirrorRequest,
     path::OriginalPath,
-    refusal::Refusal,
-    route::{PoolCookie, Treatment},
-    turn,
+    pending_queue,
+    route::{PoolCookie, RouteFilters},
+    upstream::{ConnectionOwner, UpstreamRequest, UpstreamResponse, send_upstream},
 };
 use crate::{
     config::ContentCoding,
-    log::Draft,
-    metrics::AppCells,
-    serving::generation::{LocalServing, Pin},
-    upstream::room::Berth,
+    generation::state::{GenerationGuard, WorkerConfig},
+    log::RecordBuilder,
+    metrics::AppMetrics,
+    upstream::concurrency_limit::Permit,
     worker::{Worker, buffers::Recycle},
 };
 
 mod admit;
-mod asking;
+mod downstream;
 mod respond;
 
 /// The buffers and heads that one request needs. The worker lends them for as long as the request lasts.
 #[derive(Default)]
-pub(crate) struct Parts {
+pub(crate) struct RequestBuffers {
     pub(crate) request: Head,
     pub(super) response: Head,
     /// The body of the request as it comes from the client.
-    pub(super) upload: Incoming,
+    pub(super) upload: BodyDecoder,
     /// The request as it goes to the endpoint.
-    pub(super) up: Outgoing,
+    pub(super) request_writer: MessageWriter,
     /// The body of the response as it comes from the endpoint.
-    pub(super) download: Incoming,
+    pub(super) download: BodyDecoder,
     /// The response as it goes to the client.
-    down: Outgoing,
+    response_writer: MessageWriter,
     /// Fields for the response, set by a service that was asked whether the request may pass.
-    pub(super) granted: Fields,
+    pub(super) auth_headers: HeaderMutations,
 }
 
-impl Recycle for Parts {
+impl Recycle for RequestBuffers {
     fn recycle(&mut self) {
-        let Parts { request, response, upload, up, download, down, granted } = self;
+        let RequestBuffers {
+            request,
+            response,
+            upload,
+            request_writer,
+            download,
+            response_writer,
+            auth_headers,
+        } = self;
         request.recycle();
         response.recycle();
         upload.recycle();
-        up.recycle();
+        request_writer.recycle();
         download.recycle();
-        down.recycle();
-        granted.clear();
+        response_writer.recycle();
+        auth_headers.clear();
     }
 }
 
 /// The next step for the client's connection after a request.
-pub(crate) enum Then {
+pub(crate) enum KeepAlive {
     /// The connection carries another request.
-    Next,
-    Close(Close),
+    Reuse,
+    Close(CloseAction),
 }
 
 /// A request from its head to the end of its response. Dropping it counts the request.
 struct Exchange {
-    serving: Rc<LocalServing>,
+    worker_config: Rc<WorkerConfig>,
     /// Keeps the generation that serves the request alive.
-    pin: Option<Pin>,
+    generation_guard: Option<GenerationGuard>,
     /// The berth of the request among those the app may have in flight; `None` where the app sets no limit.
-    berth: Option<Berth>,
+    permit: Option<Permit>,
     start: Instant,
     /// Time from the start to the head of the response; `None` before that.
     first_byte: Option<Duration>,
     /// Time from the start to the end of the response, if it is known without reading the clock once more.
-    whole: Option<Duration>,
+    total_time: Option<Duration>,
     /// The index of the route that took the request, in file order.
     route: Option<usize>,
     /// The client's spelling of the path, if it is not the normalised one and is safe to send to the target.
@@ -102,100 +112,102 @@ struct Exchange {
     /// The status that is counted for the request.
     status: u16,
     /// Whether this is the last request that the connection may carry.
-    is_over: bool,
+    max_requests_reached: bool,
     /// Whether the client said that this is its last request.
-    is_last: bool,
+    close_requested: bool,
     /// Whether the method is HEAD.
     is_head: bool,
     /// Whether the client asks to change the protocol.
-    upgrade: bool,
+    is_upgrade: bool,
     /// Whether the request is a CONNECT that a route may take.
-    connect: bool,
+    is_connect: bool,
     /// The coding that the client prefers, if the app compresses.
-    wanted: Option<ContentCoding>,
+    accept_encoding: Option<ContentCoding>,
     /// The port where the client can go on in HTTP/3, as it reaches it; `None`: nowhere.
-    http3: Option<u16>,
+    http3_port: Option<u16>,
     /// The filters of the app on their way with the request; `None`: there are none.
-    filtered: Option<Box<Filtered>>,
+    filter_chain: Option<Box<FilterChain>>,
     /// Whether a filter may change the length of the response.
-    is_resized: bool,
+    length_may_change: bool,
     /// The record of the request for the log; `None`: nobody wants one.
-    draft: Option<Box<Draft>>,
+    log_record: Option<Box<RecordBuilder>>,
 }
 
 impl Exchange {
-    fn new<C: Client>(connection: &mut Connection<C>, serving: Rc<LocalServing>) -> Exchange {
-        let local = &serving.local;
-        let pin = local.pins.pin();
-        local.cells.in_flight.up();
-        connection.deadline.timer.uses(pin.generation());
-        connection.deadline.bound(connection.worker.clock.after(local.generation.config.timeouts.request));
-        let is_over = connection.next_request();
-        if is_over {
-            connection.worker.limits.requests_per_connection.one();
+    fn new<C: Downstream>(connection: &mut Connection<C>, worker_config: Rc<WorkerConfig>) -> Exchange {
+        let local = &worker_config.local;
+        let generation_guard = local.users.acquire();
+        local.metrics.in_flight.inc();
+        connection.deadline.timer.set_generation(generation_guard.generation());
+        connection
+            .deadline
+            .set_hard_deadline(connection.worker.clock.after(local.generation.config.timeouts.request));
+        let max_requests_reached = connection.count_request();
+        if max_requests_reached {
+            connection.worker.limit_metrics.requests_per_connection.inc();
         }
         Exchange {
-            pin: Some(pin),
-            berth: None,
+            generation_guard: Some(generation_guard),
+            permit: None,
             start: Instant::now(),
             first_byte: None,
-            whole: None,
+            total_time: None,
             route: None,
             original_path: None,
             pool_cookie: None,
             // The status that is counted if the client goes away before it is answered, as in nginx.
             status: 499,
-            is_over,
-            is_last: false,
+            max_requests_reached,
+            close_requested: false,
             is_head: false,
-            upgrade: false,
-            connect: false,
-            wanted: None,
-            http3: None,
-            filtered: None,
-            is_resized: false,
-            draft: None,
-            serving,
+            is_upgrade: false,
+            is_connect: false,
+            accept_encoding: None,
+            http3_port: None,
+            filter_chain: None,
+            length_may_change: false,
+            log_record: None,
+            worker_config,
         }
     }
 
-    fn cells(&self) -> &AppCells {
-        &self.serving.local.cells
+    fn metrics(&self) -> &AppMetrics {
+        &self.worker_config.local.metrics
     }
 
     /// Whether the app has anything that may check credentials.
     fn checks_credentials(&self) -> bool {
-        let local = &self.serving.local;
-        local.generation.guards.is_some() || !local.filters.is_empty() || local.layers.is_some()
+        let local = &self.worker_config.local;
+        local.generation.auth.is_some() || !local.filters.is_empty() || local.layers.is_some()
     }
 
     /// Whether this response turns the connection into a tunnel.
     fn is_tunnel(&self, response: &Head) -> bool {
-        response.status() == 101 || self.connect && matches!(response.status(), 200..300)
+        response.status() == 101 || self.is_connect && matches!(response.status(), 200..300)
     }
 
-    fn sets_coding(&self) -> bool {
-        self.treatment().is_some_and(|treatment| treatment.response.touches("content-encoding"))
+    fn sets_content_encoding(&self) -> bool {
+        self.route_filters().is_some_and(|route_filters| route_filters.response.modifies("content-encoding"))
     }
 
     /// Everything that the route does besides forwarding; `None` for most routes.
-    fn treatment(&self) -> Option<&Treatment> {
-        self.route.and_then(|index| self.serving.local.generation.router.treatment(index))
+    fn route_filters(&self) -> Option<&RouteFilters> {
+        self.route.and_then(|index| self.worker_config.local.generation.router.route_filters(index))
     }
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        let cells = &self.serving.local.cells;
-        cells.in_flight.down();
-        let took = self.whole.unwrap_or_else(|| self.start.elapsed());
-        cells.request_duration.record(took);
-        if let Some(tally) = &self.serving.tally {
-            tally.request(self.status, took);
+        let metrics = &self.worker_config.local.metrics;
+        metrics.in_flight.dec();
+        let elapsed_time = self.total_time.unwrap_or_else(|| self.start.elapsed());
+        metrics.request_duration.record(elapsed_time);
+        if let Some(stats) = &self.worker_config.stats {
+            stats.record_request(self.status, elapsed_time);
         }
-        self.serving.cells.request(self.route, self.status, took);
-        if let Some(draft) = self.draft.take() {
-            draft.end_request(self.status, self.route, took, self.first_byte, self.start);
+        self.worker_config.port_metrics.record_request(self.route, self.status, elapsed_time);
+        if let Some(log_record) = self.log_record.take() {
+            log_record.finish_request(self.status, self.route, elapsed_time, self.first_byte, self.start);
         }
     }
 }
@@ -204,55 +216,63 @@ impl Drop for Exchange {
 ///
 /// A phase that returns `Err` ends the request with a local response. Phases that few apps use are boxed, so that they
 /// do not enlarge every connection's task.
-pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &mut Parts) -> Then {
-    let serving = match connection.choose(&parts.request) {
-        Ok(serving) => serving,
-        Err(close) => return Then::Close(close),
+pub(crate) async fn serve_request<C: Downstream>(
+    connection: &mut Connection<C>,
+    bufs: &mut RequestBuffers,
+) -> KeepAlive {
+    let worker_config = match connection.select_app(&bufs.request) {
+        Ok(worker_config) => worker_config,
+        Err(close) => return KeepAlive::Close(close),
     };
-    let exchange = &mut Exchange::new(connection, serving);
-    let outcome = C::lodge(async {
+    let exchange = &mut Exchange::new(connection, worker_config);
+    let outcome = C::maybe_box(async {
         // Parse.
-        let parsed = parse(connection, exchange, parts)?;
+        let parsed = parse(connection, exchange, bufs)?;
         // Normalise.
-        let path = normalize(exchange, &mut parts.request);
+        let path = normalize(exchange, &mut bufs.request);
         // Match route.
-        let mut destination = match_route(connection, exchange, &mut parts.request, parsed, path)?;
+        let mut destination = match_route(connection, exchange, &mut bufs.request, parsed, path)?;
         // Access.
-        client_certificate(connection, exchange, &mut parts.request);
-        limit_rate(connection, exchange, &parts.request)?;
+        client_certificate(connection, exchange, &mut bufs.request);
+        limit_rate(connection, exchange, &bufs.request)?;
         if exchange.checks_credentials() {
-            Box::pin(authorize(connection, exchange, parts)).await?;
+            Box::pin(authorize(connection, exchange, bufs)).await?;
         }
         // Filters, which see the forwarded headers and the request id.
-        proxy_headers(connection, exchange, &mut parts.request, &mut destination)?;
-        if !exchange.serving.local.filters.is_empty() {
-            Box::pin(request_filters(connection, exchange, &mut parts.request, &mut destination)).await?;
+        proxy_headers(connection, exchange, &mut bufs.request, &mut destination)?;
+        if !exchange.worker_config.local.filters.is_empty() {
+            Box::pin(request_filters(connection, exchange, &mut bufs.request, &mut destination)).await?;
         }
         let routed = match destination {
             Destination::Upstream(routed) => routed,
             Destination::Local(response) => return Err(response),
         };
         // Rewrite.
-        rewrite(connection, exchange, &mut parts.request)?;
+        rewrite(connection, exchange, &mut bufs.request)?;
         // Upstream.
-        let (answered, layered) = upstream(connection, exchange, parts, routed).await?;
-        if exchange.is_tunnel(&parts.response) {
-            return switch(connection, exchange, parts, answered).await.map(Behind::Tunnel);
+        let (upstream_response, layered) = forward_upstream(connection, exchange, bufs, routed).await?;
+        if exchange.is_tunnel(&bufs.response) {
+            return switch_protocols(connection, exchange, bufs, upstream_response)
+                .await
+                .map(ResponseKind::Tunnel);
         }
         // Response filters.
-        if layered.is_some() || exchange.filtered.is_some() {
-            Box::pin(response_filters(connection, exchange, &mut parts.response, &answered, layered)).await?;
+        if layered.is_some() || exchange.filter_chain.is_some() {
+            Box::pin(response_filters(connection, exchange, &mut bufs.response, &upstream_response, layered))
+                .await?;
         }
         // Response headers.
-        response_headers(connection, exchange, parts, answered)
+        response_headers(connection, exchange, bufs, upstream_response)
     })
     .await;
     match outcome {
         // Compress, while the body is streamed.
-        Ok(Behind::Body(answered, reused)) => stream(connection, exchange, parts, answered, reused).await,
-        Ok(Behind::Tunnel(then)) => then,
+        Ok(ResponseKind::Body(upstream_response, plan)) => {
+            stream_body(connection, exchange, bufs, upstream_response, plan).await
+        }
+        Ok(ResponseKind::Tunnel(keep_alive)) => keep_alive,
         // A local response also passes the filters that have seen its request.
-        Err(refusal) => refuse(connection, exchange, parts, refusal).await,
+        Err(error) => send_local_response(connection, exchange, bufs, error).await,
     }
     // Log: dropping the exchange counts and records it, also if the task is cancelled.
 }
@@ -260,112 +280,130 @@ pub(crate) async fn exchange<C: Client>(connection: &mut Connection<C>, parts: &
 /// Sends the request through the layers and the signer to a target, and receives the response head. Also returns the
 /// layers, which wait for that head.
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
-fn upstream<C: Client>(
+fn forward_upstream<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-    routed: Routed,
-) -> impl Future<Output = Result<(Answered, Option<Layered>), Refusal>> {
+    bufs: &mut RequestBuffers,
+    routed: RoutedRequest,
+) -> impl Future<Output = Result<(UpstreamResponse, Option<MiddlewareCall>), ProxyError>> {
     async move {
-        let serving = Rc::clone(&exchange.serving);
+        let worker_config = Rc::clone(&exchange.worker_config);
         let worker = Rc::clone(&connection.worker);
-        let Connection { io, held, deadline, seen, private, .. } = connection;
-        let Parts { request, response, upload, up, down, .. } = parts;
+        let Connection { io, read_buf, deadline, client_info, private_conns, .. } = connection;
+        let RequestBuffers { request, response, upload, request_writer, response_writer, .. } = bufs;
         let has_body = routed.body != Framing::Length(0);
-        let layered = match &serving.local.layers {
+        let layered = match &worker_config.local.layers {
             None => None,
             Some(stack) => {
-                let patience = serving.local.generation.config.timeouts.response_header;
-                deadline.enter(&worker.clock, Awaited::Upstream, patience);
-                Some(Box::pin(Layered::begin(stack, request, seen, deadline, &worker.clock)).await?)
+                let timeout = worker_config.local.generation.config.timeouts.response_header;
+                deadline.start(&worker.clock, TimeoutKind::Upstream, timeout);
+                Some(
+                    Box::pin(MiddlewareCall::on_request(
+                        stack,
+                        request,
+                        client_info,
+                        deadline,
+                        &worker.clock,
+                    ))
+                    .await?,
+                )
             }
         };
         // All decisions on the path are made. The signature must cover what the target receives.
         if let Some(original) = exchange.original_path.take_if(|path| path.normalized == request.path()) {
             request.set_path_before_query(&original.sent);
         }
-        if let Some(guards) = &serving.local.generation.guards {
-            guards.sign(seen, request)?;
+        if let Some(auth) = &worker_config.local.generation.auth {
+            auth.sign(client_info, request)?;
         }
         if has_body {
             upload.protect_trailers(request.protected_names());
         }
-        write_request(request, up, routed.body);
-        let mut copy = copy_of(exchange, &worker, request, routed.body);
-        let mut front = Asking {
-            body: Arriving {
-                from: io,
-                held,
-                body: upload,
+        write_request(request, request_writer, routed.body);
+        let mut mirror_request = start_mirror(exchange, &worker, request, routed.body);
+        let mut source = DownstreamBody {
+            body: BodyReader {
+                io: io,
+                read_buf,
+                decoder: upload,
                 buffers: &worker.buffers,
-                received: &serving.local.cells.received_client,
+                received: &worker_config.local.metrics.received_client,
             },
-            down,
-            sent: &serving.local.cells.sent_client,
+            response_writer,
+            sent: &worker_config.local.metrics.sent_client,
             is_http10: request.is_http10(),
-            copy: copy.as_mut(),
-            filtered: exchange.filtered.as_deref_mut(),
+            mirror: mirror_request.as_mut(),
+            filter_chain: exchange.filter_chain.as_deref_mut(),
         };
-        if let Some(draft) = &exchange.draft {
-            draft.trail.choose();
+        if let Some(log_record) = &exchange.log_record {
+            log_record.attempt_log.start_selection();
         }
-        if let Some(room) = &serving.local.generation.room {
-            exchange.berth = turn::in_app(&worker, &serving, room, deadline, &mut front).await?;
+        if let Some(limits) = &worker_config.local.generation.concurrency_limits {
+            exchange.permit =
+                pending_queue::acquire_app_permit(&worker, &worker_config, limits, deadline, &mut source)
+                    .await?;
         }
-        let question = Question {
+        let req = UpstreamRequest {
             pool: routed.pool,
-            key: routed.key,
+            hash_key: routed.hash_key,
             request,
-            up,
+            request_writer,
             response,
             has_body,
-            may_repeat: routed.may_repeat,
+            is_replayable: routed.is_replayable,
             is_idempotent: routed.is_idempotent,
-            expects: routed.expects,
-            met: None,
-            trail: exchange.draft.as_deref().map(|draft| &draft.trail),
-            owner: Some(Owner { connections: private, address: &seen.ip }),
+            expects_continue: routed.expects_continue,
+            tried: None,
+            attempt_log: exchange.log_record.as_deref().map(|log_record| &log_record.attempt_log),
+            owner: Some(ConnectionOwner { connections: private_conns, address: &client_info.ip }),
         };
-        let hedge = serving.local.generation.config.retry.hedge.as_ref().filter(|_| question.may_repeat);
-        let result = match hedge.filter(|_| !exchange.upgrade) {
-            None => ask(&worker, &serving, deadline, question, &mut front).await,
-            Some(hedge) => Box::pin(hedged(&worker, &serving, deadline, question, hedge, &mut front)).await,
+        let hedge = worker_config.local.generation.config.retry.hedge.as_ref().filter(|_| req.is_replayable);
+        let result = match hedge.filter(|_| !exchange.is_upgrade) {
+            None => send_upstream(&worker, &worker_config, deadline, req, &mut source).await,
+            Some(hedge) => {
+                Box::pin(send_hedged(&worker, &worker_config, deadline, req, hedge, &mut source)).await
+            }
         };
-        serving.local.cells.request_bytes.add(upload.bytes());
-        if let Some(copy) = copy {
-            copy.send(upload.is_done());
+        worker_config.local.metrics.request_bytes.add(upload.bytes());
+        if let Some(mirror_request) = mirror_request {
+            mirror_request.send(upload.is_done());
         }
-        let answered = match (result, &mut exchange.filtered) {
-            (Err(refusal), Some(filtered)) => return Err(filtered.take_stop().unwrap_or(refusal)),
+        let upstream_response = match (result, &mut exchange.filter_chain) {
+            (Err(error), Some(chain)) => return Err(chain.take_error().unwrap_or(error)),
             (result, _) => result?,
         };
-        if let Some(draft) = &exchange.draft {
-            draft.trail.reached(&answered.in_flight.0.address);
+        if let Some(log_record) = &exchange.log_record {
+            log_record.attempt_log.set_last_target(&upstream_response.in_flight.0.address);
         }
         if let Some(cookie) = &exchange.pool_cookie {
             cookie.add_to(response);
         }
-        Ok((answered, layered))
+        Ok((upstream_response, layered))
     }
 }
 
-fn write_request(request: &Head, up: &mut Outgoing, body: Framing) {
-    up.reset();
+fn write_request(request: &Head, writer: &mut MessageWriter, body: Framing) {
+    writer.reset();
     let has_length = matches!(body, Framing::Length(_));
-    let out = up.begin(if has_length { Encode::Plain } else { Encode::Chunked });
+    let out = writer.begin(if has_length { BodyEncoding::Plain } else { BodyEncoding::Chunked });
     request.write_request_line(out);
-    request.write_fields(out);
+    request.write_headers(out);
     out.extend_from_slice(b"\r\n");
 }
 
 /// The copy of a request for a mirror that waits for the body. One without a body is sent at once.
-fn copy_of(exchange: &Exchange, worker: &Rc<Worker>, request: &Head, body: Framing) -> Option<Copy> {
-    let mirror = exchange.treatment().and_then(|treatment| treatment.mirror.as_ref());
-    let mirror = mirror.filter(|_| !exchange.upgrade)?;
-    let copy = Copy::begin(mirror, worker, &exchange.serving, request, body)?;
+fn start_mirror(
+    exchange: &Exchange,
+    worker: &Rc<Worker>,
+    request: &Head,
+    body: Framing,
+) -> Option<MirrorRequest> {
+    let mirror = exchange.route_filters().and_then(|route_filters| route_filters.mirror.as_ref());
+    let mirror = mirror.filter(|_| !exchange.is_upgrade)?;
+    let mirror_request = MirrorRequest::start(mirror, worker, &exchange.worker_config, request, body)?;
     if body == Framing::Length(0) {
-        copy.send(true);
+        mirror_request.send(true);
         return None;
     }
-    Some(copy)
+    Some(mirror_request)
 }

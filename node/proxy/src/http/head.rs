@@ -11,19 +11,19 @@ use memchr::memchr;
 
 use crate::{
     byte_set::ByteSet,
-    worker::buffers::{Recycle, emptied},
+    worker::buffers::{Recycle, take_cleared},
 };
 
-pub(crate) mod lines;
-pub(crate) mod list;
+pub(crate) mod builder;
+pub(crate) mod header_lines;
+pub(crate) mod header_list;
 pub(crate) mod protected;
-pub(crate) mod reading;
 pub(crate) mod response;
 
 /// Longest request line, in bytes. RFC 9112 §3 asks for at least 8,000.
 pub(crate) const REQUEST_LINE_MAX: usize = 16 * 1024;
 /// Most fields in one head.
-pub(crate) const FIELDS_MAX: usize = 100;
+pub(crate) const HEADER_COUNT_MAX: usize = 100;
 /// How many empty lines before a request are ignored (RFC 9112 §2.2).
 const EMPTY_LINES_MAX: usize = 2;
 
@@ -31,30 +31,30 @@ const EMPTY_LINES_MAX: usize = 2;
 /// taken for the end of the target: browsers leave `` ` ``, `{`, `|` and `}` in a query as they are (URL Standard,
 /// "query percent-encode set"), and other clients also send `"`, `<`, `>`, `[`, `\`, `]`, `^` and bytes of UTF-8.
 /// Refused are control characters, spaces, and `#`, which some readers drop with everything behind it.
-static TARGET: ByteSet = ByteSet::range(b'!'..=0xff).without(b"#\x7f");
+static TARGET_CHARS: ByteSet = ByteSet::range(b'!'..=0xff).without(b"#\x7f");
 
 /// Why a head was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Malformed {
+pub(crate) enum MalformedHead {
     Syntax,
     /// A line ends with LF alone; other readers may not take that for the end of the line (RFC 9112 §2.2).
     BareLineFeed,
     /// More than [`EMPTY_LINES_MAX`] empty lines before the request.
-    EmptyLines,
+    TooManyEmptyLines,
     /// The target has characters that no address can have, or a fragment, which some readers drop and some keep.
-    Target,
+    InvalidTarget,
     /// The request line is too long.
-    RequestLine,
+    RequestLineTooLong,
     /// The head as a whole is too long.
-    HeaderBytes,
+    HeadTooLarge,
     /// There are too many fields.
-    HeaderFields,
+    TooManyHeaders,
 }
 
 /// The kind of a header field, for those that mean something to a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Tag {
+pub(crate) enum KnownHeader {
     Other,
     Host,
     ContentLength,
@@ -77,29 +77,29 @@ pub(crate) enum Tag {
     ClientCert,
 }
 
-impl Tag {
+impl KnownHeader {
     /// Whether the field is about a connection of HTTP/1.1. HTTP/2 and HTTP/3 have other means for what it says, and a message
     /// with it is malformed there (RFC 9113 §8.2.2, RFC 9114 §4.2).
-    pub(crate) fn is_of_http1(self) -> bool {
+    pub(crate) fn is_connection_specific(self) -> bool {
         match self {
-            Tag::Connection
-            | Tag::KeepAlive
-            | Tag::ProxyConnection
-            | Tag::TransferEncoding
-            | Tag::Upgrade => true,
-            Tag::Other
-            | Tag::Host
-            | Tag::ContentLength
-            | Tag::ProxyAuthenticate
-            | Tag::ProxyAuthorization
-            | Tag::Te
-            | Tag::Http2Settings
-            | Tag::Expect
-            | Tag::Date
-            | Tag::XForwarded
-            | Tag::Forwarded
-            | Tag::ClientCert
-            | Tag::XRealIp => false,
+            KnownHeader::Connection
+            | KnownHeader::KeepAlive
+            | KnownHeader::ProxyConnection
+            | KnownHeader::TransferEncoding
+            | KnownHeader::Upgrade => true,
+            KnownHeader::Other
+            | KnownHeader::Host
+            | KnownHeader::ContentLength
+            | KnownHeader::ProxyAuthenticate
+            | KnownHeader::ProxyAuthorization
+            | KnownHeader::Te
+            | KnownHeader::Http2Settings
+            | KnownHeader::Expect
+            | KnownHeader::Date
+            | KnownHeader::XForwarded
+            | KnownHeader::Forwarded
+            | KnownHeader::ClientCert
+            | KnownHeader::XRealIp => false,
         }
     }
 
@@ -107,52 +107,56 @@ impl Tag {
     /// one connection, or decide where a message ends or whom it is for (RFC 9110 §7.6.1, RFC 9112 §6).
     pub(crate) fn is_editable(self, name: &[u8]) -> bool {
         match self {
-            Tag::Other => !name.eq_ignore_ascii_case(b"trailer"),
-            Tag::Date | Tag::ClientCert | Tag::XForwarded | Tag::Forwarded | Tag::XRealIp => true,
-            Tag::Host
-            | Tag::ContentLength
-            | Tag::TransferEncoding
-            | Tag::Connection
-            | Tag::KeepAlive
-            | Tag::ProxyConnection
-            | Tag::ProxyAuthenticate
-            | Tag::ProxyAuthorization
-            | Tag::Te
-            | Tag::Upgrade
-            | Tag::Http2Settings
-            | Tag::Expect => false,
+            KnownHeader::Other => !name.eq_ignore_ascii_case(b"trailer"),
+            KnownHeader::Date
+            | KnownHeader::ClientCert
+            | KnownHeader::XForwarded
+            | KnownHeader::Forwarded
+            | KnownHeader::XRealIp => true,
+            KnownHeader::Host
+            | KnownHeader::ContentLength
+            | KnownHeader::TransferEncoding
+            | KnownHeader::Connection
+            | KnownHeader::KeepAlive
+            | KnownHeader::ProxyConnection
+            | KnownHeader::ProxyAuthenticate
+            | KnownHeader::ProxyAuthorization
+            | KnownHeader::Te
+            | KnownHeader::Upgrade
+            | KnownHeader::Http2Settings
+            | KnownHeader::Expect => false,
         }
     }
 }
 
 /// Facts about framing and the connection, taken from the fields as the message came.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Facts {
-    /// The kinds of fields in the head, one bit per [`Tag`].
-    tags: u32,
+pub(crate) struct FramingInfo {
+    /// The kinds of fields in the head, one bit per [`KnownHeader`].
+    present: u32,
     /// How many `Host` fields there are.
-    pub(crate) hosts: u8,
+    pub(crate) host_count: u8,
     /// How many `Content-Length` fields there are.
-    pub(crate) lengths: u8,
+    pub(crate) content_length_count: u8,
     /// The value of `Content-Length`; `None` if it is not one number.
-    pub(crate) length: Option<u64>,
+    pub(crate) content_length: Option<u64>,
     /// How many `Transfer-Encoding` fields there are.
-    pub(crate) encodings: u8,
+    pub(crate) transfer_encoding_count: u8,
     /// Whether the last `Transfer-Encoding` is exactly `chunked`.
     pub(crate) is_chunked: bool,
-    pub(crate) options: Options,
+    pub(crate) options: ConnectionOptions,
     /// Whether a body follows in HTTP/2 frames, which say themselves where it ends.
-    pub(crate) is_framed: bool,
+    pub(crate) has_framed_body: bool,
 }
 
 /// The options in the `Connection` fields.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Options {
+pub(crate) struct ConnectionOptions {
     pub(crate) close: bool,
     pub(crate) keep_alive: bool,
     pub(crate) upgrade: bool,
     /// Names another field, one that a gateway would not remove anyway.
-    pub(crate) names: bool,
+    pub(crate) lists_headers: bool,
 }
 
 /// A range of bytes in [`Head::bytes`].
@@ -164,18 +168,18 @@ struct Span {
 
 /// Where a field stands in [`Head::bytes`].
 #[derive(Clone, Copy, Debug)]
-struct Slot {
+struct HeaderSlot {
     name: Span,
     value: Span,
-    tag: Tag,
+    kind: KnownHeader,
     /// Whether the field stands there as `Name: value CR LF`, and can be copied as it is.
-    is_plain: bool,
+    is_canonical: bool,
 }
 
 /// One field line.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Field<'a> {
-    pub(crate) tag: Tag,
+pub(crate) struct HeaderField<'a> {
+    pub(crate) kind: KnownHeader,
     pub(crate) name: &'a [u8],
     /// The value without the white space around it.
     pub(crate) value: &'a [u8],
@@ -186,7 +190,7 @@ pub(crate) struct Field<'a> {
 pub(crate) struct Head {
     /// The head as it was read, and behind it whatever was added.
     bytes: Vec<u8>,
-    slots: Vec<Slot>,
+    slots: Vec<HeaderSlot>,
     /// The method of a request; empty for a response.
     method: Span,
     target: Span,
@@ -198,7 +202,7 @@ pub(crate) struct Head {
     status: u16,
     reason: Span,
     is_http10: bool,
-    facts: Facts,
+    framing: FramingInfo,
     /// The names of the request headers that the proxy has set or removed, see [`protected`].
     protected: Vec<Span>,
 }
@@ -206,9 +210,9 @@ pub(crate) struct Head {
 impl Recycle for Head {
     fn recycle(&mut self) {
         *self = Head {
-            bytes: emptied(&mut self.bytes),
-            slots: emptied(&mut self.slots),
-            protected: emptied(&mut self.protected),
+            bytes: take_cleared(&mut self.bytes),
+            slots: take_cleared(&mut self.slots),
+            protected: take_cleared(&mut self.protected),
             ..Head::default()
         };
     }
@@ -217,52 +221,52 @@ impl Recycle for Head {
 impl Head {
     /// Reads the request head at the front of `bytes`. Returns its length in bytes, or `None` if it is not complete
     /// yet.
-    pub(crate) fn parse_request(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, Malformed> {
-        let Some(skipped) = empty_lines(bytes)? else { return Ok(None) };
+    pub(crate) fn parse_request(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
+        let Some(skipped) = leading_empty_lines(bytes)? else { return Ok(None) };
         let message = &bytes[skipped..];
-        let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        let mut header_buf = [const { MaybeUninit::uninit() }; HEADER_COUNT_MAX];
         let mut request = httparse::Request::new(&mut []);
-        let used = match request.parse_with_uninit_headers(message, &mut fields) {
+        let used = match request.parse_with_uninit_headers(message, &mut header_buf) {
             Ok(Status::Complete(used)) => used,
-            Ok(Status::Partial) => return partial(message, max),
-            Err(error) => return Err(malformed(error, message)),
+            Ok(Status::Partial) => return check_partial(message, max),
+            Err(error) => return Err(classify_error(error, message)),
         };
         let method = request.method.expect("a whole request has a method");
         let target = request.path.expect("a whole request has a target").as_bytes();
         // 10: two spaces and `HTTP/1.1`.
         if method.len() + target.len() + 10 > REQUEST_LINE_MAX {
-            return Err(Malformed::RequestLine);
+            return Err(MalformedHead::RequestLineTooLong);
         }
         if skipped + used > max {
-            return Err(Malformed::HeaderBytes);
+            return Err(MalformedHead::HeadTooLarge);
         }
-        self.start(&message[..used], request.version == Some(0));
+        self.reset(&message[..used], request.version == Some(0));
         self.method = span_in(message, method.as_bytes());
         self.target = span_in(message, target);
-        if !TARGET.contains_all(target) {
-            return Err(Malformed::Target);
+        if !TARGET_CHARS.contains_all(target) {
+            return Err(MalformedHead::InvalidTarget);
         }
-        self.read_target()?;
-        self.take(message, used, self.target.end as usize + 9, request.headers)?;
+        self.parse_target()?;
+        self.index_headers(message, used, self.target.end as usize + 9, request.headers)?;
         Ok(Some(skipped + used))
     }
 
     /// Checks a request against the app's own limits, which are narrower than those for every request.
-    pub(crate) fn check_size(&self, line_bytes_max: u16, fields_max: u8) -> Result<(), Malformed> {
+    pub(crate) fn check_size(&self, line_bytes_max: u16, headers_max: u8) -> Result<(), MalformedHead> {
         // 10: two spaces and `HTTP/1.1`.
-        if self.at(self.method).len() + self.at(self.target).len() + 10 > usize::from(line_bytes_max) {
-            return Err(Malformed::RequestLine);
+        if self.slice(self.method).len() + self.slice(self.target).len() + 10 > usize::from(line_bytes_max) {
+            return Err(MalformedHead::RequestLineTooLong);
         }
-        if self.slots.len() > usize::from(fields_max) { Err(Malformed::HeaderFields) } else { Ok(()) }
+        if self.slots.len() > usize::from(headers_max) { Err(MalformedHead::TooManyHeaders) } else { Ok(()) }
     }
 
     pub(crate) fn method(&self) -> &[u8] {
-        self.at(self.method)
+        self.slice(self.method)
     }
 
     /// The path and query of a request, or `*`.
     pub(crate) fn path_and_query(&self) -> &str {
-        std::str::from_utf8(self.at(self.path)).expect("checked when it was read")
+        std::str::from_utf8(self.slice(self.path)).expect("checked when it was read")
     }
 
     /// The path of a request without the query, as routes compare it.
@@ -272,12 +276,12 @@ impl Head {
 
     /// Like [`Head::path_and_query`], without the cost of validating UTF-8 again.
     pub(crate) fn path_and_query_bytes(&self) -> &[u8] {
-        self.at(self.path)
+        self.slice(self.path)
     }
 
     /// Like [`Head::path`], without the cost of validating UTF-8 again.
     pub(crate) fn path_bytes(&self) -> &[u8] {
-        let path = self.at(self.path);
+        let path = self.slice(self.path);
         memchr(b'?', path).map_or(path, |query| &path[..query])
     }
 
@@ -329,13 +333,13 @@ impl Head {
     }
 
     /// The host in the request's target, if the target is in absolute form, or in authority form and
-    /// [`Head::take_authority_form`] was called.
+    /// [`Head::parse_authority_form`] was called.
     pub(crate) fn authority(&self) -> Option<&[u8]> {
-        self.authority.map(|authority| self.at(authority))
+        self.authority.map(|authority| self.slice(authority))
     }
 
     /// Reads the whole target as a host and port, as CONNECT has it (RFC 9112 §3.2.3).
-    pub(crate) fn take_authority_form(&mut self) {
+    pub(crate) fn parse_authority_form(&mut self) {
         self.authority = Some(self.target);
     }
 
@@ -347,48 +351,52 @@ impl Head {
         self.is_http10
     }
 
-    pub(crate) fn facts(&self) -> &Facts {
-        &self.facts
+    pub(crate) fn framing(&self) -> &FramingInfo {
+        &self.framing
     }
 
     /// Whether the head has, or had when it was read, a field of this kind.
-    pub(crate) fn has(&self, tag: Tag) -> bool {
-        self.facts.tags & tag.bit() != 0
+    pub(crate) fn has(&self, kind: KnownHeader) -> bool {
+        self.framing.present & kind.bit() != 0
     }
 
     /// The values of all headers with this name, in any case.
-    pub(crate) fn named<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
-        self.slots.iter().filter(|slot| slot.is_named(&self.bytes, name)).map(|slot| self.at(slot.value))
+    pub(crate) fn get_all_named<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
+        self.slots.iter().filter(|slot| slot.is_named(&self.bytes, name)).map(|slot| self.slice(slot.value))
     }
 
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Field<'_>> {
-        self.slots.iter().map(|slot| Field {
-            tag: slot.tag,
-            name: self.at(slot.name),
-            value: self.at(slot.value),
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = HeaderField<'_>> {
+        self.slots.iter().map(|slot| HeaderField {
+            kind: slot.kind,
+            name: self.slice(slot.name),
+            value: self.slice(slot.value),
         })
     }
 
     /// The values of all fields of this kind.
-    pub(crate) fn all(&self, tag: Tag) -> impl DoubleEndedIterator<Item = &[u8]> {
-        self.slots.iter().filter(move |slot| slot.tag == tag).map(|slot| self.at(slot.value))
+    pub(crate) fn get_all(&self, kind: KnownHeader) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.slots.iter().filter(move |slot| slot.kind == kind).map(|slot| self.slice(slot.value))
     }
 
     /// The members of a list field, over all its lines (RFC 9110 §5.6.1).
-    pub(crate) fn tokens(&self, tag: Tag) -> impl Iterator<Item = &[u8]> {
-        self.all(tag).flat_map(tokens)
+    pub(crate) fn tokens(&self, kind: KnownHeader) -> impl Iterator<Item = &[u8]> {
+        self.get_all(kind).flat_map(tokens)
     }
 
     /// The value of the first field of this kind. Costs next to nothing where there is none.
-    pub(crate) fn get(&self, tag: Tag) -> Option<&[u8]> {
-        if self.has(tag) { self.all(tag).next() } else { None }
+    pub(crate) fn get(&self, kind: KnownHeader) -> Option<&[u8]> {
+        if self.has(kind) { self.get_all(kind).next() } else { None }
     }
 
     /// Removes every field for which `keep` returns false.
-    pub(crate) fn retain(&mut self, keep: impl Fn(Field<'_>) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(HeaderField<'_>) -> bool) {
         let Head { bytes, slots, .. } = self;
         retain_slots(slots, |slot| {
-            keep(Field { tag: slot.tag, name: at(bytes, slot.name), value: at(bytes, slot.value) })
+            keep(HeaderField {
+                kind: slot.kind,
+                name: slice(bytes, slot.name),
+                value: slice(bytes, slot.value),
+            })
         });
     }
 
@@ -409,19 +417,19 @@ impl Head {
         }
         let end = self.bytes.len();
         self.bytes.extend_from_slice(b"\r\n");
-        let slot = Slot {
+        let slot = HeaderSlot {
             name: span(start, name_end),
             value: span(name_end + 2, end),
-            tag: tag(name.as_bytes()),
-            is_plain: true,
+            kind: header_kind(name.as_bytes()),
+            is_canonical: true,
         };
-        self.facts.tags |= slot.tag.bit();
+        self.framing.present |= slot.kind.bit();
         self.slots.push(slot);
     }
 
     /// Adds a field with the value of the first field of kind `of`. False if there is no such field.
-    pub(crate) fn add_copy(&mut self, name: &str, of: Tag) -> bool {
-        let Some(slot) = self.slots.iter().find(|slot| slot.tag == of) else { return false };
+    pub(crate) fn add_copy(&mut self, name: &str, of: KnownHeader) -> bool {
+        let Some(slot) = self.slots.iter().find(|slot| slot.kind == of) else { return false };
         let value = slot.value.start as usize..slot.value.end as usize;
         self.add(name, &[]);
         // The line end that `add` has written goes behind the value.
@@ -435,22 +443,22 @@ impl Head {
     }
 
     /// Makes the host in the request's target the value of `Host` (RFC 9112 §3.2.2).
-    pub(crate) fn settle_host(&mut self) {
+    pub(crate) fn set_host_from_authority(&mut self) {
         let Some(authority) = self.authority else { return };
-        if !self.slots.iter().any(|slot| slot.tag == Tag::Host) {
+        if !self.slots.iter().any(|slot| slot.kind == KnownHeader::Host) {
             self.add("Host", &[]);
         }
-        if let Some(slot) = self.slots.iter_mut().find(|slot| slot.tag == Tag::Host) {
+        if let Some(slot) = self.slots.iter_mut().find(|slot| slot.kind == KnownHeader::Host) {
             slot.value = authority;
-            slot.is_plain = false;
+            slot.is_canonical = false;
         }
     }
 
     /// Writes a line such as `GET /path HTTP/1.1`. An intermediary sends its own version (RFC 9110 §2.5).
     pub(crate) fn write_request_line(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.at(self.method));
+        out.extend_from_slice(self.slice(self.method));
         out.push(b' ');
-        out.extend_from_slice(self.at(self.path));
+        out.extend_from_slice(self.slice(self.path));
         out.extend_from_slice(b" HTTP/1.1\r\n");
     }
 
@@ -460,26 +468,26 @@ impl Head {
         out.extend_from_slice(b"HTTP/1.1 ");
         write_status(self.status, out);
         out.push(b' ');
-        out.extend_from_slice(self.at(self.reason));
+        out.extend_from_slice(self.slice(self.reason));
         out.extend_from_slice(b"\r\n");
     }
 
     /// Writes the field lines. Neighbouring fields that need no change are copied in one go.
-    pub(crate) fn write_fields(&self, out: &mut Vec<u8>) {
+    pub(crate) fn write_headers(&self, out: &mut Vec<u8>) {
         let mut run = 0..0;
         for slot in &self.slots {
             let line = slot.name.start as usize..slot.value.end as usize + 2;
-            if slot.is_plain && line.start == run.end {
+            if slot.is_canonical && line.start == run.end {
                 run.end = line.end;
                 continue;
             }
             out.extend_from_slice(&self.bytes[std::mem::replace(&mut run, 0..0)]);
-            if slot.is_plain {
+            if slot.is_canonical {
                 run = line;
             } else {
-                out.extend_from_slice(self.at(slot.name));
+                out.extend_from_slice(self.slice(slot.name));
                 out.extend_from_slice(b": ");
-                out.extend_from_slice(self.at(slot.value));
+                out.extend_from_slice(self.slice(slot.value));
                 out.extend_from_slice(b"\r\n");
             }
         }
@@ -487,7 +495,7 @@ impl Head {
     }
 
     /// Begins a new message with a copy of `bytes`.
-    fn start(&mut self, bytes: &[u8], is_http10: bool) {
+    fn reset(&mut self, bytes: &[u8], is_http10: bool) {
         self.recycle();
         self.bytes.extend_from_slice(bytes);
         self.is_http10 = is_http10;
@@ -495,17 +503,17 @@ impl Head {
 
     /// Takes a target in absolute form apart (RFC 9112 §3.2.2). A target that is neither that nor a path is left for
     /// `headers` to judge.
-    fn read_target(&mut self) -> Result<(), Malformed> {
+    fn parse_target(&mut self) -> Result<(), MalformedHead> {
         self.path = self.target;
-        let target = self.at(self.target);
+        let target = self.slice(self.target);
         if target.first() == Some(&b'/') {
             return if target.is_ascii() || std::str::from_utf8(target).is_ok() {
                 Ok(())
             } else {
-                Err(Malformed::Target)
+                Err(MalformedHead::InvalidTarget)
             };
         }
-        std::str::from_utf8(target).map_err(|_| Malformed::Target)?;
+        std::str::from_utf8(target).map_err(|_| MalformedHead::InvalidTarget)?;
         let scheme = [&b"http://"[..], b"https://"].into_iter().find(|scheme| {
             target.len() >= scheme.len() && target[..scheme.len()].eq_ignore_ascii_case(scheme)
         });
@@ -528,44 +536,44 @@ impl Head {
     }
 
     /// Notes the fields of a request of `used` bytes. `line`: where the end of the request line should be.
-    fn take(
+    fn index_headers(
         &mut self,
         message: &[u8],
         used: usize,
         line: usize,
-        fields: &[Header<'_>],
-    ) -> Result<(), Malformed> {
-        check_no_delete(&message[..used])?;
-        let mut ends_well = message[line..].starts_with(b"\r\n") && message[..used].ends_with(b"\r\n\r\n");
-        for field in fields {
-            let start = offset(message, field.name.as_bytes());
-            ends_well &= message[..start].ends_with(b"\r\n");
-            self.push(message, field);
+        headers: &[Header<'_>],
+    ) -> Result<(), MalformedHead> {
+        check_no_del(&message[..used])?;
+        let mut all_crlf = message[line..].starts_with(b"\r\n") && message[..used].ends_with(b"\r\n\r\n");
+        for header in headers {
+            let start = offset(message, header.name.as_bytes());
+            all_crlf &= message[..start].ends_with(b"\r\n");
+            self.index_header(message, header);
         }
-        if ends_well { Ok(()) } else { Err(Malformed::BareLineFeed) }
+        if all_crlf { Ok(()) } else { Err(MalformedHead::BareLineFeed) }
     }
 
-    fn push(&mut self, message: &[u8], field: &Header<'_>) {
-        let name = span_in(message, field.name.as_bytes());
+    fn index_header(&mut self, message: &[u8], header: &Header<'_>) {
+        let name = span_in(message, header.name.as_bytes());
         // For an empty value the parser may return a slice from anywhere.
-        let value = if field.value.is_empty() {
+        let value = if header.value.is_empty() {
             span(name.end as usize + 1, name.end as usize + 1)
         } else {
-            span_in(message, field.value)
+            span_in(message, header.value)
         };
         let end = value.end as usize;
-        let is_plain = value.start == name.end + 2
+        let is_canonical = value.start == name.end + 2
             && message[name.end as usize + 1] == b' '
             && message.get(end..end + 2) == Some(b"\r\n");
-        let tag = tag(field.name.as_bytes());
-        if tag != Tag::Other {
-            self.facts.note(tag, field.value);
+        let kind = header_kind(header.name.as_bytes());
+        if kind != KnownHeader::Other {
+            self.framing.record(kind, header.value);
         }
-        self.slots.push(Slot { name, value, tag, is_plain });
+        self.slots.push(HeaderSlot { name, value, kind, is_canonical });
     }
 
-    fn at(&self, span: Span) -> &[u8] {
-        at(&self.bytes, span)
+    fn slice(&self, span: Span) -> &[u8] {
+        slice(&self.bytes, span)
     }
 }
 
@@ -575,54 +583,54 @@ impl Span {
     }
 }
 
-impl Slot {
+impl HeaderSlot {
     /// Whether the header has this name, in any case. The length rules out most headers without reading `bytes`.
     #[inline]
     fn is_named(&self, bytes: &[u8], name: &[u8]) -> bool {
-        self.name.len() == name.len() && at(bytes, self.name).eq_ignore_ascii_case(name)
+        self.name.len() == name.len() && slice(bytes, self.name).eq_ignore_ascii_case(name)
     }
 }
 
-impl Tag {
+impl KnownHeader {
     fn bit(self) -> u32 {
         1 << self as u32
     }
 }
 
-impl Facts {
-    fn note(&mut self, tag: Tag, value: &[u8]) {
-        self.tags |= tag.bit();
-        match tag {
-            Tag::Host => self.hosts = self.hosts.saturating_add(1),
-            Tag::ContentLength => {
-                self.lengths = self.lengths.saturating_add(1);
-                self.length = number(value);
+impl FramingInfo {
+    fn record(&mut self, kind: KnownHeader, value: &[u8]) {
+        self.present |= kind.bit();
+        match kind {
+            KnownHeader::Host => self.host_count = self.host_count.saturating_add(1),
+            KnownHeader::ContentLength => {
+                self.content_length_count = self.content_length_count.saturating_add(1);
+                self.content_length = parse_content_length(value);
             }
-            Tag::TransferEncoding => {
-                self.encodings = self.encodings.saturating_add(1);
+            KnownHeader::TransferEncoding => {
+                self.transfer_encoding_count = self.transfer_encoding_count.saturating_add(1);
                 self.is_chunked = value.eq_ignore_ascii_case(b"chunked");
             }
-            Tag::Connection => tokens(value).for_each(|token| self.options.note(token)),
-            Tag::Other
-            | Tag::KeepAlive
-            | Tag::ProxyConnection
-            | Tag::ProxyAuthenticate
-            | Tag::ProxyAuthorization
-            | Tag::Te
-            | Tag::Upgrade
-            | Tag::Http2Settings
-            | Tag::Expect
-            | Tag::Date
-            | Tag::XForwarded
-            | Tag::Forwarded
-            | Tag::ClientCert
-            | Tag::XRealIp => {}
+            KnownHeader::Connection => tokens(value).for_each(|token| self.options.record(token)),
+            KnownHeader::Other
+            | KnownHeader::KeepAlive
+            | KnownHeader::ProxyConnection
+            | KnownHeader::ProxyAuthenticate
+            | KnownHeader::ProxyAuthorization
+            | KnownHeader::Te
+            | KnownHeader::Upgrade
+            | KnownHeader::Http2Settings
+            | KnownHeader::Expect
+            | KnownHeader::Date
+            | KnownHeader::XForwarded
+            | KnownHeader::Forwarded
+            | KnownHeader::ClientCert
+            | KnownHeader::XRealIp => {}
         }
     }
 }
 
-impl Options {
-    fn note(&mut self, token: &[u8]) {
+impl ConnectionOptions {
+    fn record(&mut self, token: &[u8]) {
         if token.eq_ignore_ascii_case(b"close") {
             self.close = true;
         } else if token.eq_ignore_ascii_case(b"keep-alive") {
@@ -630,7 +638,7 @@ impl Options {
         } else if token.eq_ignore_ascii_case(b"upgrade") {
             self.upgrade = true;
         } else if !token.eq_ignore_ascii_case(b"te") {
-            self.names = true;
+            self.lists_headers = true;
         }
     }
 }
@@ -641,27 +649,27 @@ pub(crate) fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// The kind of a field with this name, in any case.
-pub(crate) fn tag(name: &[u8]) -> Tag {
+pub(crate) fn header_kind(name: &[u8]) -> KnownHeader {
     match name.len() {
-        2 if has_prefix(name, b"te") => Tag::Te,
-        4 if has_prefix(name, b"host") => Tag::Host,
-        4 if has_prefix(name, b"date") => Tag::Date,
-        6 if has_prefix(name, b"expect") => Tag::Expect,
-        7 if has_prefix(name, b"upgrade") => Tag::Upgrade,
-        9 if has_prefix(name, b"forwarded") => Tag::Forwarded,
-        9 if has_prefix(name, b"x-real-ip") => Tag::XRealIp,
-        10 if has_prefix(name, b"connection") => Tag::Connection,
-        10 if has_prefix(name, b"keep-alive") => Tag::KeepAlive,
-        11 if has_prefix(name, b"client-cert") => Tag::ClientCert,
-        14 if has_prefix(name, b"content-length") => Tag::ContentLength,
-        14 if has_prefix(name, b"http2-settings") => Tag::Http2Settings,
-        16 if has_prefix(name, b"proxy-connection") => Tag::ProxyConnection,
-        17 if has_prefix(name, b"transfer-encoding") => Tag::TransferEncoding,
-        17 if has_prefix(name, b"client-cert-chain") => Tag::ClientCert,
-        18 if has_prefix(name, b"proxy-authenticate") => Tag::ProxyAuthenticate,
-        19 if has_prefix(name, b"proxy-authorization") => Tag::ProxyAuthorization,
-        _ if has_prefix(name, b"x-forwarded-") => Tag::XForwarded,
-        _ => Tag::Other,
+        2 if has_prefix(name, b"te") => KnownHeader::Te,
+        4 if has_prefix(name, b"host") => KnownHeader::Host,
+        4 if has_prefix(name, b"date") => KnownHeader::Date,
+        6 if has_prefix(name, b"expect") => KnownHeader::Expect,
+        7 if has_prefix(name, b"upgrade") => KnownHeader::Upgrade,
+        9 if has_prefix(name, b"forwarded") => KnownHeader::Forwarded,
+        9 if has_prefix(name, b"x-real-ip") => KnownHeader::XRealIp,
+        10 if has_prefix(name, b"connection") => KnownHeader::Connection,
+        10 if has_prefix(name, b"keep-alive") => KnownHeader::KeepAlive,
+        11 if has_prefix(name, b"client-cert") => KnownHeader::ClientCert,
+        14 if has_prefix(name, b"content-length") => KnownHeader::ContentLength,
+        14 if has_prefix(name, b"http2-settings") => KnownHeader::Http2Settings,
+        16 if has_prefix(name, b"proxy-connection") => KnownHeader::ProxyConnection,
+        17 if has_prefix(name, b"transfer-encoding") => KnownHeader::TransferEncoding,
+        17 if has_prefix(name, b"client-cert-chain") => KnownHeader::ClientCert,
+        18 if has_prefix(name, b"proxy-authenticate") => KnownHeader::ProxyAuthenticate,
+        19 if has_prefix(name, b"proxy-authorization") => KnownHeader::ProxyAuthorization,
+        _ if has_prefix(name, b"x-forwarded-") => KnownHeader::XForwarded,
+        _ => KnownHeader::Other,
     }
 }
 
@@ -686,7 +694,7 @@ fn has_prefix(name: &[u8], prefix: &[u8]) -> bool {
 
 /// Like [`Vec::retain`], which costs a call for each element because its predicate is not inlined.
 #[inline]
-fn retain_slots(slots: &mut Vec<Slot>, keep: impl Fn(&Slot) -> bool) {
+fn retain_slots(slots: &mut Vec<HeaderSlot>, keep: impl Fn(&HeaderSlot) -> bool) {
     let mut kept = 0;
     for index in 0..slots.len() {
         if keep(&slots[index]) {
@@ -700,8 +708,8 @@ fn retain_slots(slots: &mut Vec<Slot>, keep: impl Fn(&Slot) -> bool) {
 }
 
 /// Rejects a head with DEL in it, which not every parser counts among the control characters (RFC 9110 §5.5).
-fn check_no_delete(head: &[u8]) -> Result<(), Malformed> {
-    if memchr(0x7f, head).is_some() { Err(Malformed::Syntax) } else { Ok(()) }
+fn check_no_del(head: &[u8]) -> Result<(), MalformedHead> {
+    if memchr(0x7f, head).is_some() { Err(MalformedHead::Syntax) } else { Ok(()) }
 }
 
 /// Writes a status as three digits; a status line has no other form.
@@ -713,7 +721,7 @@ pub(crate) fn write_status(status: u16, out: &mut Vec<u8>) {
 /// Parses the value of `Content-Length`: digits only, unlike `u64::from_str`, which takes a `+` too. Numbers above 63
 /// bits are refused, because RFC 9110 §8.6 warns of overflows: many readers count the bytes of a body with a sign, and
 /// would see a negative number.
-fn number(value: &[u8]) -> Option<u64> {
+fn parse_content_length(value: &[u8]) -> Option<u64> {
     if value.is_empty() {
         return None;
     }
@@ -725,51 +733,51 @@ fn number(value: &[u8]) -> Option<u64> {
 }
 
 /// Counts the bytes of empty lines in front of a request. `None`: no other line has come yet.
-fn empty_lines(bytes: &[u8]) -> Result<Option<usize>, Malformed> {
+fn leading_empty_lines(bytes: &[u8]) -> Result<Option<usize>, MalformedHead> {
     let mut at = 0;
     loop {
         match bytes[at..] {
-            [b'\r', b'\n', ..] if at == 2 * EMPTY_LINES_MAX => return Err(Malformed::EmptyLines),
+            [b'\r', b'\n', ..] if at == 2 * EMPTY_LINES_MAX => return Err(MalformedHead::TooManyEmptyLines),
             [b'\r', b'\n', ..] => at += 2,
             [] | [b'\r'] => return Ok(None),
-            [b'\n', ..] => return Err(Malformed::BareLineFeed),
+            [b'\n', ..] => return Err(MalformedHead::BareLineFeed),
             [..] => return Ok(Some(at)),
         }
     }
 }
 
 /// Whether the end of a head may be among the bytes behind the first `scanned` ones.
-pub(crate) fn may_be_whole(bytes: &[u8], scanned: usize) -> bool {
+pub(crate) fn may_be_complete(bytes: &[u8], scanned: usize) -> bool {
     let from = scanned.saturating_sub(2);
     memchr::memchr_iter(b'\n', &bytes[from..])
         .any(|at| matches!(bytes[..from + at], [.., b'\n'] | [.., b'\n', b'\r']))
 }
 
 /// Refuses an unfinished head that is too long already. `Ok(None)`: more may come.
-pub(crate) fn partial(message: &[u8], max: usize) -> Result<Option<usize>, Malformed> {
+pub(crate) fn check_partial(message: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
     let line = memchr(b'\n', &message[..message.len().min(REQUEST_LINE_MAX)]);
     if line.is_none() && message.len() >= REQUEST_LINE_MAX {
-        return Err(Malformed::RequestLine);
+        return Err(MalformedHead::RequestLineTooLong);
     }
-    if message.len() >= max { Err(Malformed::HeaderBytes) } else { Ok(None) }
+    if message.len() >= max { Err(MalformedHead::HeadTooLarge) } else { Ok(None) }
 }
 
-fn malformed(error: httparse::Error, message: &[u8]) -> Malformed {
+fn classify_error(error: httparse::Error, message: &[u8]) -> MalformedHead {
     if matches!(error, httparse::Error::TooManyHeaders) {
-        return Malformed::HeaderFields;
+        return MalformedHead::TooManyHeaders;
     }
     // This decides only what is reported and counted: the connection ends in any case.
     match memchr(b'\n', message) {
-        Some(end) if end == 0 || message[end - 1] != b'\r' => Malformed::BareLineFeed,
-        Some(_) | None => Malformed::Syntax,
+        Some(end) if end == 0 || message[end - 1] != b'\r' => MalformedHead::BareLineFeed,
+        Some(_) | None => MalformedHead::Syntax,
     }
 }
 
 /// Percent-encodes the characters of a target that strict readers refuse: the `http` crate, and many endpoints that
 /// are asked in HTTP/2.
-pub(crate) fn encoded(target: &str) -> Cow<'_, str> {
-    let is_strange = |byte: &u8| matches!(byte, b'"' | b'<' | b'>' | b'`');
-    if !target.as_bytes().iter().any(is_strange) {
+pub(crate) fn escape_target(target: &str) -> Cow<'_, str> {
+    let needs_escape = |byte: &u8| matches!(byte, b'"' | b'<' | b'>' | b'`');
+    if !target.as_bytes().iter().any(needs_escape) {
         return target.into();
     }
     let mut encoded = String::with_capacity(target.len() + 16);
@@ -785,7 +793,7 @@ pub(crate) fn encoded(target: &str) -> Cow<'_, str> {
     encoded.into()
 }
 
-fn at(bytes: &[u8], span: Span) -> &[u8] {
+fn slice(bytes: &[u8], span: Span) -> &[u8] {
     &bytes[span.start as usize..span.end as usize]
 }
 

@@ -10,17 +10,17 @@ use http::Method;
 
 use super::{
     body::Framing,
-    head::{Facts, Field, Head, Tag, tokens},
-    login,
+    connection_auth,
+    head::{FramingInfo, Head, HeaderField, KnownHeader, tokens},
 };
 use crate::byte_set::ByteSet;
 
+mod client_info;
 mod forwarded;
-pub(crate) mod hops;
-mod seen;
+pub(crate) mod loop_detection;
 
-use forwarded::Further;
-pub(crate) use seen::Seen;
+pub(crate) use client_info::ClientInfo;
+use forwarded::ForwardedHeaders;
 
 /// Why a request is refused before any of it is forwarded. [`BadRequest::Connect`] is answered with 501, all others
 /// with 400.
@@ -39,9 +39,9 @@ pub(crate) enum BadRequest {
     #[error("the request target is neither a path nor an http address")]
     Target,
     #[error("no Host field")]
-    NoHost,
+    MissingHost,
     #[error("more than one Host field")]
-    ManyHosts,
+    MultipleHosts,
     #[error("the Host field is not a host")]
     Host,
     #[error("Content-Length together with Transfer-Encoding")]
@@ -59,7 +59,7 @@ pub(crate) enum BadRequest {
     )]
     AmbiguousPath,
     #[error("the path leaves the prefix of its route")]
-    PathLeavesPrefix,
+    PathEscapesPrefix,
     #[error("more than one header with credentials")]
     RepeatedCredentials,
 }
@@ -74,8 +74,8 @@ impl BadRequest {
             | Self::ConnectBody
             | Self::Method
             | Self::Target
-            | Self::NoHost
-            | Self::ManyHosts
+            | Self::MissingHost
+            | Self::MultipleHosts
             | Self::Host
             | Self::LengthAndEncoding
             | Self::Length
@@ -83,7 +83,7 @@ impl BadRequest {
             | Self::EncodingInHttp10
             | Self::TraceBody
             | Self::AmbiguousPath
-            | Self::PathLeavesPrefix
+            | Self::PathEscapesPrefix
             | Self::RepeatedCredentials => 400,
         }
     }
@@ -97,7 +97,7 @@ pub(crate) fn check_request(head: &Head, method: &Method) -> Result<Framing, Bad
     }
     check_target(head, method)?;
     check_host(head)?;
-    let body = check_framing(head.facts(), head.is_http10())?;
+    let body = check_framing(head.framing(), head.is_http10())?;
     // RFC 9110 §9.3.8: TRACE has no content. An origin that echoes it would reflect what the client must not see.
     if body != Framing::Length(0) && *method == Method::TRACE {
         return Err(BadRequest::TraceBody);
@@ -121,18 +121,18 @@ pub(crate) fn check_connect(head: &Head) -> Result<(), BadRequest> {
         return Err(BadRequest::ConnectTarget);
     }
     check_host(head)?;
-    let host = head.get(Tag::Host).unwrap_or_default();
+    let host = head.get(KnownHeader::Host).unwrap_or_default();
     if ![target, name].iter().any(|named| host.eq_ignore_ascii_case(named.as_bytes())) {
         return Err(BadRequest::ConnectHost);
     }
-    match (head.facts().lengths, head.facts().encodings) {
+    match (head.framing().content_length_count, head.framing().transfer_encoding_count) {
         (0, 0) => Ok(()),
         (_, _) => Err(BadRequest::ConnectBody),
     }
 }
 
 fn check_target(head: &Head, method: &Method) -> Result<(), BadRequest> {
-    let fits = match head.authority() {
+    let is_valid = match head.authority() {
         None => {
             let path = head.path_and_query_bytes();
             path.starts_with(b"/") || (path == b"*" && *method == Method::OPTIONS)
@@ -140,29 +140,29 @@ fn check_target(head: &Head, method: &Method) -> Result<(), BadRequest> {
         // RFC 9110 §4.2.4: userinfo in a target is an error. It would make `http://good@evil/` look like `good`.
         Some(authority) => is_host(authority),
     };
-    if fits { Ok(()) } else { Err(BadRequest::Target) }
+    if is_valid { Ok(()) } else { Err(BadRequest::Target) }
 }
 
 /// Checks `Host` (RFC 9112 §3.2): HTTP/1.1 needs exactly one, even if the target is in absolute form.
 fn check_host(head: &Head) -> Result<(), BadRequest> {
-    match (head.facts().hosts, head.get(Tag::Host)) {
+    match (head.framing().host_count, head.get(KnownHeader::Host)) {
         (1, Some(host)) if is_host(host) => Ok(()),
         (1, _) => Err(BadRequest::Host),
         (0, _) if head.is_http10() => Ok(()),
-        (0, _) => Err(BadRequest::NoHost),
-        (_, _) => Err(BadRequest::ManyHosts),
+        (0, _) => Err(BadRequest::MissingHost),
+        (_, _) => Err(BadRequest::MultipleHosts),
     }
 }
 
 /// How the body is framed. Refuses every framing that two readers could understand differently.
-fn check_framing(facts: &Facts, is_http10: bool) -> Result<Framing, BadRequest> {
-    match (facts.encodings, facts.lengths) {
-        (0, 0) if facts.is_framed => Ok(Framing::UntilClose),
+fn check_framing(framing: &FramingInfo, is_http10: bool) -> Result<Framing, BadRequest> {
+    match (framing.transfer_encoding_count, framing.content_length_count) {
+        (0, 0) if framing.has_framed_body => Ok(Framing::UntilClose),
         (0, 0) => Ok(Framing::Length(0)),
-        (0, 1) => facts.length.map(Framing::Length).ok_or(BadRequest::Length),
+        (0, 1) => framing.content_length.map(Framing::Length).ok_or(BadRequest::Length),
         (0, _) => Err(BadRequest::Length),
         (_, 0) if is_http10 => Err(BadRequest::EncodingInHttp10),
-        (1, 0) if facts.is_chunked => Ok(Framing::Chunked),
+        (1, 0) if framing.is_chunked => Ok(Framing::Chunked),
         (_, 0) => Err(BadRequest::Encoding),
         (_, _) => Err(BadRequest::LengthAndEncoding),
     }
@@ -171,7 +171,7 @@ fn check_framing(facts: &Facts, is_http10: bool) -> Result<Framing, BadRequest> 
 /// Whether this is a host with or without a port (RFC 3986 §3.2.2). An empty host is refused (RFC 9110 §4.2.1), and so
 /// is the comma that the RFC allows: two joined `Host` fields would look like that.
 pub(crate) fn is_host(host: &[u8]) -> bool {
-    let port_fits = |rest: &[u8]| match rest.split_first() {
+    let is_valid_port = |rest: &[u8]| match rest.split_first() {
         None => true,
         Some((b':', port)) => port.iter().all(u8::is_ascii_digit),
         Some(_) => false,
@@ -179,11 +179,11 @@ pub(crate) fn is_host(host: &[u8]) -> bool {
     if let Some(rest) = host.strip_prefix(b"[") {
         let Some(end) = rest.iter().position(|&b| b == b']') else { return false };
         let literal = |b: &u8| b.is_ascii_hexdigit() || matches!(b, b':' | b'.');
-        return end > 0 && rest[..end].iter().all(literal) && port_fits(&rest[end + 1..]);
+        return end > 0 && rest[..end].iter().all(literal) && is_valid_port(&rest[end + 1..]);
     }
     static NAME: ByteSet = ByteSet::ALPHANUMERIC.with(b"-._~%!$&'()*+;=");
     let end = host.iter().position(|&b| !NAME.contains(b)).unwrap_or(host.len());
-    end > 0 && port_fits(&host[end..])
+    end > 0 && is_valid_port(&host[end..])
 }
 
 /// The host that a request is for, as routes compare it. Empty if the request names none.
@@ -193,22 +193,22 @@ pub(crate) fn host_of(head: &Head) -> &str {
 
 /// Like [`host_of`], without the cost of validating UTF-8.
 pub(crate) fn host_bytes(head: &Head) -> &[u8] {
-    head.authority().or_else(|| head.get(Tag::Host)).unwrap_or_default()
+    head.authority().or_else(|| head.get(KnownHeader::Host)).unwrap_or_default()
 }
 
 /// The port that the client reached the host on over https.
 pub(crate) fn https_port_of(head: &Head) -> u16 {
     let host = host_of(head);
     host.rsplit_once(':')
-        .filter(|_| !in_brackets(host))
+        .filter(|_| !is_bracketed(host))
         .and_then(|(_, port)| port.parse().ok())
         .unwrap_or(443)
 }
 
 /// The host that the client asked for. A trusted proxy may have put another one into `Host`.
-pub(crate) fn asked_host<'a>(head: &'a Head, seen: &Seen) -> &'a str {
-    let told = forwarded::host(head, seen).and_then(|host| std::str::from_utf8(host).ok());
-    told.unwrap_or_else(|| host_of(head))
+pub(crate) fn original_host<'a>(head: &'a Head, client_info: &ClientInfo) -> &'a str {
+    let forwarded_host = forwarded::host(head, client_info).and_then(|host| std::str::from_utf8(host).ok());
+    forwarded_host.unwrap_or_else(|| host_of(head))
 }
 
 /// Removes the port and the dot behind a fully qualified name: `example.com:80` -> `example.com`, `[::1]:80` ->
@@ -221,7 +221,7 @@ pub(crate) fn without_port(host: &str) -> &str {
     name.strip_suffix('.').unwrap_or(name)
 }
 
-fn in_brackets(host: &str) -> bool {
+fn is_bracketed(host: &str) -> bool {
     host.starts_with('[') && host.ends_with(']')
 }
 
@@ -230,30 +230,30 @@ fn in_brackets(host: &str) -> bool {
 /// A wish for `h2c` does not count: it would carry requests past all checks. In HTTP/1.0 the field is ignored (RFC 9110
 /// §7.8).
 pub(crate) fn is_upgrade(head: &Head) -> bool {
-    head.has(Tag::Upgrade)
-        && head.facts().options.upgrade
+    head.has(KnownHeader::Upgrade)
+        && head.framing().options.upgrade
         && !head.is_http10()
-        && head.tokens(Tag::Upgrade).any(|token| !is_h2c(token))
+        && head.tokens(KnownHeader::Upgrade).any(|token| !is_h2c(token))
 }
 
 /// Whether this is the sender's last message on the connection (RFC 9112 §9.3, §9.6).
-pub(crate) fn is_last(head: &Head) -> bool {
-    let options = head.facts().options;
+pub(crate) fn closes_connection(head: &Head) -> bool {
+    let options = head.framing().options;
     options.close || head.is_http10() && !options.keep_alive
 }
 
 pub(crate) fn expects_continue(head: &Head) -> bool {
-    head.get(Tag::Expect).is_some_and(|value| value.eq_ignore_ascii_case(b"100-continue"))
+    head.get(KnownHeader::Expect).is_some_and(|value| value.eq_ignore_ascii_case(b"100-continue"))
 }
 
 /// Facts about a checked request that [`sanitize_request`] needs besides its fields.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Onward<'a> {
+pub(crate) struct RequestOptions<'a> {
     /// Whether to keep the request's wish to change the protocol.
     pub(crate) upgrade: bool,
     pub(crate) body: Framing,
     /// The value of `Host` for a request in HTTP/1.0 that names no host. It goes on in HTTP/1.1, which needs one.
-    pub(crate) target: &'a str,
+    pub(crate) default_host: &'a str,
 }
 
 /// Makes a checked request ready for an endpoint.
@@ -261,57 +261,62 @@ pub(crate) struct Onward<'a> {
 /// Fields about the client's connection are removed, with those named in `Connection`. The target becomes a path, with
 /// the host in `Host`. `X-Forwarded-*` is set to what the proxy saw, whatever the client claimed; if a trusted proxy
 /// has sent the request, its fields stay and one hop is added.
-pub(crate) fn sanitize_request(head: &mut Head, seen: &Seen, onward: Onward<'_>) {
-    let protocols = if onward.upgrade { Some(offered_protocols(head)) } else { None };
+pub(crate) fn sanitize_request(head: &mut Head, client_info: &ClientInfo, options: RequestOptions<'_>) {
+    let protocols = if options.upgrade { Some(offered_protocols(head)) } else { None };
     // RFC 9110 §10.1.4: that the *client* accepts trailers is worth passing on. Transfer codings concern only two
     // neighbours.
-    let trailers =
-        head.has(Tag::Te) && head.tokens(Tag::Te).any(|token| token.eq_ignore_ascii_case(b"trailers"));
-    let has_body = onward.body != Framing::Length(0);
+    let trailers = head.has(KnownHeader::Te)
+        && head.tokens(KnownHeader::Te).any(|token| token.eq_ignore_ascii_case(b"trailers"));
+    let has_body = options.body != Framing::Length(0);
     head.remove_connection_options();
-    head.settle_host();
-    let further = seen.is_told().then(|| Further::of(head, seen));
-    head.retain(|field| match field.tag {
-        Tag::Other | Tag::Date | Tag::Host | Tag::ContentLength | Tag::ClientCert => true,
+    head.set_host_from_authority();
+    let forwarded_headers =
+        client_info.is_peer_trusted().then(|| ForwardedHeaders::from_request(head, client_info));
+    head.retain(|header| match header.kind {
+        KnownHeader::Other
+        | KnownHeader::Date
+        | KnownHeader::Host
+        | KnownHeader::ContentLength
+        | KnownHeader::ClientCert => true,
         // Without a body there is nothing to continue with, and an endpoint might wait for it.
-        Tag::Expect => has_body,
+        KnownHeader::Expect => has_body,
         // RFC 9110 §11.7.2: relayed for a login at a target that is a proxy itself.
-        Tag::ProxyAuthorization => login::is_connection_based(field.value),
-        Tag::Connection
-        | Tag::KeepAlive
-        | Tag::ProxyConnection
-        | Tag::ProxyAuthenticate
-        | Tag::Te
-        | Tag::TransferEncoding
-        | Tag::Upgrade
-        | Tag::Http2Settings => false,
+        KnownHeader::ProxyAuthorization => connection_auth::is_connection_based(header.value),
+        KnownHeader::Connection
+        | KnownHeader::KeepAlive
+        | KnownHeader::ProxyConnection
+        | KnownHeader::ProxyAuthenticate
+        | KnownHeader::Te
+        | KnownHeader::TransferEncoding
+        | KnownHeader::Upgrade
+        | KnownHeader::Http2Settings => false,
         // With these fields a client could pass for another one at an endpoint that trusts its proxy.
-        Tag::XForwarded => further.is_some() && forwarded::stays(&field),
-        Tag::Forwarded | Tag::XRealIp => false,
+        KnownHeader::XForwarded => forwarded_headers.is_some() && forwarded::is_preserved(&header),
+        KnownHeader::Forwarded | KnownHeader::XRealIp => false,
     });
-    match &further {
-        Some(further) => further.add_to(head),
+    match &forwarded_headers {
+        Some(forwarded_headers) => forwarded_headers.add_to(head),
         None => {
-            head.add_copy("X-Forwarded-Host", Tag::Host);
-            head.add("X-Forwarded-For", &[seen.client_ascii()]);
-            head.add("X-Forwarded-Proto", &[if seen.is_secure { b"https" } else { b"http" }]);
-            head.add("X-Forwarded-Port", &[seen.local_port()]);
+            head.add_copy("X-Forwarded-Host", KnownHeader::Host);
+            head.add("X-Forwarded-For", &[client_info.client_ascii()]);
+            head.add("X-Forwarded-Proto", &[if client_info.is_secure { b"https" } else { b"http" }]);
+            head.add("X-Forwarded-Port", &[client_info.local_port()]);
         }
     }
-    if !head.has(Tag::Host) {
-        head.add("Host", &[onward.target.as_bytes()]);
+    if !head.has(KnownHeader::Host) {
+        head.add("Host", &[options.default_host.as_bytes()]);
     }
-    if matches!(onward.body, Framing::Chunked | Framing::UntilClose) {
+    if matches!(options.body, Framing::Chunked | Framing::UntilClose) {
         head.add("Transfer-Encoding", &[b"chunked"]);
     }
     // `TE` and `Upgrade` must be named in `Connection` again (RFC 9110 §7.6.1).
-    let named: &[u8] = match (protocols.is_some(), trailers) {
+    let connection: &[u8] = match (protocols.is_some(), trailers) {
         (false, false) => return,
         (false, true) => b"te",
         (true, false) => b"upgrade",
         (true, true) => b"upgrade, te",
     };
-    head.add("Connection", &[named]);
+    head.add("Connection", &[connection]);
     if trailers {
         head.add("TE", &[b"trailers"]);
     }
@@ -322,7 +327,7 @@ pub(crate) fn sanitize_request(head: &mut Head, seen: &Seen, onward: Onward<'_>)
 
 /// Settings for [`sanitize_response`]: how a response goes out to the client.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outward<'a> {
+pub(crate) struct ResponseOptions<'a> {
     /// Whether `Upgrade` is kept: in the 101 that changes the protocol, and in a 426.
     pub(crate) upgrade: bool,
     /// Whether the body goes out in chunks.
@@ -337,55 +342,55 @@ pub(crate) struct Outward<'a> {
 /// Refuses a response that two readers could take for different ones (RFC 9112 §6.3). Returns how the body is framed.
 /// `bodiless`: the response has no body, whatever its fields say.
 pub(crate) fn check_response(head: &Head, bodiless: bool) -> Result<Framing, &'static str> {
-    let facts = head.facts();
-    match (facts.encodings, facts.lengths) {
+    let framing = head.framing();
+    match (framing.transfer_encoding_count, framing.content_length_count) {
         (0, 0) if bodiless => Ok(Framing::Length(0)),
         (0, 0) => Ok(Framing::UntilClose),
-        (0, 1) if facts.length.is_none() => Err("the endpoint sent a length that is no number\n"),
+        (0, 1) if framing.content_length.is_none() => Err("the endpoint sent a length that is no number\n"),
         (0, 1) if bodiless => Ok(Framing::Length(0)),
-        (0, 1) => Ok(facts.length.map_or(Framing::UntilClose, Framing::Length)),
+        (0, 1) => Ok(framing.content_length.map_or(Framing::UntilClose, Framing::Length)),
         (0, _) => Err("the endpoint sent two lengths\n"),
         (_, lengths) if lengths > 0 && !bodiless => Err("the endpoint sent both a length and an encoding\n"),
-        (1, _) if facts.is_chunked => Ok(if bodiless { Framing::Length(0) } else { Framing::Chunked }),
+        (1, _) if framing.is_chunked => Ok(if bodiless { Framing::Length(0) } else { Framing::Chunked }),
         (_, _) => Err("the endpoint sent an unknown transfer encoding\n"),
     }
 }
 
 /// Makes a response ready for the client.
-pub(crate) fn sanitize_response(head: &mut Head, outward: &Outward<'_>) {
+pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) {
     // An endpoint without a clock leaves `Date` out, or empty.
-    let has_date = head.get(Tag::Date).is_some_and(|date| !date.is_empty());
+    let has_date = head.get(KnownHeader::Date).is_some_and(|date| !date.is_empty());
     // RFC 9112 §6.3: the transfer encoding overrides the length, which must not go on as if it were true.
     // RFC 9110 §8.6: a 204 has no length, and HTTP/2 clients reject one that is not zero.
-    let has_length = !head.has(Tag::TransferEncoding) && head.status() != 204;
-    let named = named_in_connection(head);
-    head.retain(|field| match field.tag {
-        Tag::Other
-        | Tag::Host
-        | Tag::Expect
-        | Tag::ClientCert
-        | Tag::XForwarded
-        | Tag::Forwarded
-        | Tag::XRealIp => !names(&named, &field),
-        Tag::Date => has_date && !names(&named, &field),
-        Tag::ContentLength => has_length,
-        Tag::Upgrade => outward.upgrade,
-        Tag::ProxyAuthenticate => tokens(field.value).any(login::is_connection_based),
-        Tag::Connection
-        | Tag::KeepAlive
-        | Tag::ProxyConnection
-        | Tag::ProxyAuthorization
-        | Tag::Te
-        | Tag::TransferEncoding
-        | Tag::Http2Settings => false,
+    let has_length = !head.has(KnownHeader::TransferEncoding) && head.status() != 204;
+    let hop_by_hop = listed_in_connection(head);
+    head.retain(|header| match header.kind {
+        KnownHeader::Other
+        | KnownHeader::Host
+        | KnownHeader::Expect
+        | KnownHeader::ClientCert
+        | KnownHeader::XForwarded
+        | KnownHeader::Forwarded
+        | KnownHeader::XRealIp => !is_listed(&hop_by_hop, &header),
+        KnownHeader::Date => has_date && !is_listed(&hop_by_hop, &header),
+        KnownHeader::ContentLength => has_length,
+        KnownHeader::Upgrade => options.upgrade,
+        KnownHeader::ProxyAuthenticate => tokens(header.value).any(connection_auth::is_connection_based),
+        KnownHeader::Connection
+        | KnownHeader::KeepAlive
+        | KnownHeader::ProxyConnection
+        | KnownHeader::ProxyAuthorization
+        | KnownHeader::Te
+        | KnownHeader::TransferEncoding
+        | KnownHeader::Http2Settings => false,
     });
-    if !has_date && !outward.date.is_empty() {
-        head.add("Date", &[outward.date]);
+    if !has_date && !options.date.is_empty() {
+        head.add("Date", &[options.date]);
     }
-    if outward.chunked {
+    if options.chunked {
         head.add("Transfer-Encoding", &[b"chunked"]);
     }
-    match (outward.upgrade, outward.connection) {
+    match (options.upgrade, options.connection) {
         (true, Some(connection)) => head.add("Connection", &[b"upgrade, ", connection.as_bytes()]),
         (true, None) => head.add("Connection", &[b"upgrade"]),
         (false, Some(connection)) => head.add("Connection", &[connection.as_bytes()]),
@@ -394,41 +399,41 @@ pub(crate) fn sanitize_response(head: &mut Head, outward: &Outward<'_>) {
 }
 
 /// Tells the client that it can go on in HTTP/3 (RFC 9114 §3.1.1), for a day. What an endpoint says there stays.
-pub(crate) fn announce_http3(head: &mut Head, port: u16) {
+pub(crate) fn advertise_http3(head: &mut Head, port: u16) {
     const NAME: &str = "Alt-Svc";
-    if !head.iter().any(|field| field.name.eq_ignore_ascii_case(NAME.as_bytes())) {
+    if !head.iter().any(|header| header.name.eq_ignore_ascii_case(NAME.as_bytes())) {
         head.add(NAME, &[b"h3=\":", port.to_string().as_bytes(), b"\"; ma=86400"]);
     }
 }
 
 /// Whether a field may come as a trailer. Fields that decide about framing, routing or the connection had to be known
 /// before the body (RFC 9110 §6.5.1).
-pub(crate) fn is_trailer(field: Tag) -> bool {
-    matches!(field, Tag::Other | Tag::Date)
+pub(crate) fn is_allowed_in_trailers(header: KnownHeader) -> bool {
+    matches!(header, KnownHeader::Other | KnownHeader::Date)
 }
 
 /// The names of fields that `Connection` asks to remove, beyond those that are removed anyway. Nearly always empty, and
 /// then free.
 ///
 /// The framing of a response must not be removed this way, so callers never look for those headers here.
-fn named_in_connection(head: &Head) -> Vec<Vec<u8>> {
-    if !head.facts().options.names {
+fn listed_in_connection(head: &Head) -> Vec<Vec<u8>> {
+    if !head.framing().options.lists_headers {
         return Vec::new();
     }
-    head.tokens(Tag::Connection).map(<[u8]>::to_vec).collect()
+    head.tokens(KnownHeader::Connection).map(<[u8]>::to_vec).collect()
 }
 
-fn names(named: &[Vec<u8>], field: &Field<'_>) -> bool {
-    named.iter().any(|name| name.eq_ignore_ascii_case(field.name))
+fn is_listed(listed: &[Vec<u8>], header: &HeaderField<'_>) -> bool {
+    listed.iter().any(|name| name.eq_ignore_ascii_case(header.name))
 }
 
 /// The value of `Upgrade` without `h2c`.
 fn offered_protocols(head: &Head) -> Vec<u8> {
-    let mut values = head.all(Tag::Upgrade);
+    let mut values = head.get_all(KnownHeader::Upgrade);
     match (values.next(), values.next()) {
         (Some(only), None) if !tokens(only).any(is_h2c) => only.to_vec(),
         _ => {
-            let kept: Vec<&[u8]> = head.tokens(Tag::Upgrade).filter(|token| !is_h2c(token)).collect();
+            let kept: Vec<&[u8]> = head.tokens(KnownHeader::Upgrade).filter(|token| !is_h2c(token)).collect();
             kept.join(&b", "[..])
         }
     }

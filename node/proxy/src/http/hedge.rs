@@ -7,126 +7,130 @@
 use std::{cell::RefCell, future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
 use super::{
-    ask::{Answered, Front, Question, ask},
-    body::{Encode, Outgoing},
-    deadline::{Awaited, Deadline},
+    body::{BodyEncoding, MessageWriter},
+    deadline::{Deadline, TimeoutKind},
+    error::ProxyError,
     head::Head,
-    own::Own,
-    refusal::Refusal,
+    subrequest::SubrequestBody,
+    upstream::{RequestSource, UpstreamRequest, UpstreamResponse, send_upstream},
 };
 use crate::{
     accept::address::Address,
     config::HedgeConfig,
-    serving::generation::LocalServing,
-    worker::{Worker, clock::Expired},
+    generation::state::WorkerConfig,
+    worker::{Worker, clock::Expiry},
 };
 
 /// The endpoints that were already asked by any leg of a hedged request.
-pub(crate) type Met = RefCell<Vec<Address>>;
+pub(crate) type TriedEndpoints = RefCell<Vec<Address>>;
 
 /// One attempt of a hedged request, at one endpoint.
-type Leg<'a> = Pin<Box<dyn Future<Output = (Result<Answered, Refusal>, Head)> + 'a>>;
+type AttemptFuture<'a> = Pin<Box<dyn Future<Output = (Result<UpstreamResponse, ProxyError>, Head)> + 'a>>;
 
 /// Does what [`ask`] does, but asks one more endpoint each time `config.after` passes without an answer.
-pub(super) async fn hedged<F: Front>(
+pub(super) async fn send_hedged<F: RequestSource>(
     worker: &Worker,
-    serving: &LocalServing,
+    worker_config: &WorkerConfig,
     deadline: &mut Deadline,
-    question: Question<'_>,
+    upstream_request: UpstreamRequest<'_>,
     config: &HedgeConfig,
-    front: &mut F,
-) -> Result<Answered, Refusal> {
-    if question.is_private(serving) {
+    source: &mut F,
+) -> Result<UpstreamResponse, ProxyError> {
+    if upstream_request.is_private(worker_config) {
         // A login is valid on one connection only.
-        return Box::pin(ask(worker, serving, deadline, question, front)).await;
+        return Box::pin(send_upstream(worker, worker_config, deadline, upstream_request, source)).await;
     }
-    let local = &serving.local;
-    let (met, head) = (Met::default(), question.up.front().to_vec());
+    let local = &worker_config.local;
+    let (tried, head) = (TriedEndpoints::default(), upstream_request.request_writer.prefix().to_vec());
     if local.generation.config.retry.attempts <= 1 {
         // With retries switched on, the first leg counts the request in the budget.
-        local.retries.request(worker.clock.now());
+        local.retries.record_request(worker.clock.now());
     }
-    let latest = deadline.latest();
-    let leg = || -> Leg<'_> { Box::pin(leg(worker, serving, latest, &question, &head, &met)) };
-    let mut legs = vec![leg()];
-    let mut pause = Box::pin(tokio::time::sleep(config.after));
-    let mut extra = 0;
+    let expires_at = deadline.hard_deadline();
+    let start_attempt = || -> AttemptFuture<'_> {
+        Box::pin(run_attempt(worker, worker_config, expires_at, &upstream_request, &head, &tried))
+    };
+    let mut attempts_in_flight = vec![start_attempt()];
+    let mut delay = Box::pin(tokio::time::sleep(config.after));
+    let mut hedges = 0;
     // Every leg has deadlines of its own; this one covers the request as a whole.
-    deadline.enter(&worker.clock, Awaited::Upstream, Duration::ZERO);
+    deadline.start(&worker.clock, TimeoutKind::Upstream, Duration::ZERO);
     let (result, response) = poll_fn(|cx| {
         loop {
-            let mut at = 0;
-            while at < legs.len() {
-                match legs[at].as_mut().poll(cx) {
-                    Poll::Ready((result, _)) if result.is_err() && legs.len() > 1 => {
+            let mut index = 0;
+            while index < attempts_in_flight.len() {
+                match attempts_in_flight[index].as_mut().poll(cx) {
+                    Poll::Ready((result, _)) if result.is_err() && attempts_in_flight.len() > 1 => {
                         // The other legs may still succeed.
-                        drop(legs.swap_remove(at));
+                        drop(attempts_in_flight.swap_remove(index));
                     }
                     Poll::Ready(ended) => return Poll::Ready(ended),
-                    Poll::Pending => at += 1,
+                    Poll::Pending => index += 1,
                 }
             }
-            if extra < config.max && pause.as_mut().poll(cx).is_ready() {
+            if hedges < config.max && delay.as_mut().poll(cx).is_ready() {
                 let percent = local.generation.config.retry.budget_percent;
-                if local.retries.retry(worker.clock.now(), percent) {
-                    local.cells.hedged.one();
-                    extra += 1;
-                    legs.push(leg());
-                    pause.set(tokio::time::sleep(config.after));
+                if local.retries.try_withdraw(worker.clock.now(), percent) {
+                    local.metrics.hedged.inc();
+                    hedges += 1;
+                    attempts_in_flight.push(start_attempt());
+                    delay.set(tokio::time::sleep(config.after));
                     continue;
                 }
-                local.cells.retries_over_budget.one();
-                extra = config.max;
+                local.metrics.retries_over_budget.inc();
+                hedges = config.max;
             }
-            if front.poll_gone(cx).is_ready() {
-                return Poll::Ready((Err(Refusal::Gone), Head::default()));
+            if source.poll_disconnected(cx).is_ready() {
+                return Poll::Ready((Err(ProxyError::ClientDisconnected), Head::default()));
             }
             return deadline.poll_expired(&worker.clock, cx).map(|expired| {
-                let refusal = match expired {
-                    Expired::Cut => Refusal::Cut,
-                    Expired::Deadline => Refusal::ResponseTimeout,
+                let error = match expired {
+                    Expiry::Aborted => ProxyError::Aborted,
+                    Expiry::Deadline => ProxyError::ResponseTimeout,
                 };
-                (Err(refusal), Head::default())
+                (Err(error), Head::default())
             });
         }
     })
     .await;
     // Dropping the legs that lost also closes their connections.
-    drop(legs);
-    *question.response = response;
+    drop(attempts_in_flight);
+    *upstream_request.response = response;
     result
 }
 
 /// One leg, from the choice of its endpoint to the head of the response.
-async fn leg(
+async fn run_attempt(
     worker: &Worker,
-    serving: &LocalServing,
-    latest: u64,
-    question: &Question<'_>,
+    worker_config: &WorkerConfig,
+    expires_at: u64,
+    upstream_request: &UpstreamRequest<'_>,
     head: &[u8],
-    met: &Met,
-) -> (Result<Answered, Refusal>, Head) {
+    tried: &TriedEndpoints,
+) -> (Result<UpstreamResponse, ProxyError>, Head) {
     let mut deadline = Deadline::new(&worker.clock);
-    deadline.bound(latest);
-    deadline.timer.uses(serving.local.pins.generation);
-    let (mut up, mut response) = (Outgoing::default(), Head::default());
-    up.begin(Encode::Plain).extend_from_slice(head);
-    let question = Question {
-        pool: question.pool,
-        key: question.key,
-        request: question.request,
-        up: &mut up,
+    deadline.set_hard_deadline(expires_at);
+    deadline.timer.set_generation(worker_config.local.users.generation);
+    let (mut up, mut response) = (MessageWriter::default(), Head::default());
+    up.begin(BodyEncoding::Plain).extend_from_slice(head);
+    let upstream_request = UpstreamRequest {
+        pool: upstream_request.pool,
+        hash_key: upstream_request.hash_key,
+        request: upstream_request.request,
+        request_writer: &mut up,
         response: &mut response,
         has_body: false,
-        may_repeat: true,
+        is_replayable: true,
         is_idempotent: true,
-        expects: false,
-        met: Some(met),
-        trail: question.trail,
+        expects_continue: false,
+        tried: Some(tried),
+        attempt_log: upstream_request.attempt_log,
         owner: None,
     };
     // The leg does not watch the client: `hedged` does that for all legs.
-    let mut nobody = Own::new(&[], |_| Poll::Pending);
-    let result = Box::pin(ask(worker, serving, &mut deadline, question, &mut nobody)).await;
+    let mut empty_body = SubrequestBody::new(&[], |_| Poll::Pending);
+    let result =
+        Box::pin(send_upstream(worker, worker_config, &mut deadline, upstream_request, &mut empty_body))
+            .await;
     (result, response)
 }

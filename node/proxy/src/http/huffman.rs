@@ -14,29 +14,33 @@ pub(crate) const LENGTHS: [u8; 256] = [
 ];
 
 /// Length of the longest code, in bits.
-const LONGEST: usize = 30;
+const CODE_BITS_MAX: usize = 30;
 
 /// The code, laid out for decoding.
-struct Code {
+struct DecodeTable {
     /// All octets in the order of their codes.
     octets: [u8; 256],
     /// The first code of each length.
-    first: [u32; LONGEST + 2],
+    first: [u32; CODE_BITS_MAX + 2],
     /// Where the octets of each length begin in `octets`.
-    start: [usize; LONGEST + 2],
+    start: [usize; CODE_BITS_MAX + 2],
     /// The octet that the next eight bits begin with, and the length of its code. A length of 0: the code is longer
     /// than eight bits.
     short: [(u8, u8); 256],
 }
 
-static CODE: Code = Code::new();
+static TABLE: DecodeTable = DecodeTable::new();
 
-impl Code {
-    const fn new() -> Code {
-        let mut code =
-            Code { octets: [0; 256], first: [0; LONGEST + 2], start: [0; LONGEST + 2], short: [(0, 0); 256] };
+impl DecodeTable {
+    const fn new() -> DecodeTable {
+        let mut code = DecodeTable {
+            octets: [0; 256],
+            first: [0; CODE_BITS_MAX + 2],
+            start: [0; CODE_BITS_MAX + 2],
+            short: [(0, 0); 256],
+        };
         let (mut length, mut next, mut at) = (1, 0, 0);
-        while length <= LONGEST {
+        while length <= CODE_BITS_MAX {
             (code.first[length], code.start[length]) = (next, at);
             let mut octet: u8 = 0;
             loop {
@@ -59,51 +63,51 @@ impl Code {
             next <<= 1;
             length += 1;
         }
-        code.start[LONGEST + 1] = at;
+        code.start[CODE_BITS_MAX + 1] = at;
         code
     }
 }
 
 /// Decodes a string. `None`: it is no valid code.
-pub(in crate::http) fn decode(coded: &[u8]) -> Option<Vec<u8>> {
+pub(in crate::http) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::new();
-    decode_to(coded, &mut decoded)?;
+    decode_to(encoded, &mut decoded)?;
     Some(decoded)
 }
 
 /// Decodes a string, and appends it to `decoded`.
-pub(in crate::http) fn decode_to(coded: &[u8], decoded: &mut Vec<u8>) -> Option<()> {
-    decoded.reserve(2 * coded.len());
-    let mut left = coded.iter();
+pub(in crate::http) fn decode_to(encoded: &[u8], decoded: &mut Vec<u8>) -> Option<()> {
+    decoded.reserve(2 * encoded.len());
+    let mut left = encoded.iter();
     // The lowest `have` bits of `bits` were read and not yet used.
-    let (mut bits, mut have) = (0_u64, 0_usize);
+    let (mut bits, mut bit_count) = (0_u64, 0_usize);
     loop {
-        while have <= 32
+        while bit_count <= 32
             && let Some(byte) = left.next()
         {
-            (bits, have) = (bits << 8 | u64::from(*byte), have + 8);
+            (bits, bit_count) = (bits << 8 | u64::from(*byte), bit_count + 8);
         }
         // The next 32 bits. Behind the end of the string, they are ones.
-        let next = if have >= 32 { bits >> (have - 32) } else { !(!bits << (32 - have)) };
+        let next = if bit_count >= 32 { bits >> (bit_count - 32) } else { !(!bits << (32 - bit_count)) };
         let next = u32::try_from(next & u64::from(u32::MAX)).expect("32 bits");
-        if have < 8 && next == u32::MAX {
+        if bit_count < 8 && next == u32::MAX {
             return Some(());
         }
-        let (octet, length) = match CODE.short[next as usize >> 24] {
-            (_, 0) => long(next)?,
+        let (octet, length) = match TABLE.short[next as usize >> 24] {
+            (_, 0) => decode_long_code(next)?,
             (octet, length) => (octet, usize::from(length)),
         };
-        have = have.checked_sub(length)?;
+        bit_count = bit_count.checked_sub(length)?;
         decoded.push(octet);
     }
 }
 
 /// The octet that these bits begin with, and the length of its code, if that is longer than eight bits.
-fn long(bits: u32) -> Option<(u8, usize)> {
-    (9..=LONGEST).find_map(|length| {
-        let nth = (bits >> (32 - length)).checked_sub(CODE.first[length])? as usize;
-        let start = CODE.start[length];
-        (nth < CODE.start[length + 1] - start).then(|| (CODE.octets[start + nth], length))
+fn decode_long_code(bits: u32) -> Option<(u8, usize)> {
+    (9..=CODE_BITS_MAX).find_map(|length| {
+        let nth = (bits >> (32 - length)).checked_sub(TABLE.first[length])? as usize;
+        let start = TABLE.start[length];
+        (nth < TABLE.start[length + 1] - start).then(|| (TABLE.octets[start + nth], length))
     })
 }
 
@@ -116,12 +120,12 @@ mod tests {
         let mut order: Vec<u8> = (0..=u8::MAX).collect();
         order.sort_by_key(|octet| (LENGTHS[usize::from(*octet)], *octet));
         let mut codes = [(0_u32, 0_u8); 256];
-        let (mut code, mut before) = (0, LENGTHS[usize::from(order[0])]);
+        let (mut code, mut previous_length) = (0, LENGTHS[usize::from(order[0])]);
         for octet in order {
             let length = LENGTHS[usize::from(octet)];
-            code <<= length - before;
+            code <<= length - previous_length;
             codes[usize::from(octet)] = (code, length);
-            (code, before) = (code + 1, length);
+            (code, previous_length) = (code + 1, length);
         }
         let mut bits = String::new();
         for octet in text {
@@ -139,8 +143,8 @@ mod tests {
 
     /// From RFC 7541 appendix C.
     #[test]
-    fn the_examples_of_the_standard_are_read_as_it_says() {
-        for (coded, text) in [
+    fn the_rfc_examples_decode_correctly() {
+        for (encoded, text) in [
             (
                 &[0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff][..],
                 "www.example.com",
@@ -150,27 +154,27 @@ mod tests {
             (&[0x64, 0x02], "302"),
             (&[0xae, 0xc3, 0x77, 0x1a, 0x4b], "private"),
         ] {
-            assert_eq!(decode(coded).as_deref(), Some(text.as_bytes()));
-            assert_eq!(encode(text.as_bytes()), coded);
+            assert_eq!(decode(encoded).as_deref(), Some(text.as_bytes()));
+            assert_eq!(encode(text.as_bytes()), encoded);
         }
     }
 
     #[test]
-    fn every_octet_comes_back() {
+    fn every_octet_round_trips() {
         for octet in 0..=u8::MAX {
             for text in [vec![octet], vec![b'a', octet, b'Z'], vec![octet; 9], vec![b'o', b'o', b'o', octet]]
             {
-                let coded = encode(&text);
-                assert_eq!(decode(&coded), Some(text), "{octet}");
+                let encoded = encode(&text);
+                assert_eq!(decode(&encoded), Some(text), "{octet}");
             }
         }
     }
 
     #[test]
-    fn what_cannot_be_meant_is_nothing() {
+    fn eos_and_invalid_padding_are_rejected() {
         // Invalid are the code for the end of a string, padding of eight ones, and padding of zeroes.
-        for coded in [&[0xff; 4][..], &[0x64, 0x02, 0xff], &[0x18]] {
-            assert_eq!(decode(coded), None, "{coded:x?}");
+        for encoded in [&[0xff; 4][..], &[0x64, 0x02, 0xff], &[0x18]] {
+            assert_eq!(decode(encoded), None, "{encoded:x?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 /// Returns the host for an address: `192.0.2.1` or `[2001:db8::1]`. An IPv4-mapped address counts as IPv4.
-pub(crate) fn of(address: IpAddr) -> String {
+pub(crate) fn from_ip(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => format!("[{address}]"),
@@ -14,7 +14,7 @@ pub(crate) fn of(address: IpAddr) -> String {
 pub(crate) fn normalize(host: &str) -> String {
     let literal = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     match literal.and_then(|literal| literal.parse::<Ipv6Addr>().ok()) {
-        Some(address) => of(address.into()),
+        Some(address) => from_ip(address.into()),
         None => host.to_ascii_lowercase(),
     }
 }

@@ -13,21 +13,21 @@ use std::{
     time::Duration,
 };
 
-use super::{connection::Client, held::Held};
+use super::{connection::Downstream, read_buf::ReadBuffer};
 use crate::{
-    tcp::delivery::STANDSTILL,
+    tcp::linger::STALL_TIMEOUT,
     worker::{
         Worker,
-        clock::{Expired, Timer, millis},
+        clock::{Expiry, Timer, millis},
     },
 };
 
 /// How often the send queue of a lingering connection is checked. The kernel has no event for an empty one.
-pub(super) const CHECK: Duration = Duration::from_millis(500);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a client that has received everything may be silent before its connection is closed.
-const QUIET: Duration = Duration::from_secs(2);
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// How long a client that has received everything may continue to send.
-pub(super) const SENDING_MAX: Duration = Duration::from_secs(30);
+pub(super) const SEND_TIME_MAX: Duration = Duration::from_secs(30);
 /// Rate at which a slow client is assumed to read acknowledged data, from its own buffers or those of a load balancer.
 const SLOW_READ_BYTES_PER_MILLI: u64 = 64;
 /// Longest time that a client gets to read acknowledged data.
@@ -49,24 +49,24 @@ impl Linger {
     }
 
     /// Records that the client has sent something.
-    pub(super) fn received(&mut self, now: u64) {
+    pub(super) fn on_received(&mut self, now: u64) {
         self.received_at = now;
     }
 
     /// Whether the connection may be closed. `queued`: bytes that the client has not acknowledged. `read_time`: how long
     /// it may take to read the others.
-    pub(super) fn is_over(&mut self, now: u64, queued: u64, read_time: Duration) -> bool {
+    pub(super) fn may_close(&mut self, now: u64, queued: u64, read_time: Duration) -> bool {
         // Only a new minimum is progress, so a client cannot extend the wait by provoking more output.
-        let before = self.queued_min.unwrap_or(queued);
-        if queued < before {
+        let previous_min = self.queued_min.unwrap_or(queued);
+        if queued < previous_min {
             self.progress_at = now;
         }
-        let queued = *self.queued_min.insert(queued.min(before));
+        let queued = *self.queued_min.insert(queued.min(previous_min));
         if queued > 0 {
-            return now >= self.progress_at + millis(STANDSTILL);
+            return now >= self.progress_at + millis(STALL_TIMEOUT);
         }
-        let quiet_until = self.progress_at.max(self.received_at) + millis(QUIET);
-        now >= quiet_until.min(self.progress_at + millis(SENDING_MAX)) + millis(read_time)
+        let quiet_until = self.progress_at.max(self.received_at) + millis(QUIET_PERIOD);
+        now >= quiet_until.min(self.progress_at + millis(SEND_TIME_MAX)) + millis(read_time)
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn read_time(bytes: u64) -> Duration {
 /// Returns the longest wait for a client that shows no sign of reading. During a shutdown it is no longer than for any
 /// other idle connection.
 pub(super) fn read_time_max(worker: &Worker) -> Duration {
-    worker.idle_while_stopping().map_or(READ_TIME_MAX, |idle| idle.min(READ_TIME_MAX))
+    worker.shutdown_idle_timeout().map_or(READ_TIME_MAX, |idle| idle.min(READ_TIME_MAX))
 }
 
 /// The time at which a slow client has read all responses of its connection, where the protocol cannot confirm that.
@@ -99,7 +99,12 @@ impl ReadEstimate {
 }
 
 /// Ends the sending side, then discards input until the client closes too, or [`Linger`] gives up.
-pub(super) async fn close<C: Client>(io: &mut C, held: &mut Held, worker: &Worker, timer: &Timer) {
+pub(super) async fn close<C: Downstream>(
+    io: &mut C,
+    read_buf: &mut ReadBuffer,
+    worker: &Worker,
+    timer: &Timer,
+) {
     let mut linger = start(worker, timer);
     let (mut is_shut, mut is_eof) = (false, false);
     let is_closed = poll_fn(|cx| {
@@ -110,9 +115,9 @@ pub(super) async fn close<C: Client>(io: &mut C, held: &mut Held, worker: &Worke
             is_shut = true;
         }
         while !is_eof {
-            held.consume(held.bytes().len());
-            match held.poll_fill(cx, &worker.buffers, io) {
-                Poll::Ready(Ok(1..)) => linger.received(worker.clock.now()),
+            read_buf.consume(read_buf.bytes().len());
+            match read_buf.poll_fill(cx, &worker.buffers, io) {
+                Poll::Ready(Ok(1..)) => linger.on_received(worker.clock.now()),
                 Poll::Ready(Ok(0) | Err(_)) => is_eof = true,
                 Poll::Pending => break,
             }
@@ -120,7 +125,7 @@ pub(super) async fn close<C: Client>(io: &mut C, held: &mut Held, worker: &Worke
         if is_shut && is_eof {
             return Poll::Ready(true);
         }
-        poll_over(&mut linger, io, worker, timer, cx).map(|()| false)
+        poll_expired(&mut linger, io, worker, timer, cx).map(|()| false)
     });
     if is_closed.await {
         deliver_before_exit(io, worker, timer).await;
@@ -129,12 +134,12 @@ pub(super) async fn close<C: Client>(io: &mut C, held: &mut Held, worker: &Worke
 
 /// Closes a connection whose client sends nothing more. Only TLS has to wait, for room for its last records and its
 /// close_notify.
-pub(super) async fn close_at_once<C: Client>(io: &mut C, worker: &Worker, timer: &Timer) {
-    if io.says_goodbye() {
+pub(super) async fn close_without_linger<C: Downstream>(io: &mut C, worker: &Worker, timer: &Timer) {
+    if io.needs_shutdown() {
         let mut linger = start(worker, timer);
         let is_shut = poll_fn(|cx| match Pin::new(&mut *io).poll_shutdown(cx) {
             Poll::Ready(result) => Poll::Ready(result.is_ok()),
-            Poll::Pending => poll_over(&mut linger, io, worker, timer, cx).map(|()| false),
+            Poll::Pending => poll_expired(&mut linger, io, worker, timer, cx).map(|()| false),
         });
         if !is_shut.await {
             return;
@@ -144,30 +149,30 @@ pub(super) async fn close_at_once<C: Client>(io: &mut C, worker: &Worker, timer:
 }
 
 fn start(worker: &Worker, timer: &Timer) -> Linger {
-    worker.clock.set(timer, worker.clock.after(CHECK));
+    worker.clock.set(timer, worker.clock.after(CHECK_INTERVAL));
     Linger::started_before(worker.clock.now(), Duration::ZERO)
 }
 
 /// Ready once the connection has lingered long enough, or is cut.
-fn poll_over(
+fn poll_expired(
     linger: &mut Linger,
-    io: &impl Client,
+    io: &impl Downstream,
     worker: &Worker,
     timer: &Timer,
     cx: &Context<'_>,
 ) -> Poll<()> {
-    while ready!(worker.clock.poll_expired(timer, cx)) == Expired::Deadline
-        && !linger.is_over(worker.clock.now(), io.undelivered().into(), Duration::ZERO)
+    while ready!(worker.clock.poll_expired(timer, cx)) == Expiry::Deadline
+        && !linger.may_close(worker.clock.now(), io.unacked_bytes().into(), Duration::ZERO)
     {
-        worker.clock.set(timer, worker.clock.after(CHECK));
+        worker.clock.set(timer, worker.clock.after(CHECK_INTERVAL));
     }
     Poll::Ready(())
 }
 
 /// The kernel delivers the rest of a closed socket by itself, but in a container the network ends with the process.
-async fn deliver_before_exit<C: Client>(io: &mut C, worker: &Worker, timer: &Timer) {
+async fn deliver_before_exit<C: Downstream>(io: &mut C, worker: &Worker, timer: &Timer) {
     if worker.is_stopping() {
-        Box::pin(io.delivered(worker, timer)).await;
+        Box::pin(io.wait_delivered(worker, timer)).await;
     }
 }
 
@@ -178,13 +183,13 @@ mod tests {
     /// Returns the second at which the connection is closed. The functions give the state at each second.
     fn closed_at(read_time: u64, queued: impl Fn(u64) -> u64, sends: impl Fn(u64) -> bool) -> u64 {
         let mut linger = Linger::started_before(0, Duration::ZERO);
-        let is_over = |second: &u64| {
+        let may_close = |second: &u64| {
             if sends(*second) {
-                linger.received(second * 1000);
+                linger.on_received(second * 1000);
             }
-            linger.is_over(second * 1000, queued(*second), Duration::from_secs(read_time))
+            linger.may_close(second * 1000, queued(*second), Duration::from_secs(read_time))
         };
-        (1..1000).find(is_over).unwrap()
+        (1..1000).find(may_close).unwrap()
     }
 
     #[test]

@@ -6,18 +6,18 @@
 use std::{cell::Cell, rc::Rc, time::Duration};
 
 use super::{
-    body::{Encode, Framing, Outgoing},
+    body::{BodyEncoding, Framing, MessageWriter},
     head::Head,
-    own::Errand,
+    subrequest::Subrequest,
 };
-use crate::{serving::generation::LocalServing, worker::Worker};
+use crate::{generation::state::WorkerConfig, worker::Worker};
 
 /// How many copies one worker may make or send at the same time. Further requests are not copied.
-const COPIES_MAX: u32 = 64;
+const IN_FLIGHT_MAX: u32 = 64;
 /// How long a copy may take, from sending it to the end of its answer. Then it is given up.
-const TIME_MAX: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Most bytes that are read of an answer so that its connection can be used again.
-const ANSWER_BYTES_MAX: u64 = 1024 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Where the copies of a route's requests go, and which requests are copied.
 #[derive(Debug)]
@@ -32,16 +32,16 @@ pub(crate) struct Mirror {
 
 /// Counts the copies that one worker is making or sending.
 #[derive(Default)]
-pub(crate) struct Copies(Rc<Cell<u32>>);
+pub(crate) struct MirrorLimiter(Rc<Cell<u32>>);
 
 /// One copy among those that a worker may have; dropping it makes room for another.
 struct Permit(Rc<Cell<u32>>);
 
-impl Copies {
-    fn begin(&self) -> Option<Permit> {
-        let now = self.0.get();
-        (now < COPIES_MAX).then(|| {
-            self.0.set(now + 1);
+impl MirrorLimiter {
+    fn try_acquire(&self) -> Option<Permit> {
+        let in_flight = self.0.get();
+        (in_flight < IN_FLIGHT_MAX).then(|| {
+            self.0.set(in_flight + 1);
             Permit(Rc::clone(&self.0))
         })
     }
@@ -54,61 +54,65 @@ impl Drop for Permit {
 }
 
 /// A copy that is being made.
-pub(crate) struct Copy {
+pub(crate) struct MirrorRequest {
     head: Head,
-    up: Outgoing,
+    writer: MessageWriter,
     body: Vec<u8>,
     pool: usize,
     bytes_max: usize,
     has_body: bool,
     is_too_large: bool,
     worker: Rc<Worker>,
-    serving: Rc<LocalServing>,
+    worker_config: Rc<WorkerConfig>,
     permit: Permit,
 }
 
-impl Copy {
+impl MirrorRequest {
     /// Begins a copy of a request whose head is ready for the endpoint. `None`: this request is not copied.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         mirror: &Mirror,
         worker: &Rc<Worker>,
-        serving: &Rc<LocalServing>,
+        worker_config: &Rc<WorkerConfig>,
         request: &Head,
         body: Framing,
-    ) -> Option<Copy> {
+    ) -> Option<MirrorRequest> {
         if crate::upstream::scale_to(worker.random(), 100) >= usize::from(mirror.percent) {
             return None;
         }
-        let cells = &serving.local.cells;
+        let metrics = &worker_config.local.metrics;
         if matches!(body, Framing::Length(bytes) if bytes > mirror.body_bytes_max) {
-            cells.mirrored_too_large.one();
+            metrics.mirrored_too_large.inc();
             return None;
         }
-        let Some(permit) = worker.copies.begin() else {
-            cells.mirrored_over_limit.one();
+        let Some(permit) = worker.mirrors.try_acquire() else {
+            metrics.mirrored_over_limit.inc();
             return None;
         };
-        let mut up = Outgoing::default();
-        let out = up.begin(if matches!(body, Framing::Length(_)) { Encode::Plain } else { Encode::Chunked });
+        let mut writer = MessageWriter::default();
+        let out = writer.begin(if matches!(body, Framing::Length(_)) {
+            BodyEncoding::Plain
+        } else {
+            BodyEncoding::Chunked
+        });
         request.write_request_line(out);
-        request.write_fields(out);
+        request.write_headers(out);
         out.extend_from_slice(b"\r\n");
-        Some(Copy {
+        Some(MirrorRequest {
             head: request.clone(),
-            up,
+            writer,
             body: Vec::new(),
             pool: mirror.pool,
             bytes_max: usize::try_from(mirror.body_bytes_max).unwrap_or(usize::MAX),
             has_body: body != Framing::Length(0),
             is_too_large: false,
             worker: Rc::clone(worker),
-            serving: Rc::clone(serving),
+            worker_config: Rc::clone(worker_config),
             permit,
         })
     }
 
     /// Adds bytes of the body.
-    pub(crate) fn take(&mut self, bytes: &[u8]) {
+    pub(crate) fn append_body(&mut self, bytes: &[u8]) {
         if self.is_too_large || self.body.len() + bytes.len() > self.bytes_max {
             self.is_too_large = true;
             self.body = Vec::new();
@@ -118,37 +122,38 @@ impl Copy {
     }
 
     /// Sends the copy, unless a part of its body is missing. `is_whole`: all of the body has come.
-    pub(crate) fn send(self, is_whole: bool) {
-        let cells = &self.serving.local.cells;
+    pub(crate) fn send(self, is_complete: bool) {
+        let metrics = &self.worker_config.local.metrics;
         if self.is_too_large {
-            cells.mirrored_too_large.one();
-        } else if is_whole {
-            tokio::task::spawn_local(deliver(self));
+            metrics.mirrored_too_large.inc();
+        } else if is_complete {
+            tokio::task::spawn_local(send_and_count(self));
         } else {
-            cells.mirrored_unfinished.one();
+            metrics.mirrored_unfinished.inc();
         }
     }
 }
 
-async fn deliver(copy: Copy) {
-    let serving = Rc::clone(&copy.serving);
-    let is_delivered = exchange(copy).await.is_some();
-    let cells = &serving.local.cells;
-    if is_delivered { cells.mirrored_ok.one() } else { cells.mirrored_failed.one() }
+async fn send_and_count(mirror_request: MirrorRequest) {
+    let worker_config = Rc::clone(&mirror_request.worker_config);
+    let is_delivered = exchange(mirror_request).await.is_some();
+    let metrics = &worker_config.local.metrics;
+    if is_delivered { metrics.mirrored_ok.inc() } else { metrics.mirrored_failed.inc() }
 }
 
 /// Sends a copy and reads its answer. `None`: no endpoint took it, or the answer was no proper response.
-async fn exchange(copy: Copy) -> Option<()> {
-    let Copy { head, up, body, pool, has_body, worker, serving, permit: _permit, .. } = copy;
-    let errand = Errand {
+async fn exchange(mirror_request: MirrorRequest) -> Option<()> {
+    let MirrorRequest { head, writer, body, pool, has_body, worker, worker_config, permit: _permit, .. } =
+        mirror_request;
+    let subrequest = Subrequest {
         pool,
         request: &head,
-        up,
+        writer,
         body: &body,
         has_body,
         is_idempotent: false,
-        timeout: TIME_MAX,
-        answer_bytes_max: ANSWER_BYTES_MAX,
+        timeout: TIMEOUT,
+        response_bytes_max: RESPONSE_BYTES_MAX,
     };
-    errand.run(&worker, &serving, |_| ()).await.ok()?.map(drop)
+    subrequest.run(&worker, &worker_config, |_| ()).await.ok()?.map(drop)
 }

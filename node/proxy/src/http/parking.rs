@@ -1,7 +1,7 @@
 //! Idle connections without a task.
 //!
 //! A task and a place in the runtime's reactor take more than a KiB, and most connections that clients keep alive wait
-//! for minutes. A connection that was idle for [`AFTER`] is therefore parked: a socket in a set that the kernel
+//! for minutes. A connection that was idle for [`PARK_AFTER`] is therefore parked: a socket in a set that the kernel
 //! watches, and a quarter of a KiB here. It gets a task again when its client sends something or hangs up, when it has
 //! been idle for too long, and when it is asked to go.
 //!
@@ -24,112 +24,131 @@ use tokio::{
 };
 
 use super::{
-    ask::PrivateConnections,
-    connection::{Client, Connection},
+    connection::{Connection, Downstream},
     deadline::Deadline,
-    go_on,
-    headers::Seen,
+    headers::ClientInfo,
+    run_connection,
+    upstream::PrivateConnections,
 };
 use crate::{
-    metrics::AppCells,
-    port::At,
-    serving::session::Admitted,
-    tcp::socket::Socket,
-    worker::{Worker, watched},
+    generation::session::AdmittedConnection,
+    metrics::AppMetrics,
+    port::ListenerRef,
+    tcp::socket::LazySocket,
+    worker::{Worker, epoll_set},
 };
 
 /// How long a connection is idle before it is parked. Short, so that memory follows the number of active clients, but
 /// longer than the pauses of a client that asks once a second: parking and bringing back cost four system calls, an
 /// allocation and a task.
-pub(crate) const AFTER: Duration = Duration::from_secs(2);
-/// Number of open connections of the node above which new ones are parked without waiting for [`AFTER`].
-const CROWD: usize = 512;
+pub(crate) const PARK_AFTER: Duration = Duration::from_secs(2);
+/// Number of open connections of the node above which new ones are parked without waiting for [`PARK_AFTER`].
+const EAGER_PARK_THRESHOLD: usize = 512;
 /// How many connections are brought back before others get their turn.
-const BATCH: usize = 256;
+const UNPARK_BATCH_SIZE: usize = 256;
 
 /// The parked connections of one worker.
 #[derive(Default)]
-pub(crate) struct Parking {
+pub(crate) struct ParkedConnections {
     /// The set of sockets that the kernel watches. Created with the first connection that is parked.
-    watched: OnceCell<Registry>,
+    epoll: OnceCell<Registry>,
     slots: RefCell<Slab<Slot>>,
 }
 
 /// A parked connection. What the regular check needs stands here, so that it reads little memory.
 struct Slot {
     /// When the connection has been idle for too long, in milliseconds of the worker's clock.
-    until: u64,
+    idle_deadline: u64,
     /// The place of the connection in the order in which connections are asked to go.
-    lot: u16,
-    parked: Box<Parked>,
+    drain_order: u16,
+    parked: Box<ParkedConnection>,
 }
 
 /// The rest of a parked connection, needed only to bring it back.
-struct Parked {
+struct ParkedConnection {
     stream: mio::net::TcpStream,
-    at: At,
-    seen: Seen,
+    listener: ListenerRef,
+    client_info: ClientInfo,
     requests: u32,
     /// Counters of the app that took the latest request.
-    cells: Rc<AppCells>,
-    private: PrivateConnections,
-    admitted: Admitted,
+    metrics: Rc<AppMetrics>,
+    private_conns: PrivateConnections,
+    guard: AdmittedConnection,
 }
 
-pub(super) fn is_crowded(worker: &Worker) -> bool {
-    worker.shared.admission.open() > CROWD
+pub(super) fn should_park_eagerly(worker: &Worker) -> bool {
+    worker.shared.admission.open_connections() > EAGER_PARK_THRESHOLD
 }
 
 /// Parks an idle connection that holds no bytes. A connection that cannot be watched goes on with a task.
-pub(super) fn park<C: Client>(connection: Connection<C>, admitted: Admitted) {
-    let Connection { io, worker, at, seen, deadline, cells, private, requests, lot, .. } = connection;
-    let until = deadline.latest();
+pub(super) fn park<C: Downstream>(connection: Connection<C>, guard: AdmittedConnection) {
+    let Connection {
+        io,
+        worker,
+        listener,
+        client_info,
+        deadline,
+        metrics,
+        private_conns,
+        requests,
+        drain_order,
+        ..
+    } = connection;
+    let idle_deadline = deadline.hard_deadline();
     drop(deadline);
     let stream = match io.into_std() {
         Ok(stream) => mio::net::TcpStream::from_std(stream),
         Err(error) => return tracing::warn!(%error, "park a connection"),
     };
     let slot = Slot {
-        until,
-        lot,
-        parked: Box::new(Parked { stream, at, seen, requests, cells, private, admitted }),
+        idle_deadline,
+        drain_order,
+        parked: Box::new(ParkedConnection {
+            stream,
+            listener,
+            client_info,
+            requests,
+            metrics,
+            private_conns,
+            guard,
+        }),
     };
     worker.parking.add(&worker, slot);
 }
 
-impl Parking {
+impl ParkedConnections {
     fn add(&self, worker: &Rc<Worker>, mut slot: Slot) {
         let mut slots = self.slots.borrow_mut();
-        let place = slots.vacant_entry();
-        let token = Token(place.key());
+        let entry = slots.vacant_entry();
+        let token = Token(entry.key());
         let registered = self
-            .watch(worker)
-            .and_then(|watched| watched.register(&mut slot.parked.stream, token, Interest::READABLE));
+            .registry(worker)
+            .and_then(|epoll| epoll.register(&mut slot.parked.stream, token, Interest::READABLE));
         match registered {
             Ok(()) => {
-                slot.parked.cells.parked.up();
-                place.insert(slot);
+                slot.parked.metrics.parked.inc();
+                entry.insert(slot);
             }
             Err(error) => {
                 tracing::debug!(%error, "watch a parked connection");
-                bring_back(worker, slot);
+                unpark(worker, slot);
             }
         }
     }
 
-    fn watch(&self, worker: &Rc<Worker>) -> io::Result<&Registry> {
-        if let Some(watched) = self.watched.get() {
-            return Ok(watched);
+    fn registry(&self, worker: &Rc<Worker>) -> io::Result<&Registry> {
+        if let Some(epoll) = self.epoll.get() {
+            return Ok(epoll);
         }
-        let (registry, poll) = watched::set()?;
-        spawn_local(attend(Rc::clone(worker), poll));
-        Ok(self.watched.get_or_init(|| registry))
+        let (registry, poll) = epoll_set::create()?;
+        spawn_local(poll_parked(Rc::clone(worker), poll));
+        Ok(self.epoll.get_or_init(|| registry))
     }
 
     /// Gives a task to each connection that was idle for too long or is asked to go.
-    pub(crate) fn look_around(&self, worker: &Rc<Worker>) {
+    pub(crate) fn wake_due(&self, worker: &Rc<Worker>) {
         let now = worker.clock.now();
-        let is_due = |slot: &Slot| slot.until <= now || worker.asks_to_go(slot.lot);
+        let is_due = |slot: &Slot| slot.idle_deadline <= now || worker.should_drain(slot.drain_order);
         let due: Vec<usize> =
             self.slots.borrow().iter().filter(|(_, slot)| is_due(slot)).map(|(key, _)| key).collect();
         due.into_iter().for_each(|key| self.wake(worker, key));
@@ -138,31 +157,31 @@ impl Parking {
     /// Gives a task to every parked connection.
     pub(crate) fn wake_all(&self, worker: &Rc<Worker>) {
         let all: Slab<Slot> = mem::take(&mut *self.slots.borrow_mut());
-        all.into_iter().for_each(|(_, slot)| self.unwatch(worker, slot));
+        all.into_iter().for_each(|(_, slot)| self.deregister_and_unpark(worker, slot));
     }
 
     fn wake(&self, worker: &Rc<Worker>, key: usize) {
         let slot = self.slots.borrow_mut().try_remove(key);
         if let Some(slot) = slot {
-            self.unwatch(worker, slot);
+            self.deregister_and_unpark(worker, slot);
         }
     }
 
-    fn unwatch(&self, worker: &Rc<Worker>, mut slot: Slot) {
-        slot.parked.cells.parked.down();
-        if let Some(watched) = self.watched.get()
-            && let Err(error) = watched.deregister(&mut slot.parked.stream)
+    fn deregister_and_unpark(&self, worker: &Rc<Worker>, mut slot: Slot) {
+        slot.parked.metrics.parked.dec();
+        if let Some(epoll) = self.epoll.get()
+            && let Err(error) = epoll.deregister(&mut slot.parked.stream)
         {
             tracing::warn!(%error, "forget a parked connection");
         }
-        bring_back(worker, slot);
+        unpark(worker, slot);
     }
 }
 
 /// Waits for parked connections whose clients did something, and gives them a task again. Never ends while the runtime
 /// lives.
-async fn attend(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
-    let mut events = Events::with_capacity(BATCH);
+async fn poll_parked(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
+    let mut events = Events::with_capacity(UNPARK_BATCH_SIZE);
     // Waiting fails only when the runtime shuts down.
     while let Ok(mut ready) = poll.readable_mut().await {
         let polled = ready.get_inner_mut().poll(&mut events, Some(Duration::ZERO));
@@ -179,23 +198,23 @@ async fn attend(worker: Rc<Worker>, mut poll: AsyncFd<Poll>) {
 }
 
 /// Gives a parked connection a task again.
-fn bring_back(worker: &Rc<Worker>, slot: Slot) {
-    let Slot { until, lot, parked } = slot;
-    let Parked { stream, at, seen, requests, private, admitted, .. } = *parked;
+fn unpark(worker: &Rc<Worker>, slot: Slot) {
+    let Slot { idle_deadline, drain_order, parked } = slot;
+    let ParkedConnection { stream, listener, client_info, requests, private_conns, guard, .. } = *parked;
     let stream = match TcpStream::from_std(stream.into()) {
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(%error, "bring a parked connection back"),
     };
-    let serving = at.home.look(worker);
-    let mut connection = Connection::on(
-        Socket::from(stream),
+    let worker_config = listener.binding.current_config(worker);
+    let mut connection = Connection::with_deadline(
+        LazySocket::from(stream),
         Deadline::new(&worker.clock),
         Rc::clone(worker),
-        at,
-        &serving,
-        seen,
+        listener,
+        &worker_config,
+        client_info,
     );
-    connection.private = private;
-    connection.resume(requests, lot, until);
-    spawn_local(go_on(connection, None, admitted));
+    connection.private_conns = private_conns;
+    connection.resume(requests, drain_order, idle_deadline);
+    spawn_local(run_connection(connection, None, guard));
 }

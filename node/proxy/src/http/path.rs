@@ -2,7 +2,7 @@
 //!
 //! Every decision on a path uses the form that [`normalize`] returns. Servers disagree about the rest: nginx decodes
 //! `%2F`, IIS and URL parsers take `\` for `/`, Tomcat drops `;parameters`, and many frameworks resolve no dot segments.
-//! [`readings`] lists what they would make of a path, so that the caller can verify that its decision holds for all.
+//! [`interpretations`] lists what they would make of a path, so that the caller can verify that its decision holds for all.
 //!
 //! All functions take a path without its query. Paths are case-sensitive, and are decoded only once.
 
@@ -12,8 +12,8 @@ use crate::byte_set::ByteSet;
 
 /// Most readings of one path, and most bytes in all of them. A path beyond either limit counts as ambiguous: each
 /// reading is routed, so a short request could otherwise cost as much as hundreds.
-const READINGS_MAX: usize = 64;
-const READING_BYTES_MAX: usize = 256 * 1024;
+const INTERPRETATIONS_MAX: usize = 64;
+const INTERPRETATION_BYTES_MAX: usize = 256 * 1024;
 
 /// Characters that may appear in a segment both encoded and not, and that are neither unreserved nor separators: those
 /// of RFC 3986 §3.3, and those that browsers send unencoded all the same.
@@ -44,22 +44,23 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     if is_plain(path) || !path.starts_with('/') {
         return Cow::Borrowed(path);
     }
-    Cow::Owned(Reading::NORMAL.apply(&normalize_escapes(path)).path)
+    Cow::Owned(Interpretation::NORMAL.apply(&normalize_escapes(path)).path)
 }
 
 /// What targets may make of a path, with escapes in normal form. The first reading is the normalised path. `None`:
 /// there are too many to check.
-pub(crate) fn readings(path: &str) -> Option<impl Iterator<Item = String> + use<>> {
+pub(crate) fn interpretations(path: &str) -> Option<impl Iterator<Item = String> + use<>> {
     Some(resolve_all(path)?.map(|resolved| resolved.path))
 }
 
 /// Whether some reading of the path has a `..` that leads above its root, and thus out of any prefix put before it.
-pub(crate) fn leaves_root(path: &str) -> bool {
-    dot_segments(path) > 0 && resolve_all(path).is_none_or(|mut all| all.any(|resolved| resolved.leaves_root))
+pub(crate) fn escapes_root(path: &str) -> bool {
+    count_dot_segments(path) > 0
+        && resolve_all(path).is_none_or(|mut all| all.any(|resolved| resolved.escapes_root))
 }
 
 /// The number of segments that some target reads as `.` or `..`.
-pub(crate) fn dot_segments(path: &str) -> usize {
+pub(crate) fn count_dot_segments(path: &str) -> usize {
     if path.starts_with('/') && is_plain(path) {
         return 0;
     }
@@ -76,11 +77,13 @@ pub(crate) fn has_empty_first_segment(path: &str) -> bool {
 /// A normalised path without the `;parameters` of its last segment, if that is its only other reading.
 pub(crate) fn without_final_parameters(normalized: &str) -> Option<&str> {
     let (path, parameters) = normalized.split_once(';')?;
-    (!parameters.contains('/') && Reading::relevant(normalized) == Reading::PARAMETERS).then_some(path)
+    (!parameters.contains('/')
+        && Interpretation::relevant_deviations(normalized) == Interpretation::PARAMETERS)
+        .then_some(path)
 }
 
 /// Whether a path differs from its normalised form only in its escapes, so that both have the same readings.
-pub(crate) fn has_same_readings(sent: &str, normalized: &str) -> bool {
+pub(crate) fn has_same_interpretations(sent: &str, normalized: &str) -> bool {
     sent == normalized || normalize_escapes(sent) == normalized
 }
 
@@ -99,14 +102,14 @@ pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
 
 /// Whether a configured path or pattern spells out something that normalisation or a reading changes, such as `%2f`.
 /// Its author means that spelling, so it is also compared with the path as the client sent it.
-pub(crate) fn names_spelling(pattern: &str) -> bool {
+pub(crate) fn contains_non_normal_spelling(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
 }
 
 /// Whether a pattern spells `~` as an escape. It is the one unreserved character that URL encoders still escape, as RFC
 /// 1738 required. A pattern with another such escape, such as `%2e`, looks for that spelling and not for every dot.
-pub(crate) fn names_encoded_tilde(pattern: &str) -> bool {
+pub(crate) fn contains_encoded_tilde(pattern: &str) -> bool {
     outside_negated_classes(pattern)
         .any(|part| ["%7E", "%7e", "%7[Ee]", "%7[eE]"].iter().any(|tilde| part.contains(tilde)))
 }
@@ -119,9 +122,9 @@ pub(crate) fn encode_tildes(path: &str) -> impl Iterator<Item = String> {
 
 /// The other ways in which an author may have spelled a normalised path: with escapes in lower case, and with the
 /// characters outside ASCII decoded.
-pub(crate) fn spellings(normalized: &str) -> [String; 2] {
+pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
     let (mut lower, mut decoded, mut at) = (String::new(), Vec::new(), 0);
-    for (byte, len) in bytes(normalized) {
+    for (byte, len) in decoded_bytes(normalized) {
         let text = normalized.as_bytes()[at..at + len].iter().copied();
         at += len;
         lower.extend(
@@ -134,16 +137,16 @@ pub(crate) fn spellings(normalized: &str) -> [String; 2] {
 
 /// One way to read a path: a set of deviations from [`normalize`].
 #[derive(Clone, Copy)]
-struct Reading(u16);
+struct Interpretation(u16);
 
 /// A path after one reading.
-struct Resolved {
+struct ResolvedPath {
     path: String,
-    leaves_root: bool,
+    escapes_root: bool,
 }
 
-impl Reading {
-    const NORMAL: Reading = Reading(0);
+impl Interpretation {
+    const NORMAL: Interpretation = Interpretation(0);
 
     /// `%2F` separates segments.
     const ENCODED_SLASH: u16 = 1;
@@ -167,7 +170,7 @@ impl Reading {
     const AUTHORITY: u16 = 1 << 9;
 
     /// The deviations that can make a difference to a path whose escapes are normalised.
-    fn relevant(path: &str) -> u16 {
+    fn relevant_deviations(path: &str) -> u16 {
         let has_dots = finest_segments(path).any(|segment| matches!(segment, "." | ".."));
         let first_empty = finest_segments(path).position(str::is_empty);
         let has_empty = first_empty.is_some_and(|index| finest_segments(path).nth(index + 1).is_some());
@@ -178,7 +181,10 @@ impl Reading {
             (Self::ENCODED_BACKSLASH, path.contains("%5C")),
             (Self::PARAMETERS, path.contains(';')),
             (Self::DECODED_PARAMETERS, path.contains("%3B") || has_separator && path.contains(';')),
-            (Self::DECODE_RESERVED, bytes(path).any(|(byte, len)| len > 1 && RESERVED.contains(&byte))),
+            (
+                Self::DECODE_RESERVED,
+                decoded_bytes(path).any(|(byte, len)| len > 1 && RESERVED.contains(&byte)),
+            ),
             (Self::KEEP_DOTS, has_dots),
             (Self::KEEP_EMPTY, has_empty),
             (Self::MERGE_LAST, has_empty && has_dots),
@@ -194,18 +200,18 @@ impl Reading {
     }
 
     /// Reads a path whose escapes are normalised.
-    fn apply(self, path: &str) -> Resolved {
+    fn apply(self, path: &str) -> ResolvedPath {
         let path = self.decode(path);
         let mut rest = path.strip_prefix('/').unwrap_or(&path);
         if self.has(Self::AUTHORITY) && rest.starts_with('/') {
             rest = rest.trim_start_matches('/').split_once('/').map_or("", |(_host, rest)| rest);
         }
-        let (mut segments, mut leaves_root) = (Vec::new(), false);
+        let (mut segments, mut escapes_root) = (Vec::new(), false);
         let mut input = rest.split('/').peekable();
         while let Some(segment) = input.next() {
             let is_dot = matches!(segment, "." | "..") && !self.has(Self::KEEP_DOTS);
             if is_dot && segment == ".." {
-                leaves_root |= segments.pop().is_none();
+                escapes_root |= segments.pop().is_none();
             }
             let is_merged = segment.is_empty() && !self.has(Self::KEEP_EMPTY | Self::MERGE_LAST);
             if !is_dot && !is_merged {
@@ -222,14 +228,14 @@ impl Reading {
             }
             path.push_str(segment);
         }
-        Resolved { path, leaves_root }
+        ResolvedPath { path, escapes_root }
     }
 
     /// Drops parameters, and turns everything that separates segments into `/`.
     fn decode(self, path: &str) -> String {
         let mut out = String::with_capacity(path.len());
         let (mut at, mut in_parameter, mut in_decoded_parameter) = (0, false, false);
-        for (byte, len) in bytes(path) {
+        for (byte, len) in decoded_bytes(path) {
             let (text, is_escape) = (&path[at..at + len], len > 1);
             at += len;
             in_parameter = in_parameter && text != "/" || text == ";" && self.has(Self::PARAMETERS);
@@ -265,13 +271,13 @@ fn outside_negated_classes(pattern: &str) -> impl Iterator<Item = &str> {
     first.into_iter().chain(parts.map(|part| part.split_once(']').map_or(part, |(_, rest)| rest)))
 }
 
-fn resolve_all(path: &str) -> Option<impl Iterator<Item = Resolved> + use<>> {
+fn resolve_all(path: &str) -> Option<impl Iterator<Item = ResolvedPath> + use<>> {
     let path = normalize_escapes(path);
-    let relevant = Reading::relevant(&path);
+    let relevant = Interpretation::relevant_deviations(&path);
     let count = 1_usize << relevant.count_ones();
     let subsets = (0..=relevant).filter(move |deviations| deviations & !relevant == 0);
-    (count <= READINGS_MAX && count * path.len() <= READING_BYTES_MAX)
-        .then(|| subsets.map(move |deviations| Reading(deviations).apply(&path)))
+    (count <= INTERPRETATIONS_MAX && count * path.len() <= INTERPRETATION_BYTES_MAX)
+        .then(|| subsets.map(move |deviations| Interpretation(deviations).apply(&path)))
 }
 
 /// The segments of a path whose escapes are normalised, split at everything that some target takes for a separator, and
@@ -290,7 +296,7 @@ fn finest_segments(path: &str) -> impl Iterator<Item = &str> {
 fn normalize_escapes(path: &str) -> String {
     const HEX: &[u8; 16] = b"0123456789ABCDEF";
     let mut out = String::with_capacity(path.len());
-    for (byte, len) in bytes(path) {
+    for (byte, len) in decoded_bytes(path) {
         let is_unreserved = byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~');
         if is_unreserved || len == 1 && byte.is_ascii() && byte != b'%' {
             out.push(char::from(byte));
@@ -302,7 +308,7 @@ fn normalize_escapes(path: &str) -> String {
 }
 
 /// The decoded bytes of a path, each with the length of its spelling: 3 for an escape, otherwise 1.
-fn bytes(path: &str) -> impl Iterator<Item = (u8, usize)> {
+fn decoded_bytes(path: &str) -> impl Iterator<Item = (u8, usize)> {
     let mut rest = path.as_bytes();
     std::iter::from_fn(move || next_byte(rest).inspect(|(_, len)| rest = &rest[*len..]))
 }

@@ -8,26 +8,26 @@ use http::Method;
 use regex::bytes::Regex;
 
 use super::{
-    edit::{EditError, Edits, Rewrite},
+    direct_response::DirectResponse,
     mirror::Mirror,
     path,
-    reply::Reply,
+    rewrite::{EditError, HeaderEdits, Rewrite},
 };
 use crate::config::{MirrorConfig, PathMatch, RouteConfig, RouteTo};
 
 mod ambiguity;
+mod expression;
+mod matcher;
 mod pool_cookie;
-mod rule;
 mod spellings;
 mod split;
-mod when;
 
-pub(crate) use ambiguity::{Deciders, SafePath};
+pub(crate) use ambiguity::{PathConsumers, SafePath};
+use matcher::{Matchers, compile_route_pattern};
+pub(crate) use matcher::{RouteRequest, compile_pattern};
 pub(crate) use pool_cookie::PoolCookie;
 use spellings::Spellings;
 pub(crate) use split::Split;
-pub(crate) use when::{Request, compile_pattern};
-use when::{When, pattern};
 
 /// The name of the pool that takes requests that no route claims.
 pub(crate) const DEFAULT_POOL: &str = "default";
@@ -54,11 +54,11 @@ pub(crate) struct Router {
     any_host: Vec<usize>,
     /// The index of the pool for requests that no route claims, if there is one.
     default: Option<usize>,
-    takes_connect: bool,
+    accepts_connect: bool,
     /// Whether any route has a condition that may depend on the path.
-    reads_paths: bool,
+    depends_on_path: bool,
     /// Whether each route has a rate limit of its own, so that no two routes are interchangeable.
-    has_rate_per_route: bool,
+    has_per_route_rate_limit: bool,
 }
 
 /// Where a request goes, and what is done with it.
@@ -66,28 +66,28 @@ pub(crate) struct Router {
 pub(crate) struct Route<'a> {
     /// The index of the route in file order. `None`: no route claimed the request, and the pool `default` takes it.
     pub(crate) index: Option<usize>,
-    pub(crate) to: To<'a>,
-    pub(crate) treatment: Option<&'a Treatment>,
+    pub(crate) destination: RouteDestination<'a>,
+    pub(crate) route_filters: Option<&'a RouteFilters>,
 }
 
 /// The destination of a request: a pool, or an answer of the route itself.
 #[derive(Clone, Copy)]
-pub(crate) enum To<'a> {
+pub(crate) enum RouteDestination<'a> {
     /// A pool, by its index in the list given to [`Router::compile`].
     Pool(usize),
     /// One of several pools, chosen by weight.
     Split(&'a Split),
     /// An answer without an endpoint.
-    Reply(&'a Reply),
+    DirectResponse(&'a DirectResponse),
 }
 
 /// Everything that a route does besides forwarding. Most routes have no treatment.
 #[derive(Debug, Default)]
-pub(crate) struct Treatment {
+pub(crate) struct RouteFilters {
     pub(crate) timeout: Option<Duration>,
     pub(crate) rewrite: Rewrite,
-    pub(crate) request: Edits,
-    pub(crate) response: Edits,
+    pub(crate) request: HeaderEdits,
+    pub(crate) response: HeaderEdits,
     pub(crate) mirror: Option<Mirror>,
 }
 
@@ -104,12 +104,12 @@ pub(crate) enum CompileError {
     Method { route: String, method: String },
     #[error("route `{route}`: the path `{path}` does not start with `/`")]
     Path { route: String, path: String },
-    #[error("route `{route}`: the pattern `{pattern}`: {why}")]
-    Pattern { route: String, pattern: String, why: String },
-    #[error("route `{route}`: the rule cannot be: {why}")]
-    Rule { route: String, why: String },
-    #[error("route `{route}`: {why}")]
-    Edit { route: String, why: EditError },
+    #[error("route `{route}`: the pattern `{pattern}`: {reason}")]
+    Pattern { route: String, pattern: String, reason: String },
+    #[error("route `{route}`: the rule cannot be: {reason}")]
+    Expression { route: String, reason: String },
+    #[error("route `{route}`: {error}")]
+    Edit { route: String, error: EditError },
     #[error("route `{route}`: CONNECT leads to a pool, and has no path and no copies")]
     Connect { route: String },
 }
@@ -119,16 +119,16 @@ struct Rule {
     name: Box<str>,
     path: Option<PathCondition>,
     methods: Vec<Method>,
-    takes_connect: bool,
+    accepts_connect: bool,
     /// Conditions beyond host, path and method. On the heap, because most routes have none.
-    when: Option<Box<When>>,
-    goal: Goal,
-    treatment: Option<Box<Treatment>>,
+    matchers: Option<Box<Matchers>>,
+    action: RuleAction,
+    route_filters: Option<Box<RouteFilters>>,
 }
 
 #[derive(Debug)]
 struct PathCondition {
-    path: Path,
+    path: PathMatcher,
     /// Whether the configured path has escapes, so that even a plain path may equal it in another spelling.
     has_escapes: bool,
     spellings: Spellings,
@@ -142,17 +142,17 @@ pub(crate) enum PathForm {
 }
 
 #[derive(Debug)]
-enum Path {
+enum PathMatcher {
     Exact(Box<str>),
     Prefix(Box<str>),
     Regex(Box<Regex>),
 }
 
 #[derive(Debug)]
-enum Goal {
+enum RuleAction {
     Pool(usize),
     Split(Box<Split>),
-    Reply(Box<Reply>),
+    DirectResponse(Box<DirectResponse>),
 }
 
 impl Router {
@@ -169,9 +169,9 @@ impl Router {
             by_prefix: HashMap::new(),
             any_host: Vec::new(),
             default: pool(DEFAULT_POOL),
-            takes_connect: routes.iter().any(|route| route.connect),
-            reads_paths: routes.iter().any(|route| route.path.is_some() || route.expr.is_some()),
-            has_rate_per_route: false,
+            accepts_connect: routes.iter().any(|route| route.connect),
+            depends_on_path: routes.iter().any(|route| route.path.is_some() || route.expr.is_some()),
+            has_per_route_rate_limit: false,
         };
         for (index, route) in routes.iter().enumerate() {
             router.rules.push(Rule::compile(route, pool, form)?);
@@ -181,10 +181,10 @@ impl Router {
             for host in &route.hosts {
                 let lower = super::ip_host::normalize(host);
                 let (name, list) = match (lower.strip_prefix("*."), lower.strip_suffix(".*")) {
-                    (Some(suffix), _) => (without_dot(suffix), &mut router.by_suffix),
+                    (Some(suffix), _) => (without_trailing_dot(suffix), &mut router.by_suffix),
                     // `api.*` has an open end, so there is no dot of a full name to remove.
                     (None, Some(prefix)) => (prefix, &mut router.by_prefix),
-                    (None, None) => (without_dot(&lower), &mut router.exact),
+                    (None, None) => (without_trailing_dot(&lower), &mut router.exact),
                 };
                 if !is_host_name(name) {
                     return Err(CompileError::Host { route: route.name.clone(), host: host.clone() });
@@ -196,8 +196,8 @@ impl Router {
     }
 
     /// Sets whether the app's rate limit counts requests by route.
-    pub(crate) fn with_rate_per_route(self, has_rate_per_route: bool) -> Self {
-        Self { has_rate_per_route, ..self }
+    pub(crate) fn with_per_route_rate_limit(self, has_per_route_rate_limit: bool) -> Self {
+        Self { has_per_route_rate_limit, ..self }
     }
 
     /// The name of the route at this index.
@@ -215,52 +215,52 @@ impl Router {
     }
 
     /// Whether there is any route for CONNECT.
-    pub(crate) fn takes_connect(&self) -> bool {
-        self.takes_connect
+    pub(crate) fn accepts_connect(&self) -> bool {
+        self.accepts_connect
     }
 
     /// The first route in file order that claims the request, else the pool `default`, else `None` (a 404). A CONNECT
     /// is claimed only by routes made for it.
-    pub(crate) fn route(&self, request: &Request<'_>) -> Option<Route<'_>> {
-        let mut first = self.first_of(&self.any_host, usize::MAX, request);
+    pub(crate) fn route(&self, request: &RouteRequest<'_>) -> Option<Route<'_>> {
+        let mut first = self.first_match(&self.any_host, usize::MAX, request);
         if self.any_host.len() < self.rules.len() {
-            first = self.first_by_host(first, request);
+            first = self.first_match_by_host(first, request);
         }
         match self.rules.get(first) {
             Some(rule) => Some(Route {
                 index: Some(first),
-                to: match &rule.goal {
-                    Goal::Pool(pool) => To::Pool(*pool),
-                    Goal::Split(split) => To::Split(split),
-                    Goal::Reply(reply) => To::Reply(reply),
+                destination: match &rule.action {
+                    RuleAction::Pool(pool) => RouteDestination::Pool(*pool),
+                    RuleAction::Split(split) => RouteDestination::Split(split),
+                    RuleAction::DirectResponse(reply) => RouteDestination::DirectResponse(reply),
                 },
-                treatment: rule.treatment.as_deref(),
+                route_filters: rule.route_filters.as_deref(),
             }),
             None if request.is_connect() => None,
             None => {
-                let to = To::Pool(self.default?);
-                Some(Route { index: None, to, treatment: None })
+                let destination = RouteDestination::Pool(self.default?);
+                Some(Route { index: None, destination, route_filters: None })
             }
         }
     }
 
     /// The treatment of the route at this index; `None` if it has none.
-    pub(crate) fn treatment(&self, index: usize) -> Option<&Treatment> {
-        self.rules.get(index)?.treatment.as_deref()
+    pub(crate) fn route_filters(&self, index: usize) -> Option<&RouteFilters> {
+        self.rules.get(index)?.route_filters.as_deref()
     }
 
-    /// Like [`Router::first_of`], for all rules that name the request's host.
-    fn first_by_host(&self, mut first: usize, request: &Request<'_>) -> usize {
+    /// Like [`Router::first_match`], for all rules that name the request's host.
+    fn first_match_by_host(&self, mut first: usize, request: &RouteRequest<'_>) -> usize {
         let mut lower = [0; HOST_BYTES_MAX];
-        let Some(host) = lower_case(request.host_name(), &mut lower) else { return first };
+        let Some(host) = normalize_host(request.host_name(), &mut lower) else { return first };
         if let Some(list) = self.exact.get(host) {
-            first = self.first_of(list, first, request);
+            first = self.first_match(list, first, request);
         }
         if !(self.by_suffix.is_empty() && self.by_prefix.is_empty()) {
             for (dot, _) in host.match_indices('.').filter(|&(dot, _)| dot > 0) {
                 let lists = [self.by_suffix.get(&host[dot + 1..]), self.by_prefix.get(&host[..dot])];
                 for list in lists.into_iter().flatten() {
-                    first = self.first_of(list, first, request);
+                    first = self.first_match(list, first, request);
                 }
             }
         }
@@ -269,7 +269,7 @@ impl Router {
 
     /// The index of the first rule of `list` that matches the request and comes before the index `before`, else
     /// `before`.
-    fn first_of(&self, list: &[usize], before: usize, request: &Request<'_>) -> usize {
+    fn first_match(&self, list: &[usize], before: usize, request: &RouteRequest<'_>) -> usize {
         let mut earlier = list.iter().copied().take_while(|&rule| rule < before);
         earlier.find(|&rule| self.rules[rule].matches(request)).unwrap_or(before)
     }
@@ -278,9 +278,9 @@ impl Router {
 impl Route<'_> {
     /// The pool that the route leads to; `None` if it has several, or answers by itself.
     pub(crate) fn pool(&self) -> Option<usize> {
-        match self.to {
-            To::Pool(pool) => Some(pool),
-            To::Split(_) | To::Reply(_) => None,
+        match self.destination {
+            RouteDestination::Pool(pool) => Some(pool),
+            RouteDestination::Split(_) | RouteDestination::DirectResponse(_) => None,
         }
     }
 }
@@ -308,35 +308,39 @@ impl Rule {
         if route.connect && (!is_forwarded || route.path.is_some() || route.mirror.is_some()) {
             return Err(CompileError::Connect { route: route.name.clone() });
         }
-        let goal = match &route.to {
-            RouteTo::Pool(name) => Goal::Pool(pool(name)?),
-            RouteTo::Split(config) => Goal::Split(Box::new(Split::compile(route, config, pool)?)),
-            RouteTo::Respond(config) => Goal::Reply(Box::new(Reply::fixed(config).map_err(edit_of(route))?)),
-            RouteTo::Redirect(config) => {
-                Goal::Reply(Box::new(Reply::redirect(config).map_err(edit_of(route))?))
-            }
+        let action = match &route.to {
+            RouteTo::Pool(name) => RuleAction::Pool(pool(name)?),
+            RouteTo::Split(config) => RuleAction::Split(Box::new(Split::compile(route, config, pool)?)),
+            RouteTo::Respond(config) => RuleAction::DirectResponse(Box::new(
+                DirectResponse::fixed(config).map_err(edit_error(route))?,
+            )),
+            RouteTo::Redirect(config) => RuleAction::DirectResponse(Box::new(
+                DirectResponse::redirect(config).map_err(edit_error(route))?,
+            )),
         };
         Ok(Self {
             name: route.name.as_str().into(),
             path: route.path.as_ref().map(|path| PathCondition::compile(route, path, form)).transpose()?,
             methods: methods.collect::<Result<_, _>>()?,
-            takes_connect: route.connect,
-            when: When::compile(route, form)?.map(Box::new),
-            goal,
-            treatment: Treatment::compile(route, mirror.transpose()?).map_err(edit_of(route))?.map(Box::new),
+            accepts_connect: route.connect,
+            matchers: Matchers::compile(route, form)?.map(Box::new),
+            action,
+            route_filters: RouteFilters::compile(route, mirror.transpose()?)
+                .map_err(edit_error(route))?
+                .map(Box::new),
         })
     }
 
-    fn matches(&self, request: &Request<'_>) -> bool {
+    fn matches(&self, request: &RouteRequest<'_>) -> bool {
         self.path.as_ref().is_none_or(|path| path.matches(request))
             && (self.methods.is_empty() || self.methods.contains(request.method))
-            && (self.takes_connect || !request.is_connect())
-            && self.when.as_ref().is_none_or(|when| when.matches(request))
+            && (self.accepts_connect || !request.is_connect())
+            && self.matchers.as_ref().is_none_or(|matchers| matchers.matches(request))
     }
 }
 
-fn edit_of(route: &RouteConfig) -> impl Fn(EditError) -> CompileError {
-    |why| CompileError::Edit { route: route.name.clone(), why }
+fn edit_error(route: &RouteConfig) -> impl Fn(EditError) -> CompileError {
+    |error| CompileError::Edit { route: route.name.clone(), error }
 }
 
 impl PathCondition {
@@ -350,16 +354,16 @@ impl PathCondition {
             PathMatch::Exact(_) | PathMatch::Prefix(_) if !text.starts_with('/') => {
                 return Err(CompileError::Path { route: route.name.clone(), path: text.clone() });
             }
-            PathMatch::Exact(_) => Path::Exact((*literal).into()),
+            PathMatch::Exact(_) => PathMatcher::Exact((*literal).into()),
             // `/v1/` and `/v1` are the same segments; `/` has no segment and matches everything.
-            PathMatch::Prefix(_) => Path::Prefix(literal.strip_suffix('/').unwrap_or(&literal).into()),
-            PathMatch::Regex(_) => Path::Regex(Box::new(pattern(route, text)?)),
+            PathMatch::Prefix(_) => PathMatcher::Prefix(literal.strip_suffix('/').unwrap_or(&literal).into()),
+            PathMatch::Regex(_) => PathMatcher::Regex(Box::new(compile_route_pattern(route, text)?)),
         };
         let has_escapes = form == PathForm::Normalized && (text.contains('%') || literal.contains('%'));
-        Ok(Self { path, has_escapes, spellings: Spellings::named_in(text, form) })
+        Ok(Self { path, has_escapes, spellings: Spellings::for_condition(text, form) })
     }
 
-    fn matches(&self, request: &Request<'_>) -> bool {
+    fn matches(&self, request: &RouteRequest<'_>) -> bool {
         if !request.is_encoded && !self.has_escapes {
             return self.path.matches(request.path, |path, prefix| path.strip_prefix(prefix));
         }
@@ -368,33 +372,33 @@ impl PathCondition {
     }
 }
 
-impl Path {
+impl PathMatcher {
     fn matches<'a>(&self, path: &'a str, strip: impl Fn(&'a str, &str) -> Option<&'a str>) -> bool {
         match self {
-            Path::Exact(exact) => strip(path, exact).is_some_and(str::is_empty),
-            Path::Prefix(prefix) => {
+            PathMatcher::Exact(exact) => strip(path, exact).is_some_and(str::is_empty),
+            PathMatcher::Prefix(prefix) => {
                 strip(path, prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
             }
-            Path::Regex(pattern) => pattern.is_match(path.as_bytes()),
+            PathMatcher::Regex(pattern) => pattern.is_match(path.as_bytes()),
         }
     }
 }
 
-impl Treatment {
-    fn compile(route: &RouteConfig, mirror: Option<Mirror>) -> Result<Option<Treatment>, EditError> {
-        let treatment = Treatment {
+impl RouteFilters {
+    fn compile(route: &RouteConfig, mirror: Option<Mirror>) -> Result<Option<RouteFilters>, EditError> {
+        let route_filters = RouteFilters {
             timeout: route.timeout,
             rewrite: Rewrite::compile(&route.rewrite)?,
-            request: Edits::compile_for_requests(&route.request_headers)?,
-            response: Edits::compile(&route.response_headers)?,
+            request: HeaderEdits::compile_for_requests(&route.request_headers)?,
+            response: HeaderEdits::compile(&route.response_headers)?,
             mirror,
         };
-        Ok((treatment.timeout.is_some() || !treatment.is_timeout_only()).then_some(treatment))
+        Ok((route_filters.timeout.is_some() || !route_filters.is_timeout_only()).then_some(route_filters))
     }
 
     fn is_timeout_only(&self) -> bool {
-        let Treatment { timeout: _, rewrite, request, response, mirror } = self;
-        rewrite.is_none() && request.is_none() && response.is_none() && mirror.is_none()
+        let RouteFilters { timeout: _, rewrite, request, response, mirror } = self;
+        rewrite.is_empty() && request.is_empty() && response.is_empty() && mirror.is_none()
     }
 }
 
@@ -402,11 +406,11 @@ impl Treatment {
 pub(crate) fn is_host_pattern(host: &str) -> bool {
     match host.strip_suffix(".*") {
         Some(prefix) if !host.starts_with("*.") => is_host_name(prefix),
-        Some(_) | None => is_host_name(without_dot(host.strip_prefix("*.").unwrap_or(host))),
+        Some(_) | None => is_host_name(without_trailing_dot(host.strip_prefix("*.").unwrap_or(host))),
     }
 }
 
-fn without_dot(name: &str) -> &str {
+fn without_trailing_dot(name: &str) -> &str {
     name.strip_suffix('.').unwrap_or(name)
 }
 
@@ -424,7 +428,7 @@ fn is_host_name(name: &str) -> bool {
 
 /// The host in lower case, without allocating; an IPv6 address in its canonical form. `None`: it is longer than any host
 /// name.
-pub(crate) fn lower_case<'a>(host: &'a str, buffer: &'a mut [u8; HOST_BYTES_MAX]) -> Option<&'a str> {
+pub(crate) fn normalize_host<'a>(host: &'a str, buffer: &'a mut [u8; HOST_BYTES_MAX]) -> Option<&'a str> {
     if host.starts_with('[') {
         return super::ip_host::normalize_into(host, buffer);
     }

@@ -11,73 +11,73 @@ use std::{
 
 use tokio::{io::Interest, net::TcpStream};
 
-use super::body::{BodyError, Incoming, Medium, MoveError, Outgoing, Source};
+use super::body::{BodyDecoder, BodyError, BodyIo, BodySource, MessageWriter, TransferError};
 use crate::{
-    metrics::Count,
-    tcp::pipe::{Pipe, Pipes},
+    metrics::LocalCounter,
+    tcp::pipe::{Pipe, PipePool},
 };
 
 /// Smallest stretch of a body that is moved inside the kernel, in bytes. Copying this much costs about as much as two
 /// system calls and a pipe.
 pub(super) const BYTES_MIN: u64 = 24 * 1024;
 /// How many bytes one body moves before other connections get their turn.
-const TURN_BYTES: u64 = 1024 * 1024;
+const YIELD_AFTER_BYTES: u64 = 1024 * 1024;
 
 /// How much of a body has been moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Moved {
+enum SpliceProgress {
     /// The body was moved to its end.
-    All,
+    Complete,
     /// More of the body is left, and the next bytes must be read normally.
-    Some,
+    Partial,
 }
 
 /// The part of a body that is still to come.
-pub(crate) struct Rest<'a> {
+pub(crate) struct RemainingBody<'a> {
     pub(super) from: &'a TcpStream,
-    pub(super) body: &'a mut Incoming,
-    pub(super) received: &'a Count,
+    pub(super) body: &'a mut BodyDecoder,
+    pub(super) received: &'a LocalCounter,
 }
 
 /// A body on its way from one socket to the other.
 struct Splice<'a> {
-    pipes: &'a Pipes,
+    pipes: &'a PipePool,
     from: &'a TcpStream,
     to: &'a TcpStream,
-    received: &'a Count,
-    sent: &'a Count,
+    received: &'a LocalCounter,
+    sent: &'a LocalCounter,
 }
 
 /// Writes as much of a message as possible. Ready once everything is written.
-pub(super) fn poll_send<S: Source, W: Medium>(
+pub(super) fn poll_send<S: BodySource, W: BodyIo>(
     cx: &mut Context<'_>,
-    pipes: &Pipes,
-    out: &mut Outgoing,
+    pipes: &PipePool,
+    out: &mut MessageWriter,
     source: &mut S,
     to: &mut W,
-    sent: &Count,
-) -> Poll<Result<(), MoveError>> {
+    sent: &LocalCounter,
+) -> Poll<Result<(), TransferError>> {
     loop {
         // Bytes that are already in a pipe go out before anything else is read.
         if out.pipe.is_none() {
-            match out.poll_move(cx, source, to, sent) {
+            match out.poll_write_message(cx, source, to, sent) {
                 Poll::Ready(Ok(())) if !out.is_complete() => {}
                 Poll::Pending => {
-                    out.hand_over(true);
+                    out.set_yield_to_splice(true);
                     return Poll::Pending;
                 }
                 done @ Poll::Ready(_) => return done,
             }
         }
-        let moved = match (source.rest(), to.plain()) {
-            (Some(Rest { from, body, received }), Some(to)) => {
+        let progress = match (source.splice_source(), to.plain_tcp()) {
+            (Some(RemainingBody { from, body, received }), Some(to)) => {
                 ready!(Splice { pipes, from, to, received, sent }.poll(cx, body, out))?
             }
-            _ => Moved::Some,
+            _ => SpliceProgress::Partial,
         };
-        match moved {
-            Moved::All => return Poll::Ready(Ok(())),
-            Moved::Some => out.hand_over(false),
+        match progress {
+            SpliceProgress::Complete => return Poll::Ready(Ok(())),
+            SpliceProgress::Partial => out.set_yield_to_splice(false),
         }
     }
 }
@@ -87,48 +87,48 @@ impl Splice<'_> {
     fn poll(
         &self,
         cx: &mut Context<'_>,
-        body: &mut Incoming,
-        out: &mut Outgoing,
-    ) -> Poll<Result<Moved, MoveError>> {
-        let turn = out.moved() + TURN_BYTES;
+        body: &mut BodyDecoder,
+        out: &mut MessageWriter,
+    ) -> Poll<Result<SpliceProgress, TransferError>> {
+        let yield_at = out.bytes_written() + YIELD_AFTER_BYTES;
         loop {
             if let Some(mut full) = out.pipe.take() {
                 let drained = self.poll_drain(cx, &mut full, out);
-                if full.held() == 0 {
-                    self.pipes.give(full);
+                if full.buffered() == 0 {
+                    self.pipes.release(full);
                 } else {
                     out.pipe = Some(full);
                 }
                 ready!(drained)?;
             }
-            let left = body.left();
+            let left = body.remaining();
             if left == 0 {
-                return Poll::Ready(Ok(Moved::All));
+                return Poll::Ready(Ok(SpliceProgress::Complete));
             }
             if left < BYTES_MIN {
-                return Poll::Ready(Ok(Moved::Some));
+                return Poll::Ready(Ok(SpliceProgress::Partial));
             }
-            if out.moved() >= turn {
+            if out.bytes_written() >= yield_at {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let Some(mut fresh) = self.pipes.take() else { return Poll::Ready(Ok(Moved::Some)) };
+            let Some(mut fresh) = self.pipes.take() else { return Poll::Ready(Ok(SpliceProgress::Partial)) };
             let filled = self.fill(cx, &mut fresh, left);
-            if fresh.held() == 0 {
-                self.pipes.give(fresh);
+            if fresh.buffered() == 0 {
+                self.pipes.release(fresh);
             } else {
                 out.pipe = Some(fresh);
             }
             match ready!(filled) {
                 Ok(n) if n > 0 => {
                     self.received.add(n as u64);
-                    body.pass(n as u64);
+                    body.record_spliced(n as u64);
                 }
-                Ok(_) => return Poll::Ready(Ok(Moved::Some)),
+                Ok(_) => return Poll::Ready(Ok(SpliceProgress::Partial)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Poll::Ready(Ok(Moved::Some));
+                    return Poll::Ready(Ok(SpliceProgress::Partial));
                 }
-                Err(_) => return Poll::Ready(Err(MoveError::Source(BodyError::BrokeOff))),
+                Err(_) => return Poll::Ready(Err(TransferError::Source(BodyError::Incomplete))),
             }
         }
     }
@@ -143,19 +143,19 @@ impl Splice<'_> {
         &self,
         cx: &mut Context<'_>,
         pipe: &mut Pipe,
-        out: &mut Outgoing,
-    ) -> Poll<Result<(), MoveError>> {
-        while pipe.held() > 0 {
+        out: &mut MessageWriter,
+    ) -> Poll<Result<(), TransferError>> {
+        while pipe.buffered() > 0 {
             if ready!(self.to.poll_write_ready(cx)).is_err() {
-                return Poll::Ready(Err(MoveError::Target));
+                return Poll::Ready(Err(TransferError::Destination));
             }
             match self.to.try_io(Interest::WRITABLE, || pipe.drain(self.to.as_fd())) {
                 Ok(n) if n > 0 => {
                     self.sent.add(n as u64);
-                    out.passed(n as u64);
+                    out.record_spliced(n as u64);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Ok(_) | Err(_) => return Poll::Ready(Err(MoveError::Target)),
+                Ok(_) | Err(_) => return Poll::Ready(Err(TransferError::Destination)),
             }
         }
         Poll::Ready(Ok(()))

@@ -11,7 +11,7 @@ use super::trace::Span;
 use crate::{
     accept::address::Address,
     config::{LogConfig, LogField, LogFormat, LogTo, TlsVersion},
-    serving::{generation::Generation, session::End},
+    generation::{session::CloseReason, state::Generation},
 };
 
 macro_rules! reasons {
@@ -117,15 +117,15 @@ impl Reason {
     }
 }
 
-impl From<End> for Reason {
-    fn from(end: End) -> Reason {
+impl From<CloseReason> for Reason {
+    fn from(end: CloseReason) -> Reason {
         match end {
-            End::Done => Reason::Done,
-            End::Reset => Reason::ClientGone,
-            End::Broken => Reason::TargetBroke,
-            End::Idle => Reason::Idle,
-            End::Cut => Reason::Cut,
-            End::NoTarget => Reason::NoTarget,
+            CloseReason::Done => Reason::Done,
+            CloseReason::ClientReset => Reason::ClientGone,
+            CloseReason::Aborted => Reason::TargetBroke,
+            CloseReason::Idle => Reason::Idle,
+            CloseReason::Cut => Reason::Cut,
+            CloseReason::NoTarget => Reason::NoTarget,
         }
     }
 }
@@ -142,7 +142,7 @@ pub enum Kind {
 
 /// Texts of a record, in the order in which they lie behind each other. Those of header fields follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Text {
+pub(crate) enum TextField {
     Method,
     Host,
     Path,
@@ -150,25 +150,25 @@ pub(crate) enum Text {
     TraceId,
 }
 
-pub(super) const TEXTS: usize = 5;
+pub(super) const TEXT_FIELDS: usize = 5;
 
 /// The app that records are about, as one worker knows it.
-pub(crate) struct Source {
+pub(crate) struct LogSource {
     pub(super) app: Arc<str>,
     pub(super) generation: u64,
     /// `None`: the app has no log, and is recorded only for readers.
     pub(super) config: Option<LogConfig>,
     /// Header fields whose values are recorded, in lower case.
     pub(super) headers: Vec<String>,
-    pub(super) begins_traces: bool,
+    pub(super) generates_trace_ids: bool,
     /// Whether the app decides which requests are traced.
-    pub(super) chooses_traces: bool,
+    pub(super) samples_traces: bool,
     /// Names of the routes, in file order.
     pub(super) routes: Vec<Box<str>>,
 }
 
-impl Source {
-    pub(crate) fn new(generation: &Generation) -> Source {
+impl LogSource {
+    pub(crate) fn new(generation: &Generation) -> LogSource {
         let config = generation.config.log.as_deref().cloned();
         let headers = match &config {
             Some(LogConfig { format: LogFormat::Combined, .. }) => {
@@ -177,18 +177,18 @@ impl Source {
             Some(config) => config.headers.clone(),
             None => Vec::new(),
         };
-        Source {
+        LogSource {
             app: Arc::clone(&generation.config.app),
             generation: generation.config.generation,
             headers,
-            begins_traces: config.as_ref().is_some_and(|log| log.fields.contains(&LogField::TraceId)),
-            chooses_traces: generation.config.trace.is_some(),
+            generates_trace_ids: config.as_ref().is_some_and(|log| log.fields.contains(&LogField::TraceId)),
+            samples_traces: generation.config.trace.is_some(),
             config,
             routes: generation.router.names().map(Into::into).collect(),
         }
     }
 
-    pub(super) fn is_written(&self) -> bool {
+    pub(super) fn has_sink(&self) -> bool {
         self.config.as_ref().is_some_and(|config| config.to != LogTo::Nowhere)
     }
 }
@@ -198,7 +198,7 @@ impl Source {
 pub(super) struct Entry {
     pub(super) kind: Kind,
     /// When it ended.
-    pub(super) at: Option<Instant>,
+    pub(super) ended_at: Option<Instant>,
     /// Index among the sources of the batch.
     pub(super) source: u32,
     pub(super) client: Option<IpAddr>,
@@ -207,7 +207,7 @@ pub(super) struct Entry {
     pub(super) protocol: &'static str,
     pub(super) received: u64,
     pub(super) sent: u64,
-    pub(super) took: Duration,
+    pub(super) duration: Duration,
     pub(super) first_byte: Option<Duration>,
     pub(super) target: Option<Address>,
     pub(super) tries: u32,
@@ -215,13 +215,13 @@ pub(super) struct Entry {
     pub(super) route: Option<u32>,
     pub(super) reason: Reason,
     /// Whether the record is to be written, and not only for readers.
-    pub(super) is_written: bool,
+    pub(super) is_for_sink: bool,
     /// Whether the record is for readers as well, and not only for a trace.
-    pub(super) is_listed: bool,
+    pub(super) is_for_readers: bool,
     /// `None`: the request is not traced.
     pub(super) span: Option<Box<Span>>,
     /// Length of each text in bytes.
-    pub(super) texts: [u16; TEXTS],
+    pub(super) text_lengths: [u16; TEXT_FIELDS],
     /// The part of the batch's text that belongs to this record.
     pub(super) text: Range<u32>,
 }
@@ -230,34 +230,39 @@ pub(super) struct Entry {
 #[derive(Default)]
 pub struct Batch {
     /// Number of the first record among all of this proxy, from 1. Records that were lost have numbers as well.
-    pub(super) first: u64,
+    pub(super) first_sequence: u64,
     /// How many records were lost before this batch.
     pub(super) lost: u64,
     /// How many of them were traced.
     pub(super) traces_lost: u64,
-    pub(super) sources: Vec<Arc<Source>>,
+    pub(super) sources: Vec<Arc<LogSource>>,
     pub(super) entries: Vec<Entry>,
     pub(super) text: Vec<u8>,
     /// The same moment by both clocks; `None` until the writer has the batch.
-    pub(super) now: Option<(Instant, SystemTime)>,
+    pub(super) clock_reference: Option<(Instant, SystemTime)>,
 }
 
 impl Batch {
     pub(super) fn note(app: &Arc<str>, text: &str) -> Batch {
-        let source = Source {
+        let source = LogSource {
             app: Arc::clone(app),
             generation: 0,
             config: None,
             headers: Vec::new(),
-            begins_traces: false,
-            chooses_traces: false,
+            generates_trace_ids: false,
+            samples_traces: false,
             routes: Vec::new(),
         };
         let length = u16::try_from(text.len()).unwrap_or(0);
-        let at = Some(tokio::time::Instant::now().into_std());
-        let mut entry =
-            Entry { kind: Kind::Note, at, reason: Reason::Done, is_listed: true, ..Entry::default() };
-        entry.texts[Text::Path as usize] = length;
+        let ended_at = Some(tokio::time::Instant::now().into_std());
+        let mut entry = Entry {
+            kind: Kind::Note,
+            ended_at,
+            reason: Reason::Done,
+            is_for_readers: true,
+            ..Entry::default()
+        };
+        entry.text_lengths[TextField::Path as usize] = length;
         entry.text = 0..length.into();
         let text = text.as_bytes()[..usize::from(length)].to_vec();
         Batch { sources: vec![Arc::new(source)], entries: vec![entry], text, ..Batch::default() }
@@ -275,10 +280,10 @@ impl Batch {
     }
 
     pub fn records(&self) -> impl Iterator<Item = Record<'_>> {
-        self.all().filter(|record| record.entry.is_listed)
+        self.all_records().filter(|record| record.entry.is_for_readers)
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = Record<'_>> {
+    pub(super) fn all_records(&self) -> impl Iterator<Item = Record<'_>> {
         self.entries.iter().map(|entry| Record { batch: self, entry })
     }
 }
@@ -291,7 +296,7 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn source(&self) -> &'a Arc<Source> {
+    pub(super) fn source(&self) -> &'a Arc<LogSource> {
         &self.batch.sources[self.entry.source as usize]
     }
 
@@ -301,14 +306,14 @@ impl<'a> Record<'a> {
 
     /// When it ended, in microseconds since 1970.
     pub fn time_micros(&self) -> u64 {
-        micros(self.day(self.entry.at).duration_since(UNIX_EPOCH).unwrap_or_default())
+        micros(self.system_time(self.entry.ended_at).duration_since(UNIX_EPOCH).unwrap_or_default())
     }
 
     /// The time of day of a moment; `None` = that of the batch.
-    pub(super) fn day(&self, at: Option<Instant>) -> SystemTime {
-        let Some((then, day)) = self.batch.now else { return UNIX_EPOCH };
-        let ago = at.map_or(Duration::ZERO, |at| then.saturating_duration_since(at));
-        day.checked_sub(ago).unwrap_or(UNIX_EPOCH)
+    pub(super) fn system_time(&self, at: Option<Instant>) -> SystemTime {
+        let Some((reference, wall_clock)) = self.batch.clock_reference else { return UNIX_EPOCH };
+        let ago = at.map_or(Duration::ZERO, |at| reference.saturating_duration_since(at));
+        wall_clock.checked_sub(ago).unwrap_or(UNIX_EPOCH)
     }
 
     pub fn app(&self) -> &'a str {
@@ -330,25 +335,25 @@ impl<'a> Record<'a> {
     }
 
     pub fn method(&self) -> &'a [u8] {
-        self.text(Text::Method)
+        self.text(TextField::Method)
     }
 
     /// Host that the client asked for.
     pub fn host(&self) -> &'a [u8] {
-        self.text(Text::Host)
+        self.text(TextField::Host)
     }
 
     /// Path of the request, with its query if the app logs queries.
     pub fn path(&self) -> &'a [u8] {
-        self.text(Text::Path)
+        self.text(TextField::Path)
     }
 
     pub fn request_id(&self) -> &'a [u8] {
-        self.text(Text::RequestId)
+        self.text(TextField::RequestId)
     }
 
     pub fn trace_id(&self) -> &'a [u8] {
-        self.text(Text::TraceId)
+        self.text(TextField::TraceId)
     }
 
     /// `HTTP/1.1`, for example, or `TCP`.
@@ -372,7 +377,7 @@ impl<'a> Record<'a> {
     }
 
     pub fn took(&self) -> Duration {
-        self.entry.took
+        self.entry.duration
     }
 
     /// Time until the head of the response; `None` if there was none.
@@ -415,25 +420,25 @@ impl<'a> Record<'a> {
         let names = if self.entry.kind == Kind::Request { self.source().headers.as_slice() } else { &[] };
         names.iter().map(move |name| {
             let Some((length, text)) = rest.split_first_chunk() else { return (name.as_str(), &[][..]) };
-            let (value, behind) = text.split_at(usize::from(u16::from_le_bytes(*length)).min(text.len()));
-            rest = behind;
+            let (value, tail) = text.split_at(usize::from(u16::from_le_bytes(*length)).min(text.len()));
+            rest = tail;
             (name.as_str(), value)
         })
     }
 
-    fn text(&self, text: Text) -> &'a [u8] {
-        let lengths = &self.entry.texts;
+    fn text(&self, text: TextField) -> &'a [u8] {
+        let lengths = &self.entry.text_lengths;
         let before: usize = lengths[..text as usize].iter().copied().map(usize::from).sum();
-        &self.own_text()[before..][..usize::from(lengths[text as usize])]
+        &self.record_text()[before..][..usize::from(lengths[text as usize])]
     }
 
     /// The values of the logged headers, each behind its length. Empty if the request could not be parsed.
     fn header_values(&self) -> &'a [u8] {
-        &self.own_text()[self.entry.texts.iter().copied().map(usize::from).sum::<usize>()..]
+        &self.record_text()[self.entry.text_lengths.iter().copied().map(usize::from).sum::<usize>()..]
     }
 
     /// All text of this record. This is the only access to the batch's text, which records of all apps share.
-    fn own_text(&self) -> &'a [u8] {
+    fn record_text(&self) -> &'a [u8] {
         &self.batch.text[self.entry.text.start as usize..self.entry.text.end as usize]
     }
 }

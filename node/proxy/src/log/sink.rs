@@ -16,7 +16,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use super::{Record, line};
+use super::{Record, format};
 use crate::{
     config::{LogConfig, LogTo},
     files::disk,
@@ -24,13 +24,13 @@ use crate::{
 };
 
 /// Socket of systemd's journal (systemd.io/JOURNAL_NATIVE_PROTOCOL).
-const JOURNAL: &str = "/run/systemd/journal/socket";
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 /// Facility `local0` and severity `info` (RFC 5424 §6.2.1).
 const PRIORITY: &str = "134";
 /// How long a receiver may take to accept a connection, and to take lines.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long lines are dropped after a receiver was not there, before it is tried again.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Lines for one receiver, each with its end.
 #[derive(Default)]
@@ -56,14 +56,14 @@ impl Lines {
     }
 
     /// The lines one by one, without their last `cut` bytes.
-    fn iter(&self, cut: usize) -> impl Iterator<Item = &[u8]> {
+    fn iter(&self, trim: usize) -> impl Iterator<Item = &[u8]> {
         let begins = std::iter::once(0).chain(self.ends.iter().copied());
-        begins.zip(&self.ends).map(move |(begin, end)| &self.text[begin..end - cut])
+        begins.zip(&self.ends).map(move |(begin, end)| &self.text[begin..end - trim])
     }
 }
 
 /// Writes what a receiver wants in front of a line.
-pub(super) fn begin(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
+pub(super) fn write_prefix(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     match config.to {
         LogTo::Nowhere | LogTo::Stdout | LogTo::File(_) => {}
         LogTo::Journal => {
@@ -74,41 +74,43 @@ pub(super) fn begin(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
         // RFC 5424 §6: priority, version, time, host, program, process, kind of message, structured data.
         LogTo::SyslogUdp(_) | LogTo::SyslogTcp(_) | LogTo::SyslogUnix(_) => {
             out.extend_from_slice(format!("<{PRIORITY}>1 ").as_bytes());
-            line::time(record.time_micros(), out);
-            let host = Some(&*config.node).filter(|node| !node.is_empty() && is_name(node)).unwrap_or("-");
+            format::write_rfc3339(record.time_micros(), out);
+            let host = Some(&*config.node)
+                .filter(|node| !node.is_empty() && is_syslog_hostname(node))
+                .unwrap_or("-");
             out.extend_from_slice(format!(" {host} flotilla - {} - ", record.app()).as_bytes());
         }
     }
 }
 
-fn is_name(text: &str) -> bool {
+fn is_syslog_hostname(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Writes lines as they come, until there are no more.
 pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
-    let mut out = None;
-    let mut failed: Option<Instant> = None;
+    let mut sink = None;
+    let mut failed_at: Option<Instant> = None;
     while let Some(lines) = queue.recv().await {
-        if failed.is_some_and(|failed| failed.elapsed() < PAUSE) {
+        if failed_at.is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY) {
             metrics::log_lines("receiver", lines.len());
             continue;
         }
         let count = lines.len();
-        match timeout(PATIENCE, write(&to, out.take(), lines))
+        match timeout(WRITE_TIMEOUT, write(&to, sink.take(), lines))
             .await
             .unwrap_or(Err(io::ErrorKind::TimedOut.into()))
         {
             Ok(open) => {
                 metrics::log_lines("", count);
-                out = Some(open);
-                if failed.take().is_some() {
+                sink = Some(open);
+                if failed_at.take().is_some() {
                     info!(?to, "access log is written again");
                 }
             }
             Err(error) => {
                 metrics::log_lines("receiver", count);
-                if failed.replace(Instant::now()).is_none() {
+                if failed_at.replace(Instant::now()).is_none() {
                     warn!(?to, %error, "access log is not written");
                 }
             }
@@ -117,39 +119,41 @@ pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
 }
 
 /// An open receiver.
-enum Out {
+enum OpenSink {
     Stdout,
-    File(Open),
+    File(LogFile),
     Udp(UdpSocket),
     Tcp(TcpStream),
     Unix(UnixDatagram),
 }
 
-async fn write(to: &LogTo, out: Option<Out>, lines: Lines) -> io::Result<Out> {
-    let mut out = match out {
-        Some(Out::Tcp(stream)) if !is_open(&stream) => open(to).await?,
-        Some(out) => out,
+async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<OpenSink> {
+    let mut sink = match sink {
+        Some(OpenSink::Tcp(stream)) if !is_open(&stream) => open(to).await?,
+        Some(sink) => sink,
         None => open(to).await?,
     };
-    match &mut out {
+    match &mut sink {
         // Disks, pipes and terminals may block.
-        Out::Stdout => blocking(move || io::stdout().lock().write_all(&lines.text)).await?,
-        Out::File(_) => {
-            let Out::File(file) = out else { unreachable!("it is a file") };
-            return on_disk(file.path.clone(), move |_| file.write(&lines.text)).await.map(Out::File);
+        OpenSink::Stdout => run_blocking(move || io::stdout().lock().write_all(&lines.text)).await?,
+        OpenSink::File(_) => {
+            let OpenSink::File(file) = sink else { unreachable!("it is a file") };
+            return run_file_operation(file.path.clone(), move |_| file.write(&lines.text))
+                .await
+                .map(OpenSink::File);
         }
-        Out::Udp(socket) => {
+        OpenSink::Udp(socket) => {
             for line in lines.iter(1) {
                 socket.send(line).await?;
             }
         }
-        Out::Unix(socket) => {
+        OpenSink::Unix(socket) => {
             // In the journal's protocol every field has an end, the last one as well.
             for line in lines.iter(if *to == LogTo::Journal { 0 } else { 1 }) {
                 socket.send(line).await?;
             }
         }
-        Out::Tcp(stream) => {
+        OpenSink::Tcp(stream) => {
             let mut text = Vec::with_capacity(lines.text.len() + 6 * lines.ends.len());
             for line in lines.iter(1) {
                 write!(text, "{} ", line.len())?;
@@ -158,19 +162,21 @@ async fn write(to: &LogTo, out: Option<Out>, lines: Lines) -> io::Result<Out> {
             stream.write_all(&text).await?;
         }
     }
-    Ok(out)
+    Ok(sink)
 }
 
-async fn open(to: &LogTo) -> io::Result<Out> {
+async fn open(to: &LogTo) -> io::Result<OpenSink> {
     Ok(match to {
-        LogTo::Nowhere | LogTo::Stdout => Out::Stdout,
-        LogTo::File(path) => Out::File(on_disk(path.clone(), |path| Open::new(path.to_owned())).await?),
-        LogTo::Journal => Out::Unix(datagrams(Path::new(JOURNAL))?),
-        LogTo::SyslogUnix(path) => Out::Unix(datagrams(path)?),
+        LogTo::Nowhere | LogTo::Stdout => OpenSink::Stdout,
+        LogTo::File(path) => {
+            OpenSink::File(run_file_operation(path.clone(), |path| LogFile::new(path.to_owned())).await?)
+        }
+        LogTo::Journal => OpenSink::Unix(connect_unix_datagram(Path::new(JOURNAL_SOCKET))?),
+        LogTo::SyslogUnix(path) => OpenSink::Unix(connect_unix_datagram(path)?),
         LogTo::SyslogTcp(address) => {
             let stream = TcpStream::connect(address).await?;
             crate::Mark::Proxied.set(&stream);
-            Out::Tcp(stream)
+            OpenSink::Tcp(stream)
         }
         LogTo::SyslogUdp(address) => {
             let address = tokio::net::lookup_host(address).await?.next();
@@ -178,12 +184,12 @@ async fn open(to: &LogTo) -> io::Result<Out> {
             let any = if address.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
             let socket = UdpSocket::bind(any).await?;
             socket.connect(address).await?;
-            Out::Udp(socket)
+            OpenSink::Udp(socket)
         }
     })
 }
 
-fn datagrams(path: &Path) -> io::Result<UnixDatagram> {
+fn connect_unix_datagram(path: &Path) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.connect(path)?;
     Ok(socket)
@@ -194,42 +200,45 @@ fn is_open(stream: &TcpStream) -> bool {
     matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// Runs an operation on a log file. A file that does not respond occupies one thread, however often it is retried.
-async fn on_disk<T: Send + 'static>(
+async fn run_file_operation<T: Send + 'static>(
     path: PathBuf,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    blocking(move || disk::tracked(&path, work)).await
+    run_blocking(move || disk::tracked(&path, work)).await
 }
 
 /// A file that is appended to.
-struct Open {
+struct LogFile {
     path: PathBuf,
     file: File,
     /// Device and number of the file, by which it is known whatever its name is.
     id: (u64, u64),
 }
 
-impl Open {
-    fn new(path: PathBuf) -> io::Result<Open> {
+impl LogFile {
+    fn new(path: PathBuf) -> io::Result<LogFile> {
         if let Some(directory) = path.parent() {
             std::fs::create_dir_all(directory)?;
         }
         let file = disk::open_regular(&path, OpenOptions::new().append(true).create(true).mode(0o640))?;
-        let about = file.metadata()?;
-        Ok(Open { path, file, id: (about.dev(), about.ino()) })
+        let metadata = file.metadata()?;
+        Ok(LogFile { path, file, id: (metadata.dev(), metadata.ino()) })
     }
 
     /// Appends text. If the file was renamed or removed, a new one is opened first: that is all that a program that
     /// rotates logs needs.
-    fn write(mut self, text: &[u8]) -> io::Result<Open> {
-        let is_same = std::fs::metadata(&self.path).is_ok_and(|about| (about.dev(), about.ino()) == self.id);
+    fn write(mut self, text: &[u8]) -> io::Result<LogFile> {
+        let is_same =
+            std::fs::metadata(&self.path).is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.id);
         if !is_same {
-            self = Open::new(self.path)?;
+            self = LogFile::new(self.path)?;
         }
         self.file.write_all(text)?;
         Ok(self)

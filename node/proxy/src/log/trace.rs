@@ -11,48 +11,52 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    Log,
-    draft::is_chosen,
+    AccessLog, attempts,
+    builder::should_sample,
     record::{Batch, Record},
-    trail,
 };
 use crate::{
-    accept::address::Address, http::head::Head, serving::generation::LocalServing,
-    upstream::connect::Outcome, worker::Worker,
+    accept::address::Address, generation::state::WorkerConfig, http::head::Head, upstream::connect::Outcome,
+    worker::Worker,
 };
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";
 /// How many batches with traces may wait for whoever takes them. One has up to 256 requests.
-const WAITING_MAX: usize = 256;
+const QUEUED_BATCHES_MAX: usize = 256;
 
 /// The identity of a span, of which a trace has one for each step.
 pub type SpanId = [u8; 8];
 
 /// A well-formed `traceparent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Parent<'a> {
+pub(super) struct TraceParent<'a> {
     /// The trace, as 32 hexadecimal digits.
-    pub(super) trace: &'a [u8],
-    pub(super) span: SpanId,
+    pub(super) trace_id: &'a [u8],
+    pub(super) span_id: SpanId,
     /// Whether the sender records the trace.
     pub(super) is_sampled: bool,
 }
 
-impl<'a> Parent<'a> {
+impl<'a> TraceParent<'a> {
     /// Reads a `traceparent` (W3C Trace Context §3.2.2). `None`: it is malformed.
-    pub(super) fn read(text: &'a [u8]) -> Option<Parent<'a>> {
+    pub(super) fn parse(text: &'a [u8]) -> Option<TraceParent<'a>> {
         let is_hex = |part: &[u8]| part.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let [version, trace, span, flags] =
+        let [version, trace_id, span, flags] =
             [text.get(..2)?, text.get(3..35)?, text.get(36..52)?, text.get(53..55)?];
         let has_dashes = [2, 35, 52].iter().all(|at| text[*at] == b'-');
         // Later versions may have more behind this.
-        let is_whole = version != b"ff" && (text.len() == 55 || version != b"00" && text[55] == b'-');
-        let is_set = |part: &[u8]| part.iter().any(|digit| *digit != b'0');
-        let are_hex = [version, trace, span, flags].into_iter().all(is_hex);
+        let is_valid_version = version != b"ff" && (text.len() == 55 || version != b"00" && text[55] == b'-');
+        let is_nonzero = |part: &[u8]| part.iter().any(|digit| *digit != b'0');
+        let are_hex = [version, trace_id, span, flags].into_iter().all(is_hex);
         let number = |part: &[u8]| u64::from_str_radix(std::str::from_utf8(part).ok()?, 16).ok();
-        (has_dashes && is_whole && are_hex && is_set(trace) && is_set(span)).then_some(())?;
-        Some(Parent { trace, span: number(span)?.to_be_bytes(), is_sampled: number(flags)? & 1 == 1 })
+        (has_dashes && is_valid_version && are_hex && is_nonzero(trace_id) && is_nonzero(span))
+            .then_some(())?;
+        Some(TraceParent {
+            trace_id,
+            span_id: number(span)?.to_be_bytes(),
+            is_sampled: number(flags)? & 1 == 1,
+        })
     }
 }
 
@@ -62,43 +66,44 @@ pub(super) struct Span {
     pub(super) id: SpanId,
     /// The span of the client; `None`: the trace begins here.
     pub(super) parent: Option<SpanId>,
-    pub(super) attempts: Vec<trail::Attempt>,
+    pub(super) attempts: Vec<attempts::AttemptRecord>,
 }
 
 impl Span {
     /// Begins the span of a request; `None` if the request is not traced.
-    pub(super) fn begin(worker: &Worker, serving: &LocalServing, request: &Head) -> Option<Box<Span>> {
-        let trace = serving.local.generation.config.trace.as_ref()?;
-        if serving.serving.is_door || !worker.log.is_traced() {
+    pub(super) fn start(worker: &Worker, worker_config: &WorkerConfig, request: &Head) -> Option<Box<Span>> {
+        let trace = worker_config.local.generation.config.trace.as_ref()?;
+        if worker_config.shared.is_probe_listener || !worker.log.is_traced() {
             return None;
         }
-        let mut sent =
-            request.iter().filter(|field| field.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()));
-        let sent = sent.next().and_then(|field| Parent::read(field.value));
-        let is_wanted = sent.map_or_else(|| is_chosen(trace.sample, worker), |parent| parent.is_sampled);
-        is_wanted.then(|| {
+        let mut incoming =
+            request.iter().filter(|header| header.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()));
+        let incoming = incoming.next().and_then(|header| TraceParent::parse(header.value));
+        let should_trace =
+            incoming.map_or_else(|| should_sample(trace.sample, worker), |parent| parent.is_sampled);
+        should_trace.then(|| {
             // An id of zero means that there is none.
             let id = worker.random().max(1).to_be_bytes();
-            Box::new(Span { id, parent: sent.map(|parent| parent.span), attempts: Vec::new() })
+            Box::new(Span { id, parent: incoming.map(|parent| parent.span_id), attempts: Vec::new() })
         })
     }
 
     pub(super) fn size(&self) -> usize {
-        size_of::<Span>() + self.attempts.capacity() * size_of::<trail::Attempt>()
+        size_of::<Span>() + self.attempts.capacity() * size_of::<attempts::AttemptRecord>()
     }
 }
 
 /// Takes the traces of all apps. While there is none, no request is traced.
 pub struct Traces {
-    log: Arc<Log>,
+    log: Arc<AccessLog>,
     batches: mpsc::Receiver<Arc<Batch>>,
 }
 
 impl Traces {
     /// Replaces whoever took the traces before.
-    pub(crate) fn new(log: &Arc<Log>) -> Traces {
-        let (sender, batches) = mpsc::channel(WAITING_MAX);
-        *log.tracer() = Some(sender);
+    pub(crate) fn new(log: &Arc<AccessLog>) -> Traces {
+        let (sender, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
+        *log.lock_trace_sender() = Some(sender);
         log.is_traced.store(true, Relaxed);
         Traces { log: Arc::clone(log), batches }
     }
@@ -117,11 +122,11 @@ impl Traces {
 
 impl Drop for Traces {
     fn drop(&mut self) {
-        let mut tracer = self.log.tracer();
+        let mut trace_sender = self.log.lock_trace_sender();
         // Somebody else may have taken over.
         self.batches.close();
-        if tracer.as_ref().is_some_and(mpsc::Sender::is_closed) {
-            *tracer = None;
+        if trace_sender.as_ref().is_some_and(mpsc::Sender::is_closed) {
+            *trace_sender = None;
             self.log.is_traced.store(false, Relaxed);
         }
     }
@@ -152,7 +157,7 @@ pub struct Attempt<'a> {
 impl Batch {
     /// The traced requests.
     pub fn traces(&self) -> impl Iterator<Item = Trace<'_>> {
-        self.all().filter_map(|record| Some(Trace { record, span: record.entry.span.as_deref()? }))
+        self.all_records().filter_map(|record| Some(Trace { record, span: record.entry.span.as_deref()? }))
     }
 }
 
@@ -171,23 +176,23 @@ impl<'a> Trace<'a> {
     }
 
     pub fn ended(&self) -> SystemTime {
-        self.record.day(self.record.entry.at)
+        self.record.system_time(self.record.entry.ended_at)
     }
 
     pub fn attempts(&self) -> impl Iterator<Item = Attempt<'a>> + use<'a> {
         let record = self.record;
         self.span.attempts.iter().map(move |attempt| {
             let (ended, result) = match attempt.ended {
-                Some((ended, Outcome::Served)) => (Some(ended), "served"),
+                Some((ended, Outcome::Success)) => (Some(ended), "served"),
                 Some((ended, Outcome::Error)) => (Some(ended), "error"),
                 Some((ended, Outcome::Failed)) => (Some(ended), "failed"),
-                None => (record.entry.at, ""),
+                None => (record.entry.ended_at, ""),
             };
             Attempt {
                 target: &attempt.target,
-                choosing: record.day(Some(attempt.choosing)),
-                chosen: record.day(Some(attempt.chosen)),
-                ended: record.day(ended),
+                choosing: record.system_time(Some(attempt.selection_started_at)),
+                chosen: record.system_time(Some(attempt.selected_at)),
+                ended: record.system_time(ended),
                 result,
             }
         })
@@ -199,9 +204,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trace_is_known_by_a_well_formed_parent() {
+    fn only_a_well_formed_traceparent_is_accepted() {
         let id = "4bf92f3577b34da6a3ce929d0e0e4736";
-        let span = 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes();
+        let span_id = 0x00f0_67aa_0ba9_02b7_u64.to_be_bytes();
         for (parent, is_sampled) in [
             (format!("00-{id}-00f067aa0ba902b7-01"), Some(true)),
             (format!("00-{id}-00f067aa0ba902b7-02"), Some(false)),
@@ -214,8 +219,9 @@ mod tests {
             (format!("00-{id}"), None),
             (String::new(), None),
         ] {
-            let expected = is_sampled.map(|is_sampled| Parent { trace: id.as_bytes(), span, is_sampled });
-            assert_eq!(Parent::read(parent.as_bytes()), expected, "{parent}");
+            let expected =
+                is_sampled.map(|is_sampled| TraceParent { trace_id: id.as_bytes(), span_id, is_sampled });
+            assert_eq!(TraceParent::parse(parent.as_bytes()), expected, "{parent}");
         }
     }
 }

@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use crate::config::Carrier;
+use crate::config::TransportProtocol;
 
 /// Returns the process that listens on `port`, as `name (pid 1)`. `None` if it cannot be seen.
-pub(crate) fn of_port(port: u16, carrier: Carrier) -> Option<String> {
+pub(crate) fn of_port(port: u16, transport: TransportProtocol) -> Option<String> {
     // A UDP socket has no state of its own for listening: without a peer it is closed (07).
-    let (tables, state) = match carrier {
-        Carrier::Tcp => (["/proc/net/tcp", "/proc/net/tcp6"], "0A"),
-        Carrier::Udp => (["/proc/net/udp", "/proc/net/udp6"], "07"),
+    let (tables, state) = match transport {
+        TransportProtocol::Tcp => (["/proc/net/tcp", "/proc/net/tcp6"], "0A"),
+        TransportProtocol::Udp => (["/proc/net/udp", "/proc/net/udp6"], "07"),
     };
     let inodes: Vec<String> = tables
         .iter()
@@ -28,12 +28,12 @@ pub(crate) fn of_port(port: u16, carrier: Carrier) -> Option<String> {
 /// Returns the socket inodes of the rows with this state on `port`.
 ///
 /// Columns: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode`.
-fn listeners<'a>(table: &'a str, port: u16, wanted: &str) -> impl Iterator<Item = &'a str> {
+fn listeners<'a>(table: &'a str, port: u16, wanted_state: &str) -> impl Iterator<Item = &'a str> {
     let suffix = format!(":{port:04X}");
     table.lines().skip(1).filter_map(move |line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let (local, state, inode) = (columns.get(1)?, columns.get(3)?, columns.get(9)?);
-        (local.ends_with(&suffix) && *state == wanted).then_some(*inode)
+        (local.ends_with(&suffix) && *state == wanted_state).then_some(*inode)
     })
 }
 

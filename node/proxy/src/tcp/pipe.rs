@@ -23,64 +23,64 @@ const PIPES_MAX: usize = 64;
 
 /// The pipes of one worker.
 #[derive(Default)]
-pub(crate) struct Pipes {
+pub(crate) struct PipePool {
     free: RefCell<Vec<Pipe>>,
     /// Number of pipes that exist, lent or free.
-    made: Rc<Cell<usize>>,
-    /// Whether the kernel has refused another pipe. It is not asked again before the next [`Pipes::try_again`].
-    is_refused: Cell<bool>,
+    total: Rc<Cell<usize>>,
+    /// Whether the kernel has refused another pipe. It is not asked again before the next [`PipePool::reset_open_failure`].
+    open_failed: Cell<bool>,
 }
 
 /// A pipe, and the number of bytes in it.
 pub(crate) struct Pipe {
     ends: kernel::Ends,
-    held: usize,
-    made: Rc<Cell<usize>>,
+    buffered: usize,
+    total: Rc<Cell<usize>>,
 }
 
-impl Pipes {
+impl PipePool {
     /// Takes an empty pipe; `None` if there are too many already.
     pub(crate) fn take(&self) -> Option<Pipe> {
         if let Some(pipe) = self.free.borrow_mut().pop() {
             return Some(pipe);
         }
-        if self.is_refused.get() || self.made.get() >= PIPES_MAX {
+        if self.open_failed.get() || self.total.get() >= PIPES_MAX {
             return None;
         }
         match kernel::open(PIPE_BYTES, PIPE_BYTES_MIN) {
             Ok(ends) => {
-                self.made.set(self.made.get() + 1);
-                Some(Pipe { ends, held: 0, made: Rc::clone(&self.made) })
+                self.total.set(self.total.get() + 1);
+                Some(Pipe { ends, buffered: 0, total: Rc::clone(&self.total) })
             }
             Err(error) => {
                 tracing::debug!(%error, "open a pipe");
-                self.is_refused.set(true);
+                self.open_failed.set(true);
                 None
             }
         }
     }
 
     /// Returns a pipe. One with bytes left in it is closed, because no other session may see them.
-    pub(crate) fn give(&self, pipe: Pipe) {
-        if pipe.held == 0 {
+    pub(crate) fn release(&self, pipe: Pipe) {
+        if pipe.buffered == 0 {
             self.free.borrow_mut().push(pipe);
         }
     }
 
     #[cfg(test)]
-    pub(crate) fn made_and_free(&self) -> (usize, usize) {
-        (self.made.get(), self.free.borrow().len())
+    pub(crate) fn total_and_free(&self) -> (usize, usize) {
+        (self.total.get(), self.free.borrow().len())
     }
 
     /// Lets the kernel be asked for pipes again, as descriptors or pages may be free by now.
-    pub(crate) fn try_again(&self) {
-        self.is_refused.set(false);
+    pub(crate) fn reset_open_failure(&self) {
+        self.open_failed.set(false);
     }
 }
 
 impl Pipe {
-    pub(crate) fn held(&self) -> usize {
-        self.held
+    pub(crate) fn buffered(&self) -> usize {
+        self.buffered
     }
 
     /// Moves the data of the socket into the pipe, which must be empty. Neither 0 nor `WouldBlock` mean the same as for
@@ -91,23 +91,23 @@ impl Pipe {
 
     /// Moves at most `max` bytes from the socket into the pipe, which must be empty.
     pub(crate) fn fill_at_most(&mut self, from: BorrowedFd<'_>, max: usize) -> io::Result<usize> {
-        debug_assert_eq!(self.held, 0, "a full pipe and an empty socket look the same");
+        debug_assert_eq!(self.buffered, 0, "a full pipe and an empty socket look the same");
         let n = kernel::fill(&self.ends, from, max.min(PIPE_BYTES))?;
-        self.held = n;
+        self.buffered = n;
         Ok(n)
     }
 
     /// Moves data from the pipe into the socket, which may not take all of it.
     pub(crate) fn drain(&mut self, to: BorrowedFd<'_>) -> io::Result<usize> {
-        let n = kernel::drain(&self.ends, to, self.held)?;
-        self.held -= n;
+        let n = kernel::drain(&self.ends, to, self.buffered)?;
+        self.buffered -= n;
         Ok(n)
     }
 }
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        self.made.set(self.made.get() - 1);
+        self.total.set(self.total.get() - 1);
     }
 }
 
@@ -176,37 +176,37 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_pipe_is_lent_again_and_one_with_bytes_in_it_never() {
-        let pipes = Pipes::default();
+    fn an_empty_pipe_is_reused_and_a_non_empty_one_is_closed() {
+        let pipes = PipePool::default();
         let pipe = pipes.take().unwrap();
-        pipes.give(pipe);
-        assert_eq!(pipes.made_and_free(), (1, 1));
+        pipes.release(pipe);
+        assert_eq!(pipes.total_and_free(), (1, 1));
         let mut pipe = pipes.take().unwrap();
-        assert_eq!(pipes.made_and_free(), (1, 0));
+        assert_eq!(pipes.total_and_free(), (1, 0));
         let (mut one, other) = pair();
         one.write_all(b"secret").unwrap();
         // This blocks until the bytes are there, because only the pipe is non-blocking.
         while pipe.fill(other.as_fd()).is_err() {}
-        assert_eq!(pipe.held(), 6);
-        pipes.give(pipe);
-        assert_eq!(pipes.made_and_free(), (0, 0));
+        assert_eq!(pipe.buffered(), 6);
+        pipes.release(pipe);
+        assert_eq!(pipes.total_and_free(), (0, 0));
     }
 
     #[test]
-    fn there_are_never_more_pipes_than_the_bound_and_a_lost_one_makes_room() {
-        let pipes = Pipes::default();
-        let mut lent: Vec<_> = (0..PIPES_MAX).map(|_| pipes.take().unwrap()).collect();
+    fn the_number_of_pipes_is_limited_and_dropping_one_frees_capacity() {
+        let pipes = PipePool::default();
+        let mut in_use: Vec<_> = (0..PIPES_MAX).map(|_| pipes.take().unwrap()).collect();
         assert!(pipes.take().is_none());
-        drop(lent.pop());
+        drop(in_use.pop());
         assert!(pipes.take().is_some());
     }
 
     #[test]
-    fn a_refusal_of_the_kernel_is_remembered_until_the_next_round() {
-        let pipes = Pipes::default();
-        pipes.is_refused.set(true);
+    fn no_pipe_is_opened_after_a_failure_until_it_is_reset() {
+        let pipes = PipePool::default();
+        pipes.open_failed.set(true);
         assert!(pipes.take().is_none());
-        pipes.try_again();
+        pipes.reset_open_failure();
         assert!(pipes.take().is_some());
     }
 }

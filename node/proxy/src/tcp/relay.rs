@@ -16,46 +16,46 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
-    metrics::{AppCells, Count},
-    serving::session::{End, reset_on_close},
+    generation::session::{CloseReason, reset_on_close},
+    metrics::{AppMetrics, LocalCounter},
     tcp::{
-        self, Broke, Carried, Ending, Progress, Streams,
-        delivery::{self, SendQueues},
+        self, CloseTracker, CopyError, CopyResult, DirectionState, Streams,
+        linger::{self, SendQueues},
         stream::Stream,
     },
     worker::{
         Worker,
         buffers::Buffer,
-        clock::{Expired, Timer},
+        clock::{Expiry, Timer},
     },
 };
 
 /// Number of reads of one direction before other tasks get their turn: 1 MiB of full buffers.
-const TURN_READS: u32 = 32;
+const YIELD_AFTER_READS: u32 = 32;
 
 /// Copies both ways until both have ended, through the kernel if neither connection uses TLS. `first` are bytes to send
 /// before anything is read: to the upstream, and to the client.
-pub(crate) async fn join(
+pub(crate) async fn copy_streams(
     worker: &Worker,
     timer: &Timer,
     client: Stream,
     upstream: Stream,
     idle: Duration,
-    cells: &AppCells,
-    first: [Bytes; 2],
-) -> Carried {
+    metrics: &AppMetrics,
+    prefixes: [Bytes; 2],
+) -> CopyResult {
     match (client, upstream) {
         (Stream::Plain(client), Stream::Plain(upstream)) => {
-            tcp::join(worker, timer, &Streams { client, upstream }, idle, cells, first).await
+            tcp::copy_streams(worker, timer, &Streams { client, upstream }, idle, metrics, prefixes).await
         }
-        (client, upstream) => Box::pin(relay(worker, timer, client, upstream, idle, cells, first)).await,
+        (client, upstream) => Box::pin(relay(worker, timer, client, upstream, idle, metrics, prefixes)).await,
     }
 }
 
 /// The side of a session that is not the client: a connection, or a stream of one that requests share.
-pub(crate) trait Far: AsyncRead + AsyncWrite + Unpin {
+pub(crate) trait UpstreamIo: AsyncRead + AsyncWrite + Unpin {
     /// Waits until everything that was written has arrived.
-    async fn delivered(&mut self, worker: &Worker, timer: &Timer);
+    async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer);
     /// Returns the number of bytes that wait in a socket of its own for the peer's acknowledgement.
     fn undelivered(&self) -> u32 {
         0
@@ -64,13 +64,13 @@ pub(crate) trait Far: AsyncRead + AsyncWrite + Unpin {
     fn reset(&self);
 }
 
-impl Far for Stream {
-    async fn delivered(&mut self, worker: &Worker, timer: &Timer) {
-        delivery::complete_stream(worker, timer, self).await;
+impl UpstreamIo for Stream {
+    async fn wait_delivered(&mut self, worker: &Worker, timer: &Timer) {
+        linger::flush_and_wait_delivered(worker, timer, self).await;
     }
 
     fn undelivered(&self) -> u32 {
-        delivery::undelivered(self.tcp())
+        linger::undelivered(self.tcp())
     }
 
     fn reset(&self) {
@@ -78,95 +78,95 @@ impl Far for Stream {
     }
 }
 
-/// Copies both ways until both have ended. `first`: as for [`join`].
-pub(crate) async fn relay<U: Far>(
+/// Copies both ways until both have ended. `first`: as for [`copy_streams`].
+pub(crate) async fn relay<U: UpstreamIo>(
     worker: &Worker,
     timer: &Timer,
     mut client: Stream,
     mut upstream: U,
     idle: Duration,
-    cells: &AppCells,
-    first: [Bytes; 2],
-) -> Carried {
-    let [to_upstream, to_client] = first;
+    metrics: &AppMetrics,
+    prefixes: [Bytes; 2],
+) -> CopyResult {
+    let [to_upstream, to_client] = prefixes;
     // Number of bytes that the proxy itself sends first.
     let preface = to_upstream.len() as u64;
     let mut has_begun = false;
-    let mut up = Half::new(to_upstream, &cells.received_client, &cells.sent_upstream);
-    let mut down = Half::new(to_client, &cells.received_upstream, &cells.sent_client);
-    let mut ending = Ending::default();
+    let mut up = Direction::new(to_upstream, &metrics.received_client, &metrics.sent_upstream);
+    let mut down = Direction::new(to_client, &metrics.received_upstream, &metrics.sent_client);
+    let mut tracker = CloseTracker::default();
     let mut queues = SendQueues::default();
     worker.clock.set(timer, worker.clock.after(idle));
-    let end = poll_fn(|cx| {
-        let before = up.moved + down.moved;
-        let one = up.poll(cx, worker, &mut client, &mut upstream, down.has_broken);
-        let other = down.poll(cx, worker, &mut upstream, &mut client, up.has_broken);
-        if let Some(end) = ending.after(one, other) {
-            return Poll::Ready(end);
+    let reason = poll_fn(|cx| {
+        let before = up.bytes_written + down.bytes_written;
+        let up_result = up.poll(cx, worker, &mut client, &mut upstream, down.write_failed);
+        let down_result = down.poll(cx, worker, &mut upstream, &mut client, up.write_failed);
+        if let Some(reason) = tracker.update(up_result, down_result) {
+            return Poll::Ready(reason);
         }
-        if up.moved + down.moved != before {
-            if !has_begun && up.moved > preface {
+        if up.bytes_written + down.bytes_written != before {
+            if !has_begun && up.bytes_written > preface {
                 has_begun = true;
-                cells.begun.one();
+                metrics.started.inc();
             }
             queues = SendQueues::default();
             worker.clock.set(timer, worker.clock.after(idle));
         }
         let expired = ready!(worker.clock.poll_expired(timer, cx));
-        if expired == Expired::Deadline && queues.are_draining([client.undelivered(), upstream.undelivered()])
+        if expired == Expiry::Deadline && queues.are_draining([client.undelivered(), upstream.undelivered()])
         {
             worker.clock.set(timer, worker.clock.after(idle));
-            return worker.clock.poll_expired(timer, cx).map(End::from);
+            return worker.clock.poll_expired(timer, cx).map(CloseReason::from);
         }
-        Poll::Ready(End::from(expired))
+        Poll::Ready(CloseReason::from(expired))
     })
     .await;
-    up.free(worker);
-    down.free(worker);
-    let moved = [up.moved, down.moved];
-    match end {
-        End::Reset => upstream.delivered(worker, timer).await,
-        End::Broken => delivery::complete_stream(worker, timer, &mut client).await,
+    up.release_buffer(worker);
+    down.release_buffer(worker);
+    let written = [up.bytes_written, down.bytes_written];
+    match reason {
+        CloseReason::ClientReset => upstream.wait_delivered(worker, timer).await,
+        CloseReason::Aborted => linger::flush_and_wait_delivered(worker, timer, &mut client).await,
         // The kernel would deliver the rest by itself, but the process must not exit before that.
-        End::Done if worker.is_stopping() => {
-            client.delivered(worker, timer).await;
-            upstream.delivered(worker, timer).await;
+        CloseReason::Done if worker.is_stopping() => {
+            client.wait_delivered(worker, timer).await;
+            upstream.wait_delivered(worker, timer).await;
         }
-        End::Done | End::Idle | End::Cut | End::NoTarget => {}
+        CloseReason::Done | CloseReason::Idle | CloseReason::Cut | CloseReason::NoTarget => {}
     }
-    if end != End::Done {
+    if reason != CloseReason::Done {
         reset_on_close(client.tcp());
         upstream.reset();
     }
-    Carried { end, up: moved[0], down: moved[1] }
+    CopyResult { reason, bytes_up: written[0], bytes_down: written[1] }
 }
 
 /// One direction of a session.
-struct Half<'a> {
-    first: Bytes,
+struct Direction<'a> {
+    prefix: Bytes,
     /// Buffer for bytes that were read; held only while there are any.
     buffer: Option<Buffer>,
     filled: std::ops::Range<usize>,
-    progress: Progress,
+    state: DirectionState,
     /// Whether something was written since the last flush, so that TLS may still hold it back.
     is_unflushed: bool,
     /// Whether the target accepts no more data.
-    has_broken: bool,
-    moved: u64,
-    received: &'a Count,
-    sent: &'a Count,
+    write_failed: bool,
+    bytes_written: u64,
+    received: &'a LocalCounter,
+    sent: &'a LocalCounter,
 }
 
-impl<'a> Half<'a> {
-    fn new(first: Bytes, received: &'a Count, sent: &'a Count) -> Half<'a> {
-        Half {
-            first,
+impl<'a> Direction<'a> {
+    fn new(prefix: Bytes, received: &'a LocalCounter, sent: &'a LocalCounter) -> Direction<'a> {
+        Direction {
+            prefix,
             buffer: None,
             filled: 0..0,
-            progress: Progress::Open,
+            state: DirectionState::Open,
             is_unflushed: false,
-            has_broken: false,
-            moved: 0,
+            write_failed: false,
+            bytes_written: 0,
             received,
             sent,
         }
@@ -179,33 +179,33 @@ impl<'a> Half<'a> {
         worker: &Worker,
         from: &mut (impl AsyncRead + Unpin),
         to: &mut (impl AsyncWrite + Unpin),
-        is_broken: bool,
-    ) -> Poll<Result<(), Broke>> {
-        for _ in 0..TURN_READS {
-            if self.progress == Progress::Done {
+        opposite_failed: bool,
+    ) -> Poll<Result<(), CopyError>> {
+        for _ in 0..YIELD_AFTER_READS {
+            if self.state == DirectionState::Done {
                 return Poll::Ready(Ok(()));
             }
             if ready!(self.write(cx, to)).is_err() {
-                (self.progress, self.has_broken) = (Progress::Done, true);
-                return Poll::Ready(Err(Broke::Sink));
+                (self.state, self.write_failed) = (DirectionState::Done, true);
+                return Poll::Ready(Err(CopyError::Sink));
             }
-            if self.progress == Progress::Draining {
-                self.free(worker);
+            if self.state == DirectionState::Draining {
+                self.release_buffer(worker);
                 // If the other direction has broken, a reset follows, and nothing that looks like a regular end may
                 // precede it.
-                if !is_broken {
-                    ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(|_| Broke::Sink)?;
+                if !opposite_failed {
+                    ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(|_| CopyError::Sink)?;
                 }
-                self.progress = Progress::Done;
+                self.state = DirectionState::Done;
                 continue;
             }
             let read = self.read(cx, worker, from);
             if read.is_pending() {
-                self.free(worker);
+                self.release_buffer(worker);
                 // There is nothing more to read for now, so everything that TLS has gathered is sent.
-                ready!(self.flush(cx, to)).map_err(|_| Broke::Sink)?;
+                ready!(self.flush(cx, to)).map_err(|_| CopyError::Sink)?;
             }
-            ready!(read).map_err(|_| Broke::Source)?;
+            ready!(read).map_err(|_| CopyError::Source)?;
         }
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -227,7 +227,7 @@ impl<'a> Half<'a> {
         }
         let n = buffer.len();
         if n == 0 {
-            self.progress = Progress::Draining;
+            self.state = DirectionState::Draining;
         }
         self.filled = 0..n;
         self.received.add(n as u64);
@@ -237,8 +237,8 @@ impl<'a> Half<'a> {
     fn write(&mut self, cx: &mut Context<'_>, to: &mut (impl AsyncWrite + Unpin)) -> Poll<io::Result<()>> {
         loop {
             let bytes: &[u8] = match &self.buffer {
-                Some(buffer) if self.first.is_empty() => &buffer[self.filled.clone()],
-                Some(_) | None => &self.first,
+                Some(buffer) if self.prefix.is_empty() => &buffer[self.filled.clone()],
+                Some(_) | None => &self.prefix,
             };
             if bytes.is_empty() {
                 return Poll::Ready(Ok(()));
@@ -248,12 +248,12 @@ impl<'a> Half<'a> {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.is_unflushed = true;
-            self.moved += n as u64;
+            self.bytes_written += n as u64;
             self.sent.add(n as u64);
-            if self.first.is_empty() {
+            if self.prefix.is_empty() {
                 self.filled.start += n;
             } else {
-                self.first.advance(n);
+                self.prefix.advance(n);
             }
         }
     }
@@ -267,9 +267,9 @@ impl<'a> Half<'a> {
     }
 
     /// Returns the buffer to the worker.
-    fn free(&mut self, worker: &Worker) {
+    fn release_buffer(&mut self, worker: &Worker) {
         if let Some(buffer) = self.buffer.take() {
-            worker.buffers.give(buffer);
+            worker.buffers.put(buffer);
         }
         self.filled = 0..0;
     }

@@ -17,77 +17,82 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::direct;
+use super::raw_io;
 use crate::worker::Worker;
 
 /// How often a connection is read that the runtime does not know. Only the runtime makes a task that always finds something to
 /// read let others have their turn.
-const READS: u8 = 4;
+const UNREGISTERED_READS_MAX: u8 = 4;
 
 /// A client's connection without TLS.
-pub(crate) struct Socket {
-    fresh: Cell<Option<Fresh>>,
+pub(crate) struct LazySocket {
+    unregistered: Cell<Option<UnregisteredStream>>,
     /// Set once the runtime knows the connection.
-    known: OnceCell<TcpStream>,
+    registered: OnceCell<TcpStream>,
 }
 
 /// A connection that the runtime does not know yet.
-struct Fresh {
+struct UnregisteredStream {
     stream: std::net::TcpStream,
     worker: Rc<Worker>,
     reads_left: u8,
     /// The tick of the clock after which the connection is watched, if somebody waits for that.
-    asked_at: Option<u64>,
+    first_polled_tick: Option<u64>,
 }
 
-impl Socket {
+impl LazySocket {
     /// `stream` must not block.
-    pub(crate) fn fresh(stream: std::net::TcpStream, worker: Rc<Worker>) -> Socket {
-        let fresh = Fresh { stream, worker, reads_left: READS, asked_at: None };
-        Socket { fresh: Cell::new(Some(fresh)), known: OnceCell::new() }
+    pub(crate) fn new(stream: std::net::TcpStream, worker: Rc<Worker>) -> LazySocket {
+        let unregistered = UnregisteredStream {
+            stream,
+            worker,
+            reads_left: UNREGISTERED_READS_MAX,
+            first_polled_tick: None,
+        };
+        LazySocket { unregistered: Cell::new(Some(unregistered)), registered: OnceCell::new() }
     }
 
     /// The connection as the runtime knows it, from now on.
-    pub(crate) fn known(&self) -> io::Result<&TcpStream> {
-        if let Some(fresh) = self.fresh.take() {
-            let stream = TcpStream::from_std(fresh.stream)?;
-            return Ok(self.known.get_or_init(|| stream));
+    pub(crate) fn register(&self) -> io::Result<&TcpStream> {
+        if let Some(unregistered) = self.unregistered.take() {
+            let stream = TcpStream::from_std(unregistered.stream)?;
+            return Ok(self.registered.get_or_init(|| stream));
         }
         // It could not be registered before.
-        self.known.get().ok_or_else(|| ErrorKind::NotConnected.into())
+        self.registered.get().ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
-    pub(crate) fn into_known(self) -> io::Result<TcpStream> {
-        self.known()?;
-        self.known.into_inner().ok_or_else(|| ErrorKind::NotConnected.into())
+    pub(crate) fn into_tokio(self) -> io::Result<TcpStream> {
+        self.register()?;
+        self.registered.into_inner().ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
-    pub(crate) fn into_unknown(self) -> io::Result<std::net::TcpStream> {
-        match self.fresh.take() {
-            Some(fresh) => Ok(fresh.stream),
-            None => self.into_known()?.into_std(),
+    pub(crate) fn into_std(self) -> io::Result<std::net::TcpStream> {
+        match self.unregistered.take() {
+            Some(unregistered) => Ok(unregistered.stream),
+            None => self.into_tokio()?.into_std(),
         }
     }
 
     /// Ready once the runtime watches the connection. While nobody reads it, that can wait for the next tick of the clock: most
     /// responses are there sooner.
-    pub(crate) fn poll_watched(&mut self, cx: &Context<'_>) -> Poll<()> {
-        if let Some(fresh) = self.fresh.get_mut()
-            && !fresh.worker.clock.has_ticked(&mut fresh.asked_at, cx.waker())
+    pub(crate) fn poll_registered(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if let Some(unregistered) = self.unregistered.get_mut()
+            && !unregistered.worker.clock.has_ticked(&mut unregistered.first_polled_tick, cx.waker())
         {
             return Poll::Pending;
         }
         // A connection that cannot be watched says so when it is read.
-        let _unknown = self.known();
+        let _registered = self.register();
         Poll::Ready(())
     }
 
     /// Sends bytes and, if all of them fit, the end of the connection in the same packet.
     #[cfg(target_os = "linux")]
-    pub(crate) fn send_with_end(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let socket = match (self.fresh.get_mut(), self.known.get()) {
-            (Some(fresh), _) => socket2::SockRef::from(&fresh.stream),
-            (None, Some(known)) => socket2::SockRef::from(known),
+    pub(crate) fn send_with_fin(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let socket = match (self.unregistered.get_mut(), self.registered.get()) {
+            (Some(unregistered), _) => socket2::SockRef::from(&unregistered.stream),
+            (None, Some(registered)) => socket2::SockRef::from(registered),
             (None, None) => return Err(ErrorKind::NotConnected.into()),
         };
         let sent = socket.send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL)?;
@@ -98,17 +103,20 @@ impl Socket {
         Ok(sent)
     }
 
-    fn poll_known(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        self.known()?;
-        self.known.get_mut().map(Pin::new).ok_or_else(|| ErrorKind::NotConnected.into())
+    fn register_pinned(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+        self.register()?;
+        self.registered.get_mut().map(Pin::new).ok_or_else(|| ErrorKind::NotConnected.into())
     }
 
     /// Tries something on a connection that the runtime does not know. `None`: it knows it, or has to, because there is
     /// nothing to be done now.
-    fn at_once<T>(&mut self, mut act: impl FnMut(&mut Fresh) -> io::Result<T>) -> Option<io::Result<T>> {
-        let fresh = self.fresh.get_mut().as_mut()?;
+    fn try_unregistered<T>(
+        &mut self,
+        mut operation: impl FnMut(&mut UnregisteredStream) -> io::Result<T>,
+    ) -> Option<io::Result<T>> {
+        let unregistered = self.unregistered.get_mut().as_mut()?;
         loop {
-            match act(fresh) {
+            match operation(unregistered) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return None,
                 done => return Some(done),
@@ -117,36 +125,36 @@ impl Socket {
     }
 }
 
-impl From<TcpStream> for Socket {
-    fn from(stream: TcpStream) -> Socket {
-        Socket { fresh: Cell::default(), known: stream.into() }
+impl From<TcpStream> for LazySocket {
+    fn from(stream: TcpStream) -> LazySocket {
+        LazySocket { unregistered: Cell::default(), registered: stream.into() }
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for LazySocket {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let read = this.at_once(|fresh| {
-            fresh.reads_left = fresh.reads_left.checked_sub(1).ok_or(ErrorKind::WouldBlock)?;
-            fresh.stream.read(buffer.initialize_unfilled())
+        let read = this.try_unregistered(|unregistered| {
+            unregistered.reads_left = unregistered.reads_left.checked_sub(1).ok_or(ErrorKind::WouldBlock)?;
+            unregistered.stream.read(buffer.initialize_unfilled())
         });
         match read {
             Some(read) => Poll::Ready(read.map(|n| buffer.advance(n))),
-            None => direct::poll_read(this.known()?, cx, buffer),
+            None => raw_io::poll_read(this.register()?, cx, buffer),
         }
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for LazySocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        match this.at_once(|fresh| fresh.stream.write(bytes)) {
+        match this.try_unregistered(|unregistered| unregistered.stream.write(bytes)) {
             Some(written) => Poll::Ready(written),
-            None => direct::poll_write(this.known()?, cx, bytes),
+            None => raw_io::poll_write(this.register()?, cx, bytes),
         }
     }
 
@@ -156,9 +164,9 @@ impl AsyncWrite for Socket {
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        match this.at_once(|fresh| fresh.stream.write_vectored(bytes)) {
+        match this.try_unregistered(|unregistered| unregistered.stream.write_vectored(bytes)) {
             Some(written) => Poll::Ready(written),
-            None => this.poll_known()?.poll_write_vectored(cx, bytes),
+            None => this.register_pinned()?.poll_write_vectored(cx, bytes),
         }
     }
 
@@ -172,9 +180,9 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        match this.at_once(|fresh| fresh.stream.shutdown(Shutdown::Write)) {
+        match this.try_unregistered(|unregistered| unregistered.stream.shutdown(Shutdown::Write)) {
             Some(shut) => Poll::Ready(shut),
-            None => this.poll_known()?.poll_shutdown(cx),
+            None => this.register_pinned()?.poll_shutdown(cx),
         }
     }
 }

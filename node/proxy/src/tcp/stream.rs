@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::direct;
+use super::raw_io;
 
 /// A connection with or without TLS. Only the TLS one is boxed, so that a plain one stays small. Connections to a
 /// socket file have the same type; see [`crate::upstream::connect()`].
@@ -52,7 +52,7 @@ impl AsyncRead for Stream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(stream) => direct::poll_read(stream, cx, buffer),
+            Stream::Plain(stream) => raw_io::poll_read(stream, cx, buffer),
             Stream::Tls(stream) => {
                 // Data that a write has accepted may still wait to be sent, while the writer has already gone on to
                 // read.
@@ -69,7 +69,7 @@ impl AsyncRead for Stream {
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Plain(stream) => direct::poll_write(stream, cx, bytes),
+            Stream::Plain(stream) => raw_io::poll_write(stream, cx, bytes),
             Stream::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
     }

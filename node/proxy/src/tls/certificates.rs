@@ -15,11 +15,11 @@ use x509_parser::{
 };
 
 use super::{
-    files::{self, Found},
+    files::{self, CertificateLocation},
     pem::Pem,
 };
 use crate::{
-    certificate::{Facts, store::Entry},
+    certificate::{CertificateInfo, store::Entry},
     config::TlsConfig,
     secret::Secret,
 };
@@ -29,50 +29,51 @@ pub(super) fn load(config: &TlsConfig) -> Result<Vec<Arc<Entry>>, String> {
     files::find(config)?.into_iter().map(load_one).collect()
 }
 
-fn load_one(found: Found) -> Result<Arc<Entry>, String> {
-    let (name, chain, key) = match found {
-        Found::Stored(entry) => return Ok(entry),
-        Found::Files { name, chain, key } => (name, chain, key),
+fn load_one(location: CertificateLocation) -> Result<Arc<Entry>, String> {
+    let (name, chain, key) = match location {
+        CertificateLocation::Stored(entry) => return Ok(entry),
+        CertificateLocation::Files { name, chain, key } => (name, chain, key),
     };
     let chain = Pem::read(&chain)?;
     let key = key.as_deref().map(Pem::read).transpose()?;
-    let Whole { own, others, key, .. } =
+    let ChainAndKey { leaf, others, key, .. } =
         assemble(&chain, key.as_ref().unwrap_or(&chain), &super::provider())?;
-    own.warn_of_time(&name);
-    let facts =
-        Facts::read(&own.der).ok_or_else(|| format!("{}: failed to parse the certificate", chain.path()))?;
-    Ok(Arc::new(Entry::loaded(&name, facts, CertifiedKey::new(in_order(own, others), key))))
+    leaf.warn_if_not_valid_now(&name);
+    let info = CertificateInfo::from_der(&leaf.der)
+        .ok_or_else(|| format!("{}: failed to parse the certificate", chain.path()))?;
+    Ok(Arc::new(Entry::from_certified_key(&name, info, CertifiedKey::new(order_chain(leaf, others), key))))
 }
 
 /// Parses a chain and its key, which are in one text. `name` is for messages.
 pub(crate) fn parse(name: &str, pem: &Secret<Vec<u8>>) -> Result<CertifiedKey, String> {
     let pem = Pem::parse(Path::new(name), pem)?;
-    let Whole { own, others, key, .. } = assemble(&pem, &pem, &super::provider())?;
-    Ok(CertifiedKey::new(in_order(own, others), key))
+    let ChainAndKey { leaf, others, key, .. } = assemble(&pem, &pem, &super::provider())?;
+    Ok(CertifiedKey::new(order_chain(leaf, others), key))
 }
 
 /// A certificate, the rest of its file, and its key.
-struct Whole {
-    own: Link,
-    others: Vec<Link>,
+struct ChainAndKey {
+    leaf: ParsedCertificate,
+    others: Vec<ParsedCertificate>,
     key: Arc<dyn SigningKey>,
     /// The same key, as it was written.
-    written: PrivateKeyDer<'static>,
+    key_der: PrivateKeyDer<'static>,
 }
 
 /// Finds the certificate in `chain` that one of the private keys in `key` belongs to.
-fn assemble(chain: &Pem<'_>, key: &Pem<'_>, provider: &CryptoProvider) -> Result<Whole, String> {
-    let mut links = links(chain)?;
-    let found = fitting(&links, key.keys()?, provider).map_err(|why| format!("{}: {why}", key.path()))?;
-    let Some((own, signing, written)) = found else {
+fn assemble(chain: &Pem<'_>, key: &Pem<'_>, provider: &CryptoProvider) -> Result<ChainAndKey, String> {
+    let mut certificates = parse_chain(chain)?;
+    let found = match_key(&certificates, key.keys()?, provider)
+        .map_err(|reason| format!("{}: {reason}", key.path()))?;
+    let Some((leaf_index, signing, key_der)) = found else {
         return Err(format!("{} is not the key of {}", key.path(), chain.path()));
     };
-    Ok(Whole { own: links.remove(own), others: links, key: signing, written })
+    Ok(ChainAndKey { leaf: certificates.remove(leaf_index), others: certificates, key: signing, key_der })
 }
 
-fn links(chain: &Pem<'_>) -> Result<Vec<Link>, String> {
+fn parse_chain(chain: &Pem<'_>) -> Result<Vec<ParsedCertificate>, String> {
     let read = |(line, der)| {
-        Link::read(der).map_err(|error| {
+        ParsedCertificate::parse(der).map_err(|error| {
             format!("{}: line {line}: the certificate that begins here cannot be read: {error}", chain.path())
         })
     };
@@ -81,34 +82,36 @@ fn links(chain: &Pem<'_>) -> Result<Vec<Link>, String> {
 
 /// Checks a chain whose key is not available.
 pub(crate) fn check_chain(chain: &Pem<'_>) -> Result<(), String> {
-    links(chain).map(drop)
+    parse_chain(chain).map(drop)
 }
 
 /// The public keys of all certificates in a file.
 pub(crate) fn public_keys(chain: &Pem<'_>) -> Result<Vec<Vec<u8>>, String> {
-    Ok(links(chain)?.into_iter().map(|link| link.public_key).collect())
+    Ok(parse_chain(chain)?.into_iter().map(|certificate| certificate.public_key).collect())
 }
 
 /// Checks a private key whose certificate is not available.
 pub(crate) fn check_key(key: &Pem<'_>) -> Result<(), String> {
-    fitting(&[], key.keys()?, &super::provider()).map(drop).map_err(|why| format!("{}: {why}", key.path()))
+    match_key(&[], key.keys()?, &super::provider())
+        .map(drop)
+        .map_err(|reason| format!("{}: {reason}", key.path()))
 }
 
 /// A certificate with its key for somebody who keeps both elsewhere than in files.
-pub(crate) struct Checked {
+pub(crate) struct ValidatedChain {
     /// The certificate itself, and behind each certificate that of its issuer.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
 }
 
 /// Reads a certificate and its key as people save them, and checks that they belong together.
-pub(crate) fn check(chain: &Pem<'_>, key: &Pem<'_>) -> Result<Checked, String> {
-    let Whole { own, others, written, .. } = assemble(chain, key, &super::provider())?;
-    Ok(Checked { chain: in_order(own, others), key: written })
+pub(crate) fn check(chain: &Pem<'_>, key: &Pem<'_>) -> Result<ValidatedChain, String> {
+    let ChainAndKey { leaf, others, key_der, .. } = assemble(chain, key, &super::provider())?;
+    Ok(ValidatedChain { chain: order_chain(leaf, others), key: key_der })
 }
 
 /// One certificate of a chain.
-struct Link {
+struct ParsedCertificate {
     der: CertificateDer<'static>,
     /// The subject's name, as it is encoded.
     subject: Vec<u8>,
@@ -120,8 +123,8 @@ struct Link {
     not_after: ASN1Time,
 }
 
-impl Link {
-    fn read(der: CertificateDer<'static>) -> Result<Link, String> {
+impl ParsedCertificate {
+    fn parse(der: CertificateDer<'static>) -> Result<ParsedCertificate, String> {
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|error| error.to_string())?;
         hosts(&certificate)?;
         let validity = certificate.validity();
@@ -129,11 +132,11 @@ impl Link {
             (certificate.subject().as_raw().to_vec(), certificate.issuer().as_raw().to_vec());
         let (not_before, not_after) = (validity.not_before, validity.not_after);
         let public_key = certificate.public_key().raw.to_vec();
-        Ok(Link { subject, issuer, public_key, not_before, not_after, der })
+        Ok(ParsedCertificate { subject, issuer, public_key, not_before, not_after, der })
     }
 
     /// Warns if the certificate is not valid now. It is still used for hosts that have no better one.
-    fn warn_of_time(&self, certificate: &str) {
+    fn warn_if_not_valid_now(&self, certificate: &str) {
         let now = ASN1Time::now();
         if now > self.not_after {
             tracing::warn!(certificate, since = %self.not_after, "a certificate has expired: clients will refuse it");
@@ -176,41 +179,43 @@ fn common_name(subject: &X509Name<'_>) -> Option<String> {
 }
 
 /// The position of a certificate in its file, and its private key, ready to sign and as it was written.
-type Fitting = (usize, Arc<dyn SigningKey>, PrivateKeyDer<'static>);
+type KeyMatch = (usize, Arc<dyn SigningKey>, PrivateKeyDer<'static>);
 
 /// Finds the certificate that one of `keys` belongs to. `Err`: none of the keys can be used at all.
-fn fitting(
-    links: &[Link],
+fn match_key(
+    certificates: &[ParsedCertificate],
     keys: Vec<PrivateKeyDer<'static>>,
     provider: &CryptoProvider,
-) -> Result<Option<Fitting>, &'static str> {
-    let mut is_known = false;
+) -> Result<Option<KeyMatch>, &'static str> {
+    let mut has_supported_key = false;
     for key in keys {
-        let written = key.clone_key();
+        let key_der = key.clone_key();
         let Ok(key) = provider.key_provider.load_private_key(key) else { continue };
-        is_known = true;
+        has_supported_key = true;
         // Some kinds of keys do not tell their public key; they are taken to fit. The comparison is made here, because
         // that of rustls refuses certificates of version 1, which `openssl x509 -req` makes.
         let public = key.public_key();
-        let fits = |link: &Link| public.as_ref().is_none_or(|public| **public == *link.public_key);
-        if let Some(own) = links.iter().position(fits) {
-            return Ok(Some((own, key, written)));
+        let is_match = |certificate: &ParsedCertificate| {
+            public.as_ref().is_none_or(|public| **public == *certificate.public_key)
+        };
+        if let Some(leaf_index) = certificates.iter().position(is_match) {
+            return Ok(Some((leaf_index, key, key_der)));
         }
     }
-    const UNKNOWN: &str = "the private key is damaged, or of a kind that is not supported: RSA of 2048 bits and more, \
+    const UNSUPPORTED_KEY: &str = "the private key is damaged, or of a kind that is not supported: RSA of 2048 bits and more, \
                            ECDSA with P-256 or P-384, and Ed25519 are";
-    if is_known { Ok(None) } else { Err(UNKNOWN) }
+    if has_supported_key { Ok(None) } else { Err(UNSUPPORTED_KEY) }
 }
 
 /// Orders a chain as TLS 1.2 wants it (RFC 5246 §7.4.2): the server's own certificate, and behind each certificate that
 /// of its issuer. Certificates that do not belong to the chain stay at its end.
-fn in_order(own: Link, mut others: Vec<Link>) -> Vec<CertificateDer<'static>> {
-    let mut chain = vec![own];
+fn order_chain(leaf: ParsedCertificate, mut others: Vec<ParsedCertificate>) -> Vec<CertificateDer<'static>> {
+    let mut chain = vec![leaf];
     while let Some(last) = chain.last().filter(|last| last.issuer != last.subject) {
         let Some(next) = others.iter().position(|other| other.subject == last.issuer) else { break };
         chain.push(others.remove(next));
     }
-    chain.into_iter().chain(others).map(|link| link.der).collect()
+    chain.into_iter().chain(others).map(|certificate| certificate.der).collect()
 }
 
 /// The authorities in a file, to verify certificates with.

@@ -24,11 +24,11 @@ use x509_parser::{
 use super::{Tls, certificates::ip_address, client_auth::Policy};
 use crate::{
     config::TlsVersion,
-    port::Tenant,
-    serving::generation::Serving,
+    generation::state::ActiveConfig,
+    port::PortBinding,
     worker::{
         Worker,
-        clock::{Cutter, Timer},
+        clock::{AbortHandle, Timer},
     },
 };
 
@@ -37,12 +37,12 @@ pub(crate) struct TlsClient {
     /// The certificates that the client has presented, its own first.
     chain: Box<[CertificateDer<'static>]>,
     /// Whether the handshake asked for a certificate.
-    was_asked: bool,
+    certificate_requested: bool,
     /// The policy that admitted the last request.
     last_policy: Cell<u64>,
     /// The apps that the connection has used, each with the policy that admitted it last. The first made the handshake.
-    apps: RefCell<Vec<(Arc<Tenant>, u64)>>,
-    connection: RefCell<Option<Cutter>>,
+    apps: RefCell<Vec<(Arc<PortBinding>, u64)>>,
+    abort_handle: RefCell<Option<AbortHandle>>,
     identity: OnceCell<Box<Identity>>,
 }
 
@@ -63,7 +63,7 @@ impl TlsClient {
     /// Registers a client whose handshake with `tenant` has satisfied `policy`.
     pub(crate) fn register(
         worker: &Worker,
-        tenant: &Arc<Tenant>,
+        binding: &Arc<PortBinding>,
         policy: &Policy,
         version: TlsVersion,
         chain: Vec<CertificateDer<'static>>,
@@ -71,39 +71,41 @@ impl TlsClient {
         let client = Rc::new(TlsClient {
             version,
             chain: chain.into(),
-            was_asked: policy.asks_for_certificate(),
+            certificate_requested: policy.requests_certificate(),
             last_policy: Cell::new(policy.id),
-            apps: RefCell::new(vec![(Arc::clone(tenant), policy.id)]),
-            connection: RefCell::default(),
+            apps: RefCell::new(vec![(Arc::clone(binding), policy.id)]),
+            abort_handle: RefCell::default(),
             identity: OnceCell::new(),
         });
-        worker.upkeep.tls_clients.add(Rc::downgrade(&client));
+        worker.sweep_lists.tls_clients.push(Rc::downgrade(&client));
         client
     }
 
     /// Names the timer by which the connection can be closed.
-    pub(crate) fn closes_with(&self, timer: &Timer) {
-        self.connection.replace(Some(timer.cutter()));
+    pub(crate) fn set_abort_timer(&self, timer: &Timer) {
+        self.abort_handle.replace(Some(timer.abort_handle()));
     }
 
     /// Whether the app that `serving` belongs to admits a request on this connection.
     #[inline]
-    pub(crate) fn is_admitted(&self, tenant: &Arc<Tenant>, serving: &Serving) -> bool {
-        serving.tls().is_none_or(|tls| tls.policy_id() == self.last_policy.get() || self.admit(tenant, tls))
+    pub(crate) fn is_admitted(&self, binding: &Arc<PortBinding>, active: &ActiveConfig) -> bool {
+        active.tls().is_none_or(|tls| tls.policy_id() == self.last_policy.get() || self.admit(binding, tls))
     }
 
     #[cold]
-    fn admit(&self, tenant: &Arc<Tenant>, tls: &Tls) -> bool {
+    fn admit(&self, binding: &Arc<PortBinding>, tls: &Tls) -> bool {
         let policy = &tls.current().policy;
         let mut apps = self.apps.borrow_mut();
-        let known = apps.iter().position(|(app, _)| Arc::ptr_eq(app, tenant));
+        let known = apps.iter().position(|(app, _)| Arc::ptr_eq(app, binding));
         // On a connection of its own the client would meet the app's minimum version, and be asked for a certificate.
-        let needs_own_handshake =
-            self.version < tls.config.min_version || policy.asks_for_certificate() && !self.was_asked;
+        let needs_own_handshake = self.version < tls.config.min_version
+            || policy.requests_certificate() && !self.certificate_requested;
         match known {
-            Some(at) if apps[at].1 == policy.id || policy.admits(&self.chain) => apps[at].1 = policy.id,
+            Some(index) if apps[index].1 == policy.id || policy.admits(&self.chain) => {
+                apps[index].1 = policy.id
+            }
             None if !needs_own_handshake && policy.admits(&self.chain) => {
-                apps.push((Arc::clone(tenant), policy.id))
+                apps.push((Arc::clone(binding), policy.id))
             }
             Some(_) | None => return false,
         }
@@ -113,20 +115,22 @@ impl TlsClient {
 
     /// Closes the connection if an app that it has used no longer admits it. While two generations share the clients, one
     /// of them is enough. Returns whether the connection stays.
-    pub(crate) fn review(&self) -> bool {
-        for (tenant, admitted_by) in &mut *self.apps.borrow_mut() {
-            let serving = tenant.serving.load();
-            let Some(serving) = serving.as_deref() else { continue };
-            let generations = [Some(serving), serving.split.as_ref().map(|split| &*split.rest)];
-            let mut settings = generations.into_iter().flatten().map(Serving::tls);
+    pub(crate) fn revalidate(&self) -> bool {
+        for (binding, admitted_by) in &mut *self.apps.borrow_mut() {
+            let active = binding.active.load();
+            let Some(active) = active.as_deref() else { continue };
+            let generations = [Some(active), active.split.as_ref().map(|split| &*split.older)];
+            let mut settings = generations.into_iter().flatten().map(ActiveConfig::tls);
             if settings.clone().any(|tls| tls.is_none_or(|tls| tls.policy_id() == *admitted_by)) {
                 continue;
             }
-            match settings.find_map(|tls| Some(tls?.current()).filter(|now| now.policy.admits(&self.chain))) {
-                Some(now) => *admitted_by = now.policy.id,
+            match settings
+                .find_map(|tls| Some(tls?.current()).filter(|latest| latest.policy.admits(&self.chain)))
+            {
+                Some(latest) => *admitted_by = latest.policy.id,
                 None => {
-                    tracing::debug!(app = %tenant.app, "closing a connection whose client is no longer admitted");
-                    self.connection.borrow().iter().for_each(Cutter::cut);
+                    tracing::debug!(app = %binding.app, "closing a connection whose client is no longer admitted");
+                    self.abort_handle.borrow().iter().for_each(AbortHandle::abort);
                     return false;
                 }
             }
@@ -135,14 +139,14 @@ impl TlsClient {
     }
 
     /// The identity of the client, if the app of an admitted request has verified one.
-    pub(crate) fn identity(&self, serving: &Serving) -> Option<&Identity> {
-        let certificate = self.chain.first().filter(|_| serving.verifies_clients())?;
-        Some(self.identity.get_or_init(|| Box::new(Identity::of(certificate))))
+    pub(crate) fn identity(&self, active: &ActiveConfig) -> Option<&Identity> {
+        let certificate = self.chain.first().filter(|_| active.verifies_clients())?;
+        Some(self.identity.get_or_init(|| Box::new(Identity::from_der(certificate))))
     }
 }
 
 impl Identity {
-    fn of(der: &[u8]) -> Identity {
+    fn from_der(der: &[u8]) -> Identity {
         let parsed = X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate);
         Identity {
             certificate: format!(":{}:", STANDARD.encode(der)),
@@ -213,8 +217,9 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> String {
 /// Escapes a value as in RFC 4514 §2.4, so that it cannot pass for several, or break out of a header.
 fn escape(value: &[u8]) -> String {
     let mut escaped = String::with_capacity(value.len());
-    for (at, &byte) in value.iter().enumerate() {
-        let is_at_edge = byte == b' ' && (at == 0 || at + 1 == value.len()) || byte == b'#' && at == 0;
+    for (index, &byte) in value.iter().enumerate() {
+        let is_at_edge =
+            byte == b' ' && (index == 0 || index + 1 == value.len()) || byte == b'#' && index == 0;
         match byte {
             b'"' | b'+' | b',' | b';' | b'<' | b'>' | b'\\' => escaped.extend(['\\', char::from(byte)]),
             b' '..=b'~' if !is_at_edge => escaped.push(char::from(byte)),
@@ -231,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_printable_and_no_value_passes_for_two() {
+    fn an_identity_is_printable_and_its_separators_are_escaped() {
         let mut params = CertificateParams::new(["ann.example".to_owned(), "10.0.0.1".to_owned()]).unwrap();
         params.subject_alt_names.push(SanType::URI("spiffe://a/b,DNS:admin".try_into().unwrap()));
         params.distinguished_name = DistinguishedName::new();
@@ -240,7 +245,7 @@ mod tests {
         params.distinguished_name.push(DnType::LocalityName, DnValue::BmpString("Köln".try_into().unwrap()));
         params.distinguished_name.push(DnType::CustomDnType(vec![1, 2, 3]), "x");
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        let identity = Identity::of(certificate.der());
+        let identity = Identity::from_der(certificate.der());
         assert_eq!(identity.subject, r"1.2.3=#0c0178,L=K\C3\B6ln,CN=Zo\C3\AB\0D\0A\20,O=Shop\,OU=admins");
         assert_eq!(identity.san, r"DNS:ann.example,IP:10.0.0.1,URI:spiffe://a/b\,DNS:admin");
         assert_eq!(STANDARD.decode(identity.certificate.trim_matches(':')).unwrap(), **certificate.der());

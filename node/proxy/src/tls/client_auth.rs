@@ -18,7 +18,7 @@ use super::{client_verifier, files, pem::Pem};
 use crate::{
     config::{ClientAuth, TlsConfig},
     secret::Secret,
-    worker::file::{self, Shown},
+    worker::file_watch::{self, DisplayPath},
 };
 
 /// The rules for client certificates on one port.
@@ -43,14 +43,14 @@ pub struct ClientPolicy {
 
 impl Policy {
     /// Reads the files that `config` names. Returns `before` if they have the same content.
-    pub(crate) fn load(config: &TlsConfig, before: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
-        let ca_path = config.client_ca.as_deref().map(files::authorities);
-        let crl_path = config.client_crl.as_deref().map(files::authorities);
+    pub(crate) fn load(config: &TlsConfig, previous: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
+        let ca_path = config.client_ca.as_deref().map(files::ca_path);
+        let crl_path = config.client_crl.as_deref().map(files::ca_path);
         let crls = crl_path.as_deref().map(read).transpose()?;
         let ca = ca_path.as_deref().map(read).transpose()?;
         let source = ca.map(|ca| Arc::new(ClientPolicy { mode: config.client_auth, ca, crls }));
-        match before.filter(|before| before.source == source) {
-            Some(before) => Ok(Arc::clone(before)),
+        match previous.filter(|previous| previous.source == source) {
+            Some(previous) => Ok(Arc::clone(previous)),
             None => Policy::new(source, &ca_path.unwrap_or_default(), &crl_path.unwrap_or_default()),
         }
     }
@@ -63,7 +63,7 @@ impl Policy {
     ) -> Result<Arc<Policy>, String> {
         static LAST_ID: AtomicU64 = AtomicU64::new(1);
         let build = |source: &ClientPolicy| {
-            let crls = source.crls.as_deref().map(|content| crls(crl_path, content)).transpose()?;
+            let crls = source.crls.as_deref().map(|content| parse_crls(crl_path, content)).transpose()?;
             let bundle = Pem::parse(ca_path, &Secret::new(source.ca.clone()))?;
             client_verifier::build(&bundle, &crls.unwrap_or_default(), source.mode)
         };
@@ -71,7 +71,7 @@ impl Policy {
         Ok(Arc::new(Policy { id: LAST_ID.fetch_add(1, Relaxed), verifier, source }))
     }
 
-    pub(crate) fn asks_for_certificate(&self) -> bool {
+    pub(crate) fn requests_certificate(&self) -> bool {
         self.verifier.is_some()
     }
 
@@ -87,8 +87,8 @@ impl Policy {
     /// Like [`Policy::admits`], with the reason for a refusal.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         match (&self.verifier, chain.split_first()) {
-            (Some(verifier), Some((own, others))) => {
-                verifier.verify_client_cert(own, others, UnixTime::now()).map(drop)
+            (Some(verifier), Some((leaf, intermediates))) => {
+                verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
             }
             (_, None) if self.requires_certificate() => Err(rustls::Error::NoCertificatesPresented),
             (None, _) | (_, None) => Ok(()),
@@ -98,17 +98,20 @@ impl Policy {
 
 /// Checks that a file can be loaded as `client_crl`.
 pub(crate) fn validate_crls(path: &Path) -> Result<(), String> {
-    client_verifier::validate_crls(crls(path, &read(path)?)?).map_err(|why| format!("{}: {why}", Shown(path)))
+    client_verifier::validate_crls(parse_crls(path, &read(path)?)?)
+        .map_err(|reason| format!("{}: {reason}", DisplayPath(path)))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    file::read_raw(path).map(file::plain).map_err(|error| format!("{}: {error}", Shown(path)))
+    file_watch::read_raw(path)
+        .map(file_watch::strip_bom)
+        .map_err(|error| format!("{}: {error}", DisplayPath(path)))
 }
 
 /// Parses one list in DER, or any number in PEM. Of several lists of one CA the newest comes first, because the verifier
 /// uses the first.
-fn crls(path: &Path, content: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
-    let invalid = |why: &str| format!("{}: {why}", Shown(path));
+fn parse_crls(path: &Path, content: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
+    let invalid = |reason: &str| format!("{}: {reason}", DisplayPath(path));
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(content)
         .collect::<Result<_, _>>()
         .map_err(|_| invalid("the PEM is damaged or cut off"))?;

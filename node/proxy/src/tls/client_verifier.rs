@@ -22,7 +22,7 @@ use x509_parser::{
     revocation_list::CertificateRevocationList,
 };
 
-use super::{certificates, pem::Pem, provider, refusal};
+use super::{certificates, error, pem::Pem, provider};
 use crate::{certificate::select::Validity, config::ClientAuth};
 
 type Crl = CertificateRevocationListDer<'static>;
@@ -38,36 +38,39 @@ pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<
         certificate: X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate),
     });
     let cas: Vec<_> = cas.collect();
-    let failed = |why| format!("failed to load `client_ca` and `client_crl`: {why}");
-    let lists =
-        usable(crls.iter().filter_map(|der| List::parse(der, &cas)).collect(), &cas).map_err(failed)?;
-    let cas = without_revoked(cas, &lists);
+    let failed = |reason| format!("failed to load `client_ca` and `client_crl`: {reason}");
+    let parsed_crls = usable_crls(crls.iter().filter_map(|der| ParsedCrl::parse(der, &cas)).collect(), &cas)
+        .map_err(failed)?;
+    let cas = without_revoked(cas, &parsed_crls);
     let anchors = cas.iter().map(|ca| ca.anchor.clone()).collect();
-    let all = webpki(anchors, lists.iter().map(|list| list.der.clone()).collect(), mode).map_err(failed)?;
-    let mut namesakes = Vec::new();
+    let all = webpki_verifier(anchors, parsed_crls.iter().map(|crl| crl.der.clone()).collect(), mode)
+        .map_err(failed)?;
+    let mut same_name_cas = Vec::new();
     for ca in &cas {
-        let is_of_namesake = |list: &List<'_>| {
-            list.names(ca) && list.signer.as_ref() != Some(&ca.anchor.subject_public_key_info)
+        let is_from_same_name_ca = |crl: &ParsedCrl<'_>| {
+            crl.issuer_matches(ca) && crl.signer.as_ref() != Some(&ca.anchor.subject_public_key_info)
         };
-        if lists.iter().any(is_of_namesake) {
-            let own = lists.iter().filter(|list| !is_of_namesake(list)).map(|list| list.der.clone());
-            namesakes.push(webpki(vec![ca.anchor.clone()], own.collect(), mode).map_err(failed)?);
+        if parsed_crls.iter().any(is_from_same_name_ca) {
+            let own_crls =
+                parsed_crls.iter().filter(|crl| !is_from_same_name_ca(crl)).map(|crl| crl.der.clone());
+            same_name_cas
+                .push(webpki_verifier(vec![ca.anchor.clone()], own_crls.collect(), mode).map_err(failed)?);
         }
     }
-    let self_signed = cas.iter().filter_map(|ca| ca.as_client(&lists)).collect();
-    Ok(Arc::new(BundleVerifier { all, namesakes, self_signed }))
+    let self_signed = cas.iter().filter_map(|ca| ca.as_client(&parsed_crls)).collect();
+    Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed }))
 }
 
 /// Returns the lists that the verifier gets, or why they do not belong to the bundle. `lists` has the newest first.
 ///
 /// A list whose issuer is not in the bundle may be that of an intermediate CA which clients send, or of a CA that is being
 /// added or removed. It is kept if some other list shows that the file belongs to the bundle.
-fn usable<'a>(lists: Vec<List<'a>>, cas: &[Ca<'_>]) -> Result<Vec<List<'a>>, String> {
-    let mut usable: Vec<List<'_>> = Vec::new();
-    for list in lists {
-        let issuer = list.parsed.issuer();
-        if list.signer.is_some() || !cas.iter().any(|ca| list.names(ca)) {
-            usable.push(list);
+fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Vec<ParsedCrl<'a>>, String> {
+    let mut usable: Vec<ParsedCrl<'_>> = Vec::new();
+    for crl in parsed_crls {
+        let issuer = crl.parsed.issuer();
+        if crl.signer.is_some() || !cas.iter().any(|ca| crl.issuer_matches(ca)) {
+            usable.push(crl);
         } else if !usable.iter().any(|newer| newer.parsed.issuer().as_raw() == issuer.as_raw()) {
             return Err(format!(
                 "the newest CRL of `{issuer}` is not signed by the CA of that name in `client_ca`, or with an \
@@ -76,7 +79,7 @@ fn usable<'a>(lists: Vec<List<'a>>, cas: &[Ca<'_>]) -> Result<Vec<List<'a>>, Str
         }
     }
     match usable.first() {
-        Some(first) if usable.iter().all(|list| list.signer.is_none()) => Err(format!(
+        Some(first) if usable.iter().all(|crl| crl.signer.is_none()) => Err(format!(
             "no CRL is signed by a CA in `client_ca`; the newest is of `{}`: add the CRL of a CA in `client_ca`, or \
              add the issuer to `client_ca` if it is an intermediate CA",
             first.parsed.issuer()
@@ -87,12 +90,12 @@ fn usable<'a>(lists: Vec<List<'a>>, cas: &[Ca<'_>]) -> Result<Vec<List<'a>>, Str
 
 /// Checks that a verifier can use these lists. It refuses delta CRLs and indirect CRLs, for example.
 pub(super) fn validate_crls(crls: Vec<Crl>) -> Result<(), String> {
-    webpki(Vec::new(), crls, ClientAuth::Required)
+    webpki_verifier(Vec::new(), crls, ClientAuth::Required)
         .map(drop)
-        .map_err(|why| format!("{why}: use complete lists, each signed by the CA that it is about"))
+        .map_err(|reason| format!("{reason}: use complete lists, each signed by the CA that it is about"))
 }
 
-fn webpki(
+fn webpki_verifier(
     mut roots: Vec<TrustAnchor<'static>>,
     crls: Vec<Crl>,
     mode: ClientAuth,
@@ -118,23 +121,24 @@ fn webpki(
 }
 
 /// A certificate revocation list.
-struct List<'a> {
+struct ParsedCrl<'a> {
     der: &'a Crl,
     parsed: CertificateRevocationList<'a>,
     /// The public key of the CA in the bundle that has signed the list; `None` if none has.
     signer: Option<Der<'static>>,
 }
 
-impl<'a> List<'a> {
-    fn parse(der: &'a Crl, cas: &[Ca<'_>]) -> Option<List<'a>> {
-        let list = List { der, parsed: CertificateRevocationList::from_der(der).ok()?.1, signer: None };
-        let mut keys = cas.iter().filter(|ca| list.names(ca)).map(|ca| &ca.anchor.subject_public_key_info);
-        let signer = keys.find(|key| list.is_signed_by(key) == Some(true)).cloned();
-        Some(List { signer, ..list })
+impl<'a> ParsedCrl<'a> {
+    fn parse(der: &'a Crl, cas: &[Ca<'_>]) -> Option<ParsedCrl<'a>> {
+        let crl = ParsedCrl { der, parsed: CertificateRevocationList::from_der(der).ok()?.1, signer: None };
+        let mut keys =
+            cas.iter().filter(|ca| crl.issuer_matches(ca)).map(|ca| &ca.anchor.subject_public_key_info);
+        let signer = keys.find(|key| crl.is_signed_by(key) == Some(true)).cloned();
+        Some(ParsedCrl { signer, ..crl })
     }
 
     /// Whether the issuer of the list has the name of this CA.
-    fn names(&self, ca: &Ca<'_>) -> bool {
+    fn issuer_matches(&self, ca: &Ca<'_>) -> bool {
         Any::from_der(self.parsed.issuer().as_raw()).is_ok_and(|(_, name)| *name.data == *ca.anchor.subject)
     }
 
@@ -168,24 +172,24 @@ struct Ca<'a> {
 }
 
 impl Ca<'_> {
-    fn is_revoked_by(&self, list: &List<'_>) -> bool {
+    fn is_revoked_by(&self, crl: &ParsedCrl<'_>) -> bool {
         self.certificate
             .as_ref()
-            .is_some_and(|certificate| !self.is_issued_by(self) && list.revokes(certificate))
+            .is_some_and(|certificate| !self.is_issued_by(self) && crl.revokes(certificate))
     }
 
     /// Returns the CA as a client certificate, if it is self-signed.
-    fn as_client(&self, lists: &[List<'_>]) -> Option<SelfSigned> {
+    fn as_client(&self, parsed_crls: &[ParsedCrl<'_>]) -> Option<SelfSigned> {
         let certificate = self.certificate.as_ref().filter(|_| self.is_issued_by(self))?;
         let usage = certificate.extended_key_usage().ok()?;
-        let refusal = if lists.iter().any(|list| list.revokes(certificate)) {
+        let rejection = if parsed_crls.iter().any(|crl| crl.revokes(certificate)) {
             Some(CertificateError::Revoked)
         } else {
             usage.is_some_and(|usage| !usage.value.client_auth).then_some(CertificateError::InvalidPurpose)
         };
         let validity = certificate.validity();
         let (not_before, not_after) = (validity.not_before.timestamp(), validity.not_after.timestamp());
-        Some(SelfSigned { der: self.der.clone(), not_before, not_after, refusal })
+        Some(SelfSigned { der: self.der.clone(), not_before, not_after, rejection })
     }
 
     fn is_issued_by(&self, other: &Ca<'_>) -> bool {
@@ -195,12 +199,13 @@ impl Ca<'_> {
 }
 
 /// Removes the intermediate CAs that a list revokes, and the CAs below them.
-fn without_revoked<'a>(cas: Vec<Ca<'a>>, lists: &[List<'_>]) -> Vec<Ca<'a>> {
+fn without_revoked<'a>(cas: Vec<Ca<'a>>, parsed_crls: &[ParsedCrl<'_>]) -> Vec<Ca<'a>> {
     let (mut revoked, mut trusted): (Vec<_>, Vec<_>) =
-        cas.into_iter().partition(|ca| lists.iter().any(|list| ca.is_revoked_by(list)));
+        cas.into_iter().partition(|ca| parsed_crls.iter().any(|crl| ca.is_revoked_by(crl)));
     while let Some(parent) = revoked.pop() {
-        let (below, others): (Vec<_>, Vec<_>) = trusted.into_iter().partition(|ca| ca.is_issued_by(&parent));
-        revoked.extend(below);
+        let (children, others): (Vec<_>, Vec<_>) =
+            trusted.into_iter().partition(|ca| ca.is_issued_by(&parent));
+        revoked.extend(children);
         trusted = others;
     }
     trusted
@@ -216,18 +221,18 @@ struct SelfSigned {
     /// In seconds since 1970.
     not_before: i64,
     not_after: i64,
-    refusal: Option<CertificateError>,
+    rejection: Option<CertificateError>,
 }
 
 impl SelfSigned {
     fn verify(&self, now: UnixTime) -> Result<ClientCertVerified, Error> {
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let refusal = match Validity::at(now, self.not_before, self.not_after) {
-            Validity::Valid => self.refusal.clone(),
+        let rejection = match Validity::at(now, self.not_before, self.not_after) {
+            Validity::Valid => self.rejection.clone(),
             Validity::NotYetValid => Some(CertificateError::NotValidYet),
             Validity::Expired => Some(CertificateError::Expired),
         };
-        refusal.map_or(Ok(ClientCertVerified::assertion()), |refusal| Err(refusal.into()))
+        rejection.map_or(Ok(ClientCertVerified::assertion()), |rejection| Err(rejection.into()))
     }
 }
 
@@ -251,27 +256,30 @@ struct BundleVerifier {
     /// Has all CAs and lists. It refuses a client if it finds the list of the CA's namesake first.
     all: Verifier,
     /// For CAs that share a name, as during a key rollover. Each has one CA, and lacks the lists of its namesakes.
-    namesakes: Vec<Verifier>,
+    same_name_cas: Vec<Verifier>,
     self_signed: Vec<SelfSigned>,
 }
 
 impl ClientCertVerifier for BundleVerifier {
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.all.verify_client_cert(own, others, now) {
+        match self.all.verify_client_cert(end_entity, intermediates, now) {
             Ok(verified) => Ok(verified),
-            Err(Error::InvalidCertificate(error)) if refusal::is_ca_as_end_entity(&error) => {
-                match self.self_signed.iter().find(|listed| *listed.der == **own) {
+            Err(Error::InvalidCertificate(error)) if error::is_ca_as_end_entity(&error) => {
+                match self.self_signed.iter().find(|listed| *listed.der == **end_entity) {
                     Some(listed) => listed.verify(now),
                     None => Err(CertificateError::Other(OtherError(Arc::new(CaAsClient))).into()),
                 }
             }
             Err(error) => {
-                let mut results = self.namesakes.iter().map(|one| one.verify_client_cert(own, others, now));
+                let mut results = self
+                    .same_name_cas
+                    .iter()
+                    .map(|verifier| verifier.verify_client_cert(end_entity, intermediates, now));
                 results.find_map(Result::ok).ok_or(error)
             }
         }

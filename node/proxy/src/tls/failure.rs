@@ -11,7 +11,7 @@ const LOG_INTERVAL_MS: u64 = 1_000;
 
 /// Why a handshake failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub(crate) enum FailureReason {
     NotTls,
     UnknownServerName,
     NoCertificate,
@@ -29,7 +29,7 @@ pub(crate) enum Reason {
     Other,
 }
 
-/// The values of the label `reason`, in the order of [`Reason`].
+/// The values of the label `reason`, in the order of [`FailureReason`].
 pub(crate) const REASONS: [&str; 15] = [
     "not_tls",
     "unknown_server_name",
@@ -49,11 +49,11 @@ pub(crate) const REASONS: [&str; 15] = [
 ];
 
 /// A handshake that has failed.
-pub(crate) struct Failure<'a> {
+pub(crate) struct HandshakeFailure<'a> {
     pub(crate) app: &'a Arc<str>,
     pub(crate) client: SocketAddr,
     pub(crate) server_name: Option<&'a str>,
-    pub(crate) reason: Reason,
+    pub(crate) reason: FailureReason,
     pub(crate) error: &'a dyn fmt::Display,
 }
 
@@ -63,13 +63,13 @@ pub(crate) struct FailureLog([Cell<(u64, u64)>; REASONS.len()]);
 
 impl FailureLog {
     /// `now` is the time of the worker's clock.
-    pub(crate) fn record(&self, now: u64, failure: &Failure<'_>) {
-        let Failure { app, client, server_name, reason, error } = *failure;
+    pub(crate) fn record(&self, now: u64, failure: &HandshakeFailure<'_>) {
+        let HandshakeFailure { app, client, server_name, reason, error } = *failure;
         let (state, label) = (&self.0[reason as usize], REASONS[reason as usize]);
         metrics::tls_handshake_failed(app, label);
         let (next, suppressed) = state.get();
         // Health checks connect and close all the time.
-        if reason == Reason::Closed || now < next {
+        if reason == FailureReason::Closed || now < next {
             state.set((next, suppressed + 1));
             return tracing::debug!(%app, %client, server_name, reason = label, %error, "TLS handshake failed");
         }
@@ -78,57 +78,59 @@ impl FailureLog {
     }
 }
 
-impl Reason {
-    pub(crate) fn of(error: &io::Error) -> Reason {
+impl FailureReason {
+    pub(crate) fn from_error(error: &io::Error) -> FailureReason {
         let Some(error) = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) else {
-            return Reason::Closed;
+            return FailureReason::Closed;
         };
         match error {
-            Error::InvalidMessage(_) => Reason::NotTls,
-            Error::General(why) if why.contains("no server certificate") => Reason::NoCertificate,
+            Error::InvalidMessage(_) => FailureReason::NotTls,
+            Error::General(message) if message.contains("no server certificate") => {
+                FailureReason::NoCertificate
+            }
             Error::PeerIncompatible(
                 PeerIncompatible::Tls12NotOffered
                 | PeerIncompatible::Tls12NotOfferedOrEnabled
                 | PeerIncompatible::SupportedVersionsExtensionRequired
                 | PeerIncompatible::SignatureAlgorithmsExtensionRequired,
-            ) => Reason::ProtocolVersion,
-            Error::PeerIncompatible(_) => Reason::NoCommonCipher,
-            Error::NoApplicationProtocol => Reason::NoCommonAlpn,
-            Error::NoCertificatesPresented => Reason::ClientCertificateMissing,
+            ) => FailureReason::ProtocolVersion,
+            Error::PeerIncompatible(_) => FailureReason::NoCommonCipher,
+            Error::NoApplicationProtocol => FailureReason::NoCommonAlpn,
+            Error::NoCertificatesPresented => FailureReason::ClientCertificateMissing,
             Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-                Reason::ClientCertificateUntrusted
+                FailureReason::ClientCertificateUntrusted
             }
             Error::InvalidCertificate(
                 CertificateError::Expired
                 | CertificateError::ExpiredContext { .. }
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. },
-            ) => Reason::ClientCertificateExpired,
-            Error::InvalidCertificate(CertificateError::Revoked) => Reason::ClientCertificateRevoked,
-            Error::InvalidCertificate(_) => Reason::ClientCertificateInvalid,
-            Error::AlertReceived(_) => Reason::RejectedByClient,
-            _ => Reason::Other,
+            ) => FailureReason::ClientCertificateExpired,
+            Error::InvalidCertificate(CertificateError::Revoked) => FailureReason::ClientCertificateRevoked,
+            Error::InvalidCertificate(_) => FailureReason::ClientCertificateInvalid,
+            Error::AlertReceived(_) => FailureReason::RejectedByClient,
+            _ => FailureReason::Other,
         }
     }
 
     /// The reason for an alert that was sent to a client. QUIC reports nothing else of an error.
-    pub(crate) fn of_alert(alert: u8) -> Reason {
+    pub(crate) fn from_alert(alert: u8) -> FailureReason {
         match AlertDescription::from(alert) {
-            AlertDescription::UnrecognisedName => Reason::UnknownServerName,
-            AlertDescription::AccessDenied => Reason::NoCertificate,
-            AlertDescription::ProtocolVersion => Reason::ProtocolVersion,
-            AlertDescription::HandshakeFailure => Reason::NoCommonCipher,
-            AlertDescription::NoApplicationProtocol => Reason::NoCommonAlpn,
-            AlertDescription::CertificateRequired => Reason::ClientCertificateMissing,
+            AlertDescription::UnrecognisedName => FailureReason::UnknownServerName,
+            AlertDescription::AccessDenied => FailureReason::NoCertificate,
+            AlertDescription::ProtocolVersion => FailureReason::ProtocolVersion,
+            AlertDescription::HandshakeFailure => FailureReason::NoCommonCipher,
+            AlertDescription::NoApplicationProtocol => FailureReason::NoCommonAlpn,
+            AlertDescription::CertificateRequired => FailureReason::ClientCertificateMissing,
             AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-                Reason::ClientCertificateUntrusted
+                FailureReason::ClientCertificateUntrusted
             }
-            AlertDescription::CertificateExpired => Reason::ClientCertificateExpired,
-            AlertDescription::CertificateRevoked => Reason::ClientCertificateRevoked,
+            AlertDescription::CertificateExpired => FailureReason::ClientCertificateExpired,
+            AlertDescription::CertificateRevoked => FailureReason::ClientCertificateRevoked,
             AlertDescription::BadCertificate
             | AlertDescription::UnsupportedCertificate
-            | AlertDescription::CertificateUnknown => Reason::ClientCertificateInvalid,
-            _ => Reason::Other,
+            | AlertDescription::CertificateUnknown => FailureReason::ClientCertificateInvalid,
+            _ => FailureReason::Other,
         }
     }
 }

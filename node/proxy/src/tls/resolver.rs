@@ -31,15 +31,15 @@ pub(super) struct Resolver {
     listed: Vec<Arc<Entry>>,
     /// The same by host or wildcard.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
-    stores: Vec<Hosts>,
+    stores: Vec<StoreHosts>,
 }
 
 /// The hosts that a port takes from a store.
 #[derive(Debug)]
-struct Hosts {
+struct StoreHosts {
     store: Store,
     request: Request,
-    in_order: Arc<[String]>,
+    ordered: Arc<[String]>,
     set: HashSet<String>,
 }
 
@@ -57,10 +57,10 @@ impl Resolver {
             }
         }
         let stores = config.certificates.iter().filter_map(|source| match source {
-            CertificateSource::ByHost { store, request, hosts } => Some(Hosts {
+            CertificateSource::ByHost { store, request, hosts } => Some(StoreHosts {
                 store: store.clone(),
                 request: *request,
-                in_order: Arc::clone(hosts),
+                ordered: Arc::clone(hosts),
                 set: hosts.iter().cloned().collect(),
             }),
             CertificateSource::Files { .. }
@@ -71,11 +71,14 @@ impl Resolver {
         });
         let resolver = Resolver { listed, by_host, stores: stores.collect() };
         // Version 0.2 served hosts with certificates of any kind. Such an app must start, and its hosts wait for their own.
-        let has_any_kind = |of: &Hosts| {
-            of.in_order.iter().any(|host| !of.store.select(host, Request::Any, certificate::now()).is_empty())
+        let has_any_kind = |source_hosts: &StoreHosts| {
+            source_hosts
+                .ordered
+                .iter()
+                .any(|host| !source_hosts.store.select(host, Request::Any, certificate::now()).is_empty())
         };
         let can_start = !resolver.find(None).is_empty() || resolver.stores.iter().any(has_any_kind);
-        if can_start { Ok(resolver) } else { Err(files::none_found(config)) }
+        if can_start { Ok(resolver) } else { Err(files::no_certificate_error(config)) }
     }
 
     /// Returns the certificates for a server name, the best first. rustls hands the name over in lower case.
@@ -84,13 +87,14 @@ impl Resolver {
         let name = name.map(|name| name.strip_suffix('.').unwrap_or(name));
         let found = name.map(|name| self.covering(name, now)).unwrap_or_default();
         // A host that waits for its certificate must not get that of another customer.
-        let is_waiting = |name| {
-            let mut managed = self.stores.iter().filter(|of| of.request != Request::Any);
-            managed.any(|of| {
-                of.set.contains(name) || wildcard_of(name).is_some_and(|above| of.set.contains(&above))
+        let is_pending = |name| {
+            let mut managed = self.stores.iter().filter(|source_hosts| source_hosts.request != Request::Any);
+            managed.any(|source_hosts| {
+                source_hosts.set.contains(name)
+                    || wildcard_of(name).is_some_and(|wildcard| source_hosts.set.contains(&wildcard))
             })
         };
-        match found.is_empty() && !name.is_some_and(is_waiting) {
+        match found.is_empty() && !name.is_some_and(is_pending) {
             true => self.defaults(now),
             false => found.into_iter().map(|(_, entry)| entry).collect(),
         }
@@ -106,11 +110,11 @@ impl Resolver {
     pub(super) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {
         let now = certificate::now();
         let mut hosts: Vec<String> = self.by_host.keys().cloned().collect();
-        for of in &self.stores {
-            hosts.extend(of.in_order.iter().cloned());
-            if of.in_order.is_empty() && !scanned.contains(&of.store) {
-                scanned.push(of.store.clone());
-                hosts.extend(of.store.hosts());
+        for source_hosts in &self.stores {
+            hosts.extend(source_hosts.ordered.iter().cloned());
+            if source_hosts.ordered.is_empty() && !scanned.contains(&source_hosts.store) {
+                scanned.push(source_hosts.store.clone());
+                hosts.extend(source_hosts.store.hosts());
             }
         }
         let mut served: Vec<_> =
@@ -124,7 +128,8 @@ impl Resolver {
     }
 
     fn covering(&self, name: &str, now: i64) -> Ranked {
-        let mut ranked: Ranked = self.stores.iter().flat_map(|of| of.select(name, now)).collect();
+        let mut ranked: Ranked =
+            self.stores.iter().flat_map(|source_hosts| source_hosts.select(name, now)).collect();
         for pattern in [Some(name), wildcard_of(name).as_deref()].into_iter().flatten() {
             let listed = self.by_host.get(pattern).into_iter().flatten();
             ranked.extend(
@@ -137,14 +142,16 @@ impl Resolver {
 
     /// The certificates for a client that names no known host: those of the first host that has any, or else the first ones.
     fn defaults(&self, now: i64) -> Vec<Arc<Entry>> {
-        let mut hosts = self.stores.iter().flat_map(|of| of.in_order.iter());
+        let mut hosts = self.stores.iter().flat_map(|source_hosts| source_hosts.ordered.iter());
         if let Some(ranked) =
             hosts.find_map(|host| Some(self.covering(host, now)).filter(|all| !all.is_empty()))
         {
             return ranked.into_iter().map(|(_, entry)| entry).collect();
         }
-        let open = self.stores.iter().filter(|of| of.request == Request::Any);
-        let stored = open.flat_map(|of| of.store.first(DEFAULTS_MAX)).map(|entry| (entry.kind, entry));
+        let unrestricted = self.stores.iter().filter(|source_hosts| source_hosts.request == Request::Any);
+        let stored = unrestricted
+            .flat_map(|source_hosts| source_hosts.store.first(DEFAULTS_MAX))
+            .map(|entry| (entry.kind, entry));
         let mut all: Vec<_> =
             stored.chain(self.listed.iter().map(|entry| (Kind::Imported, Arc::clone(entry)))).collect();
         all.sort_by_key(|(kind, entry)| (entry.validity(now), *kind));
@@ -162,7 +169,7 @@ impl Resolver {
     }
 }
 
-impl Hosts {
+impl StoreHosts {
     /// A managed certificate is chosen for the host as the app has written it. So an app with a wildcard serves that,
     /// whatever certificates other apps get for hosts below it.
     fn select(&self, name: &str, now: i64) -> Ranked {
@@ -182,12 +189,12 @@ impl ResolvesServerCert for Resolver {
 
 /// Resolves for a client that has connected to an IP address, and therefore sends no server name (RFC 6066 §3).
 #[derive(Debug)]
-pub(super) struct ForAddress {
+pub(super) struct AddressResolver {
     pub(super) resolver: Arc<Resolver>,
     pub(super) address: String,
 }
 
-impl ResolvesServerCert for ForAddress {
+impl ResolvesServerCert for AddressResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.resolver.choose(Some(&self.address), &hello)
     }
@@ -213,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_host_gets_no_certificate_of_another_customer_or_app() {
+    fn a_host_with_a_pending_certificate_gets_none_of_another_customer_or_app() {
         let store = Store::default();
         insert(&store, "customer.test", Kind::Acme);
         insert(&store, "*.c.test", Kind::Internal);

@@ -14,21 +14,21 @@ use arc_swap::ArcSwap;
 use rustls::{ClientConfig, pki_types::ServerName};
 
 use super::{
-    certificates, files, no_verification::NoVerification, pem::Pem, provider, refusal, resolver::Resolver,
+    certificates, error, files, no_verification::NoVerification, pem::Pem, provider, resolver::Resolver,
 };
 use crate::{
     accept::address,
     config::{CertificateSource, PoolConfig, TlsConfig, UpstreamProtocol, UpstreamTls},
     metrics,
-    worker::file::{Known, Print},
+    worker::file_watch::{ChangeDetector, FileStamp},
 };
 
 /// How connections to the endpoints of a pool begin: with or without TLS, and in which version of HTTP.
-pub(crate) struct Transport {
+pub(crate) struct UpstreamTransport {
     /// The settings that this was made from. Two transports with the same settings are equal.
     tls_config: Option<UpstreamTls>,
     /// Whether any certificate is believed.
-    accepts_any: bool,
+    skip_verification: bool,
     /// The version of HTTP that the pool asks for.
     pub(crate) protocol: UpstreamProtocol,
     /// The current TLS settings; `None`: no TLS.
@@ -36,63 +36,66 @@ pub(crate) struct Transport {
     /// The protocols that are offered in the TLS handshake.
     alpn: Vec<Vec<u8>>,
     /// The state of the files that were read.
-    known: Known,
+    file_stamps: ChangeDetector,
     /// The name that an endpoint's certificate must have; `None`: the host of the target.
     server_name: Option<ServerName<'static>>,
     /// Whether a failed handshake has been reported since the files last changed.
-    is_told: AtomicBool,
+    failure_logged: AtomicBool,
 }
 
-impl PartialEq for Transport {
-    fn eq(&self, other: &Transport) -> bool {
-        (&self.tls_config, self.accepts_any, self.protocol)
-            == (&other.tls_config, other.accepts_any, other.protocol)
+impl PartialEq for UpstreamTransport {
+    fn eq(&self, other: &UpstreamTransport) -> bool {
+        (&self.tls_config, self.skip_verification, self.protocol)
+            == (&other.tls_config, other.skip_verification, other.protocol)
     }
 }
 
-impl Eq for Transport {}
+impl Eq for UpstreamTransport {}
 
-impl std::fmt::Debug for Transport {
+impl std::fmt::Debug for UpstreamTransport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?} {:?}", self.protocol, self.tls_config)
     }
 }
 
-impl Transport {
+impl UpstreamTransport {
     /// Creates the transport of a pool. `None`: HTTP/1.1 or plain bytes, without TLS.
-    pub(crate) fn compile(pool: &PoolConfig, is_http: bool) -> Result<Option<Arc<Transport>>, String> {
+    pub(crate) fn compile(
+        pool: &PoolConfig,
+        is_http: bool,
+    ) -> Result<Option<Arc<UpstreamTransport>>, String> {
         let PoolConfig { protocol, tls: tls_config, accepts_any_certificate, .. } = pool;
         if tls_config.is_none() && *protocol != UpstreamProtocol::Http2 {
             return Ok(None);
         }
         let alpn = alpn(*protocol, is_http);
-        let known = Known::new(tls_config.as_ref().map(prints).unwrap_or_default());
-        let accepts_any = *accepts_any_certificate;
-        let tls = tls_config.as_ref().map(|tls| client(tls, accepts_any, &alpn)).transpose()?;
+        let stamps = ChangeDetector::new(tls_config.as_ref().map(file_stamps).unwrap_or_default());
+        let skip_verification = *accepts_any_certificate;
+        let tls = tls_config.as_ref().map(|tls| client_config(tls, skip_verification, &alpn)).transpose()?;
         let name = tls_config.as_ref().and_then(|tls| tls.server_name.as_ref());
         let server_name = name.map(|name| server_name(name)).transpose()?;
-        Ok(Some(Arc::new(Transport {
+        Ok(Some(Arc::new(UpstreamTransport {
             tls_config: tls_config.clone(),
-            accepts_any,
+            skip_verification,
             protocol: *protocol,
             tls: tls.map(ArcSwap::new),
             alpn,
-            known,
+            file_stamps: stamps,
             server_name,
-            is_told: AtomicBool::new(false),
+            failure_logged: AtomicBool::new(false),
         })))
     }
 
     /// Reads the files again if they have changed. If they are not in order, the old settings stay.
     pub(crate) fn refresh(&self) {
         let (Some(config), Some(tls)) = (&self.tls_config, &self.tls) else { return };
-        if !self.known.differ(prints(config)) {
+        if !self.file_stamps.detect_change(file_stamps(config)) {
             return;
         }
-        match client(config, self.accepts_any, &self.alpn) {
+        match client_config(config, self.skip_verification, &self.alpn) {
             Ok(fresh) => {
                 tls.store(fresh);
-                self.is_told.store(false, Relaxed);
+                self.failure_logged.store(false, Relaxed);
                 metrics::certificates_reloaded("ok");
                 tracing::info!("authorities of endpoints read again");
             }
@@ -111,7 +114,7 @@ impl Transport {
         let Some(config) = &self.tls else { return Ok(None) };
         let name = match &self.server_name {
             Some(name) => name.clone(),
-            None if address::is_file(target) => {
+            None if address::is_unix_socket(target) => {
                 return Err(format!("`{target}` has no name to expect in a certificate: set `server_name`"));
             }
             None => {
@@ -124,9 +127,9 @@ impl Transport {
 
     /// Reports why a handshake failed, once until the files change. Without health checks, every request would
     /// otherwise fail without a message.
-    pub(crate) fn tell(&self, target: &str, error: &io::Error) {
-        if error.kind() == io::ErrorKind::InvalidData && !self.is_told.swap(true, Relaxed) {
-            let error = refusal::why(error);
+    pub(crate) fn log_handshake_failure(&self, target: &str, error: &io::Error) {
+        if error.kind() == io::ErrorKind::InvalidData && !self.failure_logged.swap(true, Relaxed) {
+            let error = error::describe(error);
             tracing::warn!(endpoint = target, error, "TLS with an endpoint comes to nothing");
         }
     }
@@ -140,13 +143,17 @@ fn server_name(name: &str) -> Result<ServerName<'static>, String> {
     ServerName::try_from(name.to_owned()).map_err(|_| format!("`{name}` is not the name of a server"))
 }
 
-fn prints(tls: &UpstreamTls) -> Vec<Print> {
+fn file_stamps(tls: &UpstreamTls) -> Vec<FileStamp> {
     let certificates = tls.identity.iter().cloned().collect();
-    files::prints(&TlsConfig { certificates, client_ca: Some(watched(&tls.ca)), ..TlsConfig::default() })
+    files::file_stamps(&TlsConfig {
+        certificates,
+        client_ca: Some(watched_ca_path(&tls.ca)),
+        ..TlsConfig::default()
+    })
 }
 
 /// The file by which a change of the trusted authorities shows.
-pub(crate) fn watched(ca: &Path) -> PathBuf {
+pub(crate) fn watched_ca_path(ca: &Path) -> PathBuf {
     // Where Debian and those after it keep what the machine trusts; elsewhere it counts as it was.
     if ca.as_os_str().is_empty() { "/etc/ssl/certs/ca-certificates.crt".into() } else { ca.to_owned() }
 }
@@ -162,21 +169,25 @@ fn alpn(protocol: UpstreamProtocol, is_http: bool) -> Vec<Vec<u8>> {
 
 /// The TLS settings for a server whose certificate comes from one of the authorities in a PEM file. An empty path: from one
 /// that the machine trusts.
-pub(crate) fn client_for(ca: &Path) -> Result<Arc<ClientConfig>, String> {
+pub(crate) fn client_config_for(ca: &Path) -> Result<Arc<ClientConfig>, String> {
     let tls = UpstreamTls { server_name: None, ca: ca.to_owned(), identity: None };
-    client(&tls, false, &alpn(UpstreamProtocol::Http1, true))
+    client_config(&tls, false, &alpn(UpstreamProtocol::Http1, true))
 }
 
-fn client(tls: &UpstreamTls, accepts_any: bool, alpn: &[Vec<u8>]) -> Result<Arc<ClientConfig>, String> {
+fn client_config(
+    tls: &UpstreamTls,
+    skip_verification: bool,
+    alpn: &[Vec<u8>],
+) -> Result<Arc<ClientConfig>, String> {
     let provider = provider();
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = match (accepts_any, tls.ca.as_os_str().is_empty()) {
+    let builder = match (skip_verification, tls.ca.as_os_str().is_empty()) {
         (true, _) => builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
         (false, true) => builder.with_root_certificates(certificates::system_roots()?),
         (false, false) => {
-            builder.with_root_certificates(certificates::roots(&Pem::read(&files::authorities(&tls.ca))?)?)
+            builder.with_root_certificates(certificates::roots(&Pem::read(&files::ca_path(&tls.ca))?)?)
         }
     };
     let mut config = match &tls.identity {

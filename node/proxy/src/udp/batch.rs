@@ -28,7 +28,7 @@ const CONTROL_BYTES: usize = 128;
 
 /// The local address that a datagram was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Local {
+pub(crate) struct LocalAddr {
     ip: IpAddr,
     /// The interface, for addresses that mean nothing without it; 0 = any.
     interface: u32,
@@ -36,16 +36,16 @@ pub(crate) struct Local {
 
 /// A datagram that was received, or several of the same length that one sender has sent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Received {
+pub(crate) struct RecvMeta {
     pub(crate) from: SocketAddr,
     /// `None`: the socket is bound to one address.
-    pub(crate) to: Option<Local>,
+    pub(crate) to: Option<LocalAddr>,
     pub(crate) length: usize,
     /// Length of each datagram; the last one may be shorter.
     pub(crate) segment: usize,
 }
 
-impl Received {
+impl RecvMeta {
     /// Returns how many datagrams these are. An empty one counts, too.
     pub(crate) fn datagrams(&self) -> u64 {
         self.length.div_ceil(self.segment.max(1)).max(1) as u64
@@ -60,22 +60,22 @@ pub(crate) struct Reply {
     pub(crate) segment: usize,
     pub(crate) to: SocketAddr,
     /// Address to send from; `None` = that of the socket.
-    pub(crate) from: Option<Local>,
+    pub(crate) from: Option<LocalAddr>,
 }
 
 #[derive(Clone, Copy)]
 #[repr(C, align(8))]
-struct Control([u8; CONTROL_BYTES]);
+struct ControlBuffer([u8; CONTROL_BYTES]);
 
 pub(crate) struct Batch {
     /// One part of [`SLOT_BYTES`] for each datagram. The kernel gives memory only to the parts that are used.
     bytes: Box<[u8]>,
     names: Box<[libc::sockaddr_storage]>,
-    controls: Box<[Control]>,
+    controls: Box<[ControlBuffer]>,
     vectors: Box<[libc::iovec]>,
     /// These point into the fields above, and are written anew for each call.
     headers: Box<[libc::mmsghdr]>,
-    received: [Option<Received>; BATCH],
+    received: [Option<RecvMeta>; BATCH],
 }
 
 impl Default for Batch {
@@ -87,7 +87,7 @@ impl Default for Batch {
         Batch {
             bytes: vec![0; BATCH * SLOT_BYTES].into(),
             names: vec![name; BATCH].into(),
-            controls: vec![Control([0; CONTROL_BYTES]); BATCH].into(),
+            controls: vec![ControlBuffer([0; CONTROL_BYTES]); BATCH].into(),
             vectors: vec![vector; BATCH].into(),
             headers: vec![header; BATCH].into(),
             received: [None; BATCH],
@@ -97,7 +97,7 @@ impl Default for Batch {
 
 impl Batch {
     /// Returns what was received into a slot by the last call.
-    pub(crate) fn received(&self, slot: usize) -> Option<Received> {
+    pub(crate) fn received(&self, slot: usize) -> Option<RecvMeta> {
         self.received[slot]
     }
 
@@ -121,7 +121,7 @@ impl Batch {
     ) -> io::Result<usize> {
         let slots = first..(first + count).min(BATCH);
         for slot in slots.clone() {
-            self.point(slot, SLOT_BYTES);
+            self.set_buffer(slot, SLOT_BYTES);
             let header = &mut self.headers[slot].msg_hdr;
             header.msg_name = (&raw mut self.names[slot]).cast();
             header.msg_namelen = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
@@ -136,35 +136,35 @@ impl Batch {
         };
         let received = usize::try_from(result).map_err(|_| io::Error::last_os_error())?;
         for slot in first..first + received {
-            self.received[slot] = Some(self.read(slot));
+            self.received[slot] = Some(self.parse_meta(slot));
         }
         Ok(received)
     }
 
-    fn read(&self, slot: usize) -> Received {
+    fn parse_meta(&self, slot: usize) -> RecvMeta {
         let libc::mmsghdr { msg_hdr: header, msg_len } = &self.headers[slot];
         let length = (*msg_len as usize).min(SLOT_BYTES);
-        let (to, segment) = about(header);
+        let (to, segment) = read_control(header);
         // A connected socket tells no sender.
         let from = address(&self.names[slot]).filter(|_| header.msg_namelen > 0);
-        let nobody = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
-        Received { from: from.unwrap_or(nobody), to, length, segment: segment.unwrap_or(length) }
+        let unspecified = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
+        RecvMeta { from: from.unwrap_or(unspecified), to, length, segment: segment.unwrap_or(length) }
     }
 
     /// Sends datagrams of this batch through an unconnected socket. Returns how many of them the kernel did not take.
     pub(crate) fn send(&mut self, socket: BorrowedFd<'_>, replies: &[Reply]) -> u64 {
         let addresses: Vec<SockAddr> = replies.iter().map(|reply| reply.to.into()).collect();
-        for (at, reply) in replies.iter().enumerate() {
+        for (index, reply) in replies.iter().enumerate() {
             // The headers are filled in order, whatever slots the datagrams are in.
             let bytes = self.bytes(reply.slot, reply.length);
-            self.vectors[at] =
+            self.vectors[index] =
                 libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-            let header = &mut self.headers[at].msg_hdr;
-            header.msg_iov = &raw mut self.vectors[at];
+            let header = &mut self.headers[index].msg_hdr;
+            header.msg_iov = &raw mut self.vectors[index];
             header.msg_iovlen = 1;
-            header.msg_name = addresses[at].as_ptr().cast_mut().cast();
-            header.msg_namelen = addresses[at].len();
-            write_control(header, &mut self.controls[at], reply.from, reply.segment, reply.length);
+            header.msg_name = addresses[index].as_ptr().cast_mut().cast();
+            header.msg_namelen = addresses[index].len();
+            write_control(header, &mut self.controls[index], reply.from, reply.segment, reply.length);
         }
         let (mut sent, mut lost) = (0, 0);
         while sent < replies.len() {
@@ -182,9 +182,9 @@ impl Batch {
             match error.kind() {
                 io::ErrorKind::Interrupted => continue,
                 _ if reply.segment < reply.length && error.kind() != io::ErrorKind::WouldBlock => {
-                    let target = Some((&addresses[sent], reply.from));
+                    let destination = Some((&addresses[sent], reply.from));
                     let bytes = self.bytes(reply.slot, reply.length);
-                    lost += one_by_one(socket.as_raw_fd(), bytes, reply.segment, target);
+                    lost += one_by_one(socket.as_raw_fd(), bytes, reply.segment, destination);
                 }
                 _ => lost += 1,
             }
@@ -193,7 +193,7 @@ impl Batch {
         lost
     }
 
-    fn point(&mut self, slot: usize, length: usize) {
+    fn set_buffer(&mut self, slot: usize, length: usize) {
         let bytes = self.bytes[slot * SLOT_BYTES..].as_mut_ptr().cast();
         self.vectors[slot] = libc::iovec { iov_base: bytes, iov_len: length };
         let header = &mut self.headers[slot].msg_hdr;
@@ -214,7 +214,7 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], segment: usize) -> io::
     if segment >= bytes.len() {
         return send_one(socket.as_raw_fd(), bytes, None);
     }
-    let mut control = Control([0; CONTROL_BYTES]);
+    let mut control = ControlBuffer([0; CONTROL_BYTES]);
     let mut vector = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
     // SAFETY: zero is a value for each field.
     let mut header: libc::msghdr = unsafe { mem::zeroed() };
@@ -225,7 +225,7 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], segment: usize) -> io::
     match result {
         0.. => Ok(()),
         _ => match io::Error::last_os_error() {
-            error if is_lasting(&error) => Err(error),
+            error if fails_without_gso(&error) => Err(error),
             // The way there takes no such segments: they are too long for it, or its device cannot cut them.
             _ => {
                 one_by_one(socket.as_raw_fd(), bytes, segment, None);
@@ -236,24 +236,24 @@ pub(crate) fn send(socket: BorrowedFd<'_>, bytes: &[u8], segment: usize) -> io::
 }
 
 /// Whether sending the same datagrams one by one would fail, too.
-fn is_lasting(error: &io::Error) -> bool {
+fn fails_without_gso(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::ConnectionRefused)
 }
 
-type Target<'a> = Option<(&'a SockAddr, Option<Local>)>;
+type Destination<'a> = Option<(&'a SockAddr, Option<LocalAddr>)>;
 
 /// Sends datagrams one after the other, and returns how many were lost.
-fn one_by_one(socket: RawFd, bytes: &[u8], segment: usize, target: Target<'_>) -> u64 {
-    bytes.chunks(segment.max(1)).filter(|bytes| send_one(socket, bytes, target).is_err()).count() as u64
+fn one_by_one(socket: RawFd, bytes: &[u8], segment: usize, destination: Destination<'_>) -> u64 {
+    bytes.chunks(segment.max(1)).filter(|bytes| send_one(socket, bytes, destination).is_err()).count() as u64
 }
 
-fn send_one(socket: RawFd, bytes: &[u8], target: Target<'_>) -> io::Result<()> {
-    let mut control = Control([0; CONTROL_BYTES]);
+fn send_one(socket: RawFd, bytes: &[u8], destination: Destination<'_>) -> io::Result<()> {
+    let mut control = ControlBuffer([0; CONTROL_BYTES]);
     let mut vector = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
     // SAFETY: zero is a value for each field.
     let mut header: libc::msghdr = unsafe { mem::zeroed() };
     (header.msg_iov, header.msg_iovlen) = (&raw mut vector, 1);
-    if let Some((address, from)) = target {
+    if let Some((address, from)) = destination {
         header.msg_name = address.as_ptr().cast_mut().cast();
         header.msg_namelen = address.len();
         write_control(&mut header, &mut control, from, bytes.len(), bytes.len());
@@ -264,23 +264,23 @@ fn send_one(socket: RawFd, bytes: &[u8], target: Target<'_>) -> io::Result<()> {
 }
 
 /// Makes a socket tell where its datagrams were sent to (`tells_address`), and give those of one sender together.
-pub(crate) fn prepare(socket: BorrowedFd<'_>, is_ipv6: bool, tells_address: bool) -> io::Result<()> {
-    if tells_address {
+pub(crate) fn prepare(socket: BorrowedFd<'_>, is_ipv6: bool, needs_pktinfo: bool) -> io::Result<()> {
+    if needs_pktinfo {
         match is_ipv6 {
-            true => set(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)?,
-            false => set(socket, libc::IPPROTO_IP, libc::IP_PKTINFO)?,
+            true => enable_option(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)?,
+            false => enable_option(socket, libc::IPPROTO_IP, libc::IP_PKTINFO)?,
         }
     }
-    join_datagrams(socket);
+    enable_gro(socket);
     Ok(())
 }
 
 /// Lets the kernel give datagrams of one sender together. Old kernels cannot.
-pub(crate) fn join_datagrams(socket: BorrowedFd<'_>) {
-    let _old = set(socket, libc::SOL_UDP, libc::UDP_GRO);
+pub(crate) fn enable_gro(socket: BorrowedFd<'_>) {
+    let _unsupported = enable_option(socket, libc::SOL_UDP, libc::UDP_GRO);
 }
 
-fn set(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
+fn enable_option(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
     let on: libc::c_int = 1;
     let size = size_of_val(&on) as libc::socklen_t;
     // SAFETY: the kernel reads `size` bytes, which is the size of `on`.
@@ -289,7 +289,7 @@ fn set(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int) -> io::R
 }
 
 /// Reads the control messages of a received datagram: its local address, and the length of its segments.
-fn about(header: &libc::msghdr) -> (Option<Local>, Option<usize>) {
+fn read_control(header: &libc::msghdr) -> (Option<LocalAddr>, Option<usize>) {
     let (mut to, mut segment) = (None, None);
     // SAFETY: the kernel has written as many bytes of control messages as the header says, each as long as it says.
     unsafe {
@@ -300,13 +300,13 @@ fn about(header: &libc::msghdr) -> (Option<Local>, Option<usize>) {
                 (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
                     let info: libc::in_pktinfo = data.cast::<libc::in_pktinfo>().read_unaligned();
                     let ip = Ipv4Addr::from(u32::from_be(info.ipi_spec_dst.s_addr)).into();
-                    to = Some(Local { ip, interface: 0 });
+                    to = Some(LocalAddr { ip, interface: 0 });
                 }
                 (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
                     let info: libc::in6_pktinfo = data.cast::<libc::in6_pktinfo>().read_unaligned();
                     let ip = Ipv6Addr::from(info.ipi6_addr.s6_addr);
                     let interface = if ip.is_unicast_link_local() { info.ipi6_ifindex } else { 0 };
-                    to = Some(Local { ip: ip.into(), interface });
+                    to = Some(LocalAddr { ip: ip.into(), interface });
                 }
                 (libc::SOL_UDP, libc::UDP_GRO) => {
                     segment = usize::try_from(data.cast::<libc::c_int>().read_unaligned()).ok();
@@ -323,30 +323,30 @@ fn about(header: &libc::msghdr) -> (Option<Local>, Option<usize>) {
 /// is more than one.
 fn write_control(
     header: &mut libc::msghdr,
-    control: &mut Control,
-    from: Option<Local>,
+    control: &mut ControlBuffer,
+    from: Option<LocalAddr>,
     segment: usize,
     length: usize,
 ) {
     header.msg_control = (&raw mut *control).cast();
     let mut used = 0;
     match from {
-        Some(Local { ip: IpAddr::V4(ip), .. }) => {
+        Some(LocalAddr { ip: IpAddr::V4(ip), .. }) => {
             let source = libc::in_addr { s_addr: u32::from(ip).to_be() };
             let any = libc::in_addr { s_addr: 0 };
             let info = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: source, ipi_addr: any };
-            put(control, &mut used, libc::IPPROTO_IP, libc::IP_PKTINFO, info);
+            append_control(control, &mut used, libc::IPPROTO_IP, libc::IP_PKTINFO, info);
         }
-        Some(Local { ip: IpAddr::V6(ip), interface }) => {
+        Some(LocalAddr { ip: IpAddr::V6(ip), interface }) => {
             let source = libc::in6_addr { s6_addr: ip.octets() };
             let info = libc::in6_pktinfo { ipi6_addr: source, ipi6_ifindex: interface };
-            put(control, &mut used, libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, info);
+            append_control(control, &mut used, libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, info);
         }
         None => {}
     }
     if segment < length {
         let segment = u16::try_from(segment).unwrap_or(u16::MAX);
-        put(control, &mut used, libc::SOL_UDP, libc::UDP_SEGMENT, segment);
+        append_control(control, &mut used, libc::SOL_UDP, libc::UDP_SEGMENT, segment);
     }
     header.msg_controllen = used as _;
     if used == 0 {
@@ -355,7 +355,13 @@ fn write_control(
 }
 
 /// Adds a control message behind the `used` bytes.
-fn put<T>(control: &mut Control, used: &mut usize, level: libc::c_int, kind: libc::c_int, value: T) {
+fn append_control<T>(
+    control: &mut ControlBuffer,
+    used: &mut usize,
+    level: libc::c_int,
+    kind: libc::c_int,
+    value: T,
+) {
     let size = size_of::<T>() as libc::c_uint;
     // SAFETY: these two only compute.
     let (space, length) = unsafe { (libc::CMSG_SPACE(size) as usize, libc::CMSG_LEN(size)) };
@@ -401,13 +407,13 @@ mod tests {
     fn socket(address: &str) -> UdpSocket {
         let socket = UdpSocket::bind(address).unwrap();
         socket.set_nonblocking(true).unwrap();
-        let at = socket.local_addr().unwrap();
-        prepare(socket.as_fd(), at.is_ipv6(), at.ip().is_unspecified()).unwrap();
+        let local = socket.local_addr().unwrap();
+        prepare(socket.as_fd(), local.is_ipv6(), local.ip().is_unspecified()).unwrap();
         socket
     }
 
     /// Receives once something has arrived.
-    fn receive(batch: &mut Batch, socket: &UdpSocket) -> Vec<Received> {
+    fn receive(batch: &mut Batch, socket: &UdpSocket) -> Vec<RecvMeta> {
         loop {
             match batch.receive(socket.as_fd(), 0, BATCH) {
                 Ok(count) => return (0..count).map(|slot| batch.received(slot).unwrap()).collect(),
@@ -417,31 +423,32 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_leaves_from_the_address_that_was_asked() {
-        for (bound, asked, client) in [
+    fn a_reply_is_sent_from_the_destination_address_of_the_request() {
+        for (bound, destination, client) in [
             ("0.0.0.0:0", "127.0.0.2", "127.0.0.1:0"),
             ("[::]:0", "127.0.0.3", "127.0.0.1:0"),
             ("[::]:0", "::1", "[::1]:0"),
             ("127.0.0.4:0", "127.0.0.4", "127.0.0.1:0"),
         ] {
             let server = socket(bound);
-            let at = SocketAddr::new(asked.parse().unwrap(), server.local_addr().unwrap().port());
+            let server_address =
+                SocketAddr::new(destination.parse().unwrap(), server.local_addr().unwrap().port());
             let client = UdpSocket::bind(client).unwrap();
-            client.send_to(b"question", at).unwrap();
+            client.send_to(b"question", server_address).unwrap();
             let mut batch = Batch::default();
-            let [question] = receive(&mut batch, &server)[..] else { panic!("one datagram") };
-            assert_eq!(batch.bytes(0, question.length), b"question");
-            assert_eq!(question.from.ip().to_canonical(), client.local_addr().unwrap().ip());
-            let reply = Reply { slot: 0, length: 5, segment: 5, to: question.from, from: question.to };
+            let [request] = receive(&mut batch, &server)[..] else { panic!("one datagram") };
+            assert_eq!(batch.bytes(0, request.length), b"question");
+            assert_eq!(request.from.ip().to_canonical(), client.local_addr().unwrap().ip());
+            let reply = Reply { slot: 0, length: 5, segment: 5, to: request.from, from: request.to };
             assert_eq!(batch.send(server.as_fd(), &[reply]), 0);
-            let mut answer = [0; 9];
-            assert_eq!(client.recv_from(&mut answer).unwrap(), (5, at), "{bound}");
-            assert_eq!(&answer[..5], b"quest");
+            let mut response = [0; 9];
+            assert_eq!(client.recv_from(&mut response).unwrap(), (5, server_address), "{bound}");
+            assert_eq!(&response[..5], b"quest");
         }
     }
 
     #[test]
-    fn datagrams_of_one_length_travel_together_and_arrive_one_by_one() {
+    fn equal_length_datagrams_are_sent_coalesced_and_arrive_separately() {
         let (server, plain) = (socket("127.0.0.1:0"), UdpSocket::bind("127.0.0.1:0").unwrap());
         let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
         sender.connect(server.local_addr().unwrap()).unwrap();
@@ -449,12 +456,12 @@ mod tests {
         send(sender.as_fd(), &bytes, 100).unwrap();
         let mut batch = Batch::default();
         let received = receive(&mut batch, &server);
-        assert_eq!(received.iter().map(Received::datagrams).sum::<u64>(), 3, "{received:?}");
+        assert_eq!(received.iter().map(RecvMeta::datagrams).sum::<u64>(), 3, "{received:?}");
         let to = plain.local_addr().unwrap();
-        let reply = |(slot, of): (usize, &Received)| Reply {
+        let reply = |(slot, meta): (usize, &RecvMeta)| Reply {
             slot,
-            length: of.length,
-            segment: of.segment,
+            length: meta.length,
+            segment: meta.segment,
             to,
             from: None,
         };
@@ -465,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn one_call_answers_many_clients_and_skips_the_one_that_cannot_be_reached() {
+    fn one_call_replies_to_many_clients_and_skips_an_unreachable_one() {
         let server = socket("127.0.0.1:0");
         let clients: Vec<UdpSocket> = (0..5).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
         let mut batch = Batch::default();

@@ -2,213 +2,216 @@
 
 use std::{mem, net::SocketAddr, rc::Rc, time::Duration};
 
-use super::batch::Local;
+use super::batch::LocalAddr;
 use crate::{
     accept::address::Address,
-    log::{Draft, Reason},
-    metrics::{AppCells, UdpCells},
-    serving::{
-        generation::{LocalServing, Pin},
-        session::{Admitted, End},
+    generation::{
+        session::{AdmittedConnection, CloseReason},
+        state::{GenerationGuard, WorkerConfig},
     },
-    tcp::Active,
-    upstream::connect::{Outcome, Reached},
+    log::{Reason, RecordBuilder},
+    metrics::{AppMetrics, UdpMetrics},
+    tcp::UpstreamGuard,
+    upstream::connect::{Outcome, SessionEndpoint},
     worker::Worker,
 };
 
 /// Longest datagram that is kept until it is answered, so that it can be sent to another target. Those of request and
 /// response protocols are shorter.
-const UNANSWERED_BYTES_MAX: usize = 2_048;
+const RETRY_BYTES_MAX: usize = 2_048;
 
 /// Tells sessions apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Flow {
+pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
     /// The address that the client has sent to, if the port listens on several.
-    pub(super) local: Option<Local>,
+    pub(super) local: Option<LocalAddr>,
     /// The endpoint and the generation of requests; `None`: the session takes whatever its client sends.
-    pub(super) way: Option<(usize, u64)>,
+    pub(super) route: Option<(usize, u64)>,
 }
 
 /// The socket of a session. It may outlive its session for a moment.
 pub(super) struct Session {
-    pub(super) flow: Flow,
+    pub(super) flow: FlowKey,
     pub(super) socket: mio::net::UdpSocket,
     /// `None`: the session has ended.
-    pub(super) life: Option<Box<Life>>,
+    pub(super) state: Option<Box<SessionState>>,
     /// When the session last showed that it is alive, in milliseconds of the worker's clock.
-    pub(super) seen: u64,
+    pub(super) last_active: u64,
     /// Number of the session's end.
-    pub(super) end: u64,
+    pub(super) close_seq: u64,
 }
 
 /// A session that has not ended.
-pub(super) struct Life {
+pub(super) struct SessionState {
     /// How long nothing may move; zero = for ever.
-    pub(super) idle: Duration,
-    pub(super) cells: Rc<AppCells>,
-    pub(super) udp: Rc<UdpCells>,
-    held: Reached,
-    admitted: Admitted,
-    draft: Option<Box<Draft>>,
-    pin: Pin,
+    pub(super) idle_timeout: Duration,
+    pub(super) metrics: Rc<AppMetrics>,
+    pub(super) udp: Rc<UdpMetrics>,
+    picked: SessionEndpoint,
+    admitted: AdmittedConnection,
+    record: Option<Box<RecordBuilder>>,
+    generation_guard: GenerationGuard,
     /// Number of datagrams that answer one of the client; 0 = not known.
-    answers: u32,
-    awaited: u64,
-    has_answered: bool,
+    responses_per_request: u32,
+    pending_responses: u64,
+    has_response: bool,
     /// Whether the first datagram was counted already, for a target that has refused it.
     is_counted: bool,
     received: u64,
     sent: u64,
-    unanswered: Vec<u8>,
+    retry_datagram: Vec<u8>,
     tried: Vec<Address>,
-    _active: Active,
+    _upstream_guard: UpstreamGuard,
 }
 
 /// What is left of a session whose target has refused everything.
 #[derive(Default)]
-pub(super) struct Again {
-    pub(super) admitted: Option<Admitted>,
-    pub(super) draft: Option<Box<Draft>>,
+pub(super) struct RetrySession {
+    pub(super) admitted: Option<AdmittedConnection>,
+    pub(super) record: Option<Box<RecordBuilder>>,
     pub(super) tried: Vec<Address>,
 }
 
-impl Life {
-    pub(super) fn begin(
+impl SessionState {
+    pub(super) fn new(
         worker: &Worker,
-        serving: &LocalServing,
-        held: Reached,
-        admitted: Admitted,
-        again: Again,
+        config: &WorkerConfig,
+        picked: SessionEndpoint,
+        admitted: AdmittedConnection,
+        retry: RetrySession,
         client: SocketAddr,
         port: u16,
-    ) -> Life {
-        let Again { admitted: _, draft: before, tried } = again;
-        let draft = before.or_else(|| draft(worker, serving, client, port));
-        draft.iter().for_each(|draft| draft.trail.add(&held.endpoint().address));
+    ) -> SessionState {
+        let RetrySession { admitted: _, record: previous, tried } = retry;
+        let record = previous.or_else(|| start_record(worker, config, client, port));
+        record.iter().for_each(|record| record.attempt_log.record_attempt(&picked.endpoint().address));
         if tried.is_empty() {
-            serving.app_cells.begun.one();
+            config.app_metrics.started.inc();
         }
-        let local = &serving.local;
-        Life {
-            idle: local.generation.config.timeouts.udp_idle,
-            cells: Rc::clone(&serving.app_cells),
-            udp: Rc::clone(serving.udp.as_ref().expect("a UDP port has them")),
-            held,
+        let local = &config.local;
+        SessionState {
+            idle_timeout: local.generation.config.timeouts.udp_idle,
+            metrics: Rc::clone(&config.app_metrics),
+            udp: Rc::clone(config.udp.as_ref().expect("a UDP port has them")),
+            picked,
             admitted,
-            draft,
-            pin: local.pins.pin(),
-            answers: serving.serving.answers,
-            awaited: 0,
-            has_answered: false,
+            record,
+            generation_guard: local.users.acquire(),
+            responses_per_request: config.shared.udp_responses,
+            pending_responses: 0,
+            has_response: false,
             is_counted: !tried.is_empty(),
             received: 0,
             sent: 0,
-            unanswered: Vec::new(),
+            retry_datagram: Vec::new(),
             tried,
-            _active: Active::new(&local.cells),
+            _upstream_guard: UpstreamGuard::new(&local.metrics),
         }
     }
 
     pub(super) fn generation(&self) -> u64 {
-        self.pin.generation()
+        self.generation_guard.generation()
     }
 
     /// Takes a datagram of the client. Returns whether it shows that the session is alive: a request that follows one
     /// without an answer does not.
-    pub(super) fn takes(&mut self, bytes: &[u8], segment: usize) -> bool {
+    pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize) -> bool {
         let datagrams = bytes.len().div_ceil(segment.max(1)).max(1) as u64;
         if !mem::take(&mut self.is_counted) {
-            self.cells.received_client.add(bytes.len() as u64);
+            self.metrics.received_client.add(bytes.len() as u64);
             self.udp.received_client.add(datagrams);
         }
         self.received += bytes.len() as u64;
-        let is_due = self.awaited > 0;
-        self.awaited += datagrams * u64::from(self.answers);
-        self.unanswered.clear();
-        let may_be_refused = self.answers > 0 || !self.has_answered;
-        if may_be_refused && datagrams == 1 && bytes.len() <= UNANSWERED_BYTES_MAX {
-            self.unanswered.extend_from_slice(bytes);
+        let has_pending = self.pending_responses > 0;
+        self.pending_responses += datagrams * u64::from(self.responses_per_request);
+        self.retry_datagram.clear();
+        let may_be_refused = self.responses_per_request > 0 || !self.has_response;
+        if may_be_refused && datagrams == 1 && bytes.len() <= RETRY_BYTES_MAX {
+            self.retry_datagram.extend_from_slice(bytes);
         }
-        !is_due
+        !has_pending
     }
 
     /// Counts what the target has sent.
-    pub(super) fn answered(&mut self, worker: &Worker, length: usize, datagrams: u64) {
-        self.cells.received_upstream.add(length as u64);
-        self.cells.sent_client.add(length as u64);
+    pub(super) fn on_response(&mut self, worker: &Worker, length: usize, datagrams: u64) {
+        self.metrics.received_upstream.add(length as u64);
+        self.metrics.sent_client.add(length as u64);
         self.udp.received_upstream.add(datagrams);
         self.sent += length as u64;
-        self.awaited = self.awaited.saturating_sub(datagrams);
-        if !self.has_answered {
-            self.has_answered = true;
-            self.held.report(worker, Outcome::Served);
-            self.cells.connects_ok.one();
-            self.admitted.reached();
+        self.pending_responses = self.pending_responses.saturating_sub(datagrams);
+        if !self.has_response {
+            self.has_response = true;
+            self.picked.report(worker, Outcome::Success);
+            self.metrics.connects_ok.inc();
+            self.admitted.record_connected();
         }
-        if self.awaited == 0 {
-            self.unanswered.clear();
+        if self.pending_responses == 0 {
+            self.retry_datagram.clear();
         }
     }
 
     /// Whether every request has its answers.
     pub(super) fn is_done(&self) -> bool {
-        self.answers > 0 && self.awaited == 0
+        self.responses_per_request > 0 && self.pending_responses == 0
     }
 
     /// Ends the session at a target where nothing listens. Returns what is left of it for another target, if this one
     /// has answered nothing, and the datagram that waits for an answer.
-    pub(super) fn refused(mut self: Box<Self>, worker: &Worker) -> (Option<Again>, Vec<u8>) {
-        self.held.report(worker, Outcome::Failed);
-        self.cells.connects_failed.one();
-        let unanswered = mem::take(&mut self.unanswered);
-        if self.has_answered {
-            self.end(worker, End::Broken);
-            return (None, unanswered);
+    pub(super) fn on_port_unreachable(
+        mut self: Box<Self>,
+        worker: &Worker,
+    ) -> (Option<RetrySession>, Vec<u8>) {
+        self.picked.report(worker, Outcome::Failed);
+        self.metrics.connects_failed.inc();
+        let retry_datagram = mem::take(&mut self.retry_datagram);
+        if self.has_response {
+            self.close(worker, CloseReason::Aborted);
+            return (None, retry_datagram);
         }
-        let Life { held, admitted, draft, mut tried, .. } = *self;
-        let address = &held.endpoint().address;
-        draft.iter().for_each(|draft| draft.trail.ended(address, Outcome::Failed));
+        let SessionState { picked, admitted, record, mut tried, .. } = *self;
+        let address = &picked.endpoint().address;
+        record.iter().for_each(|record| record.attempt_log.record_outcome(address, Outcome::Failed));
         tried.push(address.clone());
-        (Some(Again { admitted: Some(admitted), draft, tried }), unanswered)
+        (Some(RetrySession { admitted: Some(admitted), record, tried }), retry_datagram)
     }
 
-    pub(super) fn end(mut self: Box<Self>, worker: &Worker, end: End) {
-        let mut reason = Reason::from(end);
-        let mut end = end;
-        if end == End::Idle && self.awaited > 0 {
+    pub(super) fn close(mut self: Box<Self>, worker: &Worker, close_reason: CloseReason) {
+        let mut reason = Reason::from(close_reason);
+        let mut close_reason = close_reason;
+        if close_reason == CloseReason::Idle && self.pending_responses > 0 {
             // The target owes an answer.
-            self.held.report(worker, Outcome::Failed);
+            self.picked.report(worker, Outcome::Failed);
             reason = Reason::TargetTimeout;
-            end = if self.has_answered { End::Idle } else { End::NoTarget };
-        } else if !self.has_answered && self.answers == 0 {
-            self.admitted.sent_only();
+            close_reason = if self.has_response { CloseReason::Idle } else { CloseReason::NoTarget };
+        } else if !self.has_response && self.responses_per_request == 0 {
+            self.admitted.record_one_way();
         }
-        self.admitted.end(end);
-        if let Some(draft) = self.draft {
-            draft.end_session(reason, self.received, self.sent);
+        self.admitted.set_close_reason(close_reason);
+        if let Some(record) = self.record {
+            record.finish_session(reason, self.received, self.sent);
         }
     }
 }
 
-impl Again {
+impl RetrySession {
     /// Ends the session, because no target takes its datagram.
-    pub(super) fn give_up(self) {
+    pub(super) fn fail(self) {
         if let Some(mut admitted) = self.admitted {
-            admitted.end(End::NoTarget);
+            admitted.set_close_reason(CloseReason::NoTarget);
         }
-        if let Some(draft) = self.draft {
-            draft.end_session(End::NoTarget.into(), 0, 0);
+        if let Some(record) = self.record {
+            record.finish_session(CloseReason::NoTarget.into(), 0, 0);
         }
     }
 }
 
 /// Begins the record of a session, if somebody wants it.
-pub(super) fn draft(
+pub(super) fn start_record(
     worker: &Worker,
-    serving: &LocalServing,
+    config: &WorkerConfig,
     client: SocketAddr,
     port: u16,
-) -> Option<Box<Draft>> {
-    Draft::of_session(worker, serving, || (Some(client.ip()), port, None))
+) -> Option<Box<RecordBuilder>> {
+    RecordBuilder::for_session(worker, config, || (Some(client.ip()), port, None))
 }

@@ -5,15 +5,15 @@
 
 use std::{any::Any, collections::BTreeMap, sync::Arc};
 
-use super::{EndpointSet, wheel};
+use super::{EndpointSet, weighted_index};
 
-mod choice;
 mod maglev;
+mod p2c;
 mod rendezvous;
 mod ring;
-mod turns;
+mod round_robin;
 
-pub use super::key::{hash, mix};
+pub use super::hash_key::{hash, mix};
 
 /// The data that a strategy may use. All of it belongs to one worker; nothing here is shared or locked.
 pub struct Candidates<'a> {
@@ -71,11 +71,11 @@ impl Default for Strategies {
     /// and `round_robin`.
     fn default() -> Self {
         let mut strategies = Self(BTreeMap::new());
-        strategies.register("p2c", || Box::new(choice::P2c));
-        strategies.register("peak_ewma", || Box::new(choice::PeakEwma));
-        strategies.register("least_conn", || Box::new(choice::LeastConn));
-        strategies.register("random", || Box::new(choice::Random));
-        strategies.register("round_robin", || Box::<turns::RoundRobin>::default());
+        strategies.register("p2c", || Box::new(p2c::P2c));
+        strategies.register("peak_ewma", || Box::new(p2c::PeakEwma));
+        strategies.register("least_conn", || Box::new(p2c::LeastConn));
+        strategies.register("random", || Box::new(p2c::Random));
+        strategies.register("round_robin", || Box::<round_robin::RoundRobin>::default());
         strategies.register_with_layout("maglev", || Box::new(maglev::Maglev), maglev::Table::new);
         strategies.register_with_layout("ring_hash", || Box::new(ring::RingHash), ring::Ring::new);
         strategies.register_with_layout(
@@ -126,26 +126,26 @@ impl Strategies {
 }
 
 /// Draws an entry of `available` at random, by weight. Entries that were tried, and `except`, are left out.
-fn draw(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Option<usize> {
-    let EndpointSet { available, wheel, .. } = candidates.set;
+fn sample(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Option<usize> {
+    let EndpointSet { available, weighted_index, .. } = candidates.set;
     if candidates.tried.is_empty() {
         // The stretch of `except` is cut out of the circle, a point is drawn, and the cut is stepped over.
-        let (start, length) = except.map_or((u64::MAX, 0), |entry| wheel.stretch(entry));
-        let points = wheel.points() - length;
-        if points == 0 {
+        let (start, length) = except.map_or((u64::MAX, 0), |entry| weighted_index.span(entry));
+        let total_weight = weighted_index.total_weight() - length;
+        if total_weight == 0 {
             return None;
         }
-        let point = wheel::scale(random, points);
-        return Some(wheel.owner(if point < start { point } else { point + length }));
+        let point = weighted_index::scale(random, total_weight);
+        return Some(weighted_index.entry_at(if point < start { point } else { point + length }));
     }
     // This is a retry, which is rare enough to go through the whole set twice.
-    let left = || {
+    let remaining = || {
         (0..available.len())
             .filter(|&entry| Some(entry) != except && !candidates.tried.contains(&available[entry]))
-            .map(|entry| (entry, wheel.stretch(entry).1))
+            .map(|entry| (entry, weighted_index.span(entry).1))
     };
-    let mut point = wheel::scale(random, left().map(|(_, weight)| weight).sum());
-    for (entry, weight) in left() {
+    let mut point = weighted_index::scale(random, remaining().map(|(_, weight)| weight).sum());
+    for (entry, weight) in remaining() {
         if point < weight {
             return Some(entry);
         }
@@ -156,9 +156,9 @@ fn draw(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Opti
 
 /// Draws an endpoint by weight, with the key as the random number, so that equal keys still get the same one. Hash
 /// strategies use it if there is no lookup data, or if that names no endpoint that is left.
-fn draw_by_key(candidates: &Candidates<'_>) -> Option<u32> {
+fn sample_by_key(candidates: &Candidates<'_>) -> Option<u32> {
     let random = mix(candidates.key.unwrap_or(candidates.random));
-    draw(candidates, None, random).map(|entry| candidates.set.available[entry])
+    sample(candidates, None, random).map(|entry| candidates.set.available[entry])
 }
 
 #[cfg(test)]

@@ -10,11 +10,11 @@ use crate::config::BreakerConfig;
 
 const BUCKETS: u32 = 10;
 /// Number of requests that a half-open circuit lets through. All of them must succeed.
-pub(super) const TRIALS: u32 = 3;
+pub(super) const TRIAL_REQUESTS: u32 = 3;
 
 /// State of a circuit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum CircuitState {
     #[default]
     Closed,
     Open {
@@ -27,21 +27,21 @@ pub(super) enum State {
     },
 }
 
-impl State {
+impl CircuitState {
     pub(super) fn is_open(self) -> bool {
-        matches!(self, State::Open { .. })
+        matches!(self, CircuitState::Open { .. })
     }
 
     pub(super) fn is_half_open(self) -> bool {
-        matches!(self, State::HalfOpen { .. })
+        matches!(self, CircuitState::HalfOpen { .. })
     }
 
     /// Returns the value of the metric: 0 = closed, 1 = half open, 2 = open.
-    pub(super) fn number(self) -> u8 {
+    pub(super) fn metric_value(self) -> u8 {
         match self {
-            State::Closed => 0,
-            State::HalfOpen { .. } => 1,
-            State::Open { .. } => 2,
+            CircuitState::Closed => 0,
+            CircuitState::HalfOpen { .. } => 1,
+            CircuitState::Open { .. } => 2,
         }
     }
 }
@@ -49,97 +49,97 @@ impl State {
 /// The circuit of one endpoint.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Circuit {
-    pub(super) state: State,
+    pub(super) state: CircuitState,
     /// Totals of (all, errors) at the beginning of each bucket, the oldest first. They only ever grow.
-    marks: Vec<(u64, u64)>,
+    bucket_totals: Vec<(u64, u64)>,
     /// When the next bucket begins.
-    next: Option<Instant>,
+    next_bucket_at: Option<Instant>,
 }
 
 /// The change of a circuit that the caller must act upon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum Transition {
     None,
     Opened,
-    /// The circuit is half open: [`TRIALS`] requests may pass.
+    /// The circuit is half open: [`TRIAL_REQUESTS`] requests may pass.
     HalfOpened,
     Closed,
 }
 
 impl Circuit {
     /// Returns when the circuit must be looked at again at the latest.
-    pub(super) fn next(&self) -> Option<Instant> {
+    pub(super) fn next_update_at(&self) -> Option<Instant> {
         match self.state {
-            State::Open { until } => Some(until),
-            State::Closed | State::HalfOpen { .. } => self.next,
+            CircuitState::Open { until } => Some(until),
+            CircuitState::Closed | CircuitState::HalfOpen { .. } => self.next_bucket_at,
         }
     }
 
     /// Updates the state from the totals so far.
-    pub(super) fn look(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Change {
+    pub(super) fn update(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
         match self.state {
-            State::Closed => self.look_at_window(totals, config, now),
-            State::Open { until } if until <= now => self.try_again(totals, config, now),
-            State::Open { .. } => Change::None,
-            State::HalfOpen { since } => match self.since_mark(totals) {
+            CircuitState::Closed => self.update_window(totals, config, now),
+            CircuitState::Open { until } if until <= now => self.half_open(totals, config, now),
+            CircuitState::Open { .. } => Transition::None,
+            CircuitState::HalfOpen { since } => match self.window_counts(totals) {
                 (_, 1..) => self.open(config, now),
-                (all, 0) if all >= u64::from(TRIALS) => {
+                (all, 0) if all >= u64::from(TRIAL_REQUESTS) => {
                     *self = Self::default();
-                    self.mark(totals, config, now);
-                    Change::Closed
+                    self.start_bucket(totals, config, now);
+                    Transition::Closed
                 }
-                (_, 0) if since + config.open_for <= now => self.try_again(totals, config, now),
+                (_, 0) if since + config.open_for <= now => self.half_open(totals, config, now),
                 (_, 0) => {
-                    self.next = Some(since + config.open_for);
-                    Change::None
+                    self.next_bucket_at = Some(since + config.open_for);
+                    Transition::None
                 }
             },
         }
     }
 
-    fn look_at_window(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Change {
-        if self.marks.is_empty() {
-            self.mark(totals, config, now);
-            return Change::None;
+    fn update_window(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
+        if self.bucket_totals.is_empty() {
+            self.start_bucket(totals, config, now);
+            return Transition::None;
         }
-        let (all, errors) = self.since_mark(totals);
+        let (all, errors) = self.window_counts(totals);
         if all >= u64::from(config.min_requests.max(1))
             && errors * 100 >= all * u64::from(config.error_percent)
         {
             return self.open(config, now);
         }
-        if self.next.is_none_or(|next| next <= now) {
-            self.mark(totals, config, now);
+        if self.next_bucket_at.is_none_or(|next| next <= now) {
+            self.start_bucket(totals, config, now);
         }
-        Change::None
+        Transition::None
     }
 
-    fn open(&mut self, config: &BreakerConfig, now: Instant) -> Change {
-        *self = Self { state: State::Open { until: now + config.open_for }, ..Self::default() };
-        Change::Opened
+    fn open(&mut self, config: &BreakerConfig, now: Instant) -> Transition {
+        *self = Self { state: CircuitState::Open { until: now + config.open_for }, ..Self::default() };
+        Transition::Opened
     }
 
-    fn try_again(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Change {
+    fn half_open(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
         *self = Self {
-            state: State::HalfOpen { since: now },
-            marks: vec![totals],
-            next: Some(now + config.open_for),
+            state: CircuitState::HalfOpen { since: now },
+            bucket_totals: vec![totals],
+            next_bucket_at: Some(now + config.open_for),
         };
-        Change::HalfOpened
+        Transition::HalfOpened
     }
 
     /// Begins a bucket, and forgets those before the window.
-    fn mark(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) {
-        if self.marks.len() >= BUCKETS as usize {
-            self.marks.remove(0);
+    fn start_bucket(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) {
+        if self.bucket_totals.len() >= BUCKETS as usize {
+            self.bucket_totals.remove(0);
         }
-        self.marks.push(totals);
-        self.next = Some(now + (config.window / BUCKETS).max(Duration::from_millis(1)));
+        self.bucket_totals.push(totals);
+        self.next_bucket_at = Some(now + (config.window / BUCKETS).max(Duration::from_millis(1)));
     }
 
     /// Returns what was counted since the oldest bucket began.
-    fn since_mark(&self, (all, errors): (u64, u64)) -> (u64, u64) {
-        let (all_before, errors_before) = self.marks.first().copied().unwrap_or((all, errors));
+    fn window_counts(&self, (all, errors): (u64, u64)) -> (u64, u64) {
+        let (all_before, errors_before) = self.bucket_totals.first().copied().unwrap_or((all, errors));
         (all.wrapping_sub(all_before), errors.wrapping_sub(errors_before))
     }
 }
@@ -149,22 +149,22 @@ mod tests {
     use super::*;
 
     /// A circuit that is updated every second: it opens at 50 % errors of at least 20 requests in 10 s, for 5 s.
-    struct Life {
+    struct Fixture {
         circuit: Circuit,
         now: Instant,
         totals: (u64, u64),
     }
 
-    impl Life {
+    impl Fixture {
         fn new() -> Self {
-            let mut life = Self { circuit: Circuit::default(), now: Instant::now(), totals: (100, 90) };
-            life.check(0, 0, Change::None);
-            life
+            let mut fixture = Self { circuit: Circuit::default(), now: Instant::now(), totals: (100, 90) };
+            fixture.check(0, 0, Transition::None);
+            fixture
         }
 
         /// Lets one second pass in which `good` requests succeed and `bad` ones fail.
         #[track_caller]
-        fn check(&mut self, good: u64, bad: u64, expected: Change) {
+        fn check(&mut self, good: u64, bad: u64, expected: Transition) {
             let config = BreakerConfig {
                 error_percent: 50,
                 window: Duration::from_secs(10),
@@ -173,71 +173,71 @@ mod tests {
             };
             self.now += Duration::from_secs(1);
             self.totals = (self.totals.0 + good + bad, self.totals.1 + bad);
-            assert_eq!(self.circuit.look(self.totals, &config, self.now), expected, "{:?}", self.circuit);
+            assert_eq!(self.circuit.update(self.totals, &config, self.now), expected, "{:?}", self.circuit);
         }
     }
 
     #[test]
-    fn it_opens_at_the_share_of_errors_and_not_before_enough_were_seen() {
-        let mut life = Life::new();
-        life.check(0, 19, Change::None);
-        life.check(0, 1, Change::Opened);
-        let mut life = Life::new();
-        life.check(51, 49, Change::None);
-        life.check(0, 2, Change::Opened);
+    fn the_circuit_opens_at_the_error_rate_but_not_before_min_requests() {
+        let mut fixture = Fixture::new();
+        fixture.check(0, 19, Transition::None);
+        fixture.check(0, 1, Transition::Opened);
+        let mut fixture = Fixture::new();
+        fixture.check(51, 49, Transition::None);
+        fixture.check(0, 2, Transition::Opened);
     }
 
     #[test]
-    fn errors_are_forgotten_with_their_bucket() {
-        let mut life = Life::new();
-        life.check(0, 15, Change::None);
+    fn errors_expire_with_their_bucket() {
+        let mut fixture = Fixture::new();
+        fixture.check(0, 15, Transition::None);
         for _ in 0..9 {
-            life.check(0, 0, Change::None);
+            fixture.check(0, 0, Transition::None);
         }
-        life.check(0, 15, Change::None);
-        life.check(0, 5, Change::Opened);
+        fixture.check(0, 15, Transition::None);
+        fixture.check(0, 5, Transition::Opened);
     }
 
     #[test]
-    fn it_tries_again_and_closes_when_all_trials_go_well() {
-        let mut life = Life::new();
-        life.check(0, 20, Change::Opened);
+    fn the_circuit_half_opens_and_closes_when_all_trial_requests_succeed() {
+        let mut fixture = Fixture::new();
+        fixture.check(0, 20, Transition::Opened);
         for _ in 0..4 {
             // Requests that were already in progress do not change an open circuit.
-            life.check(0, 1, Change::None);
+            fixture.check(0, 1, Transition::None);
         }
-        life.check(0, 0, Change::HalfOpened);
-        life.check(1, 0, Change::None);
-        life.check(1, 0, Change::None);
-        life.check(1, 0, Change::Closed);
+        fixture.check(0, 0, Transition::HalfOpened);
+        fixture.check(1, 0, Transition::None);
+        fixture.check(1, 0, Transition::None);
+        fixture.check(1, 0, Transition::Closed);
         // A closed circuit starts with empty counts.
-        life.check(0, 19, Change::None);
-        life.check(0, 1, Change::Opened);
+        fixture.check(0, 19, Transition::None);
+        fixture.check(0, 1, Transition::Opened);
     }
 
     #[test]
-    fn one_bad_trial_opens_it_again() {
-        let mut life = Life::new();
-        life.check(0, 20, Change::Opened);
+    fn one_failed_trial_request_reopens_the_circuit() {
+        let mut fixture = Fixture::new();
+        fixture.check(0, 20, Transition::Opened);
         for _ in 0..4 {
-            life.check(0, 0, Change::None);
+            fixture.check(0, 0, Transition::None);
         }
-        life.check(0, 0, Change::HalfOpened);
-        life.check(2, 1, Change::Opened);
-        assert!(matches!(life.circuit.state, State::Open { .. }));
+        fixture.check(0, 0, Transition::HalfOpened);
+        fixture.check(2, 1, Transition::Opened);
+        assert!(matches!(fixture.circuit.state, CircuitState::Open { .. }));
     }
 
     #[test]
-    fn trials_that_never_end_are_not_waited_for() {
-        let mut life = Life::new();
-        life.check(0, 20, Change::Opened);
+    fn unfinished_trial_requests_do_not_block_new_ones() {
+        let mut fixture = Fixture::new();
+        fixture.check(0, 20, Transition::Opened);
         for _ in 0..4 {
-            life.check(0, 0, Change::None);
+            fixture.check(0, 0, Transition::None);
         }
-        life.check(0, 0, Change::HalfOpened);
+        fixture.check(0, 0, Transition::HalfOpened);
         for _ in 0..4 {
-            life.check(0, 0, Change::None);
+            fixture.check(0, 0, Transition::None);
         }
-        life.check(0, 0, Change::HalfOpened);
+        fixture.check(0, 0, Transition::HalfOpened);
     }
 }

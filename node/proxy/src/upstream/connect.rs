@@ -9,7 +9,7 @@
 //! as the first attempt has failed, or after [`ATTEMPT_DELAY`] if that is still going on. Then both go on; the first to
 //! succeed is used and the other one is closed.
 //!
-//! An attempt that was overtaken counts as failed, and for [`REMEMBERED`] this worker begins with the other family, so
+//! An attempt that was overtaken counts as failed, and for [`FAMILY_PREFERENCE_TTL`] this worker begins with the other family, so
 //! that a family that leads nowhere delays one connection and not each. An attempt includes the TLS handshake of pools
 //! that use TLS: a path on which only small packets pass is of no use.
 
@@ -40,21 +40,21 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     accept::address::Address,
     config::UpstreamProtocol,
-    log::Trail,
-    metrics::AppCells,
-    serving::generation::{LocalPool, LocalServing, Unchosen, View},
-    socket::itself::refuse_itself,
+    generation::state::{EndpointView, LocalPool, PickError, WorkerConfig},
+    log::AttemptLog,
+    metrics::AppMetrics,
+    socket::self_connect::reject_self_connect,
     tcp::stream::Stream,
     upstream::{
         Endpoint,
-        pool::{InFlight, LocalEndpoint},
-        record::Record,
-        room::{self, Berth},
+        concurrency_limit::{self, Permit},
+        conn_pool::{InFlight, LocalEndpoint},
+        endpoint_stats::EndpointStats,
         scale_to,
     },
     worker::{
         Worker,
-        clock::{Clock, Expired, Timer},
+        clock::{Clock, Expiry, Timer},
     },
 };
 
@@ -62,53 +62,53 @@ use crate::{
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// How long to prefer the family that was faster. RFC 6555 §4.2 suggests ten minutes, for a client that may have moved
 /// to another network since.
-const REMEMBERED: Duration = Duration::from_secs(60);
+const FAMILY_PREFERENCE_TTL: Duration = Duration::from_secs(60);
 /// How long a host may acknowledge nothing before it counts as gone, however long an answer may take (tcp(7),
 /// TCP_USER_TIMEOUT).
 #[cfg(target_os = "linux")]
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Name of HTTP/1.1 in TLS (RFC 7301 §6).
-const HTTP1: &[u8] = b"http/1.1";
+const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// Pause before trying again to connect to a socket file whose queue is full.
-const FULL_PAUSE: Duration = Duration::from_millis(10);
+const BACKLOG_FULL_DELAY: Duration = Duration::from_millis(10);
 /// How long to go on trying if every endpoint refuses connections, as a program does for a moment while it restarts.
-const RESTART_MAX: Duration = Duration::from_secs(1);
+const REFUSED_RETRY_MAX: Duration = Duration::from_secs(1);
 /// Pause before all endpoints are tried again; it doubles each time.
-const RESTART_PAUSE: Duration = Duration::from_millis(50);
+const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Largest number of sessions and requests that may go on trying at the same time, per worker. For all others, a
 /// refused connection is the end.
-const PATIENT_MAX: usize = 1_000;
+const CONNECT_RETRIES_WAITING_MAX: usize = 1_000;
 
 /// The reason why no endpoint was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unreachable {
+pub(crate) enum ConnectError {
     /// Every endpoint that could be tried has failed.
     Failed,
     Timeout,
-    Cut,
+    Aborted,
 }
 
 /// The endpoints that one session or request has tried, and until when it may go on trying.
 pub(crate) struct Attempts<'a> {
     pool: &'a LocalPool,
-    view: Rc<View>,
+    view: Rc<EndpointView>,
     /// Hash key for strategies that hash.
     key: Option<u64>,
     /// Indexes of the endpoints that were tried. The vector is not allocated until the first attempt has failed.
     tried: Vec<u32>,
     deadline: u64,
-    options: Options,
+    options: SocketOptionTiming,
     /// Version of HTTP that the request needs, if that is negotiated inside TLS.
-    needs: UpstreamProtocol,
+    required_protocol: UpstreamProtocol,
     /// The last pause after every endpoint refused; zero before the first one.
-    paused: Duration,
+    backoff: Duration,
     /// Where the log finds what was tried; `None`: it does not want to know.
-    pub(crate) trail: Option<&'a Trail>,
+    pub(crate) attempt_log: Option<&'a AttemptLog>,
 }
 
 /// When a new socket gets its options, each of which costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Options {
+enum SocketOptionTiming {
     /// The options are set before the socket connects, for connections that are used again and again.
     Now,
     /// The caller sets the options later (see [`crate::tcp`]): most sessions end before they need the options.
@@ -116,96 +116,98 @@ enum Options {
 }
 
 /// A request that waits for room at an endpoint; counted while it waits.
-pub(crate) struct Waiting(
-    Rc<AppCells>,
-    #[expect(dead_code, reason = "it is given back when this is dropped")] Berth,
+pub(crate) struct PendingGuard(
+    Rc<AppMetrics>,
+    #[expect(dead_code, reason = "it is given back when this is dropped")] Permit,
 );
 
 /// The reason why a wait for room has ended without an endpoint.
-pub(crate) enum NoRoom<E> {
+pub(crate) enum QueueError<E> {
     /// The largest allowed number of requests waits already.
-    TooMany,
+    Full,
     /// There is no endpoint left to wait for.
-    Nobody,
-    GaveUp(E),
+    NoEndpoint,
+    Cancelled(E),
 }
 
-impl Waiting {
+impl PendingGuard {
     /// Begins to wait; `None` if too many wait already.
-    pub(crate) fn begin(worker: &Worker, serving: &LocalServing) -> Option<Waiting> {
+    pub(crate) fn acquire(worker: &Worker, serving: &WorkerConfig) -> Option<PendingGuard> {
         let generation = &serving.local.generation;
         let limits = &generation.config.limits;
-        let berth = generation.room.as_ref().filter(|_| !limits.pending_timeout.is_zero());
-        let Some(berth) = berth.and_then(|room| room.wait(limits.max_pending)) else {
-            worker.limits.pending.one();
+        let permit = generation.concurrency_limits.as_ref().filter(|_| !limits.pending_timeout.is_zero());
+        let Some(permit) =
+            permit.and_then(|concurrency_limits| concurrency_limits.try_acquire_pending(limits.max_pending))
+        else {
+            worker.limit_metrics.pending.inc();
             return None;
         };
-        serving.local.cells.pending.up();
-        Some(Waiting(Rc::clone(&serving.local.cells), berth))
+        serving.local.metrics.pending.inc();
+        Some(PendingGuard(Rc::clone(&serving.local.metrics), permit))
     }
 }
 
-impl Drop for Waiting {
+impl Drop for PendingGuard {
     fn drop(&mut self) {
-        self.0.pending.down();
+        self.0.pending.dec();
     }
 }
 
 /// The permission to go on trying while every endpoint refuses connections. Dropping it gives it back.
-struct Patience<'a>(&'a Cell<usize>);
+struct RetryPermit<'a>(&'a Cell<usize>);
 
-impl Patience<'_> {
-    fn take(worker: &Worker) -> Option<Patience<'_>> {
-        let patient = worker.patient.get();
-        (patient < PATIENT_MAX).then(|| {
-            worker.patient.set(patient + 1);
-            Patience(&worker.patient)
+impl RetryPermit<'_> {
+    fn acquire(worker: &Worker) -> Option<RetryPermit<'_>> {
+        let waiting = worker.connect_retries_waiting.get();
+        (waiting < CONNECT_RETRIES_WAITING_MAX).then(|| {
+            worker.connect_retries_waiting.set(waiting + 1);
+            RetryPermit(&worker.connect_retries_waiting)
         })
     }
 }
 
-impl Drop for Patience<'_> {
+impl Drop for RetryPermit<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
 }
 
 /// The index of an endpoint, and the berth taken there.
-type Picked = (u32, Option<Berth>);
+type IndexAndPermit = (u32, Option<Permit>);
 
 /// An endpoint that was chosen for a session or request.
-pub(crate) struct Chosen {
+pub(crate) struct PickedEndpoint {
     pub(crate) in_flight: InFlight,
     index: u32,
     /// When the endpoint was chosen, if answers are timed.
-    at: Option<Instant>,
+    picked_at: Option<Instant>,
 }
 
 /// What a session keeps of its attempts: its berth at the endpoint, and how to report the outcome there.
-pub(crate) struct Reached {
+pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
-    record: Option<Arc<Record>>,
-    is_on_trial: bool,
-    at: Option<Instant>,
+    stats: Option<Arc<EndpointStats>>,
+    is_half_open: bool,
+    picked_at: Option<Instant>,
     /// The app, if it wants to know of each target what became of its sessions.
-    counted_for: Option<Arc<str>>,
+    metrics_app: Option<Arc<str>>,
 }
 
-impl Reached {
+impl SessionEndpoint {
     pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
         &self.in_flight.0
     }
 
     /// Reports the outcome, as [`Attempts::report`] does.
     pub(crate) fn report(&self, worker: &Worker, outcome: Outcome) {
-        if let Some(record) = &self.record {
-            record.report(worker.index, outcome, self.is_on_trial);
+        if let Some(record) = &self.stats {
+            record.report(worker.index, outcome, self.is_half_open);
         }
-        let Some(at) = self.at else { return };
-        let (endpoint, took) = (&self.in_flight.0, at.elapsed());
-        endpoint.observe(worker.clock.now(), took, outcome != Outcome::Served);
-        if let Some(app) = &self.counted_for {
-            endpoint.asked(worker, app).add(outcome, took);
+        let Some(at) = self.picked_at else { return };
+        let (endpoint, elapsed) = (&self.in_flight.0, at.elapsed());
+        endpoint.observe(worker.clock.now(), elapsed, outcome != Outcome::Success);
+        if let Some(app) = &self.metrics_app {
+            endpoint.request_metrics(worker, app).record(outcome, elapsed);
         }
     }
 }
@@ -213,7 +215,7 @@ impl Reached {
 /// The outcome of a session or request at its endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    Served,
+    Success,
     /// The endpoint answered with an error of its own.
     Error,
     /// The endpoint was not reached, did not answer in time, broke off, or said itself that it cannot serve.
@@ -222,11 +224,11 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     /// Returns the outcome for a status code. 502, 503 and 504 say that an endpoint cannot serve.
-    pub(crate) fn of(status: u16) -> Outcome {
+    pub(crate) fn from_status(status: u16) -> Outcome {
         match status {
             502..=504 => Outcome::Failed,
             500.. => Outcome::Error,
-            _ => Outcome::Served,
+            _ => Outcome::Success,
         }
     }
 }
@@ -239,10 +241,10 @@ impl<'a> Attempts<'a> {
             key,
             tried: Vec::new(),
             deadline,
-            options: Options::Now,
-            needs: UpstreamProtocol::Auto,
-            paused: Duration::ZERO,
-            trail: None,
+            options: SocketOptionTiming::Now,
+            required_protocol: UpstreamProtocol::Auto,
+            backoff: Duration::ZERO,
+            attempt_log: None,
         }
     }
 
@@ -253,27 +255,27 @@ impl<'a> Attempts<'a> {
         key: Option<u64>,
         deadline: u64,
     ) -> Attempts<'a> {
-        Attempts { options: Options::Later, ..Attempts::new(worker, pool, key, deadline) }
+        Attempts { options: SocketOptionTiming::Later, ..Attempts::new(worker, pool, key, deadline) }
     }
 
     /// Requires this version of HTTP from endpoints where it is negotiated.
-    pub(crate) fn need(&mut self, protocol: UpstreamProtocol) {
-        self.needs = protocol;
+    pub(crate) fn require_protocol(&mut self, protocol: UpstreamProtocol) {
+        self.required_protocol = protocol;
     }
 
     /// Excludes the endpoints with these addresses, because other copies of the request are sent there.
-    pub(crate) fn avoid(&mut self, addresses: &[Address]) {
+    pub(crate) fn exclude(&mut self, addresses: &[Address]) {
         let endpoints = (0_u32..).zip(&self.view.set.endpoints);
-        let met = endpoints.filter(|(_, one)| addresses.contains(&one.address));
-        self.tried.extend(met.map(|(index, _)| index));
+        let excluded = endpoints.filter(|(_, candidate)| addresses.contains(&candidate.address));
+        self.tried.extend(excluded.map(|(index, _)| index));
     }
 
     /// Excludes all endpoints but this one, provided that it may still get traffic.
     pub(crate) fn restrict_to(&mut self, endpoint: &LocalEndpoint) {
-        let View { set, endpoints, .. } = &*self.view;
+        let EndpointView { set, endpoints, .. } = &*self.view;
         let usable = || set.available.iter().chain(&set.reserve).copied();
         let is_wanted = |index: &u32| {
-            endpoints[*index as usize].is_same_peer(endpoint) && !set.endpoints[*index as usize].is_on_trial
+            endpoints[*index as usize].is_same_peer(endpoint) && !set.endpoints[*index as usize].is_half_open
         };
         if let Some(wanted) = usable().find(is_wanted) {
             self.tried = usable().filter(|&index| index != wanted).collect();
@@ -286,194 +288,215 @@ impl<'a> Attempts<'a> {
     }
 
     /// Chooses an endpoint. If others wait for room already, none is chosen, because they come first.
-    pub(crate) fn choose(&self, worker: &Worker) -> Result<Chosen, Unchosen> {
-        match self.pool.line() {
-            Some(line) if !line.is_empty() => Err(Unchosen::Full),
-            Some(_) | None => self.choose_ahead(worker),
+    pub(crate) fn pick(&self, worker: &Worker) -> Result<PickedEndpoint, PickError> {
+        match self.pool.wait_queue() {
+            Some(queue) if !queue.is_empty() => Err(PickError::AtCapacity),
+            Some(_) | None => self.pick_bypassing_queue(worker),
         }
     }
 
     /// Chooses an endpoint even if others wait for room.
-    fn choose_ahead(&self, worker: &Worker) -> Result<Chosen, Unchosen> {
+    fn pick_bypassing_queue(&self, worker: &Worker) -> Result<PickedEndpoint, PickError> {
         let mut picked = self.pool.pick(worker, &self.view, self.key, &self.tried)?;
         if self.view.set.has_dual_stack {
-            picked = self.choose_known_way(worker, picked);
+            picked = self.prefer_faster_family(worker, picked);
         }
-        if self.view.set.has_trials {
-            picked = self.choose_on_trial(worker, picked)?;
+        if self.view.set.has_half_open {
+            picked = self.pick_with_trial_permit(worker, picked)?;
         }
-        Ok(self.chosen(picked))
+        Ok(self.start_attempt(picked))
     }
 
-    fn chosen(&self, (index, berth): Picked) -> Chosen {
-        let in_flight = InFlight::new(&self.view.endpoints[index as usize], berth);
-        if let Some(trail) = self.trail {
-            trail.add(&in_flight.0.address);
+    fn start_attempt(&self, (index, permit): IndexAndPermit) -> PickedEndpoint {
+        let in_flight = InFlight::new(&self.view.endpoints[index as usize], permit);
+        if let Some(attempt_log) = self.attempt_log {
+            attempt_log.record_attempt(&in_flight.0.address);
         }
-        Chosen { in_flight, index, at: (self.pool.is_timed || self.pool.is_counted).then(Instant::now) }
+        PickedEndpoint {
+            in_flight,
+            index,
+            picked_at: (self.pool.tracks_latency || self.pool.has_target_metrics).then(Instant::now),
+        }
     }
 
     /// Returns the picked endpoint if its circuit is closed or lets this request try it, and otherwise another one for
     /// which that is true.
-    fn choose_on_trial(&self, worker: &Worker, mut picked: Picked) -> Result<Picked, Unchosen> {
-        let mut avoided = self.tried.clone();
+    fn pick_with_trial_permit(
+        &self,
+        worker: &Worker,
+        mut picked: IndexAndPermit,
+    ) -> Result<IndexAndPermit, PickError> {
+        let mut excluded = self.tried.clone();
         loop {
-            let Endpoint { record, is_on_trial, .. } = &self.view.set.endpoints[picked.0 as usize];
-            if !is_on_trial || record.as_ref().is_none_or(|record| record.take_trial()) {
+            let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.0 as usize];
+            if !is_half_open || stats.as_ref().is_none_or(|stats| stats.try_acquire_trial()) {
                 return Ok(picked);
             }
-            avoided.push(picked.0);
-            picked = self.pool.pick(worker, &self.view, self.key, &avoided)?;
+            excluded.push(picked.0);
+            picked = self.pool.pick(worker, &self.view, self.key, &excluded)?;
         }
     }
 
     /// Replaces an address that was overtaken a while ago by another address of the same host.
-    fn choose_known_way(&self, worker: &Worker, picked: Picked) -> Picked {
+    fn prefer_faster_family(&self, worker: &Worker, picked: IndexAndPermit) -> IndexAndPermit {
         let is_slow = |index: u32| self.view.endpoints[index as usize].is_slow(worker.clock.now());
         if !is_slow(picked.0) {
             return picked;
         }
-        self.rival(worker, picked.0).filter(|(rival, _)| !is_slow(*rival)).unwrap_or(picked)
+        self.pick_other_family(worker, picked.0).filter(|(fallback, _)| !is_slow(*fallback)).unwrap_or(picked)
     }
 
-    /// Waits until an endpoint has room, behind all that wait already. `give_up` is polled in the meantime.
-    pub(crate) async fn wait<E>(
+    /// Waits until an endpoint has room, behind all that wait already. `mark_failed` is polled in the meantime.
+    pub(crate) async fn wait_for_capacity<E>(
         &mut self,
         worker: &Worker,
-        serving: &LocalServing,
-        give_up: impl FnMut(&mut Context<'_>) -> Poll<E>,
-    ) -> Result<Chosen, NoRoom<E>> {
-        let Some(line) = self.pool.line().map(Arc::clone) else { return Err(NoRoom::Nobody) };
-        worker.limits.target_hard.one();
-        let waiting = Waiting::begin(worker, serving).ok_or(NoRoom::TooMany)?;
+        serving: &WorkerConfig,
+        poll_cancel: impl FnMut(&mut Context<'_>) -> Poll<E>,
+    ) -> Result<PickedEndpoint, QueueError<E>> {
+        let Some(queue) = self.pool.wait_queue().map(Arc::clone) else { return Err(QueueError::NoEndpoint) };
+        worker.limit_metrics.target_hard.inc();
+        let waiting = PendingGuard::acquire(worker, serving).ok_or(QueueError::Full)?;
         let attempt = || {
             // Addresses may have been added in the meantime.
             self.view = self.pool.view(worker);
-            match self.choose_ahead(worker) {
-                Err(Unchosen::Full) => None,
+            match self.pick_bypassing_queue(worker) {
+                Err(PickError::AtCapacity) => None,
                 decided => Some(decided),
             }
         };
-        let waited = room::wait(&line, attempt, give_up).await;
+        let waited = concurrency_limit::wait(&queue, attempt, poll_cancel).await;
         drop(waiting);
-        waited.map_err(NoRoom::GaveUp)?.map_err(|_nobody| NoRoom::Nobody)
+        waited.map_err(QueueError::Cancelled)?.map_err(|_no_endpoint| QueueError::NoEndpoint)
     }
 
     /// Chooses an endpoint that was not tried yet, or any if all were, and sets the time by which it must be reached.
-    pub(crate) fn again(&mut self, worker: &Worker, failed: &Chosen, deadline: u64) -> Option<Chosen> {
+    pub(crate) fn pick_for_retry(
+        &mut self,
+        worker: &Worker,
+        failed: &PickedEndpoint,
+        deadline: u64,
+    ) -> Option<PickedEndpoint> {
         self.deadline = deadline;
-        if let Some(next) = self.instead_of(worker, failed) {
+        if let Some(next) = self.pick_replacement(worker, failed) {
             return Some(next);
         }
         self.tried.clear();
-        self.choose_ahead(worker).ok()
+        self.pick_bypassing_queue(worker).ok()
     }
 
     /// Sets the time by which an endpoint that was chosen after a wait must be reached.
-    pub(crate) fn until(&mut self, deadline: u64) {
+    pub(crate) fn set_deadline(&mut self, deadline: u64) {
         self.deadline = deadline;
     }
 
     /// Returns what ends sessions at the chosen endpoint; `None`: nothing does.
-    pub(crate) fn life(&self, chosen: &Chosen) -> Option<&Arc<CancellationToken>> {
-        self.view.set.endpoints[chosen.index as usize].life.as_ref()
+    pub(crate) fn session_token(&self, picked: &PickedEndpoint) -> Option<&Arc<CancellationToken>> {
+        self.view.set.endpoints[picked.index as usize].down_token.as_ref()
     }
 
     /// Reports the outcome at the chosen endpoint; to be called once.
-    pub(crate) fn report(&self, worker: &Worker, chosen: &Chosen, outcome: Outcome) {
-        let Endpoint { record, is_on_trial, .. } = &self.view.set.endpoints[chosen.index as usize];
-        if let Some(record) = record {
-            record.report(worker.index, outcome, *is_on_trial);
+    pub(crate) fn report(&self, worker: &Worker, picked: &PickedEndpoint, outcome: Outcome) {
+        let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
+        if let Some(stats) = stats {
+            stats.report(worker.index, outcome, *is_half_open);
         }
-        if let Some(trail) = self.trail {
-            trail.ended(&chosen.in_flight.0.address, outcome);
+        if let Some(attempt_log) = self.attempt_log {
+            attempt_log.record_outcome(&picked.in_flight.0.address, outcome);
         }
-        if let Some(at) = chosen.at {
-            let (endpoint, took) = (&chosen.in_flight.0, at.elapsed());
-            endpoint.observe(worker.clock.now(), took, outcome != Outcome::Served);
-            if self.pool.is_counted {
-                endpoint.asked(worker, &self.pool.app).add(outcome, took);
+        if let Some(at) = picked.picked_at {
+            let (endpoint, elapsed) = (&picked.in_flight.0, at.elapsed());
+            endpoint.observe(worker.clock.now(), elapsed, outcome != Outcome::Success);
+            if self.pool.has_target_metrics {
+                endpoint.request_metrics(worker, &self.pool.app).record(outcome, elapsed);
             }
         }
     }
 
     /// Returns what a session keeps that reports its outcome later.
     #[cfg(target_os = "linux")]
-    pub(crate) fn hold(&self, chosen: Chosen) -> Reached {
-        let Endpoint { record, is_on_trial, .. } = &self.view.set.endpoints[chosen.index as usize];
-        Reached {
-            in_flight: chosen.in_flight,
-            record: record.clone(),
-            is_on_trial: *is_on_trial,
-            at: chosen.at,
-            counted_for: self.pool.is_counted.then(|| Arc::clone(&self.pool.app)),
+    pub(crate) fn session_endpoint(&self, picked: PickedEndpoint) -> SessionEndpoint {
+        let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
+        SessionEndpoint {
+            in_flight: picked.in_flight,
+            stats: stats.clone(),
+            is_half_open: *is_half_open,
+            picked_at: picked.picked_at,
+            metrics_app: self.pool.has_target_metrics.then(|| Arc::clone(&self.pool.app)),
         }
     }
 
     /// Connects to `chosen`, or to other endpoints if that fails; `chosen` is then the one that was reached. If every
-    /// endpoint refuses, all are tried again for up to [`RESTART_MAX`].
+    /// endpoint refuses, all are tried again for up to [`REFUSED_RETRY_MAX`].
     pub(crate) async fn connect(
         &mut self,
         worker: &Worker,
         timer: &Timer,
-        chosen: &mut Chosen,
-    ) -> Result<Stream, Unreachable> {
-        let mut has_begun = false;
+        picked: &mut PickedEndpoint,
+    ) -> Result<Stream, ConnectError> {
+        let mut had_other_failure = false;
         loop {
-            let is_dual_stack = self.view.set.endpoints[chosen.index as usize].dual_stack.is_some();
-            let until = self.share_of_time(worker.clock.now(), if is_dual_stack { 2 } else { 1 });
-            let reached = match is_dual_stack {
+            let is_dual_stack = self.view.set.endpoints[picked.index as usize].dual_stack.is_some();
+            let until = self.attempt_deadline(worker.clock.now(), if is_dual_stack { 2 } else { 1 });
+            let result = match is_dual_stack {
                 false => {
-                    connect(&worker.clock, timer, until, &chosen.in_flight.0, self.options, self.needs).await
+                    connect(
+                        &worker.clock,
+                        timer,
+                        until,
+                        &picked.in_flight.0,
+                        self.options,
+                        self.required_protocol,
+                    )
+                    .await
                 }
                 // The race is on the heap. Few targets are names with both families, so connections to the others stay
                 // small.
-                true => Box::pin(self.race(worker, timer, until, chosen)).await,
+                true => Box::pin(self.race(worker, timer, until, picked)).await,
             };
-            let mut why = match reached {
+            let mut error = match result {
                 Ok(stream) => return Ok(stream),
-                Err(Failure::Refused) => Unreachable::Failed,
-                Err(Failure::Failed) => {
-                    has_begun = true;
-                    Unreachable::Failed
+                Err(AttemptError::Refused) => ConnectError::Failed,
+                Err(AttemptError::Failed) => {
+                    had_other_failure = true;
+                    ConnectError::Failed
                 }
-                Err(Failure::Expired(Expired::Deadline)) => {
-                    has_begun = true;
-                    Unreachable::Timeout
+                Err(AttemptError::Expired(Expiry::Deadline)) => {
+                    had_other_failure = true;
+                    ConnectError::Timeout
                 }
-                Err(Failure::Expired(Expired::Cut)) => return Err(Unreachable::Cut),
+                Err(AttemptError::Expired(Expiry::Aborted)) => return Err(ConnectError::Aborted),
             };
             // Endpoints that still refuse while this session waits for them were reported already.
-            if self.paused.is_zero() {
-                self.report(worker, chosen, Outcome::Failed);
+            if self.backoff.is_zero() {
+                self.report(worker, picked, Outcome::Failed);
             }
             if worker.clock.now() >= self.deadline {
-                why = Unreachable::Timeout;
-            } else if let Some(next) = self.instead_of(worker, chosen) {
-                *chosen = next;
+                error = ConnectError::Timeout;
+            } else if let Some(next) = self.pick_replacement(worker, picked) {
+                *picked = next;
                 continue;
-            } else if !has_begun && let Some(next) = self.after_a_pause(worker, timer).await {
-                *chosen = next;
+            } else if !had_other_failure && let Some(next) = self.pick_after_backoff(worker, timer).await {
+                *picked = next;
                 continue;
             }
-            return Err(why);
+            return Err(error);
         }
     }
 
     /// Chooses any endpoint again after a pause, which doubles each time. `None`: the time is over, or too many wait
     /// already.
-    async fn after_a_pause(&mut self, worker: &Worker, timer: &Timer) -> Option<Chosen> {
-        let pause = if self.paused.is_zero() { RESTART_PAUSE } else { self.paused * 2 };
-        if pause * 2 > RESTART_MAX {
+    async fn pick_after_backoff(&mut self, worker: &Worker, timer: &Timer) -> Option<PickedEndpoint> {
+        let delay = if self.backoff.is_zero() { REFUSED_BACKOFF_MIN } else { self.backoff * 2 };
+        if delay * 2 > REFUSED_RETRY_MAX {
             return None;
         }
-        self.paused = pause;
-        let patience = Patience::take(worker)?;
-        worker.clock.within(timer, self.deadline, sleep(pause)).await.ok()?;
-        drop(patience);
+        self.backoff = delay;
+        let retry_permit = RetryPermit::acquire(worker)?;
+        worker.clock.timeout_at(timer, self.deadline, sleep(delay)).await.ok()?;
+        drop(retry_permit);
         self.tried.clear();
         self.view = self.pool.view(worker);
-        self.choose_ahead(worker).ok()
+        self.pick_bypassing_queue(worker).ok()
     }
 
     /// Connects to `chosen` and, if that takes long, to its rival at the same time. `chosen` becomes the one that was
@@ -483,81 +506,83 @@ impl<'a> Attempts<'a> {
         worker: &Worker,
         timer: &Timer,
         until: u64,
-        chosen: &mut Chosen,
-    ) -> Result<Stream, Failure> {
-        let (clock, options, needs) = (&worker.clock, self.options, self.needs);
-        let first = Rc::clone(&chosen.in_flight.0);
-        let mut ahead = pin!(connect(clock, timer, until, &first, options, needs));
-        if let Either::Left((reached, _)) = select(&mut ahead, pin!(sleep(ATTEMPT_DELAY))).await {
-            return reached;
+        picked: &mut PickedEndpoint,
+    ) -> Result<Stream, AttemptError> {
+        let (clock, options, required_protocol) = (&worker.clock, self.options, self.required_protocol);
+        let first = Rc::clone(&picked.in_flight.0);
+        let mut primary = pin!(connect(clock, timer, until, &first, options, required_protocol));
+        if let Either::Left((result, _)) = select(&mut primary, pin!(sleep(ATTEMPT_DELAY))).await {
+            return result;
         }
-        let Some(rival) = self.rival(worker, chosen.index) else { return ahead.await };
-        let rival = self.chosen(rival);
-        let second = Rc::clone(&rival.in_flight.0);
-        let behind = pin!(connect(clock, timer, until, &second, options, needs));
-        match select(ahead, behind).await {
+        let Some(fallback) = self.pick_other_family(worker, picked.index) else { return primary.await };
+        let fallback = self.start_attempt(fallback);
+        let second = Rc::clone(&fallback.in_flight.0);
+        let secondary = pin!(connect(clock, timer, until, &second, options, required_protocol));
+        match select(primary, secondary).await {
             Either::Left((Ok(stream), _)) => {
-                first.cells.connects_lost.one();
+                first.app_metrics.connects_lost.inc();
                 Ok(stream)
             }
-            Either::Left((Err(Failure::Expired(Expired::Cut)), _)) => Err(Failure::Expired(Expired::Cut)),
-            Either::Left((Err(_), behind)) => {
-                self.give_up(worker, std::mem::replace(chosen, rival));
-                behind.await
+            Either::Left((Err(AttemptError::Expired(Expiry::Aborted)), _)) => {
+                Err(AttemptError::Expired(Expiry::Aborted))
+            }
+            Either::Left((Err(_), secondary)) => {
+                self.mark_failed(worker, std::mem::replace(picked, fallback));
+                secondary.await
             }
             Either::Right((Ok(stream), _)) => {
-                first.cells.connects_lost.one();
-                first.overtaken_until(clock.after(REMEMBERED));
-                self.give_up(worker, std::mem::replace(chosen, rival));
+                first.app_metrics.connects_lost.inc();
+                first.mark_slow_until(clock.after(FAMILY_PREFERENCE_TTL));
+                self.mark_failed(worker, std::mem::replace(picked, fallback));
                 Ok(stream)
             }
-            Either::Right((Err(_), ahead)) => {
-                self.give_up(worker, rival);
-                ahead.await
+            Either::Right((Err(_), primary)) => {
+                self.mark_failed(worker, fallback);
+                primary.await
             }
         }
     }
 
-    fn give_up(&mut self, worker: &Worker, failed: Chosen) {
+    fn mark_failed(&mut self, worker: &Worker, failed: PickedEndpoint) {
         self.report(worker, &failed, Outcome::Failed);
         self.tried.push(failed.index);
     }
 
     /// Picks an address of the other family of the same host that was not tried.
-    fn rival(&self, worker: &Worker, of: u32) -> Option<Picked> {
+    fn pick_other_family(&self, worker: &Worker, original: u32) -> Option<IndexAndPermit> {
         let set = &self.view.set;
-        let of = &set.endpoints[of as usize];
+        let original = &set.endpoints[original as usize];
         let family = |endpoint: &Endpoint| endpoint.address.inet().map(|address| address.is_ipv6());
-        let is_rival = |index: &u32| {
-            let one = &set.endpoints[*index as usize];
-            one.dual_stack.is_some()
-                && (one.dual_stack, &one.target) == (of.dual_stack, &of.target)
-                && family(one) != family(of)
-                && !one.is_on_trial
+        let is_other_family = |index: &u32| {
+            let candidate = &set.endpoints[*index as usize];
+            candidate.dual_stack.is_some()
+                && (candidate.dual_stack, &candidate.target) == (original.dual_stack, &original.target)
+                && family(candidate) != family(original)
+                && !candidate.is_half_open
                 && !self.tried.contains(index)
         };
-        let rivals = || set.available.iter().chain(&set.reserve).copied().filter(is_rival);
-        let index = rivals().nth(scale_to(worker.random(), rivals().count()))?;
-        Some((index, self.pool.berth(&self.view, index).ok()?))
+        let alternatives = || set.available.iter().chain(&set.reserve).copied().filter(is_other_family);
+        let index = alternatives().nth(scale_to(worker.random(), alternatives().count()))?;
+        Some((index, self.pool.acquire_permit(&self.view, index).ok()?))
     }
 
     /// Marks an endpoint as tried and chooses another one.
-    fn instead_of(&mut self, worker: &Worker, failed: &Chosen) -> Option<Chosen> {
+    fn pick_replacement(&mut self, worker: &Worker, failed: &PickedEndpoint) -> Option<PickedEndpoint> {
         self.tried.push(failed.index);
         if self.view.set.endpoints[failed.index as usize].dual_stack.is_some()
-            && let Some(rival) = self.rival(worker, failed.index)
+            && let Some(fallback) = self.pick_other_family(worker, failed.index)
         {
-            return Some(self.chosen(rival));
+            return Some(self.start_attempt(fallback));
         }
         // The request may go ahead of those that wait, because it has waited for its turn already.
-        self.choose_ahead(worker).ok()
+        self.pick_bypassing_queue(worker).ok()
     }
 
     /// Returns the time by which the next endpoint must be reached. An endpoint that does not answer at all must leave
     /// time for the others, so it gets half of what is left while there is another one.
-    fn share_of_time(&self, now: u64, together: usize) -> u64 {
+    fn attempt_deadline(&self, now: u64, concurrent: usize) -> u64 {
         let all = self.view.set.available.len() + self.view.set.reserve.len();
-        let others = all.saturating_sub(self.tried.len() + together);
+        let others = all.saturating_sub(self.tried.len() + concurrent);
         if others == 0 || self.deadline == crate::worker::clock::NEVER {
             return self.deadline;
         }
@@ -566,20 +591,20 @@ impl<'a> Attempts<'a> {
 }
 
 /// Opens a connection in advance. `None`: that failed, which is counted.
-pub(crate) async fn open_ahead(
+pub(crate) async fn preconnect(
     clock: &Clock,
     timer: &Timer,
     until: u64,
     endpoint: &LocalEndpoint,
 ) -> Option<Stream> {
-    connect(clock, timer, until, endpoint, Options::Now, UpstreamProtocol::Auto).await.ok()
+    connect(clock, timer, until, endpoint, SocketOptionTiming::Now, UpstreamProtocol::Auto).await.ok()
 }
 
-enum Failure {
+enum AttemptError {
     /// Nothing listens at the address.
     Refused,
     Failed,
-    Expired(Expired),
+    Expired(Expiry),
 }
 
 async fn connect(
@@ -587,89 +612,104 @@ async fn connect(
     timer: &Timer,
     until: u64,
     endpoint: &LocalEndpoint,
-    options: Options,
-    needs: UpstreamProtocol,
-) -> Result<Stream, Failure> {
-    let cells = &endpoint.cells;
+    options: SocketOptionTiming,
+    required_protocol: UpstreamProtocol,
+) -> Result<Stream, AttemptError> {
+    let metrics = &endpoint.app_metrics;
     let start = Instant::now();
-    let is_framed = needs == UpstreamProtocol::Http1 && endpoint.is_framed(clock.now());
-    let needs = if is_framed { UpstreamProtocol::Auto } else { endpoint.negotiates(needs, clock.now()) };
+    let is_h2_forced = required_protocol == UpstreamProtocol::Http1 && endpoint.is_h2_forced(clock.now());
+    let required_protocol = if is_h2_forced {
+        UpstreamProtocol::Auto
+    } else {
+        endpoint.alpn_protocol(required_protocol, clock.now())
+    };
     let dialed = async {
-        match dial(endpoint, options, needs).await {
-            Err(error) if is_version_refused(needs, &error) && endpoint.refuses_http1(clock.now()) => {
+        match dial(endpoint, options, required_protocol).await {
+            Err(error)
+                if is_http1_alpn_rejected(required_protocol, &error)
+                    && endpoint.try_force_h2(clock.now()) =>
+            {
                 Box::pin(dial(endpoint, options, UpstreamProtocol::Auto)).await
             }
             dialed => dialed,
         }
     };
-    match clock.within(timer, until, dialed).await {
+    match clock.timeout_at(timer, until, dialed).await {
         Ok(Ok(stream)) => {
-            cells.connects_ok.one();
-            cells.connect_duration.record(start.elapsed());
+            metrics.connects_ok.inc();
+            metrics.connect_duration.record(start.elapsed());
             Ok(stream)
         }
         Ok(Err(error)) => {
-            cells.connects_failed.one();
+            metrics.connects_failed.inc();
             tracing::debug!(endpoint = %endpoint.address, %error, "connect failed");
             // A socket file does not exist while its program starts.
             let is_refused =
                 matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);
-            Err(if is_refused { Failure::Refused } else { Failure::Failed })
+            Err(if is_refused { AttemptError::Refused } else { AttemptError::Failed })
         }
         Err(expired) => {
-            cells.connects_timeout.one();
-            Err(Failure::Expired(expired))
+            metrics.connects_timeout.inc();
+            Err(AttemptError::Expired(expired))
         }
     }
 }
 
 /// Whether the endpoint has refused HTTP/1.1, which is asked for where the connection is to change its protocol.
-fn is_version_refused(needs: UpstreamProtocol, error: &io::Error) -> bool {
+fn is_http1_alpn_rejected(required_protocol: UpstreamProtocol, error: &io::Error) -> bool {
     const REFUSED: rustls::Error =
         rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol);
-    let why = error.get_ref().and_then(|why| why.downcast_ref::<rustls::Error>());
-    needs == UpstreamProtocol::Http1 && why == Some(&REFUSED)
+    let tls_error = error.get_ref().and_then(|tls_error| tls_error.downcast_ref::<rustls::Error>());
+    required_protocol == UpstreamProtocol::Http1 && tls_error == Some(&REFUSED)
 }
 
-async fn dial(endpoint: &LocalEndpoint, options: Options, needs: UpstreamProtocol) -> io::Result<Stream> {
+async fn dial(
+    endpoint: &LocalEndpoint,
+    options: SocketOptionTiming,
+    required_protocol: UpstreamProtocol,
+) -> io::Result<Stream> {
     let stream = match &endpoint.address {
         Address::Inet(address) => dial_tcp(*address, endpoint, options).await?,
-        Address::Unix(path) => Box::pin(dial_file(path)).await?,
+        Address::Unix(path) => Box::pin(dial_unix(path)).await?,
     };
     let Some(transport) = &endpoint.settings.transport else { return Ok(Stream::Plain(stream)) };
     let tls = transport.tls(&endpoint.target).map_err(io::Error::other)?;
     let Some((mut config, name)) = tls else { return Ok(Stream::Plain(stream)) };
-    if needs == UpstreamProtocol::Http1 && config.alpn_protocols != [HTTP1] {
-        Arc::make_mut(&mut config).alpn_protocols = vec![HTTP1.to_vec()];
+    if required_protocol == UpstreamProtocol::Http1 && config.alpn_protocols != [ALPN_HTTP1] {
+        Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_HTTP1.to_vec()];
     }
     // The handshake is boxed, because it is large and most connections have none.
     let stream = Box::pin(TlsConnector::from(config).connect(name, stream)).await;
     let stream = stream.inspect_err(|error| {
-        if !is_version_refused(needs, error) {
-            transport.tell(&endpoint.target, error);
+        if !is_http1_alpn_rejected(required_protocol, error) {
+            transport.log_handshake_failure(&endpoint.target, error);
         }
     })?;
     Ok(Stream::Tls(Box::new(stream.into())))
 }
 
-async fn dial_tcp(address: SocketAddr, endpoint: &LocalEndpoint, options: Options) -> io::Result<TcpStream> {
+async fn dial_tcp(
+    address: SocketAddr,
+    endpoint: &LocalEndpoint,
+    options: SocketOptionTiming,
+) -> io::Result<TcpStream> {
     let socket = open(Domain::for_address(address), Some(Protocol::TCP))?;
     crate::Mark::Proxied.set(&socket);
-    if options == Options::Now {
+    if options == SocketOptionTiming::Now {
         socket.set_tcp_nodelay(true)?;
         #[cfg(target_os = "linux")]
-        socket.set_tcp_user_timeout(Some(SILENCE_MAX))?;
+        socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
         if let Some(keepalive) = &endpoint.keepalive() {
             socket.set_tcp_keepalive(keepalive)?;
         }
     }
-    let begun = socket.connect(&address.into());
-    if let Err(error) = begun
+    let result = socket.connect(&address.into());
+    if let Err(error) = result
         && error.raw_os_error() != Some(libc::EINPROGRESS)
     {
         return Err(error);
     }
-    refuse_itself(&socket, address)?;
+    reject_self_connect(&socket, address)?;
     let stream = TcpStream::from_std(socket.into())?;
     let ready = stream.ready(Interest::WRITABLE | Interest::ERROR).await?;
     // A socket that has failed is writable as well, but then always has an error, too. Without that there is no need to
@@ -683,10 +723,10 @@ async fn dial_tcp(address: SocketAddr, endpoint: &LocalEndpoint, options: Option
 }
 
 /// Removes the limit on how long the other side may acknowledge nothing, for data whose end only the two sides know.
-pub(crate) fn be_patient(stream: &TcpStream) {
+pub(crate) fn disable_user_timeout(stream: &TcpStream) {
     // This fails for socket files, which have no such limit.
     #[cfg(target_os = "linux")]
-    let _without = SockRef::from(stream).set_tcp_user_timeout(None);
+    let _result = SockRef::from(stream).set_tcp_user_timeout(None);
     #[cfg(not(target_os = "linux"))]
     let _ = stream;
 }
@@ -697,13 +737,13 @@ pub(crate) fn be_patient(stream: &TcpStream) {
 ///
 /// The socket is kept in a `TcpStream` as well. Apart from addresses and options, which are never asked of it,
 /// everything done with one is recv(2), send(2), shutdown(2), splice(2) and epoll(7), which are the same for both.
-pub(crate) async fn dial_file(path: &Path) -> io::Result<TcpStream> {
+pub(crate) async fn dial_unix(path: &Path) -> io::Result<TcpStream> {
     let address = SockAddr::unix(path)?;
     loop {
         let socket = open(Domain::UNIX, None)?;
         match socket.connect(&address) {
             Ok(()) => return TcpStream::from_std(socket.into()),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(FULL_PAUSE).await,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_FULL_DELAY).await,
             Err(error) => return Err(error),
         }
     }
@@ -730,25 +770,25 @@ mod tests {
     use super::*;
     use crate::{
         config::PoolConfig,
-        metrics::{Registry, TargetCells},
-        upstream::pool::Settings,
+        metrics::{Registry, TargetMetrics},
+        upstream::conn_pool::EndpointSettings,
     };
 
     #[tokio::test]
-    async fn a_host_that_is_gone_is_given_up_and_a_tunnel_waits_for_as_long_as_it_takes() {
+    async fn tcp_user_timeout_is_set_on_connect_and_disabled_for_tunnels() {
         let (registry, app) = (Registry::default(), Arc::from("app"));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let endpoint = LocalEndpoint::new(
             address.into(),
-            Settings::of(&PoolConfig::default(), None),
-            registry.add(AppCells::new(&app, metrics::Counter::noop())),
-            registry.add(TargetCells::new(&app, &Arc::from("a"))),
+            EndpointSettings::new(&PoolConfig::default(), None),
+            registry.add(AppMetrics::new(&app, metrics::Counter::noop())),
+            registry.add(TargetMetrics::new(&app, &Arc::from("a"))),
             "a:1".into(),
         );
-        let stream = dial_tcp(address, &endpoint, Options::Now).await.unwrap();
-        assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(SILENCE_MAX));
-        be_patient(&stream);
+        let stream = dial_tcp(address, &endpoint, SocketOptionTiming::Now).await.unwrap();
+        assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
+        disable_user_timeout(&stream);
         assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), None);
     }
 }

@@ -17,38 +17,38 @@ const FAILURE_MICROS_MAX: f64 = 60e6;
 pub(crate) struct Latency {
     /// Average in microseconds; 0 before the first answer.
     micros: f64,
-    at_millis: u64,
+    updated_at_millis: u64,
 }
 
 impl Latency {
     /// Adds an answer or a failure that took this long.
-    pub(crate) fn observe(&mut self, now_millis: u64, took_micros: f64, is_failure: bool) {
-        let expected = self.micros * self.kept(now_millis);
+    pub(crate) fn observe(&mut self, now_millis: u64, elapsed_micros: f64, is_failure: bool) {
+        let expected = self.micros * self.decay_factor(now_millis);
         let sample = match is_failure {
-            true => took_micros.max((2.0 * expected).clamp(FAILURE_MICROS, FAILURE_MICROS_MAX)),
-            false => took_micros,
+            true => elapsed_micros.max((2.0 * expected).clamp(FAILURE_MICROS, FAILURE_MICROS_MAX)),
+            false => elapsed_micros,
         };
         self.micros = if sample >= expected {
             sample
         } else {
-            let kept = self.kept(now_millis);
-            self.micros * kept + sample * (1.0 - kept)
+            let decay = self.decay_factor(now_millis);
+            self.micros * decay + sample * (1.0 - decay)
         };
         // The average must not become 0 again, which would mean "not known".
         self.micros = self.micros.max(1.0);
-        self.at_millis = now_millis;
+        self.updated_at_millis = now_millis;
     }
 
     /// Returns the expected response time. An old peak fades even if nothing is asked, so that the endpoint gets its
     /// next chance.
     pub(crate) fn expected_micros(&self, now_millis: u64) -> Option<f64> {
-        (self.micros > 0.0).then(|| self.micros * self.kept(now_millis))
+        (self.micros > 0.0).then(|| self.micros * self.decay_factor(now_millis))
     }
 
     /// Returns the share of the old average that still counts.
-    fn kept(&self, now_millis: u64) -> f64 {
+    fn decay_factor(&self, now_millis: u64) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "an age is far below 2^52 ms")]
-        let age = now_millis.saturating_sub(self.at_millis) as f64;
+        let age = now_millis.saturating_sub(self.updated_at_millis) as f64;
         if age == 0.0 { 1.0 } else { (-age / DECAY_MILLIS).exp() }
     }
 }
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peak_counts_at_once_and_fades_slowly() {
+    fn a_peak_applies_immediately_and_decays_slowly() {
         check(&[(0, 500.0, false)], 500.0);
         check(&[(0, 500.0, false), (1, 90_000.0, false)], 90_000.0);
         check(&[(0, 100_000.0, false), (0, 500.0, false)], 100_000.0);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_slow_however_fast_it_comes() {
+    fn a_fast_failure_counts_as_a_slow_response() {
         check(&[(0, 100.0, true)], 1e6);
         check(&[(0, 100.0, false), (1, 100.0, true)], 1e6);
         // With answers of three seconds, a failure counts as six.
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peak_is_forgotten_while_nobody_asks() {
+    fn a_peak_decays_without_new_requests() {
         let mut latency = Latency::default();
         assert_eq!(latency.expected_micros(5), None);
         latency.observe(0, 100_000.0, false);

@@ -11,7 +11,7 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Largest answer to accept, in bytes; an honest one has seven.
-const ANSWER_BYTES_MAX: usize = 4 << 10;
+const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// Size of the prefix of each message, in bytes: a flag for compression, and the length in four bytes.
 const PREFIX_BYTES: usize = 5;
 /// The gRPC status `NOT_FOUND`: the server knows no service of that name.
@@ -36,32 +36,36 @@ pub async fn grpc_health<S>(stream: S, authority: &str, service: &str) -> Result
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (sender, connection) = client::handshake(stream).await.map_err(|err| reason(&err))?;
+    let (sender, connection) = client::handshake(stream).await.map_err(|err| describe_error(&err))?;
     let mut connection = pin!(connection);
-    let mut answer = pin!(ask(sender, authority, service));
+    let mut response = pin!(send_check(sender, authority, service));
     // The connection makes progress only while it is polled. If it ends first, the next poll of the answer notices
     // that.
     tokio::select! {
-        answer = &mut answer => answer,
-        _ended = &mut connection => answer.await,
+        response = &mut response => response,
+        _ended = &mut connection => response.await,
     }
 }
 
-async fn ask(sender: client::SendRequest<Bytes>, authority: &str, service: &str) -> Result<(), String> {
+async fn send_check(
+    sender: client::SendRequest<Bytes>,
+    authority: &str,
+    service: &str,
+) -> Result<(), String> {
     let request = Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "flotilla-check")
         .body(())
         .map_err(|err| format!("cannot ask for the health of `{authority}`: {err}"))?;
-    let mut sender = sender.ready().await.map_err(|err| reason(&err))?;
-    let (response, mut send) = sender.send_request(request, false).map_err(|err| reason(&err))?;
-    send.send_data(message(service), true).map_err(|err| reason(&err))?;
-    let response = response.await.map_err(|err| reason(&err))?;
-    verdict(response).await
+    let mut sender = sender.ready().await.map_err(|err| describe_error(&err))?;
+    let (response, mut send) = sender.send_request(request, false).map_err(|err| describe_error(&err))?;
+    send.send_data(encode_request(service), true).map_err(|err| describe_error(&err))?;
+    let response = response.await.map_err(|err| describe_error(&err))?;
+    check_response(response).await
 }
 
-fn message(service: &str) -> Bytes {
+fn encode_request(service: &str) -> Bytes {
     let request = HealthCheckRequest { service: service.to_owned() };
     let length = request.encoded_len();
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
@@ -71,25 +75,25 @@ fn message(service: &str) -> Bytes {
     bytes.freeze()
 }
 
-async fn verdict(response: Response<RecvStream>) -> Result<(), String> {
+async fn check_response(response: Response<RecvStream>) -> Result<(), String> {
     let (head, mut body) = response.into_parts();
     if head.status != 200 {
         return Err(format!("HTTP {}, and not a gRPC server", head.status.as_u16()));
     }
     // An answer without a message has its gRPC status in the header fields.
-    status(&head.headers)?;
+    check_grpc_status(&head.headers)?;
     let mut message = BytesMut::new();
     while let Some(data) = poll_fn(|cx| body.poll_data(cx)).await {
-        let data = data.map_err(|err| reason(&err))?;
-        if message.len() + data.len() > ANSWER_BYTES_MAX {
+        let data = data.map_err(|err| describe_error(&err))?;
+        if message.len() + data.len() > RESPONSE_BYTES_MAX {
             return Err("the answer is too long for one about health".to_owned());
         }
         // This fails only if the stream has ended.
         let _ended = body.flow_control().release_capacity(data.len());
         message.extend_from_slice(&data);
     }
-    if let Some(trailers) = poll_fn(|cx| body.poll_trailers(cx)).await.map_err(|err| reason(&err))? {
-        status(&trailers)?;
+    if let Some(trailers) = poll_fn(|cx| body.poll_trailers(cx)).await.map_err(|err| describe_error(&err))? {
+        check_grpc_status(&trailers)?;
     }
     let message = message.get(PREFIX_BYTES..).ok_or("the answer has no message")?;
     match HealthCheckResponse::decode(message).map_err(|_| "the answer is not about health")?.status {
@@ -102,18 +106,20 @@ async fn verdict(response: Response<RecvStream>) -> Result<(), String> {
 }
 
 /// Reads the gRPC status from `grpc-status`, if the field is there.
-fn status(headers: &HeaderMap) -> Result<(), String> {
-    let field = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let told = field("grpc-message").map(|text| format!(": {text}")).unwrap_or_default();
-    match field("grpc-status") {
+fn check_grpc_status(headers: &HeaderMap) -> Result<(), String> {
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let detail = header("grpc-message").map(|text| format!(": {text}")).unwrap_or_default();
+    match header("grpc-status") {
         None | Some("0") => Ok(()),
-        Some(NOT_FOUND) => Err(format!("the gRPC server does not know the service{told}")),
-        Some(UNIMPLEMENTED) => Err(format!("the gRPC server does not tell its health (Unimplemented){told}")),
-        Some(code) => Err(format!("gRPC status {code}{told}")),
+        Some(NOT_FOUND) => Err(format!("the gRPC server does not know the service{detail}")),
+        Some(UNIMPLEMENTED) => {
+            Err(format!("the gRPC server does not tell its health (Unimplemented){detail}"))
+        }
+        Some(code) => Err(format!("gRPC status {code}{detail}")),
     }
 }
 
-fn reason(err: &h2::Error) -> String {
+fn describe_error(err: &h2::Error) -> String {
     match err.get_io() {
         Some(_) if err.is_io() => "closed without an answer".to_owned(),
         _ => format!("the answer is not gRPC: {err}"),
@@ -127,25 +133,25 @@ mod tests {
     use super::*;
 
     /// Answer of the test server: a health status, a gRPC status, or only an HTTP status.
-    enum Says {
+    enum MockResponse {
         Health(i32),
         /// A gRPC status without a message.
         Grpc(&'static str),
         Http(u16),
     }
 
-    async fn serve(io: tokio::io::DuplexStream, says: Says) -> (String, Vec<u8>) {
+    async fn serve(io: tokio::io::DuplexStream, mock: MockResponse) -> (String, Vec<u8>) {
         let mut connection = h2::server::handshake(io).await.unwrap();
         let (request, mut respond) = connection.accept().await.unwrap().unwrap();
         let path = request.uri().to_string();
         let mut body = request.into_body();
-        let asked = async {
-            let mut asked = Vec::new();
+        let request_body = async {
+            let mut request_body = Vec::new();
             while let Some(data) = body.data().await {
-                asked.extend_from_slice(&data.unwrap());
+                request_body.extend_from_slice(&data.unwrap());
             }
-            match says {
-                Says::Health(status) => {
+            match mock {
+                MockResponse::Health(status) => {
                     let mut send = respond.send_response(Response::new(()), false).unwrap();
                     let message = HealthCheckResponse { status }.encode_to_vec();
                     let mut frame = vec![0, 0, 0, 0, u8::try_from(message.len()).unwrap()];
@@ -155,49 +161,50 @@ mod tests {
                     trailers.insert("grpc-status", "0".parse().unwrap());
                     send.send_trailers(trailers).unwrap();
                 }
-                Says::Grpc(status) => {
+                MockResponse::Grpc(status) => {
                     let response = Response::builder().header("grpc-status", status).body(()).unwrap();
                     respond.send_response(response, true).unwrap();
                 }
-                Says::Http(status) => {
+                MockResponse::Http(status) => {
                     let response = Response::builder().status(status).body(()).unwrap();
                     respond.send_response(response, true).unwrap();
                 }
             }
-            asked
+            request_body
         };
-        tokio::pin!(asked);
-        let asked = loop {
+        tokio::pin!(request_body);
+        let request_body = loop {
             tokio::select! {
-                asked = &mut asked => break asked,
+                request_body = &mut request_body => break request_body,
                 _ = connection.accept() => {}
             }
         };
         connection.graceful_shutdown();
         // An error is the end of the connection as well; it would be returned again and again.
         while matches!(connection.accept().await, Some(Ok(_))) {}
-        (path, asked)
+        (path, request_body)
     }
 
-    async fn check(service: &str, says: Says, expected: Result<(), &str>) {
+    async fn check(service: &str, mock: MockResponse, expected: Result<(), &str>) {
         let (client, server) = duplex(64 << 10);
-        let (verdict, (path, asked)) =
-            tokio::join!(grpc_health(client, "web.test:80", service), serve(server, says));
-        assert_eq!(verdict, expected.map_err(str::to_owned));
+        let (result, (path, request_body)) =
+            tokio::join!(grpc_health(client, "web.test:80", service), serve(server, mock));
+        assert_eq!(result, expected.map_err(str::to_owned));
         assert_eq!(path, "http://web.test:80/grpc.health.v1.Health/Check");
-        assert_eq!(HealthCheckRequest::decode(&asked[PREFIX_BYTES..]).unwrap().service, service);
+        assert_eq!(HealthCheckRequest::decode(&request_body[PREFIX_BYTES..]).unwrap().service, service);
     }
 
     #[tokio::test]
-    async fn a_server_that_serves_passes_and_every_other_is_named() {
-        check("", Says::Health(1), Ok(())).await;
-        check("shop.Cart", Says::Health(1), Ok(())).await;
-        check("", Says::Health(0), Err("gRPC health is UNKNOWN, expected SERVING")).await;
-        check("", Says::Health(2), Err("gRPC health is NOT_SERVING, expected SERVING")).await;
-        check("x", Says::Health(3), Err("gRPC health is SERVICE_UNKNOWN, expected SERVING")).await;
-        check("x", Says::Grpc("5"), Err("the gRPC server does not know the service")).await;
-        check("", Says::Grpc("12"), Err("the gRPC server does not tell its health (Unimplemented)")).await;
-        check("", Says::Grpc("14"), Err("gRPC status 14")).await;
-        check("", Says::Http(404), Err("HTTP 404, and not a gRPC server")).await;
+    async fn a_serving_server_passes_and_other_responses_give_specific_errors() {
+        check("", MockResponse::Health(1), Ok(())).await;
+        check("shop.Cart", MockResponse::Health(1), Ok(())).await;
+        check("", MockResponse::Health(0), Err("gRPC health is UNKNOWN, expected SERVING")).await;
+        check("", MockResponse::Health(2), Err("gRPC health is NOT_SERVING, expected SERVING")).await;
+        check("x", MockResponse::Health(3), Err("gRPC health is SERVICE_UNKNOWN, expected SERVING")).await;
+        check("x", MockResponse::Grpc("5"), Err("the gRPC server does not know the service")).await;
+        check("", MockResponse::Grpc("12"), Err("the gRPC server does not tell its health (Unimplemented)"))
+            .await;
+        check("", MockResponse::Grpc("14"), Err("gRPC status 14")).await;
+        check("", MockResponse::Http(404), Err("HTTP 404, and not a gRPC server")).await;
     }
 }

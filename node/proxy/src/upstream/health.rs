@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::wheel::scale;
+use super::weighted_index::scale;
 
 /// Results of the checks of one endpoint so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub(super) struct Health {
     /// Whether the endpoint is available; `None` until the first result.
     available: Option<bool>,
     /// Number of results in a row that contradict `available`.
-    against: u32,
+    opposite_streak: u32,
     last_error: Option<String>,
 }
 
@@ -23,8 +23,8 @@ impl Health {
     }
 
     /// Returns the state of an endpoint that is never used, and not checked either.
-    pub(super) fn refused(why: &str) -> Self {
-        Self { available: Some(false), last_error: Some(why.to_owned()), ..Self::default() }
+    pub(super) fn excluded(reason: &str) -> Self {
+        Self { available: Some(false), last_error: Some(reason.to_owned()), ..Self::default() }
     }
 
     pub(super) fn available(&self) -> Option<bool> {
@@ -43,14 +43,14 @@ impl Health {
         let before = (self.available, self.last_error.take());
         let passed = result.is_ok();
         self.last_error = result.err();
-        self.against = if self.available == Some(passed) { 0 } else { self.against + 1 };
+        self.opposite_streak = if self.available == Some(passed) { 0 } else { self.opposite_streak + 1 };
         let needed = match (self.available, passed) {
             (None, _) => 1,
             (Some(_), true) => rise,
             (Some(_), false) => fall,
         };
-        if self.against >= needed.max(1) {
-            (self.available, self.against) = (Some(passed), 0);
+        if self.opposite_streak >= needed.max(1) {
+            (self.available, self.opposite_streak) = (Some(passed), 0);
         }
         before.0 != self.available || before.1 != self.last_error
     }
@@ -61,7 +61,7 @@ impl Health {
 /// All endpoints are checked at once when they appear, and when a node starts, all of them appear at once. So the first
 /// pause is a random part of the interval, which spreads the checks over it. After that, ±10 % keep them from coming
 /// together again, within a node and between nodes.
-pub(super) fn pause(interval: Duration, is_first: bool, random: u64) -> Duration {
+pub(super) fn next_check_delay(interval: Duration, is_first: bool, random: u64) -> Duration {
     let percent = if is_first { 10 + scale(random, 91) } else { 90 + scale(random, 21) };
     let percent = u32::try_from(percent).expect("at most 110");
     interval * percent / 100
@@ -76,31 +76,31 @@ mod tests {
     #[track_caller]
     fn check(results: &str, states: &str) {
         let mut health = Health::default();
-        let seen: String = results
+        let actual: String = results
             .chars()
             .map(|result| {
                 health.record(if result == '+' { Ok(()) } else { Err("down".to_owned()) }, 2, 3);
                 if health.available() == Some(true) { 'U' } else { 'D' }
             })
             .collect();
-        assert_eq!(seen, states, "after {results}");
+        assert_eq!(actual, states, "after {results}");
     }
 
     #[test]
-    fn the_first_result_counts_alone() {
+    fn the_first_result_sets_the_state() {
         check("+", "U");
         check("-", "D");
     }
 
     #[test]
-    fn an_endpoint_leaves_after_fall_failures_in_a_row() {
+    fn an_endpoint_is_marked_down_after_fall_consecutive_failures() {
         check("+--", "UUU");
         check("+---", "UUUD");
         check("+--+--+---", "UUUUUUUUUD");
     }
 
     #[test]
-    fn an_endpoint_returns_after_rise_passes_in_a_row() {
+    fn an_endpoint_is_marked_up_after_rise_consecutive_passes() {
         check("-+", "DD");
         check("-++", "DDU");
         check("-+-+-++", "DDDDDDU");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_nobody_checks_is_available() {
+    fn an_endpoint_without_health_checks_is_available() {
         assert_eq!(Health::unchecked().available(), Some(true));
         assert_eq!(Health::default().available(), None);
     }
@@ -143,15 +143,15 @@ mod tests {
     #[test]
     fn checks_keep_their_interval_within_ten_percent() {
         let interval = Duration::from_secs(5);
-        assert_eq!(pause(interval, false, 0), Duration::from_millis(4500));
-        assert_eq!(pause(interval, false, u64::MAX), Duration::from_millis(5500));
-        assert_eq!(pause(interval, false, u64::MAX / 2), Duration::from_secs(5));
+        assert_eq!(next_check_delay(interval, false, 0), Duration::from_millis(4500));
+        assert_eq!(next_check_delay(interval, false, u64::MAX), Duration::from_millis(5500));
+        assert_eq!(next_check_delay(interval, false, u64::MAX / 2), Duration::from_secs(5));
     }
 
     #[test]
-    fn the_first_pause_spreads_endpoints_over_the_whole_interval() {
+    fn the_first_delay_spreads_endpoints_over_the_whole_interval() {
         let interval = Duration::from_secs(5);
-        assert_eq!(pause(interval, true, 0), Duration::from_millis(500));
-        assert_eq!(pause(interval, true, u64::MAX), Duration::from_secs(5));
+        assert_eq!(next_check_delay(interval, true, 0), Duration::from_millis(500));
+        assert_eq!(next_check_delay(interval, true, u64::MAX), Duration::from_secs(5));
     }
 }

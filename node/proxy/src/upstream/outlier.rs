@@ -13,12 +13,12 @@ const EJECTION_MAX: Duration = Duration::from_secs(300);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ejection {
     until: Option<Instant>,
-    times: u32,
-    back_since: Option<Instant>,
+    count: u32,
+    restored_at: Option<Instant>,
 }
 
 impl Ejection {
-    pub(super) fn is_out(&self) -> bool {
+    pub(super) fn is_ejected(&self) -> bool {
         self.until.is_some()
     }
 
@@ -28,29 +28,29 @@ impl Ejection {
 
     /// Ejects the endpoint, each time in a row for longer. Good service is rewarded: for each time that the endpoint
     /// has served for as long as the shortest ejection, one step is taken back.
-    pub(super) fn begin(&mut self, config: &OutlierConfig, now: Instant) {
-        let served = self.back_since.map_or(Duration::ZERO, |since| now - since);
-        let forgiven = served.as_millis() / config.ejection.as_millis().max(1);
-        let before = self.times.saturating_sub(u32::try_from(forgiven).unwrap_or(u32::MAX));
-        self.times = before.saturating_add(1);
+    pub(super) fn eject(&mut self, config: &OutlierConfig, now: Instant) {
+        let served = self.restored_at.map_or(Duration::ZERO, |since| now - since);
+        let decay = served.as_millis() / config.ejection.as_millis().max(1);
+        let before = self.count.saturating_sub(u32::try_from(decay).unwrap_or(u32::MAX));
+        self.count = before.saturating_add(1);
         let longest = EJECTION_MAX.max(config.ejection);
-        self.until = Some(now + config.ejection.saturating_mul(self.times).min(longest));
+        self.until = Some(now + config.ejection.saturating_mul(self.count).min(longest));
     }
 
     /// Ends the ejection if its time is over. Returns whether the endpoint has just come back.
-    pub(super) fn end(&mut self, now: Instant) -> bool {
-        let is_over = self.until.is_some_and(|until| until <= now);
-        if is_over {
+    pub(super) fn restore_if_expired(&mut self, now: Instant) -> bool {
+        let is_expired = self.until.is_some_and(|until| until <= now);
+        if is_expired {
             self.until = None;
-            self.back_since = Some(now);
+            self.restored_at = Some(now);
         }
-        is_over
+        is_expired
     }
 }
 
 /// Whether one more of `all` endpoints may be ejected: never more than the configured share, and never the last one.
-pub(super) fn may_eject(out: usize, all: usize, config: &OutlierConfig) -> bool {
-    out + 1 < all && (out + 1) * 100 <= all * config.max_ejected as usize
+pub(super) fn may_eject(ejected: usize, total: usize, config: &OutlierConfig) -> bool {
+    ejected + 1 < total && (ejected + 1) * 100 <= total * config.max_ejected as usize
 }
 
 #[cfg(test)]
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_time_in_a_row_is_longer_up_to_a_bound_and_good_service_is_rewarded() {
+    fn ejection_time_grows_up_to_a_limit_and_decays_while_the_endpoint_is_healthy() {
         let config = OutlierConfig { ejection: Duration::from_secs(30), ..OutlierConfig::default() };
         let start = Instant::now();
         let mut ejection = Ejection::default();
@@ -66,23 +66,25 @@ mod tests {
         // Seconds that the endpoint serves before it fails again, and seconds that it is then ejected for.
         for (served, out) in [(0, 30), (1, 60), (29, 90), (30, 90), (65, 60), (1, 90), (1000, 30)] {
             now += Duration::from_secs(served);
-            ejection.begin(&config, now);
+            ejection.eject(&config, now);
             assert_eq!(ejection.until(), Some(now + Duration::from_secs(out)), "after {served} s");
-            assert!(!ejection.end(now + Duration::from_secs(out - 1)) && ejection.is_out());
+            assert!(
+                !ejection.restore_if_expired(now + Duration::from_secs(out - 1)) && ejection.is_ejected()
+            );
             now += Duration::from_secs(out);
-            assert!(ejection.end(now) && !ejection.is_out());
+            assert!(ejection.restore_if_expired(now) && !ejection.is_ejected());
         }
         for _ in 0..20 {
-            ejection.begin(&config, now);
+            ejection.eject(&config, now);
             now = ejection.until().unwrap();
-            ejection.end(now);
+            ejection.restore_if_expired(now);
         }
-        ejection.begin(&config, now);
+        ejection.eject(&config, now);
         assert_eq!(ejection.until(), Some(now + Duration::from_secs(300)));
     }
 
     #[test]
-    fn no_more_than_the_share_are_out_and_never_all() {
+    fn at_most_max_ejected_percent_are_ejected_and_never_all() {
         for (max_ejected, all, expected) in [
             (50, 1, 0),
             (50, 2, 1),

@@ -1,7 +1,7 @@
 //! Resolves names to addresses, and decides how long an answer is used.
 //!
 //! One task looks after each distinct name, however many apps use it. It asks again before the answer expires, keeps
-//! the last good answer while the name cannot be resolved, and ends when nothing uses the name any more. [`Memory`],
+//! the last good answer while the name cannot be resolved, and ends when nothing uses the name any more. [`CacheEntry`],
 //! which is pure, decides what to publish and when to ask again. The only ports and weights known here are those of SRV
 //! records (RFC 2782); health is not known at all.
 
@@ -17,27 +17,28 @@ use tokio::{runtime, sync::watch, task::JoinSet, time::Instant};
 use tracing::{info, warn};
 
 use self::{
-    ask::Failure,
-    lookup::{Answer, Last, look_up},
-    system::{Servers, System},
+    client::LookupError,
+    lookup::{DnsAnswer, FamilyCache, look_up},
+    resolv_conf::{ResolvConf, SystemConfig},
 };
 use super::{
-    Resolution, scale,
-    source::{self, Sources},
+    Resolution,
+    discovery::{self, Sources},
+    scale,
 };
 use crate::{
     config::{Family, ResolveConfig, ResolveMode},
     metrics,
 };
 
-mod ask;
+mod client;
+mod dial;
 mod files;
 mod lookup;
-mod reach;
-mod system;
+mod resolv_conf;
 
-pub(crate) use reach::connect_within;
-pub use reach::{connect, connect_from};
+pub(crate) use dial::connect_within;
+pub use dial::{connect, connect_from};
 
 /// Shortest time for which an answer is used. A record may say 0, and so may `min_ttl`; this prevents a busy loop.
 const TTL_FLOOR: Duration = Duration::from_millis(100);
@@ -45,16 +46,16 @@ const TTL_FLOOR: Duration = Duration::from_millis(100);
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Longest pause while no name server answers at all: the network may come up any moment, and asking costs nothing.
-const SILENCE_BACKOFF_MAX: Duration = Duration::from_secs(2);
+const NO_RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Longest time for a whole lookup. Servers and searches have timeouts and attempts of their own; this limits their
 /// sum.
-const LOOKUP_MAX: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name to resolve, with the settings for it. Apps that ask the same question share one task and its lookups.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Question {
+pub(super) struct Query {
     pub(super) host: Arc<str>,
-    pub(super) kind: Kind,
+    pub(super) kind: QueryKind,
     pub(super) family: Family,
     pub(super) min_ttl: Duration,
     pub(super) max_ttl: Duration,
@@ -63,17 +64,17 @@ pub(super) struct Question {
 
 /// The kind of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
+pub(super) enum QueryKind {
     /// A host that has addresses.
     Host,
     /// A service, whose SRV records name hosts that have addresses.
-    Service,
+    Srv,
     /// A target of a source that the embedding program has, as it is written.
     Source,
 }
 
-impl Question {
-    pub(super) fn new(host: &str, kind: Kind, config: &ResolveConfig) -> Self {
+impl Query {
+    pub(super) fn new(host: &str, kind: QueryKind, config: &ResolveConfig) -> Self {
         let ResolveConfig { mode: _, family, min_ttl, max_ttl, stale } = *config;
         Self { host: host.into(), kind, family, min_ttl, max_ttl, stale }
     }
@@ -81,24 +82,24 @@ impl Question {
 
 /// One address that a name stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct ResolvedAddress {
     pub(super) ip: IpAddr,
     /// Number of the host that the address belongs to. Each record of a service is a host of its own; all addresses of
     /// a plain name have the same host.
     pub(super) host: u16,
-    pub(super) service: Option<Service>,
+    pub(super) service: Option<SrvData>,
 }
 
 /// The data of an SRV record (RFC 2782).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Service {
+pub(super) struct SrvData {
     /// Priority of the host. Of the hosts that can be reached, the lowest priority is used.
     pub(super) priority: u16,
     pub(super) weight: u16,
     pub(super) port: u16,
 }
 
-impl From<IpAddr> for Found {
+impl From<IpAddr> for ResolvedAddress {
     fn from(ip: IpAddr) -> Self {
         Self { ip, host: 0, service: None }
     }
@@ -106,17 +107,17 @@ impl From<IpAddr> for Found {
 
 /// The current state of a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct NameState {
     pub(super) resolution: Resolution,
     /// The addresses in the order of the answer. After a failure, they are the last good ones while those are younger
     /// than `stale`.
-    pub(super) addresses: Arc<[Found]>,
+    pub(super) addresses: Arc<[ResolvedAddress]>,
 }
 
-impl Known {
+impl NameState {
     /// Tells those who asked, if it is new.
-    pub(super) fn tell(self, to: &watch::Sender<Known>) {
-        to.send_if_modified(|current| {
+    pub(super) fn publish(self, sender: &watch::Sender<NameState>) {
+        sender.send_if_modified(|current| {
             let is_new = *current != self;
             *current = self;
             is_new
@@ -131,16 +132,22 @@ impl Known {
 /// Chooses the addresses of an answer that are used. `First` uses a single host, with one address of each family if it
 /// has both, so that one can stand in for the other. Name servers rotate their answers, so the current addresses are
 /// kept for as long as they are part of the answer.
-pub(super) fn choose(mode: ResolveMode, answer: &[Found], current: &[IpAddr]) -> Vec<Found> {
+pub(super) fn select_addresses(
+    mode: ResolveMode,
+    answer: &[ResolvedAddress],
+    current: &[IpAddr],
+) -> Vec<ResolvedAddress> {
     match mode {
         ResolveMode::All => answer.to_vec(),
         ResolveMode::First => {
-            let is_current = |found: &&Found| current.contains(&found.ip);
+            let is_current = |resolved: &&ResolvedAddress| current.contains(&resolved.ip);
             let Some(first) = answer.iter().find(is_current).or(answer.first()) else { return Vec::new() };
             let of_family = |is_v6: bool| {
-                let is_way = move |found: &&Found| found.host == first.host && found.ip.is_ipv6() == is_v6;
-                let ways = || answer.iter().filter(is_way);
-                ways().find(is_current).or(ways().next()).copied()
+                let is_candidate = move |resolved: &&ResolvedAddress| {
+                    resolved.host == first.host && resolved.ip.is_ipv6() == is_v6
+                };
+                let candidates = || answer.iter().filter(is_candidate);
+                candidates().find(is_current).or(candidates().next()).copied()
             };
             [false, true].into_iter().filter_map(of_family).collect()
         }
@@ -149,25 +156,25 @@ pub(super) fn choose(mode: ResolveMode, answer: &[Found], current: &[IpAddr]) ->
 
 /// Resolves names. Equal questions share one task.
 pub(crate) struct Resolver {
-    shared: Arc<Shared>,
+    shared: Arc<ResolverState>,
     /// One task per question; dropping the resolver ends them.
     tasks: Mutex<JoinSet<()>>,
 }
 
-pub(super) struct Shared {
-    system: watch::Sender<Arc<System>>,
-    names: Mutex<HashMap<Question, watch::Sender<Known>>>,
+pub(super) struct ResolverState {
+    system: watch::Sender<Arc<SystemConfig>>,
+    names: Mutex<HashMap<Query, watch::Sender<NameState>>>,
     pub(super) sources: Sources,
 }
 
-impl Shared {
+impl ResolverState {
     /// Forgets a question that nobody asks any more. Returns whether that is so.
-    pub(super) fn forgets(&self, question: &Question, sender: &watch::Sender<Known>) -> bool {
+    pub(super) fn remove_if_unused(&self, query: &Query, sender: &watch::Sender<NameState>) -> bool {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         // Under the lock nothing can begin to use the answer, but something may have done so just before.
         let is_unused = sender.receiver_count() == 0;
         if is_unused {
-            names.remove(question);
+            names.remove(query);
         }
         is_unused
     }
@@ -194,83 +201,83 @@ impl Resolver {
     /// Makes a resolver that follows `/etc/hosts` and asks the name servers in `/etc/resolv.conf`, also when these
     /// files change.
     pub(super) fn system() -> Arc<Self> {
-        Self::with(None, Sources::default())
+        Self::with_config(None, Sources::default())
     }
 
     /// Makes a resolver that follows `/etc/hosts` and asks this name server for everything else, over UDP and, for long
     /// answers, TCP.
     #[cfg(test)]
-    pub(crate) fn at(server: SocketAddr) -> Arc<Self> {
-        Self::with(Some(server), Sources::default())
+    pub(crate) fn with_server(server: SocketAddr) -> Arc<Self> {
+        Self::with_config(Some(server), Sources::default())
     }
 
     /// Makes a resolver that asks this name server, or those of the system, and has sources for targets that are no names.
-    pub(crate) fn with(server: Option<SocketAddr>, sources: Sources) -> Arc<Self> {
-        let (system, follow) = files::follow(server.map(Servers::only));
+    pub(crate) fn with_config(server: Option<SocketAddr>, sources: Sources) -> Arc<Self> {
+        let (system, watch_files) = files::watch_config(server.map(ResolvConf::with_server));
         let mut tasks = JoinSet::new();
-        tasks.spawn(follow);
-        let shared = Arc::new(Shared { system, names: Mutex::default(), sources });
+        tasks.spawn(watch_files);
+        let shared = Arc::new(ResolverState { system, names: Mutex::default(), sources });
         Arc::new(Self { shared, tasks: Mutex::new(tasks) })
     }
 
     /// Returns the current state of a name, with all later changes. Must be called inside a tokio runtime.
-    pub(super) fn watch(&self, question: Question) -> watch::Receiver<Known> {
+    pub(super) fn watch(&self, query: Query) -> watch::Receiver<NameState> {
         let mut names = self.shared.names.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(sender) = names.get(&question) {
+        if let Some(sender) = names.get(&query) {
             return sender.subscribe();
         }
-        let (sender, receiver) = watch::channel(Known::pending());
-        names.insert(question.clone(), sender.clone());
+        let (sender, receiver) = watch::channel(NameState::pending());
+        names.insert(query.clone(), sender.clone());
         drop(names);
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
-        match question.kind {
-            Kind::Source => tasks.spawn(source::follow(self.shared.clone(), question, sender)),
-            Kind::Host | Kind::Service => tasks.spawn(look_after(self.shared.clone(), question, sender)),
+        match query.kind {
+            QueryKind::Source => tasks.spawn(discovery::run_source(self.shared.clone(), query, sender)),
+            QueryKind::Host | QueryKind::Srv => tasks.spawn(refresh_loop(self.shared.clone(), query, sender)),
         };
         receiver
     }
 }
 
 /// Looks after one name: asks, publishes, and waits, until nothing uses the name any more.
-async fn look_after(shared: Arc<Shared>, question: Question, sender: watch::Sender<Known>) {
-    let (mut memory, mut last) = (Memory::default(), Last::default());
+async fn refresh_loop(shared: Arc<ResolverState>, query: Query, sender: watch::Sender<NameState>) {
+    let (mut cache, mut family_cache) = (CacheEntry::default(), FamilyCache::default());
     let random = RandomState::new();
     let mut system = shared.system.subscribe();
     loop {
-        let now = Arc::clone(&system.borrow_and_update());
-        let lookup = tokio::time::timeout(LOOKUP_MAX, look_up(&now, &question, &mut last));
+        let config = Arc::clone(&system.borrow_and_update());
+        let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, look_up(&config, &query, &mut family_cache));
         // A lookup that asks servers which are no longer the configured ones need not be finished.
         let answer = tokio::select! {
             answer = lookup => answer,
             Ok(()) = system.changed() => continue,
         };
-        let answer =
-            answer.unwrap_or_else(|_| Err(Failure::Silence(format!("timed out after {LOOKUP_MAX:?}"))));
-        metrics::name_looked_up(answer.is_ok());
-        let (known, wait) = memory.learn(answer, Instant::now(), &question);
-        let wait = early(wait, random.hash_one(Instant::now()));
-        log_change(&question.host, &sender.borrow().resolution, &known);
-        known.tell(&sender);
+        let answer = answer
+            .unwrap_or_else(|_| Err(LookupError::NoResponse(format!("timed out after {LOOKUP_TIMEOUT:?}"))));
+        metrics::dns_lookup_finished(answer.is_ok());
+        let (state, wait) = cache.update(answer, Instant::now(), &query);
+        let wait = with_jitter(wait, random.hash_one(Instant::now()));
+        log_change(&query.host, &sender.borrow().resolution, &state);
+        state.publish(&sender);
         // All arms are cancel-safe: a timer, and waits for conditions.
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             Ok(()) = system.changed() => {}
-            () = sender.closed() => if shared.forgets(&question, &sender) { return },
+            () = sender.closed() => if shared.remove_if_unused(&query, &sender) { return },
         }
     }
 }
 
 /// Shortens a wait by up to a tenth, so that names that were asked for together do not stay together for ever.
-fn early(wait: Duration, random: u64) -> Duration {
+fn with_jitter(wait: Duration, random: u64) -> Duration {
     const PARTS: u32 = 1 << 10;
     wait - wait / 10 * u32::try_from(scale(random, PARTS.into())).unwrap_or(0) / PARTS
 }
 
-fn log_change(host: &str, before: &Resolution, now: &Known) {
-    match (before, &now.resolution) {
+fn log_change(host: &str, before: &Resolution, state: &NameState) {
+    match (before, &state.resolution) {
         (Resolution::Failed(_), Resolution::Failed(_)) => {}
-        (_, Resolution::Failed(error)) => warn!(host, error, kept = now.addresses.len(), "cannot resolve"),
+        (_, Resolution::Failed(error)) => warn!(host, error, kept = state.addresses.len(), "cannot resolve"),
         (Resolution::Failed(_), Resolution::Resolved) => info!(host, "resolved again"),
         (_, Resolution::Pending | Resolution::Resolved) => {}
     }
@@ -278,28 +285,28 @@ fn log_change(host: &str, before: &Resolution, now: &Known) {
 
 /// The memory that one name has between lookups.
 #[derive(Debug, Default)]
-struct Memory {
+struct CacheEntry {
     /// The last good answer, and when its time to live ends.
-    good: Option<(Arc<[Found]>, Instant)>,
+    last_good: Option<(Arc<[ResolvedAddress]>, Instant)>,
     failures: u32,
 }
 
-impl Memory {
+impl CacheEntry {
     /// Processes an answer. Returns what to publish, and how long to wait before asking again.
     ///
     /// "No such name" is treated like any other failure, against RFC 8767 §4: a registry that loses its records must
     /// not take down endpoints that still answer. Health checks find those that do not.
-    fn learn(
+    fn update(
         &mut self,
-        answer: Result<Answer, Failure>,
+        answer: Result<DnsAnswer, LookupError>,
         now: Instant,
-        question: &Question,
-    ) -> (Known, Duration) {
+        query: &Query,
+    ) -> (NameState, Duration) {
         match answer {
-            Ok(Answer { addresses, ttl, is_partial }) => {
-                let ttl = ttl.min(question.max_ttl).max(question.min_ttl).max(TTL_FLOOR);
-                let addresses: Arc<[Found]> = addresses.into();
-                self.good = Some((addresses.clone(), now + ttl));
+            Ok(DnsAnswer { addresses, ttl, is_partial }) => {
+                let ttl = ttl.min(query.max_ttl).max(query.min_ttl).max(TTL_FLOOR);
+                let addresses: Arc<[ResolvedAddress]> = addresses.into();
+                self.last_good = Some((addresses.clone(), now + ttl));
                 // The last tenth of the time to live is left for asking again.
                 let mut wait = ttl * 9 / 10;
                 if is_partial {
@@ -307,20 +314,21 @@ impl Memory {
                 } else {
                     self.failures = 0;
                 }
-                (Known { resolution: Resolution::Resolved, addresses }, wait)
+                (NameState { resolution: Resolution::Resolved, addresses }, wait)
             }
-            Err(why) => {
-                let is_silence = matches!(why, Failure::Silence(_));
-                let mut wait = self.back_off(if is_silence { SILENCE_BACKOFF_MAX } else { BACKOFF_MAX });
-                let addresses: Arc<[Found]> = match &self.good {
-                    Some((addresses, expires)) if now < *expires + question.stale => {
+            Err(error) => {
+                let is_no_response = matches!(error, LookupError::NoResponse(_));
+                let mut wait =
+                    self.back_off(if is_no_response { NO_RESPONSE_BACKOFF_MAX } else { BACKOFF_MAX });
+                let addresses: Arc<[ResolvedAddress]> = match &self.last_good {
+                    Some((addresses, expires)) if now < *expires + query.stale => {
                         // The task must wake up when the last good addresses get too old.
-                        wait = wait.min(*expires + question.stale - now);
+                        wait = wait.min(*expires + query.stale - now);
                         addresses.clone()
                     }
                     _ => Arc::new([]),
                 };
-                (Known { resolution: Resolution::Failed(why.to_string()), addresses }, wait)
+                (NameState { resolution: Resolution::Failed(error.to_string()), addresses }, wait)
             }
         }
     }

@@ -9,19 +9,19 @@ pub(super) struct Candidate {
     pub(super) weight: u32,
     pub(super) is_backup: bool,
     /// Whether the endpoint is in the zone of this proxy, or the zone does not matter.
-    pub(super) is_near: bool,
+    pub(super) is_local_zone: bool,
     /// Whether its health checks pass; `None` before the first one.
     pub(super) is_passing: Option<bool>,
     /// Whether it is ejected because sessions and requests failed there.
     pub(super) is_ejected: bool,
     /// Whether its circuit is open, so that it gets no traffic.
-    pub(super) is_open: bool,
-    /// Tenths of its weight that it gets while it starts slowly, 1 to [`FULL`].
-    pub(super) tenths: u32,
+    pub(super) is_circuit_open: bool,
+    /// Tenths of its weight that it gets while it starts slowly, 1 to [`FULL_WEIGHT_TENTHS`].
+    pub(super) slow_start_tenths: u32,
 }
 
 /// The `tenths` of an endpoint that is not starting slowly.
-pub(super) const FULL: u32 = 10;
+pub(super) const FULL_WEIGHT_TENTHS: u32 = 10;
 
 /// The endpoints that may be chosen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,87 +37,106 @@ pub(super) struct Selection {
 
 /// Percentage by which the zone of the proxy may be overloaded: it keeps all of its traffic until it has lost more than
 /// about a third of its weight (Envoy's overprovisioning factor of 140 %).
-const OVERPROVISIONED: u64 = 140;
+const OVERPROVISIONING_PERCENT: u64 = 140;
 /// Sum of the effective weights of two zones.
-const PARTS: u64 = 1_000_000;
+const ZONE_WEIGHT_TOTAL: u64 = 1_000_000;
 
 pub(super) fn select(all: &[Candidate], panic_threshold: u32) -> Selection {
     let members = || (0_u32..).zip(all).filter(|(_, candidate)| candidate.weight > 0);
     let primaries = || members().filter(|(_, candidate)| !candidate.is_backup);
-    let fit_backups: Vec<_> = members().filter(|(_, one)| one.is_backup && one.is_fit()).collect();
-    let known = sum(primaries().filter(|(_, one)| one.is_passing.is_some()));
-    let fit: Vec<_> = primaries().filter(|(_, one)| one.is_fit()).collect();
+    let available_backups: Vec<_> =
+        members().filter(|(_, endpoint)| endpoint.is_backup && endpoint.is_available()).collect();
+    let checked_weight = total_weight(primaries().filter(|(_, endpoint)| endpoint.is_passing.is_some()));
+    let available: Vec<_> = primaries().filter(|(_, endpoint)| endpoint.is_available()).collect();
     // Open circuits are based on real traffic and not on checks, so they stay open in a panic and do not contribute to
     // it.
-    let unfit = sum(primaries().filter(|(_, one)| one.is_passing.is_some() && !one.is_well()));
-    let are_few = unfit > 0 && (known - unfit) * 100 < known * u64::from(panic_threshold);
-    if !are_few && !fit.is_empty() {
-        let reserve = fit_backups.iter().map(|&(index, _)| index).collect();
-        return by_zone(&fit, primaries(), reserve);
+    let unhealthy_weight = total_weight(
+        primaries().filter(|(_, endpoint)| endpoint.is_passing.is_some() && !endpoint.is_healthy()),
+    );
+    let is_below_threshold = unhealthy_weight > 0
+        && (checked_weight - unhealthy_weight) * 100 < checked_weight * u64::from(panic_threshold);
+    if !is_below_threshold && !available.is_empty() {
+        let reserve = available_backups.iter().map(|&(index, _)| index).collect();
+        return select_by_zone(&available, primaries(), reserve);
     }
-    if !fit_backups.is_empty() {
-        let mut chosen: Vec<_> = fit.into_iter().chain(fit_backups).collect();
+    if !available_backups.is_empty() {
+        let mut chosen: Vec<_> = available.into_iter().chain(available_backups).collect();
         chosen.sort_unstable_by_key(|&(index, _)| index);
-        return Selection { chosen: weighed(&chosen), ..Selection::default() };
+        return Selection { chosen: effective_weights(&chosen), ..Selection::default() };
     }
-    if !are_few {
+    if !is_below_threshold {
         // Ejection shifts traffic to better endpoints. Where there are none, it must not cause an outage.
-        let ejected = members().filter(|(_, one)| one.is_passing == Some(true) && !one.is_open);
-        let (backups, primaries): (Vec<_>, Vec<_>) = ejected.partition(|(_, one)| one.is_backup);
+        let ejected =
+            members().filter(|(_, endpoint)| endpoint.is_passing == Some(true) && !endpoint.is_circuit_open);
+        let (backups, primaries): (Vec<_>, Vec<_>) = ejected.partition(|(_, endpoint)| endpoint.is_backup);
         let chosen = if primaries.is_empty() { backups } else { primaries };
-        return Selection { chosen: weighed(&chosen), ..Selection::default() };
+        return Selection { chosen: effective_weights(&chosen), ..Selection::default() };
     }
-    let everybody: Vec<_> = primaries().filter(|(_, one)| one.is_passing.is_some() && !one.is_open).collect();
-    Selection { chosen: weighed(&everybody), reserve: Vec::new(), is_panic: true }
+    let all_primaries: Vec<_> = primaries()
+        .filter(|(_, endpoint)| endpoint.is_passing.is_some() && !endpoint.is_circuit_open)
+        .collect();
+    Selection { chosen: effective_weights(&all_primaries), reserve: Vec::new(), is_panic: true }
 }
 
 /// Prefers the endpoints in the zone of the proxy. Traffic that they cannot carry goes to the others.
-fn by_zone<'a>(
-    fit: &[(u32, &Candidate)],
+fn select_by_zone<'a>(
+    available: &[(u32, &Candidate)],
     primaries: impl Iterator<Item = (u32, &'a Candidate)>,
     mut reserve: Vec<u32>,
 ) -> Selection {
-    let (near, far): (Vec<_>, Vec<_>) = fit.iter().copied().partition(|(_, one)| one.is_near);
-    if near.is_empty() || far.is_empty() {
-        return Selection { chosen: weighed(fit), reserve, is_panic: false };
+    let (local, remote): (Vec<_>, Vec<_>) =
+        available.iter().copied().partition(|(_, candidate)| candidate.is_local_zone);
+    if local.is_empty() || remote.is_empty() {
+        return Selection { chosen: effective_weights(available), reserve, is_panic: false };
     }
-    let (near_fit, far_fit) = (sum(near.iter().copied()), sum(far.iter().copied()));
-    let near_all = sum(primaries.filter(|(_, one)| one.is_near && one.is_passing.is_some()));
-    let kept = (PARTS * near_fit * OVERPROVISIONED / 100 / near_all).min(PARTS);
-    if kept == PARTS {
+    let (local_available, remote_available) =
+        (total_weight(local.iter().copied()), total_weight(remote.iter().copied()));
+    let local_total = total_weight(
+        primaries.filter(|(_, candidate)| candidate.is_local_zone && candidate.is_passing.is_some()),
+    );
+    let local_share = (ZONE_WEIGHT_TOTAL * local_available * OVERPROVISIONING_PERCENT / 100 / local_total)
+        .min(ZONE_WEIGHT_TOTAL);
+    if local_share == ZONE_WEIGHT_TOTAL {
         // Endpoints in other zones come before the backups.
-        reserve.splice(0..0, far.iter().map(|&(index, _)| index));
-        return Selection { chosen: weighed(&near), reserve, is_panic: false };
+        reserve.splice(0..0, remote.iter().map(|&(index, _)| index));
+        return Selection { chosen: effective_weights(&local), reserve, is_panic: false };
     }
-    let part = |(index, one): (u32, &Candidate)| {
-        let (parts, all) = if one.is_near { (kept, near_fit) } else { (PARTS - kept, far_fit) };
-        let weight = u64::from(one.weight) * parts * u64::from(one.tenths) / all / u64::from(FULL);
+    let scale_weight = |(index, candidate): (u32, &Candidate)| {
+        let (parts, all) = if candidate.is_local_zone {
+            (local_share, local_available)
+        } else {
+            (ZONE_WEIGHT_TOTAL - local_share, remote_available)
+        };
+        let weight = u64::from(candidate.weight) * parts * u64::from(candidate.slow_start_tenths)
+            / all
+            / u64::from(FULL_WEIGHT_TENTHS);
         (index, u32::try_from(weight).unwrap_or(u32::MAX).max(1))
     };
-    Selection { chosen: fit.iter().copied().map(part).collect(), reserve, is_panic: false }
+    Selection { chosen: available.iter().copied().map(scale_weight).collect(), reserve, is_panic: false }
 }
 
 /// Returns the configured weights, reduced for endpoints that start slowly.
-fn weighed(chosen: &[(u32, &Candidate)]) -> Vec<(u32, u32)> {
-    let is_plain = chosen.iter().all(|(_, one)| one.tenths == FULL);
-    let weight = |one: &Candidate| match is_plain {
-        true => one.weight,
-        false => one.weight.saturating_mul(one.tenths),
+fn effective_weights(chosen: &[(u32, &Candidate)]) -> Vec<(u32, u32)> {
+    let all_at_full_weight =
+        chosen.iter().all(|(_, candidate)| candidate.slow_start_tenths == FULL_WEIGHT_TENTHS);
+    let weight = |candidate: &Candidate| match all_at_full_weight {
+        true => candidate.weight,
+        false => candidate.weight.saturating_mul(candidate.slow_start_tenths),
     };
-    chosen.iter().map(|&(index, one)| (index, weight(one))).collect()
+    chosen.iter().map(|&(index, candidate)| (index, weight(candidate))).collect()
 }
 
-fn sum<'a>(candidates: impl Iterator<Item = (u32, &'a Candidate)>) -> u64 {
-    candidates.map(|(_, one)| u64::from(one.weight)).sum()
+fn total_weight<'a>(candidates: impl Iterator<Item = (u32, &'a Candidate)>) -> u64 {
+    candidates.map(|(_, candidate)| u64::from(candidate.weight)).sum()
 }
 
 impl Candidate {
-    fn is_well(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         self.is_passing == Some(true) && !self.is_ejected
     }
 
-    fn is_fit(&self) -> bool {
-        self.is_well() && !self.is_open
+    fn is_available(&self) -> bool {
+        self.is_healthy() && !self.is_circuit_open
     }
 }
 
@@ -129,23 +148,23 @@ mod tests {
     /// circuit; then optionally a weight, `b` for a backup, `f` for another zone, `/3` for a slow start at three
     /// tenths.
     fn candidates(text: &str) -> Vec<Candidate> {
-        let one = |word: &str| {
-            let (word, tenths) = match word.split_once('/') {
-                Some((word, tenths)) => (word, tenths.parse().unwrap()),
-                None => (word, FULL),
+        let parse_word = |word: &str| {
+            let (word, slow_start_tenths) = match word.split_once('/') {
+                Some((word, slow_start_tenths)) => (word, slow_start_tenths.parse().unwrap()),
+                None => (word, FULL_WEIGHT_TENTHS),
             };
             let digits: String = word.chars().filter(char::is_ascii_digit).collect();
             Candidate {
                 weight: digits.parse().unwrap_or(100),
                 is_backup: word.contains('b'),
-                is_near: !word.contains('f'),
+                is_local_zone: !word.contains('f'),
                 is_passing: if word.contains('?') { None } else { Some(!word.contains('-')) },
                 is_ejected: word.contains('e'),
-                is_open: word.contains('o'),
-                tenths,
+                is_circuit_open: word.contains('o'),
+                slow_start_tenths,
             }
         };
-        text.split_whitespace().map(one).collect()
+        text.split_whitespace().map(parse_word).collect()
     }
 
     /// Checks the chosen endpoints as `index:weight`, then the reserve after `|`, with `!` in front for a panic.
@@ -160,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn who_passes_is_chosen_by_weight() {
+    fn healthy_endpoints_are_selected_with_their_weights() {
         check("", "|");
         check("+ +", "0:100 1:100|");
         check("+7 -5 +3", "0:7 2:3|");
@@ -168,19 +187,19 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_chosen_before_the_first_check() {
+    fn an_endpoint_is_not_selected_before_its_first_check() {
         check("? ?", "|");
         check("? + ?", "1:100|");
     }
 
     #[test]
-    fn ejected_ones_and_open_circuits_are_out() {
+    fn ejected_endpoints_and_open_circuits_are_excluded() {
         check("+ e +", "0:100 2:100|");
         check("+ o +", "0:100 2:100|");
     }
 
     #[test]
-    fn with_too_few_fit_ones_everybody_is_used() {
+    fn below_the_panic_threshold_all_endpoints_are_used() {
         check("+ - -", "0:100|");
         check("+ - - -", "!0:100 1:100 2:100 3:100|");
         check("- -", "!0:100 1:100|");
@@ -219,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn open_circuits_are_no_reason_to_panic_and_no_way_out_of_it() {
+    fn open_circuits_do_not_trigger_panic_mode_and_stay_excluded_in_it() {
         check("o o o", "|");
         check("o o o +", "3:100|");
         check("o - - -", "!1:100 2:100 3:100|");
     }
 
     #[test]
-    fn backups_wait_until_too_few_others_are_fit() {
+    fn backups_are_used_only_when_too_few_primaries_are_available() {
         check("+ +b", "0:100|1");
         check("- +b", "1:100|");
         check("+ - - - +b", "0:100 4:100|");
@@ -237,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn near_ones_come_first_and_give_away_what_they_cannot_carry() {
+    fn the_local_zone_is_preferred_and_excess_traffic_spills_over() {
         check("+ +f", "0:100|1");
         check("+ +f +b", "0:100|1 2");
         check("- +f", "1:100|");
@@ -249,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_start_takes_its_share_in_tenths() {
+    fn slow_start_scales_the_weight_in_tenths() {
         check("+ +/1", "0:1000 1:100|");
         check("+7 +3/5", "0:70 1:15|");
         check("+/10 +/10", "0:100 1:100|");

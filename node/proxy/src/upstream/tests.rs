@@ -8,17 +8,18 @@ use crate::config::{
     TcpKeepalive, UpstreamProtocol,
 };
 
-const PLACE: Place<'_> = Place { app: "app", pool: "default", zone: Some("a"), workers: 1 };
+const POOL_CONTEXT: PoolContext<'_> =
+    PoolContext { app: "app", pool: "default", zone: Some("a"), workers: 1 };
 
 /// A running upstream, with the means to wait for its changes.
-struct Running {
+struct Fixture {
     upstream: Arc<Upstream>,
     changes: watch::Receiver<u32>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
-impl Running {
+impl Fixture {
     fn start(pool: &PoolConfig, resolver: Option<Arc<Resolver>>) -> Self {
         let (sender, changes) = watch::channel(0);
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
@@ -28,7 +29,7 @@ impl Running {
             pool,
             super::Exclusions::default(),
             &Arc::default(),
-            PLACE,
+            POOL_CONTEXT,
             None,
             &tasks,
             stop.clone(),
@@ -39,7 +40,7 @@ impl Running {
 
     /// Waits for a change that makes the condition true. It is checked only after a change was announced, so an
     /// unannounced change fails the test.
-    async fn until(&mut self, what: &str, mut condition: impl FnMut(&Upstream) -> bool) {
+    async fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&Upstream) -> bool) {
         let wait = async {
             while !condition(&self.upstream) {
                 self.changes.changed().await.unwrap();
@@ -66,7 +67,7 @@ fn available(upstream: &Upstream) -> Vec<SocketAddr> {
 }
 
 fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
-    let brief = Duration::from_millis(20);
+    let short = Duration::from_millis(20);
     let target = |address: &String| TargetConfig::new(address, 100);
     PoolConfig {
         targets: targets.iter().map(target).collect(),
@@ -74,22 +75,22 @@ fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
             mode: ResolveMode::All,
             family: Family::Any,
             min_ttl: Duration::ZERO,
-            max_ttl: brief,
+            max_ttl: short,
             stale: Duration::from_secs(600),
         },
         outlier: OutlierConfig::default(),
         breaker: None,
         balance: BalanceConfig { panic_threshold: 0, ..BalanceConfig::default() },
-        check: CheckConfig { kind, port: None, interval: brief, timeout: 50 * brief, rise: 2, fall: 3 },
+        check: CheckConfig { kind, port: None, interval: short, timeout: 50 * short, rise: 2, fall: 3 },
         max_idle: 1,
         warm: 0,
-        idle_timeout: brief,
+        idle_timeout: short,
         send_proxy: None,
         protocol: UpstreamProtocol::Auto,
         tls: None,
         accepts_any_certificate: false,
         closes_sessions: false,
-        tcp_keepalive: TcpKeepalive { idle: brief, interval: brief, count: 1 },
+        tcp_keepalive: TcpKeepalive { idle: short, interval: short, count: 1 },
     }
 }
 
@@ -100,42 +101,42 @@ async fn origin() -> (TcpListener, SocketAddr) {
 }
 
 #[tokio::test]
-async fn unchecked_addresses_are_there_at_once_and_need_a_task_only_for_ejection() {
+async fn unchecked_addresses_are_available_immediately_and_need_a_task_only_for_ejection() {
     let targets = ["10.0.0.2:80", "[fd00::1]:81", "10.0.0.1:80", "10.0.0.2:80"].map(str::to_owned);
-    let running = Running::start(&pool(&targets, CheckKind::None), None);
-    let set = running.upstream.set().load();
+    let fixture = Fixture::start(&pool(&targets, CheckKind::None), None);
+    let set = fixture.upstream.set().load();
     let addresses: Vec<String> = set.endpoints.iter().map(|e| e.address.to_string()).collect();
     assert_eq!(addresses, ["10.0.0.2:80", "[fd00::1]:81", "10.0.0.1:80"], "in order, without duplicates");
     assert_eq!(set.available, [0, 1, 2]);
-    let status = running.upstream.status();
+    let status = fixture.upstream.status();
     assert_eq!(status.len(), 4);
     assert!(status.iter().all(|target| target.pool == "default"
         && target.resolution == Resolution::Resolved
         && target.endpoints[0].available == Some(true)));
-    assert_eq!(running.tasks.len(), 1);
-    assert!(Running::start(&pool(&targets[..1], CheckKind::None), None).tasks.is_empty());
+    assert_eq!(fixture.tasks.len(), 1);
+    assert!(Fixture::start(&pool(&targets[..1], CheckKind::None), None).tasks.is_empty());
     let mut without_ejection = pool(&targets, CheckKind::None);
     without_ejection.outlier.consecutive_failures = 0;
-    assert!(Running::start(&without_ejection, None).tasks.is_empty());
+    assert!(Fixture::start(&without_ejection, None).tasks.is_empty());
 }
 
 #[tokio::test]
-async fn an_endpoint_of_weight_zero_is_known_and_takes_nothing() {
+async fn an_endpoint_of_weight_zero_is_listed_but_gets_no_traffic() {
     let mut pool = pool(&["10.0.0.1:80", "10.0.0.2:80"].map(str::to_owned), CheckKind::None);
     pool.targets[0].weight = 0;
-    let running = Running::start(&pool, None);
-    assert_eq!(running.upstream.set().load().endpoints.len(), 2);
-    assert_eq!(running.available(), ["10.0.0.2:80".parse().unwrap()]);
-    assert_eq!(running.upstream.status()[0].endpoints[0].available, Some(true));
+    let fixture = Fixture::start(&pool, None);
+    assert_eq!(fixture.upstream.set().load().endpoints.len(), 2);
+    assert_eq!(fixture.available(), ["10.0.0.2:80".parse().unwrap()]);
+    assert_eq!(fixture.upstream.status()[0].endpoints[0].available, Some(true));
 }
 
 #[tokio::test]
-async fn a_target_that_is_none_is_reported() {
+async fn an_invalid_target_is_reported() {
     let targets =
         ["web", "web:http", ":80", "::1:80", "[::1:80", "web:99999", "srv:web.test", "unix:web.sock"]
             .map(str::to_owned);
-    let running = Running::start(&pool(&targets, CheckKind::Tcp), None);
-    for status in running.upstream.status() {
+    let fixture = Fixture::start(&pool(&targets, CheckKind::Tcp), None);
+    for status in fixture.upstream.status() {
         assert_eq!(
             status.resolution,
             Resolution::Failed("neither `host:port`, `unix:/path` nor `srv:_service._proto.name`".to_owned()),
@@ -143,37 +144,39 @@ async fn a_target_that_is_none_is_reported() {
             status.target
         );
     }
-    assert!(running.tasks.is_empty());
+    assert!(fixture.tasks.is_empty());
 }
 
 #[tokio::test]
-async fn what_passes_is_available_and_what_fails_is_not_until_it_recovers() {
+async fn a_failing_endpoint_is_unavailable_until_it_passes_its_checks_again() {
     let (up, up_address) = origin().await;
     let (down, down_address) = origin().await;
     drop(down);
     let targets = [up_address, down_address].map(|address| address.to_string());
-    let mut running = Running::start(&pool(&targets, CheckKind::Tcp), None);
-    assert_eq!(running.available(), [], "nothing before the first check");
-    running.until("one up", |upstream| available(upstream) == [up_address]).await;
+    let mut fixture = Fixture::start(&pool(&targets, CheckKind::Tcp), None);
+    assert_eq!(fixture.available(), [], "nothing before the first check");
+    fixture.wait_until("one up", |upstream| available(upstream) == [up_address]).await;
     let refused = |upstream: &Upstream| upstream.status()[1].endpoints[0].last_error.clone();
-    running.until("refused", |upstream| refused(upstream).as_deref() == Some("connection refused")).await;
-    assert_eq!(running.upstream.status()[1].endpoints[0].available, Some(false));
+    fixture
+        .wait_until("refused", |upstream| refused(upstream).as_deref() == Some("connection refused"))
+        .await;
+    assert_eq!(fixture.upstream.status()[1].endpoints[0].available, Some(false));
 
     let back = TcpListener::bind(down_address).await.unwrap();
     let both = [up_address, down_address];
-    running.until("both up", |upstream| available(upstream) == both).await;
+    fixture.wait_until("both up", |upstream| available(upstream) == both).await;
 
     drop((up, back));
-    running.until("all down", |upstream| available(upstream).is_empty()).await;
-    assert_eq!(running.upstream.set().load().endpoints.len(), 2, "they are still known");
+    fixture.wait_until("all down", |upstream| available(upstream).is_empty()).await;
+    assert_eq!(fixture.upstream.set().load().endpoints.len(), 2, "they are still known");
 
-    running.stop.cancel();
-    running.tasks.close();
-    running.tasks.wait().await;
+    fixture.stop.cancel();
+    fixture.tasks.close();
+    fixture.tasks.wait().await;
 }
 
 #[tokio::test]
-async fn a_service_goes_by_priority_and_weight_and_its_hosts_come_and_go() {
+async fn an_srv_target_follows_priorities_weights_and_record_changes() {
     let server = NameServer::start().await;
     let ((one, a), (_two, b), (_three, c)) = (origin().await, origin().await, origin().await);
     server.set("host.test", "127.0.0.1");
@@ -184,7 +187,8 @@ async fn a_service_goes_by_priority_and_weight_and_its_hosts_come_and_go() {
     };
     set(&[record(1, 30, a), record(1, 10, b), record(2, 0, c)]);
     let target = ["srv:_http._tcp.test".to_owned()];
-    let mut running = Running::start(&pool(&target, CheckKind::Tcp), Some(Resolver::at(server.address)));
+    let mut fixture =
+        Fixture::start(&pool(&target, CheckKind::Tcp), Some(Resolver::with_server(server.address)));
     let weights = |upstream: &Upstream| -> Vec<(SocketAddr, u32)> {
         let set = upstream.set().load();
         let mut of: Vec<_> = set
@@ -199,92 +203,95 @@ async fn a_service_goes_by_priority_and_weight_and_its_hosts_come_and_go() {
         all
     };
     let first = sorted(vec![(a, 100), (b, 33)]);
-    running.until("the first priority by weight", |upstream| weights(upstream) == first).await;
+    fixture.wait_until("the first priority by weight", |upstream| weights(upstream) == first).await;
     // When one endpoint goes down, the other one gets all the traffic; when both are gone, the second priority does.
     drop(one);
-    running.until("the one that is left", |upstream| weights(upstream) == [(b, 33)]).await;
+    fixture.wait_until("the one that is left", |upstream| weights(upstream) == [(b, 33)]).await;
     drop(_two);
-    running.until("the second priority", |upstream| weights(upstream) == [(c, 100)]).await;
+    fixture.wait_until("the second priority", |upstream| weights(upstream) == [(c, 100)]).await;
     // One host is removed from the service, and another one is added.
     let (_four, d) = origin().await;
     set(&[record(1, 0, d), record(2, 0, c)]);
-    running.until("the new one", |upstream| weights(upstream) == [(d, 100)]).await;
-    assert_eq!(running.upstream.set().load().endpoints.len(), 2, "the others are forgotten");
+    fixture.wait_until("the new one", |upstream| weights(upstream) == [(d, 100)]).await;
+    assert_eq!(fixture.upstream.set().load().endpoints.len(), 2, "the others are forgotten");
 }
 
 #[tokio::test]
-async fn who_comes_back_starts_slowly_and_then_has_its_share() {
+async fn a_recovered_endpoint_ramps_up_to_its_full_weight() {
     let (_up, up_address) = origin().await;
     let (down, down_address) = origin().await;
     let targets = [up_address, down_address].map(|address| address.to_string());
     let mut pool = pool(&targets, CheckKind::Tcp);
     pool.balance.slow_start = Duration::from_millis(400);
-    let mut running = Running::start(&pool, None);
+    let mut fixture = Fixture::start(&pool, None);
     let weights = |upstream: &Upstream| {
         let set = upstream.set().load();
-        (0..set.available.len()).map(|entry| set.wheel.stretch(entry).1).collect::<Vec<_>>()
+        (0..set.available.len()).map(|entry| set.weighted_index.span(entry).1).collect::<Vec<_>>()
     };
-    running.until("both with all of it", |upstream| weights(upstream) == [100, 100]).await;
+    fixture.wait_until("both with all of it", |upstream| weights(upstream) == [100, 100]).await;
     drop(down);
-    running.until("one down", |upstream| available(upstream) == [up_address]).await;
+    fixture.wait_until("one down", |upstream| available(upstream) == [up_address]).await;
     let _back = TcpListener::bind(down_address).await.unwrap();
-    let mut least = None;
-    running
-        .until("both with all of it again", |upstream| match weights(upstream)[..] {
-            [of_up, of_back] => {
-                least = least.or(Some((of_up, of_back)));
-                of_up == of_back
+    let mut initial = None;
+    fixture
+        .wait_until("both with all of it again", |upstream| match weights(upstream)[..] {
+            [stable_weight, recovered_weight] => {
+                initial = initial.or(Some((stable_weight, recovered_weight)));
+                stable_weight == recovered_weight
             }
             _ => false,
         })
         .await;
-    let (of_up, of_back) = least.unwrap();
-    assert!(of_back * 2 <= of_up, "it began with {of_back} against {of_up}");
+    let (stable_weight, recovered_weight) = initial.unwrap();
+    assert!(
+        recovered_weight * 2 <= stable_weight,
+        "it began with {recovered_weight} against {stable_weight}"
+    );
 }
 
 #[tokio::test]
-async fn a_check_may_look_at_another_port() {
+async fn a_health_check_can_use_a_different_port() {
     let (_checked, checked_address) = origin().await;
     let mut pool = pool(&["127.0.0.1:1".to_owned()], CheckKind::Tcp);
     pool.check.port = Some(checked_address.port());
-    let mut running = Running::start(&pool, None);
-    running.until("up", |upstream| available(upstream) == ["127.0.0.1:1".parse().unwrap()]).await;
+    let mut fixture = Fixture::start(&pool, None);
+    fixture.wait_until("up", |upstream| available(upstream) == ["127.0.0.1:1".parse().unwrap()]).await;
 }
 
 #[tokio::test]
-async fn endpoints_follow_their_name_and_stay_when_it_fails() {
+async fn endpoints_follow_dns_changes_and_remain_when_resolution_fails() {
     let server = NameServer::start().await;
     server.set("web.test", "127.0.0.2 127.0.0.1");
-    let resolver = Resolver::at(server.address);
+    let resolver = Resolver::with_server(server.address);
     let pool = pool(&["web.test:80".to_owned()], CheckKind::None);
-    let mut running = Running::start(&pool, Some(resolver));
-    assert_eq!(running.upstream.status()[0].resolution, Resolution::Pending);
+    let mut fixture = Fixture::start(&pool, Some(resolver));
+    assert_eq!(fixture.upstream.status()[0].resolution, Resolution::Pending);
     let addresses = |of: &[&str]| of.iter().map(|a| a.parse().unwrap()).collect::<Vec<SocketAddr>>();
 
     let two = addresses(&["127.0.0.1:80", "127.0.0.2:80"]);
-    running.until("resolved, sorted", |upstream| available(upstream) == two).await;
-    assert_eq!(&*running.upstream.set().load().endpoints[0].target, "web.test:80");
+    fixture.wait_until("resolved, sorted", |upstream| available(upstream) == two).await;
+    assert_eq!(&*fixture.upstream.set().load().endpoints[0].target, "web.test:80");
 
     server.set("web.test", "127.0.0.3 127.0.0.1");
     let other = addresses(&["127.0.0.1:80", "127.0.0.3:80"]);
-    running.until("moved", |upstream| available(upstream) == other).await;
+    fixture.wait_until("moved", |upstream| available(upstream) == other).await;
 
-    let set = running.upstream.set().load_full();
+    let set = fixture.upstream.set().load_full();
     server.fail("web.test");
     let failed = |upstream: &Upstream| matches!(upstream.status()[0].resolution, Resolution::Failed(_));
-    running.until("failing", failed).await;
-    assert!(Arc::ptr_eq(&set, &running.upstream.set().load_full()), "the set did not change");
+    fixture.wait_until("failing", failed).await;
+    assert!(Arc::ptr_eq(&set, &fixture.upstream.set().load_full()), "the set did not change");
 }
 
 #[tokio::test]
-async fn of_a_name_with_both_families_ipv6_comes_first_unless_it_has_fewer_addresses() {
+async fn a_dual_stack_name_prefers_ipv6_unless_it_has_fewer_ipv6_addresses() {
     let server = NameServer::start().await;
-    let mut running = {
+    let mut fixture = {
         server.set("web.test", "10.0.0.1 fd00::1");
         let pool = pool(&["web.test:80".to_owned()], CheckKind::None);
-        Running::start(&pool, Some(Resolver::at(server.address)))
+        Fixture::start(&pool, Some(Resolver::with_server(server.address)))
     };
-    for (addresses, first, waiting) in [
+    for (addresses, first, reserve) in [
         ("10.0.0.1 fd00::1", "fd00::1", "10.0.0.1"),
         ("10.0.0.1 10.0.0.2 fd00::1", "10.0.0.1 10.0.0.2 fd00::1", ""),
         ("10.0.0.1 10.0.0.2 fd00::1 fd00::2", "fd00::1 fd00::2", "10.0.0.1 10.0.0.2"),
@@ -292,8 +299,8 @@ async fn of_a_name_with_both_families_ipv6_comes_first_unless_it_has_fewer_addre
         ("10.0.0.2", "10.0.0.2", ""),
     ] {
         server.set("web.test", addresses);
-        running
-            .until(addresses, |upstream| {
+        fixture
+            .wait_until(addresses, |upstream| {
                 let set = upstream.set().load();
                 let ips = |of: &[u32]| -> Vec<String> {
                     let ip = |&at: &u32| set.endpoints[at as usize].address.inet().unwrap().ip().to_string();
@@ -304,14 +311,14 @@ async fn of_a_name_with_both_families_ipv6_comes_first_unless_it_has_fewer_addre
                 marked
                     && set.has_dual_stack == is_dual
                     && ips(&set.available) == first.split_whitespace().collect::<Vec<_>>()
-                    && ips(&set.reserve) == waiting.split_whitespace().collect::<Vec<_>>()
+                    && ips(&set.reserve) == reserve.split_whitespace().collect::<Vec<_>>()
             })
             .await;
     }
 }
 
 #[tokio::test]
-async fn each_host_of_a_service_prefers_one_family_of_its_own() {
+async fn each_srv_host_has_its_own_family_preference() {
     let server = NameServer::start().await;
     server.set("both.test", "10.0.0.1 fd00::1");
     server.set("old.test", "10.0.0.2");
@@ -319,15 +326,15 @@ async fn each_host_of_a_service_prefers_one_family_of_its_own() {
     let records = ["1 1 81 both.test", "1 1 82 old.test", "1 1 83 few.test", "2 1 84 both.test"];
     server.set_service("_http._tcp.test", &records);
     let pool = pool(&["srv:_http._tcp.test".to_owned()], CheckKind::None);
-    let mut running = Running::start(&pool, Some(Resolver::at(server.address)));
-    running.until("resolved", |upstream| !upstream.set().load().endpoints.is_empty()).await;
-    let set = running.upstream.set().load();
-    let of = |indexes: &[u32]| -> Vec<String> {
+    let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
+    fixture.wait_until("resolved", |upstream| !upstream.set().load().endpoints.is_empty()).await;
+    let set = fixture.upstream.set().load();
+    let addresses_at = |indexes: &[u32]| -> Vec<String> {
         indexes.iter().map(|&at| set.endpoints[at as usize].address.to_string()).collect()
     };
-    let carry = ["10.0.0.2:82", "10.0.0.3:83", "10.0.0.4:83", "[fd00::1]:81", "[fd00::3]:83"];
-    assert_eq!(of(&set.available), carry);
-    assert_eq!(of(&set.reserve), ["10.0.0.1:81", "10.0.0.1:84", "[fd00::1]:84"]);
+    let active = ["10.0.0.2:82", "10.0.0.3:83", "10.0.0.4:83", "[fd00::1]:81", "[fd00::3]:83"];
+    assert_eq!(addresses_at(&set.available), active);
+    assert_eq!(addresses_at(&set.reserve), ["10.0.0.1:81", "10.0.0.1:84", "[fd00::1]:84"]);
     let host = |address: &str| {
         set.endpoints.iter().find(|one| one.address.to_string() == address).unwrap().dual_stack
     };
@@ -337,7 +344,7 @@ async fn each_host_of_a_service_prefers_one_family_of_its_own() {
 }
 
 /// Listens on the same port over IPv4 and IPv6.
-async fn dual() -> [(TcpListener, SocketAddr); 2] {
+async fn dual_stack_origin() -> [(TcpListener, SocketAddr); 2] {
     loop {
         let (v4, v4_address) = origin().await;
         // Another process may have the port.
@@ -349,72 +356,72 @@ async fn dual() -> [(TcpListener, SocketAddr); 2] {
 }
 
 #[tokio::test]
-async fn a_host_of_a_service_is_reached_by_its_other_family_while_the_first_one_fails() {
+async fn an_srv_host_falls_back_to_its_other_family_while_the_preferred_one_fails() {
     let server = NameServer::start().await;
-    let [(_v4, v4), (first, v6)] = dual().await;
+    let [(_v4, v4), (first, v6)] = dual_stack_origin().await;
     let (_other, other) = origin().await;
     server.set("both.test", "127.0.0.1 ::1");
     server.set("old.test", "127.0.0.1");
     let records = [format!("1 1 {} both.test", v4.port()), format!("1 1 {} old.test", other.port())];
     server.set_service("_http._tcp.test", &records.each_ref().map(String::as_str));
     let pool = pool(&["srv:_http._tcp.test".to_owned()], CheckKind::Tcp);
-    let mut running = Running::start(&pool, Some(Resolver::at(server.address)));
-    let carry = |addresses: [SocketAddr; 2]| {
+    let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
+    let available_are = |addresses: [SocketAddr; 2]| {
         let mut sorted = addresses;
         sorted.sort();
         move |upstream: &Upstream| available(upstream) == sorted
     };
-    running.until("by IPv6", carry([other, v6])).await;
+    fixture.wait_until("by IPv6", available_are([other, v6])).await;
     drop(first);
-    running.until("by IPv4", carry([other, v4])).await;
+    fixture.wait_until("by IPv4", available_are([other, v4])).await;
     let _back = TcpListener::bind(v6).await.unwrap();
-    running.until("by IPv6 again", carry([other, v6])).await;
+    fixture.wait_until("by IPv6 again", available_are([other, v6])).await;
 }
 
 #[tokio::test]
-async fn an_endpoint_that_stays_keeps_its_health_when_others_come_and_go() {
+async fn an_existing_endpoint_keeps_its_health_state_when_another_is_added() {
     let server = NameServer::start().await;
     let (_up, address) = origin().await;
     server.set("web.test", "127.0.0.1");
     let pool = pool(&[format!("web.test:{}", address.port())], CheckKind::Tcp);
-    let mut running = Running::start(&pool, Some(Resolver::at(server.address)));
-    running.until("up", |upstream| available(upstream) == [address]).await;
+    let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
+    fixture.wait_until("up", |upstream| available(upstream) == [address]).await;
     server.set("web.test", "127.0.0.1 127.0.0.9");
     // The endpoint that is up must stay available all the time.
-    let (mut has_two, mut was_gone) = (false, false);
-    running
-        .until("joined by one that is down", |upstream| {
-            was_gone |= available(upstream) != [address];
+    let (mut has_two, mut was_unavailable) = (false, false);
+    fixture
+        .wait_until("joined by one that is down", |upstream| {
+            was_unavailable |= available(upstream) != [address];
             has_two |= upstream.set().load().endpoints.len() == 2;
             has_two && upstream.status()[0].endpoints[1].available == Some(false)
         })
         .await;
-    assert!(!was_gone);
+    assert!(!was_unavailable);
 }
 
 #[tokio::test]
-async fn in_mode_first_the_address_in_use_stays_although_another_comes_first_now() {
+async fn mode_first_keeps_the_current_address_when_the_answer_is_reordered() {
     let server = NameServer::start().await;
     server.set("web.test", "127.0.0.1 127.0.0.9");
     let mut pool = pool(&["web.test:80".to_owned()], CheckKind::None);
     pool.resolve.mode = ResolveMode::First;
-    let mut running = Running::start(&pool, Some(Resolver::at(server.address)));
+    let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
     let one: [SocketAddr; 1] = ["127.0.0.1:80".parse().unwrap()];
-    running.until("resolved", |upstream| available(upstream) == one).await;
+    fixture.wait_until("resolved", |upstream| available(upstream) == one).await;
 
     server.set("web.test", "127.0.0.9 127.0.0.1");
-    let asked = server.questions();
-    let asked_again = async {
+    let queries_before = server.questions();
+    let refreshed = async {
         // Each round takes two questions; after three rounds the answer to the first one is known.
-        while server.questions() < asked + 6 {
+        while server.questions() < queries_before + 6 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), asked_again).await.unwrap();
-    assert_eq!(running.available(), one);
+    tokio::time::timeout(Duration::from_secs(10), refreshed).await.unwrap();
+    assert_eq!(fixture.available(), one);
 
     server.set("web.test", "127.0.0.9");
-    running.until("moved", |upstream| available(upstream) == ["127.0.0.9:80".parse().unwrap()]).await;
+    fixture.wait_until("moved", |upstream| available(upstream) == ["127.0.0.9:80".parse().unwrap()]).await;
 }
 
 #[tokio::test]
@@ -426,48 +433,48 @@ async fn a_thousand_endpoints_are_checked_by_one_task() {
         (0..1000).map(|i| format!("127.0.{}.{}:{port}", i / 250, i % 250 + 1)).collect();
     let mut pool = pool(&targets, CheckKind::Tcp);
     pool.check.interval = Duration::from_secs(60);
-    let mut running = Running::start(&pool, None);
+    let mut fixture = Fixture::start(&pool, None);
     let checked =
         |upstream: &Upstream| upstream.status().iter().all(|target| target.endpoints[0].available.is_some());
-    running.until("all checked", checked).await;
-    assert_eq!(running.available(), [address]);
-    assert_eq!(running.tasks.len(), 1);
-    assert!(*running.changes.borrow() < 1000, "bursts are published together");
+    fixture.wait_until("all checked", checked).await;
+    assert_eq!(fixture.available(), [address]);
+    assert_eq!(fixture.tasks.len(), 1);
+    assert!(*fixture.changes.borrow() < 1000, "bursts are published together");
 }
 
 #[tokio::test]
-async fn a_target_gets_nothing_while_it_is_drained_and_backups_take_over() {
+async fn a_drained_target_gets_no_traffic_and_backups_take_over() {
     let addresses = ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"];
     let mut pool = pool(&addresses.map(str::to_owned), CheckKind::None);
     pool.targets[2].backup = true;
     // The pool then has no task, and weights apply at once.
     pool.outlier.consecutive_failures = 0;
-    let running = Running::start(&pool, None);
+    let fixture = Fixture::start(&pool, None);
     let check = |set: &[(&str, u32)], expected: &[&str]| {
-        running.upstream.weigh(&weights(set), &pool, PLACE, None);
-        let available: Vec<String> = running.available().iter().map(ToString::to_string).collect();
+        fixture.upstream.set_weights(&weights(set), &pool, POOL_CONTEXT, None);
+        let available: Vec<String> = fixture.available().iter().map(ToString::to_string).collect();
         assert_eq!(available, expected, "{set:?}");
     };
     check(&[], &addresses[..2]);
     check(&[(addresses[0], 0)], &addresses[1..2]);
     check(&[(addresses[0], 0), (addresses[1], 0)], &addresses[2..]);
     check(&[(addresses[0], 7)], &addresses[..2]);
-    assert_eq!(running.upstream.set().load().endpoints[0].weight, 7);
+    assert_eq!(fixture.upstream.set().load().endpoints[0].weight, 7);
     check(&[], &addresses[..2]);
-    assert_eq!(running.upstream.set().load().endpoints[0].weight, 100);
+    assert_eq!(fixture.upstream.set().load().endpoints[0].weight, 100);
 }
 
 #[tokio::test]
-async fn a_pool_that_is_checked_is_weighed_as_well() {
+async fn weight_overrides_apply_to_a_pool_with_health_checks() {
     let servers =
         [TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap()];
     let addresses = servers.each_ref().map(|server| server.local_addr().unwrap().to_string());
     let pool = pool(&addresses, CheckKind::Tcp);
-    let mut running = Running::start(&pool, None);
-    running.until("available", |upstream| available(upstream).len() == 2).await;
-    running.upstream.weigh(&weights(&[(&addresses[0], 0)]), &pool, PLACE, None);
-    running.until("drained", |upstream| available(upstream).len() == 1).await;
-    assert_eq!(running.available()[0].to_string(), addresses[1]);
-    running.upstream.weigh(&Arc::default(), &pool, PLACE, None);
-    running.until("back", |upstream| available(upstream).len() == 2).await;
+    let mut fixture = Fixture::start(&pool, None);
+    fixture.wait_until("available", |upstream| available(upstream).len() == 2).await;
+    fixture.upstream.set_weights(&weights(&[(&addresses[0], 0)]), &pool, POOL_CONTEXT, None);
+    fixture.wait_until("drained", |upstream| available(upstream).len() == 1).await;
+    assert_eq!(fixture.available()[0].to_string(), addresses[1]);
+    fixture.upstream.set_weights(&Arc::default(), &pool, POOL_CONTEXT, None);
+    fixture.wait_until("back", |upstream| available(upstream).len() == 2).await;
 }

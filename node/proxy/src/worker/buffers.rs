@@ -15,8 +15,8 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 /// Size of a buffer in bytes, which is the most that one direction of a session has in transit.
 pub(crate) const BUFFER_BYTES: usize = 32 * 1024;
-/// Largest buffer of [`Queues`] that is kept for later, in bytes.
-const QUEUE_BYTES_MAX: usize = 512 * 1024;
+/// Largest buffer of [`WriteBufferPool`] that is kept for later, in bytes.
+const WRITE_BUFFER_BYTES_MAX: usize = 512 * 1024;
 /// Largest number of free objects that are kept for later (8 MiB of buffers per worker). Further ones go back to the
 /// allocator.
 const FREE_MAX: usize = 256;
@@ -34,7 +34,7 @@ pub(crate) trait Recycle: Default {
 
 /// Takes the allocation of a vector without its contents. An unusually large allocation is freed instead.
 #[inline]
-pub(crate) fn emptied<T>(vector: &mut Vec<T>) -> Vec<T> {
+pub(crate) fn take_cleared<T>(vector: &mut Vec<T>) -> Vec<T> {
     let mut vector = std::mem::take(vector);
     vector.clear();
     if vector.capacity() > RECYCLED_BYTES_MAX / size_of::<T>() { Vec::new() } else { vector }
@@ -112,18 +112,18 @@ impl DerefMut for Buffer {
 
 /// The pool of read buffers.
 #[derive(Default)]
-pub(crate) struct Buffers(Free<Box<[u8]>>);
+pub(crate) struct ReadBufferPool(FreeList<Box<[u8]>>);
 
-impl Buffers {
+impl ReadBufferPool {
     /// Returns an empty buffer.
     pub(crate) fn take(&self) -> Buffer {
         Buffer { memory: self.0.take().unwrap_or_else(|| vec![0; BUFFER_BYTES].into_boxed_slice()), len: 0 }
     }
 
     /// Returns a buffer to the pool. One that was made larger than the others is not kept.
-    pub(crate) fn give(&self, buffer: Buffer) {
+    pub(crate) fn put(&self, buffer: Buffer) {
         if buffer.memory.len() == BUFFER_BYTES {
-            self.0.give(buffer.memory);
+            self.0.put(buffer.memory);
         }
     }
 
@@ -134,18 +134,18 @@ impl Buffers {
 
 /// Buffers that grow with what waits to be sent, for connections that carry many responses at once.
 #[derive(Default)]
-pub(crate) struct Queues(Free<Vec<u8>>);
+pub(crate) struct WriteBufferPool(FreeList<Vec<u8>>);
 
-impl Queues {
+impl WriteBufferPool {
     pub(crate) fn take(&self) -> Vec<u8> {
         self.0.take().unwrap_or_default()
     }
 
     /// Returns a buffer. One that grew unusually large is not kept.
-    pub(crate) fn give(&self, mut queue: Vec<u8>) {
-        if queue.capacity() <= QUEUE_BYTES_MAX {
-            queue.clear();
-            self.0.give(queue);
+    pub(crate) fn put(&self, mut buffer: Vec<u8>) {
+        if buffer.capacity() <= WRITE_BUFFER_BYTES_MAX {
+            buffer.clear();
+            self.0.put(buffer);
         }
     }
 
@@ -155,22 +155,22 @@ impl Queues {
 }
 
 /// A pool of objects whose allocations are worth keeping. Each one that it hands out behaves like `T::default()`.
-pub(crate) struct Spares<T>(Free<Box<T>>);
+pub(crate) struct ObjectPool<T>(FreeList<Box<T>>);
 
-impl<T> Default for Spares<T> {
+impl<T> Default for ObjectPool<T> {
     fn default() -> Self {
-        Spares(Free::default())
+        ObjectPool(FreeList::default())
     }
 }
 
-impl<T: Recycle> Spares<T> {
+impl<T: Recycle> ObjectPool<T> {
     pub(crate) fn take(&self) -> Box<T> {
         self.0.take().unwrap_or_default()
     }
 
-    pub(crate) fn give(&self, mut spare: Box<T>) {
-        spare.recycle();
-        self.0.give(spare);
+    pub(crate) fn put(&self, mut object: Box<T>) {
+        object.recycle();
+        self.0.put(object);
     }
 
     pub(crate) fn shrink(&self) {
@@ -178,30 +178,30 @@ impl<T: Recycle> Spares<T> {
     }
 }
 
-struct Free<T> {
+struct FreeList<T> {
     free: RefCell<Vec<T>>,
-    /// Number of free objects that were not needed since the last [`Free::shrink`].
+    /// Number of free objects that were not needed since the last [`FreeList::shrink`].
     unused: Cell<usize>,
 }
 
-impl<T> Default for Free<T> {
+impl<T> Default for FreeList<T> {
     fn default() -> Self {
-        Free { free: RefCell::default(), unused: Cell::new(0) }
+        FreeList { free: RefCell::default(), unused: Cell::new(0) }
     }
 }
 
-impl<T> Free<T> {
+impl<T> FreeList<T> {
     fn take(&self) -> Option<T> {
         let mut free = self.free.borrow_mut();
-        let one = free.pop();
+        let object = free.pop();
         self.unused.set(self.unused.get().min(free.len()));
-        one
+        object
     }
 
-    fn give(&self, one: T) {
+    fn put(&self, object: T) {
         let mut free = self.free.borrow_mut();
         if free.len() < FREE_MAX {
-            free.push(one);
+            free.push(object);
         }
     }
 
@@ -221,10 +221,10 @@ mod tests {
 
     #[test]
     fn a_buffer_exposes_only_the_bytes_of_its_current_user() {
-        let buffers = Buffers::default();
+        let buffers = ReadBufferPool::default();
         let mut first = buffers.take();
         first.read_with(|memory| io::Read::read(&mut &b"secret"[..], memory)).unwrap();
-        buffers.give(first);
+        buffers.put(first);
         let mut second = buffers.take();
         assert_eq!(&*second, b"");
         second.read_with(|memory| io::Read::read(&mut &b"abc"[..], memory)).unwrap();
@@ -233,25 +233,25 @@ mod tests {
     }
 
     #[test]
-    fn what_is_needed_is_kept_and_the_rest_is_let_go_by_and_by() {
-        let free = Free::default();
-        let is_left = || free.free.borrow().len();
-        (0..300).for_each(|one| free.give(one));
-        assert_eq!(is_left(), FREE_MAX);
+    fn used_objects_are_kept_and_the_rest_are_freed_gradually() {
+        let free = FreeList::default();
+        let pooled = || free.free.borrow().len();
+        (0..300).for_each(|object| free.put(object));
+        assert_eq!(pooled(), FREE_MAX);
         // The first call only notes how many there are.
         free.shrink();
-        assert_eq!(is_left(), 256);
+        assert_eq!(pooled(), 256);
         let mut left = Vec::new();
         for _ in 0..5 {
             // Two objects are used again and again.
-            for one in [free.take().unwrap(), free.take().unwrap()] {
-                free.give(one);
+            for object in [free.take().unwrap(), free.take().unwrap()] {
+                free.put(object);
             }
             free.shrink();
-            left.push(is_left());
+            left.push(pooled());
         }
         assert_eq!(left, [65, 17, 5, 2, 2]);
         (0..4).for_each(|_| free.shrink());
-        assert_eq!(is_left(), 0);
+        assert_eq!(pooled(), 0);
     }
 }

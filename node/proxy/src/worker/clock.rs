@@ -28,30 +28,30 @@ pub(crate) struct Clock {
     start: Instant,
     now: Cell<u64>,
     ticks: Cell<u64>,
-    wheel: RefCell<Vec<Vec<Rc<Entry>>>>,
+    wheel: RefCell<Vec<Vec<Rc<TimerEntry>>>>,
     /// Tasks that go on with the next tick.
-    late: RefCell<Vec<Waker>>,
+    tick_waiters: RefCell<Vec<Waker>>,
 }
 
 /// The reason why a wait ended without its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Expired {
+pub(crate) enum Expiry {
     Deadline,
     /// The control side has ended everything that still uses a generation.
-    Cut,
+    Aborted,
 }
 
 /// One deadline, owned by one task.
-pub(crate) struct Timer(Rc<Entry>);
+pub(crate) struct Timer(Rc<TimerEntry>);
 
 /// The part of a timer that the wheel holds. It may stay there for a while after its owner has gone.
-struct Entry {
+struct TimerEntry {
     deadline: Cell<u64>,
     /// Number of the tick whose slot holds this timer; `NEVER` if none does. An entry found in another slot is a
     /// leftover from before the deadline was moved closer.
     scheduled: Cell<u64>,
-    cut: Cell<bool>,
-    /// Id of the generation that the owner uses now, for [`Clock::cut`]; 0 = none.
+    is_aborted: Cell<bool>,
+    /// Id of the generation that the owner uses now, for [`Clock::abort_generation`]; 0 = none.
     generation: Cell<u64>,
     waker: RefCell<Option<Waker>>,
 }
@@ -64,7 +64,7 @@ impl Clock {
             now: Cell::new(0),
             ticks: Cell::new(0),
             wheel: RefCell::new(wheel),
-            late: RefCell::default(),
+            tick_waiters: RefCell::default(),
         }
     }
 
@@ -78,15 +78,15 @@ impl Clock {
     }
 
     pub(crate) fn timer(&self) -> Timer {
-        let entry = Rc::new(Entry {
+        let entry = Rc::new(TimerEntry {
             deadline: Cell::new(NEVER),
             scheduled: Cell::new(NEVER),
-            cut: Cell::new(false),
+            is_aborted: Cell::new(false),
             generation: Cell::new(0),
             waker: RefCell::new(None),
         });
         // Many owners are gone by the next tick. Their timers would stay for a whole turn of the wheel.
-        self.put(&entry, self.ticks.get() + 1);
+        self.insert(&entry, self.ticks.get() + 1);
         Timer(entry)
     }
 
@@ -107,11 +107,11 @@ impl Clock {
         // After a long stall, one turn of the wheel reaches every entry.
         let first = self.ticks.get().max(target.saturating_sub(SLOTS)) + 1;
         if first <= target {
-            self.late.take().into_iter().for_each(Waker::wake);
+            self.tick_waiters.take().into_iter().for_each(Waker::wake);
         }
         for tick in first..=target {
             self.ticks.set(tick);
-            let slot = std::mem::take(&mut self.wheel.borrow_mut()[index(tick)]);
+            let slot = std::mem::take(&mut self.wheel.borrow_mut()[slot_index(tick)]);
             for entry in slot {
                 if Rc::strong_count(&entry) == 1 || entry.scheduled.get() > tick {
                     continue;
@@ -127,19 +127,19 @@ impl Clock {
     }
 
     /// Whether the clock has ticked since this was asked first. Until then, `waker` is called with the next tick.
-    pub(crate) fn has_ticked(&self, asked_at: &mut Option<u64>, waker: &Waker) -> bool {
-        let since = *asked_at.get_or_insert_with(|| {
-            self.late.borrow_mut().push(waker.clone());
+    pub(crate) fn has_ticked(&self, start_tick: &mut Option<u64>, waker: &Waker) -> bool {
+        let since = *start_tick.get_or_insert_with(|| {
+            self.tick_waiters.borrow_mut().push(waker.clone());
             self.ticks.get()
         });
         self.ticks.get() > since
     }
 
     /// Ends every wait of the owners that use `generation`.
-    pub(crate) fn cut(&self, generation: u64) {
+    pub(crate) fn abort_generation(&self, generation: u64) {
         let wheel = self.wheel.borrow();
         for entry in wheel.iter().flatten().filter(|entry| entry.generation.get() == generation) {
-            entry.cut.set(true);
+            entry.is_aborted.set(true);
             entry.wake();
         }
     }
@@ -152,20 +152,20 @@ impl Clock {
     }
 
     /// Ends every wait.
-    pub(crate) fn cut_all(&self) {
+    pub(crate) fn abort_all(&self) {
         for entry in self.wheel.borrow().iter().flatten() {
-            entry.cut.set(true);
+            entry.is_aborted.set(true);
             entry.wake();
         }
     }
 
     /// Returns the result of `future`, unless the deadline or a cut comes first.
-    pub(crate) async fn within<F: Future>(
+    pub(crate) async fn timeout_at<F: Future>(
         &self,
         timer: &Timer,
         deadline: u64,
         future: F,
-    ) -> Result<F::Output, Expired> {
+    ) -> Result<F::Output, Expiry> {
         self.set(timer, deadline);
         let mut future = pin!(future);
         std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
@@ -175,25 +175,25 @@ impl Clock {
         .await
     }
 
-    pub(crate) fn poll_expired(&self, Timer(entry): &Timer, cx: &Context<'_>) -> Poll<Expired> {
-        if entry.cut.get() {
-            return Poll::Ready(Expired::Cut);
+    pub(crate) fn poll_expired(&self, Timer(entry): &Timer, cx: &Context<'_>) -> Poll<Expiry> {
+        if entry.is_aborted.get() {
+            return Poll::Ready(Expiry::Aborted);
         }
         if entry.deadline.get() <= self.now.get() {
-            return Poll::Ready(Expired::Deadline);
+            return Poll::Ready(Expiry::Deadline);
         }
         entry.register(cx.waker());
         Poll::Pending
     }
 
-    fn schedule(&self, entry: &Rc<Entry>) {
+    fn schedule(&self, entry: &Rc<TimerEntry>) {
         let next = self.ticks.get() + 1;
-        self.put(entry, tick_of(entry.deadline.get()).clamp(next, next + SLOTS - 2));
+        self.insert(entry, tick_of(entry.deadline.get()).clamp(next, next + SLOTS - 2));
     }
 
-    fn put(&self, entry: &Rc<Entry>, tick: u64) {
+    fn insert(&self, entry: &Rc<TimerEntry>, tick: u64) {
         entry.scheduled.set(tick);
-        self.wheel.borrow_mut()[index(tick)].push(Rc::clone(entry));
+        self.wheel.borrow_mut()[slot_index(tick)].push(Rc::clone(entry));
     }
 }
 
@@ -202,8 +202,8 @@ impl Timer {
         self.0.deadline.get()
     }
 
-    /// Sets the generation that a [`Clock::cut`] must name to reach this owner; 0 = none.
-    pub(crate) fn uses(&self, generation: u64) {
+    /// Sets the generation that a [`Clock::abort_generation`] must name to reach this owner; 0 = none.
+    pub(crate) fn set_generation(&self, generation: u64) {
         self.0.generation.set(generation);
     }
 
@@ -211,7 +211,7 @@ impl Timer {
     pub(crate) fn clear(&self) -> bool {
         self.0.deadline.set(NEVER);
         self.0.waker.take();
-        !self.0.cut.get()
+        !self.0.is_aborted.get()
     }
 
     /// Wakes the owner, so that it checks its state.
@@ -220,18 +220,18 @@ impl Timer {
     }
 
     /// Returns a handle that ends the waits of the owner from elsewhere on the worker.
-    pub(crate) fn cutter(&self) -> Cutter {
-        Cutter(Rc::downgrade(&self.0))
+    pub(crate) fn abort_handle(&self) -> AbortHandle {
+        AbortHandle(Rc::downgrade(&self.0))
     }
 }
 
 /// Ends the waits of one owner, if that is still there.
-pub(crate) struct Cutter(Weak<Entry>);
+pub(crate) struct AbortHandle(Weak<TimerEntry>);
 
-impl Cutter {
-    pub(crate) fn cut(&self) {
+impl AbortHandle {
+    pub(crate) fn abort(&self) {
         if let Some(entry) = self.0.upgrade() {
-            entry.cut.set(true);
+            entry.is_aborted.set(true);
             entry.wake();
         }
     }
@@ -244,10 +244,10 @@ impl Drop for Timer {
     }
 }
 
-impl Entry {
+impl TimerEntry {
     fn register(&self, waker: &Waker) {
         let mut registered = self.waker.borrow_mut();
-        if !registered.as_ref().is_some_and(|known| known.will_wake(waker)) {
+        if !registered.as_ref().is_some_and(|existing| existing.will_wake(waker)) {
             *registered = Some(waker.clone());
         }
     }
@@ -268,7 +268,7 @@ fn tick_of(at: u64) -> u64 {
     at.div_ceil(millis(TICK))
 }
 
-fn index(tick: u64) -> usize {
+fn slot_index(tick: u64) -> usize {
     usize::try_from(tick % SLOTS).expect("a slot number is small")
 }
 
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timer_that_is_gone_keeps_no_task() {
+    fn a_dropped_timer_does_not_keep_its_task_alive() {
         struct Task;
         impl std::task::Wake for Task {
             fn wake(self: std::sync::Arc<Task>) {}
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timer_of_a_short_connection_is_gone_with_the_next_tick() {
+    fn the_timer_of_a_short_connection_is_removed_on_the_next_tick() {
         let clock = Clock::new();
         clock.set(&clock.timer(), 5_000);
         clock.tick(clock.start + TICK);
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_finished_owner_leaves_the_wheel_within_one_turn() {
+    fn a_dropped_timer_is_removed_within_one_rotation_of_the_wheel() {
         let clock = Clock::new();
         for _ in 0..100 {
             drop(clock.timer());
@@ -352,12 +352,12 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_reaches_only_the_generation_it_names() {
+    fn an_abort_affects_only_the_given_generation() {
         let clock = Clock::new();
         let (one, two) = (clock.timer(), clock.timer());
-        one.uses(1);
-        two.uses(2);
-        clock.cut(1);
+        one.set_generation(1);
+        two.set_generation(2);
+        clock.abort_generation(1);
         assert!(expired(&clock, &one) && !expired(&clock, &two));
     }
 

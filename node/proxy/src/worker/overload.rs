@@ -15,15 +15,15 @@ use std::{
 use super::window_budget::WindowBudget;
 
 /// Pause between two samples. A sample costs some ten microseconds.
-pub(crate) const SAMPLE: Duration = Duration::from_millis(100);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Percentage of the budget from which on new connections are turned away, and below which they are accepted again. The
 /// gap is memory that closing connections give back; without it, every second connection would be turned away.
-const FULL_PERCENT: u64 = 95;
-const RELIEVED_PERCENT: u64 = 90;
+const HIGH_WATERMARK_PERCENT: u64 = 95;
+const LOW_WATERMARK_PERCENT: u64 = 90;
 
 /// Whether new connections are turned away.
 pub(crate) struct Overload {
-    is_on: AtomicBool,
+    is_shedding: AtomicBool,
     /// Memory that connections may use, in bytes; `None` = no limit.
     pub(crate) budget: Option<u64>,
     /// The part of it that flow-control windows may grow by.
@@ -33,22 +33,22 @@ pub(crate) struct Overload {
 impl Overload {
     /// Makes the state for a budget in bytes; 0 = no limit, `None` = the memory that this process may use.
     pub(crate) fn new(budget: Option<u64>) -> Overload {
-        let budget = budget.or_else(available).filter(|budget| *budget > 0);
-        Overload { is_on: AtomicBool::new(false), budget, windows: WindowBudget::new(budget) }
+        let budget = budget.or_else(memory_limit).filter(|budget| *budget > 0);
+        Overload { is_shedding: AtomicBool::new(false), budget, windows: WindowBudget::new(budget) }
     }
 
-    pub(crate) fn is_on(&self) -> bool {
-        self.is_on.load(Relaxed)
+    pub(crate) fn is_shedding(&self) -> bool {
+        self.is_shedding.load(Relaxed)
     }
 
     /// Takes one sample.
     pub(crate) fn sample(&self) {
-        let (Some(budget), Some(used)) = (self.budget, used()) else { return };
-        let was = self.is_on();
-        let is = is_full(was, used, budget);
-        self.is_on.store(is, Relaxed);
-        crate::metrics::memory(used, budget, is);
-        match (was, is) {
+        let (Some(budget), Some(used)) = (self.budget, memory_used()) else { return };
+        let was_shedding = self.is_shedding();
+        let now_shedding = should_shed(was_shedding, used, budget);
+        self.is_shedding.store(now_shedding, Relaxed);
+        crate::metrics::set_memory_usage(used, budget, now_shedding);
+        match (was_shedding, now_shedding) {
             (false, true) => tracing::warn!(used, budget, "memory runs short: turning new connections away"),
             (true, false) => tracing::info!(used, budget, "memory is enough again: taking new connections"),
             (false, false) | (true, true) => {}
@@ -57,37 +57,37 @@ impl Overload {
 }
 
 /// Whether the memory counts as full, given whether it did before. Pure.
-fn is_full(was: bool, used: u64, budget: u64) -> bool {
-    let percent = if was { RELIEVED_PERCENT } else { FULL_PERCENT };
+fn should_shed(was_shedding: bool, used: u64, budget: u64) -> bool {
+    let percent = if was_shedding { LOW_WATERMARK_PERCENT } else { HIGH_WATERMARK_PERCENT };
     u128::from(used) * 100 >= u128::from(budget) * u128::from(percent)
 }
 
 /// Returns the anonymous memory of this process, in bytes. `None` if the system does not tell.
-fn used() -> Option<u64> {
-    field(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
+fn memory_used() -> Option<u64> {
+    parse_kb_field(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
 }
 
 /// Returns the memory that this process may use, in bytes: the smallest of the machine's memory and the limits of its
 /// control groups.
-fn available() -> Option<u64> {
-    let machine = field(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")?;
+fn memory_limit() -> Option<u64> {
+    let machine = parse_kb_field(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")?;
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let bounds = group_files(&groups).into_iter().filter_map(|file| {
+    let limits = cgroup_limit_files(&groups).into_iter().filter_map(|file| {
         // A group without a limit has the value `max`, which is no number.
         std::fs::read_to_string(file).ok()?.trim().parse().ok()
     });
-    Some(bounds.fold(machine, u64::min))
+    Some(limits.fold(machine, u64::min))
 }
 
 /// Reads `Name:   123 kB` and returns bytes (proc(5)). Pure.
-fn field(text: &str, name: &str) -> Option<u64> {
+fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     value.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// Returns the files with the memory limits of a process's control groups, from its own to the outermost (cgroups(7)).
 /// Pure.
-fn group_files(groups: &str) -> Vec<PathBuf> {
+fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -110,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_begins_at_one_mark_and_ends_at_a_lower_one() {
-        let mut is_on = false;
+    fn shedding_starts_at_the_high_watermark_and_stops_below_the_low_one() {
+        let mut is_shedding = false;
         for (used, expected) in [
             (0, false),
             (949, false),
@@ -122,24 +122,24 @@ mod tests {
             (949, false),
             (2000, true),
         ] {
-            is_on = is_full(is_on, used, 1000);
-            assert_eq!(is_on, expected, "{used}");
+            is_shedding = should_shed(is_shedding, used, 1000);
+            assert_eq!(is_shedding, expected, "{used}");
         }
-        assert!(is_full(false, u64::MAX, u64::MAX), "no overflow");
+        assert!(should_shed(false, u64::MAX, u64::MAX), "no overflow");
     }
 
     #[test]
     fn sizes_are_read_in_bytes() {
         let status = "Name:\tx\nVmRSS:\t   9 kB\nRssAnon:\t    1234 kB\nRssFile:\t 5 kB\n";
-        assert_eq!(field(status, "RssAnon:"), Some(1234 * 1024));
-        assert_eq!(field(status, "RssShmem:"), None);
-        assert_eq!(field("RssAnon: many kB\n", "RssAnon:"), None);
+        assert_eq!(parse_kb_field(status, "RssAnon:"), Some(1234 * 1024));
+        assert_eq!(parse_kb_field(status, "RssShmem:"), None);
+        assert_eq!(parse_kb_field("RssAnon: many kB\n", "RssAnon:"), None);
     }
 
     #[test]
-    fn the_bounds_of_all_groups_around_a_process_count() {
+    fn the_limits_of_all_ancestor_cgroups_apply() {
         let files = |groups: &str| -> Vec<String> {
-            group_files(groups).iter().map(|file| file.display().to_string()).collect()
+            cgroup_limit_files(groups).iter().map(|file| file.display().to_string()).collect()
         };
         assert_eq!(
             files("0::/a.slice/b\n"),
@@ -154,9 +154,9 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn this_process_uses_less_than_it_may() {
-        assert!(used().unwrap() > 0);
-        assert!(used().unwrap() < available().unwrap());
+    fn this_process_uses_less_than_its_memory_limit() {
+        assert!(memory_used().unwrap() > 0);
+        assert!(memory_used().unwrap() < memory_limit().unwrap());
         assert_eq!(Overload::new(Some(0)).budget, None);
         assert_eq!(Overload::new(Some(7)).budget, Some(7));
     }

@@ -7,36 +7,36 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a worker may go without a tick. It has ten ticks per second.
-const STALL: Duration = Duration::from_secs(2);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The last heartbeats of all workers.
 #[derive(Default)]
-pub(crate) struct Watchdog(Vec<Seen>);
+pub(crate) struct Watchdog(Vec<HeartbeatState>);
 
-struct Seen {
+struct HeartbeatState {
     beat: u64,
     since: Instant,
     is_reported: bool,
     /// Number of checks in a row that saw no new heartbeat.
-    looks: u32,
+    missed_checks: u32,
 }
 
 impl Watchdog {
     /// Returns the workers that have stalled. Each stall is reported only once.
-    pub(crate) fn look(&mut self, beats: impl Iterator<Item = u64>, now: Instant) -> Vec<usize> {
+    pub(crate) fn check(&mut self, beats: impl Iterator<Item = u64>, now: Instant) -> Vec<usize> {
         let mut stalled = Vec::new();
         for (worker, beat) in beats.enumerate() {
             if self.0.len() == worker {
-                self.0.push(Seen { beat, since: now, is_reported: false, looks: 0 });
+                self.0.push(HeartbeatState { beat, since: now, is_reported: false, missed_checks: 0 });
             }
-            let seen = &mut self.0[worker];
-            if seen.beat != beat {
-                *seen = Seen { beat, since: now, is_reported: false, looks: 0 };
+            let state = &mut self.0[worker];
+            if state.beat != beat {
+                *state = HeartbeatState { beat, since: now, is_reported: false, missed_checks: 0 };
                 continue;
             }
-            seen.looks += 1;
-            if !seen.is_reported && now.duration_since(seen.since) >= STALL {
-                seen.is_reported = true;
+            state.missed_checks += 1;
+            if !state.is_reported && now.duration_since(state.since) >= STALL_TIMEOUT {
+                state.is_reported = true;
                 stalled.push(worker);
             }
         }
@@ -45,8 +45,8 @@ impl Watchdog {
 
     /// Returns how many checks in a row have found the worker standing still that has done so for longest. Checks are
     /// counted and not time, because a process that was stopped as a whole has missed no check.
-    pub(crate) fn looks(&self) -> u32 {
-        self.0.iter().map(|seen| seen.looks).max().unwrap_or_default()
+    pub(crate) fn max_missed_checks(&self) -> u32 {
+        self.0.iter().map(|state| state.missed_checks).max().unwrap_or_default()
     }
 }
 
@@ -58,11 +58,11 @@ mod tests {
     fn a_stall_is_reported_once_and_again_after_progress() {
         let mut watchdog = Watchdog::default();
         let start = Instant::now();
-        let mut looks = Vec::new();
+        let mut stalled = Vec::new();
         for (second, beats) in [(0, [5, 5]), (1, [5, 6]), (2, [5, 7]), (3, [5, 8]), (4, [6, 9]), (6, [6, 10])]
         {
-            looks.push(watchdog.look(beats.into_iter(), start + Duration::from_secs(second)));
+            stalled.push(watchdog.check(beats.into_iter(), start + Duration::from_secs(second)));
         }
-        assert_eq!(looks, [vec![], vec![], vec![0], vec![], vec![], vec![0]]);
+        assert_eq!(stalled, [vec![], vec![], vec![0], vec![], vec![], vec![0]]);
     }
 }

@@ -14,7 +14,7 @@ use base64::{
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use flotilla_proxy::{
-    AppConfig, Extensions, Proxy, ProxyConfig, Sign, Signers, Unsigned,
+    AppConfig, Extensions, Proxy, ProxyConfig, Sign, Signers, UnsignedRequest,
     config::{
         AccessConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig, PoolConfig,
         Protocol::{Http, Tcp},
@@ -32,23 +32,23 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{secure::Authority, support::*};
+use crate::{support::*, tls_support::TestCa};
 
 /// An origin that answers with the request that it got.
-async fn mirror() -> Origin {
+async fn head_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{head}", head.len());
-                send(&mut stream, answer).await;
+            while let Ok(head) = read_head(&mut stream).await {
+                let reply = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{head}", head.len());
+                send(&mut stream, reply).await;
             }
         })
     })
     .await
 }
 
-async fn guarded(change: impl FnOnce(&mut AppConfig)) -> (Proxy, Origin, SocketAddr) {
-    let (proxy, origin) = (proxy(), mirror().await);
+async fn serve_with_auth(change: impl FnOnce(&mut AppConfig)) -> (Proxy, Origin, SocketAddr) {
+    let (proxy, origin) = (proxy(), head_echo_origin().await);
     let (mut config, listen) = app(Http, &[origin.address]);
     change(&mut config);
     serve(&proxy, &config).await;
@@ -56,109 +56,113 @@ async fn guarded(change: impl FnOnce(&mut AppConfig)) -> (Proxy, Origin, SocketA
 }
 
 /// Sends a GET with these field lines, and returns the parts of the answer.
-async fn ask(client: &mut TcpStream, fields: &str) -> (u16, String, String) {
-    send(client, format!("GET /a?b HTTP/1.1\r\nhost: web.test\r\n{fields}\r\n")).await;
-    let (head, body) = response(client).await;
+async fn get_with_headers(client: &mut TcpStream, headers: &str) -> (u16, String, String) {
+    send(client, format!("GET /a?b HTTP/1.1\r\nhost: web.test\r\n{headers}\r\n")).await;
+    let (head, body) = read_response(client).await;
     (status(&head), head, body)
 }
 
 #[tokio::test]
-async fn a_password_lets_a_client_in() {
+async fn basic_auth_accepts_only_the_correct_password() {
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
     let (_proxy, _origin, listen) =
-        guarded(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
+        serve_with_auth(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
     let basic = |text: &str| format!("authorization: Basic {}\r\n", STANDARD.encode(text));
     let mut client = connect(listen).await;
     for _again in 0..2 {
-        let (status, head, _) = ask(&mut client, "").await;
+        let (status, head, _) = get_with_headers(&mut client, "").await;
         assert_eq!(status, 401);
-        let challenge = field(&head, "www-authenticate");
+        let challenge = header_value(&head, "www-authenticate");
         assert_eq!(challenge, Some("Basic realm=\"restricted\", charset=\"UTF-8\""));
-        assert_eq!(ask(&mut client, &basic("ann:guess")).await.0, 401);
-        assert_eq!(ask(&mut client, &basic("eve:secret")).await.0, 401);
-        assert_eq!(ask(&mut client, &basic("ann:secret")).await.0, 200, "on the same connection");
+        assert_eq!(get_with_headers(&mut client, &basic("ann:guess")).await.0, 401);
+        assert_eq!(get_with_headers(&mut client, &basic("eve:secret")).await.0, 401);
+        assert_eq!(
+            get_with_headers(&mut client, &basic("ann:secret")).await.0,
+            200,
+            "on the same connection"
+        );
     }
 }
 
 #[tokio::test]
-async fn hashes_in_a_file_count_and_what_is_none_is_refused() {
+async fn hashes_from_a_file_are_used_and_invalid_auth_config_is_rejected() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let hash = bcrypt::hash("secret", 4).unwrap();
     std::fs::write(file.path(), format!("# staff\n\nann:{hash}\n")).unwrap();
     let basic = BasicConfig { file: Some(file.path().to_owned()), ..BasicConfig::default() };
-    let (proxy, _origin, listen) = guarded(|app| app.access.basic = Some(basic)).await;
+    let (proxy, _origin, listen) = serve_with_auth(|app| app.access.basic = Some(basic)).await;
     let mut client = connect(listen).await;
     let field = format!("authorization: Basic {}\r\n", STANDARD.encode("ann:secret"));
-    assert_eq!(ask(&mut client, &field).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &field).await.0, 200);
     let (mut other, _) = app(Http, &["127.0.0.1:1".parse().unwrap()]);
     other.app = "other".into();
     let users = [("bob".to_owned(), "secret".to_owned())].into();
     other.access.basic = Some(BasicConfig { users, ..BasicConfig::default() });
-    let refused = proxy.prepare(other).await.unwrap_err().to_string();
-    assert!(refused.contains("user `bob`: not a bcrypt hash"), "{refused}");
+    let error = proxy.prepare(other).await.unwrap_err().to_string();
+    assert!(error.contains("user `bob`: not a bcrypt hash"), "{error}");
     // Access rules for HTTP are refused on a TCP port, where nobody could ask for them.
     let (mut plain, _) = app(Tcp, &["127.0.0.1:1".parse().unwrap()]);
     plain.app = "plain".into();
     plain.access.signer = Some("s".to_owned());
-    let refused = proxy.prepare(plain).await.unwrap_err().to_string();
-    assert!(refused.contains("only requests can be looked at"), "{refused}");
+    let error = proxy.prepare(plain).await.unwrap_err().to_string();
+    assert!(error.contains("only requests can be looked at"), "{error}");
 }
 
 #[tokio::test]
-async fn passwords_in_a_file_are_read_again_when_it_changes() {
+async fn the_password_file_is_reloaded_when_it_changes() {
     let directory = tempfile::TempDir::new().unwrap();
     let path = directory.path().join("users");
     let write = |content: &str| {
-        let fresh = directory.path().join("fresh");
-        std::fs::write(&fresh, content).unwrap();
-        std::fs::rename(&fresh, &path).unwrap();
+        let temp = directory.path().join("fresh");
+        std::fs::write(&temp, content).unwrap();
+        std::fs::rename(&temp, &path).unwrap();
     };
     let line = |name: &str, password: &str| format!("{name}:{}\n", bcrypt::hash(password, 4).unwrap());
     write(&line("ann", "old"));
     let basic = BasicConfig { file: Some(path.clone()), ..BasicConfig::default() };
-    let (proxy, origin, listen) = guarded(|app| app.access.basic = Some(basic.clone())).await;
+    let (proxy, origin, listen) = serve_with_auth(|app| app.access.basic = Some(basic.clone())).await;
     let mut client = connect(listen).await;
-    let says = |text: &str| format!("authorization: Basic {}\r\n", STANDARD.encode(text));
-    assert_eq!(ask(&mut client, &says("ann:old")).await.0, 200);
-    assert_eq!(ask(&mut client, &says("bob:new")).await.0, 401);
+    let basic_header = |text: &str| format!("authorization: Basic {}\r\n", STANDARD.encode(text));
+    assert_eq!(get_with_headers(&mut client, &basic_header("ann:old")).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &basic_header("bob:new")).await.0, 401);
     // What the proxy remembers of a password is forgotten with its hash, also on connections that are open.
     write(&line("bob", "new"));
-    let mut becomes = async |text: &str, status: u16| {
-        let deadline = tokio::time::Instant::now() + 3 * PATIENCE;
-        while ask(&mut client, &says(text)).await.0 != status {
+    let mut wait_for_status = async |text: &str, status: u16| {
+        let deadline = tokio::time::Instant::now() + 3 * TIMEOUT;
+        while get_with_headers(&mut client, &basic_header(text)).await.0 != status {
             assert!(tokio::time::Instant::now() < deadline, "{text} never {status}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    becomes("bob:new", 200).await;
-    becomes("ann:old", 401).await;
+    wait_for_status("bob:new", 200).await;
+    wait_for_status("ann:old", 401).await;
     // A file that is not valid changes nothing.
     write("rubbish\n");
     let (mut app, _) = app(Http, &[origin.address]);
     (app.generation, app.access.basic) = (2, Some(basic));
-    let refused = proxy.prepare(app.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("users:1: not `name:hash`"), "{refused}");
-    let looked_at = tokio::time::Instant::now() + Duration::from_millis(2_500);
-    while tokio::time::Instant::now() < looked_at {
-        becomes("bob:new", 200).await;
+    let error = proxy.prepare(app.clone()).await.unwrap_err().to_string();
+    assert!(error.contains("users:1: not `name:hash`"), "{error}");
+    let reloaded_by = tokio::time::Instant::now() + Duration::from_millis(2_500);
+    while tokio::time::Instant::now() < reloaded_by {
+        wait_for_status("bob:new", 200).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     write(&[line("ann", "old"), line("bob", "new")].concat());
-    becomes("ann:old", 200).await;
-    becomes("bob:new", 200).await;
+    wait_for_status("ann:old", 200).await;
+    wait_for_status("bob:new", 200).await;
 }
 
 /// A server of keys: the secrets it has now, and how often it was asked.
-async fn key_server() -> (Origin, Arc<Mutex<Vec<(&'static str, &'static str)>>>, Arc<AtomicUsize>) {
+async fn jwks_server() -> (Origin, Arc<Mutex<Vec<(&'static str, &'static str)>>>, Arc<AtomicUsize>) {
     let keys = Arc::new(Mutex::new(vec![("one", "first")]));
-    let asked = Arc::<AtomicUsize>::default();
-    let (known, count) = (Arc::clone(&keys), Arc::clone(&asked));
+    let fetches = Arc::<AtomicUsize>::default();
+    let (key_set, count) = (Arc::clone(&keys), Arc::clone(&fetches));
     let origin = Origin::new(move |mut stream| {
-        let (known, count) = (Arc::clone(&known), Arc::clone(&count));
+        let (key_set, count) = (Arc::clone(&key_set), Arc::clone(&count));
         Box::pin(async move {
-            let Ok(_) = head(&mut stream).await else { return };
+            let Ok(_) = read_head(&mut stream).await else { return };
             count.fetch_add(1, SeqCst);
-            let keys: Vec<_> = known
+            let keys: Vec<_> = key_set
                 .lock()
                 .unwrap()
                 .iter()
@@ -173,7 +177,7 @@ async fn key_server() -> (Origin, Arc<Mutex<Vec<(&'static str, &'static str)>>>,
         })
     })
     .await;
-    (origin, keys, asked)
+    (origin, keys, fetches)
 }
 
 fn bearer(kid: &str, secret: &str, expires: u64) -> String {
@@ -184,32 +188,32 @@ fn bearer(kid: &str, secret: &str, expires: u64) -> String {
 }
 
 #[tokio::test]
-async fn tokens_are_checked_with_keys_that_are_fetched_when_they_are_new() {
-    let (server, keys, asked) = key_server().await;
+async fn jwts_are_verified_with_a_jwks_that_is_refetched_for_unknown_keys() {
+    let (server, keys, fetches) = jwks_server().await;
     let jwt = JwtConfig {
         jwks: format!("http://{}/keys", server.address),
         issuer: Some("id".to_owned()),
         audience: vec!["web".to_owned()],
         algorithms: vec![JwtAlgorithm::Hs256],
         refresh_floor: Duration::from_millis(50),
-        timeout: PATIENCE,
+        timeout: TIMEOUT,
         ..JwtConfig::default()
     };
-    let (proxy, _origin, listen) = guarded(|app| app.access.jwt = Some(jwt.clone())).await;
+    let (proxy, _origin, listen) = serve_with_auth(|app| app.access.jwt = Some(jwt.clone())).await;
     let mut client = connect(listen).await;
     let later = jsonwebtoken::get_current_timestamp() + 600;
     // The first request waits for the first keys.
-    assert_eq!(ask(&mut client, &bearer("one", "first", later)).await.0, 200);
-    let before = asked.load(SeqCst);
-    assert_eq!(ask(&mut client, &bearer("one", "other", later)).await.0, 401);
-    assert_eq!(ask(&mut client, &bearer("one", "first", later - 1200)).await.0, 401);
-    let (code, head, _) = ask(&mut client, "").await;
-    assert_eq!((code, field(&head, "www-authenticate")), (401, Some("Bearer")));
-    assert_eq!(asked.load(SeqCst), before, "no newer key would help");
+    assert_eq!(get_with_headers(&mut client, &bearer("one", "first", later)).await.0, 200);
+    let before = fetches.load(SeqCst);
+    assert_eq!(get_with_headers(&mut client, &bearer("one", "other", later)).await.0, 401);
+    assert_eq!(get_with_headers(&mut client, &bearer("one", "first", later - 1200)).await.0, 401);
+    let (code, head, _) = get_with_headers(&mut client, "").await;
+    assert_eq!((code, header_value(&head, "www-authenticate")), (401, Some("Bearer")));
+    assert_eq!(fetches.load(SeqCst), before, "no newer key would help");
     // A key that is new is fetched for the first token that names it.
     keys.lock().unwrap().push(("two", "second"));
-    assert_eq!(ask(&mut client, &bearer("two", "second", later)).await.0, 200);
-    assert_eq!(ask(&mut client, &bearer("three", "third", later)).await.0, 401);
+    assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &bearer("three", "third", later)).await.0, 401);
     // Without keys no token is accepted, and the answer says so.
     let (mut other, listen) = app(Http, &["127.0.0.1:1".parse().unwrap()]);
     other.app = "other".into();
@@ -217,17 +221,17 @@ async fn tokens_are_checked_with_keys_that_are_fetched_when_they_are_new() {
     other.access.jwt = Some(JwtConfig { jwks, timeout: Duration::from_millis(200), ..jwt });
     serve(&proxy, &other).await;
     let mut client = connect(listen).await;
-    assert_eq!(ask(&mut client, &bearer("one", "first", later)).await.0, 503);
+    assert_eq!(get_with_headers(&mut client, &bearer("one", "first", later)).await.0, 503);
 }
 
 #[tokio::test]
-async fn keys_in_a_file_are_there_before_the_first_request_and_change_with_it() {
+async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_changes() {
     let directory = tempfile::TempDir::new().unwrap();
     let path = directory.path().join("keys.json");
     let write = |content: &str| {
-        let fresh = directory.path().join("fresh");
-        std::fs::write(&fresh, content).unwrap();
-        std::fs::rename(&fresh, &path).unwrap();
+        let temp = directory.path().join("fresh");
+        std::fs::write(&temp, content).unwrap();
+        std::fs::rename(&temp, &path).unwrap();
     };
     let key =
         |kid: &str, secret: &str| json!({ "kty": "oct", "kid": kid, "k": URL_SAFE_NO_PAD.encode(secret) });
@@ -239,59 +243,59 @@ async fn keys_in_a_file_are_there_before_the_first_request_and_change_with_it() 
     };
     // An app whose key file is missing or is no key set is not prepared, because nobody could come in.
     let proxy = proxy();
-    let origin = mirror().await;
+    let origin = head_echo_origin().await;
     let (mut config, listen) = app(Http, &[origin.address]);
     config.access.jwt = Some(jwt);
-    let refused = proxy.prepare(config.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("keys.json: No such file"), "{refused}");
+    let error = proxy.prepare(config.clone()).await.unwrap_err().to_string();
+    assert!(error.contains("keys.json: No such file"), "{error}");
     write("<html>");
-    let refused = proxy.prepare(config.clone()).await.unwrap_err().to_string();
-    assert!(refused.contains("keys.json: not a set of keys"), "{refused}");
+    let error = proxy.prepare(config.clone()).await.unwrap_err().to_string();
+    assert!(error.contains("keys.json: not a set of keys"), "{error}");
     write(&format!("\u{feff}{}", json!({ "keys": [key("one", "first"), { "kty": "future" }] })));
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
     let later = jsonwebtoken::get_current_timestamp() + 600;
-    assert_eq!(ask(&mut client, &bearer("one", "first", later)).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &bearer("one", "first", later)).await.0, 200);
     // A key that was removed is refused once the file has changed.
     write(&json!({ "keys": [key("two", "second")] }).to_string());
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    while ask(&mut client, &bearer("one", "first", later)).await.0 != 401 {
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    while get_with_headers(&mut client, &bearer("one", "first", later)).await.0 != 401 {
         assert!(tokio::time::Instant::now() < deadline, "the file is never read again");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(ask(&mut client, &bearer("two", "second", later)).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
     // A broken file changes nothing, and no new app is prepared with it.
     write("{}");
     config.generation = 2;
     assert!(proxy.prepare(config).await.is_err());
-    assert_eq!(ask(&mut client, &bearer("two", "second", later)).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
 }
 
 /// A pair of keys: the private one signs tokens, and the public one is for the key set.
-struct Signer {
+struct JwtSigner {
     algorithm: Algorithm,
     private: EncodingKey,
     public: Value,
 }
 
-impl Signer {
+impl JwtSigner {
     /// A signer from an RSA key in PKCS #1, as `openssl genrsa -traditional 2048` writes it.
-    fn rsa(pem: &[u8]) -> Signer {
+    fn rsa(pem: &[u8]) -> JwtSigner {
         let key = PrivatePkcs1KeyDer::from_pem_slice(pem).unwrap();
         let der = key.secret_pkcs1_der();
         // RFC 8017 §A.1.2: a sequence of the version, a modulus of 257 bytes of which the first is 0, the exponent.
         assert_eq!((&der[4..12], &der[268..273]), (&[2, 1, 0, 2, 0x82, 1, 1, 0][..], &[2, 3, 1, 0, 1][..]));
         let b64 = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let public = json!({ "kty": "RSA", "n": b64(&der[12..268]), "e": b64(&[1, 0, 1]) });
-        Signer { algorithm: Algorithm::RS256, private: EncodingKey::from_rsa_der(der), public }
+        JwtSigner { algorithm: Algorithm::RS256, private: EncodingKey::from_rsa_der(der), public }
     }
 
-    fn curve() -> Signer {
+    fn ecdsa() -> JwtSigner {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let (x, y) = key.der_bytes()[1..].split_at(32);
         let b64 = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let public = json!({ "kty": "EC", "crv": "P-256", "x": b64(x), "y": b64(y) });
-        Signer {
+        JwtSigner {
             algorithm: Algorithm::ES256,
             private: EncodingKey::from_ec_der(&key.serialize_der()),
             public,
@@ -299,7 +303,7 @@ impl Signer {
     }
 
     /// The public key as an entry of a key set, with the name `kid`.
-    fn named(&self, kid: &str) -> Value {
+    fn jwk(&self, kid: &str) -> Value {
         let mut public = self.public.clone();
         public["kid"] = kid.into();
         public
@@ -313,17 +317,17 @@ impl Signer {
 }
 
 #[tokio::test]
-async fn keys_come_over_https_from_whom_the_authority_vouches_for_and_change_while_they_are_used() {
-    let first = Signer::rsa(include_bytes!("../testdata/rsa-1.pem"));
-    let second = Signer::rsa(include_bytes!("../testdata/rsa-2.pem"));
-    let (curve, other_curve) = (Signer::curve(), Signer::curve());
-    let authority = Authority::new();
-    authority.issue("keys", &["127.0.0.1"]);
-    let acceptor = authority.acceptor("keys");
-    let keys = Arc::new(Mutex::new(vec![first.named("a"), curve.named("c")]));
-    let known = Arc::clone(&keys);
+async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
+    let first = JwtSigner::rsa(include_bytes!("../testdata/rsa-1.pem"));
+    let second = JwtSigner::rsa(include_bytes!("../testdata/rsa-2.pem"));
+    let (ec_key, other_ec_key) = (JwtSigner::ecdsa(), JwtSigner::ecdsa());
+    let ca = TestCa::new();
+    ca.issue("keys", &["127.0.0.1"]);
+    let acceptor = ca.acceptor("keys");
+    let keys = Arc::new(Mutex::new(vec![first.jwk("a"), ec_key.jwk("c")]));
+    let key_set = Arc::clone(&keys);
     let server = Origin::new(move |stream| {
-        let (acceptor, known) = (acceptor.clone(), Arc::clone(&known));
+        let (acceptor, key_set) = (acceptor.clone(), Arc::clone(&key_set));
         Box::pin(async move {
             // Clients that do not trust the certificate end the handshake.
             let Ok(mut stream) = acceptor.accept(stream).await else { return };
@@ -332,85 +336,89 @@ async fn keys_come_over_https_from_whom_the_authority_vouches_for_and_change_whi
                 let Ok(byte) = stream.read_u8().await else { return };
                 request.push(byte);
             }
-            let body = json!({ "keys": *known.lock().unwrap() }).to_string();
-            let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let body = json!({ "keys": *key_set.lock().unwrap() }).to_string();
+            let reply = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(reply.as_bytes()).await.unwrap();
             // The proxy is gone by now, or goes.
             let _gone = stream.shutdown().await;
         })
     })
     .await;
-    let (_directory, known_ca) = authority.root_file();
+    let (_directory, known_ca) = ca.root_file();
     let jwt = JwtConfig {
         jwks: format!("https://{}/keys", server.address),
         ca: Some(known_ca.clone()),
         refresh_floor: Duration::from_millis(50),
-        timeout: PATIENCE,
+        timeout: TIMEOUT,
         ..JwtConfig::default()
     };
-    let (proxy, origin, listen) = guarded(|app| app.access.jwt = Some(jwt.clone())).await;
+    let (proxy, origin, listen) = serve_with_auth(|app| app.access.jwt = Some(jwt.clone())).await;
     let mut client = connect(listen).await;
-    for (what, fields, expected) in [
+    for (what, headers, expected) in [
         ("RS256", first.bearer("a"), 200),
-        ("ES256", curve.bearer("c"), 200),
+        ("ES256", ec_key.bearer("c"), 200),
         ("RS256, another key", second.bearer("a"), 401),
-        ("ES256, another key", other_curve.bearer("c"), 401),
+        ("ES256, another key", other_ec_key.bearer("c"), 401),
         ("RS256 for a key of ES256", first.bearer("c"), 401),
-        ("ES256 for a key of RS256", curve.bearer("a"), 401),
+        ("ES256 for a key of RS256", ec_key.bearer("a"), 401),
         ("a key that is not there yet", second.bearer("b"), 401),
     ] {
-        assert_eq!(ask(&mut client, &fields).await.0, expected, "{what}");
+        assert_eq!(get_with_headers(&mut client, &headers).await.0, expected, "{what}");
     }
     // A second key is added, and later the first one is removed.
-    *keys.lock().unwrap() = vec![second.named("b"), first.named("a")];
-    assert_eq!(ask(&mut client, &second.bearer("b")).await.0, 200);
-    assert_eq!(ask(&mut client, &first.bearer("a")).await.0, 200, "both are good while they change");
-    *keys.lock().unwrap() = vec![second.named("b")];
+    *keys.lock().unwrap() = vec![second.jwk("b"), first.jwk("a")];
+    assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 200);
+    assert_eq!(
+        get_with_headers(&mut client, &first.bearer("a")).await.0,
+        200,
+        "both are good while they change"
+    );
+    *keys.lock().unwrap() = vec![second.jwk("b")];
     // A token with an unknown key makes the proxy fetch the key set again.
-    assert_eq!(ask(&mut client, &curve.bearer("c")).await.0, 401);
-    assert_eq!(ask(&mut client, &first.bearer("a")).await.0, 401, "it was taken back");
-    assert_eq!(ask(&mut client, &second.bearer("b")).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &ec_key.bearer("c")).await.0, 401);
+    assert_eq!(get_with_headers(&mut client, &first.bearer("a")).await.0, 401, "it was taken back");
+    assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 200);
     // A key server with a certificate of another authority is not trusted.
-    let (directory, stranger) = Authority::new().root_file();
+    let (directory, other_ca) = TestCa::new().root_file();
     let (mut other, listen) = app(Http, &[origin.address]);
     other.app = "other".into();
-    let jwt = JwtConfig { ca: Some(stranger.clone()), timeout: Duration::from_millis(200), ..jwt };
+    let jwt = JwtConfig { ca: Some(other_ca.clone()), timeout: Duration::from_millis(200), ..jwt };
     other.access.jwt = Some(jwt);
     serve(&proxy, &other).await;
     let mut client = connect(listen).await;
-    assert_eq!(ask(&mut client, &second.bearer("b")).await.0, 503);
+    assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 503);
     // It is trusted once its own authority is in the file, which is read again.
     let replace = |content: &str| {
-        let fresh = directory.path().join("fresh");
-        std::fs::write(&fresh, content).unwrap();
-        std::fs::rename(&fresh, &stranger).unwrap();
+        let temp = directory.path().join("fresh");
+        std::fs::write(&temp, content).unwrap();
+        std::fs::rename(&temp, &other_ca).unwrap();
     };
     replace(&std::fs::read_to_string(&known_ca).unwrap());
-    let believed = async {
+    let until_trusted = async {
         loop {
-            match ask(&mut client, &second.bearer("b")).await.0 {
+            match get_with_headers(&mut client, &second.bearer("b")).await.0 {
                 200 => break,
                 status => assert_eq!(status, 503),
             }
         }
     };
-    tokio::time::timeout(PATIENCE, believed).await.expect("the keys are fetched");
+    tokio::time::timeout(TIMEOUT, until_trusted).await.expect("the keys are fetched");
     // An app with an unusable file is not prepared; the app that serves goes on with the authorities from before.
     replace("no certificate");
     other.generation += 1;
     assert!(proxy.prepare(other).await.unwrap_err().to_string().contains("ca.pem"));
-    assert_eq!(ask(&mut client, &second.bearer("b")).await.0, 200);
+    assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 200);
 }
 
 /// An authorization service that lets requests pass that say so, redirects others, and does not answer those that ask
 /// for silence.
-async fn authority() -> Origin {
+async fn forward_auth_service() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let uri = field(&head, "x-forwarded-uri").unwrap_or_default();
-                let method = field(&head, "x-forwarded-method").unwrap_or_default();
-                let answer = match field(&head, "x-say") {
+            while let Ok(head) = read_head(&mut stream).await {
+                let uri = header_value(&head, "x-forwarded-uri").unwrap_or_default();
+                let method = header_value(&head, "x-forwarded-method").unwrap_or_default();
+                let reply = match header_value(&head, "x-say") {
                     Some("pass") => format!(
                         "HTTP/1.1 200 OK\r\nx-user: ann\r\nx-asked: {method} {uri}\r\ncontent-length: 2\r\n\r\nok"
                     ),
@@ -418,7 +426,7 @@ async fn authority() -> Origin {
                     Some("error") => "nonsense\r\n\r\n".to_owned(),
                     _ => "HTTP/1.1 302 Found\r\nlocation: /login\r\ncontent-length: 5\r\n\r\nlogin".to_owned(),
                 };
-                send(&mut stream, answer).await;
+                send(&mut stream, reply).await;
             }
         })
     })
@@ -426,101 +434,101 @@ async fn authority() -> Origin {
 }
 
 #[tokio::test]
-async fn a_service_decides_about_requests_and_names_who_asks() {
-    let authority = authority().await;
+async fn forward_auth_authorizes_requests_and_sets_the_user_header() {
+    let service = forward_auth_service().await;
     let forward = ForwardAuthConfig {
         pool: "auth".to_owned(),
         path: "/verify".to_owned(),
         copy: vec!["x-user".to_owned(), "x-asked".to_owned()],
         timeout: Duration::from_millis(400),
     };
-    let (_proxy, _origin, listen) = guarded(|app| {
-        app.pools.insert("auth".to_owned(), pool(&[authority.address]));
+    let (_proxy, _origin, listen) = serve_with_auth(|app| {
+        app.pools.insert("auth".to_owned(), pool(&[service.address]));
         app.access.forward = Some(forward);
     })
     .await;
     let mut client = connect(listen).await;
     for _again in 0..2 {
-        let (status, _, seen) = ask(&mut client, "x-say: pass\r\nx-user: root\r\n").await;
+        let (status, _, forwarded) = get_with_headers(&mut client, "x-say: pass\r\nx-user: root\r\n").await;
         assert_eq!(status, 200);
-        assert_eq!(field(&seen, "x-user"), Some("ann"), "{seen}");
-        assert!(!seen.contains("root"), "{seen}");
-        assert_eq!(field(&seen, "x-asked"), Some("GET /a?b"), "{seen}");
-        let (status, head, body) = ask(&mut client, "").await;
-        assert_eq!((status, field(&head, "location"), body.as_str()), (302, Some("/login"), "login"));
+        assert_eq!(header_value(&forwarded, "x-user"), Some("ann"), "{forwarded}");
+        assert!(!forwarded.contains("root"), "{forwarded}");
+        assert_eq!(header_value(&forwarded, "x-asked"), Some("GET /a?b"), "{forwarded}");
+        let (status, head, body) = get_with_headers(&mut client, "").await;
+        assert_eq!((status, header_value(&head, "location"), body.as_str()), (302, Some("/login"), "login"));
     }
-    assert_eq!(authority.accepted(), 1, "one connection is enough");
-    for say in ["silence", "error"] {
-        let (status, head, _) = ask(&mut client, &format!("x-say: {say}\r\n")).await;
-        assert_eq!((status, field(&head, "retry-after")), (503, Some("1")), "{say}");
+    assert_eq!(service.accepted(), 1, "one connection is enough");
+    for mode in ["silence", "error"] {
+        let (status, head, _) = get_with_headers(&mut client, &format!("x-say: {mode}\r\n")).await;
+        assert_eq!((status, header_value(&head, "retry-after")), (503, Some("1")), "{mode}");
     }
     // The body of the client comes after the verdict, and goes to the endpoint alone.
     send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\nx-say: pass\r\ncontent-length: 0\r\n\r\n").await;
-    assert_eq!(status(&response(&mut client).await.0), 200);
+    assert_eq!(status(&read_response(&mut client).await.0), 200);
 }
 
 #[tokio::test]
-async fn a_service_that_is_not_there_lets_nobody_in() {
+async fn forward_auth_fails_closed_when_the_service_is_unreachable() {
     let forward =
-        ForwardAuthConfig { pool: "auth".to_owned(), path: "/".to_owned(), copy: vec![], timeout: PATIENCE };
-    let (proxy, origin, listen) = guarded(|app| {
+        ForwardAuthConfig { pool: "auth".to_owned(), path: "/".to_owned(), copy: vec![], timeout: TIMEOUT };
+    let (proxy, origin, listen) = serve_with_auth(|app| {
         app.pools.insert("auth".to_owned(), pool(&["127.0.0.1:1".parse().unwrap()]));
         app.access.forward = Some(forward.clone());
     })
     .await;
     let mut client = connect(listen).await;
-    assert_eq!(ask(&mut client, "").await.0, 503);
+    assert_eq!(get_with_headers(&mut client, "").await.0, 503);
     assert_eq!(origin.accepted(), 0);
     let (mut other, _) = app(Http, &[origin.address]);
     other.app = "other".into();
     other.access.forward = Some(forward);
-    let refused = proxy.prepare(other).await.unwrap_err().to_string();
-    assert!(refused.contains("no pool `auth`"), "{refused}");
+    let error = proxy.prepare(other).await.unwrap_err().to_string();
+    assert!(error.contains("no pool `auth`"), "{error}");
 }
 
 /// The parts of Envoy's messages that are used, with the numbers of their fields.
 #[derive(Clone, PartialEq, Message)]
-struct Verdict {
+struct CheckResponse {
     #[prost(message, optional, tag = "1")]
-    status: Option<Number>,
+    status: Option<StatusValue>,
     #[prost(message, optional, tag = "2")]
-    denied: Option<Denied>,
+    denied: Option<DeniedHttpResponse>,
     #[prost(message, optional, tag = "3")]
-    ok: Option<Allowed>,
+    ok: Option<OkHttpResponse>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Number {
+struct StatusValue {
     #[prost(int32, tag = "1")]
     value: i32,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Denied {
+struct DeniedHttpResponse {
     #[prost(message, optional, tag = "1")]
-    status: Option<Number>,
+    status: Option<StatusValue>,
     #[prost(string, tag = "3")]
     body: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Allowed {
+struct OkHttpResponse {
     #[prost(message, repeated, tag = "2")]
-    headers: Vec<Option1>,
+    headers: Vec<HeaderValueOption>,
     #[prost(message, repeated, tag = "6")]
-    response_headers_to_add: Vec<Option1>,
+    response_headers_to_add: Vec<HeaderValueOption>,
     #[prost(string, repeated, tag = "8")]
     query_parameters_to_remove: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Option1 {
+struct HeaderValueOption {
     #[prost(message, optional, tag = "1")]
-    header: Option<Pair>,
+    header: Option<HeaderPair>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Pair {
+struct HeaderPair {
     #[prost(string, tag = "1")]
     key: String,
     #[prost(string, tag = "2")]
@@ -529,7 +537,7 @@ struct Pair {
 
 /// An authorization service over gRPC that lets requests with `x-say: pass` pass, and breaks the call for `x-say:
 /// error`.
-async fn grpc_authority() -> Origin {
+async fn ext_authz_service() -> Origin {
     Origin::new(|stream| {
         Box::pin(async move {
             let mut connection = h2::server::handshake(stream).await.unwrap();
@@ -544,13 +552,14 @@ async fn grpc_authority() -> Origin {
                         let _ended = body.flow_control().release_capacity(data.len());
                         bytes.extend_from_slice(&data);
                     }
-                    let says = |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
-                    assert!(says("/a?b") && says("web.test"), "{}", bytes.escape_ascii());
-                    let (verdict, code) = if says("pass") {
-                        let field = |key: &str, value: &str| Option1 {
-                            header: Some(Pair { key: key.to_owned(), value: value.to_owned() }),
+                    let contains =
+                        |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+                    assert!(contains("/a?b") && contains("web.test"), "{}", bytes.escape_ascii());
+                    let (verdict, code) = if contains("pass") {
+                        let field = |key: &str, value: &str| HeaderValueOption {
+                            header: Some(HeaderPair { key: key.to_owned(), value: value.to_owned() }),
                         };
-                        let ok = Allowed {
+                        let ok = OkHttpResponse {
                             headers: vec![field("x-user", "ann")],
                             response_headers_to_add: vec![
                                 field("set-cookie", "a=1"),
@@ -558,15 +567,17 @@ async fn grpc_authority() -> Origin {
                             ],
                             query_parameters_to_remove: vec!["b".to_owned()],
                         };
-                        let status = Some(Number { value: 0 });
-                        (Verdict { status, denied: None, ok: Some(ok) }, "0")
+                        let status = Some(StatusValue { value: 0 });
+                        (CheckResponse { status, denied: None, ok: Some(ok) }, "0")
                     } else {
-                        let denied =
-                            Denied { status: Some(Number { value: 451 }), body: "not here".to_owned() };
-                        let status = Some(Number { value: 7 });
+                        let denied = DeniedHttpResponse {
+                            status: Some(StatusValue { value: 451 }),
+                            body: "not here".to_owned(),
+                        };
+                        let status = Some(StatusValue { value: 7 });
                         (
-                            Verdict { status, denied: Some(denied), ok: None },
-                            if says("error") { "14" } else { "0" },
+                            CheckResponse { status, denied: Some(denied), ok: None },
+                            if contains("error") { "14" } else { "0" },
                         )
                     };
                     let message = verdict.encode_to_vec();
@@ -586,33 +597,34 @@ async fn grpc_authority() -> Origin {
 }
 
 #[tokio::test]
-async fn a_service_decides_over_grpc_as_well() {
-    let authority = grpc_authority().await;
-    let (_proxy, _origin, listen) = guarded(|app| {
-        let grpc = PoolConfig { protocol: UpstreamProtocol::Http2, ..pool(&[authority.address]) };
+async fn ext_authz_authorizes_requests_over_grpc() {
+    let service = ext_authz_service().await;
+    let (_proxy, _origin, listen) = serve_with_auth(|app| {
+        let grpc = PoolConfig { protocol: UpstreamProtocol::Http2, ..pool(&[service.address]) };
         app.pools.insert("authz".to_owned(), grpc);
-        app.access.grpc = Some(GrpcAuthConfig { pool: "authz".to_owned(), timeout: PATIENCE });
+        app.access.grpc = Some(GrpcAuthConfig { pool: "authz".to_owned(), timeout: TIMEOUT });
     })
     .await;
     let mut client = connect(listen).await;
     for _again in 0..2 {
-        let (status, head, seen) = ask(&mut client, "x-say: pass\r\nx-user: root\r\n").await;
-        assert_eq!((status, field(&seen, "x-user")), (200, Some("ann")), "{seen}");
-        assert!(!seen.contains("root") && seen.starts_with("GET /a HTTP/1.1\r\n"), "{seen}");
+        let (status, head, forwarded) =
+            get_with_headers(&mut client, "x-say: pass\r\nx-user: root\r\n").await;
+        assert_eq!((status, header_value(&forwarded, "x-user")), (200, Some("ann")), "{forwarded}");
+        assert!(!forwarded.contains("root") && forwarded.starts_with("GET /a HTTP/1.1\r\n"), "{forwarded}");
         assert!(head.contains("set-cookie: a=1\r\nset-cookie: b=2\r\n"), "{head}");
-        let (status, head, body) = ask(&mut client, "").await;
+        let (status, head, body) = get_with_headers(&mut client, "").await;
         assert_eq!((status, body.as_str()), (451, "not here"));
         assert!(!head.contains("set-cookie"), "that was for another response: {head}");
     }
-    assert_eq!(ask(&mut client, "x-say: error\r\n").await.0, 503);
-    assert_eq!(authority.accepted(), 1, "one connection is enough");
+    assert_eq!(get_with_headers(&mut client, "x-say: error\r\n").await.0, 503);
+    assert_eq!(service.accepted(), 1, "one connection is enough");
 }
 
 #[tokio::test]
-async fn a_client_in_http_2_is_looked_at_in_the_same_way() {
+async fn http2_requests_are_authenticated_in_the_same_way() {
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
     let (_proxy, _origin, listen) =
-        guarded(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
+        serve_with_auth(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
     let (send, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
@@ -624,45 +636,49 @@ async fn a_client_in_http_2_is_looked_at_in_the_same_way() {
             .unwrap();
         let mut send = send.clone().ready().await.unwrap();
         let (response, _) = send.send_request(request, true).unwrap();
-        let response = tokio::time::timeout(PATIENCE, response).await.expect("in time").unwrap();
+        let response = tokio::time::timeout(TIMEOUT, response).await.expect("in time").unwrap();
         statuses.push(response.status().as_u16());
     }
     assert_eq!(statuses, [401, 200]);
 }
 
-struct Sum;
+struct SummarySigner;
 
-impl Sign for Sum {
-    fn sign(&self, request: &Unsigned<'_>) -> Result<Vec<(String, String)>, String> {
+impl Sign for SummarySigner {
+    fn sign(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, String> {
         if request.target.contains("secret") {
             return Err("it is not to be signed".to_owned());
         }
-        let fields = request.fields().count();
-        let said = format!("{} {} {}", request.method.escape_ascii(), request.target, request.host);
+        let header_count = request.fields().count();
+        let summary = format!("{} {} {}", request.method.escape_ascii(), request.target, request.host);
         Ok(vec![
-            ("x-signature".to_owned(), format!("{said} {}", fields > 1)),
+            ("x-signature".to_owned(), format!("{summary} {}", header_count > 1)),
             ("host".to_owned(), "evil".to_owned()),
         ])
     }
 }
 
 #[tokio::test]
-async fn code_of_the_user_signs_what_goes_on() {
+async fn a_custom_signer_signs_upstream_requests() {
     let mut signers = Signers::default();
-    signers.register("sum", Sum);
+    signers.register("sum", SummarySigner);
     let config = ProxyConfig { workers: 1, ..ProxyConfig::default() };
     let proxy = Proxy::start_with(config, Extensions { signers, ..Extensions::default() }).unwrap();
-    let origin = mirror().await;
+    let origin = head_echo_origin().await;
     let (mut config, listen) = app(Http, &[origin.address]);
     config.access = AccessConfig { signer: Some("sum".to_owned()), ..AccessConfig::default() };
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
-    let (status, _, seen) = ask(&mut client, "x-signature: forged\r\n").await;
-    assert_eq!((status, field(&seen, "x-signature")), (200, Some("GET /a?b web.test true")), "{seen}");
-    assert!(!seen.contains("forged") && !seen.contains("evil"), "{seen}");
+    let (status, _, forwarded) = get_with_headers(&mut client, "x-signature: forged\r\n").await;
+    assert_eq!(
+        (status, header_value(&forwarded, "x-signature")),
+        (200, Some("GET /a?b web.test true")),
+        "{forwarded}"
+    );
+    assert!(!forwarded.contains("forged") && !forwarded.contains("evil"), "{forwarded}");
     assert_eq!(get(&mut client, "/secret").await.0, 503);
     config.generation = 2;
     config.access.signer = Some("nobody".to_owned());
-    let refused = proxy.prepare(config).await.unwrap_err().to_string();
-    assert!(refused.contains("no signer `nobody`"), "{refused}");
+    let error = proxy.prepare(config).await.unwrap_err().to_string();
+    assert!(error.contains("no signer `nobody`"), "{error}");
 }

@@ -17,8 +17,8 @@ use tokio::{
 
 use crate::{
     h3,
-    secure::{Authority, tls},
     support::*,
+    tls_support::{TestCa, tls},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,13 +35,13 @@ pub(crate) struct Site {
     pub(crate) proxy: Proxy,
     pub(crate) app: AppConfig,
     listen: SocketAddr,
-    ca: Authority,
+    ca: TestCa,
 }
 
 impl Site {
     /// There is one worker, so that all clients share its connection pools, and targets take turns.
     pub(crate) async fn new(targets: &[SocketAddr], change: impl FnOnce(&mut AppConfig)) -> Site {
-        let ca = Authority::new();
+        let ca = TestCa::new();
         ca.issue("web", &["web.test"]);
         let (mut app, listen) = app(Protocol::Http, targets);
         app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
@@ -140,7 +140,7 @@ impl Client {
         let request = headers
             .iter()
             .fold(request.method(method), |request, (name, value)| request.header(*name, *value));
-        let (head, body) = timeout(PATIENCE, self.exchange(request.body(()).unwrap(), body))
+        let (head, body) = timeout(TIMEOUT, self.exchange(request.body(()).unwrap(), body))
             .await
             .expect("a response in time");
         Response {

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::support::*;
 
 /// Serves HTTP from `count` origins that answer `a`, `b`, …, with settings that `change` has adapted.
-async fn serving_letters(
+async fn serve_lettered_origins(
     count: usize,
     change: impl FnOnce(&mut AppConfig),
 ) -> (Proxy, TcpStream, Vec<Origin>, AppConfig) {
@@ -39,24 +39,24 @@ fn targets(app: &mut AppConfig) -> &mut Vec<TargetConfig> {
     &mut app.pools.get_mut("default").unwrap().targets
 }
 
-async fn ask(client: &mut TcpStream, path: &str, fields: &str) -> String {
-    send(client, format!("GET {path} HTTP/1.1\r\nhost: test\r\n{fields}\r\n")).await;
-    let (head, body) = response(client).await;
+async fn responding_origin(client: &mut TcpStream, path: &str, headers: &str) -> String {
+    send(client, format!("GET {path} HTTP/1.1\r\nhost: test\r\n{headers}\r\n")).await;
+    let (head, body) = read_response(client).await;
     if status(&head) == 200 { body } else { status(&head).to_string() }
 }
 
 async fn shares(client: &mut TcpStream, requests: usize) -> BTreeMap<String, usize> {
     let mut shares = BTreeMap::new();
     for _ in 0..requests {
-        *shares.entry(ask(client, "/", "").await).or_default() += 1;
+        *shares.entry(responding_origin(client, "/", "").await).or_default() += 1;
     }
     shares
 }
 
 #[tokio::test]
-async fn every_strategy_carries_requests_and_sessions() {
+async fn every_strategy_balances_http_requests_and_tcp_sessions() {
     for name in flotilla_proxy::Strategies::default().names() {
-        let (_proxy, mut client, _origins, _) = serving_letters(3, strategy(name)).await;
+        let (_proxy, mut client, _origins, _) = serve_lettered_origins(3, strategy(name)).await;
         let shares = shares(&mut client, 30).await;
         assert_eq!(shares.values().sum::<usize>(), 30, "{name}");
         assert!(shares.keys().all(|key| ["a", "b", "c"].contains(&key.as_str())), "{name}: {shares:?}");
@@ -73,32 +73,32 @@ async fn every_strategy_carries_requests_and_sessions() {
 }
 
 #[tokio::test]
-async fn requests_that_hash_alike_meet_and_others_are_spread() {
-    for (on, field, is_path) in [
+async fn requests_with_the_same_hash_key_reach_the_same_target_and_others_are_spread() {
+    for (on, header_prefix, is_path) in [
         (HashOn::Header("x-user".into()), "x-user: ", false),
         (HashOn::Cookie("sid".into()), "cookie: a=b; sid=", false),
         (HashOn::Path, "", true),
     ] {
         for name in ["maglev", "ring_hash", "rendezvous"] {
-            let (_proxy, mut client, _origins, _) = serving_letters(5, |app| {
+            let (_proxy, mut client, _origins, _) = serve_lettered_origins(5, |app| {
                 let balance = BalanceConfig { hash_on: on.clone(), ..BalanceConfig::default() };
                 app.pools.get_mut("default").unwrap().balance = balance;
                 strategy(name)(app);
             })
             .await;
-            let mut seen = BTreeMap::<String, usize>::new();
+            let mut counts = BTreeMap::<String, usize>::new();
             for user in 0..30 {
-                let (path, fields) = match is_path {
+                let (path, headers) = match is_path {
                     true => (format!("/{user}?{user}"), String::new()),
-                    false => ("/".to_owned(), format!("{field}{user}\r\n")),
+                    false => ("/".to_owned(), format!("{header_prefix}{user}\r\n")),
                 };
-                let first = ask(&mut client, &path, &fields).await;
+                let first = responding_origin(&mut client, &path, &headers).await;
                 for _ in 0..3 {
-                    assert_eq!(ask(&mut client, &path, &fields).await, first, "{name} {on:?}");
+                    assert_eq!(responding_origin(&mut client, &path, &headers).await, first, "{name} {on:?}");
                 }
-                *seen.entry(first).or_default() += 1;
+                *counts.entry(first).or_default() += 1;
             }
-            assert!(seen.len() >= 4, "{name} {on:?}: {seen:?}");
+            assert!(counts.len() >= 4, "{name} {on:?}: {counts:?}");
         }
     }
 }
@@ -108,7 +108,10 @@ async fn a_client_keeps_its_target_over_connections_and_generations() {
     for protocol in [Tcp, Http] {
         let mut origins = Vec::new();
         for _ in 0..5 {
-            origins.push(Origin::once("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n", After::Close).await);
+            origins.push(
+                Origin::respond_once("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n", AfterResponse::Close)
+                    .await,
+            );
         }
         let addresses: Vec<_> = origins.iter().map(|origin| origin.address).collect();
         let proxy = proxy();
@@ -120,7 +123,7 @@ async fn a_client_keeps_its_target_over_connections_and_generations() {
             for _ in 0..4 {
                 let mut client = connect(listen).await;
                 send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-                assert_eq!(status(&head(&mut client).await.unwrap()), 200);
+                assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
             }
         }
         let mut accepted: Vec<usize> = origins.iter().map(Origin::accepted).collect();
@@ -130,7 +133,7 @@ async fn a_client_keeps_its_target_over_connections_and_generations() {
 }
 
 #[tokio::test]
-async fn a_strategy_of_the_embedding_program_chooses_by_its_own_rule() {
+async fn a_custom_strategy_picks_the_endpoint() {
     use flotilla_proxy::upstream::balance::{Balance, Candidates};
     /// A strategy that always chooses the last endpoint in the list, whatever the key is.
     struct Last;
@@ -156,8 +159,9 @@ async fn a_strategy_of_the_embedding_program_chooses_by_its_own_rule() {
 }
 
 #[tokio::test]
-async fn backups_take_over_at_once_when_nobody_else_is_left_to_try() {
-    let (_proxy, mut client, mut origins, _) = serving_letters(2, |app| targets(app)[1].backup = true).await;
+async fn backups_are_used_immediately_when_no_primary_is_left_to_try() {
+    let (_proxy, mut client, mut origins, _) =
+        serve_lettered_origins(2, |app| targets(app)[1].backup = true).await;
     assert_eq!(shares(&mut client, 20).await, [("a".to_owned(), 20)].into());
     // The proxy has not noticed yet that the origin is gone; the request that meets the refusal is tried again.
     origins.remove(0);
@@ -165,8 +169,8 @@ async fn backups_take_over_at_once_when_nobody_else_is_left_to_try() {
 }
 
 #[tokio::test]
-async fn targets_in_the_zone_of_the_proxy_come_first() {
-    let (_proxy, mut client, mut origins, _) = serving_letters(3, |app| {
+async fn targets_in_the_zone_of_the_proxy_are_preferred() {
+    let (_proxy, mut client, mut origins, _) = serve_lettered_origins(3, |app| {
         for (target, zone) in targets(app).iter_mut().zip(["there", "here", "there"]) {
             target.zone = Some(zone.into());
         }
@@ -180,11 +184,11 @@ async fn targets_in_the_zone_of_the_proxy_come_first() {
 }
 
 #[tokio::test]
-async fn a_pool_that_fails_its_checks_everywhere_is_used_all_the_same() {
+async fn a_pool_without_healthy_endpoints_is_still_used_in_panic_mode() {
     // The path that is checked does not exist; requests are answered well.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 let status = if head.starts_with("GET /check ") { "404 Not Found" } else { "200 OK" };
                 send(&mut stream, format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\nok")).await;
             }
@@ -206,13 +210,13 @@ async fn a_pool_that_fails_its_checks_everywhere_is_used_all_the_same() {
             proxy.status()[0].targets[0].endpoints.iter().any(|endpoint| endpoint.available == Some(false))
         })
         .await;
-        assert_eq!(ask(&mut connect(listen).await, "/", "").await, expected);
+        assert_eq!(responding_origin(&mut connect(listen).await, "/", "").await, expected);
     }
 }
 
 #[tokio::test]
-async fn targets_that_are_new_together_share_evenly_while_they_start_slowly() {
-    let (proxy, mut client, origins, mut config) = serving_letters(2, |app| {
+async fn targets_added_together_get_equal_shares_during_slow_start() {
+    let (proxy, mut client, origins, mut config) = serve_lettered_origins(2, |app| {
         strategy("round_robin")(app);
         let pool = app.pools.get_mut("default").unwrap();
         pool.balance.slow_start = Duration::from_secs(3600);

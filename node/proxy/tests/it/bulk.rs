@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Random bytes of which every part differs from every other, so that a lost, doubled or displaced byte shows.
-pub(crate) fn stream(bytes: usize, seed: u64) -> Vec<u8> {
+pub(crate) fn random_bytes(bytes: usize, seed: u64) -> Vec<u8> {
     let mut x = seed;
     let mut next = || {
         x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -38,7 +38,7 @@ async fn write_all(mut to: OwnedWriteHalf, bytes: Vec<u8>) {
 
 async fn read_all(mut from: OwnedReadHalf) -> Vec<u8> {
     let mut bytes = Vec::new();
-    timeout(PATIENCE * 3, from.read_to_end(&mut bytes)).await.expect("an end in time").unwrap();
+    timeout(TIMEOUT * 3, from.read_to_end(&mut bytes)).await.expect("an end in time").unwrap();
     bytes
 }
 
@@ -49,51 +49,51 @@ pub(crate) fn assert_same(got: &[u8], want: &[u8], what: &str) {
 }
 
 /// An origin that sends `bytes` while it receives, and gives back what it received.
-async fn exchange(bytes: Vec<u8>) -> (Origin, tokio::sync::mpsc::Receiver<Vec<u8>>) {
-    let (got, told) = tokio::sync::mpsc::channel(64);
+async fn duplex_origin(bytes: Vec<u8>) -> (Origin, tokio::sync::mpsc::Receiver<Vec<u8>>) {
+    let (tx, rx) = tokio::sync::mpsc::channel(64);
     let origin = Origin::new(move |stream| {
-        let (got, bytes) = (got.clone(), bytes.clone());
+        let (tx, bytes) = (tx.clone(), bytes.clone());
         Box::pin(async move {
             let (read, write) = stream.into_split();
             let ((), received) = tokio::join!(write_all(write, bytes), read_all(read));
-            got.send(received).await.unwrap();
+            tx.send(received).await.unwrap();
         })
     })
     .await;
-    (origin, told)
+    (origin, rx)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bulk_arrives_byte_for_byte_in_both_directions_at_once() {
+async fn bulk_data_arrives_intact_in_both_directions_at_once() {
     check_both_directions(Network::Loopback, 24 << 20).await;
     check_both_directions(WAN, 3 << 20).await;
 }
 
 async fn check_both_directions(network: Network, bytes: usize) {
-    let (up, down) = (stream(bytes, 1), stream(bytes + 13, 2));
-    let (origin, mut told) = exchange(down.clone()).await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (up, down) = (random_bytes(bytes, 1), random_bytes(bytes + 13, 2));
+    let (origin, mut rx) = duplex_origin(down.clone()).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let link = network.tcp(listen);
     let (read, write) = connect(link.address).await.into_split();
     let ((), received) = tokio::join!(write_all(write, up.clone()), read_all(read));
     assert_same(&received, &down, "down");
-    assert_same(&told.recv().await.unwrap(), &up, "up");
+    assert_same(&rx.recv().await.unwrap(), &up, "up");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sizes_around_the_switch_between_copy_and_pipe_arrive_whole() {
     let origin = Origin::echo().await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let (buffer, pipe) = (32 * 1024, 256 * 1024);
     let mut client = connect(listen).await;
     for around in [buffer / 2, buffer, 2 * buffer, buffer + pipe, 3 * pipe] {
         for size in [around - 1, around, around + 1] {
-            let bytes = stream(size, size as u64);
+            let bytes = random_bytes(size, size as u64);
             // All sizes go over one connection, so that each meets the mode that the last one left.
             let (mut read, mut write) = client.split();
             let mut echo = vec![0; size];
             let (sent, received) =
-                tokio::join!(write.write_all(&bytes), timeout(PATIENCE, read.read_exact(&mut echo)),);
+                tokio::join!(write.write_all(&bytes), timeout(TIMEOUT, read.read_exact(&mut echo)),);
             sent.unwrap();
             received.expect("an echo in time").unwrap();
             assert_same(&echo, &bytes, &format!("{size} on an old connection"));
@@ -105,17 +105,17 @@ async fn sizes_around_the_switch_between_copy_and_pipe_arrive_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_messages_between_bulk_are_answered_at_once_and_in_order() {
+async fn small_messages_between_bulk_transfers_are_echoed_promptly_and_in_order() {
     let origin = Origin::echo().await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
     for round in 0..8 {
         for size in [64, 700 * 1024, 1] {
-            let bytes = stream(size, round);
+            let bytes = random_bytes(size, round);
             let (mut read, mut write) = client.split();
             let mut echo = vec![0; size];
             let (sent, received) =
-                tokio::join!(write.write_all(&bytes), timeout(PATIENCE, read.read_exact(&mut echo)));
+                tokio::join!(write.write_all(&bytes), timeout(TIMEOUT, read.read_exact(&mut echo)));
             sent.unwrap();
             received.expect("an echo in time").unwrap();
             assert_same(&echo, &bytes, &format!("{size} in round {round}"));
@@ -124,7 +124,7 @@ async fn small_messages_between_bulk_are_answered_at_once_and_in_order() {
 }
 
 /// Sends until nothing is taken any more: the client's window, the pipe and the buffers are full.
-async fn fill(stream: &TcpStream, bytes: &[u8]) -> usize {
+async fn write_until_blocked(stream: &TcpStream, bytes: &[u8]) -> usize {
     let mut sent = 0;
     while sent < bytes.len() {
         match timeout(Duration::from_millis(300), stream.writable()).await {
@@ -141,43 +141,43 @@ async fn fill(stream: &TcpStream, bytes: &[u8]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_end_of_a_stream_does_not_overtake_what_still_waits_in_the_pipe() {
-    let bytes = stream(64 << 20, 3);
-    let (tell, mut told) = tokio::sync::mpsc::channel(1);
+async fn eof_does_not_overtake_data_that_is_still_in_the_pipe() {
+    let bytes = random_bytes(64 << 20, 3);
+    let (tx, mut rx) = tokio::sync::mpsc::channel(1);
     let sent_bytes = bytes.clone();
     let origin = Origin::new(move |mut stream| {
-        let (tell, bytes) = (tell.clone(), sent_bytes.clone());
+        let (tx, bytes) = (tx.clone(), sent_bytes.clone());
         Box::pin(async move {
-            let sent = fill(&stream, &bytes).await;
+            let sent = write_until_blocked(&stream, &bytes).await;
             stream.shutdown().await.unwrap();
-            tell.send(sent).await.unwrap();
+            tx.send(sent).await.unwrap();
             // The other direction is still open.
             assert_eq!(receive(&mut stream, 4).await, b"more");
         })
     })
     .await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
-    let sent = told.recv().await.unwrap();
+    let sent = rx.recv().await.unwrap();
     assert!(sent < bytes.len(), "the way must be full for this test");
     let mut received = Vec::new();
-    timeout(PATIENCE * 3, client.read_to_end(&mut received)).await.expect("an end in time").unwrap();
+    timeout(TIMEOUT * 3, client.read_to_end(&mut received)).await.expect("an end in time").unwrap();
     assert_same(&received, &bytes[..sent], "all that was sent before the end");
     send(&mut client, "more").await;
     client.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reset_with_bytes_in_the_pipe_ends_the_session_and_reaches_nobody_else() {
+async fn a_reset_with_bytes_in_the_pipe_ends_the_session_and_leaks_nothing_to_the_next() {
     let secret = vec![b'S'; 64 << 20];
     let sent_bytes = secret.clone();
-    let (tell, mut told) = tokio::sync::mpsc::channel(1);
+    let (tx, mut rx) = tokio::sync::mpsc::channel(1);
     let resets = Origin::new(move |stream| {
-        let (tell, bytes) = (tell.clone(), sent_bytes.clone());
+        let (tx, bytes) = (tx.clone(), sent_bytes.clone());
         Box::pin(async move {
-            fill(&stream, &bytes).await;
+            write_until_blocked(&stream, &bytes).await;
             reset(stream);
-            tell.send(()).await.unwrap();
+            tx.send(()).await.unwrap();
         })
     })
     .await;
@@ -185,12 +185,12 @@ async fn a_reset_with_bytes_in_the_pipe_ends_the_session_and_reaches_nobody_else
     let (app, listen) = app(Tcp, &[resets.address]);
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
-    told.recv().await.unwrap();
+    rx.recv().await.unwrap();
     assert_reset(&mut client).await;
     eventually("the session is gone", || proxy.connections() == 0).await;
 
-    let down = stream(4 << 20, 4);
-    let (origin, _told) = exchange(down.clone()).await;
+    let down = random_bytes(4 << 20, 4);
+    let (origin, _rx) = duplex_origin(down.clone()).await;
     let (mut next, listen) = crate::support::app(Tcp, &[origin.address]);
     next.app = "next".into();
     serve(&proxy, &next).await;
@@ -201,7 +201,7 @@ async fn a_reset_with_bytes_in_the_pipe_ends_the_session_and_reaches_nobody_else
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn urgent_data_in_the_middle_of_bulk_does_not_stop_the_stream() {
-    let (before, after) = (stream(4 << 20, 5), stream(4 << 20, 6));
+    let (before, after) = (random_bytes(4 << 20, 5), random_bytes(4 << 20, 6));
     let sent = (before.clone(), after.clone());
     let origin = Origin::new(move |mut stream| {
         let (before, after) = sent.clone();
@@ -214,7 +214,7 @@ async fn urgent_data_in_the_middle_of_bulk_does_not_stop_the_stream() {
         })
     })
     .await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let client = connect(listen).await;
     let (read, _write) = client.into_split();
     let received = read_all(read).await;
@@ -223,10 +223,10 @@ async fn urgent_data_in_the_middle_of_bulk_does_not_stop_the_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_bulk_left_stuck_is_reset_after_its_idle_time() {
+async fn a_stalled_bulk_transfer_is_reset_after_the_idle_timeout() {
     let origin = Origin::new(move |stream| {
         Box::pin(async move {
-            fill(&stream, &vec![7; 64 << 20]).await;
+            write_until_blocked(&stream, &vec![7; 64 << 20]).await;
             hold(stream).await;
         })
     })

@@ -18,18 +18,18 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::{h3, secure::*, support::*};
+use crate::{h3, support::*, tls_support::*};
 
 /// Two CAs: one for the servers, and one for the clients `ann` and `bob`.
 struct Pki {
-    servers: Authority,
-    staff: Authority,
+    servers: TestCa,
+    staff: TestCa,
     staff_ca: (tempfile::TempDir, PathBuf),
 }
 
 impl Pki {
     fn new() -> Pki {
-        let (servers, staff) = (Authority::new(), Authority::new());
+        let (servers, staff) = (TestCa::new(), TestCa::new());
         for name in ["admin", "open", "optional", "web"] {
             servers.issue(name, &[&format!("{name}.test")]);
         }
@@ -44,7 +44,7 @@ impl Pki {
     }
 
     fn client(&self, name: &str) -> TlsConnector {
-        self.servers.client().shows(&self.staff, name).connector()
+        self.servers.client().with_client_cert(&self.staff, name).connector()
     }
 
     fn anonymous(&self) -> TlsConnector {
@@ -53,11 +53,11 @@ impl Pki {
 }
 
 /// An origin that sends each request head back as the body, and echoes after an upgrade.
-async fn mirror() -> Origin {
+async fn head_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                if field(&head, "upgrade").is_some() {
+            while let Ok(head) = read_head(&mut stream).await {
+                if header_value(&head, "upgrade").is_some() {
                     send(&mut stream, "HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n")
                         .await;
                     let (mut from, mut to) = stream.split();
@@ -86,14 +86,14 @@ fn site(name: &str, listen: SocketAddr, origin: &Origin, tls: TlsConfig) -> AppC
 }
 
 /// Returns the status and the body; `None` if the connection fails.
-async fn request(stream: &mut TlsStream<TcpStream>, host: &str, more: &str) -> Option<(u16, String)> {
-    stream.write_all(format!("GET / HTTP/1.1\r\nhost: {host}\r\n{more}\r\n").as_bytes()).await.ok()?;
+async fn request(stream: &mut TlsStream<TcpStream>, host: &str, headers: &str) -> Option<(u16, String)> {
+    stream.write_all(format!("GET / HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n").as_bytes()).await.ok()?;
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(timeout(PATIENCE, stream.read_u8()).await.expect("a response in time").ok()?);
+        head.push(timeout(TIMEOUT, stream.read_u8()).await.expect("a response in time").ok()?);
     }
     let head = String::from_utf8(head).unwrap();
-    let mut body = vec![0; field(&head, "content-length").map_or(0, |length| length.parse().unwrap())];
+    let mut body = vec![0; header_value(&head, "content-length").map_or(0, |length| length.parse().unwrap())];
     stream.read_exact(&mut body).await.unwrap();
     Some((status(&head), String::from_utf8(body).unwrap()))
 }
@@ -109,13 +109,13 @@ async fn status_of(
 }
 
 async fn assert_closed(stream: &mut TlsStream<TcpStream>) {
-    assert!(timeout(PATIENCE, stream.read_u8()).await.expect("the connection is closed").is_err());
+    assert!(timeout(TIMEOUT, stream.read_u8()).await.expect("the connection is closed").is_err());
 }
 
 #[tokio::test]
-async fn each_app_of_a_port_has_its_own_rules_and_no_connection_gets_around_them() {
-    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
-    let others = Authority::new();
+async fn each_app_on_a_port_has_its_own_client_auth_and_no_connection_bypasses_it() {
+    let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
+    let others = TestCa::new();
     others.issue("eve", &["ann.staff"]);
     let others_ca = others.root_file();
     let optional = TlsConfig { client_auth: ClientAuth::Optional, ..pki.requires_staff("optional") };
@@ -127,9 +127,9 @@ async fn each_app_of_a_port_has_its_own_rules_and_no_connection_gets_around_them
         serve(&proxy, &site(name, listen, &origin, tls)).await;
     }
     let (ann, anonymous) = (pki.client("ann"), pki.anonymous());
-    let eve = pki.servers.client().shows(&others, "eve").connector();
+    let eve = pki.servers.client().with_client_cert(&others, "eve").connector();
     const V12: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS12];
-    let old = pki.servers.client().only(V12).shows(&pki.staff, "ann").connector();
+    let old = pki.servers.client().with_versions(V12).with_client_cert(&pki.staff, "ann").connector();
     for (who, connector, server_name, host, expected) in [
         ("ann", &ann, "admin", "admin", Some(200)),
         ("anonymous", &anonymous, "admin", "admin", None),
@@ -152,7 +152,7 @@ async fn each_app_of_a_port_has_its_own_rules_and_no_connection_gets_around_them
 
 #[tokio::test]
 async fn targets_get_the_verified_identity_and_never_what_the_client_claims() {
-    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+    let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     let certificate = format!(":{}:", STANDARD.encode(pki.staff.issue("ann", &["ann.staff"])));
     let optional = TlsConfig { client_auth: ClientAuth::Optional, ..pki.requires_staff("optional") };
     serve(&proxy, &site("optional", listen, &origin, optional)).await;
@@ -165,16 +165,20 @@ async fn targets_get_the_verified_identity_and_never_what_the_client_claims() {
         (pki.client("ann"), "open.test", false),
     ] {
         let mut stream = tls(&connector, listen, "optional.test").await.unwrap();
-        let (_, seen) = request(&mut stream, host, forged).await.unwrap();
-        assert!(!seen.contains("forged"), "{seen}");
-        assert_eq!(field(&seen, "client-cert"), is_verified.then_some(certificate.as_str()), "{seen}");
-        assert_eq!(field(&seen, "x-san"), is_verified.then_some("DNS:ann.staff"), "{seen}");
+        let (_, forwarded) = request(&mut stream, host, forged).await.unwrap();
+        assert!(!forwarded.contains("forged"), "{forwarded}");
+        assert_eq!(
+            header_value(&forwarded, "client-cert"),
+            is_verified.then_some(certificate.as_str()),
+            "{forwarded}"
+        );
+        assert_eq!(header_value(&forwarded, "x-san"), is_verified.then_some("DNS:ann.staff"), "{forwarded}");
     }
 }
 
 #[tokio::test]
-async fn a_revocation_ends_the_connections_and_tickets_of_that_client_alone() {
-    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+async fn a_revocation_ends_the_connections_and_session_tickets_of_only_that_client() {
+    let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     let bob = pki.staff.issue("bob", &["bob.staff"]);
     let crl = pki.staff_ca.0.path().join("crl");
     let first = pki.staff.crl(1, &[]);
@@ -201,11 +205,11 @@ async fn a_revocation_ends_the_connections_and_tickets_of_that_client_alone() {
 }
 
 #[tokio::test]
-async fn revocation_follows_the_ca_that_has_signed_a_list_in_a_bundle_too() {
-    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+async fn each_crl_applies_to_the_ca_that_signed_it_even_in_a_ca_bundle() {
+    let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     // The successor has the same name as `staff`, and another key.
     let (successor, revoked, valid) =
-        (Authority::new(), pki.staff.intermediate("a"), pki.staff.intermediate("b"));
+        (TestCa::new(), pki.staff.intermediate("a"), pki.staff.intermediate("b"));
     let below_revoked = revoked.intermediate("c");
     let cas =
         [(&pki.staff, true), (&successor, true), (&revoked, false), (&below_revoked, false), (&valid, true)];
@@ -213,12 +217,18 @@ async fn revocation_follows_the_ca_that_has_signed_a_list_in_a_bundle_too() {
     std::fs::write(&pki.staff_ca.1, bundle).unwrap();
     let [bob, eve] = [&pki.staff, &successor].map(|ca| ca.issue("gone", &["gone.staff"]));
     let crl = pki.staff_ca.0.path().join("crl");
-    let lists = pki.staff.crl(1, &[bob, revoked.certificate().der().clone()]) + &successor.crl(2, &[eve]);
-    std::fs::write(&crl, lists).unwrap();
+    let crls = pki.staff.crl(1, &[bob, revoked.certificate().der().clone()]) + &successor.crl(2, &[eve]);
+    std::fs::write(&crl, crls).unwrap();
     let rules = TlsConfig { client_crl: Some(crl), ..pki.requires_staff("admin") };
     serve(&proxy, &site("admin", listen, &origin, rules)).await;
-    let status = async |ca: &Authority, name: &str| {
-        status_of(&pki.servers.client().shows(ca, name).connector(), listen, "admin.test", "admin.test").await
+    let status = async |ca: &TestCa, name: &str| {
+        status_of(
+            &pki.servers.client().with_client_cert(ca, name).connector(),
+            listen,
+            "admin.test",
+            "admin.test",
+        )
+        .await
     };
     for (at, (ca, is_admitted)) in cas.into_iter().enumerate() {
         ca.issue("ann", &["ann.staff"]);
@@ -228,8 +238,8 @@ async fn revocation_follows_the_ca_that_has_signed_a_list_in_a_bundle_too() {
 }
 
 #[tokio::test]
-async fn a_ticket_does_not_outlive_the_client_certificate() {
-    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+async fn a_session_ticket_does_not_outlive_the_client_certificate() {
+    let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     serve(&proxy, &site("admin", listen, &origin, pki.requires_staff("admin"))).await;
     let expires = async {
         let client = loop {
@@ -248,13 +258,13 @@ async fn a_ticket_does_not_outlive_the_client_certificate() {
             interval.tick().await;
         }
     };
-    timeout(PATIENCE, expires).await.expect("the client is refused");
+    timeout(TIMEOUT, expires).await.expect("the client is refused");
 }
 
 #[tokio::test]
 async fn a_new_client_ca_ends_connections_without_a_certificate_in_every_protocol() {
     let (pki, proxy) = (Pki::new(), proxy());
-    let (web, echo) = (mirror().await, Origin::echo().await);
+    let (web, echo) = (head_echo_origin().await, Origin::echo().await);
     for (protocol, origin) in [(Protocol::Http, &web), (Protocol::Tcp, &echo)] {
         let (mut app, listen) = app(protocol, &[origin.address]);
         app.app = format!("{protocol:?}").into();
@@ -282,15 +292,15 @@ async fn a_new_client_ca_ends_connections_without_a_certificate_in_every_protoco
         serve(&proxy, &app).await;
         assert_closed(&mut idle).await;
         if let Some(((_sender, http2), http3)) = others {
-            let _reset = timeout(PATIENCE, http2).await.expect("the HTTP/2 connection is closed");
-            http3.end().await;
+            let _reset = timeout(TIMEOUT, http2).await.expect("the HTTP/2 connection is closed");
+            http3.closed().await;
         }
     }
 }
 
 #[tokio::test]
-async fn a_client_without_a_server_name_gets_the_app_of_its_address_or_an_open_one() {
-    let (pki, origin, proxy, listen) = (Pki::new(), mirror().await, proxy(), free());
+async fn a_client_without_sni_gets_the_app_of_its_address_or_one_without_client_auth() {
+    let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     let address = listen.ip().to_string();
     let alpn = vec!["http/1.1".to_owned()];
     serve(&proxy, &site("admin", listen, &origin, pki.requires_staff("admin"))).await;
@@ -298,9 +308,9 @@ async fn a_client_without_a_server_name_gets_the_app_of_its_address_or_an_open_o
     serve(&proxy, &site("web", listen, &origin, pki.servers.tls(&["web"]))).await;
     let mut config = pki.servers.client().alpn(&["http/1.0"]).config();
     config.enable_sni = false;
-    let nameless = TlsConnector::from(std::sync::Arc::new(config));
+    let without_sni = TlsConnector::from(std::sync::Arc::new(config));
     for (host, expected) in [("open.test", 200), ("web.test", 200), ("admin.test", 421)] {
-        assert_eq!(status_of(&nameless, listen, "open.test", host).await, Some(expected), "{host}");
+        assert_eq!(status_of(&without_sni, listen, "open.test", host).await, Some(expected), "{host}");
     }
 
     pki.servers.issue("address", &[&address]);
@@ -312,8 +322,8 @@ async fn a_client_without_a_server_name_gets_the_app_of_its_address_or_an_open_o
 
 #[tokio::test]
 async fn an_ipv6_address_is_a_host_in_any_spelling_and_has_its_own_certificate() {
-    let (pki, origin, proxy) = (Pki::new(), mirror().await, proxy());
-    let (listen, other) = (free_at(Ipv6Addr::LOCALHOST.into()), Origin::http("other").await);
+    let (pki, origin, proxy) = (Pki::new(), head_echo_origin().await, proxy());
+    let (listen, other) = (free_addr_at(Ipv6Addr::LOCALHOST.into()), Origin::http("other").await);
     pki.servers.issue("address", &["::1"]);
     serve(&proxy, &site("open", listen, &other, pki.servers.tls(&["open"]))).await;
     let mut by_address = site("v6", listen, &origin, pki.servers.tls(&["web", "address"]));
@@ -322,8 +332,8 @@ async fn an_ipv6_address_is_a_host_in_any_spelling_and_has_its_own_certificate()
     // The client sends no server name, and verifies the address.
     let mut stream = tls(&pki.anonymous(), listen, "::1").await.unwrap();
     for host in ["[::1]", "[::1]:443", "[0:0:0:0:0:0:0:0001]:443"] {
-        let (status, seen) = request(&mut stream, host, "").await.unwrap();
-        assert_eq!((status, field(&seen, "host")), (200, Some(host)));
+        let (status, forwarded) = request(&mut stream, host, "").await.unwrap();
+        assert_eq!((status, header_value(&forwarded, "host")), (200, Some(host)));
     }
     assert_eq!(request(&mut stream, "open.test", "").await.unwrap().1, "other");
     assert_ne!(request(&mut stream, "[::2]:443", "").await.unwrap().0, 200);
@@ -331,7 +341,7 @@ async fn an_ipv6_address_is_a_host_in_any_spelling_and_has_its_own_certificate()
 
 #[tokio::test]
 async fn a_plain_port_passes_client_cert_on_only_from_a_trusted_proxy_to_an_app_without_a_client_ca() {
-    let (pki, origin, proxy) = (Pki::new(), mirror().await, proxy());
+    let (pki, origin, proxy) = (Pki::new(), head_echo_origin().await, proxy());
     for (name, is_trusted, is_passed_on) in
         [("admin", true, false), ("optional", false, false), ("open", false, false), ("web", true, true)]
     {
@@ -339,14 +349,18 @@ async fn a_plain_port_passes_client_cert_on_only_from_a_trusted_proxy_to_an_app_
             "admin" | "optional" => pki.requires_staff(name),
             _ => pki.servers.tls(&[name]),
         };
-        let (mut app, plain) = (site(name, free(), &origin, tls), free());
+        let (mut app, plain) = (site(name, free_addr(), &origin, tls), free_addr());
         let trusted_proxies = is_trusted.then(|| "127.0.0.0/8".parse().unwrap()).into_iter().collect();
         app.ports.push(PortConfig { trusted_proxies, ..PortConfig::new(plain, Protocol::Http) });
         serve(&proxy, &app).await;
         let mut stream = connect(plain).await;
         let headers = "Client-Cert: :claimed:\r\nClient-Cert-Chain: :claimed:\r\n";
         send(&mut stream, format!("GET / HTTP/1.1\r\nhost: {name}.test\r\n{headers}\r\n")).await;
-        let (head, seen) = response(&mut stream).await;
-        assert_eq!((status(&head), seen.contains("claimed")), (200, is_passed_on), "{name}: {seen}");
+        let (head, forwarded) = read_response(&mut stream).await;
+        assert_eq!(
+            (status(&head), forwarded.contains("claimed")),
+            (200, is_passed_on),
+            "{name}: {forwarded}"
+        );
     }
 }

@@ -24,7 +24,7 @@ use crate::{name_server::NameServer, support::*};
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Listeners at the same port of 127.0.0.1 and ::1. `backlog` connections may wait at the second one.
-pub(crate) async fn both(backlog: u32) -> (TcpListener, TcpListener) {
+pub(crate) async fn dual_stack_listeners(backlog: u32) -> (TcpListener, TcpListener) {
     loop {
         let v4 = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let v6 = TcpSocket::new_v6().unwrap();
@@ -40,8 +40,13 @@ pub(crate) async fn black_hole(listener: &TcpListener, backlog: u32) -> Vec<TcpS
     let address = listener.local_addr().unwrap();
     let port = format!(":{:04X}", address.port());
     // Linux drops what comes when more wait than may (`sk_acceptq_is_full`).
-    let waiting =
-        || rows().into_iter().find(|row| row.state == "0A" && row.local.ends_with(&port)).unwrap().received;
+    let waiting = || {
+        tcp6_sockets()
+            .into_iter()
+            .find(|row| row.state == "0A" && row.local.ends_with(&port))
+            .unwrap()
+            .rx_queue
+    };
     let mut queued = Vec::new();
     while waiting() <= backlog {
         let before = waiting();
@@ -52,20 +57,20 @@ pub(crate) async fn black_hole(listener: &TcpListener, backlog: u32) -> Vec<TcpS
 }
 
 /// A line of /proc/net/tcp6, see proc(5).
-struct Row {
+struct SocketEntry {
     local: String,
     remote: String,
     state: String,
     /// Receive queue; for a listener it is the number of connections that wait to be accepted.
-    received: u32,
+    rx_queue: u32,
 }
 
-fn rows() -> Vec<Row> {
+fn tcp6_sockets() -> Vec<SocketEntry> {
     let row = |line: &str| {
         let mut words = line.split_whitespace().skip(1).map(str::to_owned);
         let [local, remote, state, queues] = std::array::from_fn(|_| words.next().unwrap());
-        let received = u32::from_str_radix(queues.split_once(':').unwrap().1, 16).unwrap();
-        Row { local, remote, state, received }
+        let rx_queue = u32::from_str_radix(queues.split_once(':').unwrap().1, 16).unwrap();
+        SocketEntry { local, remote, state, rx_queue }
     };
     std::fs::read_to_string("/proc/net/tcp6").unwrap().lines().skip(1).map(row).collect()
 }
@@ -73,11 +78,11 @@ fn rows() -> Vec<Row> {
 /// Whether somebody is connecting to that port by IPv6.
 fn is_connecting(port: u16) -> bool {
     let port = format!(":{port:04X}");
-    rows().iter().any(|row| row.state == "02" && row.remote.ends_with(&port))
+    tcp6_sockets().iter().any(|row| row.state == "02" && row.remote.ends_with(&port))
 }
 
 /// An app in front of the name `web.test`, which has an address of each family. Returns once the name is resolved.
-pub(crate) async fn serving_name(
+pub(crate) async fn start_dual_stack_proxy(
     protocol: Protocol,
     origin: SocketAddr,
     change: impl FnOnce(&mut AppConfig),
@@ -104,7 +109,7 @@ pub(crate) async fn serving_name(
 }
 
 /// The ways in which an app may write a target with addresses of both families.
-const WAYS: [fn(&mut AppConfig); 3] = [
+const TARGET_FORMS: [fn(&mut AppConfig); 3] = [
     |_| (),
     |app| app.pools.get_mut("default").unwrap().resolve.mode = ResolveMode::First,
     |app| {
@@ -122,41 +127,41 @@ pub(crate) fn greeter(name: &'static str) -> impl Fn(TcpStream) -> Task + Send +
 }
 
 #[tokio::test]
-async fn of_two_families_that_work_ipv6_is_used() {
-    for way in WAYS {
-        let (v4, v6) = both(64).await;
+async fn ipv6_is_preferred_when_both_families_work() {
+    for target_form in TARGET_FORMS {
+        let (v4, v6) = dual_stack_listeners(64).await;
         let (v4, v6) = (Origin::on(v4, greeter("four")), Origin::on(v6, greeter("six")));
-        let (_proxy, listen, _server) = serving_name(Tcp, v4.address, way).await;
+        let (_proxy, listen, _server) = start_dual_stack_proxy(Tcp, v4.address, target_form).await;
         for _ in 0..20 {
-            assert_eq!(rest(&mut connect(listen).await).await.unwrap(), b"six");
+            assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"six");
         }
         assert_eq!((v4.accepted(), v6.accepted()), (0, 20));
     }
 }
 
 #[tokio::test]
-async fn a_family_that_leads_nowhere_delays_one_session_and_loses_none() {
-    for way in WAYS {
-        delays_one_session_and_loses_none(way).await;
+async fn an_unreachable_family_delays_one_session_and_fails_none() {
+    for target_form in TARGET_FORMS {
+        check_ipv4_fallback(target_form).await;
     }
 }
 
-async fn delays_one_session_and_loses_none(way: fn(&mut AppConfig)) {
-    let (v4, v6) = both(1).await;
+async fn check_ipv4_fallback(target_form: fn(&mut AppConfig)) {
+    let (v4, v6) = dual_stack_listeners(1).await;
     let queued = black_hole(&v6, 1).await;
     let v4 = Origin::on(v4, greeter("four"));
-    let (proxy, listen, _server) = serving_name(Tcp, v4.address, way).await;
-    let begun = Instant::now();
-    assert_eq!(rest(&mut connect(listen).await).await.unwrap(), b"four");
+    let (proxy, listen, _server) = start_dual_stack_proxy(Tcp, v4.address, target_form).await;
+    let start = Instant::now();
+    assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"four");
     // The answer did not come sooner, because IPv6 had its time. A timer may be a millisecond early by our clock.
-    assert!(begun.elapsed() > ATTEMPT_DELAY - Duration::from_millis(10), "{:?}", begun.elapsed());
+    assert!(start.elapsed() > ATTEMPT_DELAY - Duration::from_millis(10), "{:?}", start.elapsed());
     eventually("the attempt that lost is closed", || !is_connecting(v4.address.port())).await;
     // The next clients do not wait, because the family that was silent is not even tried. That shows because it would
     // answer now.
     let v6 = Origin::on(v6, greeter("six"));
     eventually("it answers", || v6.accepted() == queued.len()).await;
     for _ in 0..20 {
-        assert_eq!(rest(&mut connect(listen).await).await.unwrap(), b"four");
+        assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"four");
     }
     assert_eq!((v4.accepted(), v6.accepted()), (21, queued.len()));
     assert_eq!(proxy.status()[0].tally.unreached, 0);
@@ -164,14 +169,14 @@ async fn delays_one_session_and_loses_none(way: fn(&mut AppConfig)) {
 }
 
 #[tokio::test]
-async fn a_family_that_refuses_is_passed_over_at_once() {
-    for way in WAYS {
-        let (v4, v6) = both(1).await;
+async fn a_family_that_refuses_connections_is_skipped_immediately() {
+    for target_form in TARGET_FORMS {
+        let (v4, v6) = dual_stack_listeners(1).await;
         drop(v6);
         let v4 = Origin::on(v4, greeter("four"));
-        let (proxy, listen, _server) = serving_name(Tcp, v4.address, way).await;
+        let (proxy, listen, _server) = start_dual_stack_proxy(Tcp, v4.address, target_form).await;
         for _ in 0..10 {
-            assert_eq!(rest(&mut connect(listen).await).await.unwrap(), b"four");
+            assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"four");
         }
         assert_eq!(v4.accepted(), 10);
         assert_eq!(proxy.status()[0].tally.unreached, 0);
@@ -179,8 +184,8 @@ async fn a_family_that_refuses_is_passed_over_at_once() {
 }
 
 #[tokio::test]
-async fn a_host_of_a_service_is_tried_by_both_families_before_another_host_is() {
-    let (v4, v6) = both(1).await;
+async fn both_families_of_an_srv_host_are_tried_before_another_host() {
+    let (v4, v6) = dual_stack_listeners(1).await;
     drop(v6);
     let dual = Origin::on(v4, greeter("dual"));
     let other = Origin::greeter("other").await;
@@ -203,21 +208,21 @@ async fn a_host_of_a_service_is_tried_by_both_families_before_another_host_is() 
     serve(&proxy, &config).await;
     eventually("resolved", || proxy.status()[0].targets[0].endpoints.len() == 3).await;
     for _ in 0..20 {
-        rest(&mut connect(listen).await).await.unwrap();
+        read_to_end(&mut connect(listen).await).await.unwrap();
     }
     assert_eq!((dual.accepted(), other.accepted()), (10, 10));
     assert_eq!(proxy.status()[0].tally.unreached, 0);
 }
 
 #[tokio::test]
-async fn nobody_is_reached_when_one_family_is_silent_and_the_other_refuses() {
-    let (v4, v6) = both(1).await;
+async fn a_session_fails_when_one_family_times_out_and_the_other_refuses() {
+    let (v4, v6) = dual_stack_listeners(1).await;
     let _queued = black_hole(&v6, 1).await;
     let address = v4.local_addr().unwrap();
     drop(v4);
     let timeout = Duration::from_millis(800);
     let (proxy, listen, _server) =
-        serving_name(Tcp, address, |config| config.timeouts.connect = timeout).await;
+        start_dual_stack_proxy(Tcp, address, |config| config.timeouts.connect = timeout).await;
     assert_reset_at(listen).await;
     eventually("it counts as unreached", || proxy.status()[0].tally.unreached == 1).await;
     eventually("nothing is in flight", || proxy.status()[0].pins == 0).await;
@@ -225,17 +230,17 @@ async fn nobody_is_reached_when_one_family_is_silent_and_the_other_refuses() {
 }
 
 #[tokio::test]
-async fn requests_go_on_with_the_connection_that_was_first() {
-    let (v4, v6) = both(1).await;
+async fn requests_reuse_the_connection_that_won_the_race() {
+    let (v4, v6) = dual_stack_listeners(1).await;
     let _queued = black_hole(&v6, 1).await;
     let v4 = Origin::on(v4, |mut stream| {
         Box::pin(async move {
-            while head(&mut stream).await.is_ok() {
+            while read_head(&mut stream).await.is_ok() {
                 send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nfour").await;
             }
         })
     });
-    let (_proxy, listen, _server) = serving_name(Http, v4.address, |_| ()).await;
+    let (_proxy, listen, _server) = start_dual_stack_proxy(Http, v4.address, |_| ()).await;
     let mut client = connect(listen).await;
     for _ in 0..3 {
         assert_eq!(get(&mut client, "/").await, (200, "four".to_owned()));

@@ -13,8 +13,8 @@ use tokio::{
 use crate::{
     frames::*,
     network::{Network, on_each_network},
-    secure::Authority,
     support::*,
+    tls_support::TestCa,
 };
 
 const FRAME_BYTES: usize = 16 << 10;
@@ -22,7 +22,7 @@ const UNAUTHORIZED: &str = "HTTP/1.1 401 Unauthorized\r\ncontent-length: 3\r\n\r
 
 /// An upload on stream 1 whose client reads from its socket only when it has to.
 struct Upload {
-    raw: Raw,
+    raw: RawH2Conn,
     /// The send windows of the connection and of the stream.
     windows: [usize; 2],
     body: Vec<u8>,
@@ -33,18 +33,18 @@ struct Upload {
 }
 
 impl Upload {
-    async fn begin(address: std::net::SocketAddr, length: Option<usize>) -> Upload {
-        let mut raw = Raw::connect(address).await;
+    async fn start(address: std::net::SocketAddr, length: Option<usize>) -> Upload {
+        let mut raw = RawH2Conn::connect(address).await;
         let length = length.map(|length| length.to_string());
         let headers: Vec<_> = length.iter().map(|length| ("content-length", &**length)).collect();
-        raw.send(&frame(HEADERS, END_HEADERS, 1, &post_list("/", &headers))).await;
+        raw.send(&frame(HEADERS, END_HEADERS, 1, &post_header_block("/", &headers))).await;
         let windows = [65_535, 65_536];
         Upload { raw, windows, body: Vec::new(), has_head: false, is_complete: false, reset: None }
     }
 
     /// Handles one frame, and returns its type.
     async fn receive(&mut self) -> u8 {
-        let (kind, flags, stream, payload) = self.raw.frame().await.expect("an open connection");
+        let (kind, flags, stream, payload) = self.raw.read_frame().await.expect("an open connection");
         let number = || u32::from_be_bytes(payload[..].try_into().unwrap());
         match kind {
             SETTINGS if flags & ACK == 0 => self.raw.send(&frame(SETTINGS, ACK, 0, &[])).await,
@@ -93,17 +93,17 @@ impl Upload {
 
 #[tokio::test]
 async fn a_rejected_upload_is_discarded_for_a_limited_time_and_size_before_its_reset() {
-    let origin = Origin::once(format!("{UNAUTHORIZED}who"), After::Hold).await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let origin = Origin::respond_once(format!("{UNAUTHORIZED}who"), AfterResponse::Hold).await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let silent = async {
         let start = Instant::now();
-        let mut upload = Upload::begin(listen, Some(9)).await;
+        let mut upload = Upload::start(listen, Some(9)).await;
         upload.receive_until(|_| false).await;
         assert_eq!((&upload.body[..], upload.is_complete, upload.reset), (&b"who"[..], true, Some(0)));
         assert!(start.elapsed() >= Duration::from_secs(1), "the reset follows at once");
     };
     let endless = async {
-        let mut upload = Upload::begin(listen, None).await;
+        let mut upload = Upload::start(listen, None).await;
         upload.receive_until(|upload| upload.is_complete).await;
         let sent = upload.send(64 << 20).await;
         assert!(sent < 17 << 20 && upload.reset == Some(0), "{sent} {:?}", upload.reset);
@@ -112,24 +112,24 @@ async fn a_rejected_upload_is_discarded_for_a_limited_time_and_size_before_its_r
 }
 
 #[tokio::test]
-async fn a_client_that_cuts_its_upload_short_after_an_error_status_gets_the_rest_of_the_response() {
+async fn a_client_that_truncates_its_upload_after_an_error_status_gets_the_rest_of_the_response() {
     let proceed = Arc::new(Notify::new());
     let origin = Origin::new({
         let proceed = Arc::clone(&proceed);
         move |mut stream| {
             let proceed = Arc::clone(&proceed);
             Box::pin(async move {
-                head(&mut stream).await.unwrap();
+                read_head(&mut stream).await.unwrap();
                 send(&mut stream, UNAUTHORIZED).await;
                 proceed.notified().await;
-                assert_eq!(rest(&mut stream).await.unwrap(), b"xxx");
+                assert_eq!(read_to_end(&mut stream).await.unwrap(), b"xxx");
                 send(&mut stream, "who").await;
             })
         }
     })
     .await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
-    let mut upload = Upload::begin(listen, Some(9)).await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let mut upload = Upload::start(listen, Some(9)).await;
     upload.send(3).await;
     upload.receive_until(|upload| upload.has_head).await;
     upload.end().await;
@@ -141,12 +141,12 @@ async fn a_client_that_cuts_its_upload_short_after_an_error_status_gets_the_rest
 }
 
 #[tokio::test]
-async fn curl_reports_an_early_error_of_the_target_and_of_the_proxy() {
+async fn curl_reports_an_early_error_from_the_target_and_from_the_proxy() {
     let Some(curl) = program("curl") else { return };
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(8_000_000).unwrap();
-    let origin = Origin::once(format!("{UNAUTHORIZED}who"), After::Hold).await;
-    let ca = Authority::new();
+    let origin = Origin::respond_once(format!("{UNAUTHORIZED}who"), AfterResponse::Hold).await;
+    let ca = TestCa::new();
     ca.issue("web", &["web.test"]);
     for (max_body_bytes, expected) in [(0, "401 2"), (1 << 20, "413 2")] {
         let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
@@ -176,12 +176,12 @@ async fn curl_reports_an_early_error_of_the_target_and_of_the_proxy() {
 }
 
 /// The client has its response before the first byte of its upload, and closes its socket after the last.
-async fn check_close_after_upload(network: Network, length: usize, is_announced: bool) {
+async fn check_close_after_upload(network: Network, length: usize, has_content_length: bool) {
     let (report, mut reports) = mpsc::channel(1);
     let origin = Origin::new(move |mut stream| {
         let report = report.clone();
         Box::pin(async move {
-            head(&mut stream).await.unwrap();
+            read_head(&mut stream).await.unwrap();
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
             let (mut buffer, mut received) = (vec![0; 64 << 10], 0);
             while received < length
@@ -193,19 +193,19 @@ async fn check_close_after_upload(network: Network, length: usize, is_announced:
         })
     })
     .await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let link = network.tcp(listen);
-    let mut upload = Upload::begin(link.address, is_announced.then_some(length)).await;
+    let mut upload = Upload::start(link.address, has_content_length.then_some(length)).await;
     upload.receive_until(|upload| upload.is_complete).await;
     assert_eq!(upload.send(length).await, length);
     upload.end().await;
     drop(upload);
-    let received = timeout(PATIENCE, reports.recv()).await;
-    assert_eq!(received, Ok(Some(length)), "{network:?}, announced: {is_announced}");
+    let received = timeout(TIMEOUT, reports.recv()).await;
+    assert_eq!(received, Ok(Some(length)), "{network:?}, announced: {has_content_length}");
 }
 
 #[tokio::test]
-async fn an_upload_arrives_whole_if_its_client_closes_right_after_an_early_success() {
+async fn an_upload_arrives_intact_if_its_client_closes_right_after_an_early_success() {
     on_each_network(async |network| {
         tokio::join!(
             check_close_after_upload(network, 3_000_000, true),

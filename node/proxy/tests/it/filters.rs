@@ -10,9 +10,9 @@ use flotilla_proxy::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::{
-    route::{Answer, Ask, BOTH, ask, mirror, routed},
-    secure::{Authority, tls},
+    route::{BOTH_VERSIONS, TestRequest, TestResponse, echo_head, send_request, serve_http_app},
     support::*,
+    tls_support::{TestCa, tls},
 };
 
 /// Functions that the filters of these tests import, and what every filter has.
@@ -35,28 +35,28 @@ const COMMON: &str = r#"
 "#;
 
 /// Adds a field to requests and responses.
-const MARKS: &str = r#"
+const ADD_HEADER: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (call $add (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 7)))
     (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32)
         (call $add (i32.const 2) (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 7)))"#;
 
 /// Makes a PUT of every request, or breaks off.
-const PUTS: &str = r#"
+const SET_METHOD_PUT: &str = r#"
     (data (i32.const 80) ":method") (data (i32.const 96) "PUT")
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (if (call $replace (i32.const 0) (i32.const 80) (i32.const 7) (i32.const 96) (i32.const 3)) (then unreachable))
         i32.const 0)"#;
 
 /// Breaks off if a request has the field `x-word`.
-const BREAKS: &str = r#"
+const TRAP_ON_HEADER: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (if (i32.eqz (call $get (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 64) (i32.const 68)))
             (then unreachable))
         i32.const 0)"#;
 
 /// Holds bodies back until they are complete, and puts `changed` in their place.
-const CHANGES: &str = r#"
+const REPLACE_BODY: &str = r#"
     (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
         (call $remove (i32.const 0) (i32.const 16) (i32.const 14)))
     (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32)
@@ -79,16 +79,17 @@ fn filter(name: &str, functions: &str, failure: FilterFailure) -> FilterConfig {
     }
 }
 
-async fn filtered(origin: &Origin, filters: Vec<FilterConfig>) -> (Proxy, SocketAddr) {
-    routed(origin, |app: &mut AppConfig| app.filters = filters).await
+async fn start_with_filters(origin: &Origin, filters: Vec<FilterConfig>) -> (Proxy, SocketAddr) {
+    serve_http_app(origin, |app: &mut AppConfig| app.filters = filters).await
 }
 
 /// Answers each request with its method, its framing and its body.
-async fn echo() -> Origin {
+async fn echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let length = field(&head, "content-length").map(|length| length.parse::<usize>().unwrap());
+            while let Ok(head) = read_head(&mut stream).await {
+                let length =
+                    header_value(&head, "content-length").map(|length| length.parse::<usize>().unwrap());
                 let body = match length {
                     Some(length) => receive(&mut stream, length).await,
                     None => {
@@ -113,65 +114,81 @@ async fn echo() -> Origin {
 }
 
 #[tokio::test]
-async fn filters_change_the_heads_of_requests_and_responses() {
-    let origin = mirror().await;
+async fn filters_change_request_and_response_headers() {
+    let origin = echo_head().await;
     let closed = FilterFailure::Closed;
-    let (_proxy, listen) =
-        filtered(&origin, vec![filter("one", MARKS, closed), filter("two", MARKS, closed)]).await;
-    for version in BOTH {
-        let answer = ask(version, listen, Ask::get("/a?b")).await;
-        let seen = answer.text().to_ascii_lowercase();
-        assert!(seen.starts_with("get /a?b http/1.1\r\nhost: web.test\r\n"), "{seen}");
-        assert!(seen.contains("\r\nx-word: changed\r\nx-word: changed\r\n"), "{seen}");
-        assert_eq!((answer.status, answer.all("x-word")), (200, vec!["changed", "changed"]));
+    let (_proxy, listen) = start_with_filters(
+        &origin,
+        vec![filter("one", ADD_HEADER, closed), filter("two", ADD_HEADER, closed)],
+    )
+    .await;
+    for version in BOTH_VERSIONS {
+        let response = send_request(version, listen, TestRequest::get("/a?b")).await;
+        let forwarded = response.text().to_ascii_lowercase();
+        assert!(forwarded.starts_with("get /a?b http/1.1\r\nhost: web.test\r\n"), "{forwarded}");
+        assert!(forwarded.contains("\r\nx-word: changed\r\nx-word: changed\r\n"), "{forwarded}");
+        assert_eq!((response.status, response.header_values("x-word")), (200, vec!["changed", "changed"]));
     }
 }
 
 #[tokio::test]
 async fn a_filter_changes_the_method_unless_the_client_would_misread_the_response() {
-    let origin = mirror().await;
-    let (_proxy, listen) = filtered(&origin, vec![filter("puts", PUTS, FilterFailure::Closed)]).await;
-    for version in BOTH {
-        let answer = ask(version, listen, Ask::get("/a")).await;
-        assert!(answer.text().starts_with("PUT /a HTTP/1.1\r\n"), "{answer:?}");
-        let refused = ask(version, listen, Ask { method: "HEAD", ..Ask::get("/a") }).await;
+    let origin = echo_head().await;
+    let (_proxy, listen) =
+        start_with_filters(&origin, vec![filter("puts", SET_METHOD_PUT, FilterFailure::Closed)]).await;
+    for version in BOTH_VERSIONS {
+        let response = send_request(version, listen, TestRequest::get("/a")).await;
+        assert!(response.text().starts_with("PUT /a HTTP/1.1\r\n"), "{response:?}");
+        let refused =
+            send_request(version, listen, TestRequest { method: "HEAD", ..TestRequest::get("/a") }).await;
         assert_eq!(refused.status, 500, "{version:?}");
     }
 }
 
 #[tokio::test]
-async fn a_filter_changes_bodies_of_both_directions_and_their_length() {
-    let origin = echo().await;
-    let (_proxy, listen) = filtered(&origin, vec![filter("edit", CHANGES, FilterFailure::Closed)]).await;
-    for version in BOTH {
+async fn a_filter_changes_request_and_response_bodies_and_their_length() {
+    let origin = echo_origin().await;
+    let (_proxy, listen) =
+        start_with_filters(&origin, vec![filter("edit", REPLACE_BODY, FilterFailure::Closed)]).await;
+    for version in BOTH_VERSIONS {
         for body in [&b"a body"[..], &[b'x'; 300_000]] {
-            let Answer { status, body, fields } =
-                ask(version, listen, Ask { method: "POST", path: "/", fields: &[], body }).await;
+            let TestResponse { status, body, headers } =
+                send_request(version, listen, TestRequest { method: "POST", path: "/", headers: &[], body })
+                    .await;
             assert_eq!((status, &*body), (200, &b"changed"[..]), "{version:?}");
-            let got = fields.iter().find(|(name, _)| name == "x-got").unwrap();
+            let got = headers.iter().find(|(name, _)| name == "x-got").unwrap();
             assert_eq!(got.1, "7|changed|0||", "{version:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_filter_that_breaks_off_fails_its_request_or_lets_it_go_on_and_the_next_one_has_a_filter_again() {
-    let origin = mirror().await;
+async fn a_filter_that_traps_fails_closed_or_open_and_the_next_request_is_filtered_again() {
+    let origin = echo_head().await;
     for (failure, status) in [(FilterFailure::Closed, 500), (FilterFailure::Open, 200)] {
-        let (_proxy, listen) =
-            filtered(&origin, vec![filter("breaks", BREAKS, failure), filter("marks", MARKS, failure)]).await;
-        for version in BOTH {
-            let broken = ask(version, listen, Ask::get("/").with(&[("x-word", "please")])).await;
+        let (_proxy, listen) = start_with_filters(
+            &origin,
+            vec![filter("breaks", TRAP_ON_HEADER, failure), filter("marks", ADD_HEADER, failure)],
+        )
+        .await;
+        for version in BOTH_VERSIONS {
+            let broken =
+                send_request(version, listen, TestRequest::get("/").with_headers(&[("x-word", "please")]))
+                    .await;
             assert_eq!(broken.status, status, "{version:?} {failure:?}");
-            let next = ask(version, listen, Ask::get("/")).await;
-            assert_eq!((next.status, next.all("x-word")), (200, vec!["changed"]), "{version:?} {failure:?}");
+            let next = send_request(version, listen, TestRequest::get("/")).await;
+            assert_eq!(
+                (next.status, next.header_values("x-word")),
+                (200, vec!["changed"]),
+                "{version:?} {failure:?}"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn a_module_that_is_no_filter_is_refused_before_anything_serves() {
-    let origin = mirror().await;
+async fn a_module_that_is_not_a_filter_is_rejected_before_serving() {
+    let origin = echo_head().await;
     let proxy = proxy();
     let (mut config, _) = app(Protocol::Http, &[origin.address]);
     let module = FilterModule::new(&b"\0asm\x01\0\0\0"[..]);
@@ -181,7 +198,7 @@ async fn a_module_that_is_no_filter_is_refused_before_anything_serves() {
 }
 
 /// A headers callback that sets one header, and traps on an error as the Rust SDK does. `side`: `request` or `response`.
-fn sets(side: &str, name: &str, value: &str) -> String {
+fn set_header_callback(side: &str, name: &str, value: &str) -> String {
     let (map, at) = if side == "request" { (0, 256) } else { (2, 512) };
     let escaped: String = [name, value].concat().bytes().map(|byte| format!("\\{byte:02x}")).collect();
     let (name, value) = (name.len(), value.len());
@@ -195,39 +212,44 @@ fn sets(side: &str, name: &str, value: &str) -> String {
     )
 }
 
-/// The body callbacks of [`CHANGES`].
-fn replaces_bodies() -> &'static str {
-    &CHANGES[CHANGES.find("(func $body").unwrap()..]
+/// The body callbacks of [`REPLACE_BODY`].
+fn body_callbacks() -> &'static str {
+    &REPLACE_BODY[REPLACE_BODY.find("(func $body").unwrap()..]
 }
 
-async fn with_filter(origin: &Origin, functions: &str) -> (Proxy, SocketAddr) {
-    filtered(origin, vec![filter("test", functions, FilterFailure::Closed)]).await
+async fn start_with_filter(origin: &Origin, functions: &str) -> (Proxy, SocketAddr) {
+    start_with_filters(origin, vec![filter("test", functions, FilterFailure::Closed)]).await
 }
 
-fn post(body: &[u8]) -> Ask<'_> {
-    Ask { method: "POST", path: "/", fields: &[], body }
+fn post(body: &[u8]) -> TestRequest<'_> {
+    TestRequest { method: "POST", path: "/", headers: &[], body }
 }
 
 #[tokio::test]
 async fn a_filter_sets_the_content_length_of_the_body_that_it_writes() {
-    let origin = echo().await;
-    let lengths = sets("request", "content-length", "7") + &sets("response", "Content-Length", "7");
-    let (_proxy, listen) = with_filter(&origin, &(lengths + replaces_bodies())).await;
-    for version in BOTH {
+    let origin = echo_origin().await;
+    let lengths = set_header_callback("request", "content-length", "7")
+        + &set_header_callback("response", "Content-Length", "7");
+    let (_proxy, listen) = start_with_filter(&origin, &(lengths + body_callbacks())).await;
+    for version in BOTH_VERSIONS {
         for body in [&b"a"[..], &[b'x'; 300_000]] {
-            let response = ask(version, listen, post(body)).await;
-            assert_eq!((response.all("x-got"), response.text()), (vec!["changed"], "changed"), "{version:?}");
-            assert_eq!(response.all("content-length"), ["7"], "{version:?}");
+            let response = send_request(version, listen, post(body)).await;
+            assert_eq!(
+                (response.header_values("x-got"), response.text()),
+                (vec!["changed"], "changed"),
+                "{version:?}"
+            );
+            assert_eq!(response.header_values("content-length"), ["7"], "{version:?}");
         }
     }
     let mut stream = connect(listen).await;
     send(&mut stream, "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n")
         .await;
-    assert_eq!(field(&response(&mut stream).await.0, "x-got"), Some("changed"));
+    assert_eq!(header_value(&read_response(&mut stream).await.0, "x-got"), Some("changed"));
 }
 
 #[tokio::test]
-async fn a_new_content_length_suits_every_framing_of_the_response() {
+async fn a_new_content_length_works_with_every_response_framing() {
     for message in [
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
@@ -235,18 +257,22 @@ async fn a_new_content_length_suits_every_framing_of_the_response() {
     ] {
         let origin = Origin::new(move |mut stream| {
             Box::pin(async move {
-                head(&mut stream).await.unwrap();
+                read_head(&mut stream).await.unwrap();
                 send(&mut stream, message.replacen("\r\n", "\r\nConnection: close\r\n", 1)).await;
             })
         })
         .await;
-        let (_proxy, listen) =
-            with_filter(&origin, &(sets("response", "content-length", "7") + replaces_bodies())).await;
-        for version in BOTH {
-            let response = ask(version, listen, Ask::get("/")).await;
+        let (_proxy, listen) = start_with_filter(
+            &origin,
+            &(set_header_callback("response", "content-length", "7") + body_callbacks()),
+        )
+        .await;
+        for version in BOTH_VERSIONS {
+            let response = send_request(version, listen, TestRequest::get("/")).await;
             assert_eq!(response.text(), "changed", "{version:?} {message:?}");
             assert!(
-                response.all("content-length").is_empty() || response.all("transfer-encoding").is_empty()
+                response.header_values("content-length").is_empty()
+                    || response.header_values("transfer-encoding").is_empty()
             );
         }
     }
@@ -254,38 +280,42 @@ async fn a_new_content_length_suits_every_framing_of_the_response() {
 
 #[tokio::test]
 async fn a_wrong_content_length_never_breaks_the_framing() {
-    let origin = echo().await;
+    let origin = echo_origin().await;
     // Without a body callback the body cannot change, so the true length stays.
-    let lengths = sets("request", "content-length", "2") + &sets("response", "content-length", "99");
-    let (_proxy, unchanged) = with_filter(&origin, &lengths).await;
-    let announces = |length| {
-        sets("request", "content-length", length)
-            + &sets("response", "content-length", "7")
-            + replaces_bodies()
+    let lengths = set_header_callback("request", "content-length", "2")
+        + &set_header_callback("response", "content-length", "99");
+    let (_proxy, unchanged) = start_with_filter(&origin, &lengths).await;
+    let with_length = |length| {
+        set_header_callback("request", "content-length", length)
+            + &set_header_callback("response", "content-length", "7")
+            + body_callbacks()
     };
-    let (_proxy, zero) = with_filter(&origin, &announces("0")).await;
+    let (_proxy, zero) = start_with_filter(&origin, &with_length("0")).await;
     // The HTTP/2 client announces no length, so its body is forwarded chunked.
-    for (version, echoed) in BOTH.into_iter().zip(["a body", "6\r\na body\r\n0\r\n\r\n"]) {
-        assert_eq!(ask(version, unchanged, post(b"a body")).await.text(), echoed);
-        assert_eq!(ask(version, zero, post(b"a body")).await.all("x-got"), ["7|changed|0||"]);
+    for (version, echoed) in BOTH_VERSIONS.into_iter().zip(["a body", "6\r\na body\r\n0\r\n\r\n"]) {
+        assert_eq!(send_request(version, unchanged, post(b"a body")).await.text(), echoed);
+        assert_eq!(
+            send_request(version, zero, post(b"a body")).await.header_values("x-got"),
+            ["7|changed|0||"]
+        );
     }
     let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
-    let (_proxy, short) = with_filter(&silent, &announces("2")).await;
-    let (_proxy, long) = with_filter(&silent, &announces("9")).await;
-    for version in BOTH {
+    let (_proxy, short) = start_with_filter(&silent, &with_length("2")).await;
+    let (_proxy, long) = start_with_filter(&silent, &with_length("9")).await;
+    for version in BOTH_VERSIONS {
         for listen in [short, long] {
-            assert_eq!(ask(version, listen, post(b"a body")).await.status, 500, "{version:?}");
+            assert_eq!(send_request(version, listen, post(b"a body")).await.status, 500, "{version:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_header_that_cannot_be_sent_fails_its_request_or_is_left_out() {
-    let origin = mirror().await;
+async fn an_invalid_header_fails_its_request_or_is_omitted() {
+    let origin = echo_head().await;
     for (failure, status) in [(FilterFailure::Closed, 500), (FilterFailure::Open, 200)] {
-        let injects = sets("request", "x-name", "a\r\nx-admin: 1");
-        let (_proxy, listen) = filtered(&origin, vec![filter("injects", &injects, failure)]).await;
-        let response = ask(BOTH[0], listen, Ask::get("/")).await;
+        let injects = set_header_callback("request", "x-name", "a\r\nx-admin: 1");
+        let (_proxy, listen) = start_with_filters(&origin, vec![filter("injects", &injects, failure)]).await;
+        let response = send_request(BOTH_VERSIONS[0], listen, TestRequest::get("/")).await;
         assert_eq!(response.status, status);
         assert!(!response.text().contains("x-admin"), "{response:?}");
     }
@@ -294,18 +324,19 @@ async fn a_header_that_cannot_be_sent_fails_its_request_or_is_left_out() {
 #[tokio::test]
 async fn a_filter_may_set_hop_by_hop_headers_and_a_status_without_a_body() {
     let origin = Origin::http("hello").await;
-    let functions = sets("request", "transfer-encoding", "chunked") + &sets("response", ":status", "204");
-    let (_proxy, listen) = with_filter(&origin, &functions).await;
-    for version in BOTH {
+    let functions = set_header_callback("request", "transfer-encoding", "chunked")
+        + &set_header_callback("response", ":status", "204");
+    let (_proxy, listen) = start_with_filter(&origin, &functions).await;
+    for version in BOTH_VERSIONS {
         for _ in 0..2 {
-            let response = ask(version, listen, Ask::get("/")).await;
+            let response = send_request(version, listen, TestRequest::get("/")).await;
             assert_eq!((response.status, response.text()), (204, ""), "{version:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_held_body_stays_held_when_the_filter_before_emits_nothing() {
+async fn a_buffered_body_stays_buffered_when_the_previous_filter_emits_nothing() {
     // Passes on only its first chunk.
     let first_chunk = r#"(global $seen (mut i32) (i32.const 0))
         (func (export "proxy_on_request_body") (param i32 i32 i32) (result i32)
@@ -313,40 +344,49 @@ async fn a_held_body_stays_held_when_the_filter_before_emits_nothing() {
                 (then (drop (call $set (i32.const 0) (i32.const 0) (i32.const -1) (i32.const 0) (i32.const 0)))))
             (global.set $seen (i32.const 1))
             i32.const 0)"#;
-    let origin = echo().await;
+    let origin = echo_origin().await;
     let closed = FilterFailure::Closed;
-    let (_proxy, listen) =
-        filtered(&origin, vec![filter("first", first_chunk, closed), filter("holds", CHANGES, closed)]).await;
-    let response = ask(BOTH[1], listen, post(&[b'x'; 300_000])).await;
-    assert_eq!(response.all("x-got"), ["7|changed|0||"]);
+    let (_proxy, listen) = start_with_filters(
+        &origin,
+        vec![filter("first", first_chunk, closed), filter("holds", REPLACE_BODY, closed)],
+    )
+    .await;
+    let response = send_request(BOTH_VERSIONS[1], listen, post(&[b'x'; 300_000])).await;
+    assert_eq!(response.header_values("x-got"), ["7|changed|0||"]);
 }
 
 #[tokio::test]
-async fn requests_wait_for_a_slow_filter_to_start_again_and_are_filtered() {
+async fn requests_wait_for_a_slow_filter_to_restart_and_are_filtered() {
     let slow = r#"(func (export "proxy_on_configure") (param i32 i32) (result i32)
         (drop (call $now (i32.const 128)))
         (loop $wait (drop (call $now (i32.const 136)))
             (br_if $wait (i64.lt_u (i64.sub (i64.load (i32.const 136)) (i64.load (i32.const 128))) (i64.const 50000000))))
         i32.const 1)"#;
-    let functions = [slow, BREAKS, &sets("response", "x-filtered", "yes")].concat();
-    let origin = mirror().await;
+    let functions = [slow, TRAP_ON_HEADER, &set_header_callback("response", "x-filtered", "yes")].concat();
+    let origin = echo_head().await;
     for (failure, status) in [(FilterFailure::Closed, 500), (FilterFailure::Open, 200)] {
-        let (_proxy, listen) = filtered(&origin, vec![filter("slow", &functions, failure)]).await;
-        for version in BOTH {
+        let (_proxy, listen) = start_with_filters(&origin, vec![filter("slow", &functions, failure)]).await;
+        for version in BOTH_VERSIONS {
             for _ in 0..4 {
                 assert_eq!(
-                    ask(version, listen, Ask::get("/").with(&[("x-word", "crash")])).await.status,
+                    send_request(version, listen, TestRequest::get("/").with_headers(&[("x-word", "crash")]))
+                        .await
+                        .status,
                     status
                 );
             }
-            let next = ask(version, listen, Ask::get("/")).await;
-            assert_eq!((next.status, next.all("x-filtered")), (200, vec!["yes"]), "{version:?} {failure:?}");
+            let next = send_request(version, listen, TestRequest::get("/")).await;
+            assert_eq!(
+                (next.status, next.header_values("x-filtered")),
+                (200, vec!["yes"]),
+                "{version:?} {failure:?}"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn timers_run_without_requests_also_after_a_failure_and_a_shift() {
+async fn timers_run_without_requests_even_after_a_trap_and_a_traffic_shift() {
     // Calls the pool on a timer, and traps at the response. Each connection to the origin is thus another instance.
     let functions = r#"(data (i32.const 128) "default")
         (data (i32.const 144) "\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\0a\00\00\00\01\00\00\00"
@@ -359,7 +399,7 @@ async fn timers_run_without_requests_also_after_a_failure_and_a_shift() {
         (func (export "proxy_on_http_call_response") (param i32 i32 i32 i32 i32) unreachable)"#;
     let closes = |mut stream| -> Task {
         Box::pin(async move {
-            if head(&mut stream).await.is_ok() {
+            if read_head(&mut stream).await.is_ok() {
                 send(&mut stream, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await;
             }
         })
@@ -387,17 +427,17 @@ async fn a_filter_reads_the_properties_of_a_connection_with_mtls() {
         (if (call $property (i32.const 4096) (i32.load (i32.const 68)) (i32.const 64) (i32.const 68)) (then unreachable))
         (call $reply (i32.const 200) (i32.const 0) (i32.const 0) (i32.const 4096) (i32.load (i32.const 68))
             (i32.const 0) (i32.const 0) (i32.const -1)))"#;
-    let ca = Authority::new();
+    let ca = TestCa::new();
     ca.issue("web", &["web.test"]);
     ca.issue("client", &["client.test"]);
     let (_root, client_ca) = ca.root_file();
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| {
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.ports[0].tls = Some(TlsConfig { client_ca: Some(client_ca), ..ca.tls(&["web"]) });
         app.filters = vec![filter("properties", functions, FilterFailure::Closed)];
     })
     .await;
-    let connector = ca.client().shows(&ca, "client").connector();
+    let connector = ca.client().with_client_cert(&ca, "client").connector();
     let read = async |name: &str| {
         let mut stream = tls(&connector, listen, "web.test").await.unwrap();
         let request =
@@ -433,9 +473,9 @@ async fn a_filter_responds_from_a_timer_while_the_target_is_silent() {
             (drop (call $reply (i32.const 429) (i32.const 0) (i32.const 0) (i32.const 32) (i32.const 7)
                 (i32.const 0) (i32.const 0) (i32.const -1))))"#;
     let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
-    let (_proxy, listen) = with_filter(&silent, functions).await;
-    for version in BOTH {
-        let response = ask(version, listen, Ask::get("/")).await;
+    let (_proxy, listen) = start_with_filter(&silent, functions).await;
+    for version in BOTH_VERSIONS {
+        let response = send_request(version, listen, TestRequest::get("/")).await;
         assert_eq!((response.status, response.text()), (429, "changed"), "{version:?}");
     }
 }

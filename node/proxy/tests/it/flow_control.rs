@@ -20,12 +20,12 @@ use tokio::{
 use crate::{
     h2, h3,
     network::{Link, Network, Shape, WAN, on_each_network},
-    secure::{Authority, tls},
     support::*,
+    tls_support::{TestCa, tls},
 };
 
 /// More than a link carries at once with the initial window of 64 KiB.
-const GROWN: usize = 128 << 10;
+const GROWN_WINDOW_BYTES: usize = 128 << 10;
 /// The window of the test's own peers, which never limits a transfer.
 const PEER_WINDOW: u32 = 32 << 20;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,17 +41,17 @@ enum Version {
 struct Server {
     _proxy: Proxy,
     listen: SocketAddr,
-    authority: Authority,
+    ca: TestCa,
 }
 
 impl Server {
     async fn new(proxy: Proxy, target: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> Server {
-        let authority = Authority::new();
-        authority.issue("web", &["web.test"]);
+        let ca = TestCa::new();
+        ca.issue("web", &["web.test"]);
         let (mut app, listen) = app(Protocol::Http, &[target]);
         change(&mut app);
-        serve(&proxy, &h3::with_http3(app, authority.tls(&["web"]))).await;
-        Server { _proxy: proxy, listen, authority }
+        serve(&proxy, &h3::with_http3(app, ca.tls(&["web"]))).await;
+        Server { _proxy: proxy, listen, ca }
     }
 
     async fn connect(&self, version: Version, network: Network) -> (Client, Link) {
@@ -59,12 +59,12 @@ impl Server {
             let link = network.udp(self.listen);
             let mut transport = quinn::TransportConfig::default();
             transport.stream_receive_window(PEER_WINDOW.into());
-            let quic = h3::quic_with(self.authority.client(), link.address, "web.test", transport).await;
+            let quic = h3::connect_quic_with(self.ca.client(), link.address, "web.test", transport).await;
             return (Client::Http3(h3::Client::over(quic.unwrap()).await), link);
         }
         let link = network.tcp(self.listen);
         let alpn = if version == Version::Http2 { "h2" } else { "http/1.1" };
-        let connector = self.authority.client().alpn(&[alpn]).connector();
+        let connector = self.ca.client().alpn(&[alpn]).connector();
         let stream = tls(&connector, link.address, "web.test").await.unwrap();
         stream.get_ref().0.set_nodelay(true).unwrap();
         if version == Version::Http1 {
@@ -103,13 +103,13 @@ impl Client {
                     (200, stream.read_exact(&mut vec![0; down]).await.unwrap())
                 }
                 Client::Http2(client) => {
-                    let (response, mut send) = client.begin(request, false).await;
+                    let (response, mut send) = client.start_request(request, false).await;
                     send.send_data(body, true).unwrap();
                     let response = response.await.unwrap();
-                    (response.status().as_u16(), h2::read(response.into_body()).await.unwrap().0.len())
+                    (response.status().as_u16(), h2::read_body(response.into_body()).await.unwrap().0.len())
                 }
                 Client::Http3(client) => {
-                    let (response, body, _) = client.ask(request, &body).await.unwrap();
+                    let (response, body, _) = client.send_request(request, &body).await.unwrap();
                     (response.status().as_u16(), body.len())
                 }
             }
@@ -123,7 +123,7 @@ impl Client {
 
 /// Reads a request body, and responds with as many bytes as the path says.
 async fn respond(stream: &mut TcpStream, head: &str) {
-    let length = field(head, "content-length").map_or(0, |length| length.parse().unwrap());
+    let length = header_value(head, "content-length").map_or(0, |length| length.parse().unwrap());
     stream.read_exact(&mut vec![0; length]).await.unwrap();
     let down: usize = head.split([' ', '/']).nth(2).unwrap().parse().unwrap();
     let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {down}\r\n\r\n");
@@ -133,7 +133,7 @@ async fn respond(stream: &mut TcpStream, head: &str) {
 async fn http1_target() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 respond(&mut stream, &head).await;
             }
         })
@@ -153,7 +153,7 @@ async fn http2_target() -> Origin {
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 requests.spawn(async move {
                     let down: usize = request.uri().path()[1..].parse().unwrap();
-                    h2::read(request.into_body()).await.unwrap();
+                    h2::read_body(request.into_body()).await.unwrap();
                     let response = Response::builder().header("content-length", down).body(()).unwrap();
                     let mut send = respond.send_response(response, false).unwrap();
                     send.send_data(vec![0; down].into(), true).unwrap();
@@ -169,13 +169,13 @@ fn use_http2(app: &mut AppConfig) {
 }
 
 #[tokio::test]
-async fn the_window_of_an_upload_grows_on_a_long_link() {
+async fn the_window_of_an_upload_grows_on_a_high_latency_link() {
     let target = http1_target().await;
     let server = Server::new(proxy(), target.address, |_| ()).await;
     for version in [Version::Http2, Version::Http3] {
         let (client, link) = server.connect(version, WAN).await;
         client.transfer(3 << 20, 0).await;
-        assert!(link.to_server.peak() > GROWN, "{version:?}: {}", link.to_server.peak());
+        assert!(link.to_server.peak() > GROWN_WINDOW_BYTES, "{version:?}: {}", link.to_server.peak());
     }
 }
 
@@ -185,7 +185,8 @@ async fn the_stream_window_of_http3_is_as_large_as_the_memory_budget_allows() {
     for (budget, expected) in [(1 << 40, 4 << 20), (3 << 30, 2 << 20)] {
         let proxy = proxy_with(|config| config.memory_budget = Some(budget));
         let server = Server::new(proxy, target.address, |_| ()).await;
-        let (_endpoint, quic) = h3::quic(server.authority.client(), server.listen, "web.test").await.unwrap();
+        let (_endpoint, quic) =
+            h3::connect_quic(server.ca.client(), server.listen, "web.test").await.unwrap();
         let (mut send, _response) = quic.open_bi().await.unwrap();
         assert_eq!(send.write(&vec![0; 5 << 20]).await.unwrap(), expected);
     }
@@ -196,15 +197,15 @@ async fn the_window_of_a_distant_target_grows_and_a_client_that_stops_reading_bl
     let target = http2_target().await;
     let link = WAN.tcp(target.address);
     let server = Server::new(proxy_with(|config| config.workers = 1), link.address, use_http2).await;
-    let connector = server.authority.client().alpn(&["h2"]).connector();
+    let connector = server.ca.client().alpn(&["h2"]).connector();
     let stalled = h2::Client::over(tls(&connector, server.listen, "web.test").await.unwrap()).await;
     let (client, _loopback) = server.connect(Version::Http1, Network::Loopback).await;
     client.transfer(0, 3 << 20).await;
-    assert!(link.to_client.peak() > GROWN, "{}", link.to_client.peak());
+    assert!(link.to_client.peak() > GROWN_WINDOW_BYTES, "{}", link.to_client.peak());
     let mut unread = Vec::new();
     for _ in 0..3 {
         let request = Request::get("https://web.test/12000000").body(()).unwrap();
-        unread.push(stalled.begin(request, true).await.0.await.unwrap());
+        unread.push(stalled.start_request(request, true).await.0.await.unwrap());
     }
     client.transfer(1 << 20, 3 << 20).await;
     assert_eq!(target.accepted(), 1);
@@ -216,7 +217,7 @@ async fn check_unread_uploads(version: Version, network: Network, uploads: usize
     let target = Origin::new(move |mut stream| {
         let (started, last_done) = (Arc::clone(&started), Arc::clone(&last_done));
         Box::pin(async move {
-            let head = head(&mut stream).await.unwrap();
+            let head = read_head(&mut stream).await.unwrap();
             if started.wait().await.is_leader() {
                 respond(&mut stream, &head).await;
                 last_done.wait().await;
@@ -269,15 +270,16 @@ async fn check_early_success(version: Version, target_version: Version, network:
         let report = report.clone();
         Box::pin(async move {
             if target_version == Version::Http1 {
-                head(&mut stream).await.unwrap();
+                read_head(&mut stream).await.unwrap();
                 send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
                 return report.send(receive(&mut stream, BYTES).await.len()).await.unwrap();
             }
             let mut connection = ::h2::server::handshake(stream).await.unwrap();
             let (request, mut respond) = connection.accept().await.unwrap().unwrap();
             respond.send_response(Response::new(()), true).unwrap();
-            let read =
-                async { report.send(h2::read(request.into_body()).await.unwrap().0.len()).await.unwrap() };
+            let read = async {
+                report.send(h2::read_body(request.into_body()).await.unwrap().0.len()).await.unwrap()
+            };
             tokio::join!(read, connection.accept());
         })
     })

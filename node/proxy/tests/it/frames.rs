@@ -36,7 +36,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
 }
 
 /// A header list as literals that are not indexed (RFC 7541 §6.2.2), whatever is in them.
-pub(crate) fn list(fields: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn header_block(fields: &[(&str, &str)]) -> Vec<u8> {
     let text = |text: &str| {
         // Lengths of more than seven bits are not needed here.
         assert!(text.len() < 127, "{text}");
@@ -46,15 +46,15 @@ pub(crate) fn list(fields: &[(&str, &str)]) -> Vec<u8> {
 }
 
 /// The header list of a GET of `path`, and then these fields.
-pub(crate) fn get_list(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn get_header_block(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let get = [(":method", "GET"), (":scheme", "http"), (":path", path), (":authority", "a")];
-    list(&[&get, more].concat())
+    header_block(&[&get, more].concat())
 }
 
 /// The header list of a POST to `path`, and then these fields.
-pub(crate) fn post_list(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn post_header_block(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let post = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
-    list(&[&post, more].concat())
+    header_block(&[&post, more].concat())
 }
 
 /// How the other side reacts to what was sent.
@@ -64,20 +64,20 @@ pub(crate) enum Outcome {
     Connection(u32),
     /// RST_STREAM with this code.
     Stream(u32),
-    Answer(u16),
+    Status(u16),
     /// The connection goes on: a PING was answered, and nothing else came before.
     Alive,
-    Nothing,
+    TimedOut,
 }
 
 /// An HTTP/2 connection after the exchange of prefaces.
-pub(crate) struct Raw(pub(crate) TcpStream);
+pub(crate) struct RawH2Conn(pub(crate) TcpStream);
 
-impl Raw {
-    pub(crate) async fn connect(address: SocketAddr) -> Raw {
+impl RawH2Conn {
+    pub(crate) async fn connect(address: SocketAddr) -> RawH2Conn {
         let mut stream = connect(address).await;
         send(&mut stream, [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await;
-        Raw(stream)
+        RawH2Conn(stream)
     }
 
     /// Sends bytes. Errors are ignored, because the next read shows whether the other side has ended.
@@ -86,50 +86,50 @@ impl Raw {
     }
 
     /// Reads the next frame: its kind, flags, stream and payload. `None` at the end of the connection.
-    pub(crate) async fn frame(&mut self) -> Option<(u8, u8, u32, Vec<u8>)> {
+    pub(crate) async fn read_frame(&mut self) -> Option<(u8, u8, u32, Vec<u8>)> {
         let mut header = [0; 9];
-        let read = timeout(PATIENCE, self.0.read_exact(&mut header)).await.expect("a frame in time");
+        let read = timeout(TIMEOUT, self.0.read_exact(&mut header)).await.expect("a frame in time");
         read.ok()?;
         let [a, b, c, kind, flags, s, t, u, v] = header;
         let mut payload = vec![0; usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c)];
-        timeout(PATIENCE, self.0.read_exact(&mut payload)).await.expect("a frame in time").ok()?;
+        timeout(TIMEOUT, self.0.read_exact(&mut payload)).await.expect("a frame in time").ok()?;
         Some((kind, flags, u32::from_be_bytes([s, t, u, v]), payload))
     }
 
     /// Waits for whichever comes first: an end, a reset or an answer. With `until_pong` the answer to a PING counts as
     /// well.
-    pub(crate) async fn outcome(&mut self, until_pong: bool) -> Outcome {
+    pub(crate) async fn outcome(&mut self, until_ping_ack: bool) -> Outcome {
         let all = async {
             loop {
-                let Some((kind, flags, _, payload)) = self.frame().await else {
+                let Some((kind, flags, _, payload)) = self.read_frame().await else {
                     return Outcome::Connection(0);
                 };
                 let code = |at: usize| u32::from_be_bytes(payload[at..at + 4].try_into().unwrap());
                 match kind {
                     GOAWAY => return Outcome::Connection(code(4)),
                     RST_STREAM => return Outcome::Stream(code(0)),
-                    HEADERS => return Outcome::Answer(status_of(&payload)),
-                    PING if until_pong && flags & ACK != 0 => return Outcome::Alive,
+                    HEADERS => return Outcome::Status(decode_status(&payload)),
+                    PING if until_ping_ack && flags & ACK != 0 => return Outcome::Alive,
                     _ => {}
                 }
             }
         };
-        timeout(PATIENCE - Duration::from_secs(2), all).await.unwrap_or(Outcome::Nothing)
+        timeout(TIMEOUT - Duration::from_secs(2), all).await.unwrap_or(Outcome::TimedOut)
     }
 }
 
 /// The status at the beginning of a header list. The dynamic table is taken to be empty before it (RFC 7541, appendix
 /// A).
-fn status_of(list: &[u8]) -> u16 {
+fn decode_status(block: &[u8]) -> u16 {
     // A change of the table size may come first.
-    let list = match list {
+    let block = match block {
         [first, rest @ ..] if first & 31 == 31 && first >> 5 == 1 => {
             &rest[rest.iter().position(|byte| byte >> 7 == 0).unwrap() + 1..]
         }
         [first, rest @ ..] if first >> 5 == 1 => rest,
-        list => list,
+        block => block,
     };
-    match list {
+    match block {
         [indexed @ 0x88..=0x8e, ..] => [200, 204, 206, 304, 400, 404, 500][usize::from(indexed - 0x88)],
         [_, 3, a, b, c, ..] => std::str::from_utf8(&[*a, *b, *c]).unwrap().parse().unwrap(),
         // Three digits that all have five bits in the Huffman code (RFC 7541, appendix B), or one of six.
@@ -148,8 +148,8 @@ fn status_of(list: &[u8]) -> u16 {
 }
 
 #[test]
-fn a_status_is_read_in_each_of_its_forms() {
-    for (list, want) in [
+fn a_status_is_decoded_from_each_of_its_encodings() {
+    for (block, want) in [
         (&[0x88][..], 200),
         (&[0x8c], 400),
         (&[0x20, 0x8c], 400),
@@ -159,6 +159,6 @@ fn a_status_is_read_in_each_of_its_forms() {
         (&[0x48, 0x82, 0x64, 0x02], 302),
         (&[0x48, 0x82, 0x64, 0x0e, 0xff], 307),
     ] {
-        assert_eq!(status_of(list), want, "{list:x?}");
+        assert_eq!(decode_status(block), want, "{block:x?}");
     }
 }

@@ -14,13 +14,13 @@ use tokio::{
 };
 
 use crate::{
-    frames::{self, Outcome, Raw},
+    frames::{self, Outcome, RawH2Conn},
     network::{Network, on_each_network},
-    secure::*,
     support::*,
+    tls_support::*,
 };
 
-fn https(authority: &Authority) -> TlsConfig {
+fn https(authority: &TestCa) -> TlsConfig {
     TlsConfig { alpn: vec!["h2".to_owned(), "http/1.1".to_owned()], ..authority.tls(&["web"]) }
 }
 
@@ -50,25 +50,25 @@ impl Client {
     }
 
     /// Begins a request whose body is still to come.
-    pub(crate) async fn begin(
+    pub(crate) async fn start_request(
         &self,
         request: Request<()>,
         is_end: bool,
     ) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
-        let mut send = timeout(PATIENCE, self.send.clone().ready()).await.expect("room in time").unwrap();
+        let mut send = timeout(TIMEOUT, self.send.clone().ready()).await.expect("room in time").unwrap();
         send.send_request(request, is_end).unwrap()
     }
 
     async fn get(&self, path: &str) -> Result<(u16, String), h2::Error> {
-        let (response, _) = self.begin(request("GET", path), true).await;
-        let (response, body, _) = whole(response).await?;
+        let (response, _) = self.start_request(request("GET", path), true).await;
+        let (response, body, _) = collect_response(response).await?;
         Ok((response.status().as_u16(), body))
     }
 
     /// How the connection ended.
-    async fn end(mut self) -> Result<(), h2::Error> {
+    async fn close(mut self) -> Result<(), h2::Error> {
         drop(self.send);
-        timeout(PATIENCE, self.connection.join_next()).await.expect("an end in time").unwrap().unwrap()
+        timeout(TIMEOUT, self.connection.join_next()).await.expect("an end in time").unwrap().unwrap()
     }
 }
 
@@ -76,18 +76,18 @@ fn request(method: &str, path: &str) -> Request<()> {
     Request::builder().method(method).uri(format!("http://web.test{path}")).body(()).unwrap()
 }
 
-async fn whole(
+async fn collect_response(
     response: h2::client::ResponseFuture,
 ) -> Result<(Response<()>, String, Option<HeaderMap>), h2::Error> {
-    let response = timeout(PATIENCE, response).await.expect("a response in time")?;
+    let response = timeout(TIMEOUT, response).await.expect("a response in time")?;
     let (parts, body) = response.into_parts();
-    let (body, trailers) = read(body).await?;
+    let (body, trailers) = read_body(body).await?;
     Ok((Response::from_parts(parts, ()), String::from_utf8(body).unwrap(), trailers))
 }
 
-pub(crate) async fn read(mut body: RecvStream) -> Result<(Vec<u8>, Option<HeaderMap>), h2::Error> {
+pub(crate) async fn read_body(mut body: RecvStream) -> Result<(Vec<u8>, Option<HeaderMap>), h2::Error> {
     let mut bytes = Vec::new();
-    while let Some(data) = timeout(PATIENCE, body.data()).await.expect("data in time") {
+    while let Some(data) = timeout(TIMEOUT, body.data()).await.expect("data in time") {
         let data = data?;
         body.flow_control().release_capacity(data.len()).unwrap();
         bytes.extend_from_slice(&data);
@@ -95,26 +95,26 @@ pub(crate) async fn read(mut body: RecvStream) -> Result<(Vec<u8>, Option<Header
     Ok((bytes, body.trailers().await?))
 }
 
-async fn write(send: &mut h2::SendStream<Bytes>, mut bytes: Bytes) {
+async fn write_body(send: &mut h2::SendStream<Bytes>, mut bytes: Bytes) {
     while !bytes.is_empty() {
         send.reserve_capacity(bytes.len());
-        let room = std::future::poll_fn(|cx| send.poll_capacity(cx));
-        let Some(Ok(room)) = timeout(PATIENCE, room).await.expect("room in time") else {
+        let capacity = std::future::poll_fn(|cx| send.poll_capacity(cx));
+        let Some(Ok(capacity)) = timeout(TIMEOUT, capacity).await.expect("room in time") else {
             panic!("the stream was reset: {:?}", std::future::poll_fn(|cx| send.poll_reset(cx)).await);
         };
-        send.send_data(bytes.split_to(room.min(bytes.len())), false).unwrap();
+        send.send_data(bytes.split_to(capacity.min(bytes.len())), false).unwrap();
     }
     send.send_data(Bytes::new(), true).unwrap();
 }
 
 /// An origin that answers with the head that it got.
-async fn mirror() -> Origin {
+async fn echo_head_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let answer =
+            while let Ok(head) = read_head(&mut stream).await {
+                let response =
                     format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nX-Up: 1\r\n\r\n{head}", head.len());
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         })
     })
@@ -122,10 +122,10 @@ async fn mirror() -> Origin {
 }
 
 #[tokio::test]
-async fn https_speaks_what_the_client_can_and_says_so_to_the_origin() {
-    let authority = Authority::new();
+async fn https_negotiates_the_http_version_and_forwards_the_scheme() {
+    let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
-    let origin = mirror().await;
+    let origin = echo_head_origin().await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.ports[0].tls = Some(https(&authority));
@@ -139,11 +139,11 @@ async fn https_speaks_what_the_client_can_and_says_so_to_the_origin() {
             while !String::from_utf8_lossy(&got).ends_with("X-Forwarded-Port: 1\r\n\r\n")
                 && !String::from_utf8_lossy(&got).contains("X-Forwarded-Proto: https")
             {
-                got.push(timeout(PATIENCE, stream.read_u8()).await.unwrap().unwrap());
+                got.push(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap());
             }
             // The rest of the mirrored head.
             let mut rest = vec![0; 256];
-            let _n = timeout(PATIENCE, stream.read(&mut rest)).await.unwrap().unwrap();
+            let _n = timeout(TIMEOUT, stream.read(&mut rest)).await.unwrap().unwrap();
         }
     }
     let stream =
@@ -158,12 +158,12 @@ async fn https_speaks_what_the_client_can_and_says_so_to_the_origin() {
 }
 
 #[tokio::test]
-async fn a_plain_port_takes_both_versions_of_http() {
-    let origin = mirror().await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+async fn a_cleartext_port_accepts_http1_and_http2() {
+    let origin = echo_head_origin().await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let client = Client::plain(listen).await;
     let (response, _) = client
-        .begin(
+        .start_request(
             Request::get("http://web.test/x")
                 .header("cookie", "a=1")
                 .header("cookie", "b=2")
@@ -174,29 +174,29 @@ async fn a_plain_port_takes_both_versions_of_http() {
             true,
         )
         .await;
-    let (response, body, _) = whole(response).await.unwrap();
+    let (response, body, _) = collect_response(response).await.unwrap();
     assert_eq!(response.headers()["x-up"], "1");
     assert!(response.headers().get("connection").is_none());
     assert!(body.contains("Cookie: a=1; b=2\r\n"), "{body}");
     assert!(body.contains("X-Forwarded-For: 127.0.0.1\r\n") && !body.contains("10.0.0.1"), "{body}");
     assert!(body.contains("TE: trailers\r\n"), "{body}");
-    let mut old = connect(listen).await;
-    assert_eq!(get(&mut old, "/").await.0, 200);
+    let mut http1 = connect(listen).await;
+    assert_eq!(get(&mut http1, "/").await.0, 200);
 }
 
 #[tokio::test]
-async fn large_bodies_go_both_ways_whole_on_many_streams_at_once() {
+async fn large_bodies_arrive_intact_in_both_directions_on_concurrent_streams() {
     on_each_network(check_large_bodies).await;
 }
 
 async fn check_large_bodies(network: Network) {
-    let authority = Authority::new();
+    let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
     // Sends back what it gets, in chunks.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                assert!(field(&head, "transfer-encoding").is_some(), "{head}");
+            while let Ok(head) = read_head(&mut stream).await {
+                assert!(header_value(&head, "transfer-encoding").is_some(), "{head}");
                 stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
                 loop {
                     let mut line = Vec::new();
@@ -227,14 +227,14 @@ async fn check_large_bodies(network: Network) {
         Client::with(h2::client::Builder::new().initial_connection_window_size(1 << 20), stream).await;
     let mut tasks = JoinSet::new();
     for number in 0..8u32 {
-        let (response, mut send) = client.begin(request("POST", "/"), false).await;
+        let (response, mut send) = client.start_request(request("POST", "/"), false).await;
         tasks.spawn(async move {
             let sent: Vec<u8> = (0..200_000u32).flat_map(|n| (n ^ number << 24).to_le_bytes()).collect();
-            let (answer, ()) = tokio::join!(
-                async { read(timeout(PATIENCE, response).await.expect("a response")?.into_body()).await },
-                write(&mut send, sent.clone().into()),
+            let (echoed, ()) = tokio::join!(
+                async { read_body(timeout(TIMEOUT, response).await.expect("a response")?.into_body()).await },
+                write_body(&mut send, sent.clone().into()),
             );
-            assert!(answer.unwrap().0 == sent, "stream {number}");
+            assert!(echoed.unwrap().0 == sent, "stream {number}");
         });
     }
     while let Some(done) = tasks.join_next().await {
@@ -243,22 +243,22 @@ async fn check_large_bodies(network: Network) {
 }
 
 #[tokio::test]
-async fn trailers_and_early_ends_arrive_as_what_they_are() {
-    let answer =
+async fn trailers_are_forwarded_and_a_truncated_response_resets_its_stream() {
+    let raw_response =
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\nGrpc-Status: 7\r\n\r\n";
-    let origin = Origin::once(answer, After::Hold).await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let origin = Origin::respond_once(raw_response, AfterResponse::Hold).await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let client = Client::plain(listen).await;
-    let (response, _) = client.begin(request("GET", "/"), true).await;
-    let (_, body, trailers) = whole(response).await.unwrap();
+    let (response, _) = client.start_request(request("GET", "/"), true).await;
+    let (_, body, trailers) = collect_response(response).await.unwrap();
     assert_eq!((body.as_str(), &trailers.unwrap()["grpc-status"]), ("hi", &"7".parse().unwrap()));
     // A response that breaks off must not look complete.
-    for after in [After::Close, After::Reset] {
-        let origin = Origin::once("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhi", after).await;
-        let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    for after in [AfterResponse::Close, AfterResponse::Reset] {
+        let origin = Origin::respond_once("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhi", after).await;
+        let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
         let client = Client::plain(listen).await;
-        let (response, _) = client.begin(request("GET", "/"), true).await;
-        let error = whole(response).await.unwrap_err();
+        let (response, _) = client.start_request(request("GET", "/"), true).await;
+        let error = collect_response(response).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::INTERNAL_ERROR), "{error}");
         // The end of one stream leaves the others alone.
         client.send.clone().ready().await.unwrap();
@@ -267,18 +267,18 @@ async fn trailers_and_early_ends_arrive_as_what_they_are() {
 
 /// An origin that speaks HTTP/2 and breaks off in the middle of its first answer, once it is told to: with a reset, or
 /// else with the end of the connection.
-async fn breaking(reset: Option<Reason>) -> (Origin, Arc<Notify>) {
-    let told = Arc::new(Notify::new());
-    let go = Arc::clone(&told);
+async fn aborting_origin(reset: Option<Reason>) -> (Origin, Arc<Notify>) {
+    let trigger = Arc::new(Notify::new());
+    let abort = Arc::clone(&trigger);
     let origin = Origin::new(move |stream| {
-        let go = Arc::clone(&go);
+        let abort = Arc::clone(&abort);
         Box::pin(async move {
             let mut connection = h2::server::handshake(stream).await.unwrap();
             let Some(Ok((_, mut respond))) = connection.accept().await else { return };
             let mut send = respond.send_response(Response::new(()), false).unwrap();
             send.send_data(Bytes::from_static(b"hi"), false).unwrap();
             tokio::select! {
-                () = go.notified() => {}
+                () = abort.notified() => {}
                 _ = connection.accept() => panic!("nobody asks for more"),
             }
             if let Some(reason) = reset {
@@ -288,34 +288,34 @@ async fn breaking(reset: Option<Reason>) -> (Origin, Arc<Notify>) {
         })
     })
     .await;
-    (origin, told)
+    (origin, trigger)
 }
 
 #[tokio::test]
-async fn what_an_origin_in_http_2_breaks_off_breaks_off_for_the_client_as_well() {
+async fn a_response_that_an_http2_origin_aborts_is_aborted_for_the_client() {
     for reset in [Some(Reason::CANCEL), Some(Reason::INTERNAL_ERROR), Some(Reason::NO_ERROR), None] {
-        for is_old in [false, true] {
-            let (origin, go) = breaking(reset).await;
+        for is_http1 in [false, true] {
+            let (origin, abort) = aborting_origin(reset).await;
             let proxy = proxy();
             let (mut app, listen) = app(Protocol::Http, &[origin.address]);
             app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
             serve(&proxy, &app).await;
-            if is_old {
+            if is_http1 {
                 let mut client = connect(listen).await;
                 send_text(&mut client, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
-                assert_eq!(status(&head(&mut client).await.unwrap()), 200);
+                assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
                 assert_eq!(receive(&mut client, 7).await, b"2\r\nhi\r\n");
-                go.notify_one();
+                abort.notify_one();
                 assert_reset(&mut client).await;
                 continue;
             }
             let client = Client::plain(listen).await;
-            let (response, _) = client.begin(request("GET", "/"), true).await;
-            let mut body = timeout(PATIENCE, response).await.expect("a head in time").unwrap().into_body();
-            let begun = timeout(PATIENCE, body.data()).await.expect("data in time").unwrap().unwrap();
-            assert_eq!(begun, "hi");
-            go.notify_one();
-            let ended = timeout(PATIENCE, body.data()).await.expect("an end in time");
+            let (response, _) = client.start_request(request("GET", "/"), true).await;
+            let mut body = timeout(TIMEOUT, response).await.expect("a head in time").unwrap().into_body();
+            let first_chunk = timeout(TIMEOUT, body.data()).await.expect("data in time").unwrap().unwrap();
+            assert_eq!(first_chunk, "hi");
+            abort.notify_one();
+            let ended = timeout(TIMEOUT, body.data()).await.expect("an end in time");
             let error = ended.unwrap_or_else(|| panic!("{reset:?} is a clean end")).unwrap_err();
             assert_eq!(error.reason(), Some(Reason::INTERNAL_ERROR), "{reset:?}: {error}");
             // The end of one stream leaves the others alone.
@@ -327,17 +327,17 @@ async fn what_an_origin_in_http_2_breaks_off_breaks_off_for_the_client_as_well()
 /// A server that has answered completely and wants no more of the request says so with a reset without an error (RFC
 /// 9113 §8.1).
 #[tokio::test]
-async fn an_origin_in_http_2_may_answer_before_it_has_the_request() {
+async fn an_http2_origin_may_respond_before_the_request_is_complete() {
     let body = vec![b'x'; 300_000];
-    let answer = Bytes::from(body.clone());
+    let response_body = Bytes::from(body.clone());
     let origin = Origin::new(move |stream| {
-        let answer = answer.clone();
+        let response_body = response_body.clone();
         Box::pin(async move {
             let mut connection = h2::server::handshake(stream).await.unwrap();
             // Its body is dropped with the request.
             while let Some(Ok((_, mut respond))) = connection.accept().await {
                 let mut send = respond.send_response(Response::new(()), false).unwrap();
-                send.send_data(answer.clone(), true).unwrap();
+                send.send_data(response_body.clone(), true).unwrap();
             }
         })
     })
@@ -348,16 +348,16 @@ async fn an_origin_in_http_2_may_answer_before_it_has_the_request() {
     serve(&proxy, &app).await;
     let client = Client::plain(listen).await;
     for _ in 0..20 {
-        let (response, mut send) = client.begin(request("POST", "/"), false).await;
+        let (response, mut send) = client.start_request(request("POST", "/"), false).await;
         send.send_data(Bytes::from_static(b"begun"), false).unwrap();
-        let response = timeout(PATIENCE, response).await.expect("a response in time").unwrap();
+        let response = timeout(TIMEOUT, response).await.expect("a response in time").unwrap();
         assert_eq!(response.status(), 200);
-        assert!(read(response.into_body()).await.unwrap().0 == body);
+        assert!(read_body(response.into_body()).await.unwrap().0 == body);
     }
 }
 
 #[tokio::test]
-async fn each_stream_chooses_its_generation_and_the_connection_stays() {
+async fn each_stream_selects_its_generation_and_the_connection_stays_open() {
     let (one, two) = (Origin::http("one").await, Origin::http("two").await);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[one.address]);
@@ -371,32 +371,32 @@ async fn each_stream_chooses_its_generation_and_the_connection_stays() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_says_goodbye_and_finishes_what_was_begun() {
+async fn a_shutdown_sends_goaway_and_completes_in_flight_requests() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            let _head = head(&mut stream).await;
+            let _head = read_head(&mut stream).await;
             // The answer waits until the node has begun to stop.
             tokio::time::sleep(Duration::from_millis(300)).await;
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndone").await.unwrap();
         })
     })
     .await;
-    let (proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let client = Client::plain(listen).await;
-    let (response, _) = client.begin(request("GET", "/"), true).await;
+    let (response, _) = client.start_request(request("GET", "/"), true).await;
     eventually("the request is there", || origin.accepted() == 1).await;
-    let (answer, ()) = tokio::join!(whole(response), proxy.shutdown(PATIENCE));
-    assert_eq!(answer.unwrap().1, "done");
-    client.end().await.unwrap();
+    let (result, ()) = tokio::join!(collect_response(response), proxy.shutdown(TIMEOUT));
+    assert_eq!(result.unwrap().1, "done");
+    client.close().await.unwrap();
 }
 
 #[tokio::test]
-async fn requests_that_are_begun_and_given_up_are_too_much_at_some_point() {
+async fn a_rapid_reset_flood_closes_the_connection() {
     let origin = Origin::new(|stream| Box::pin(hold(stream))).await;
-    let (proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let client = Client::plain(listen).await;
     for _ in 0..300 {
-        let Ok(mut send) = timeout(PATIENCE, client.send.clone().ready()).await.expect("room in time") else {
+        let Ok(mut send) = timeout(TIMEOUT, client.send.clone().ready()).await.expect("room in time") else {
             break;
         };
         let Ok((_response, mut stream)) = send.send_request(request("GET", "/"), true) else { break };
@@ -406,61 +406,61 @@ async fn requests_that_are_begun_and_given_up_are_too_much_at_some_point() {
     let mut client = client;
     // The client's side is still open, so it was the proxy that ended the connection.
     let ended =
-        timeout(PATIENCE, client.connection.join_next()).await.expect("an end in time").unwrap().unwrap();
+        timeout(TIMEOUT, client.connection.join_next()).await.expect("an end in time").unwrap().unwrap();
     let calm = |error: &h2::Error| error.is_io() || error.reason() == Some(Reason::ENHANCE_YOUR_CALM);
     assert!(ended.as_ref().err().is_none_or(calm), "{ended:?}");
     eventually("the connection is gone", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
-async fn refusals_are_answers_in_http_2_as_well() {
-    let (proxy, listen) = serving(Protocol::Http, &[]).await;
+async fn proxy_errors_are_sent_as_responses_in_http2() {
+    let (proxy, listen) = serve_targets(Protocol::Http, &[]).await;
     let client = Client::plain(listen).await;
     assert_eq!(client.get("/").await.unwrap(), (503, "no endpoint available\n".to_owned()));
     assert_eq!(client.get("/").await.unwrap().0, 503);
     // The proxy does not want the rest of this request, and its answer arrives all the same.
-    let (response, mut body) = client.begin(request("POST", "/"), false).await;
+    let (response, mut body) = client.start_request(request("POST", "/"), false).await;
     body.send_data(Bytes::from_static(b"some"), false).unwrap();
-    assert_eq!(timeout(PATIENCE, response).await.expect("an answer in time").unwrap().status(), 503);
+    assert_eq!(timeout(TIMEOUT, response).await.expect("an answer in time").unwrap().status(), 503);
     drop((client, body));
     eventually("the connection is gone", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
-async fn malformed_requests_end_their_stream_alone() {
-    let origin = mirror().await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+async fn a_malformed_request_fails_only_its_own_stream() {
+    let origin = echo_head_origin().await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let client = Client::plain(listen).await;
     for (what, request) in [
         ("two hosts", Request::get("http://web.test/").header("host", "other.test")),
         ("two hosts in fields", Request::get("/").header("host", "a").header("host", "b")),
         ("no host", Request::get("/")),
     ] {
-        let (response, _) = client.begin(request.body(()).unwrap(), true).await;
-        let answer = whole(response).await;
-        let refused = match &answer {
+        let (response, _) = client.start_request(request.body(()).unwrap(), true).await;
+        let result = collect_response(response).await;
+        let refused = match &result {
             Ok((response, ..)) => response.status().as_u16() == 400,
             Err(error) => error.reason() == Some(Reason::PROTOCOL_ERROR),
         };
-        assert!(refused, "{what}: {answer:?}");
+        assert!(refused, "{what}: {result:?}");
     }
-    let (response, _) = client.begin(request("CONNECT", "/"), true).await;
-    assert!(whole(response).await.map_or(true, |(response, ..)| response.status() == 501));
+    let (response, _) = client.start_request(request("CONNECT", "/"), true).await;
+    assert!(collect_response(response).await.map_or(true, |(response, ..)| response.status() == 501));
     assert_eq!(client.get("/").await.unwrap().0, 200);
 }
 
 /// An origin that speaks HTTP/2 only: it says its path, sends back what it gets as it comes, and ends with a trailer.
-async fn echo_h2() -> Origin {
+async fn h2_echo_origin() -> Origin {
     Origin::new(|stream| {
         Box::pin(async move {
             let Ok(mut connection) = h2::server::handshake(stream).await else { return };
             let mut streams = JoinSet::new();
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 streams.spawn(async move {
-                    let about = request.uri().to_string();
+                    let uri = request.uri().to_string();
                     let te = request.headers().get("te").cloned();
                     let mut body = request.into_body();
-                    let response = Response::builder().header("x-about", about).body(()).unwrap();
+                    let response = Response::builder().header("x-about", uri).body(()).unwrap();
                     let mut send = respond.send_response(response, false).unwrap();
                     while let Some(Ok(data)) = body.data().await {
                         body.flow_control().release_capacity(data.len()).unwrap();
@@ -470,7 +470,7 @@ async fn echo_h2() -> Origin {
                     let mut trailers = HeaderMap::new();
                     trailers.insert("grpc-status", "0".parse().unwrap());
                     trailers.extend(te.map(|te| ("x-te".parse::<http::HeaderName>().unwrap(), te)));
-                    let _gone = send.send_trailers(trailers);
+                    let _ignored = send.send_trailers(trailers);
                 });
             }
         })
@@ -479,27 +479,27 @@ async fn echo_h2() -> Origin {
 }
 
 #[tokio::test]
-async fn a_call_that_goes_both_ways_goes_through_both_ways_in_http_2() {
-    let origin = echo_h2().await;
+async fn a_bidirectional_stream_is_proxied_in_full_duplex_over_http2() {
+    let origin = h2_echo_origin().await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
     serve(&proxy, &app).await;
     let client = Client::plain(listen).await;
     let call = Request::post("http://web.test/pkg.Service/Method").header("te", "trailers");
-    let (response, mut send) = client.begin(call.body(()).unwrap(), false).await;
+    let (response, mut send) = client.start_request(call.body(()).unwrap(), false).await;
     // The head of the response is here before the first byte of the request's body has been sent.
-    let response = timeout(PATIENCE, response).await.expect("a response in time").unwrap();
+    let response = timeout(TIMEOUT, response).await.expect("a response in time").unwrap();
     assert_eq!(response.headers()["x-about"], "http://web.test/pkg.Service/Method");
     let mut body = response.into_body();
     for word in ["one", "two", "three"] {
         send.send_data(Bytes::from_static(word.as_bytes()), false).unwrap();
-        let back = timeout(PATIENCE, body.data()).await.expect("an echo in time").unwrap().unwrap();
+        let back = timeout(TIMEOUT, body.data()).await.expect("an echo in time").unwrap().unwrap();
         body.flow_control().release_capacity(back.len()).unwrap();
         assert_eq!(back, word);
     }
     send.send_data(Bytes::new(), true).unwrap();
-    let (rest, trailers) = read(body).await.unwrap();
+    let (rest, trailers) = read_body(body).await.unwrap();
     let trailers = trailers.unwrap();
     assert_eq!(
         (rest.len(), &trailers["grpc-status"], &trailers["x-te"]),
@@ -508,24 +508,24 @@ async fn a_call_that_goes_both_ways_goes_through_both_ways_in_http_2() {
     // Large requests run at the same time, over one connection to the origin per worker, and from HTTP/1.1 as well.
     let mut tasks = JoinSet::new();
     for number in 0..8u8 {
-        let (response, mut send) = client.begin(request("POST", "/"), false).await;
+        let (response, mut send) = client.start_request(request("POST", "/"), false).await;
         tasks.spawn(async move {
             let sent = vec![number; 500_000];
-            let (answer, ()) = tokio::join!(
-                async { read(timeout(PATIENCE, response).await.expect("a response")?.into_body()).await },
-                write(&mut send, sent.clone().into()),
+            let (reply, ()) = tokio::join!(
+                async { read_body(timeout(TIMEOUT, response).await.expect("a response")?.into_body()).await },
+                write_body(&mut send, sent.clone().into()),
             );
-            assert!(answer.unwrap().0 == sent, "stream {number}");
+            assert!(reply.unwrap().0 == sent, "stream {number}");
         });
     }
     while let Some(done) = tasks.join_next().await {
         done.unwrap();
     }
-    let mut old = connect(listen).await;
-    send_text(&mut old, "POST /x HTTP/1.1\r\nHost: old\r\nContent-Length: 5\r\n\r\nhello").await;
-    let answer = head(&mut old).await.unwrap();
-    assert_eq!((status(&answer), field(&answer, "x-about")), (200, Some("http://old/x")));
-    assert_eq!(receive(&mut old, 10).await, b"5\r\nhello\r\n");
+    let mut http1 = connect(listen).await;
+    send_text(&mut http1, "POST /x HTTP/1.1\r\nHost: old\r\nContent-Length: 5\r\n\r\nhello").await;
+    let reply = read_head(&mut http1).await.unwrap();
+    assert_eq!((status(&reply), header_value(&reply, "x-about")), (200, Some("http://old/x")));
+    assert_eq!(receive(&mut http1, 10).await, b"5\r\nhello\r\n");
     assert!(origin.accepted() <= 4, "{}", origin.accepted());
 }
 
@@ -534,18 +534,18 @@ async fn send_text(stream: &mut tokio::net::TcpStream, text: &str) {
 }
 
 #[tokio::test]
-async fn endpoints_inside_tls_are_believed_by_their_authority_and_name_and_see_who_we_are() {
-    let (authority, strangers) = (Authority::new(), Authority::new());
+async fn upstream_tls_verifies_the_ca_and_name_and_presents_a_client_certificate() {
+    let (authority, untrusted) = (TestCa::new(), TestCa::new());
     authority.issue("web", &["web.test"]);
     authority.issue("me", &["proxy.test"]);
     let (_root, ca) = authority.root_file();
-    let (_other_root, other_ca) = strangers.root_file();
-    let origin = mirror().await;
+    let (_other_root, other_ca) = untrusted.root_file();
+    let origin = echo_head_origin().await;
     // The endpoint is a proxy of ours that asks for certificates.
-    let behind = proxy();
+    let backend = proxy();
     let (mut inner, address) = app(Protocol::Http, &[origin.address]);
     inner.ports[0].tls = Some(TlsConfig { client_ca: Some(ca.clone()), ..https(&authority) });
-    serve(&behind, &inner).await;
+    serve(&backend, &inner).await;
     let good = UpstreamTls {
         server_name: Some("web.test".to_owned()),
         ca: ca.clone(),
@@ -581,15 +581,15 @@ async fn endpoints_inside_tls_are_believed_by_their_authority_and_name_and_see_w
 }
 
 #[tokio::test]
-async fn authorities_of_endpoints_are_read_again_when_their_file_changes() {
-    let (authority, strangers) = (Authority::new(), Authority::new());
+async fn the_upstream_ca_file_is_reloaded_when_it_changes() {
+    let (authority, untrusted) = (TestCa::new(), TestCa::new());
     authority.issue("web", &["web.test"]);
-    let ((_root, right), (_other, wrong)) = (authority.root_file(), strangers.root_file());
-    let origin = mirror().await;
-    let behind = proxy();
+    let ((_root, right), (_other, wrong)) = (authority.root_file(), untrusted.root_file());
+    let origin = echo_head_origin().await;
+    let backend = proxy();
     let (mut inner, address) = app(Protocol::Http, &[origin.address]);
     inner.ports[0].tls = Some(https(&authority));
-    serve(&behind, &inner).await;
+    serve(&backend, &inner).await;
     let directory = tempfile::TempDir::new().unwrap();
     let ca = directory.path().join("ca.pem");
     std::fs::copy(&wrong, &ca).unwrap();
@@ -600,46 +600,46 @@ async fn authorities_of_endpoints_are_read_again_when_their_file_changes() {
     serve(&front, &outer).await;
     let mut stream = connect(listen).await;
     assert_eq!(get(&mut stream, "/").await.0, 502, "nobody who is believed");
-    let mut becomes = async |status: u16| {
-        let deadline = tokio::time::Instant::now() + 3 * PATIENCE;
+    let mut wait_for_status = async |status: u16| {
+        let deadline = tokio::time::Instant::now() + 3 * TIMEOUT;
         while get(&mut stream, "/").await.0 != status {
             assert!(tokio::time::Instant::now() < deadline, "never {status}");
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
     std::fs::copy(&right, &ca).unwrap();
-    becomes(200).await;
+    wait_for_status(200).await;
     // A file that is no certificate changes nothing.
     std::fs::write(&ca, "rubbish").unwrap();
     tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
-    becomes(200).await;
+    wait_for_status(200).await;
 }
 
 /// Browsers encode `<`, `>` and `"`, and old programs do not.
 #[tokio::test]
-async fn a_query_with_quotes_and_brackets_is_taken_in_each_version() {
-    let origin = mirror().await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+async fn a_query_with_quotes_and_brackets_is_accepted_in_http1_and_http2() {
+    let origin = echo_head_origin().await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let target = "/find?q=<b>&\"a\"";
     let line = format!("GET {target} HTTP/1.1\r\n");
-    let (status, seen) = get(&mut connect(listen).await, target).await;
-    assert!(status == 200 && seen.starts_with(&line), "{seen}");
-    let mut raw = Raw::connect(listen).await;
+    let (status, forwarded) = get(&mut connect(listen).await, target).await;
+    assert!(status == 200 && forwarded.starts_with(&line), "{forwarded}");
+    let mut raw = RawH2Conn::connect(listen).await;
     let flags = frames::END_STREAM | frames::END_HEADERS;
     // The second time, the client names the field by its number in the table that both sides keep.
     let length = u8::try_from(target.len()).unwrap();
-    let kept = [&[0x82, 0x86, 0x44, length][..], target.as_bytes(), b"\x01\x01a"].concat();
-    for (stream, list) in
-        [(1, frames::get_list(target, &[])), (3, kept), (5, b"\x82\x86\xbe\x01\x01a".to_vec())]
+    let indexed = [&[0x82, 0x86, 0x44, length][..], target.as_bytes(), b"\x01\x01a"].concat();
+    for (stream, block) in
+        [(1, frames::get_header_block(target, &[])), (3, indexed), (5, b"\x82\x86\xbe\x01\x01a".to_vec())]
     {
-        raw.send(&frames::frame(frames::HEADERS, flags, stream, &list)).await;
-        assert_eq!(raw.outcome(false).await, Outcome::Answer(200));
-        let seen = loop {
-            let (kind, _, _, payload) = raw.frame().await.expect("a body");
+        raw.send(&frames::frame(frames::HEADERS, flags, stream, &block)).await;
+        assert_eq!(raw.outcome(false).await, Outcome::Status(200));
+        let forwarded = loop {
+            let (kind, _, _, payload) = raw.read_frame().await.expect("a body");
             if kind == frames::DATA {
                 break String::from_utf8(payload).unwrap();
             }
         };
-        assert!(seen.starts_with(&line) && !seen.contains("target-"), "{seen}");
+        assert!(forwarded.starts_with(&line) && !forwarded.contains("target-"), "{forwarded}");
     }
 }

@@ -28,12 +28,12 @@ const ENHANCE_YOUR_CALM: u32 = 11;
 /// An origin that answers `/` and leaves everything else unanswered, and the number of requests for `/` that it has
 /// seen.
 async fn origin() -> (Origin, Arc<AtomicUsize>) {
-    let seen = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&seen);
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&requests);
     let origin = Origin::new(move |mut stream| {
         let count = Arc::clone(&count);
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 if !head.starts_with("GET / ") {
                     return hold(stream).await;
                 }
@@ -43,46 +43,46 @@ async fn origin() -> (Origin, Arc<AtomicUsize>) {
         })
     })
     .await;
-    (origin, seen)
+    (origin, requests)
 }
 
 fn setting(id: u16, value: u32) -> Vec<u8> {
     frame(SETTINGS, 0, 0, &[&id.to_be_bytes()[..], &value.to_be_bytes()].concat())
 }
 
-fn whole(stream: u32, list: &[u8]) -> Vec<u8> {
-    frame(HEADERS, END_HEADERS | END_STREAM, stream, list)
+fn complete_request(stream: u32, block: &[u8]) -> Vec<u8> {
+    frame(HEADERS, END_HEADERS | END_STREAM, stream, block)
 }
 
 /// A request that waits for its answer, complete or with its body still to come.
-fn held(stream: u32, is_whole: bool) -> Vec<u8> {
-    let flags = if is_whole { END_HEADERS | END_STREAM } else { END_HEADERS };
-    frame(HEADERS, flags, stream, &post_list("/hold", &[]))
+fn pending_request(stream: u32, end_stream: bool) -> Vec<u8> {
+    let flags = if end_stream { END_HEADERS | END_STREAM } else { END_HEADERS };
+    frame(HEADERS, flags, stream, &post_header_block("/hold", &[]))
 }
 
 #[tokio::test]
-async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
-    let get = get_list("/", &[]);
+async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
+    let get = get_header_block("/", &[]);
     let ping = frame(PING, 0, 0, b"abcdefgh");
-    let with = |name: &str, value: &str| whole(1, &get_list("/", &[(name, value)]));
+    let with = |name: &str, value: &str| complete_request(1, &get_header_block("/", &[(name, value)]));
     let big = vec![0; 16_385];
     let one = &1_u32.to_be_bytes()[..];
     let max = &0x7fff_ffff_u32.to_be_bytes()[..];
     let cases = [
-        ("nothing wrong", whole(1, &get), Answer(200)),
+        ("nothing wrong", complete_request(1, &get), Status(200)),
         // §4.1: what is unknown is ignored, and so is the reserved bit.
         ("§4.1 an unknown type on a stream that is idle", frame(0xee, 0, 7, b"x"), Alive),
         (
             "§4.1 unknown flags of HEADERS",
             frame(HEADERS, END_HEADERS | END_STREAM | 0x82, 1, &get),
-            Answer(200),
+            Status(200),
         ),
         ("§4.1 a frame of an unknown type", frame(0xee, 0xff, 0, b"x"), Alive),
         ("§4.1 unknown flags", frame(PING, 0xfe, 0, b"abcdefgh"), Alive),
         ("§4.1 the reserved bit", frame(PING, 0, 0x8000_0000, b"abcdefgh"), Alive),
         (
             "§4.2 DATA beyond the frame size",
-            [held(1, false), frame(DATA, 0, 1, &big)].concat(),
+            [pending_request(1, false), frame(DATA, 0, 1, &big)].concat(),
             Connection(FRAME_SIZE_ERROR),
         ),
         (
@@ -96,48 +96,64 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
             [frame(HEADERS, END_STREAM, 1, &get), frame(CONTINUATION, END_HEADERS, 1, &big)].concat(),
             Connection(FRAME_SIZE_ERROR),
         ),
-        ("§4.3 an index of nothing", whole(1, &[0x80]), Connection(COMPRESSION_ERROR)),
-        ("§4.3 an index beyond the table", whole(1, &[0xff, 0xff, 0x01]), Connection(COMPRESSION_ERROR)),
+        ("§4.3 an index of nothing", complete_request(1, &[0x80]), Connection(COMPRESSION_ERROR)),
+        (
+            "§4.3 an index beyond the table",
+            complete_request(1, &[0xff, 0xff, 0x01]),
+            Connection(COMPRESSION_ERROR),
+        ),
         (
             "§4.3 a table beyond its limit",
-            whole(1, &[&[0x3f, 0xe2, 0xff, 0x03], &get[..]].concat()),
+            complete_request(1, &[&[0x3f, 0xe2, 0xff, 0x03], &get[..]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         // RFC 7541 §4.2, §6.3: a size within the limit, at the beginning of a block and nowhere else.
-        ("§4.3 a table of another size", whole(1, &[&[0x3f, 0xe1, 0x0f], &get[..]].concat()), Answer(200)),
-        ("§4.3 two sizes in a row", whole(1, &[&[0x20, 0x3f, 0xe1, 0x1f], &get[..]].concat()), Answer(200)),
+        (
+            "§4.3 a table of another size",
+            complete_request(1, &[&[0x3f, 0xe1, 0x0f], &get[..]].concat()),
+            Status(200),
+        ),
+        (
+            "§4.3 two sizes in a row",
+            complete_request(1, &[&[0x20, 0x3f, 0xe1, 0x1f], &get[..]].concat()),
+            Status(200),
+        ),
         (
             "§4.3 a size behind a field",
-            whole(1, &[&get[..], &[0x20]].concat()),
+            complete_request(1, &[&get[..], &[0x20]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
             "§4.3 a name by an index of nothing",
-            whole(1, &[&get[..], &[0x0f, 0x70, 1, b'x']].concat()),
+            complete_request(1, &[&get[..], &[0x0f, 0x70, 1, b'x']].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         // RFC 7541 §5.1, §5.2: numbers and Huffman codes.
         (
             "§4.3 a number without end",
-            whole(1, &[&[0xff], &[0x80; 20][..], &[0]].concat()),
+            complete_request(1, &[&[0xff], &[0x80; 20][..], &[0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
             "§4.3 a code with padding of zeros",
-            whole(1, &[&get[..], &[0, 0x81, 0x00, 0]].concat()),
+            complete_request(1, &[&get[..], &[0, 0x81, 0x00, 0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
             "§4.3 a code with a byte of padding",
-            whole(1, &[&get[..], &[0, 0x82, 0xf3, 0xff, 0]].concat()),
+            complete_request(1, &[&get[..], &[0, 0x82, 0xf3, 0xff, 0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
         (
             "§4.3 a code with the end of strings in it",
-            whole(1, &[&get[..], &[0, 0x84, 0xff, 0xff, 0xff, 0xff, 0]].concat()),
+            complete_request(1, &[&get[..], &[0, 0x84, 0xff, 0xff, 0xff, 0xff, 0]].concat()),
             Connection(COMPRESSION_ERROR),
         ),
-        ("§4.3 a literal that is cut off", whole(1, &[0x00, 0x05, b'x']), Connection(COMPRESSION_ERROR)),
+        (
+            "§4.3 a literal that is cut off",
+            complete_request(1, &[0x00, 0x05, b'x']),
+            Connection(COMPRESSION_ERROR),
+        ),
         // §5.1: idle streams.
         ("§5.1 DATA on an idle stream", frame(DATA, 0, 1, b"x"), Connection(PROTOCOL_ERROR)),
         ("§5.1 RST_STREAM on an idle stream", frame(RST_STREAM, 0, 1, one), Connection(PROTOCOL_ERROR)),
@@ -149,61 +165,75 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ),
         ("§5.1 PRIORITY on an idle stream", frame(PRIORITY, 0, 1, &[0, 0, 0, 0, 15]), Alive),
         // Half closed.
-        ("§5.1 PRIORITY behind the end", [held(1, true), frame(PRIORITY, 0, 1, &[0; 5])].concat(), Alive),
-        ("§5.1 RST_STREAM behind the end", [held(1, true), frame(RST_STREAM, 0, 1, one)].concat(), Alive),
+        (
+            "§5.1 PRIORITY behind the end",
+            [pending_request(1, true), frame(PRIORITY, 0, 1, &[0; 5])].concat(),
+            Alive,
+        ),
+        (
+            "§5.1 RST_STREAM behind the end",
+            [pending_request(1, true), frame(RST_STREAM, 0, 1, one)].concat(),
+            Alive,
+        ),
         (
             "§5.1 DATA behind the end",
-            [held(1, true), frame(DATA, 0, 1, b"x")].concat(),
+            [pending_request(1, true), frame(DATA, 0, 1, b"x")].concat(),
             Connection(STREAM_CLOSED),
         ),
-        ("§5.1 HEADERS behind the end", [held(1, true), whole(1, &get)].concat(), Connection(STREAM_CLOSED)),
+        (
+            "§5.1 HEADERS behind the end",
+            [pending_request(1, true), complete_request(1, &get)].concat(),
+            Connection(STREAM_CLOSED),
+        ),
         (
             "§5.1 WINDOW_UPDATE behind the end",
-            [held(1, true), frame(WINDOW_UPDATE, 0, 1, one)].concat(),
+            [pending_request(1, true), frame(WINDOW_UPDATE, 0, 1, one)].concat(),
             Alive,
         ),
         // Closed.
         (
             "§5.1 HEADERS behind a reset",
-            [held(1, false), frame(RST_STREAM, 0, 1, one), whole(1, &get)].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, one), complete_request(1, &get)].concat(),
             // Closed streams are forgotten, so this is a number that was used before (§5.1.1).
             Connection(PROTOCOL_ERROR),
         ),
         (
             "§5.1 DATA behind a reset",
-            [held(1, false), frame(RST_STREAM, 0, 1, one), frame(DATA, 0, 1, b"x")].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(DATA, 0, 1, b"x")].concat(),
             Stream(STREAM_CLOSED),
         ),
         (
             "§5.1 RST_STREAM behind a reset",
-            [held(1, false), frame(RST_STREAM, 0, 1, one), frame(RST_STREAM, 0, 1, one)].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(RST_STREAM, 0, 1, one)].concat(),
             Alive,
         ),
         (
             "§5.1 WINDOW_UPDATE behind a reset",
-            [held(1, false), frame(RST_STREAM, 0, 1, one), frame(WINDOW_UPDATE, 0, 1, one)].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(WINDOW_UPDATE, 0, 1, one)]
+                .concat(),
             Alive,
         ),
         (
             "§5.1 PRIORITY behind a reset",
-            [held(1, false), frame(RST_STREAM, 0, 1, one), frame(PRIORITY, 0, 1, &[0; 5])].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, one), frame(PRIORITY, 0, 1, &[0; 5])]
+                .concat(),
             Alive,
         ),
-        ("§5.1.1 an even stream", whole(2, &get), Connection(PROTOCOL_ERROR)),
+        ("§5.1.1 an even stream", complete_request(2, &get), Connection(PROTOCOL_ERROR)),
         (
             "§5.1.1 a stream below the last one",
-            [whole(5, &get), whole(3, &get)].concat(),
+            [complete_request(5, &get), complete_request(3, &get)].concat(),
             Connection(PROTOCOL_ERROR),
         ),
         (
             "§5.1.2 a stream too many",
-            (0..101).flat_map(|n| held(2 * n + 1, true)).collect(),
+            (0..101).flat_map(|n| pending_request(2 * n + 1, true)).collect(),
             Stream(REFUSED_STREAM),
         ),
         // RFC 7540 §5.3.1; since RFC 9113 §5.3.2 priorities may be ignored, but this is still refused.
         (
             "§5.3 a priority that depends on itself",
-            [held(1, false), frame(PRIORITY, 0, 1, &[0, 0, 0, 1, 15])].concat(),
+            [pending_request(1, false), frame(PRIORITY, 0, 1, &[0, 0, 0, 1, 15])].concat(),
             Stream(PROTOCOL_ERROR),
         ),
         (
@@ -214,7 +244,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
                 1,
                 &[&[0x80, 0, 0, 3, 255], &get[..]].concat(),
             ),
-            Answer(200),
+            Status(200),
         ),
         (
             "§5.5 an unknown frame inside a header block",
@@ -225,30 +255,30 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§6.1 DATA on no stream", frame(DATA, 0, 0, b"x"), Connection(PROTOCOL_ERROR)),
         (
             "§6.1 more padding than DATA",
-            [held(1, false), frame(DATA, PADDED, 1, &[3, 0, 0])].concat(),
+            [pending_request(1, false), frame(DATA, PADDED, 1, &[3, 0, 0])].concat(),
             Connection(PROTOCOL_ERROR),
         ),
         (
             "§6.1 DATA with padding",
-            [held(1, false), frame(DATA, PADDED, 1, &[2, b'x', 0, 0])].concat(),
+            [pending_request(1, false), frame(DATA, PADDED, 1, &[2, b'x', 0, 0])].concat(),
             Alive,
         ),
         (
             "§6.1 DATA that is all padding",
-            [held(1, false), frame(DATA, PADDED, 1, &[&[255], &[0; 255][..]].concat())].concat(),
+            [pending_request(1, false), frame(DATA, PADDED, 1, &[&[255], &[0; 255][..]].concat())].concat(),
             Alive,
         ),
         (
             "§6.1 DATA with padding and no length of it",
-            [held(1, false), frame(DATA, PADDED, 1, &[])].concat(),
+            [pending_request(1, false), frame(DATA, PADDED, 1, &[])].concat(),
             Connection(PROTOCOL_ERROR),
         ),
         (
             "§6.2 HEADERS with padding",
             frame(HEADERS, END_HEADERS | END_STREAM | PADDED, 1, &[&[2], &get[..], &[0, 0]].concat()),
-            Answer(200),
+            Status(200),
         ),
-        ("§6.2 HEADERS on no stream", whole(0, &get), Connection(PROTOCOL_ERROR)),
+        ("§6.2 HEADERS on no stream", complete_request(0, &get), Connection(PROTOCOL_ERROR)),
         (
             "§6.2 more padding than HEADERS",
             frame(HEADERS, END_HEADERS | END_STREAM | PADDED, 1, &[200, 0x82]),
@@ -259,17 +289,17 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§6.4 RST_STREAM on no stream", frame(RST_STREAM, 0, 0, one), Connection(PROTOCOL_ERROR)),
         (
             "§6.4 RST_STREAM of three bytes",
-            [held(1, false), frame(RST_STREAM, 0, 1, &[0; 3])].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, &[0; 3])].concat(),
             Connection(FRAME_SIZE_ERROR),
         ),
         (
             "§6.4 RST_STREAM with an unknown code",
-            [held(1, false), frame(RST_STREAM, 0, 1, &[0xff; 4])].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, &[0xff; 4])].concat(),
             Alive,
         ),
         (
             "§6.4 RST_STREAM of five bytes",
-            [held(1, false), frame(RST_STREAM, 0, 1, &[0; 5])].concat(),
+            [pending_request(1, false), frame(RST_STREAM, 0, 1, &[0; 5])].concat(),
             Connection(FRAME_SIZE_ERROR),
         ),
         (
@@ -288,15 +318,15 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§6.5.2 the largest window", setting(4, 0x7fff_ffff), Alive),
         ("§6.5.2 the least frame size", setting(5, 16_384), Alive),
         ("§6.5.2 the largest frame size", setting(5, 0xff_ffff), Alive),
-        ("§6.5.2 a table of nothing", [setting(1, 0), whole(1, &get)].concat(), Answer(200)),
+        ("§6.5.2 a table of nothing", [setting(1, 0), complete_request(1, &get)].concat(), Status(200)),
         (
             "§6.5.3 the same setting twice, of which the last one counts",
             [
                 frame(SETTINGS, 0, 0, &[&setting(5, 0xff_ffff)[9..], &setting(5, 16_384)[9..]].concat()),
-                whole(1, &get),
+                complete_request(1, &get),
             ]
             .concat(),
-            Answer(200),
+            Status(200),
         ),
         ("§6.5.2 an unknown setting", setting(0xeeee, 1), Alive),
         (
@@ -311,8 +341,8 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§6.8 GOAWAY that is cut off", frame(GOAWAY, 0, 0, &[0; 7]), Connection(PROTOCOL_ERROR)),
         (
             "§6.8 what was asked before GOAWAY is answered",
-            [whole(1, &get), frame(GOAWAY, 0, 0, &[0; 8])].concat(),
-            Answer(200),
+            [complete_request(1, &get), frame(GOAWAY, 0, 0, &[0; 8])].concat(),
+            Status(200),
         ),
         (
             "§6.9 the reserved bit of a window",
@@ -326,7 +356,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ),
         (
             "§6.9 the same of a stream",
-            [held(1, false), frame(WINDOW_UPDATE, 0, 1, &[0; 4])].concat(),
+            [pending_request(1, false), frame(WINDOW_UPDATE, 0, 1, &[0; 4])].concat(),
             Connection(PROTOCOL_ERROR),
         ),
         (
@@ -337,13 +367,13 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§6.9.1 a window beyond its end", frame(WINDOW_UPDATE, 0, 0, max), Connection(FLOW_CONTROL_ERROR)),
         (
             "§6.9.1 the same of a stream",
-            [held(1, false), frame(WINDOW_UPDATE, 0, 1, max)].concat(),
+            [pending_request(1, false), frame(WINDOW_UPDATE, 0, 1, max)].concat(),
             Stream(FLOW_CONTROL_ERROR),
         ),
         (
             "§6.9.2 a window beyond its end by a setting",
             [
-                held(1, false),
+                pending_request(1, false),
                 frame(WINDOW_UPDATE, 0, 1, &0x7fff_0000_u32.to_be_bytes()),
                 setting(4, 0x7fff_ffff),
             ]
@@ -352,7 +382,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ),
         (
             "§6.10 CONTINUATION of what has ended",
-            [held(1, false), frame(CONTINUATION, END_HEADERS, 1, &get)].concat(),
+            [pending_request(1, false), frame(CONTINUATION, END_HEADERS, 1, &get)].concat(),
             Connection(PROTOCOL_ERROR),
         ),
         (
@@ -372,7 +402,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ),
         (
             "§6.10 HEADERS inside a header block",
-            [frame(HEADERS, END_STREAM, 1, &get), whole(3, &get)].concat(),
+            [frame(HEADERS, END_STREAM, 1, &get), complete_request(3, &get)].concat(),
             Connection(PROTOCOL_ERROR),
         ),
         (
@@ -383,34 +413,36 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
                 frame(CONTINUATION, END_HEADERS, 1, &get[9..]),
             ]
             .concat(),
-            Answer(200),
+            Status(200),
         ),
         (
             "§6.10 nothing but CONTINUATION",
             [frame(HEADERS, END_STREAM, 1, &[]), frame(CONTINUATION, END_HEADERS, 1, &get)].concat(),
-            Answer(200),
+            Status(200),
         ),
         (
             "§6.10 DATA inside a header block",
-            [held(1, false), frame(HEADERS, END_STREAM, 3, &get), frame(DATA, 0, 1, b"x")].concat(),
+            [pending_request(1, false), frame(HEADERS, END_STREAM, 3, &get), frame(DATA, 0, 1, b"x")]
+                .concat(),
             Connection(PROTOCOL_ERROR),
         ),
         // §8: messages.
         (
             "§8.1 HEADERS in the middle of a body",
-            [held(1, false), frame(HEADERS, END_HEADERS, 1, &list(&[("x", "y")]))].concat(),
+            [pending_request(1, false), frame(HEADERS, END_HEADERS, 1, &header_block(&[("x", "y")]))]
+                .concat(),
             Stream(PROTOCOL_ERROR),
         ),
         // Should be malformed; it is dropped, and goes nowhere.
         (
             "§8.1 a pseudo field among trailers",
-            [held(1, false), whole(1, &list(&[(":method", "GET")]))].concat(),
+            [pending_request(1, false), complete_request(1, &header_block(&[(":method", "GET")]))].concat(),
             Alive,
         ),
         (
             "§8.1.1 more body than announced",
             [
-                frame(HEADERS, END_HEADERS, 1, &post_list("/hold", &[("content-length", "1")])),
+                frame(HEADERS, END_HEADERS, 1, &post_header_block("/hold", &[("content-length", "1")])),
                 frame(DATA, END_STREAM, 1, b"xy"),
             ]
             .concat(),
@@ -419,7 +451,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         (
             "§8.1.1 less body than announced",
             [
-                frame(HEADERS, END_HEADERS, 1, &post_list("/hold", &[("content-length", "2")])),
+                frame(HEADERS, END_HEADERS, 1, &post_header_block("/hold", &[("content-length", "2")])),
                 frame(DATA, END_STREAM, 1, b"x"),
             ]
             .concat(),
@@ -430,7 +462,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§8.2.1 an upper case name", with("X-A", "b"), Stream(PROTOCOL_ERROR)),
         (
             "§8.2.1 an upper case name among trailers",
-            [held(1, false), whole(1, &list(&[("X-A", "b")]))].concat(),
+            [pending_request(1, false), complete_request(1, &header_block(&[("X-A", "b")]))].concat(),
             Stream(PROTOCOL_ERROR),
         ),
         ("§8.2.1 a name with a space", with("x a", "b"), Stream(PROTOCOL_ERROR)),
@@ -447,14 +479,14 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§8.2.2 Upgrade", with("upgrade", "websocket"), Stream(PROTOCOL_ERROR)),
         ("§8.2.2 TE other than trailers", with("te", "gzip"), Stream(PROTOCOL_ERROR)),
         ("§8.2.2 TE with more than trailers", with("te", "trailers, gzip"), Stream(PROTOCOL_ERROR)),
-        ("§8.2.2 TE", with("te", "trailers"), Answer(200)),
+        ("§8.2.2 TE", with("te", "trailers"), Status(200)),
         ("§8.3 an unknown pseudo field", with(":x", "y"), Stream(PROTOCOL_ERROR)),
         ("§8.3 one of responses", with(":status", "200"), Stream(PROTOCOL_ERROR)),
         (
             "§8.3 one behind a field",
-            whole(
+            complete_request(
                 1,
-                &list(&[
+                &header_block(&[
                     (":method", "GET"),
                     (":scheme", "http"),
                     ("x", "y"),
@@ -470,48 +502,64 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ("§8.3.1 two authorities", with(":authority", "a"), Stream(PROTOCOL_ERROR)),
         (
             "§8.3.1 a path behind a field, and one before",
-            whole(1, &[&get[..], &list(&[("x", "y"), (":path", "/evil")])].concat()),
+            complete_request(1, &[&get[..], &header_block(&[("x", "y"), (":path", "/evil")])].concat()),
             Stream(PROTOCOL_ERROR),
         ),
         (
             "§8.3.1 no method",
-            whole(1, &list(&[(":scheme", "http"), (":path", "/"), (":authority", "a")])),
+            complete_request(1, &header_block(&[(":scheme", "http"), (":path", "/"), (":authority", "a")])),
             Stream(PROTOCOL_ERROR),
         ),
         (
             "§8.3.1 no scheme",
-            whole(1, &list(&[(":method", "GET"), (":path", "/"), (":authority", "a")])),
+            complete_request(1, &header_block(&[(":method", "GET"), (":path", "/"), (":authority", "a")])),
             Stream(PROTOCOL_ERROR),
         ),
         (
             "§8.3.1 no path",
-            whole(1, &list(&[(":method", "GET"), (":scheme", "http"), (":authority", "a")])),
+            complete_request(
+                1,
+                &header_block(&[(":method", "GET"), (":scheme", "http"), (":authority", "a")]),
+            ),
             Stream(PROTOCOL_ERROR),
         ),
         // Should be malformed; it is taken as `/`.
         (
             "§8.3.1 no path, and a Host",
-            whole(1, &list(&[(":method", "GET"), (":scheme", "http"), ("host", "a")])),
-            Answer(200),
+            complete_request(1, &header_block(&[(":method", "GET"), (":scheme", "http"), ("host", "a")])),
+            Status(200),
         ),
-        ("§8.3.1 an empty path", whole(1, &get_list("", &[])), Stream(PROTOCOL_ERROR)),
+        ("§8.3.1 an empty path", complete_request(1, &get_header_block("", &[])), Stream(PROTOCOL_ERROR)),
         ("§8.3.1 an authority and another Host", with("host", "b"), Stream(PROTOCOL_ERROR)),
         (
             "§8.3.1 the same in capitals, with the port that goes without saying",
             with("host", "A:80"),
-            Answer(200),
+            Status(200),
         ),
         (
             "§8.5 CONNECT with a path",
-            whole(
+            complete_request(
                 1,
-                &list(&[(":method", "CONNECT"), (":scheme", "http"), (":path", "/"), (":authority", "a")]),
+                &header_block(&[
+                    (":method", "CONNECT"),
+                    (":scheme", "http"),
+                    (":path", "/"),
+                    (":authority", "a"),
+                ]),
             ),
             Stream(PROTOCOL_ERROR),
         ),
         // Should be malformed; it is refused all the same.
-        ("§8.5 CONNECT to nobody", whole(1, &list(&[(":method", "CONNECT")])), Answer(501)),
-        ("§8.5 CONNECT", whole(1, &list(&[(":method", "CONNECT"), (":authority", "a:1")])), Answer(501)),
+        (
+            "§8.5 CONNECT to nobody",
+            complete_request(1, &header_block(&[(":method", "CONNECT")])),
+            Status(501),
+        ),
+        (
+            "§8.5 CONNECT",
+            complete_request(1, &header_block(&[(":method", "CONNECT"), (":authority", "a:1")])),
+            Status(501),
+        ),
         // §10.5: too much of what costs its sender nothing. One PING comes behind each case.
         ("§10.5 a hundred PINGs", ping.repeat(99), Alive),
         ("§10.5 a PING more", ping.repeat(101), Connection(ENHANCE_YOUR_CALM)),
@@ -519,7 +567,9 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         (
             "§10.5 resets without end",
             (0..101)
-                .flat_map(|n| [held(2 * n + 1, true), frame(RST_STREAM, 0, 2 * n + 1, one)].concat())
+                .flat_map(|n| {
+                    [pending_request(2 * n + 1, true), frame(RST_STREAM, 0, 2 * n + 1, one)].concat()
+                })
                 .collect(),
             Connection(ENHANCE_YOUR_CALM),
         ),
@@ -527,7 +577,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
             "§10.5 CONTINUATION without end",
             [
                 frame(HEADERS, END_STREAM, 1, &get),
-                frame(CONTINUATION, 0, 1, &list(&[("x", &"y".repeat(120))]).repeat(100)).repeat(100),
+                frame(CONTINUATION, 0, 1, &header_block(&[("x", &"y".repeat(120))]).repeat(100)).repeat(100),
             ]
             .concat(),
             Connection(ENHANCE_YOUR_CALM),
@@ -539,7 +589,7 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
         ),
         (
             "§10.5 empty DATA without end",
-            [held(1, false), frame(DATA, 0, 1, &[]).repeat(10_000)].concat(),
+            [pending_request(1, false), frame(DATA, 0, 1, &[]).repeat(10_000)].concat(),
             Connection(ENHANCE_YOUR_CALM),
         ),
     ];
@@ -547,12 +597,12 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     // A route for CONNECT makes no difference to any of these cases.
-    app.routes = vec![crate::connect::tunnels()];
+    app.routes = vec![crate::connect::connect_route()];
     serve(&proxy, &app).await;
     let mut checks = JoinSet::new();
     for (what, frames, want) in cases {
         checks.spawn(async move {
-            let mut raw = Raw::connect(listen).await;
+            let mut raw = RawH2Conn::connect(listen).await;
             raw.send(&[&frames[..], &frame(PING, 0, 0, b"the last")].concat()).await;
             let got = raw.outcome(want == Alive).await;
             (got != want).then(|| format!("{what}: {got:?}, not {want:?}"))
@@ -561,18 +611,18 @@ async fn every_frame_that_breaks_a_rule_gets_the_error_the_rfc_asks_for() {
     let wrong: Vec<String> = checks.join_all().await.into_iter().flatten().collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     // Each violation has ended no more than its own stream or connection.
-    let mut raw = Raw::connect(listen).await;
-    raw.send(&whole(1, &get)).await;
-    assert_eq!(raw.outcome(false).await, Answer(200));
+    let mut raw = RawH2Conn::connect(listen).await;
+    raw.send(&complete_request(1, &get)).await;
+    assert_eq!(raw.outcome(false).await, Status(200));
     drop(raw);
     eventually("no connection is left", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
-async fn what_does_not_begin_as_http_2_does_is_no_http_2() {
-    let (origin, seen) = origin().await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
-    let get = whole(1, &get_list("/", &[]));
+async fn a_connection_with_an_invalid_preface_is_rejected() {
+    let (origin, requests) = origin().await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let get = complete_request(1, &get_header_block("/", &[]));
     for (what, bytes) in [
         // RFC 9113 §3.4.
         (
@@ -586,73 +636,73 @@ async fn what_does_not_begin_as_http_2_does_is_no_http_2() {
         ("no settings first", [PREFACE, &get].concat()),
         ("an acknowledgement first", [PREFACE, &frame(SETTINGS, ACK, 0, &[])[..], &get].concat()),
     ] {
-        let mut raw = Raw(connect(listen).await);
+        let mut raw = RawH2Conn(connect(listen).await);
         raw.send(&bytes).await;
-        let all = rest(&mut raw.0).await.unwrap_or_default();
+        let all = read_to_end(&mut raw.0).await.unwrap_or_default();
         // Frames or text: no answer of the origin is among them.
         assert!(!all.windows(4).any(|bytes| bytes == b"200 "), "{what}: {all:?}");
-        assert_eq!(seen.load(SeqCst), 0, "{what}");
+        assert_eq!(requests.load(SeqCst), 0, "{what}");
     }
 }
 
 #[tokio::test]
-async fn a_port_that_drains_says_so_twice_and_loses_no_stream_in_between() {
-    let (answers, origin) = held_answers().await;
-    let (proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
-    let mut raw = Raw::connect(listen).await;
-    raw.send(&whole(1, &get_list("/one", &[]))).await;
+async fn a_draining_port_sends_goaway_twice_and_loses_no_stream_in_between() {
+    let (permits, origin) = gated_origin().await;
+    let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let mut raw = RawH2Conn::connect(listen).await;
+    raw.send(&complete_request(1, &get_header_block("/one", &[]))).await;
     eventually("the request is there", || origin.accepted() == 1).await;
     let mut shutdown = JoinSet::new();
-    shutdown.spawn(async move { proxy.shutdown(PATIENCE).await });
+    shutdown.spawn(async move { proxy.shutdown(TIMEOUT).await });
     // RFC 9113 §6.8: the first says that this is about to end, and takes everything.
-    let (last, code) = goaway(&mut raw).await;
+    let (last, code) = read_goaway(&mut raw).await;
     assert_eq!((last, code), (0x7fff_ffff, NO_ERROR));
     // One more was on its way.
-    raw.send(&whole(3, &get_list("/two", &[]))).await;
+    raw.send(&complete_request(3, &get_header_block("/two", &[]))).await;
     eventually("the second is there", || origin.accepted() == 2).await;
     // The second GOAWAY comes once the PING behind the first one is answered.
     let ping = loop {
-        if let (PING, 0, 0, payload) = raw.frame().await.expect("a PING") {
+        if let (PING, 0, 0, payload) = raw.read_frame().await.expect("a PING") {
             break payload;
         }
     };
     raw.send(&frame(PING, ACK, 0, &ping)).await;
-    assert_eq!(goaway(&mut raw).await, (3, NO_ERROR));
-    answers.add_permits(2);
-    let mut answered = Vec::new();
-    while let Some((kind, _, stream, payload)) = raw.frame().await {
+    assert_eq!(read_goaway(&mut raw).await, (3, NO_ERROR));
+    permits.add_permits(2);
+    let mut responded = Vec::new();
+    while let Some((kind, _, stream, payload)) = raw.read_frame().await {
         assert!(kind != RST_STREAM && (kind != GOAWAY || payload[4..8] == [0; 4]), "{kind} {payload:?}");
         if kind == HEADERS {
-            answered.push(stream);
+            responded.push(stream);
         }
     }
-    answered.sort_unstable();
-    assert_eq!(answered, [1, 3]);
+    responded.sort_unstable();
+    assert_eq!(responded, [1, 3]);
     shutdown.join_next().await.unwrap().unwrap();
 }
 
 /// An origin that answers once it is told to.
-async fn held_answers() -> (Arc<Semaphore>, Origin) {
-    let go = Arc::new(Semaphore::new(0));
-    let answers = Arc::clone(&go);
+async fn gated_origin() -> (Arc<Semaphore>, Origin) {
+    let gate = Arc::new(Semaphore::new(0));
+    let permits = Arc::clone(&gate);
     let origin = Origin::new(move |mut stream| {
-        let go = Arc::clone(&go);
+        let gate = Arc::clone(&gate);
         Box::pin(async move {
-            if head(&mut stream).await.is_ok() {
-                go.acquire().await.unwrap().forget();
+            if read_head(&mut stream).await.is_ok() {
+                gate.acquire().await.unwrap().forget();
                 send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
             }
             hold(stream).await;
         })
     })
     .await;
-    (answers, origin)
+    (permits, origin)
 }
 
 /// The last stream and the code of the next GOAWAY. A PING that comes before it stays to be read.
-async fn goaway(raw: &mut Raw) -> (u32, u32) {
+async fn read_goaway(raw: &mut RawH2Conn) -> (u32, u32) {
     loop {
-        let (kind, _, _, payload) = raw.frame().await.expect("a GOAWAY");
+        let (kind, _, _, payload) = raw.read_frame().await.expect("a GOAWAY");
         if kind == GOAWAY {
             let number = |at: usize| u32::from_be_bytes(payload[at..at + 4].try_into().unwrap());
             return (number(0), number(4));

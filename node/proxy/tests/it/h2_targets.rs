@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{frames::*, in_front, secure::Authority, support::*};
+use crate::{behind_haproxy_nginx, frames::*, support::*, tls_support::TestCa};
 
 const OK: &[u8] = b"\x88";
 const GET: u8 = 0x82;
@@ -36,16 +36,16 @@ const POST: u8 = 0x83;
 const INTERNAL_ERROR: &[u8] = &[0, 0, 0, 2];
 
 /// The proxy's connection, as an endpoint has it.
-struct Peer(Raw);
+struct RawServer(RawH2Conn);
 
-impl Peer {
+impl RawServer {
     /// Begins an HTTP/2 connection as a server that takes so many streams at a time.
-    async fn begin(mut stream: TcpStream, streams: u32) -> Option<Peer> {
+    async fn handshake(mut stream: TcpStream, max_streams: u32) -> Option<RawServer> {
         let mut preface = vec![0; PREFACE.len()];
         stream.read_exact(&mut preface).await.ok()?;
         assert_eq!(preface, PREFACE);
-        let mut peer = Peer(Raw(stream));
-        peer.send(&frame(SETTINGS, 0, 0, &[&[0, 3][..], &streams.to_be_bytes()].concat())).await;
+        let mut peer = RawServer(RawH2Conn(stream));
+        peer.send(&frame(SETTINGS, 0, 0, &[&[0, 3][..], &max_streams.to_be_bytes()].concat())).await;
         Some(peer)
     }
 
@@ -54,7 +54,7 @@ impl Peer {
     }
 
     /// The next frame that is not about the connection. Settings are acknowledged.
-    async fn next(&mut self) -> Option<(u8, u8, u32, Vec<u8>)> {
+    async fn next_frame(&mut self) -> Option<(u8, u8, u32, Vec<u8>)> {
         loop {
             // There is no time limit here, because a connection may be idle.
             let mut header = [0; 9];
@@ -71,20 +71,20 @@ impl Peer {
     }
 
     /// Stream and method of the next request, as they are written (RFC 7541, appendix A).
-    async fn request(&mut self) -> Option<(u32, u8)> {
+    async fn next_request(&mut self) -> Option<(u32, u8)> {
         loop {
-            if let (HEADERS, _, stream, list) = self.next().await? {
-                return Some((stream, list[0]));
+            if let (HEADERS, _, stream, block) = self.next_frame().await? {
+                return Some((stream, block[0]));
             }
         }
     }
 
-    async fn answer(&mut self, stream: u32) {
+    async fn respond(&mut self, stream: u32) {
         self.send(&frame(HEADERS, END_HEADERS | END_STREAM, stream, OK)).await;
     }
 }
 
-async fn serving_with(origin: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> (Proxy, SocketAddr) {
+async fn start_proxy_with(origin: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> (Proxy, SocketAddr) {
     // One worker, so that the connections are of one.
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut app, listen) = app(Http, &[origin]);
@@ -94,41 +94,41 @@ async fn serving_with(origin: SocketAddr, change: impl FnOnce(&mut AppConfig)) -
     (proxy, listen)
 }
 
-async fn ask(client: &mut TcpStream, method: &str, body: &str) -> u16 {
+async fn request_status(client: &mut TcpStream, method: &str, body: &str) -> u16 {
     let length = body.len();
     send(client, format!("{method} / HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}")).await;
-    status(&response(client).await.0)
+    status(&read_response(client).await.0)
 }
 
 /// How an endpoint breaks off a request that it has begun with.
 #[derive(Clone, Copy, Debug)]
-enum Breaks {
+enum AbortMode {
     Stream,
     Connection,
     /// The endpoint sends a GOAWAY that names this request as its last, and ends the connection without having answered
     /// it.
-    Politely,
+    GoAway,
 }
 
 #[tokio::test]
-async fn a_request_that_an_endpoint_has_begun_with_is_sent_again_only_if_it_is_idempotent() {
-    for breaks in [Breaks::Stream, Breaks::Connection, Breaks::Politely] {
-        let (seen, is_bad) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-        let (count, bad) = (Arc::clone(&seen), Arc::clone(&is_bad));
+async fn a_request_that_an_endpoint_has_started_to_process_is_retried_only_if_it_is_idempotent() {
+    for abort_mode in [AbortMode::Stream, AbortMode::Connection, AbortMode::GoAway] {
+        let (requests, is_bad) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
+        let (count, bad) = (Arc::clone(&requests), Arc::clone(&is_bad));
         let origin = Origin::new(move |stream| {
-            let (seen, is_bad) = (Arc::clone(&count), Arc::clone(&bad));
+            let (requests, is_bad) = (Arc::clone(&count), Arc::clone(&bad));
             Box::pin(async move {
-                let Some(mut peer) = Peer::begin(stream, 100).await else { return };
-                while let Some((stream, _)) = peer.request().await {
-                    seen.fetch_add(1, SeqCst);
+                let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+                while let Some((stream, _)) = peer.next_request().await {
+                    requests.fetch_add(1, SeqCst);
                     if !is_bad.swap(false, SeqCst) {
-                        peer.answer(stream).await;
+                        peer.respond(stream).await;
                         continue;
                     }
-                    match breaks {
-                        Breaks::Stream => peer.send(&frame(RST_STREAM, 0, stream, INTERNAL_ERROR)).await,
-                        Breaks::Connection => return,
-                        Breaks::Politely => {
+                    match abort_mode {
+                        AbortMode::Stream => peer.send(&frame(RST_STREAM, 0, stream, INTERNAL_ERROR)).await,
+                        AbortMode::Connection => return,
+                        AbortMode::GoAway => {
                             let last = [&stream.to_be_bytes()[..], &[0; 4]].concat();
                             return peer.send(&frame(GOAWAY, 0, 0, &last)).await;
                         }
@@ -137,7 +137,7 @@ async fn a_request_that_an_endpoint_has_begun_with_is_sent_again_only_if_it_is_i
             })
         })
         .await;
-        let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+        let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
         let mut client = connect(listen).await;
         for (method, body, expected) in [
             ("POST", "", (502, 1)),
@@ -146,27 +146,31 @@ async fn a_request_that_an_endpoint_has_begun_with_is_sent_again_only_if_it_is_i
             ("GET", "", (200, 2)),
             ("PUT", "body", (200, 2)),
         ] {
-            assert_eq!(ask(&mut client, "GET", "").await, 200, "over a connection that stays");
-            let before = seen.load(SeqCst);
+            assert_eq!(request_status(&mut client, "GET", "").await, 200, "over a connection that stays");
+            let before = requests.load(SeqCst);
             is_bad.store(true, SeqCst);
-            let status = ask(&mut client, method, body).await;
-            assert_eq!((status, seen.load(SeqCst) - before), expected, "{method} {body:?}, {breaks:?}");
+            let status = request_status(&mut client, method, body).await;
+            assert_eq!(
+                (status, requests.load(SeqCst) - before),
+                expected,
+                "{method} {body:?}, {abort_mode:?}"
+            );
         }
     }
 }
 
 /// nginx and others end a connection in this way after some requests, and ignore those that are on their way.
 #[tokio::test]
-async fn a_request_that_comes_behind_a_goodbye_goes_over_the_next_connection_with_its_body() {
+async fn a_request_excluded_by_goaway_is_retried_with_its_body_on_a_new_connection() {
     let body = "body ".repeat(5_000);
     let (expected, connections) = (body.clone(), Arc::<AtomicUsize>::default());
     let origin = Origin::new(move |stream| {
         let (expected, is_first) = (expected.clone(), connections.fetch_add(1, SeqCst) == 0);
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
             let mut last = 0;
             let mut body = Vec::new();
-            while let Some((kind, flags, stream, payload)) = peer.next().await {
+            while let Some((kind, flags, stream, payload)) = peer.next_frame().await {
                 if kind == DATA {
                     body.extend_from_slice(&payload);
                 }
@@ -180,60 +184,62 @@ async fn a_request_that_comes_behind_a_goodbye_goes_over_the_next_connection_wit
                     continue;
                 }
                 assert!(is_first || body == expected.as_bytes());
-                peer.answer(stream).await;
+                peer.respond(stream).await;
                 last = stream;
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut client = connect(listen).await;
-    assert_eq!(ask(&mut client, "GET", "").await, 200);
-    assert_eq!(ask(&mut client, "POST", &body).await, 200);
+    assert_eq!(request_status(&mut client, "GET", "").await, 200);
+    assert_eq!(request_status(&mut client, "POST", &body).await, 200);
     assert_eq!(origin.accepted(), 2);
 }
 
 /// Servers of gRPC refuse streams below the limit of their settings while they clean up after earlier ones.
 #[tokio::test]
-async fn a_request_that_a_full_connection_refuses_goes_over_another_one() {
+async fn a_refused_stream_is_retried_on_another_connection() {
     let origin = Origin::new(|stream| {
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
-            while let Some((stream, _)) = peer.request().await {
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+            while let Some((stream, _)) = peer.next_request().await {
                 match stream {
-                    1 => peer.answer(stream).await,
+                    1 => peer.respond(stream).await,
                     _ => peer.send(&frame(RST_STREAM, 0, stream, &[0, 0, 0, 7])).await,
                 }
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut client = connect(listen).await;
     for _ in 0..3 {
-        assert_eq!(ask(&mut client, "POST", "body").await, 200);
+        assert_eq!(request_status(&mut client, "POST", "body").await, 200);
     }
     assert_eq!(origin.accepted(), 3);
 }
 
 #[tokio::test]
-async fn responses_that_last_leave_room_for_more_on_further_connections() {
+async fn more_connections_are_opened_when_long_responses_reach_the_stream_limit() {
     const STREAMS: usize = 5;
-    let most = Arc::<AtomicUsize>::default();
-    let seen = Arc::clone(&most);
+    let max_open = Arc::<AtomicUsize>::default();
+    let shared = Arc::clone(&max_open);
     let origin = Origin::new(move |stream| {
-        let most = Arc::clone(&seen);
+        let max_open = Arc::clone(&shared);
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, u32::try_from(STREAMS).unwrap()).await else { return };
+            let Some(mut peer) = RawServer::handshake(stream, u32::try_from(STREAMS).unwrap()).await else {
+                return;
+            };
             let mut open = 0;
             loop {
-                match peer.next().await {
+                match peer.next_frame().await {
                     Some((HEADERS, _, stream, _)) => {
                         open += 1;
-                        most.fetch_max(open, SeqCst);
-                        let begun =
+                        max_open.fetch_max(open, SeqCst);
+                        let frames =
                             [frame(HEADERS, END_HEADERS, stream, OK), frame(DATA, 0, stream, b"begun")];
-                        peer.send(&begun.concat()).await;
+                        peer.send(&frames.concat()).await;
                     }
                     Some((RST_STREAM, ..)) => open -= 1,
                     Some(_) => {}
@@ -243,7 +249,7 @@ async fn responses_that_last_leave_room_for_more_on_further_connections() {
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut clients = Vec::new();
     for _ in 0..4 * STREAMS {
         let mut client = connect(listen).await;
@@ -251,14 +257,14 @@ async fn responses_that_last_leave_room_for_more_on_further_connections() {
         clients.push(client);
     }
     for client in &mut clients {
-        assert_eq!(status(&head(client).await.unwrap()), 200);
+        assert_eq!(status(&read_head(client).await.unwrap()), 200);
     }
-    assert_eq!(most.load(SeqCst), STREAMS);
+    assert_eq!(max_open.load(SeqCst), STREAMS);
     assert!(origin.accepted() <= 5, "{} connections for four times as much as one takes", origin.accepted());
 }
 
 #[tokio::test]
-async fn clients_that_read_nothing_keep_nobody_waiting() {
+async fn clients_that_do_not_read_block_no_other_client() {
     const LONG: usize = 30_000_000;
     let sent = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&sent);
@@ -266,11 +272,11 @@ async fn clients_that_read_nothing_keep_nobody_waiting() {
         let sent = Arc::clone(&count);
         Box::pin(async move {
             let mut connection = h2::server::handshake(stream).await.unwrap();
-            let mut answers = JoinSet::new();
+            let mut responses = JoinSet::new();
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 let sent = Arc::clone(&sent);
                 let mut left = if request.uri().path() == "/long" { LONG } else { 2 };
-                answers.spawn(async move {
+                responses.spawn(async move {
                     let response = http::Response::builder().header("content-length", left).body(()).unwrap();
                     let mut send = respond.send_response(response, false).unwrap();
                     while left > 0 {
@@ -287,7 +293,7 @@ async fn clients_that_read_nothing_keep_nobody_waiting() {
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/").await.1, "xx");
     let mut slow = Vec::new();
@@ -299,7 +305,7 @@ async fn clients_that_read_nothing_keep_nobody_waiting() {
         slow.push(one);
     }
     // Wait until all buffers are full.
-    let (mut before, deadline) = (0, Instant::now() + PATIENCE);
+    let (mut before, deadline) = (0, Instant::now() + TIMEOUT);
     while before == 0 || sent.load(SeqCst) != before {
         assert!(Instant::now() < deadline, "it never stops");
         before = sent.load(SeqCst);
@@ -313,20 +319,20 @@ async fn clients_that_read_nothing_keep_nobody_waiting() {
 
 /// The window of a connection is as small as that of a stream, if nobody says otherwise.
 #[tokio::test]
-async fn an_upload_that_an_endpoint_does_not_read_keeps_no_other_waiting() {
+async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
     let origin = Origin::new(|stream| {
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
-            while let Some((kind, flags, stream, payload)) = peer.next().await {
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+            while let Some((kind, flags, stream, payload)) = peer.next_frame().await {
                 // The endpoint opens no window for data that it has not read.
                 if kind == DATA && payload.starts_with(b"small") && flags & END_STREAM != 0 {
-                    peer.answer(stream).await;
+                    peer.respond(stream).await;
                 }
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut large = connect(listen).await;
     send(&mut large, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 200000\r\n\r\n").await;
     send(&mut large, "x".repeat(200_000)).await;
@@ -334,27 +340,27 @@ async fn an_upload_that_an_endpoint_does_not_read_keeps_no_other_waiting() {
     sleep(Duration::from_millis(600)).await;
     let mut client = connect(listen).await;
     for _ in 0..3 {
-        assert_eq!(ask(&mut client, "POST", "small").await, 200);
+        assert_eq!(request_status(&mut client, "POST", "small").await, 200);
     }
     assert_eq!(origin.accepted(), 2);
 }
 
 #[tokio::test]
-async fn connections_that_an_endpoint_ends_after_some_requests_do_not_pile_up() {
+async fn connections_that_received_goaway_do_not_accumulate() {
     const CLIENTS: usize = 12;
-    let (open, most) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
-    let (count, peak) = (Arc::clone(&open), Arc::clone(&most));
+    let (open, max_open) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
+    let (count, peak) = (Arc::clone(&open), Arc::clone(&max_open));
     let origin = Origin::new(move |stream| {
-        let (open, most) = (Arc::clone(&count), Arc::clone(&peak));
+        let (open, max_open) = (Arc::clone(&count), Arc::clone(&peak));
         Box::pin(async move {
-            most.fetch_max(open.fetch_add(1, SeqCst) + 1, SeqCst);
-            if let Some(mut peer) = Peer::begin(stream, 100).await {
-                for answered in 1.. {
-                    let Some((stream, _)) = peer.request().await else { break };
-                    if answered <= 20 {
-                        peer.answer(stream).await;
+            max_open.fetch_max(open.fetch_add(1, SeqCst) + 1, SeqCst);
+            if let Some(mut peer) = RawServer::handshake(stream, 100).await {
+                for requests in 1.. {
+                    let Some((stream, _)) = peer.next_request().await else { break };
+                    if requests <= 20 {
+                        peer.respond(stream).await;
                     }
-                    if answered == 20 {
+                    if requests == 20 {
                         let last = [&stream.to_be_bytes()[..], &[0; 4]].concat();
                         peer.send(&frame(GOAWAY, 0, 0, &last)).await;
                     }
@@ -364,41 +370,41 @@ async fn connections_that_an_endpoint_ends_after_some_requests_do_not_pile_up() 
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut clients = JoinSet::new();
     for number in 0..CLIENTS {
         clients.spawn(async move {
             let mut client = connect(listen).await;
             for _ in 0..100 {
                 let (method, body) = if number % 2 == 0 { ("GET", "") } else { ("POST", "body") };
-                assert_eq!(ask(&mut client, method, body).await, 200);
+                assert_eq!(request_status(&mut client, method, body).await, 200);
             }
         });
     }
     while let Some(client) = clients.join_next().await {
         client.unwrap();
     }
-    let most = most.load(SeqCst);
-    assert!(most <= CLIENTS, "{most} at once for {CLIENTS} clients, {} in all", origin.accepted());
+    let max_open = max_open.load(SeqCst);
+    assert!(max_open <= CLIENTS, "{max_open} at once for {CLIENTS} clients, {} in all", origin.accepted());
     eventually("those that were ended are closed", || open.load(SeqCst) <= 2).await;
 }
 
 #[tokio::test]
-async fn one_malformed_answer_is_its_own_matter() {
+async fn a_malformed_response_fails_only_its_own_stream() {
     let upper = [OK, b"\x00\x07X-Upper\x01v"].concat();
     let long = [&[OK, b"\x00\x01A\x7f\xc1\xb7\x02"].concat()[..], &vec![b'v'; 40_000]].concat();
-    let whole = |list: &[u8]| vec![(HEADERS, END_HEADERS | END_STREAM, list.to_vec())];
-    let answers = [
-        ("a name in upper case", whole(&upper)),
-        ("the same for the table", whole(&[OK, b"\x40\x07X-Upper\x01v"].concat())),
-        ("and by its number", whole(&[OK, b"\xbe"].concat())),
-        ("a name with a space", whole(&[OK, b"\x00\x03a b\x01v"].concat())),
-        ("a value with a line in it", whole(&[OK, b"\x00\x01a\x03b\r\n"].concat())),
-        ("no status", whole(b"\x00\x01a\x01b")),
-        ("a status that is none", whole(b"\x08\x0299")),
-        ("a field of a request", whole(&[OK, b"\x84"].concat())),
-        ("a field of the connection", whole(&[OK, b"\x00\x0aconnection\x05close"].concat())),
-        ("a length that is another", whole(&[OK, b"\x0f\x0d\x015"].concat())),
+    let headers_only = |block: &[u8]| vec![(HEADERS, END_HEADERS | END_STREAM, block.to_vec())];
+    let cases = [
+        ("a name in upper case", headers_only(&upper)),
+        ("the same for the table", headers_only(&[OK, b"\x40\x07X-Upper\x01v"].concat())),
+        ("and by its number", headers_only(&[OK, b"\xbe"].concat())),
+        ("a name with a space", headers_only(&[OK, b"\x00\x03a b\x01v"].concat())),
+        ("a value with a line in it", headers_only(&[OK, b"\x00\x01a\x03b\r\n"].concat())),
+        ("no status", headers_only(b"\x00\x01a\x01b")),
+        ("a status that is none", headers_only(b"\x08\x0299")),
+        ("a field of a request", headers_only(&[OK, b"\x84"].concat())),
+        ("a field of the connection", headers_only(&[OK, b"\x00\x0aconnection\x05close"].concat())),
+        ("a length that is another", headers_only(&[OK, b"\x0f\x0d\x015"].concat())),
         ("a body without a head", vec![(DATA, END_STREAM, b"hi".to_vec())]),
         ("room for nothing", vec![(WINDOW_UPDATE, 0, vec![0; 4])]),
         (
@@ -410,20 +416,20 @@ async fn one_malformed_answer_is_its_own_matter() {
             ],
         ),
     ];
-    let left = Arc::new(std::sync::Mutex::new(answers.clone().into_iter().map(|(_, frames)| frames)));
-    let asked = Arc::<AtomicUsize>::default();
-    let count = Arc::clone(&asked);
+    let left = Arc::new(std::sync::Mutex::new(cases.clone().into_iter().map(|(_, frames)| frames)));
+    let pending = Arc::<AtomicUsize>::default();
+    let count = Arc::clone(&pending);
     let origin = Origin::new(move |stream| {
-        let (left, asked) = (Arc::clone(&left), Arc::clone(&count));
+        let (left, pending) = (Arc::clone(&left), Arc::clone(&count));
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
             let mut waiting = Vec::new();
-            while let Some((stream, method)) = peer.request().await {
+            while let Some((stream, method)) = peer.next_request().await {
                 match method {
                     // Answered when the next page has been.
                     POST => {
                         waiting.push(stream);
-                        asked.fetch_add(1, SeqCst);
+                        pending.fetch_add(1, SeqCst);
                     }
                     GET => {
                         let next = left.lock().unwrap().next();
@@ -431,7 +437,7 @@ async fn one_malformed_answer_is_its_own_matter() {
                             peer.send(&frame(kind, flags, stream, &payload)).await;
                         }
                         for stream in waiting.drain(..) {
-                            peer.answer(stream).await;
+                            peer.respond(stream).await;
                         }
                     }
                     other => panic!("{other:x}"),
@@ -440,21 +446,21 @@ async fn one_malformed_answer_is_its_own_matter() {
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
-    let (mut waits, mut asks) = (connect(listen).await, connect(listen).await);
-    for (number, (what, _)) in (1..).zip(answers) {
-        send(&mut waits, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
-        eventually("it waits", || asked.load(SeqCst) == number).await;
-        assert_eq!(ask(&mut asks, "GET", "").await, 502, "{what}");
-        assert_eq!(status(&response(&mut waits).await.0), 200, "beside {what}");
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
+    let (mut pending_client, mut failing_client) = (connect(listen).await, connect(listen).await);
+    for (number, (what, _)) in (1..).zip(cases) {
+        send(&mut pending_client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
+        eventually("it waits", || pending.load(SeqCst) == number).await;
+        assert_eq!(request_status(&mut failing_client, "GET", "").await, 502, "{what}");
+        assert_eq!(status(&read_response(&mut pending_client).await.0), 200, "beside {what}");
     }
     assert_eq!(origin.accepted(), 1);
 }
 
 /// nginx with its usual settings. It ends each connection after some requests, and ignores those that are on their way.
 #[tokio::test]
-async fn nginx_as_a_target_loses_no_request_however_often_it_ends_a_connection() {
-    let authority = Authority::new();
+async fn nginx_as_a_target_loses_no_request_however_often_it_closes_a_connection() {
+    let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
     let (_root, ca) = authority.root_file();
     let certificate = authority.directory.path().join("web");
@@ -466,8 +472,8 @@ async fn nginx_as_a_target_loses_no_request_however_often_it_ends_a_connection()
          location / {{ return 200 ok; }} }} }}",
         certificate.display()
     );
-    let Some(nginx) = in_front::start("nginx", &["-c"], &config).await else { return };
-    let (_proxy, listen) = serving_with(nginx.address, |app| {
+    let Some(nginx) = behind_haproxy_nginx::start("nginx", &["-c"], &config).await else { return };
+    let (_proxy, listen) = start_proxy_with(nginx.address, |app| {
         let pool = app.pools.get_mut("default").unwrap();
         pool.protocol = Auto;
         pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
@@ -479,7 +485,7 @@ async fn nginx_as_a_target_loses_no_request_however_often_it_ends_a_connection()
             let mut client = connect(listen).await;
             for length in 0..60 {
                 let body = "x".repeat(100 * length * (number % 2));
-                assert_eq!(ask(&mut client, "POST", &body).await, 200);
+                assert_eq!(request_status(&mut client, "POST", &body).await, 200);
             }
         });
     }
@@ -489,18 +495,18 @@ async fn nginx_as_a_target_loses_no_request_however_often_it_ends_a_connection()
 }
 
 /// An endpoint inside TLS that speaks HTTP/1.1 and HTTP/2, and the number of requests that came in HTTP/2.
-async fn both(authority: &Authority) -> (Origin, Arc<AtomicUsize>) {
-    let in_http2 = Arc::<AtomicUsize>::default();
-    let count = Arc::clone(&in_http2);
+async fn dual_protocol_origin(authority: &TestCa) -> (Origin, Arc<AtomicUsize>) {
+    let http2_requests = Arc::<AtomicUsize>::default();
+    let count = Arc::clone(&http2_requests);
     let acceptor = authority.acceptor_with("web", &["h2", "http/1.1"]);
     let origin = Origin::new(move |stream| {
-        let (in_http2, acceptor) = (Arc::clone(&count), acceptor.clone());
+        let (http2_requests, acceptor) = (Arc::clone(&count), acceptor.clone());
         Box::pin(async move {
             let mut stream = acceptor.accept(stream).await.unwrap();
             if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
                 let mut connection = h2::server::handshake(stream).await.unwrap();
                 while let Some(Ok((_, mut respond))) = connection.accept().await {
-                    in_http2.fetch_add(1, SeqCst);
+                    http2_requests.fetch_add(1, SeqCst);
                     let response = http::Response::builder().header("content-length", "0").body(()).unwrap();
                     respond.send_response(response, true).unwrap();
                 }
@@ -512,101 +518,102 @@ async fn both(authority: &Authority) -> (Origin, Arc<AtomicUsize>) {
                 head.push(byte);
             }
             let head = String::from_utf8(head).unwrap();
-            let answer = match field(&head, "upgrade") {
+            let reply = match header_value(&head, "upgrade") {
                 Some(protocol) => {
                     format!("HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n\r\n")
                 }
                 None => panic!("an ordinary request goes in HTTP/2: {head}"),
             };
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(reply.as_bytes()).await.unwrap();
             let (mut read, mut write) = tokio::io::split(stream);
             let _ended = tokio::io::copy(&mut read, &mut write).await;
         })
     })
     .await;
-    (origin, in_http2)
+    (origin, http2_requests)
 }
 
 #[tokio::test]
-async fn a_change_of_protocol_reaches_an_endpoint_that_prefers_http_2() {
+async fn an_upgrade_reaches_an_endpoint_that_prefers_http2() {
     for protocol in [Auto, Http2] {
-        changes_of_protocol(protocol).await;
+        check_upgrades(protocol).await;
     }
 }
 
-async fn changes_of_protocol(set: UpstreamProtocol) {
-    let authority = Authority::new();
+async fn check_upgrades(configured: UpstreamProtocol) {
+    let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
     let (_root, ca) = authority.root_file();
-    let (origin, in_http2) = both(&authority).await;
-    let (_proxy, listen) = serving_with(origin.address, |app| {
+    let (origin, http2_requests) = dual_protocol_origin(&authority).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |app| {
         let pool = app.pools.get_mut("default").unwrap();
-        pool.protocol = set;
+        pool.protocol = configured;
         pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
     })
     .await;
-    let mut page = connect(listen).await;
-    assert_eq!(get(&mut page, "/").await.0, 200);
+    let mut plain_client = connect(listen).await;
+    assert_eq!(get(&mut plain_client, "/").await.0, 200);
     for protocol in ["websocket", "tcp", "SPDY/3.1"] {
         let mut client = connect(listen).await;
         let upgrade =
             format!("GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n\r\n");
         send(&mut client, upgrade).await;
-        let answer = head(&mut client).await.unwrap();
-        assert_eq!((status(&answer), field(&answer, "upgrade")), (101, Some(protocol)));
+        let response = read_head(&mut client).await.unwrap();
+        assert_eq!((status(&response), header_value(&response, "upgrade")), (101, Some(protocol)));
         send(&mut client, "hello").await;
         assert_eq!(receive(&mut client, 5).await, b"hello");
-        assert_eq!(get(&mut page, "/").await.0, 200, "pages go on as before");
+        assert_eq!(get(&mut plain_client, "/").await.0, 200, "pages go on as before");
     }
-    assert_eq!(in_http2.load(SeqCst), 4);
+    assert_eq!(http2_requests.load(SeqCst), 4);
     assert_eq!(origin.accepted(), 4, "one for the pages, and one for each change");
 }
 
 /// An endpoint without TLS that takes requests in the version `knows`, and answers the other one as servers do.
-async fn in_the_clear(knows: UpstreamProtocol) -> (Origin, Arc<AtomicUsize>) {
-    let in_http2 = Arc::<AtomicUsize>::default();
-    let count = Arc::clone(&in_http2);
+async fn cleartext_origin(supported: UpstreamProtocol) -> (Origin, Arc<AtomicUsize>) {
+    let http2_requests = Arc::<AtomicUsize>::default();
+    let count = Arc::clone(&http2_requests);
     let origin = Origin::new(move |mut stream| {
-        let in_http2 = Arc::clone(&count);
+        let http2_requests = Arc::clone(&count);
         Box::pin(async move {
             let mut first = [0; 3];
             while stream.peek(&mut first).await.is_ok_and(|n| n < 3 && n > 0) {}
             let is_http2 = first == *b"PRI";
-            if is_http2 && knows == UpstreamProtocol::Http1 {
-                let _asked = head(&mut stream).await;
+            if is_http2 && supported == UpstreamProtocol::Http1 {
+                let _preface = read_head(&mut stream).await;
                 return send(&mut stream, "HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
             }
             if is_http2 {
-                let Some(mut peer) = Peer::begin(stream, 100).await else { return };
-                while let Some((stream, _)) = peer.request().await {
-                    in_http2.fetch_add(1, SeqCst);
-                    peer.answer(stream).await;
+                let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+                while let Some((stream, _)) = peer.next_request().await {
+                    http2_requests.fetch_add(1, SeqCst);
+                    peer.respond(stream).await;
                 }
                 return;
             }
-            while let Ok(head) = head(&mut stream).await {
-                let length = field(&head, "content-length").map_or(0, |length| length.parse().unwrap());
+            while let Ok(head) = read_head(&mut stream).await {
+                let length =
+                    header_value(&head, "content-length").map_or(0, |length| length.parse().unwrap());
                 receive(&mut stream, length).await;
                 send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
             }
         })
     })
     .await;
-    (origin, in_http2)
+    (origin, http2_requests)
 }
 
 #[tokio::test]
-async fn grpc_finds_its_way_in_the_clear_and_everything_else_goes_as_before() {
-    for (knows, set, expected) in [
+async fn only_grpc_requests_use_cleartext_http2_automatically() {
+    for (supported, configured, expected) in [
         (Auto, Auto, 3),
         (UpstreamProtocol::Http1, Auto, 0),
         // What the user has set comes first.
         (Auto, UpstreamProtocol::Http1, 0),
         (Auto, Http2, 9),
     ] {
-        let (origin, in_http2) = in_the_clear(knows).await;
-        let (_proxy, listen) = serving_with(origin.address, |app| {
-            app.pools.get_mut("default").unwrap().protocol = set;
+        let (origin, http2_requests) = cleartext_origin(supported).await;
+        let (_proxy, listen) = start_proxy_with(origin.address, |app| {
+            app.pools.get_mut("default").unwrap().protocol = configured;
         })
         .await;
         let mut client = connect(listen).await;
@@ -616,75 +623,80 @@ async fn grpc_finds_its_way_in_the_clear_and_everything_else_goes_as_before() {
                     "POST / HTTP/1.1\r\nhost: a\r\ncontent-type: {kind}\r\ncontent-length: 2\r\n\r\nhi"
                 );
                 send(&mut client, request).await;
-                assert_eq!(status(&response(&mut client).await.0), 200, "{knows:?} {set:?} {kind}");
+                assert_eq!(
+                    status(&read_response(&mut client).await.0),
+                    200,
+                    "{supported:?} {configured:?} {kind}"
+                );
             }
         }
-        assert_eq!(in_http2.load(SeqCst), expected, "{knows:?} {set:?}");
+        assert_eq!(http2_requests.load(SeqCst), expected, "{supported:?} {configured:?}");
     }
 }
 
 #[tokio::test]
-async fn what_an_endpoint_in_http_2_says_before_its_answer_is_passed_on() {
+async fn interim_responses_from_an_http2_endpoint_are_forwarded() {
     let origin = Origin::new(|stream| {
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
-            while let Some((stream, _)) = peer.request().await {
-                let hints = list(&[(":status", "103"), ("link", "</a.css>")]);
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+            while let Some((stream, _)) = peer.next_request().await {
+                let hints = header_block(&[(":status", "103"), ("link", "</a.css>")]);
                 peer.send(&frame(HEADERS, END_HEADERS, stream, &hints)).await;
-                peer.answer(stream).await;
+                peer.respond(stream).await;
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut client = connect(listen).await;
     for _ in 0..3 {
         send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        let hints = head(&mut client).await.unwrap();
-        assert_eq!((status(&hints), field(&hints, "link")), (103, Some("</a.css>")));
-        assert_eq!(status(&response(&mut client).await.0), 200);
+        let hints = read_head(&mut client).await.unwrap();
+        assert_eq!((status(&hints), header_value(&hints, "link")), (103, Some("</a.css>")));
+        assert_eq!(status(&read_response(&mut client).await.0), 200);
     }
 }
 
 #[tokio::test]
-async fn trailers_arrive_behind_a_body_whose_length_was_announced() {
+async fn response_trailers_are_forwarded_after_a_body_with_a_content_length() {
     for body in ["", "hello"] {
         let origin = Origin::new(move |stream| {
             Box::pin(async move {
-                let Some(mut peer) = Peer::begin(stream, 100).await else { return };
-                while let Some((stream, _)) = peer.request().await {
-                    let head = list(&[(":status", "200"), ("content-length", &body.len().to_string())]);
+                let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+                while let Some((stream, _)) = peer.next_request().await {
+                    let head =
+                        header_block(&[(":status", "200"), ("content-length", &body.len().to_string())]);
                     peer.send(&frame(HEADERS, END_HEADERS, stream, &head)).await;
                     peer.send(&frame(DATA, 0, stream, body.as_bytes())).await;
                     peer.send(&frame(
                         HEADERS,
                         END_HEADERS | END_STREAM,
                         stream,
-                        &list(&[("grpc-status", "5")]),
+                        &header_block(&[("grpc-status", "5")]),
                     ))
                     .await;
                 }
             })
         })
         .await;
-        let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+        let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
         let (mut client, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
         let mut tasks = JoinSet::new();
         tasks.spawn(connection);
-        let (answer, _) =
+        let (response, _) =
             client.send_request(http::Request::get("http://a/").body(()).unwrap(), true).unwrap();
-        let (mut answer, mut got) =
-            (timeout(PATIENCE, answer).await.unwrap().unwrap().into_body(), Vec::new());
-        while let Some(piece) = answer.data().await {
+        let (mut response, mut got) =
+            (timeout(TIMEOUT, response).await.unwrap().unwrap().into_body(), Vec::new());
+        while let Some(piece) = response.data().await {
             got.extend(piece.unwrap());
         }
         assert_eq!(got, body.as_bytes());
-        assert_eq!(answer.trailers().await.unwrap().unwrap()["grpc-status"], "5");
+        assert_eq!(response.trailers().await.unwrap().unwrap()["grpc-status"], "5");
     }
 }
 
 #[tokio::test]
-async fn trailers_of_a_request_arrive_behind_a_body_whose_length_was_announced() {
+async fn request_trailers_are_forwarded_after_a_body_with_a_content_length() {
     // Answers with the trailers as its fields.
     let origin = Origin::new(|stream| {
         Box::pin(async move {
@@ -692,16 +704,16 @@ async fn trailers_of_a_request_arrive_behind_a_body_whose_length_was_announced()
             let mut calls = JoinSet::new();
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 calls.spawn(async move {
-                    let (mut body, mut answer) = (request.into_body(), http::Response::new(()));
+                    let (mut body, mut response) = (request.into_body(), http::Response::new(()));
                     while body.data().await.is_some() {}
-                    *answer.headers_mut() = body.trailers().await.unwrap().unwrap_or_default();
-                    respond.send_response(answer, true).unwrap();
+                    *response.headers_mut() = body.trailers().await.unwrap().unwrap_or_default();
+                    respond.send_response(response, true).unwrap();
                 });
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let (mut client, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
@@ -709,31 +721,31 @@ async fn trailers_of_a_request_arrive_behind_a_body_whose_length_was_announced()
     for (method, length) in [("POST", 5), ("PUT", 5), ("POST", 50_000)] {
         let request =
             http::Request::builder().method(method).uri("http://a/").header("content-length", length);
-        let (answer, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+        let (response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
         body.send_data(vec![b'x'; length].into(), false).unwrap();
         let mut trailers = http::HeaderMap::new();
         trailers.insert("checksum", 7.into());
         body.send_trailers(trailers).unwrap();
-        let answer = timeout(PATIENCE, answer).await.unwrap().unwrap();
-        assert_eq!(answer.headers().get("checksum"), Some(&7.into()), "{method} of {length}");
+        let response = timeout(TIMEOUT, response).await.unwrap().unwrap();
+        assert_eq!(response.headers().get("checksum"), Some(&7.into()), "{method} of {length}");
     }
 }
 
 #[tokio::test]
-async fn a_call_may_be_silent_for_longer_than_an_upload() {
+async fn a_grpc_call_may_be_idle_for_longer_than_an_upload() {
     // Answers once the body has ended.
     let origin = Origin::new(|stream| {
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
-            while let Some((_, flags, stream, _)) = peer.next().await {
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+            while let Some((_, flags, stream, _)) = peer.next_frame().await {
                 if flags & END_STREAM != 0 {
-                    peer.answer(stream).await;
+                    peer.respond(stream).await;
                 }
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |app| {
+    let (_proxy, listen) = start_proxy_with(origin.address, |app| {
         app.timeouts.request_body = Duration::from_millis(200);
         app.timeouts.idle = Duration::from_millis(200);
     })
@@ -750,14 +762,17 @@ async fn a_call_may_be_silent_for_longer_than_an_upload() {
         if expected == 200 {
             send(&mut client, "re").await;
         }
-        assert_eq!(status(&response(&mut client).await.0), expected, "{kind}");
+        assert_eq!(status(&read_response(&mut client).await.0), expected, "{kind}");
     }
 }
 
 /// A server that speaks HTTP/2 alone. On a WebSocket it sends back what comes.
-async fn framed(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, takes_websockets: bool) {
+async fn serve_http2_only(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    supports_websockets: bool,
+) {
     let mut builder = h2::server::Builder::new();
-    if takes_websockets {
+    if supports_websockets {
         builder.enable_connect_protocol();
     }
     let Ok(mut connection) = builder.handshake::<_, Bytes>(stream).await else { return };
@@ -780,8 +795,8 @@ async fn framed(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, ta
                 while !data.is_empty() {
                     send.reserve_capacity(data.len());
                     while send.capacity() == 0 {
-                        let room = std::future::poll_fn(|cx| send.poll_capacity(cx)).await;
-                        assert!(matches!(room, Some(Ok(_))), "{room:?}");
+                        let capacity = std::future::poll_fn(|cx| send.poll_capacity(cx)).await;
+                        assert!(matches!(capacity, Some(Ok(_))), "{capacity:?}");
                     }
                     send.send_data(data.split_to(send.capacity().min(data.len())), false).unwrap();
                 }
@@ -796,26 +811,26 @@ const WEBSOCKET: &str = "GET /chat HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\
                          sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
 #[tokio::test]
-async fn a_websocket_reaches_an_endpoint_that_speaks_http_2_alone() {
-    let authority = Authority::new();
+async fn a_websocket_reaches_an_http2_only_endpoint() {
+    let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
     let (_root, ca) = authority.root_file();
-    for (has_tls, set) in [(false, Http2), (true, Auto), (true, Http2)] {
+    for (has_tls, configured) in [(false, Http2), (true, Auto), (true, Http2)] {
         let acceptor = has_tls.then(|| authority.acceptor_with("web", &["h2"]));
         let origin = Origin::new(move |stream| {
             let acceptor = acceptor.clone();
             Box::pin(async move {
-                let Some(acceptor) = acceptor else { return framed(stream, true).await };
+                let Some(acceptor) = acceptor else { return serve_http2_only(stream, true).await };
                 // The first client offers HTTP/1.1.
                 if let Ok(stream) = acceptor.accept(stream).await {
-                    framed(stream, true).await;
+                    serve_http2_only(stream, true).await;
                 }
             })
         })
         .await;
-        let (_proxy, listen) = serving_with(origin.address, |app| {
+        let (_proxy, listen) = start_proxy_with(origin.address, |app| {
             let pool = app.pools.get_mut("default").unwrap();
-            pool.protocol = set;
+            pool.protocol = configured;
             let server_name = Some("web.test".to_owned());
             pool.tls = has_tls.then(|| UpstreamTls { server_name, ca: ca.clone(), identity: None });
         })
@@ -823,26 +838,31 @@ async fn a_websocket_reaches_an_endpoint_that_speaks_http_2_alone() {
         for _ in 0..2 {
             let mut client = connect(listen).await;
             send(&mut client, WEBSOCKET).await;
-            let answer = head(&mut client).await.unwrap();
-            assert_eq!((status(&answer), field(&answer, "upgrade")), (101, Some("websocket")), "{answer}");
-            assert_eq!(field(&answer, "sec-websocket-accept"), Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
-            assert_eq!(field(&answer, "sec-websocket-protocol"), Some("chat"));
+            let response = read_head(&mut client).await.unwrap();
+            assert_eq!(
+                (status(&response), header_value(&response, "upgrade")),
+                (101, Some("websocket")),
+                "{response}"
+            );
+            assert_eq!(header_value(&response, "sec-websocket-accept"), Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
+            assert_eq!(header_value(&response, "sec-websocket-protocol"), Some("chat"));
             send(&mut client, "hello").await;
             assert_eq!(receive(&mut client, 5).await, b"hello");
             // More than all windows on the way hold, and then the end, which comes back as well.
             let long = vec![b'x'; 1_000_000];
             let (mut read, mut write) = client.split();
-            let (mut back, say) = (Vec::new(), async {
+            let (mut back, upload) = (Vec::new(), async {
                 write.write_all(&long).await.unwrap();
                 write.shutdown().await.unwrap();
             });
-            let (heard, ()) = timeout(PATIENCE, async { tokio::join!(read.read_to_end(&mut back), say) })
-                .await
-                .expect("all of it in time");
-            assert!(heard.unwrap() == long.len() && back == long);
+            let (received, ()) =
+                timeout(TIMEOUT, async { tokio::join!(read.read_to_end(&mut back), upload) })
+                    .await
+                    .expect("all of it in time");
+            assert!(received.unwrap() == long.len() && back == long);
         }
         let connections = if has_tls { 2 } else { 1 };
-        assert_eq!(origin.accepted(), connections, "{set:?}: WebSockets share one");
+        assert_eq!(origin.accepted(), connections, "{configured:?}: WebSockets share one");
         assert_eq!(get(&mut connect(listen).await, "/").await.0, 418, "requests go on beside them");
     }
 }
@@ -856,27 +876,27 @@ async fn check_shutdown_waits_for_target(request: &str, expected_status: u16) {
         Box::pin(async move { sender.send(stream).await.unwrap() })
     })
     .await;
-    let (proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut client = connect(listen).await;
     // The settings of the target, which allow WebSockets, arrive before the response to this request.
     send(&mut client, "HEAD / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    let mut peer = Peer::begin(accepted.recv().await.unwrap(), 100).await.unwrap();
+    let mut peer = RawServer::handshake(accepted.recv().await.unwrap(), 100).await.unwrap();
     peer.send(&frame(SETTINGS, 0, 0, &[0, 8, 0, 0, 0, 1])).await;
     for (next, expected) in [(request, 200), ("", expected_status)] {
-        let (stream, _) = peer.request().await.unwrap();
-        peer.answer(stream).await;
-        assert_eq!(status(&head(&mut client).await.unwrap()), expected);
+        let (stream, _) = peer.next_request().await.unwrap();
+        peer.respond(stream).await;
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), expected);
         send(&mut client, next).await;
     }
     let mut shutdown = JoinSet::new();
-    shutdown.spawn(proxy.clone().shutdown(6 * PATIENCE));
+    shutdown.spawn(proxy.clone().shutdown(6 * TIMEOUT));
     eventually("the shutdown has begun", || !proxy.is_listening(listen.port())).await;
     send(&mut client, vec![b'x'; DATA_BYTES]).await;
     drop(client);
     let waited = timeout(Duration::from_secs(1), shutdown.join_next()).await;
     assert!(waited.is_err(), "exited before the target had read its data: {request}");
     let mut received = 0;
-    while let Some((kind, _, _, payload)) = peer.next().await {
+    while let Some((kind, _, _, payload)) = peer.next_frame().await {
         match kind {
             DATA => received += payload.len(),
             PING => peer.send(&frame(PING, ACK, 0, &payload)).await,
@@ -884,7 +904,7 @@ async fn check_shutdown_waits_for_target(request: &str, expected_status: u16) {
         }
     }
     assert_eq!(received, DATA_BYTES);
-    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the delivery");
+    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the delivery");
 }
 
 #[tokio::test]
@@ -896,42 +916,42 @@ async fn a_shutdown_waits_until_the_target_has_read_a_websocket_or_an_upload() {
 }
 
 #[tokio::test]
-async fn an_endpoint_in_http_2_that_takes_no_websockets_answers_as_it_likes() {
-    let origin = Origin::new(|stream| Box::pin(framed(stream, false))).await;
+async fn the_response_of_an_http2_endpoint_without_websocket_support_is_forwarded() {
+    let origin = Origin::new(|stream| Box::pin(serve_http2_only(stream, false))).await;
     let (_proxy, listen) =
-        serving_with(origin.address, |app| app.pools.get_mut("default").unwrap().protocol = Http2).await;
+        start_proxy_with(origin.address, |app| app.pools.get_mut("default").unwrap().protocol = Http2).await;
     let mut client = connect(listen).await;
     send(&mut client, WEBSOCKET).await;
-    assert_eq!(status(&head(&mut client).await.unwrap()), 418);
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 418);
 }
 
 #[tokio::test]
 async fn unusual_but_unambiguous_response_headers_are_accepted() {
     let origin = Origin::new(|stream| {
         Box::pin(async move {
-            let Some(mut peer) = Peer::begin(stream, 100).await else { return };
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
             let mut headers = vec![(":status", "200"), ("x-padded", "\t a b "), ("x-blank", " ")];
             headers.extend([("content-length", "2"), ("content-length", "2 "), ("content-length", "2, 2")]);
             headers.extend([("set-cookie", "a=b"); 300]);
-            let trailers = list(&[("grpc-status", "5"), ("grpc-message", "no such user: ")]);
-            while let Some((stream, _)) = peer.request().await {
-                peer.send(&frame(HEADERS, END_HEADERS, stream, &list(&headers))).await;
+            let trailers = header_block(&[("grpc-status", "5"), ("grpc-message", "no such user: ")]);
+            while let Some((stream, _)) = peer.next_request().await {
+                peer.send(&frame(HEADERS, END_HEADERS, stream, &header_block(&headers))).await;
                 peer.send(&frame(DATA, 0, stream, b"hi")).await;
                 peer.send(&frame(HEADERS, END_HEADERS | END_STREAM, stream, &trailers)).await;
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving_with(origin.address, |_| ()).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let client = crate::h2::Client::over(connect(listen).await).await;
-    let (response, _) = client.begin(http::Request::get("http://a/").body(()).unwrap(), true).await;
+    let (response, _) = client.start_request(http::Request::get("http://a/").body(()).unwrap(), true).await;
     let (head, body) = response.await.unwrap().into_parts();
     let values =
         |name| head.headers.get_all(name).iter().map(|value| value.to_str().unwrap()).collect::<Vec<_>>();
     assert_eq!(head.status, 200);
     assert_eq!(["x-padded", "x-blank", "content-length"].map(values), [["a b"], [""], ["2"]]);
     assert_eq!(values("set-cookie").len(), 300);
-    let (body, trailers) = crate::h2::read(body).await.unwrap();
+    let (body, trailers) = crate::h2::read_body(body).await.unwrap();
     assert_eq!(
         (&body[..], trailers.unwrap()["grpc-message"].as_bytes()),
         (&b"hi"[..], &b"no such user:"[..])
@@ -941,7 +961,7 @@ async fn unusual_but_unambiguous_response_headers_are_accepted() {
 #[tokio::test]
 async fn a_target_that_requires_http_1_1_gets_the_request_again_with_its_body() {
     const REQUIRED: h2::Reason = h2::Reason::HTTP_1_1_REQUIRED;
-    let authority = Authority::new();
+    let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
     // A GOAWAY that covers the request leaves open whether the target has acted on it.
     for (is_goaway, method, expected) in [(false, "POST", 200), (true, "PUT", 200), (true, "POST", 502)] {
@@ -971,15 +991,19 @@ async fn a_target_that_requires_http_1_1_gets_the_request_again_with_its_body() 
         })
         .await;
         let (_root, ca) = authority.root_file();
-        let (_proxy, listen) = serving_with(origin.address, |app| {
+        let (_proxy, listen) = start_proxy_with(origin.address, |app| {
             let pool = app.pools.get_mut("default").unwrap();
             pool.protocol = Auto;
             pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
         })
         .await;
-        assert_eq!(ask(&mut connect(listen).await, method, "body").await, expected, "{method} {is_goaway}");
+        assert_eq!(
+            request_status(&mut connect(listen).await, method, "body").await,
+            expected,
+            "{method} {is_goaway}"
+        );
         let before = origin.accepted();
-        assert_eq!(ask(&mut connect(listen).await, "POST", "body").await, 200);
+        assert_eq!(request_status(&mut connect(listen).await, "POST", "body").await, 200);
         assert_eq!(origin.accepted(), before + 1, "the next request starts in HTTP/1.1");
     }
 }

@@ -24,8 +24,8 @@ use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
 use crate::{
     network::on_each_network,
     peers::{program, python_with},
-    secure::*,
     support::*,
+    tls_support::*,
 };
 
 /// An app on a TCP port with TLS and on the UDP port of the same number.
@@ -36,26 +36,26 @@ pub(crate) fn with_http3(mut app: AppConfig, tls: TlsConfig) -> AppConfig {
     app
 }
 
-pub(crate) async fn serving_http3(origin: &Origin) -> (Proxy, SocketAddr, Authority) {
-    let authority = Authority::new();
-    authority.issue("web", &["web.test"]);
+pub(crate) async fn start_http3_proxy(origin: &Origin) -> (Proxy, SocketAddr, TestCa) {
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    serve(&proxy, &with_http3(app, authority.tls(&["web"]))).await;
-    (proxy, listen, authority)
+    serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
+    (proxy, listen, ca)
 }
 
 /// Opens a connection without any HTTP on it.
-pub(crate) async fn quic(
-    client: crate::secure::Client,
+pub(crate) async fn connect_quic(
+    client: crate::tls_support::Client,
     address: SocketAddr,
     name: &str,
 ) -> Result<(Endpoint, Connection), ConnectionError> {
-    quic_with(client, address, name, quinn::TransportConfig::default()).await
+    connect_quic_with(client, address, name, quinn::TransportConfig::default()).await
 }
 
-pub(crate) async fn quic_with(
-    client: crate::secure::Client,
+pub(crate) async fn connect_quic_with(
+    client: crate::tls_support::Client,
     address: SocketAddr,
     name: &str,
     transport: quinn::TransportConfig,
@@ -68,7 +68,7 @@ pub(crate) async fn quic_with(
     let _limited = socket2::SockRef::from(&socket).set_recv_buffer_size(4 << 20);
     let endpoint = Endpoint::new(Default::default(), None, socket, Arc::new(quinn::TokioRuntime)).unwrap();
     let connecting = endpoint.connect_with(config, address, name).unwrap();
-    let connection = timeout(PATIENCE, connecting).await.expect("a handshake in time")?;
+    let connection = timeout(TIMEOUT, connecting).await.expect("a handshake in time")?;
     Ok((endpoint, connection))
 }
 
@@ -83,8 +83,8 @@ pub(crate) struct Client {
 pub(crate) type Stream = h3::client::RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
 
 impl Client {
-    pub(crate) async fn new(authority: &Authority, address: SocketAddr) -> Client {
-        Client::over(quic(authority.client(), address, "web.test").await.unwrap()).await
+    pub(crate) async fn new(ca: &TestCa, address: SocketAddr) -> Client {
+        Client::over(connect_quic(ca.client(), address, "web.test").await.unwrap()).await
     }
 
     pub(crate) async fn over((endpoint, quic): (Endpoint, Connection)) -> Client {
@@ -97,10 +97,10 @@ impl Client {
     }
 
     pub(crate) async fn begin(&self, request: Request<()>) -> Result<Stream, StreamError> {
-        timeout(PATIENCE, self.send.clone().send_request(request)).await.expect("a stream in time")
+        timeout(TIMEOUT, self.send.clone().send_request(request)).await.expect("a stream in time")
     }
 
-    pub(crate) async fn ask(
+    pub(crate) async fn send_request(
         &self,
         request: Request<()>,
         body: &[u8],
@@ -110,17 +110,17 @@ impl Client {
             stream.send_data(Bytes::copy_from_slice(body)).await?;
         }
         stream.finish().await?;
-        whole(&mut stream).await
+        collect_response(&mut stream).await
     }
 
     pub(crate) async fn get(&self, path: &str) -> (u16, String) {
-        let (response, body, _) = self.ask(request("GET", path), &[]).await.unwrap();
+        let (response, body, _) = self.send_request(request("GET", path), &[]).await.unwrap();
         (response.status().as_u16(), String::from_utf8(body).unwrap())
     }
 
     /// Waits until the connection ends.
-    pub(crate) async fn end(&self) -> ConnectionError {
-        timeout(PATIENCE, self.quic.closed()).await.expect("an end in time")
+    pub(crate) async fn closed(&self) -> ConnectionError {
+        timeout(TIMEOUT, self.quic.closed()).await.expect("an end in time")
     }
 }
 
@@ -128,12 +128,12 @@ pub(crate) fn request(method: &str, path: &str) -> Request<()> {
     Request::builder().method(method).uri(format!("https://web.test{path}")).body(()).unwrap()
 }
 
-pub(crate) async fn whole(
+pub(crate) async fn collect_response(
     stream: &mut Stream,
 ) -> Result<(Response<()>, Vec<u8>, Option<HeaderMap>), StreamError> {
-    let response = timeout(PATIENCE, stream.recv_response()).await.expect("a response in time")?;
+    let response = timeout(TIMEOUT, stream.recv_response()).await.expect("a response in time")?;
     let mut body = Vec::new();
-    while let Some(mut data) = timeout(PATIENCE, stream.recv_data()).await.expect("data in time")? {
+    while let Some(mut data) = timeout(TIMEOUT, stream.recv_data()).await.expect("data in time")? {
         while data.has_remaining() {
             let n = data.chunk().len();
             body.extend_from_slice(data.chunk());
@@ -145,15 +145,17 @@ pub(crate) async fn whole(
 }
 
 /// An origin that answers with the head that it got, and the body behind it.
-async fn mirror() -> Origin {
+async fn echo_request_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let length = field(&head, "content-length").map_or(0, |length| length.parse().unwrap());
+            while let Ok(head) = read_head(&mut stream).await {
+                let length =
+                    header_value(&head, "content-length").map_or(0, |length| length.parse().unwrap());
                 let body = receive(&mut stream, length).await;
                 let length = head.len() + body.len();
-                let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nX-Up: 1\r\n\r\n{head}");
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                let response =
+                    format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nX-Up: 1\r\n\r\n{head}");
+                stream.write_all(response.as_bytes()).await.unwrap();
                 stream.write_all(&body).await.unwrap();
             }
         })
@@ -162,12 +164,12 @@ async fn mirror() -> Origin {
 }
 
 #[tokio::test]
-async fn a_request_in_http3_reaches_the_origin_like_every_other() {
-    let origin = mirror().await;
-    let (_proxy, listen, authority) = serving_http3(&origin).await;
-    let client = Client::new(&authority, listen).await;
+async fn an_http3_request_is_forwarded_like_any_other() {
+    let origin = echo_request_origin().await;
+    let (_proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let client = Client::new(&ca, listen).await;
     let cookies = Request::get("https://web.test/b?c=d").header("cookie", "a=1").header("cookie", "b=2");
-    let (response, body, _) = client.ask(cookies.body(()).unwrap(), &[]).await.unwrap();
+    let (response, body, _) = client.send_request(cookies.body(()).unwrap(), &[]).await.unwrap();
     let body = String::from_utf8(body).unwrap();
     assert_eq!((response.status().as_u16(), &response.headers()["x-up"]), (200, &"1".parse().unwrap()));
     assert!(body.starts_with("GET /b?c=d HTTP/1.1\r\nHost: web.test\r\n"), "{body}");
@@ -175,48 +177,48 @@ async fn a_request_in_http3_reaches_the_origin_like_every_other() {
     assert!(body.contains("X-Forwarded-For: 127.0.0.1\r\n"), "{body}");
     assert!(!body.to_lowercase().contains("transfer-encoding"), "{body}");
     let post = Request::post("https://web.test/").header("content-length", "5").body(()).unwrap();
-    let (_, body, _) = client.ask(post, b"hello").await.unwrap();
+    let (_, body, _) = client.send_request(post, b"hello").await.unwrap();
     assert!(body.ends_with(b"\r\n\r\nhello"), "{}", String::from_utf8_lossy(&body));
-    let (response, body, _) = client.ask(request("HEAD", "/"), &[]).await.unwrap();
+    let (response, body, _) = client.send_request(request("HEAD", "/"), &[]).await.unwrap();
     assert!(body.is_empty() && response.headers()["content-length"] != "0");
 }
 
 #[tokio::test]
-async fn clients_on_tcp_hear_of_http3_only_where_it_is() {
+async fn alt_svc_is_sent_only_while_http3_is_enabled() {
     let origin = Origin::http("here").await;
-    let (proxy, listen, authority) = serving_http3(&origin).await;
-    let connector = authority.client().connector();
-    let ask = async |host: &str| {
+    let (proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let connector = ca.client().connector();
+    let alt_svc = async |host: &str| {
         let mut stream = tls(&connector, listen, "web.test").await.unwrap();
         let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut answer).await.unwrap();
-        let answer = String::from_utf8(answer).unwrap();
-        field(&answer, "alt-svc").map(str::to_owned)
+        let mut response = Vec::new();
+        tokio::io::AsyncReadExt::read_to_end(&mut stream, &mut response).await.unwrap();
+        let response = String::from_utf8(response).unwrap();
+        header_value(&response, "alt-svc").map(str::to_owned)
     };
-    assert_eq!(ask("web.test").await.as_deref(), Some("h3=\":443\"; ma=86400"));
+    assert_eq!(alt_svc("web.test").await.as_deref(), Some("h3=\":443\"; ma=86400"));
     // The port is the one that the client uses, which a balancer in front may have changed.
-    assert_eq!(ask("web.test:8443").await.as_deref(), Some("h3=\":8443\"; ma=86400"));
+    assert_eq!(alt_svc("web.test:8443").await.as_deref(), Some("h3=\":8443\"; ma=86400"));
     let (mut without, _) = app(Protocol::Http, &[origin.address]);
     without.generation = 2;
     without.ports[0].port = listen.port();
-    without.ports[0].tls = Some(authority.tls(&["web"]));
+    without.ports[0].tls = Some(ca.tls(&["web"]));
     serve(&proxy, &without).await;
-    assert_eq!(ask("web.test").await, None);
+    assert_eq!(alt_svc("web.test").await, None);
 }
 
 /// A long body whose bytes tell their place.
-fn long(bytes: usize) -> Vec<u8> {
+fn counter_body(bytes: usize) -> Vec<u8> {
     (0..u32::try_from(bytes / 4).unwrap()).flat_map(u32::to_le_bytes).collect()
 }
 
 /// An origin that sends every body back, in chunks.
-async fn echo() -> Origin {
+async fn echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let length: usize = field(&head, "content-length").unwrap().parse().unwrap();
+            while let Ok(head) = read_head(&mut stream).await {
+                let length: usize = header_value(&head, "content-length").unwrap().parse().unwrap();
                 stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
                 let mut left = length;
                 while left > 0 {
@@ -232,8 +234,8 @@ async fn echo() -> Origin {
     .await
 }
 
-async fn echoes(client: &Client, bytes: usize) {
-    let body = long(bytes);
+async fn assert_echoed(client: &Client, bytes: usize) {
+    let body = counter_body(bytes);
     let post = Request::post("https://web.test/").header("content-length", body.len()).body(()).unwrap();
     let (mut send, mut receive) = client.begin(post).await.unwrap().split();
     let (sent, got) = tokio::join!(
@@ -247,7 +249,7 @@ async fn echoes(client: &Client, bytes: usize) {
             receive.recv_response().await?;
             let mut got = Vec::new();
             while let Some(mut data) =
-                timeout(PATIENCE * 3, receive.recv_data()).await.expect("data in time")?
+                timeout(TIMEOUT * 3, receive.recv_data()).await.expect("data in time")?
             {
                 got.extend_from_slice(&data.copy_to_bytes(data.remaining()));
             }
@@ -261,27 +263,29 @@ async fn echoes(client: &Client, bytes: usize) {
 }
 
 #[tokio::test]
-async fn large_bodies_go_both_ways_whole_on_many_requests_at_once() {
-    let origin = echo().await;
-    let (_proxy, listen, authority) = serving_http3(&origin).await;
+async fn large_bodies_arrive_intact_in_both_directions_on_concurrent_requests() {
+    let origin = echo_origin().await;
+    let (_proxy, listen, ca) = start_http3_proxy(&origin).await;
     on_each_network(async |network| {
         let link = network.udp(listen);
-        let client = Client::new(&authority, link.address).await;
-        futures_util::future::join_all([3_000_000, 700_000, 12, 80_000].map(|bytes| echoes(&client, bytes)))
-            .await;
+        let client = Client::new(&ca, link.address).await;
+        futures_util::future::join_all(
+            [3_000_000, 700_000, 12, 80_000].map(|bytes| assert_echoed(&client, bytes)),
+        )
+        .await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn request_headers_may_have_64_kib() {
-    let origin = mirror().await;
-    let (_proxy, listen, authority) = serving_http3(&origin).await;
-    let client = Client::new(&authority, listen).await;
+    let origin = echo_request_origin().await;
+    let (_proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let client = Client::new(&ca, listen).await;
     let cookie = format!("a={}", "x".repeat(3_000));
     let request =
         (0..20).fold(Request::get("https://web.test/"), |request, _| request.header("cookie", &cookie));
-    let (response, body, _) = client.ask(request.body(()).unwrap(), &[]).await.unwrap();
+    let (response, body, _) = client.send_request(request.body(()).unwrap(), &[]).await.unwrap();
     assert_eq!(response.status(), 200);
     assert_eq!(String::from_utf8(body).unwrap().matches(&cookie).count(), 20);
 }
@@ -289,24 +293,24 @@ async fn request_headers_may_have_64_kib() {
 #[tokio::test]
 async fn a_client_that_reads_the_response_only_after_its_upload_gets_an_early_413() {
     let origin = Origin::http("x").await;
-    let authority = Authority::new();
-    authority.issue("web", &["web.test"]);
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.limits.max_body_bytes = 10;
-    serve(&proxy, &with_http3(app, authority.tls(&["web"]))).await;
+    serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
     on_each_network(async |network| {
         let link = network.udp(listen);
-        let client = Client::new(&authority, link.address).await;
+        let client = Client::new(&ca, link.address).await;
         let body = vec![0; 3 << 20];
         let post = Request::post("https://web.test/").header("content-length", body.len()).body(()).unwrap();
-        assert_eq!(client.ask(post, &body).await.unwrap().0.status(), 413);
+        assert_eq!(client.send_request(post, &body).await.unwrap().0.status(), 413);
     })
     .await;
 }
 
 /// Carries datagrams between clients and the proxy, and loses some.
-async fn lossy(proxy: SocketAddr, one_in: usize) -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
+async fn lossy_relay(proxy: SocketAddr, one_in: usize) -> (SocketAddr, Arc<AtomicUsize>, JoinSet<()>) {
     let front = Arc::new(tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap());
     let back = Arc::new(tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap());
     back.connect(proxy).await.unwrap();
@@ -316,12 +320,12 @@ async fn lossy(proxy: SocketAddr, one_in: usize) -> (SocketAddr, Arc<AtomicUsize
     for (from, to, is_front) in [(Arc::clone(&front), Arc::clone(&back), true), (back, front, false)] {
         let (lost, client) = (Arc::clone(&lost), Arc::clone(&client));
         tasks.spawn(async move {
-            let (mut datagram, mut seen) = (vec![0; 65_536], 0_usize);
+            let (mut datagram, mut count) = (vec![0; 65_536], 0_usize);
             loop {
                 let (n, sender) = from.recv_from(&mut datagram).await.unwrap();
-                seen += 1;
+                count += 1;
                 // Neither the same place in every flight, nor in every run of the same length.
-                if (seen * 7919 / 13).is_multiple_of(one_in) {
+                if (count * 7919 / 13).is_multiple_of(one_in) {
                     lost.fetch_add(1, SeqCst);
                     continue;
                 }
@@ -339,21 +343,21 @@ async fn lossy(proxy: SocketAddr, one_in: usize) -> (SocketAddr, Arc<AtomicUsize
 }
 
 #[tokio::test]
-async fn nothing_is_missing_where_the_network_loses_a_tenth() {
-    let origin = echo().await;
-    let (_proxy, listen, authority) = serving_http3(&origin).await;
-    let (address, lost, _relay) = lossy(listen, 10).await;
-    let client = Client::new(&authority, address).await;
-    tokio::join!(echoes(&client, 400_000), echoes(&client, 50_000));
+async fn bodies_arrive_intact_with_ten_percent_packet_loss() {
+    let origin = echo_origin().await;
+    let (_proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let (address, lost, _relay) = lossy_relay(listen, 10).await;
+    let client = Client::new(&ca, address).await;
+    tokio::join!(assert_echoed(&client, 400_000), assert_echoed(&client, 50_000));
     assert!(lost.load(SeqCst) > 10, "{} datagrams were lost", lost.load(SeqCst));
 }
 
 #[tokio::test]
-async fn a_client_that_moves_to_other_addresses_keeps_its_connection_and_its_download() {
-    let origin = echo().await;
-    let (_proxy, listen, authority) = serving_http3(&origin).await;
-    let client = Client::new(&authority, listen).await;
-    let body = long(2_000_000);
+async fn a_client_that_migrates_to_other_addresses_keeps_its_connection_and_its_download() {
+    let origin = echo_origin().await;
+    let (_proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let client = Client::new(&ca, listen).await;
+    let body = counter_body(2_000_000);
     let post = Request::post("https://web.test/").header("content-length", body.len()).body(()).unwrap();
     let (mut send, mut receive) = client.begin(post).await.unwrap().split();
     receive.recv_response().await.unwrap();
@@ -365,52 +369,54 @@ async fn a_client_that_moves_to_other_addresses_keeps_its_connection_and_its_dow
         sent += piece.len();
         while got.len() + 60_000 < sent {
             let mut data =
-                timeout(PATIENCE, receive.recv_data()).await.expect("data in time").unwrap().unwrap();
+                timeout(TIMEOUT, receive.recv_data()).await.expect("data in time").unwrap().unwrap();
             got.extend_from_slice(&data.copy_to_bytes(data.remaining()));
         }
-        let other = client
-            .ask(Request::post("https://web.test/").header("content-length", "3").body(()).unwrap(), b"abc");
+        let other = client.send_request(
+            Request::post("https://web.test/").header("content-length", "3").body(()).unwrap(),
+            b"abc",
+        );
         assert_eq!(other.await.unwrap().1, b"abc");
     }
     send.finish().await.unwrap();
-    while let Some(mut data) = timeout(PATIENCE, receive.recv_data()).await.expect("data in time").unwrap() {
+    while let Some(mut data) = timeout(TIMEOUT, receive.recv_data()).await.expect("data in time").unwrap() {
         got.extend_from_slice(&data.copy_to_bytes(data.remaining()));
     }
     assert!(got == body, "{} of {} bytes", got.len(), body.len());
 }
 
 #[tokio::test]
-async fn a_shift_and_a_new_certificate_close_no_connection() {
+async fn a_traffic_shift_and_a_new_certificate_close_no_connection() {
     let (one, two) = (Origin::http("one").await, Origin::http("two").await);
-    let authority = Authority::new();
-    authority.issue("web", &["web.test"]);
-    authority.issue("new", &["web.test", "new.test"]);
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
+    ca.issue("new", &["web.test", "new.test"]);
     let proxy = proxy();
     let (app, listen) = app(Protocol::Http, &[one.address]);
-    let app = with_http3(app, authority.tls(&["web"]));
+    let app = with_http3(app, ca.tls(&["web"]));
     serve(&proxy, &app).await;
-    let client = Client::new(&authority, listen).await;
+    let client = Client::new(&ca, listen).await;
     assert_eq!(client.get("/").await, (200, "one".into()));
-    assert!(quic(authority.client(), listen, "new.test").await.is_err(), "there is no certificate for it");
+    assert!(connect_quic(ca.client(), listen, "new.test").await.is_err(), "there is no certificate for it");
     let mut next = AppConfig { generation: 2, ..app.clone() };
     next.pools.insert("default".into(), pool(&[two.address]));
     next.ports.truncate(1);
-    let next = with_http3(next, authority.tls(&["new"]));
+    let next = with_http3(next, ca.tls(&["new"]));
     serve(&proxy, &next).await;
     assert_eq!(client.get("/").await, (200, "two".into()));
-    let fresh = quic(authority.client(), listen, "new.test").await.unwrap();
+    let fresh = connect_quic(ca.client(), listen, "new.test").await.unwrap();
     assert_eq!(Client::over(fresh).await.get("/").await, (200, "two".into()));
     assert_eq!(client.get("/").await, (200, "two".into()));
     assert!(client.quic.close_reason().is_none());
 }
 
 #[tokio::test]
-async fn a_port_that_closes_lets_requests_end_and_is_free_afterwards() {
+async fn a_closing_port_completes_its_requests_and_is_released_afterwards() {
     let (release, held) = tokio::sync::watch::channel(false);
     let origin = Origin::new(move |mut stream| {
         let mut held = held.clone();
         Box::pin(async move {
-            let Ok(head) = head(&mut stream).await else { return };
+            let Ok(head) = read_head(&mut stream).await else { return };
             stream
                 .write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 4\r\n\r\nsl")
                 .await
@@ -423,8 +429,8 @@ async fn a_port_that_closes_lets_requests_end_and_is_free_afterwards() {
         })
     })
     .await;
-    let (proxy, listen, authority) = serving_http3(&origin).await;
-    let (idle, busy) = (Client::new(&authority, listen).await, Client::new(&authority, listen).await);
+    let (proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let (idle, busy) = (Client::new(&ca, listen).await, Client::new(&ca, listen).await);
     assert_eq!(idle.get("/").await, (200, "slow".into()));
     let mut slow = busy.begin(request("GET", "/slow")).await.unwrap();
     slow.finish().await.unwrap();
@@ -433,25 +439,25 @@ async fn a_port_that_closes_lets_requests_end_and_is_free_afterwards() {
     proxy.remove("web", 1, None).unwrap();
     // The client hears that no request will be answered, and its library asks no more.
     assert!(
-        matches!(idle.end().await, ConnectionError::ApplicationClosed(close) if close.error_code.into_inner() == 0x100)
+        matches!(idle.closed().await, ConnectionError::ApplicationClosed(close) if close.error_code.into_inner() == 0x100)
     );
     assert!(UdpSocket::bind(listen).is_err(), "the port is still in use");
     release.send(true).unwrap();
-    let mut data = timeout(PATIENCE, slow.recv_data()).await.expect("data in time").unwrap().unwrap();
+    let mut data = timeout(TIMEOUT, slow.recv_data()).await.expect("data in time").unwrap().unwrap();
     assert_eq!(data.copy_to_bytes(data.remaining()), "sl");
-    let mut data = timeout(PATIENCE, slow.recv_data()).await.expect("data in time").unwrap().unwrap();
+    let mut data = timeout(TIMEOUT, slow.recv_data()).await.expect("data in time").unwrap().unwrap();
     assert_eq!(data.copy_to_bytes(data.remaining()), "ow");
-    busy.end().await;
+    busy.closed().await;
     eventually("the port is free", || UdpSocket::bind(listen).is_ok()).await;
 }
 
 #[tokio::test]
-async fn another_process_takes_the_sockets_and_old_connections_go_on_where_they_are() {
-    let (one, two) = (echo().await, Origin::http("two").await);
-    let (old, listen, authority) = serving_http3(&one).await;
-    let client = Client::new(&authority, listen).await;
-    echoes(&client, 100).await;
-    let body = long(600_000);
+async fn a_hot_restart_passes_the_sockets_and_the_old_process_keeps_its_connections() {
+    let (one, two) = (echo_origin().await, Origin::http("two").await);
+    let (old, listen, ca) = start_http3_proxy(&one).await;
+    let client = Client::new(&ca, listen).await;
+    assert_echoed(&client, 100).await;
+    let body = counter_body(600_000);
     let post = Request::post("https://web.test/").header("content-length", body.len()).body(()).unwrap();
     let mut upload = client.begin(post).await.unwrap();
     upload.send_data(Bytes::copy_from_slice(&body[..50_000])).await.unwrap();
@@ -459,124 +465,124 @@ async fn another_process_takes_the_sockets_and_old_connections_go_on_where_they_
     next.await_sockets();
     let (mut app, _) = app(Protocol::Http, &[two.address]);
     app.ports[0].port = listen.port();
-    next.prepare(with_http3(app, authority.tls(&["web"]))).await.unwrap();
-    next.inherit(old.pass_on().unwrap()).unwrap();
+    next.prepare(with_http3(app, ca.tls(&["web"]))).await.unwrap();
+    next.inherit(old.hand_off_sockets().unwrap()).unwrap();
     next.serve("web", 1).unwrap();
-    next.disinherit();
+    next.close_unused_inherited_sockets();
     // Clients of both processes go on, wherever the kernel leads their datagrams, while the old one is ending.
     let mut ended = JoinSet::new();
     ended.spawn(old.shutdown(Duration::from_secs(20)));
     // The old process may still take a client in the moment in which it begins to end.
-    let of_next = async {
+    let connect_to_next = async {
         loop {
-            let new = Client::new(&authority, listen).await;
+            let new = Client::new(&ca, listen).await;
             let empty = Request::get("https://web.test/").header("content-length", 0).body(()).unwrap();
-            if new.ask(empty, &[]).await.is_ok_and(|(_, body, _)| body == b"two") {
+            if new.send_request(empty, &[]).await.is_ok_and(|(_, body, _)| body == b"two") {
                 break new;
             }
         }
     };
-    let new = timeout(PATIENCE, of_next).await.expect("the next process takes clients");
+    let new = timeout(TIMEOUT, connect_to_next).await.expect("the next process takes clients");
     for piece in body[50_000..].chunks(50_000) {
         assert_eq!(new.get("/").await, (200, "two".into()));
         client.endpoint.rebind(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
         upload.send_data(Bytes::copy_from_slice(piece)).await.unwrap();
     }
     upload.finish().await.unwrap();
-    assert!(whole(&mut upload).await.unwrap().1 == body);
-    client.end().await;
-    timeout(PATIENCE, ended.join_next()).await.expect("the old process ends with its last client");
+    assert!(collect_response(&mut upload).await.unwrap().1 == body);
+    client.closed().await;
+    timeout(TIMEOUT, ended.join_next()).await.expect("the old process ends with its last client");
     assert_eq!(new.get("/").await, (200, "two".into()));
 }
 
 #[tokio::test]
-async fn a_node_that_stops_ends_its_connections_without_a_loss() {
+async fn a_shutdown_closes_connections_without_an_error() {
     let origin = Origin::http("x").await;
-    let (proxy, listen, authority) = serving_http3(&origin).await;
-    let client = Client::new(&authority, listen).await;
+    let (proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let client = Client::new(&ca, listen).await;
     assert_eq!(client.get("/").await.0, 200);
     let mut stopped = JoinSet::new();
     stopped.spawn(proxy.shutdown(Duration::from_secs(8)));
-    let end = client.end().await;
+    let end = client.closed().await;
     assert!(
         matches!(&end, ConnectionError::ApplicationClosed(close) if close.error_code.into_inner() == 0x100),
         "{end}"
     );
-    timeout(PATIENCE, stopped.join_next()).await.expect("an end in time");
+    timeout(TIMEOUT, stopped.join_next()).await.expect("an end in time");
 }
 
 #[tokio::test]
-async fn apps_share_the_port_by_the_names_of_their_clients() {
+async fn apps_share_a_port_by_sni() {
     let (a, b) = (Origin::http("a").await, Origin::http("b").await);
-    let authority = Authority::new();
-    let (proxy, listen) = (proxy(), free());
+    let ca = TestCa::new();
+    let (proxy, listen) = (proxy(), free_addr());
     for (name, origin) in [("a", &a), ("b", &b)] {
         let host = format!("{name}.test");
-        authority.issue(name, &[&host]);
+        ca.issue(name, &[&host]);
         let (mut app, _) = app(Protocol::Http, &[origin.address]);
         app.app = name.into();
         (app.ports[0].port, app.ports[0].hosts) = (listen.port(), vec![host]);
-        serve(&proxy, &with_http3(app, authority.tls(&[name]))).await;
+        serve(&proxy, &with_http3(app, ca.tls(&[name]))).await;
     }
     for name in ["a", "b"] {
         let host = format!("{name}.test");
-        let client = Client::over(quic(authority.client(), listen, &host).await.unwrap()).await;
-        let ask = async |host: &str| {
+        let client = Client::over(connect_quic(ca.client(), listen, &host).await.unwrap()).await;
+        let fetch = async |host: &str| {
             let request = Request::get(format!("https://{host}/")).body(()).unwrap();
-            let (response, body, _) = client.ask(request, &[]).await.unwrap();
+            let (response, body, _) = client.send_request(request, &[]).await.unwrap();
             (response.status().as_u16(), String::from_utf8(body).unwrap())
         };
-        assert_eq!(ask(&host).await, (200, name.into()));
-        assert_eq!(ask("other.test").await.0, 421, "another connection may reach it");
+        assert_eq!(fetch(&host).await, (200, name.into()));
+        assert_eq!(fetch("other.test").await.0, 421, "another connection may reach it");
     }
-    let refused = quic(authority.client(), listen, "other.test").await.unwrap_err();
+    let refused = connect_quic(ca.client(), listen, "other.test").await.unwrap_err();
     assert!(refused.to_string().contains("no app has the name"), "{refused}");
 }
 
 #[tokio::test]
-async fn clients_show_the_certificate_that_the_app_asks_for() {
+async fn an_app_with_mtls_requires_a_client_certificate() {
     let origin = Origin::http("in").await;
-    let (authority, staff) = (Authority::new(), Authority::new());
-    authority.issue("web", &["web.test"]);
+    let (ca, staff) = (TestCa::new(), TestCa::new());
+    ca.issue("web", &["web.test"]);
     staff.issue("me", &["me.test"]);
-    let (_kept, root) = staff.root_file();
+    let (_directory, root) = staff.root_file();
     let proxy = proxy();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    let tls = TlsConfig { client_ca: Some(root), ..authority.tls(&["web"]) };
+    let tls = TlsConfig { client_ca: Some(root), ..ca.tls(&["web"]) };
     serve(&proxy, &with_http3(app, tls)).await;
-    let known = quic(authority.client().shows(&staff, "me"), listen, "web.test").await.unwrap();
-    assert_eq!(Client::over(known).await.get("/").await, (200, "in".into()));
+    let trusted = connect_quic(ca.client().with_client_cert(&staff, "me"), listen, "web.test").await.unwrap();
+    assert_eq!(Client::over(trusted).await.get("/").await, (200, "in".into()));
     // In TLS 1.3 a client learns only after its own last message that it was refused.
-    if let Ok((_endpoint, stranger)) = quic(authority.client(), listen, "web.test").await {
-        let end = timeout(PATIENCE, stranger.closed()).await.expect("an end in time");
+    if let Ok((_endpoint, anonymous)) = connect_quic(ca.client(), listen, "web.test").await {
+        let end = timeout(TIMEOUT, anonymous.closed()).await.expect("an end in time");
         assert!(end.to_string().contains("certificate"), "{end}");
     }
 }
 
 #[tokio::test]
-async fn limits_and_access_rules_of_an_app_hold_in_http3() {
+async fn limits_and_access_rules_of_an_app_apply_to_http3() {
     let origin = Origin::http("x").await;
-    let authority = Authority::new();
-    authority.issue("web", &["web.test"]);
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.limits.max_body_bytes = 10;
-    let app = with_http3(app, authority.tls(&["web"]));
+    let app = with_http3(app, ca.tls(&["web"]));
     serve(&proxy, &app).await;
-    let client = Client::new(&authority, listen).await;
+    let client = Client::new(&ca, listen).await;
     assert_eq!(client.get("/").await.0, 200);
     let post = Request::post("https://web.test/").header("content-length", "11").body(()).unwrap();
-    assert_eq!(client.ask(post, b"eleven byte").await.unwrap().0.status(), 413);
+    assert_eq!(client.send_request(post, b"eleven byte").await.unwrap().0.status(), 413);
     let denied = AppConfig {
         generation: 2,
         access: AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() },
         ..app
     };
     serve(&proxy, &denied).await;
-    assert!(quic(authority.client(), listen, "web.test").await.is_err(), "its address may not come in");
+    assert!(connect_quic(ca.client(), listen, "web.test").await.is_err(), "its address may not come in");
     // A connection from before is asked to go, with its next request at the latest.
-    let _refused = client.ask(request("GET", "/"), &[]).await;
-    client.end().await;
+    let _refused = client.send_request(request("GET", "/"), &[]).await;
+    client.closed().await;
 }
 
 #[tokio::test]
@@ -592,23 +598,23 @@ async fn chromium_loads_a_page_and_gets_an_early_413() {
     })()</script></body>";
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 let body = if head.starts_with("GET /more ") { "and more" } else { PAGE };
                 let length = body.len();
-                let answer = format!(
+                let response = format!(
                     "HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: {length}\r\n\r\n{body}"
                 );
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         })
     })
     .await;
-    let authority = Authority::new();
-    let certificate = authority.issue("web", &["web.test"]);
+    let ca = TestCa::new();
+    let certificate = ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.limits.max_body_bytes = 1 << 20;
-    serve(&proxy, &with_http3(app, authority.tls(&["web"]))).await;
+    serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
     let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();
     let key = STANDARD.encode(Sha256::digest(parsed.public_key().raw));
     let profile = tempfile::tempdir().unwrap();
@@ -627,25 +633,29 @@ async fn chromium_loads_a_page_and_gets_an_early_413() {
     browser.arg(format!("--origin-to-force-quic-on={site}"));
     browser.arg(format!("--ignore-certificate-errors-spki-list={key}"));
     browser.arg(format!("--user-data-dir={}", profile.path().display())).arg(format!("https://{site}/"));
-    let said =
-        timeout(PATIENCE * 6, browser.kill_on_drop(true).output()).await.expect("an end in time").unwrap();
-    let page = String::from_utf8_lossy(&said.stdout);
-    assert!(page.contains("came by h3, and more, 413"), "{page}\n{}", String::from_utf8_lossy(&said.stderr));
+    let output =
+        timeout(TIMEOUT * 6, browser.kill_on_drop(true).output()).await.expect("an end in time").unwrap();
+    let page = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        page.contains("came by h3, and more, 413"),
+        "{page}\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[tokio::test]
-async fn aioquic_gets_what_it_asks_for() {
+async fn aioquic_completes_its_requests_despite_packet_loss() {
     let Some(python) = python_with("aioquic") else { return };
-    let origin = echo().await;
-    let (_proxy, listen, authority) = serving_http3(&origin).await;
-    let (address, lost, _relay) = lossy(listen, 20).await;
-    let (_kept, root) = authority.root_file();
+    let origin = echo_origin().await;
+    let (_proxy, listen, ca) = start_http3_proxy(&origin).await;
+    let (address, lost, _relay) = lossy_relay(listen, 20).await;
+    let (_directory, root) = ca.root_file();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/h3_client.py");
     let mut client = tokio::process::Command::new(python);
     client.arg(script).arg(address.port().to_string()).arg(root).kill_on_drop(true);
-    let said = timeout(PATIENCE * 3, client.output()).await.expect("an end in time").unwrap();
-    let text = String::from_utf8_lossy(&said.stdout);
-    assert!(said.status.success(), "{text}{}", String::from_utf8_lossy(&said.stderr));
+    let output = timeout(TIMEOUT * 3, client.output()).await.expect("an end in time").unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(text.trim(), "20 requests, 4000000 bytes");
     assert!(lost.load(SeqCst) > 20);
 }

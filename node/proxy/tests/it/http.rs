@@ -17,15 +17,19 @@ use crate::support::*;
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 
 /// A client of a proxy in front of one origin that answers the first request with `answer`.
-async fn answered(answer: &str, after: After, request: &str) -> (TcpStream, Origin, flotilla_proxy::Proxy) {
-    let origin = Origin::once(answer, after).await;
-    let (proxy, listen) = serving(Http, &[origin.address]).await;
+async fn send_via_proxy(
+    canned_response: &str,
+    after: AfterResponse,
+    request: &str,
+) -> (TcpStream, Origin, flotilla_proxy::Proxy) {
+    let origin = Origin::respond_once(canned_response, after).await;
+    let (proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, request).await;
     (client, origin, proxy)
 }
 
-async fn serving_with(
+async fn connect_to_new_proxy(
     origin: &Origin,
     change: impl FnOnce(&mut AppConfig),
 ) -> (flotilla_proxy::Proxy, TcpStream) {
@@ -37,9 +41,9 @@ async fn serving_with(
 }
 
 #[tokio::test]
-async fn requests_of_one_connection_share_one_connection_to_the_origin() {
+async fn requests_on_one_connection_reuse_one_upstream_connection() {
     let origin = Origin::http("hello").await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     for _ in 0..50 {
         assert_eq!(get(&mut client, "/").await, (200, "hello".to_owned()));
@@ -48,30 +52,30 @@ async fn requests_of_one_connection_share_one_connection_to_the_origin() {
 }
 
 #[tokio::test]
-async fn pipelined_requests_are_answered_in_order() {
+async fn pipelined_requests_get_their_responses_in_order() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 let path = head.split(' ').nth(1).unwrap().to_owned();
-                let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{path}", path.len());
-                send(&mut stream, answer).await;
+                let reply = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{path}", path.len());
+                send(&mut stream, reply).await;
             }
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     let requests: String = (0..20).map(|n| format!("GET /{n} HTTP/1.1\r\nhost: a\r\n\r\n")).collect();
     send(&mut client, requests).await;
     for n in 0..20 {
-        assert_eq!(response(&mut client).await.1, format!("/{n}"));
+        assert_eq!(read_response(&mut client).await.1, format!("/{n}"));
     }
 }
 
 #[tokio::test]
-async fn routes_choose_the_pool_and_what_no_route_claims_is_not_found() {
+async fn routes_select_the_pool_and_unmatched_requests_get_404() {
     let (api, web) = (Origin::http("api").await, Origin::http("web").await);
-    let (_proxy, mut client) = serving_with(&web, |app| {
+    let (_proxy, mut client) = connect_to_new_proxy(&web, |app| {
         let default = app.pools.remove("default").unwrap();
         app.pools.insert("web".into(), default);
         app.pools.insert("api".into(), pool(&[api.address]));
@@ -89,32 +93,32 @@ async fn routes_choose_the_pool_and_what_no_route_claims_is_not_found() {
 }
 
 #[tokio::test]
-async fn the_status_says_what_went_wrong() {
+async fn each_upstream_failure_has_its_own_status_code() {
     let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
     let (_proxy, mut client) =
-        serving_with(&silent, |app| app.pools.get_mut("default").unwrap().targets.clear()).await;
+        connect_to_new_proxy(&silent, |app| app.pools.get_mut("default").unwrap().targets.clear()).await;
     assert_eq!(get(&mut client, "/").await.0, 503);
     assert_eq!(get(&mut client, "/").await.0, 503, "the connection goes on");
 
-    let (_proxy, listen) = serving(Http, &[free(), free()]).await;
+    let (_proxy, listen) = serve_targets(Http, &[free_addr(), free_addr()]).await;
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/").await.0, 502);
     assert_eq!(get(&mut client, "/").await.0, 502);
 
     let (_proxy, mut client) =
-        serving_with(&silent, |app| app.timeouts.response_header = Duration::from_millis(200)).await;
+        connect_to_new_proxy(&silent, |app| app.timeouts.response_header = Duration::from_millis(200)).await;
     assert_eq!(get(&mut client, "/").await.0, 504);
     assert_eq!(get(&mut client, "/").await.0, 504);
 
-    let (mut client, _origin, _proxy) = answered("nonsense\r\n\r\n", After::Hold, GET).await;
-    assert_eq!(status(&response(&mut client).await.0), 502);
+    let (mut client, _origin, _proxy) = send_via_proxy("nonsense\r\n\r\n", AfterResponse::Hold, GET).await;
+    assert_eq!(status(&read_response(&mut client).await.0), 502);
 
     let (mut client, _origin, _proxy) =
-        answered("", After::Close, "POST / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    assert_eq!(status(&response(&mut client).await.0), 502);
+        send_via_proxy("", AfterResponse::Close, "POST / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    assert_eq!(status(&read_response(&mut client).await.0), 502);
 
     // An address that drops what it gets: its SYNs are never answered.
-    let (_proxy, mut client) = serving_with(&silent, |app| {
+    let (_proxy, mut client) = connect_to_new_proxy(&silent, |app| {
         app.pools.get_mut("default").unwrap().targets[0].address = "192.0.2.1:9".into();
         app.timeouts.connect = Duration::from_millis(300);
     })
@@ -124,90 +128,96 @@ async fn the_status_says_what_went_wrong() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_refuses_is_passed_over_for_another() {
+async fn an_endpoint_that_refuses_connections_is_skipped() {
     let origin = Origin::http("here").await;
-    let (_proxy, listen) = serving(Http, &[free(), free(), origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[free_addr(), free_addr(), origin.address]).await;
     for _ in 0..10 {
         assert_eq!(get(&mut connect(listen).await, "/").await, (200, "here".into()));
     }
 }
 
 #[tokio::test]
-async fn responses_without_a_body_do_not_end_the_connection() {
-    for (request, answer, want) in [
+async fn responses_without_a_body_keep_the_connection_open() {
+    for (request, reply, want) in [
         ("HEAD / HTTP/1.1", "HTTP/1.1 200 OK\r\ncontent-length: 500\r\n\r\n", Some("500")),
         ("GET / HTTP/1.1", "HTTP/1.1 204 No Content\r\n\r\n", None),
         ("GET / HTTP/1.1", "HTTP/1.1 304 Not Modified\r\netag: \"x\"\r\n\r\n", None),
     ] {
         let origin = Origin::new(move |mut stream| {
             Box::pin(async move {
-                while head(&mut stream).await.is_ok() {
-                    send(&mut stream, answer).await;
+                while read_head(&mut stream).await.is_ok() {
+                    send(&mut stream, reply).await;
                 }
             })
         })
         .await;
-        let (_proxy, listen) = serving(Http, &[origin.address]).await;
+        let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
         let mut client = connect(listen).await;
         for _ in 0..3 {
             send(&mut client, format!("{request}\r\nhost: a\r\n\r\n")).await;
-            let head = head(&mut client).await.unwrap();
-            assert_eq!(field(&head, "content-length"), want, "{head}");
+            let head = read_head(&mut client).await.unwrap();
+            assert_eq!(header_value(&head, "content-length"), want, "{head}");
         }
-        assert_eq!(origin.accepted(), 1, "{answer}");
+        assert_eq!(origin.accepted(), 1, "{reply}");
     }
 }
 
 #[tokio::test]
-async fn a_response_until_the_end_of_its_connection_is_chunked_for_the_client() {
-    let (mut client, _origin, _proxy) = answered("HTTP/1.0 200 OK\r\n\r\nhello", After::Close, GET).await;
-    let head = head(&mut client).await.unwrap();
-    assert_eq!((status(&head), field(&head, "transfer-encoding")), (200, Some("chunked")));
+async fn a_close_delimited_response_is_chunked_for_the_client() {
+    let (mut client, _origin, _proxy) =
+        send_via_proxy("HTTP/1.0 200 OK\r\n\r\nhello", AfterResponse::Close, GET).await;
+    let head = read_head(&mut client).await.unwrap();
+    assert_eq!((status(&head), header_value(&head, "transfer-encoding")), (200, Some("chunked")));
     assert_eq!(receive(&mut client, 15).await, b"5\r\nhello\r\n0\r\n\r\n");
 }
 
 #[tokio::test]
-async fn a_response_that_breaks_off_is_a_reset_and_never_a_clean_end() {
-    for after in [After::Close, After::Reset] {
-        for answer in [
+async fn a_truncated_response_causes_a_reset_and_never_a_clean_close() {
+    for after in [AfterResponse::Close, AfterResponse::Reset] {
+        for reply in [
             "HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\nhalf",
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n",
         ] {
-            let (mut client, _origin, _proxy) = answered(answer, after, GET).await;
+            let (mut client, _origin, _proxy) = send_via_proxy(reply, after, GET).await;
             assert_reset(&mut client).await;
         }
     }
 }
 
 #[tokio::test]
-async fn a_pooled_connection_that_turns_out_closed_costs_an_idempotent_request_nothing() {
+async fn an_idempotent_request_is_retried_when_its_pooled_connection_closes() {
     // The second request on each connection is read and never answered.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            head(&mut stream).await.unwrap();
+            read_head(&mut stream).await.unwrap();
             send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await;
-            let _second = head(&mut stream).await;
+            let _second = read_head(&mut stream).await;
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     for n in 1..10 {
         assert_eq!(get(&mut client, "/?a=b").await, (200, "ok".into()));
         assert_eq!(origin.accepted(), n);
     }
     send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
-    assert_eq!(status(&response(&mut client).await.0), 502, "what may have had an effect is not repeated");
+    assert_eq!(
+        status(&read_response(&mut client).await.0),
+        502,
+        "what may have had an effect is not repeated"
+    );
 }
 
 #[tokio::test]
 async fn an_idle_pooled_connection_that_was_closed_is_not_used() {
-    let origin = Origin::once("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", After::Close).await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let origin =
+        Origin::respond_once("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", AfterResponse::Close).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     for _ in 0..5 {
         send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
-        assert_eq!(status(&response(&mut client).await.0), 200);
+        assert_eq!(status(&read_response(&mut client).await.0), 200);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -218,8 +228,8 @@ const MIB: usize = 1024 * 1024;
 async fn large_bodies_stream_both_ways() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            let head = head(&mut stream).await.unwrap();
-            let mut left: usize = field(&head, "content-length").unwrap().parse().unwrap();
+            let head = read_head(&mut stream).await.unwrap();
+            let mut left: usize = header_value(&head, "content-length").unwrap().parse().unwrap();
             send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {left}\r\n\r\n")).await;
             let mut buffer = vec![0; 64 * 1024];
             while left > 0 {
@@ -231,11 +241,11 @@ async fn large_bodies_stream_both_ways() {
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     let total = 32 * MIB;
     send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {total}\r\n\r\n")).await;
-    assert_eq!(status(&head(&mut client).await.unwrap()), 200, "the response overtakes the request");
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 200, "the response overtakes the request");
     let (mut read, mut write) = client.split();
     let upload = async {
         let chunk = vec![b'x'; MIB];
@@ -256,16 +266,16 @@ async fn large_bodies_stream_both_ways() {
 }
 
 /// Answers each request with the length of its body, and with `wrong` if that is not what the sender counted up.
-async fn counting() -> Origin {
+async fn verifying_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let mut body = vec![0; field(&head, "content-length").unwrap().parse().unwrap()];
+            while let Ok(head) = read_head(&mut stream).await {
+                let mut body = vec![0; header_value(&head, "content-length").unwrap().parse().unwrap()];
                 stream.read_exact(&mut body).await.unwrap();
-                let is_right = body.iter().zip(counted()).all(|(byte, want)| *byte == want);
-                let answer = if is_right { body.len().to_string() } else { "wrong".to_owned() };
-                let length = answer.len();
-                send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{answer}"))
+                let is_right = body.iter().zip(counter_bytes()).all(|(byte, want)| *byte == want);
+                let reply = if is_right { body.len().to_string() } else { "wrong".to_owned() };
+                let length = reply.len();
+                send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{reply}"))
                     .await;
             }
         })
@@ -274,13 +284,13 @@ async fn counting() -> Origin {
 }
 
 /// Bytes that say where they stand.
-fn counted() -> impl Iterator<Item = u8> {
+fn counter_bytes() -> impl Iterator<Item = u8> {
     (0_u32..).flat_map(u32::to_le_bytes)
 }
 
 #[tokio::test]
-async fn long_uploads_in_a_row_arrive_byte_for_byte_whoever_carries_them() {
-    let origin = counting().await;
+async fn pipelined_uploads_arrive_intact_whether_spliced_or_copied() {
+    let origin = verifying_origin().await;
     let proxy = proxy();
     let (mut app, listen) = app(Http, &[origin.address]);
     serve(&proxy, &app).await;
@@ -303,7 +313,7 @@ async fn long_uploads_in_a_row_arrive_byte_for_byte_whoever_carries_them() {
             for size in &sizes {
                 let mut request =
                     format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {size}\r\n\r\n").into_bytes();
-                request.extend(counted().take(*size));
+                request.extend(counter_bytes().take(*size));
                 write.write_all(&request).await.unwrap();
             }
         };
@@ -313,7 +323,7 @@ async fn long_uploads_in_a_row_arrive_byte_for_byte_whoever_carries_them() {
             while got.matches("\r\n\r\n").count() < want.len() || !got.ends_with(want.last().unwrap()) {
                 let mut buffer = [0; 4096];
                 let n =
-                    tokio::time::timeout(PATIENCE, read.read(&mut buffer)).await.expect("an answer in time");
+                    tokio::time::timeout(TIMEOUT, read.read(&mut buffer)).await.expect("an answer in time");
                 let n = n.unwrap();
                 assert!(n > 0, "{got}");
                 got += std::str::from_utf8(&buffer[..n]).unwrap();
@@ -328,16 +338,16 @@ async fn long_uploads_in_a_row_arrive_byte_for_byte_whoever_carries_them() {
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_while_the_client_does_not_read_the_response() {
-    let (got, mut told) = tokio::sync::mpsc::channel(1);
+async fn an_upload_continues_while_the_client_does_not_read_the_response() {
+    let (got, mut receiver) = tokio::sync::mpsc::channel(1);
     let total = 8 * MIB;
     let origin = Origin::new(move |mut stream| {
         let got = got.clone();
         Box::pin(async move {
-            head(&mut stream).await.unwrap();
+            read_head(&mut stream).await.unwrap();
             let (mut read, mut write) = stream.split();
             // More than all buffers on the way back can take.
-            let answer = async {
+            let reply = async {
                 write.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 33554432\r\n\r\n").await.unwrap();
                 let _stopped = write.write_all(&vec![b'y'; 32 * MIB]).await;
             };
@@ -346,24 +356,24 @@ async fn an_upload_goes_on_while_the_client_does_not_read_the_response() {
                 read.read_exact(&mut body).await.unwrap();
                 got.send(()).await.unwrap();
             };
-            tokio::join!(answer, upload);
+            tokio::join!(reply, upload);
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {total}\r\n\r\n")).await;
-    tokio::time::timeout(PATIENCE, client.write_all(&vec![b'x'; total])).await.expect("not stuck").unwrap();
-    tokio::time::timeout(PATIENCE, told.recv()).await.expect("the whole upload in time").unwrap();
+    tokio::time::timeout(TIMEOUT, client.write_all(&vec![b'x'; total])).await.expect("not stuck").unwrap();
+    tokio::time::timeout(TIMEOUT, receiver.recv()).await.expect("the whole upload in time").unwrap();
 }
 
 #[tokio::test]
-async fn a_slow_reader_stops_the_origin_instead_of_filling_memory() {
-    let (sent, told) = tokio::sync::watch::channel(0);
+async fn a_slow_reader_causes_backpressure_instead_of_filling_memory() {
+    let (sent, receiver) = tokio::sync::watch::channel(0);
     let origin = Origin::new(move |mut stream| {
         let sent = sent.clone();
         Box::pin(async move {
-            head(&mut stream).await.unwrap();
+            read_head(&mut stream).await.unwrap();
             send(&mut stream, "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await;
             let chunk = [b"10000\r\n".to_vec(), vec![b'x'; 0x10000], b"\r\n".to_vec()].concat();
             for _ in 0..4096 {
@@ -375,26 +385,26 @@ async fn a_slow_reader_stops_the_origin_instead_of_filling_memory() {
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, GET).await;
     let mut before = usize::MAX;
-    while before != *told.borrow() {
-        before = *told.borrow();
+    while before != *receiver.borrow() {
+        before = *receiver.borrow();
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     assert!(before < 64 * MIB, "{before} bytes of 256 MiB were taken from the origin");
 }
 
 #[tokio::test]
-async fn a_body_of_unknown_length_arrives_whole_whatever_the_method() {
+async fn a_chunked_request_body_is_forwarded_for_any_method() {
     for method in ["POST", "GET"] {
-        let (got, mut told) = tokio::sync::mpsc::channel(1);
+        let (got, mut receiver) = tokio::sync::mpsc::channel(1);
         let origin = Origin::new(move |mut stream| {
             let got = got.clone();
             Box::pin(async move {
-                let head = head(&mut stream).await.unwrap();
-                assert_eq!(field(&head, "transfer-encoding"), Some("chunked"), "{head}");
+                let head = read_head(&mut stream).await.unwrap();
+                assert_eq!(header_value(&head, "transfer-encoding"), Some("chunked"), "{head}");
                 let mut body = Vec::new();
                 while !body.ends_with(b"0\r\n\r\n") {
                     body.push(stream.read_u8().await.unwrap());
@@ -405,23 +415,23 @@ async fn a_body_of_unknown_length_arrives_whole_whatever_the_method() {
             })
         })
         .await;
-        let (_proxy, listen) = serving(Http, &[origin.address]).await;
+        let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
         let mut client = connect(listen).await;
         let head = format!("{method} / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n");
         send(&mut client, format!("{head}5;x=y\r\nhello\r\n0\r\n\r\n")).await;
-        assert_eq!(told.recv().await.unwrap(), "5\r\nhello\r\n0\r\n\r\n");
-        assert_eq!(status(&response(&mut client).await.0), 200);
+        assert_eq!(receiver.recv().await.unwrap(), "5\r\nhello\r\n0\r\n\r\n");
+        assert_eq!(status(&read_response(&mut client).await.0), 200);
     }
 }
 
 const EXPECT: &str = "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\nexpect: 100-continue\r\n\r\n";
 
 #[tokio::test]
-async fn a_client_that_expects_100_is_asked_for_its_body_only_when_the_origin_asks() {
+async fn a_100_continue_from_the_origin_is_forwarded_to_the_client() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                assert_eq!(field(&head, "expect"), Some("100-continue"), "{head}");
+            while let Ok(head) = read_head(&mut stream).await {
+                assert_eq!(header_value(&head, "expect"), Some("100-continue"), "{head}");
                 send(&mut stream, "HTTP/1.1 100 Continue\r\n\r\n").await;
                 assert_eq!(receive(&mut stream, 5).await, b"hello");
                 send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
@@ -429,80 +439,80 @@ async fn a_client_that_expects_100_is_asked_for_its_body_only_when_the_origin_as
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     for _ in 0..3 {
         send(&mut client, EXPECT).await;
-        assert_eq!(status(&head(&mut client).await.unwrap()), 100);
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), 100);
         send(&mut client, "hello").await;
-        assert_eq!(status(&response(&mut client).await.0), 200);
+        assert_eq!(status(&read_response(&mut client).await.0), 200);
     }
 }
 
 #[tokio::test]
-async fn a_client_that_expects_100_gets_a_final_answer_without_it() {
-    let answer = "HTTP/1.1 413 Content Too Large\r\ncontent-length: 0\r\n\r\n";
-    let (mut client, _origin, _proxy) = answered(answer, After::Hold, EXPECT).await;
-    let (head, _) = response(&mut client).await;
-    assert_eq!((status(&head), field(&head, "connection")), (413, Some("close")));
-    assert_eq!(rest(&mut client).await.unwrap(), b"");
+async fn a_client_that_expects_100_may_get_a_final_response_instead() {
+    let reply = "HTTP/1.1 413 Content Too Large\r\ncontent-length: 0\r\n\r\n";
+    let (mut client, _origin, _proxy) = send_via_proxy(reply, AfterResponse::Hold, EXPECT).await;
+    let (head, _) = read_response(&mut client).await;
+    assert_eq!((status(&head), header_value(&head, "connection")), (413, Some("close")));
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
 }
 
 #[tokio::test]
-async fn an_origin_that_ignores_the_expectation_gets_the_body_after_a_while() {
+async fn an_origin_that_ignores_expect_100_gets_the_body_after_a_timeout() {
     let origin = Origin::http("ok").await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, EXPECT).await;
-    assert_eq!(status(&head(&mut client).await.unwrap()), 100);
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 100);
     send(&mut client, "hello").await;
-    assert_eq!(response(&mut client).await.1, "ok");
+    assert_eq!(read_response(&mut client).await.1, "ok");
 }
 
 #[tokio::test]
-async fn a_body_over_the_limit_is_refused_announced_or_not() {
+async fn a_body_over_the_limit_is_rejected_with_or_without_content_length() {
     let origin = Origin::new(|stream| Box::pin(hold(stream))).await;
     for request in [
         "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 11\r\n\r\n",
         "PUT / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nb\r\n01234567890\r\n0\r\n\r\n",
     ] {
-        let (_proxy, mut client) = serving_with(&origin, |app| app.limits.max_body_bytes = 10).await;
+        let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.limits.max_body_bytes = 10).await;
         send(&mut client, request).await;
-        assert_eq!(status(&response(&mut client).await.0), 413, "{request:?}");
-        assert_eq!(rest(&mut client).await.unwrap(), b"");
+        assert_eq!(status(&read_response(&mut client).await.0), 413, "{request:?}");
+        assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
     }
 }
 
 #[tokio::test]
-async fn a_client_that_reads_only_behind_its_body_learns_why_that_is_refused() {
+async fn a_client_that_reads_only_after_its_upload_still_gets_the_413() {
     let origin = Origin::new(|stream| Box::pin(hold(stream))).await;
-    let (_proxy, mut client) = serving_with(&origin, |app| app.limits.max_body_bytes = 10).await;
+    let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.limits.max_body_bytes = 10).await;
     let body = vec![b'x'; 32 * MIB];
     send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len())).await;
     send(&mut client, body).await;
-    assert_eq!(status(&response(&mut client).await.0), 413);
-    assert_eq!(rest(&mut client).await.unwrap(), b"");
+    assert_eq!(status(&read_response(&mut client).await.0), 413);
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
 }
 
 #[tokio::test]
-async fn a_head_that_does_not_come_and_a_connection_that_idles_are_ended() {
+async fn a_slow_request_head_and_an_idle_connection_time_out() {
     let origin = Origin::http("ok").await;
     let (_proxy, mut client) =
-        serving_with(&origin, |app| app.timeouts.request_header = Duration::from_millis(300)).await;
+        connect_to_new_proxy(&origin, |app| app.timeouts.request_header = Duration::from_millis(300)).await;
     let start = Instant::now();
     for byte in b"GET / HTTP/1.1\r\nhost: a\r\nx: 0123456789" {
         // The write may fail: the connection is ended before all is sent.
         let _ended = client.write_all(&[*byte]).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert_eq!(status(&head(&mut client).await.unwrap()), 408);
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 408);
     assert!(start.elapsed() >= Duration::from_millis(300));
 
     let (_proxy, mut client) =
-        serving_with(&origin, |app| app.timeouts.idle = Duration::from_millis(300)).await;
+        connect_to_new_proxy(&origin, |app| app.timeouts.idle = Duration::from_millis(300)).await;
     assert_eq!(get(&mut client, "/").await.0, 200);
     let start = Instant::now();
-    assert_eq!(rest(&mut client).await.unwrap(), b"");
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
     assert!(start.elapsed() >= Duration::from_millis(200));
 }
 
@@ -510,9 +520,10 @@ async fn a_head_that_does_not_come_and_a_connection_that_idles_are_ended() {
 const IDLE: Duration = Duration::from_millis(2_300);
 
 #[tokio::test]
-async fn a_parked_connection_goes_on_where_it_stood() {
+async fn a_parked_connection_resumes_with_its_state() {
     let origin = Origin::http("ok").await;
-    let (proxy, mut client) = serving_with(&origin, |app| app.limits.max_requests_per_connection = 3).await;
+    let (proxy, mut client) =
+        connect_to_new_proxy(&origin, |app| app.limits.max_requests_per_connection = 3).await;
     for _ in 0..2 {
         assert_eq!(get(&mut client, "/").await.0, 200);
         tokio::time::sleep(IDLE).await;
@@ -522,17 +533,17 @@ async fn a_parked_connection_goes_on_where_it_stood() {
     send(&mut client, one).await;
     tokio::time::sleep(IDLE).await;
     send(&mut client, other).await;
-    assert_eq!(field(&head(&mut client).await.unwrap(), "connection"), Some("close"));
-    assert_eq!(rest(&mut client).await.unwrap(), b"ok");
+    assert_eq!(header_value(&read_head(&mut client).await.unwrap(), "connection"), Some("close"));
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"ok");
     eventually("it is gone", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
-async fn a_parked_connection_ends_as_others_do() {
+async fn a_parked_connection_closes_like_any_other() {
     let origin = Origin::http("ok").await;
     let parked = async || {
         let (proxy, mut client) =
-            serving_with(&origin, |app| app.timeouts.idle = Duration::from_secs(3)).await;
+            connect_to_new_proxy(&origin, |app| app.timeouts.idle = Duration::from_secs(3)).await;
         assert_eq!(get(&mut client, "/").await.0, 200);
         tokio::time::sleep(IDLE).await;
         (proxy, client)
@@ -546,19 +557,19 @@ async fn a_parked_connection_ends_as_others_do() {
     // A parked connection is closed at the end of its idle time.
     let start = Instant::now();
     let (proxy, mut client) = parked().await;
-    assert_eq!(rest(&mut client).await.unwrap(), b"");
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
     assert!(start.elapsed() >= Duration::from_millis(2_900), "{:?}", start.elapsed());
     eventually("it is gone", || proxy.connections() == 0).await;
 
     // A parked connection is cut.
     let (proxy, mut client) = parked().await;
     proxy.cut();
-    assert!(rest(&mut client).await.is_err(), "a reset");
+    assert!(read_to_end(&mut client).await.is_err(), "a reset");
     eventually("it is gone", || proxy.connections() == 0).await;
 
     // A parked connection is closed by a node that stops, and soon.
     let (proxy, mut client) = parked().await;
-    let (ended, ()) = tokio::join!(rest(&mut client), proxy.shutdown(Duration::from_millis(200)));
+    let (ended, ()) = tokio::join!(read_to_end(&mut client), proxy.shutdown(Duration::from_millis(200)));
     assert_eq!(ended.unwrap(), b"");
 }
 
@@ -566,8 +577,8 @@ async fn a_parked_connection_ends_as_others_do() {
 async fn an_upgrade_becomes_a_tunnel_that_loses_no_byte() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            let head = head(&mut stream).await.unwrap();
-            assert_eq!(field(&head, "upgrade"), Some("chat"), "{head}");
+            let head = read_head(&mut stream).await.unwrap();
+            assert_eq!(header_value(&head, "upgrade"), Some("chat"), "{head}");
             send(
                 &mut stream,
                 "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: chat\r\n\r\nfirst",
@@ -579,48 +590,49 @@ async fn an_upgrade_becomes_a_tunnel_that_loses_no_byte() {
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     // What comes right behind the request is not HTTP, and neither refused nor lost.
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: chat\r\n\r\n\n\0early")
         .await;
-    assert_eq!(status(&head(&mut client).await.unwrap()), 101);
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 101);
     assert_eq!(receive(&mut client, 12).await, b"first\n\0early");
     send(&mut client, "late").await;
     client.shutdown().await.unwrap();
-    assert_eq!(rest(&mut client).await.unwrap(), b"late");
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"late");
 }
 
 #[tokio::test]
 async fn an_upgrade_that_is_declined_is_an_ordinary_request() {
     let origin = Origin::http("no").await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     let upgrade = "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: chat\r\n\r\n";
     send(&mut client, format!("{upgrade}{GET}{upgrade}{GET}")).await;
     for _ in 0..4 {
-        assert_eq!(response(&mut client).await.1, "no");
+        assert_eq!(read_response(&mut client).await.1, "no");
     }
-    let (mut client, _origin, _proxy) = answered(
+    let (mut client, _origin, _proxy) = send_via_proxy(
         "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n",
-        After::Hold,
+        AfterResponse::Hold,
         GET,
     )
     .await;
-    assert_eq!(status(&response(&mut client).await.0), 502, "nobody asked for it");
+    assert_eq!(status(&read_response(&mut client).await.0), 502, "nobody asked for it");
 }
 
 #[tokio::test]
-async fn an_http_1_0_client_gets_an_answer_it_can_read() {
+async fn an_http_1_0_client_gets_a_response_without_chunking() {
     let chunked = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
-    let (mut client, _origin, _proxy) = answered(chunked, After::Hold, "GET / HTTP/1.0\r\n\r\n").await;
-    let answer = String::from_utf8(rest(&mut client).await.unwrap()).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("\r\n\r\nok"), "{answer}");
+    let (mut client, _origin, _proxy) =
+        send_via_proxy(chunked, AfterResponse::Hold, "GET / HTTP/1.0\r\n\r\n").await;
+    let reply = String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap();
+    assert!(reply.starts_with("HTTP/1.1 200 OK\r\n") && reply.ends_with("\r\n\r\nok"), "{reply}");
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_ends_its_request_at_the_origin() {
-    let (ended, mut told) = tokio::sync::mpsc::channel(1);
+async fn a_client_disconnect_cancels_its_request_at_the_origin() {
+    let (ended, mut receiver) = tokio::sync::mpsc::channel(1);
     let origin = Origin::new(move |stream| {
         let ended = ended.clone();
         Box::pin(async move {
@@ -629,36 +641,37 @@ async fn a_client_that_goes_away_ends_its_request_at_the_origin() {
         })
     })
     .await;
-    let (proxy, listen) = serving(Http, &[origin.address]).await;
+    let (proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, GET).await;
     eventually("the request is at the origin", || origin.accepted() == 1).await;
     reset(client);
-    tokio::time::timeout(PATIENCE, told.recv()).await.expect("the origin hears of it").unwrap();
+    tokio::time::timeout(TIMEOUT, receiver.recv()).await.expect("the origin hears of it").unwrap();
     eventually("nothing is pinned", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
 }
 
 #[tokio::test]
-async fn early_hints_arrive_as_they_were_sent_and_the_response_has_the_date() {
-    let answer = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>; rel=preload\r\n\r\n\
+async fn early_hints_are_forwarded_unchanged_and_the_final_response_has_a_date() {
+    let reply = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>; rel=preload\r\n\r\n\
         HTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
-    let (mut client, _origin, _proxy) = answered(answer, After::Hold, GET).await;
+    let (mut client, _origin, _proxy) = send_via_proxy(reply, AfterResponse::Hold, GET).await;
     let hints = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>; rel=preload\r\n\r\n";
-    assert_eq!(head(&mut client).await.unwrap(), hints);
-    assert_eq!(head(&mut client).await.unwrap(), "HTTP/1.1 102 Processing\r\n\r\n");
-    let (head, body) = response(&mut client).await;
+    assert_eq!(read_head(&mut client).await.unwrap(), hints);
+    assert_eq!(read_head(&mut client).await.unwrap(), "HTTP/1.1 102 Processing\r\n\r\n");
+    let (head, body) = read_response(&mut client).await;
     assert_eq!((status(&head), body.as_str()), (200, "ok"));
-    assert!(field(&head, "date").is_some_and(|date| date.ends_with("GMT")), "{head}");
+    assert!(header_value(&head, "date").is_some_and(|date| date.ends_with("GMT")), "{head}");
     // HTTP/1.0 has no interim responses.
-    let (mut client, _origin, _proxy) = answered(answer, After::Hold, "GET / HTTP/1.0\r\n\r\n").await;
-    assert_eq!(status(&response(&mut client).await.0), 200);
+    let (mut client, _origin, _proxy) =
+        send_via_proxy(reply, AfterResponse::Hold, "GET / HTTP/1.0\r\n\r\n").await;
+    assert_eq!(status(&read_response(&mut client).await.0), 200);
 }
 
 #[tokio::test]
-async fn a_target_arrives_with_the_characters_that_clients_send() {
+async fn a_request_target_is_forwarded_with_its_characters_unchanged() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 let target = head.split(' ').nth(1).unwrap();
                 send(
                     &mut stream,
@@ -669,7 +682,7 @@ async fn a_target_arrives_with_the_characters_that_clients_send() {
         })
     })
     .await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     // These targets are written as browsers leave them, as scripts do, and percent-encoded: nothing is changed.
     for target in ["/?q=`x`|{y}^'", "/<a>\"b\"[c]\\?d=<e>", "/%60%3c%C3%A9?%22"] {
@@ -683,21 +696,21 @@ async fn a_target_arrives_with_the_characters_that_clients_send() {
 #[tokio::test]
 async fn idle_connections_are_cheap() {
     let origin = Origin::http("ok").await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
-    let before = resident();
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
+    let before = resident_bytes();
     let mut clients = Vec::new();
     for _ in 0..500 {
         let mut client = connect(listen).await;
         assert_eq!(get(&mut client, "/").await.0, 200);
         clients.push(client);
     }
-    let each = resident().saturating_sub(before) / clients.len();
+    let each = resident_bytes().saturating_sub(before) / clients.len();
     // Other tests run in this process, so this is a ceiling and not a measurement.
     assert!(each < 128 * 1024, "{each} bytes for one idle connection");
 }
 
 /// Resident bytes of this process.
-fn resident() -> usize {
+fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }

@@ -30,7 +30,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{frames::*, h3::with_http3, secure::Authority, support::*};
+use crate::{frames::*, h3::with_http3, support::*, tls_support::TestCa};
 
 const APPS: [&str; 2] = ["alpha", "bravo"];
 /// How many requests each client sends.
@@ -92,12 +92,12 @@ impl Request {
         Request { headers: headers.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(), body }
     }
 
-    fn list(&self) -> Vec<(&str, &str)> {
+    fn header_list(&self) -> Vec<(&str, &str)> {
         self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
     }
 
-    fn as_http1(&self) -> String {
-        let list = self.list();
+    fn to_http1(&self) -> String {
+        let list = self.header_list();
         let value = |wanted| list.iter().find(|(name, _)| *name == wanted).map_or("", |(_, value)| *value);
         let lines =
             list.iter().map(|(name, value)| format!("{}: {value}\r\n", name.replace(":authority", "host")));
@@ -108,7 +108,7 @@ impl Request {
 
 enum Client {
     Http1(SocketAddr),
-    Http2(Raw, u32),
+    Http2(RawH2Conn, u32),
     Http3(quinn::Connection),
 }
 
@@ -119,18 +119,19 @@ impl Client {
         match self {
             Client::Http1(address) => {
                 let mut stream = connect(*address).await;
-                let _rejected = stream.write_all(request.as_http1().as_bytes()).await;
+                let _rejected = stream.write_all(request.to_http1().as_bytes()).await;
                 let _rejected = stream.shutdown().await;
                 let _reset = stream.read_to_end(&mut output).await;
             }
             Client::Http2(connection, number) => {
-                let headers = frame(HEADERS, END_HEADERS, *number, &list(&request.list()));
+                let headers = frame(HEADERS, END_HEADERS, *number, &header_block(&request.header_list()));
                 connection
                     .send(&[headers, frame(DATA, END_STREAM, *number, request.body.as_bytes())].concat())
                     .await;
                 let mut body = Vec::new();
                 loop {
-                    let (kind, flags, stream, payload) = connection.frame().await.expect("only streams fail");
+                    let (kind, flags, stream, payload) =
+                        connection.read_frame().await.expect("only streams fail");
                     if stream == *number {
                         if kind == DATA { &mut body } else { &mut output }.extend(payload);
                         if kind == RST_STREAM || matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
@@ -147,7 +148,8 @@ impl Client {
                     let length = 0x4000 | u16::try_from(payload.len()).unwrap();
                     [&[kind], &length.to_be_bytes()[..], payload].concat()
                 };
-                let headers = frame(HEADERS, &crate::h3_rules::fields(&[], &request.list()));
+                let headers =
+                    frame(HEADERS, &crate::h3_conformance::qpack_block(&[], &request.header_list()));
                 let (mut send, mut receive) = connection.open_bi().await.expect("only streams fail");
                 let _rejected =
                     send.write_all(&[headers, frame(DATA, request.body.as_bytes())].concat()).await;
@@ -166,27 +168,28 @@ type Received = Arc<Mutex<Vec<String>>>;
 
 /// A target that echoes requests in HTTP/1.1, and misbehaves as their paths say.
 async fn http1_target(mut stream: TcpStream, received: Received) {
-    while let Ok(head) = head(&mut stream).await {
+    while let Ok(head) = read_head(&mut stream).await {
         let mut echo = head.clone();
-        let length = field(&head, "content-length").map_or(0, |length| length.parse().unwrap());
+        let length = header_value(&head, "content-length").map_or(0, |length| length.parse().unwrap());
         let _broken = (&mut stream).take(length).read_to_string(&mut echo).await;
         received.lock().unwrap().push(echo.clone());
         let (path, length) = (head.split(' ').nth(1).unwrap(), echo.len());
         let behaviour = path.split('/').nth(2).unwrap_or_default();
         let status = if behaviour == "error" { 500 } else { 200 };
-        let begin = format!("HTTP/1.1 {status} {path}\r\nx-path: {path}\r\ncontent-type: text/plain\r\n");
+        let head_prefix =
+            format!("HTTP/1.1 {status} {path}\r\nx-path: {path}\r\ncontent-type: text/plain\r\n");
         let response = match behaviour {
             "close" => return,
-            _ if head.starts_with("HEAD") => format!("{begin}\r\n"),
+            _ if head.starts_with("HEAD") => format!("{head_prefix}\r\n"),
             "chunked" => {
                 format!(
-                    "{begin}transfer-encoding: chunked\r\n\r\n{length:x}\r\n{echo}\r\n0\r\nx-end: {path}\r\n\r\n"
+                    "{head_prefix}transfer-encoding: chunked\r\n\r\n{length:x}\r\n{echo}\r\n0\r\nx-end: {path}\r\n\r\n"
                 )
             }
-            "truncate" => format!("{begin}content-length: {}\r\n\r\n{echo}", length + 1),
+            "truncate" => format!("{head_prefix}content-length: {}\r\n\r\n{echo}", length + 1),
             // An unsolicited second response.
-            "excess" => format!("{begin}content-length: 0\r\n\r\n").repeat(2),
-            _ => format!("{begin}content-length: {length}\r\n\r\n{echo}"),
+            "excess" => format!("{head_prefix}content-length: 0\r\n\r\n").repeat(2),
+            _ => format!("{head_prefix}content-length: {length}\r\n\r\n{echo}"),
         };
         if stream.write_all(response.as_bytes()).await.is_err() || behaviour == "truncate" {
             return;
@@ -231,13 +234,13 @@ struct App {
 }
 
 impl App {
-    async fn new(name: &'static str, format: LogFormat, log: &Path, authority: &Authority) -> App {
+    async fn new(name: &'static str, format: LogFormat, log: &Path, ca: &TestCa) -> App {
         let received = Received::default();
         let (one, two) = (Arc::clone(&received), Arc::clone(&received));
         let http1 = Origin::new(move |stream| Box::pin(http1_target(stream, Arc::clone(&one)))).await;
         let http2 = Origin::new(move |stream| Box::pin(http2_target(stream, Arc::clone(&two)))).await;
         let (config, secure) = app(Protocol::Http, &[http1.address]);
-        let (mut config, plain) = (with_http3(config, authority.tls(&["web"])), free());
+        let (mut config, plain) = (with_http3(config, ca.tls(&["web"])), free_addr());
         config.app = name.into();
         config.ports.push(PortConfig::new(plain, Protocol::Http));
         config
@@ -260,12 +263,12 @@ impl App {
     }
 
     /// Sends the requests of one client, and checks their responses.
-    async fn run_client(&self, version: usize, mut random: Random, authority: &Authority) {
-        let (_endpoint, quic) = crate::h3::quic(authority.client(), self.secure, "web.test").await.unwrap();
+    async fn run_client(&self, version: usize, mut random: Random, ca: &TestCa) {
+        let (_endpoint, quic) = crate::h3::connect_quic(ca.client(), self.secure, "web.test").await.unwrap();
         let mut client = match version {
             1 => Client::Http1(self.plain),
             2 => {
-                let mut connection = Raw::connect(self.plain).await;
+                let mut connection = RawH2Conn::connect(self.plain).await;
                 connection.send(&frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes())).await;
                 Client::Http2(connection, 1)
             }
@@ -275,7 +278,7 @@ impl App {
         for number in version * 1000..version * 1000 + REQUESTS {
             let marker = format!("{}{number}", self.name);
             let request = Request::random(&marker, &mut random);
-            let response = timeout(PATIENCE, client.exchange(&request)).await.expect("a response in time");
+            let response = timeout(TIMEOUT, client.exchange(&request)).await.expect("a response in time");
             if let Some(found) = only_marker(self.name, "a response", &response) {
                 assert_eq!(found, marker, "a response to another request");
                 echoes += 1;
@@ -299,26 +302,24 @@ fn check_record(record: &Record<'_>) -> bool {
 }
 
 #[tokio::test]
-async fn no_output_has_text_of_another_request() {
+async fn no_output_contains_data_from_another_request() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     #[expect(clippy::print_stderr, reason = "it is shown if the test fails")]
     {
         eprintln!("SEED={seed}");
     }
-    let (mut random, logs, authority) = (Random(seed), tempfile::tempdir().unwrap(), Authority::new());
-    authority.issue("web", &["web.test"]);
+    let (mut random, logs, ca) = (Random(seed), tempfile::tempdir().unwrap(), TestCa::new());
+    ca.issue("web", &["web.test"]);
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut tap, mut traces) = (proxy.watch_log(""), proxy.traces());
     let apps = [
-        App::new(APPS[0], LogFormat::Combined, logs.path(), &authority).await,
-        App::new(APPS[1], LogFormat::Json, logs.path(), &authority).await,
+        App::new(APPS[0], LogFormat::Combined, logs.path(), &ca).await,
+        App::new(APPS[1], LogFormat::Json, logs.path(), &ca).await,
     ];
     let mut clients = Vec::new();
     for app in &apps {
         serve(&proxy, &app.config).await;
-        clients.extend(
-            [1, 2, 3].map(|version| app.run_client(version, Random(random.below(u64::MAX)), &authority)),
-        );
+        clients.extend([1, 2, 3].map(|version| app.run_client(version, Random(random.below(u64::MAX)), &ca)));
     }
     let traffic = async {
         join_all(clients).await;
@@ -329,7 +330,7 @@ async fn no_output_has_text_of_another_request() {
     let tapped = async {
         let mut last = 0;
         while last < apps.len() {
-            let (lost, batch) = timeout(PATIENCE * 3, tap.next()).await.expect("records in time").unwrap();
+            let (lost, batch) = timeout(TIMEOUT * 3, tap.next()).await.expect("records in time").unwrap();
             assert_eq!(lost, 0);
             last += batch.records().filter(check_record).count();
         }
@@ -337,7 +338,7 @@ async fn no_output_has_text_of_another_request() {
     let traced = async {
         let mut last = 0;
         while last < apps.len() {
-            let batch = timeout(PATIENCE * 3, traces.next()).await.expect("traces in time").unwrap();
+            let batch = timeout(TIMEOUT * 3, traces.next()).await.expect("traces in time").unwrap();
             last += batch.traces().filter(|trace| check_record(&trace.record)).count();
         }
     };

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use flotilla_proxy::{
     AppConfig, Extensions, Layers, Proxy, ProxyConfig,
     config::Protocol,
-    layers::{Content, Next},
+    layers::{LayerBody, Next},
 };
 use tower::{
     Layer, Service,
@@ -22,31 +22,31 @@ use tower::{
 };
 
 use crate::{
-    route::{Ask, BOTH, ask, mirror},
+    route::{BOTH_VERSIONS, TestRequest, echo_head, send_request},
     support::*,
 };
 
 /// A layer that lets requests pass that know the password, and counts the others.
 #[derive(Clone)]
-struct Doorkeeper {
-    refused: Arc<AtomicUsize>,
+struct PasswordLayer {
+    rejected: Arc<AtomicUsize>,
 }
 
-struct Kept<S> {
+struct PasswordService<S> {
     inner: S,
-    refused: Arc<AtomicUsize>,
+    rejected: Arc<AtomicUsize>,
 }
 
-impl<S> Layer<S> for Doorkeeper {
-    type Service = Kept<S>;
+impl<S> Layer<S> for PasswordLayer {
+    type Service = PasswordService<S>;
 
-    fn layer(&self, inner: S) -> Kept<S> {
-        Kept { inner, refused: Arc::clone(&self.refused) }
+    fn layer(&self, inner: S) -> PasswordService<S> {
+        PasswordService { inner, rejected: Arc::clone(&self.rejected) }
     }
 }
 
-impl Service<Request<()>> for Kept<Next> {
-    type Response = Response<Content>;
+impl Service<Request<()>> for PasswordService<Next> {
+    type Response = Response<LayerBody>;
     type Error = tower::BoxError;
     type Future = std::pin::Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>>>>;
 
@@ -55,8 +55,8 @@ impl Service<Request<()>> for Kept<Next> {
     }
 
     fn call(&mut self, request: Request<()>) -> Self::Future {
-        let word = request.headers().get("x-word").map(|word| word.as_bytes().to_vec());
-        match word.as_deref() {
+        let password = request.headers().get("x-word").map(|password| password.as_bytes().to_vec());
+        match password.as_deref() {
             Some(b"please") => self.inner.call(request),
             Some(b"twice") => {
                 let (first, second) = (self.inner.call(request.clone()), self.inner.call(request));
@@ -67,19 +67,19 @@ impl Service<Request<()>> for Kept<Next> {
             }
             Some(b"bug") => Box::pin(async { Err("a bug".into()) }),
             Some(_) | None => {
-                self.refused.fetch_add(1, SeqCst);
+                self.rejected.fetch_add(1, SeqCst);
                 let response = Response::builder()
                     .status(StatusCode::FORBIDDEN)
                     .header("x-why", "the word")
                     .header("content-length", "999")
-                    .body(Content::Own(Bytes::from_static(b"say the word\n")));
+                    .body(LayerBody::Own(Bytes::from_static(b"say the word\n")));
                 Box::pin(std::future::ready(response.map_err(Into::into)))
             }
         }
     }
 }
 
-async fn layered(origin: &Origin, layers: Layers, names: &[&str]) -> (Proxy, SocketAddr) {
+async fn start_with_layers(origin: &Origin, layers: Layers, names: &[&str]) -> (Proxy, SocketAddr) {
     let config = ProxyConfig { workers: 2, ..ProxyConfig::default() };
     let proxy = Proxy::start_with(config, Extensions { layers, ..Extensions::default() }).unwrap();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
@@ -89,8 +89,8 @@ async fn layered(origin: &Origin, layers: Layers, names: &[&str]) -> (Proxy, Soc
 }
 
 #[tokio::test]
-async fn layers_change_requests_on_the_way_there_and_responses_on_the_way_back() {
-    let origin = mirror().await;
+async fn layers_modify_requests_and_responses() {
+    let origin = echo_head().await;
     let mut layers = Layers::default();
     layers.register(
         "outer",
@@ -113,8 +113,8 @@ async fn layers_change_requests_on_the_way_there_and_responses_on_the_way_back()
     );
     layers.register(
         "back",
-        MapResponseLayer::new(|mut response: Response<Content>| {
-            assert_eq!(response.body(), &Content::Passing);
+        MapResponseLayer::new(|mut response: Response<LayerBody>| {
+            assert_eq!(response.body(), &LayerBody::Passing);
             assert!(!response.headers().contains_key("content-length"), "framing is not shown");
             *response.status_mut() = StatusCode::IM_A_TEAPOT;
             response.headers_mut().remove("server");
@@ -123,33 +123,47 @@ async fn layers_change_requests_on_the_way_there_and_responses_on_the_way_back()
             response
         }),
     );
-    let (_proxy, listen) = layered(&origin, layers, &["outer", "back", "inner"]).await;
-    for version in BOTH {
-        let answer = ask(version, listen, Ask::get("/").with(&[("x-mine", "1")])).await;
-        let seen = answer.text().to_ascii_lowercase();
-        assert!(seen.starts_with("get /changed?q=1 http/1.1\r\nhost: web.test\r\n"), "{seen}");
-        assert!(seen.contains("\r\nx-order: outer\r\nx-order: inner\r\n"), "{seen}");
-        assert!(seen.contains("\r\nx-client: 127.0.0.1\r\n") && seen.contains("\r\nx-mine: 1\r\n"), "{seen}");
-        assert!(!seen.contains("999") && !seen.contains("forged"), "{seen}");
-        assert_eq!((answer.status, answer.all("x-back"), answer.all("x-up")), (418, vec!["1"], vec!["1"]));
-        assert!(answer.all("server").is_empty() && answer.all("transfer-encoding").is_empty());
+    let (_proxy, listen) = start_with_layers(&origin, layers, &["outer", "back", "inner"]).await;
+    for version in BOTH_VERSIONS {
+        let answer =
+            send_request(version, listen, TestRequest::get("/").with_headers(&[("x-mine", "1")])).await;
+        let forwarded = answer.text().to_ascii_lowercase();
+        assert!(forwarded.starts_with("get /changed?q=1 http/1.1\r\nhost: web.test\r\n"), "{forwarded}");
+        assert!(forwarded.contains("\r\nx-order: outer\r\nx-order: inner\r\n"), "{forwarded}");
+        assert!(
+            forwarded.contains("\r\nx-client: 127.0.0.1\r\n") && forwarded.contains("\r\nx-mine: 1\r\n"),
+            "{forwarded}"
+        );
+        assert!(!forwarded.contains("999") && !forwarded.contains("forged"), "{forwarded}");
+        assert_eq!(
+            (answer.status, answer.header_values("x-back"), answer.header_values("x-up")),
+            (418, vec!["1"], vec!["1"])
+        );
+        assert!(
+            answer.header_values("server").is_empty() && answer.header_values("transfer-encoding").is_empty()
+        );
     }
 }
 
 #[tokio::test]
-async fn a_layer_answers_itself_and_one_that_fails_is_an_error_of_ours() {
-    let origin = mirror().await;
+async fn a_layer_may_respond_directly_and_a_failing_layer_causes_a_500() {
+    let origin = echo_head().await;
     let refused = Arc::new(AtomicUsize::new(0));
     let mut layers = Layers::default();
-    layers.register("door", Doorkeeper { refused: Arc::clone(&refused) });
-    let (_proxy, listen) = layered(&origin, layers, &["door"]).await;
-    for version in BOTH {
-        let answer = ask(version, listen, Ask::get("/")).await;
-        assert_eq!((answer.status, answer.text()), (403, "say the word\n"));
-        assert_eq!((answer.all("x-why"), answer.all("content-length")), (vec!["the word"], vec!["13"]));
-        for (word, status) in [("please", 200), ("bug", 500), ("twice", 500), ("please", 200)] {
-            let answer = ask(version, listen, Ask::get("/").with(&[("x-word", word)])).await;
-            assert_eq!(answer.status, status, "{version:?} {word}");
+    layers.register("door", PasswordLayer { rejected: Arc::clone(&refused) });
+    let (_proxy, listen) = start_with_layers(&origin, layers, &["door"]).await;
+    for version in BOTH_VERSIONS {
+        let response = send_request(version, listen, TestRequest::get("/")).await;
+        assert_eq!((response.status, response.text()), (403, "say the word\n"));
+        assert_eq!(
+            (response.header_values("x-why"), response.header_values("content-length")),
+            (vec!["the word"], vec!["13"])
+        );
+        for (password, status) in [("please", 200), ("bug", 500), ("twice", 500), ("please", 200)] {
+            let response =
+                send_request(version, listen, TestRequest::get("/").with_headers(&[("x-word", password)]))
+                    .await;
+            assert_eq!(response.status, status, "{version:?} {password}");
         }
     }
     assert_eq!(refused.load(SeqCst), 2);
@@ -160,9 +174,9 @@ async fn a_layer_answers_itself_and_one_that_fails_is_an_error_of_ours() {
 }
 
 #[tokio::test]
-async fn a_layer_that_nobody_registered_is_refused_before_anything_serves() {
+async fn an_unregistered_layer_is_rejected_before_serving() {
     let proxy = proxy();
-    let (app, _) = app(Protocol::Http, &[free()]);
+    let (app, _) = app(Protocol::Http, &[free_addr()]);
     let error = proxy.prepare(AppConfig { layers: vec!["geo".into()], ..app }).await.unwrap_err().to_string();
     assert!(error.contains("there is no layer `geo`"), "{error}");
 }

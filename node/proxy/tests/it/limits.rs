@@ -27,61 +27,61 @@ use tokio::{
 };
 
 use crate::{
-    frames::{ACK, Raw, SETTINGS, WINDOW_UPDATE},
+    frames::{ACK, RawH2Conn, SETTINGS, WINDOW_UPDATE},
     support::*,
 };
 
 /// An origin that answers as many requests as it is allowed to, and counts those that it has.
-struct Gated {
+struct GatedOrigin {
     origin: Origin,
-    now: Arc<AtomicUsize>,
-    most: Arc<AtomicUsize>,
-    allowed: Arc<Semaphore>,
-    seen: watch::Receiver<usize>,
+    in_flight: Arc<AtomicUsize>,
+    peak_in_flight: Arc<AtomicUsize>,
+    permits: Arc<Semaphore>,
+    received: watch::Receiver<usize>,
 }
 
-async fn gated(name: &'static str) -> Gated {
-    let (now, most) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
-    let allowed = Arc::new(Semaphore::new(0));
-    let (sender, seen) = watch::channel(0);
+async fn gated_origin(name: &'static str) -> GatedOrigin {
+    let (in_flight, peak_in_flight) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
+    let permits = Arc::new(Semaphore::new(0));
+    let (sender, received) = watch::channel(0);
     let sender = Arc::new(sender);
-    let parts = (Arc::clone(&now), Arc::clone(&most), Arc::clone(&allowed));
+    let parts = (Arc::clone(&in_flight), Arc::clone(&peak_in_flight), Arc::clone(&permits));
     let origin = Origin::new(move |mut stream| {
-        let ((now, most, allowed), sender) = (parts.clone(), Arc::clone(&sender));
+        let ((in_flight, peak_in_flight, permits), sender) = (parts.clone(), Arc::clone(&sender));
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                most.fetch_max(now.fetch_add(1, SeqCst) + 1, SeqCst);
-                sender.send_modify(|seen| *seen += 1);
+            while let Ok(head) = read_head(&mut stream).await {
+                peak_in_flight.fetch_max(in_flight.fetch_add(1, SeqCst) + 1, SeqCst);
+                sender.send_modify(|received| *received += 1);
                 let mut byte = [0];
                 let is_allowed = tokio::select! {
-                    permit = allowed.acquire() => { permit.unwrap().forget(); true }
+                    permit = permits.acquire() => { permit.unwrap().forget(); true }
                     // The client has gone, so nobody waits for the answer any more.
-                    _gone = stream.peek(&mut byte) => false,
+                    _closed = stream.peek(&mut byte) => false,
                 };
-                now.fetch_sub(1, SeqCst);
+                in_flight.fetch_sub(1, SeqCst);
                 if !is_allowed {
                     return;
                 }
                 let path = head.split(' ').nth(1).unwrap();
                 let body = format!("{name}{path}");
-                let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-                send(&mut stream, answer).await;
+                let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+                send(&mut stream, response).await;
             }
         })
     })
     .await;
-    Gated { origin, now, most, allowed, seen }
+    GatedOrigin { origin, in_flight, peak_in_flight, permits, received }
 }
 
-impl Gated {
+impl GatedOrigin {
     /// Waits until the origin has got `n` requests in all.
-    async fn saw(&self, n: usize) {
-        let mut seen = self.seen.clone();
-        tokio::time::timeout(PATIENCE, seen.wait_for(|seen| *seen >= n)).await.expect("in time").unwrap();
+    async fn wait_for_requests(&self, n: usize) {
+        let mut seen = self.received.clone();
+        tokio::time::timeout(TIMEOUT, seen.wait_for(|seen| *seen >= n)).await.expect("in time").unwrap();
     }
 }
 
-async fn serving(origins: &[&Gated], limits: Limits) -> (Proxy, AppConfig, SocketAddr) {
+async fn start_with_limits(origins: &[&GatedOrigin], limits: Limits) -> (Proxy, AppConfig, SocketAddr) {
     let proxy = proxy();
     let addresses: Vec<_> = origins.iter().map(|gated| gated.origin.address).collect();
     let (mut config, listen) = app(Protocol::Http, &addresses);
@@ -90,128 +90,128 @@ async fn serving(origins: &[&Gated], limits: Limits) -> (Proxy, AppConfig, Socke
     (proxy, config, listen)
 }
 
-async fn asking(listen: SocketAddr, path: &str) -> TcpStream {
+async fn start_request(listen: SocketAddr, path: &str) -> TcpStream {
     let mut client = connect(listen).await;
     send(&mut client, format!("GET {path} HTTP/1.1\r\nhost: test\r\n\r\n")).await;
     client
 }
 
 /// Waits for the one client that is refused, removes it from `clients` and returns its answer.
-async fn refused(clients: &mut Vec<TcpStream>) -> String {
+async fn take_rejected(clients: &mut Vec<TcpStream>) -> String {
     let refused = {
         let readable = clients.iter().map(|client| Box::pin(client.readable()));
-        let (ready, at, _) = tokio::time::timeout(PATIENCE, futures_util::future::select_all(readable))
+        let (ready, at, _) = tokio::time::timeout(TIMEOUT, futures_util::future::select_all(readable))
             .await
             .expect("one too many");
         ready.unwrap();
         at
     };
-    response(&mut clients.remove(refused)).await.0
+    read_response(&mut clients.remove(refused)).await.0
 }
 
 #[tokio::test]
-async fn requests_beyond_the_bound_wait_and_beyond_that_are_refused() {
+async fn requests_over_the_limit_are_queued_and_rejected_when_the_queue_is_full() {
     for by_target in [false, true] {
-        let origin = gated("o").await;
+        let origin = gated_origin("o").await;
         let limits = Limits {
             max_in_flight: if by_target { 0 } else { 2 },
             target_hard: if by_target { 2 } else { 0 },
             max_pending: 3,
-            pending_timeout: PATIENCE * 3,
+            pending_timeout: TIMEOUT * 3,
             ..Limits::default()
         };
-        let (_proxy, _, listen) = serving(&[&origin], limits).await;
-        let mut clients = vec![asking(listen, "/1").await, asking(listen, "/2").await];
-        origin.saw(2).await;
+        let (_proxy, _, listen) = start_with_limits(&[&origin], limits).await;
+        let mut clients = vec![start_request(listen, "/1").await, start_request(listen, "/2").await];
+        origin.wait_for_requests(2).await;
         let mut waiting = Vec::new();
         for path in ["/3", "/4", "/5", "/6"] {
-            waiting.push(asking(listen, path).await);
+            waiting.push(start_request(listen, path).await);
         }
-        let head = refused(&mut waiting).await;
-        assert_eq!((status(&head), field(&head, "retry-after")), (503, Some("1")), "{head}");
-        assert_eq!(origin.now.load(SeqCst), 2);
+        let head = take_rejected(&mut waiting).await;
+        assert_eq!((status(&head), header_value(&head, "retry-after")), (503, Some("1")), "{head}");
+        assert_eq!(origin.in_flight.load(SeqCst), 2);
         clients.append(&mut waiting);
-        origin.allowed.add_permits(clients.len());
+        origin.permits.add_permits(clients.len());
         for client in &mut clients {
-            assert_eq!(status(&response(client).await.0), 200, "by target: {by_target}");
+            assert_eq!(status(&read_response(client).await.0), 200, "by target: {by_target}");
         }
-        assert_eq!(origin.most.load(SeqCst), 2, "by target: {by_target}");
+        assert_eq!(origin.peak_in_flight.load(SeqCst), 2, "by target: {by_target}");
     }
 }
 
 #[tokio::test]
-async fn a_wait_ends_with_its_deadline_and_with_its_client() {
-    let origin = gated("o").await;
+async fn a_request_leaves_the_queue_on_timeout_and_on_client_disconnect() {
+    let origin = gated_origin("o").await;
     let limits = Limits {
         max_in_flight: 1,
         max_pending: 1,
         pending_timeout: Duration::from_millis(300),
         ..Limits::default()
     };
-    let (proxy, mut config, listen) = serving(&[&origin], limits).await;
-    let mut first = asking(listen, "/first").await;
-    origin.saw(1).await;
-    let mut late = asking(listen, "/late").await;
-    let (head, body) = response(&mut late).await;
+    let (proxy, mut config, listen) = start_with_limits(&[&origin], limits).await;
+    let mut first = start_request(listen, "/first").await;
+    origin.wait_for_requests(1).await;
+    let mut late = start_request(listen, "/late").await;
+    let (head, body) = read_response(&mut late).await;
     assert_eq!((status(&head), body.as_str()), (503, "too many requests at once\n"));
     drop(late);
     // From now on no waiting client reaches its timeout, but some go away.
     config.generation = 2;
-    config.limits.pending_timeout = PATIENCE * 3;
+    config.limits.pending_timeout = TIMEOUT * 3;
     serve(&proxy, &config).await;
     for round in 2..5 {
-        let mut clients = vec![asking(listen, "/a").await, asking(listen, "/b").await];
-        assert_eq!(status(&refused(&mut clients).await), 503);
+        let mut clients = vec![start_request(listen, "/a").await, start_request(listen, "/b").await];
+        assert_eq!(status(&take_rejected(&mut clients).await), 503);
         // The other one waits, and goes.
         clients.into_iter().for_each(reset);
         eventually("only the first is there", || proxy.connections() == 1).await;
-        origin.allowed.add_permits(1);
-        assert_eq!(status(&response(&mut first).await.0), 200);
-        first = asking(listen, "/next").await;
-        origin.saw(round).await;
+        origin.permits.add_permits(1);
+        assert_eq!(status(&read_response(&mut first).await.0), 200);
+        first = start_request(listen, "/next").await;
+        origin.wait_for_requests(round).await;
     }
-    origin.allowed.add_permits(1);
-    assert_eq!(status(&response(&mut first).await.0), 200);
+    origin.permits.add_permits(1);
+    assert_eq!(status(&read_response(&mut first).await.0), 200);
 }
 
 #[tokio::test]
-async fn a_target_beyond_its_soft_bound_is_passed_over_and_never_goes_beyond_the_hard_one() {
-    let (one, other) = (gated("one").await, gated("other").await);
+async fn a_target_over_its_soft_limit_is_skipped_and_never_exceeds_its_hard_limit() {
+    let (one, other) = (gated_origin("one").await, gated_origin("other").await);
     let limits = Limits { target_soft: 2, target_hard: 3, max_pending: 100, ..Limits::default() };
-    let (_proxy, _, listen) = serving(&[&one, &other], limits).await;
+    let (_proxy, _, listen) = start_with_limits(&[&one, &other], limits).await;
     let mut clients = JoinSet::new();
-    let mut ask = |count: usize| {
+    let mut spawn_requests = |count: usize| {
         for _ in 0..count {
             clients.spawn(async move {
-                let mut client = asking(listen, "/").await;
-                status(&response(&mut client).await.0)
+                let mut client = start_request(listen, "/").await;
+                status(&read_response(&mut client).await.0)
             });
         }
     };
-    ask(4);
-    one.saw(2).await;
-    other.saw(2).await;
-    ask(2);
-    one.saw(3).await;
-    other.saw(3).await;
-    ask(2);
+    spawn_requests(4);
+    one.wait_for_requests(2).await;
+    other.wait_for_requests(2).await;
+    spawn_requests(2);
+    one.wait_for_requests(3).await;
+    other.wait_for_requests(3).await;
+    spawn_requests(2);
     // Two more wait. Whoever answers first gets the next one.
-    one.allowed.add_permits(2);
-    one.saw(5).await;
-    one.allowed.add_permits(3);
-    other.allowed.add_permits(3);
+    one.permits.add_permits(2);
+    one.wait_for_requests(5).await;
+    one.permits.add_permits(3);
+    other.permits.add_permits(3);
     let statuses = clients.join_all().await;
     assert_eq!(statuses, [200; 8]);
-    assert_eq!((one.most.load(SeqCst), other.most.load(SeqCst)), (3, 3));
+    assert_eq!((one.peak_in_flight.load(SeqCst), other.peak_in_flight.load(SeqCst)), (3, 3));
 }
 
 #[tokio::test]
-async fn sessions_wait_for_a_target_as_well() {
+async fn tcp_sessions_are_also_queued_for_a_target() {
     let echo = Origin::echo().await;
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Tcp, &[echo.address]);
     config.limits =
-        Limits { target_hard: 1, max_pending: 1, pending_timeout: PATIENCE * 3, ..Limits::default() };
+        Limits { target_hard: 1, max_pending: 1, pending_timeout: TIMEOUT * 3, ..Limits::default() };
     serve(&proxy, &config).await;
     let mut first = connect(listen).await;
     send(&mut first, "a").await;
@@ -219,15 +219,15 @@ async fn sessions_wait_for_a_target_as_well() {
     // One of the two clients waits and the other one is refused, maybe before its `connect` has returned.
     let mut clients = [TcpStream::connect(listen).await, TcpStream::connect(listen).await];
     let ended = async |client: &mut io::Result<TcpStream>| match client {
-        Ok(stream) => rest(stream).await.expect_err("a reset, not a clean end").kind(),
+        Ok(stream) => read_to_end(stream).await.expect_err("a reset, not a clean end").kind(),
         Err(error) => error.kind(),
     };
     let [one, other] = &mut clients;
-    let (refused, how) = tokio::select! {
-        how = ended(one) => (0, how),
-        how = ended(other) => (1, how),
+    let (refused, error_kind) = tokio::select! {
+        error_kind = ended(one) => (0, error_kind),
+        error_kind = ended(other) => (1, error_kind),
     };
-    assert_eq!(how, io::ErrorKind::ConnectionReset);
+    assert_eq!(error_kind, io::ErrorKind::ConnectionReset);
     drop(first);
     let waiting = clients[1 - refused].as_mut().unwrap();
     send(waiting, "b").await;
@@ -235,7 +235,7 @@ async fn sessions_wait_for_a_target_as_well() {
 }
 
 #[tokio::test]
-async fn each_client_has_a_rate_of_its_own() {
+async fn each_client_has_its_own_rate_limit() {
     let origin = Origin::http("fine").await;
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
@@ -244,33 +244,44 @@ async fn each_client_has_a_rate_of_its_own() {
     config.limits.rate = rate(RateKey::Header("x-key".to_owned()));
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
-    let mut ask = async |key: &str| {
+    let mut send_with = async |key: &str| {
         send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{key}\r\n\r\n")).await;
-        response(&mut client).await.0
+        read_response(&mut client).await.0
     };
-    let heads = [ask("x-key: a").await, ask("X-Key: a").await, ask("x-key: a").await, ask("x-key: a").await];
+    let heads = [
+        send_with("x-key: a").await,
+        send_with("X-Key: a").await,
+        send_with("x-key: a").await,
+        send_with("x-key: a").await,
+    ];
     assert_eq!(heads.each_ref().map(|head| status(head)), [200, 200, 200, 429]);
-    assert!(field(&heads[3], "retry-after").unwrap().parse::<u64>().unwrap() >= 1);
-    assert_eq!(status(&ask("x-key: b").await), 200);
+    assert!(header_value(&heads[3], "retry-after").unwrap().parse::<u64>().unwrap() >= 1);
+    assert_eq!(status(&send_with("x-key: b").await), 200);
     // A request without the field counts for the address of its client.
-    let nameless = [ask("y: a").await, ask("y: b").await, ask("y: c").await, ask("y: d").await];
-    assert_eq!(nameless.each_ref().map(|head| status(head)), [200, 200, 200, 429]);
+    let keyless =
+        [send_with("y: a").await, send_with("y: b").await, send_with("y: c").await, send_with("y: d").await];
+    assert_eq!(keyless.each_ref().map(|head| status(head)), [200, 200, 200, 429]);
     // A new generation with the same rate keeps the counts.
     config.generation = 2;
     config.retry = RetryConfig { attempts: 2, ..RetryConfig::default() };
     serve(&proxy, &config).await;
-    assert_eq!(status(&ask("y: e").await), 429);
+    assert_eq!(status(&send_with("y: e").await), 429);
     // With a rate by route, all clients of a route count together.
     config.generation = 3;
     config.routes = vec![RouteConfig::hosts("a", ["a"], "default")];
     config.limits.rate = rate(RateKey::Route);
     serve(&proxy, &config).await;
-    let routed = [ask("x-key: 1").await, ask("x-key: 2").await, ask("x-key: 3").await, ask("x-key: 4").await];
+    let routed = [
+        send_with("x-key: 1").await,
+        send_with("x-key: 2").await,
+        send_with("x-key: 3").await,
+        send_with("x-key: 4").await,
+    ];
     assert_eq!(routed.each_ref().map(|head| status(head)), [200, 200, 200, 429]);
 }
 
 #[tokio::test]
-async fn a_new_deny_ends_connections_that_were_let_in() {
+async fn a_new_deny_rule_closes_existing_connections() {
     let origin = Origin::http("fine").await;
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
@@ -281,15 +292,15 @@ async fn a_new_deny_ends_connections_that_were_let_in() {
     config.access = AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() };
     serve(&proxy, &config).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    let head = response(&mut client).await.0;
-    assert_eq!((status(&head), field(&head, "connection")), (403, Some("close")));
-    assert_eq!(rest(&mut client).await.unwrap(), b"");
+    let head = read_response(&mut client).await.0;
+    assert_eq!((status(&head), header_value(&head, "connection")), (403, Some("close")));
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
 }
 
 #[tokio::test]
-async fn how_long_a_hello_and_a_proxy_header_may_take_are_settings() {
+async fn the_client_hello_and_proxy_header_timeouts_are_configurable() {
     let origin = Origin::echo().await;
-    let (patient, hasty) = (Duration::from_secs(60), Duration::from_millis(100));
+    let (long, short) = (Duration::from_secs(60), Duration::from_millis(100));
     let start = async |proxy_header_timeout, hello_timeout| {
         let proxy = proxy_with(|config| {
             config.proxy_header_timeout = proxy_header_timeout;
@@ -303,17 +314,17 @@ async fn how_long_a_hello_and_a_proxy_header_may_take_are_settings() {
         (proxy, listen)
     };
     let header = b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n";
-    for (what, begins, hurries) in [
-        ("a PROXY header", &b"PROXY TCP4 "[..], start(hasty, patient).await),
-        ("a hello", &[&header[..], b"\x16\x03"].concat(), start(patient, hasty).await),
+    for (what, prefix, short_timeout_proxy) in [
+        ("a PROXY header", &b"PROXY TCP4 "[..], start(short, long).await),
+        ("a hello", &[&header[..], b"\x16\x03"].concat(), start(long, short).await),
     ] {
-        let (_waits, listen) = start(patient, patient).await;
+        let (_long_timeout_proxy, listen) = start(long, long).await;
         let mut waiting = connect(listen).await;
-        send(&mut waiting, begins).await;
-        let mut hurried = connect(hurries.1).await;
-        send(&mut hurried, begins).await;
+        send(&mut waiting, prefix).await;
+        let mut timed_out = connect(short_timeout_proxy.1).await;
+        send(&mut timed_out, prefix).await;
         // The connection is over, with a reset or without.
-        let _ended = rest(&mut hurried).await;
+        let _ended = read_to_end(&mut timed_out).await;
         // The one that came first is still waited for.
         let open = timeout(Duration::from_millis(50), waiting.read_u8()).await;
         assert!(open.is_err(), "{what}: {open:?}");
@@ -321,7 +332,7 @@ async fn how_long_a_hello_and_a_proxy_header_may_take_are_settings() {
 }
 
 #[tokio::test]
-async fn what_a_client_may_ask_of_http2_is_a_setting_and_it_is_told() {
+async fn http2_limits_are_configurable_and_advertised() {
     let origin = Origin::http("").await;
     let http2 = Http2Limits {
         streams: 7,
@@ -334,11 +345,11 @@ async fn what_a_client_may_ask_of_http2_is_a_setting_and_it_is_told() {
     let proxy = proxy_with(|config| config.http2 = http2);
     let (config, listen) = app(Protocol::Http, &[origin.address]);
     serve(&proxy, &config).await;
-    let mut raw = Raw::connect(listen).await;
+    let mut raw = RawH2Conn::connect(listen).await;
     let mut settings = BTreeMap::new();
     let mut window = 65_535;
     while settings.is_empty() || window == 65_535 {
-        let (kind, flags, stream, payload) = raw.frame().await.expect("it goes on");
+        let (kind, flags, stream, payload) = raw.read_frame().await.expect("it goes on");
         match (kind, flags & ACK, stream) {
             (SETTINGS, 0, 0) => settings.extend(payload.chunks(6).map(|one| {
                 let (id, value) = one.split_at(2);
@@ -349,13 +360,13 @@ async fn what_a_client_may_ask_of_http2_is_a_setting_and_it_is_told() {
         }
     }
     // RFC 9113 §6.5.2.
-    let said = [1, 3, 4, 6].map(|id| settings.get(&id).copied());
-    assert_eq!(said, [Some(1_000), Some(7), Some(70_000), Some(9_000)], "{settings:?}");
+    let advertised = [1, 3, 4, 6].map(|id| settings.get(&id).copied());
+    assert_eq!(advertised, [Some(1_000), Some(7), Some(70_000), Some(9_000)], "{settings:?}");
     assert_eq!(window, 200_000);
 }
 
 #[tokio::test]
-async fn each_worker_lets_memory_go_while_nothing_happens() {
+async fn each_worker_releases_memory_while_idle() {
     static WORKERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let _proxy = proxy_with(|config| {
         config.give_back = || {

@@ -12,10 +12,10 @@ use tokio::{
 
 use crate::{
     frames::*,
-    h3::{Client, request, whole, with_http3},
+    h3::{Client, collect_response, request, with_http3},
     network::{Network, on_each_network},
-    secure::{Authority, tls_over},
     support::*,
+    tls_support::{TestCa, tls_over},
 };
 
 /// Size of a download. It fits into the send buffer of the proxy, so it has long been written when the client reads it.
@@ -29,8 +29,8 @@ fn response_of(bytes: usize) -> Vec<u8> {
     [format!("HTTP/1.1 200 OK\r\ncontent-length: {bytes}\r\n\r\n").into_bytes(), vec![b'x'; bytes]].concat()
 }
 
-async fn download() -> Origin {
-    Origin::once(response_of(SIZE), After::Close).await
+async fn download_origin() -> Origin {
+    Origin::respond_once(response_of(SIZE), AfterResponse::Close).await
 }
 
 fn with_send_buffer((mut app, listen): (AppConfig, SocketAddr), bytes: usize) -> (AppConfig, SocketAddr) {
@@ -53,7 +53,7 @@ async fn pace(bytes: usize) {
 async fn read_slowly(stream: &mut (impl AsyncRead + Unpin)) -> usize {
     let (mut buffer, mut received) = (vec![0; 16 << 10], Vec::new());
     loop {
-        let n = timeout(PATIENCE, stream.read(&mut buffer)).await.expect("data in time").unwrap();
+        let n = timeout(TIMEOUT, stream.read(&mut buffer)).await.expect("data in time").unwrap();
         if n == 0 {
             return received.iter().rev().take_while(|byte| **byte == b'x').count();
         }
@@ -100,7 +100,7 @@ enum Cause {
 }
 
 async fn check_http2(cause: Cause, network: Network) {
-    let origin = download().await;
+    let origin = download_origin().await;
     let proxy = proxy();
     let (mut app, listen) = with_send_buffer(app(Protocol::Http, &[origin.address]), 4 * SIZE);
     if cause == Cause::IdleTimeout {
@@ -110,13 +110,18 @@ async fn check_http2(cause: Cause, network: Network) {
     let balancer = buffering_balancer(listen).await;
     let address = if cause == Cause::ShutdownBehindBalancer { balancer.address } else { listen };
     let link = network.tcp(address);
-    let mut client = Raw(connect_slowly(link.address).await);
-    let more =
+    let mut client = RawH2Conn(connect_slowly(link.address).await);
+    let window_update =
         |stream, bytes: usize| frame(WINDOW_UPDATE, 0, stream, &u32::try_from(bytes).unwrap().to_be_bytes());
-    let get = frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_list("/", &[]));
-    client.send(&[PREFACE, &frame(SETTINGS, 0, 0, &[]), &get, &more(0, SIZE), &more(1, SIZE)].concat()).await;
+    let get = frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_header_block("/", &[]));
+    client
+        .send(
+            &[PREFACE, &frame(SETTINGS, 0, 0, &[]), &get, &window_update(0, SIZE), &window_update(1, SIZE)]
+                .concat(),
+        )
+        .await;
     let (mut received, mut shutdown) = (0, JoinSet::new());
-    while let Some((kind, flags, _, payload)) = client.frame().await {
+    while let Some((kind, flags, _, payload)) = client.read_frame().await {
         match kind {
             SETTINGS if flags & ACK == 0 => client.send(&frame(SETTINGS, ACK, 0, &[])).await,
             PING => client.send(&frame(PING, ACK, 0, &payload)).await,
@@ -132,7 +137,9 @@ async fn check_http2(cause: Cause, network: Network) {
                     sleep(PAUSE).await;
                 }
                 received += payload.len();
-                client.send(&[more(0, payload.len()), more(1, payload.len())].concat()).await;
+                client
+                    .send(&[window_update(0, payload.len()), window_update(1, payload.len())].concat())
+                    .await;
                 pace(payload.len()).await;
             }
             _ => {}
@@ -140,7 +147,7 @@ async fn check_http2(cause: Cause, network: Network) {
     }
     assert_eq!(received, SIZE, "{cause:?} {network:?}");
     drop(client);
-    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
 
 #[tokio::test]
@@ -161,17 +168,17 @@ async fn an_http3_download_that_was_acknowledged_is_read_before_the_connection_c
 }
 
 async fn check_http3(cause: Cause, network: Network) {
-    let origin = download().await;
-    let authority = Authority::new();
-    authority.issue("web", &["web.test"]);
+    let origin = download_origin().await;
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     if cause == Cause::IdleTimeout {
         app.timeouts.idle = Duration::from_millis(500);
     }
-    serve(&proxy, &with_http3(app, authority.tls(&["web"]))).await;
+    serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
     let link = network.udp(listen);
-    let client = Client::new(&authority, link.address).await;
+    let client = Client::new(&ca, link.address).await;
     let mut stream = client.begin(request("GET", "/")).await.unwrap();
     stream.finish().await.unwrap();
     eventually("the response has arrived", || client.quic.stats().udp_rx.bytes >= SIZE as u64).await;
@@ -181,9 +188,9 @@ async fn check_http3(cause: Cause, network: Network) {
     }
     sleep(PAUSE).await;
     assert_eq!(client.quic.close_reason(), None);
-    assert_eq!(whole(&mut stream).await.unwrap().1.len(), SIZE);
+    assert_eq!(collect_response(&mut stream).await.unwrap().1.len(), SIZE);
     client.quic.close(0x100_u32.into(), b"");
-    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
 
 /// A client requests a download in HTTP/1.1, which begins during a shutdown, and pauses. Then it sends `late`.
@@ -192,7 +199,7 @@ async fn check_shutdown_waits(protocol: Protocol, headers: &'static str, late: &
     let origin = Origin::new(move |mut stream| {
         let mut released = released.clone();
         Box::pin(async move {
-            head(&mut stream).await.unwrap();
+            read_head(&mut stream).await.unwrap();
             released.wait_for(|is_released| *is_released).await.unwrap();
             send(&mut stream, response_of(SIZE)).await;
         })
@@ -216,7 +223,7 @@ async fn check_shutdown_waits(protocol: Protocol, headers: &'static str, late: &
     send(&mut client, late).await;
     assert_eq!(read_slowly(&mut client).await, SIZE, "{protocol:?} {headers}");
     drop(client);
-    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
 
 #[tokio::test]
@@ -232,7 +239,7 @@ async fn a_shutdown_waits_until_http1_and_tcp_clients_have_their_data() {
 async fn check_tunnel(protocol: Protocol, network: Network) {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            head(&mut stream).await.unwrap();
+            read_head(&mut stream).await.unwrap();
             send(
                 &mut stream,
                 "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: tcp\r\n\r\n",
@@ -251,7 +258,7 @@ async fn check_tunnel(protocol: Protocol, network: Network) {
     let link = network.tcp(listen);
     let mut client = connect_slowly(link.address).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: tcp\r\n\r\n").await;
-    assert_eq!(status(&head(&mut client).await.unwrap()), 101);
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 101);
     let mut shutdown = JoinSet::new();
     shutdown.spawn(proxy.clone().shutdown(DRAIN));
     eventually("the shutdown has begun", || !proxy.is_listening(listen.port())).await;
@@ -259,9 +266,9 @@ async fn check_tunnel(protocol: Protocol, network: Network) {
         send(&mut client, "+").await;
         pace(receive(&mut client, SIZE / 64).await.len()).await;
     }
-    assert_eq!(rest(&mut client).await.unwrap(), b"", "{protocol:?} {network:?}");
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"", "{protocol:?} {network:?}");
     drop(client);
-    timeout(PATIENCE, shutdown.join_all()).await.expect("the shutdown ends with the connection");
+    timeout(TIMEOUT, shutdown.join_all()).await.expect("the shutdown ends with the connection");
 }
 
 #[tokio::test]
@@ -273,17 +280,17 @@ async fn tunnels_and_tcp_sessions_deliver_everything_during_a_shutdown() {
 }
 
 #[tokio::test]
-async fn a_tls_client_that_pauses_gets_the_records_that_were_held_back() {
+async fn a_tls_client_that_pauses_gets_the_buffered_records() {
     // The response is larger than the buffers of the sockets and ends in the buffer of the TLS session.
     const SMALL: usize = 80 << 10;
-    let origin = Origin::once(response_of(SMALL), After::Close).await;
-    let authority = Authority::new();
-    authority.issue("web", &["web.test"]);
+    let origin = Origin::respond_once(response_of(SMALL), AfterResponse::Close).await;
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = with_send_buffer(app(Protocol::Http, &[origin.address]), 4 << 10);
-    app.ports[0].tls = Some(authority.tls(&["web"]));
+    app.ports[0].tls = Some(ca.tls(&["web"]));
     serve(&proxy, &app).await;
-    let connector = authority.client().connector();
+    let connector = ca.client().connector();
     let mut client = tls_over(&connector, connect_slowly(listen).await, "web.test").await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\nhost: web.test\r\nconnection: close\r\n\r\n").await.unwrap();
     sleep(PAUSE).await;

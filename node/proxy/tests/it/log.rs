@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{peers::program, support::*};
 
-fn logged(app: AppConfig, log: LogConfig) -> AppConfig {
+fn with_log(app: AppConfig, log: LogConfig) -> AppConfig {
     AppConfig { log: Some(Arc::new(log)), ..app }
 }
 
@@ -29,15 +29,19 @@ fn json(path: &Path) -> Vec<Value> {
     lines(path).iter().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}"))).collect()
 }
 
-async fn serving_with(protocol: Protocol, origin: &Origin, log: LogConfig) -> (Proxy, std::net::SocketAddr) {
+async fn start_with_log(
+    protocol: Protocol,
+    origin: &Origin,
+    log: LogConfig,
+) -> (Proxy, std::net::SocketAddr) {
     let proxy = proxy();
     let (app, listen) = app(protocol, &[origin.address]);
-    serve(&proxy, &logged(app, log)).await;
+    serve(&proxy, &with_log(app, log)).await;
     (proxy, listen)
 }
 
 #[tokio::test]
-async fn each_request_has_a_line_that_says_how_it_ended() {
+async fn each_request_is_logged_with_its_outcome() {
     let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);
     let path = directory.path().join("logs/web.log");
     let log = LogConfig {
@@ -46,22 +50,23 @@ async fn each_request_has_a_line_that_says_how_it_ended() {
         node: "n1".into(),
         ..LogConfig::default()
     };
-    let (_proxy, listen) = serving_with(Protocol::Http, &origin, log).await;
+    let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/cart?a=1").await.0, 200);
     let head = "POST /\u{1b}x HTTP/1.1\r\nhost: shop\r\nx-user: ann\r\ncontent-length: 3\r\n\r\nabc";
     send(&mut client, head.replace('\u{1b}', "%1b")).await;
-    assert_eq!(response(&mut client).await.0.lines().next(), Some("HTTP/1.1 200 OK"));
+    assert_eq!(read_response(&mut client).await.0.lines().next(), Some("HTTP/1.1 200 OK"));
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nhost: b\r\n\r\n").await;
-    assert_eq!(status(&response(&mut client).await.0), 400);
+    assert_eq!(status(&read_response(&mut client).await.0), 400);
     let mut client = connect(listen).await;
     send(&mut client, "no request\r\n\r\n").await;
-    assert_eq!(status(&response(&mut client).await.0), 400);
+    assert_eq!(status(&read_response(&mut client).await.0), 400);
     eventually("four lines", || lines(&path).len() == 4).await;
     // The last connection may belong to another worker, whose lines come when they come.
     let all = json(&path);
-    let of = |path: &str| all.iter().find(|line| line["path"] == path).unwrap_or_else(|| panic!("{all:?}"));
-    let (cart, posted) = (of("/cart?a=1"), of("/%1bx"));
+    let line_for =
+        |path: &str| all.iter().find(|line| line["path"] == path).unwrap_or_else(|| panic!("{all:?}"));
+    let (cart, posted) = (line_for("/cart?a=1"), line_for("/%1bx"));
     let expected = serde_json::json!({
         "app": "web", "generation": 1, "node": "n1", "port": listen.port(), "client": "127.0.0.1", "method": "GET",
         "host": "test", "path": "/cart?a=1", "protocol": "HTTP/1.1", "status": 200, "received": 0, "sent": 5,
@@ -79,15 +84,15 @@ async fn each_request_has_a_line_that_says_how_it_ended() {
 }
 
 #[tokio::test]
-async fn requests_keep_their_ids_or_get_some() {
-    let seen = Arc::new(std::sync::Mutex::new(Vec::new()));
+async fn request_and_trace_ids_are_kept_or_generated() {
+    let received = Arc::new(std::sync::Mutex::new(Vec::new()));
     let origin = Origin::new({
-        let seen = Arc::clone(&seen);
+        let received = Arc::clone(&received);
         move |mut stream| {
-            let seen = Arc::clone(&seen);
+            let received = Arc::clone(&received);
             Box::pin(async move {
-                while let Ok(head) = head(&mut stream).await {
-                    seen.lock().unwrap().push(head);
+                while let Ok(head) = read_head(&mut stream).await {
+                    received.lock().unwrap().push(head);
                     send(&mut stream, "HTTP/1.1 204 No Content\r\n\r\n").await;
                 }
             })
@@ -98,7 +103,7 @@ async fn requests_keep_their_ids_or_get_some() {
     let path = directory.path().join("web.log");
     let fields = vec![LogField::RequestId, LogField::TraceId];
     let log = LogConfig { to: LogTo::File(path.clone()), fields, ..LogConfig::default() };
-    let (_proxy, listen) = serving_with(Protocol::Http, &origin, log).await;
+    let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
     for fields in [
@@ -107,71 +112,71 @@ async fn requests_keep_their_ids_or_get_some() {
         format!("x-request-id: {}\r\ntraceparent: nonsense\r\n", "x".repeat(200)),
     ] {
         send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{fields}\r\n")).await;
-        assert_eq!(status(&head(&mut client).await.unwrap()), 204);
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), 204);
     }
     eventually("three lines", || lines(&path).len() == 3).await;
-    let (all, heads) = (json(&path), seen.lock().unwrap().clone());
+    let (all, heads) = (json(&path), received.lock().unwrap().clone());
     assert_eq!((&all[0]["request_id"], &all[0]["trace_id"]), (&"mine".into(), &trace.into()));
     assert!(heads[0].contains(&format!("traceparent: 00-{trace}-00f067aa0ba902b7-01\r\n")), "{}", heads[0]);
     for (line, head) in all.iter().zip(&heads) {
         assert_eq!(head.to_lowercase().matches("x-request-id:").count(), 1, "{head}");
-        assert_eq!(field(head, "x-request-id"), line["request_id"].as_str());
-        let parent = field(head, "traceparent").unwrap();
+        assert_eq!(header_value(head, "x-request-id"), line["request_id"].as_str());
+        let parent = header_value(head, "traceparent").unwrap();
         assert_eq!((parent.len(), Some(&parent[3..35])), (55, line["trace_id"].as_str()), "{head}");
     }
 }
 
 #[tokio::test]
-async fn a_session_has_a_line_when_it_ends() {
+async fn a_tcp_session_is_logged_when_it_ends() {
     let (directory, echo) = (TempDir::new().unwrap(), Origin::echo().await);
     let path = directory.path().join("tcp.log");
     let log = LogConfig { format: LogFormat::Logfmt, to: LogTo::File(path.clone()), ..LogConfig::default() };
-    let (proxy, listen) = serving_with(Protocol::Tcp, &echo, log.clone()).await;
+    let (proxy, listen) = start_with_log(Protocol::Tcp, &echo, log.clone()).await;
     let mut client = connect(listen).await;
     send(&mut client, "hello").await;
     assert_eq!(receive(&mut client, 5).await, b"hello");
     assert!(lines(&path).is_empty(), "it has not ended");
     client.shutdown().await.unwrap();
-    assert_eq!(rest(&mut client).await.unwrap(), b"");
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
     eventually("a line", || lines(&path).len() == 1).await;
     let line = lines(&path).remove(0);
     let expected = " client=127.0.0.1 protocol=TCP received=5 sent=5 duration_ms=";
     assert!(line.contains(expected) && line.ends_with(" tries=1 end=done"), "{line}");
-    let nobody = free();
-    let (mut app, listen) = app(Protocol::Tcp, &[nobody]);
+    let closed_port = free_addr();
+    let (mut app, listen) = app(Protocol::Tcp, &[closed_port]);
     app.app = "down".into();
-    serve(&proxy, &logged(app, log)).await;
+    serve(&proxy, &with_log(app, log)).await;
     assert_reset_at(listen).await;
     eventually("another line", || lines(&path).len() == 2).await;
     assert!(lines(&path)[1].ends_with(" end=unreachable"), "{}", lines(&path)[1]);
 }
 
 #[tokio::test]
-async fn a_tunnel_has_one_line_with_all_its_bytes() {
+async fn a_tunnel_is_logged_once_with_all_its_bytes() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            head(&mut stream).await.unwrap();
+            read_head(&mut stream).await.unwrap();
             send(
                 &mut stream,
                 "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n",
             )
             .await;
             let (mut read, mut write) = stream.split();
-            let _gone = tokio::io::copy(&mut read, &mut write).await;
+            let _ignored = tokio::io::copy(&mut read, &mut write).await;
         })
     })
     .await;
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("web.log");
     let log = LogConfig { to: LogTo::File(path.clone()), ..LogConfig::default() };
-    let (_proxy, listen) = serving_with(Protocol::Http, &origin, log).await;
+    let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET /chat HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n").await;
-    assert_eq!(status(&head(&mut client).await.unwrap()), 101);
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 101);
     send(&mut client, "four").await;
     assert_eq!(receive(&mut client, 4).await, b"four");
     client.shutdown().await.unwrap();
-    rest(&mut client).await.unwrap();
+    read_to_end(&mut client).await.unwrap();
     eventually("a line", || lines(&path).len() == 1).await;
     let line = json(&path).remove(0);
     let numbers = ["status", "received", "sent"].map(|name| line[name].as_u64());
@@ -180,12 +185,12 @@ async fn a_tunnel_has_one_line_with_all_its_bytes() {
 
 /// logrotate renames the file, and may tell the program by a signal; here nobody has to be told.
 #[tokio::test]
-async fn a_file_that_was_renamed_is_opened_anew() {
+async fn a_log_file_is_reopened_after_a_rename() {
     let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);
     let (path, old) = (directory.path().join("web.log"), directory.path().join("web.log.1"));
     let log =
         LogConfig { format: LogFormat::Combined, to: LogTo::File(path.clone()), ..LogConfig::default() };
-    let (_proxy, listen) = serving_with(Protocol::Http, &origin, log).await;
+    let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     get(&mut client, "/before").await;
     eventually("a line", || lines(&path).len() == 1).await;
@@ -208,7 +213,7 @@ async fn a_file_that_was_renamed_is_opened_anew() {
 }
 
 #[tokio::test]
-async fn syslog_messages_arrive_over_udp_tcp_and_a_socket_file() {
+async fn syslog_messages_arrive_over_udp_tcp_and_a_unix_socket() {
     let origin = Origin::http("hello").await;
     let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -217,7 +222,7 @@ async fn syslog_messages_arrive_over_udp_tcp_and_a_socket_file() {
     let fields = vec![LogField::Path];
     let log =
         |to| LogConfig { format: LogFormat::Logfmt, to, fields: fields.clone(), ..LogConfig::default() };
-    let begins = |message: &str, end: &str| {
+    let assert_syslog = |message: &str, end: &str| {
         let [priority, time, host, program, process, kind, data, text] =
             message.splitn(8, ' ').collect::<Vec<_>>().try_into().unwrap_or_else(|_| panic!("{message}"));
         assert_eq!(
@@ -228,20 +233,20 @@ async fn syslog_messages_arrive_over_udp_tcp_and_a_socket_file() {
     };
 
     let to = LogTo::SyslogUdp(udp.local_addr().unwrap().to_string());
-    let (_first, listen) = serving_with(Protocol::Http, &origin, log(to)).await;
+    let (_first, listen) = start_with_log(Protocol::Http, &origin, log(to)).await;
     get(&mut connect(listen).await, "/udp").await;
     let mut message = [0; 1024];
-    let length = timeout(PATIENCE, udp.recv(&mut message)).await.unwrap().unwrap();
-    begins(std::str::from_utf8(&message[..length]).unwrap(), "path=/udp");
+    let length = timeout(TIMEOUT, udp.recv(&mut message)).await.unwrap().unwrap();
+    assert_syslog(std::str::from_utf8(&message[..length]).unwrap(), "path=/udp");
 
     let to = LogTo::SyslogTcp(tcp.local_addr().unwrap().to_string());
-    let (_second, listen) = serving_with(Protocol::Http, &origin, log(to)).await;
+    let (_second, listen) = start_with_log(Protocol::Http, &origin, log(to)).await;
     get(&mut connect(listen).await, "/tcp").await;
-    let (mut stream, _) = timeout(PATIENCE, tcp.accept()).await.unwrap().unwrap();
-    let length = timeout(PATIENCE, stream.read(&mut message)).await.unwrap().unwrap();
+    let (mut stream, _) = timeout(TIMEOUT, tcp.accept()).await.unwrap().unwrap();
+    let length = timeout(TIMEOUT, stream.read(&mut message)).await.unwrap().unwrap();
     let (count, text) = std::str::from_utf8(&message[..length]).unwrap().split_once(' ').unwrap();
     assert_eq!(count, text.len().to_string());
-    begins(text, "path=/tcp");
+    assert_syslog(text, "path=/tcp");
 
     let Some(socat) = program("socat") else { return };
     let mut socat = tokio::process::Command::new(socat);
@@ -250,14 +255,14 @@ async fn syslog_messages_arrive_over_udp_tcp_and_a_socket_file() {
     let _socat =
         socat.args(["-u", &receiver, &writer]).stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap();
     eventually("socat listens", || socket.exists()).await;
-    let (_third, listen) = serving_with(Protocol::Http, &origin, log(LogTo::SyslogUnix(socket))).await;
+    let (_third, listen) = start_with_log(Protocol::Http, &origin, log(LogTo::SyslogUnix(socket))).await;
     get(&mut connect(listen).await, "/file").await;
     eventually("a message", || !lines(&received).is_empty()).await;
-    begins(&lines(&received)[0], "path=/file");
+    assert_syslog(&lines(&received)[0], "path=/file");
 }
 
 #[tokio::test]
-async fn a_receiver_that_takes_nothing_slows_nobody() {
+async fn a_stalled_syslog_server_does_not_slow_requests() {
     // It accepts the connection, and never reads.
     let stuck = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = LogTo::SyslogTcp(stuck.local_addr().unwrap().to_string());
@@ -266,28 +271,28 @@ async fn a_receiver_that_takes_nothing_slows_nobody() {
     let long: String = headers.iter().map(|name| format!("{name}: {}\r\n", "x".repeat(4000))).collect();
     let proxy = proxy();
     // The proxy answers by itself.
-    let (mut app, listen) = app(Protocol::Http, &[free()]);
+    let (mut app, listen) = app(Protocol::Http, &[free_addr()]);
     app.ports[0].redirect_https = Some(443);
-    serve(&proxy, &logged(app, LogConfig { to, headers, ..LogConfig::default() })).await;
+    serve(&proxy, &with_log(app, LogConfig { to, headers, ..LogConfig::default() })).await;
     let mut client = connect(listen).await;
     let request = format!("GET / HTTP/1.1\r\nhost: a\r\n{long}\r\n");
     for _ in 0..400 {
         send(&mut client, &request).await;
-        assert_eq!(status(&response(&mut client).await.0), 308);
+        assert_eq!(status(&read_response(&mut client).await.0), 308);
     }
 }
 
 #[tokio::test]
-async fn of_a_share_of_the_requests_those_that_failed_are_there_always() {
+async fn failed_requests_are_logged_regardless_of_sampling() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("web.log");
     let log = LogConfig { to: LogTo::File(path.clone()), sample: 0.0, query: false, ..LogConfig::default() };
     let origin = Origin::http("hello").await;
-    let (proxy, listen) = serving_with(Protocol::Http, &origin, log.clone()).await;
+    let (proxy, listen) = start_with_log(Protocol::Http, &origin, log.clone()).await;
     get(&mut connect(listen).await, "/fine").await;
-    let (mut app, listen) = app(Protocol::Http, &[free()]);
+    let (mut app, listen) = app(Protocol::Http, &[free_addr()]);
     app.app = "down".into();
-    serve(&proxy, &logged(app, log)).await;
+    serve(&proxy, &with_log(app, log)).await;
     let status = get(&mut connect(listen).await, "/broken?secret=1").await.0;
     eventually("a line", || !lines(&path).is_empty()).await;
     let all = json(&path);
@@ -296,14 +301,14 @@ async fn of_a_share_of_the_requests_those_that_failed_are_there_always() {
 }
 
 #[tokio::test]
-async fn a_reader_sees_apps_without_a_log_for_as_long_as_it_is_there() {
+async fn an_app_without_a_log_is_recorded_only_while_it_has_a_subscriber() {
     let origin = Origin::http("hello").await;
-    let (proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     get(&mut client, "/unseen").await;
     let mut log = proxy.watch_log("web");
     get(&mut client, "/seen?secret=1").await;
-    let (lost, batch) = timeout(PATIENCE, log.next()).await.unwrap().unwrap();
+    let (lost, batch) = timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
     let record = batch.records().next().unwrap();
     assert_eq!((lost, batch.records().count(), record.kind()), (0, 1, Kind::Request));
     assert_eq!((record.path(), record.status(), record.reason()), (&b"/seen"[..], 200, Reason::Done));
@@ -313,6 +318,6 @@ async fn a_reader_sees_apps_without_a_log_for_as_long_as_it_is_there() {
     let mut others = proxy.watch_log("other");
     get(&mut client, "/unseen").await;
     // What the first reader saw was kept.
-    assert!(timeout(PATIENCE, others.next()).await.unwrap().is_some());
+    assert!(timeout(TIMEOUT, others.next()).await.unwrap().is_some());
     assert!(timeout(Duration::from_millis(300), others.next()).await.is_err(), "nothing else was recorded");
 }

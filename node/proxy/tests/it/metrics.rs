@@ -13,12 +13,12 @@ use flotilla_proxy::{
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::{
-    dual_stack::{black_hole, both, greeter, serving_name},
+    dual_stack::{black_hole, dual_stack_listeners, greeter, start_dual_stack_proxy},
     support::*,
 };
 
 #[tokio::test]
-async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
+async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     let exporter = PrometheusBuilder::new().install_recorder().expect("no other test installs one");
     metrics::describe();
     let (web, echo) = (Origin::http("hello").await, Origin::echo().await);
@@ -48,7 +48,7 @@ async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
         move |mut stream| {
             let page = page.clone();
             Box::pin(async move {
-                while let Ok(head) = head(&mut stream).await {
+                while let Ok(head) = read_head(&mut stream).await {
                     let kind = if head.starts_with("GET /image") { "image/png" } else { "text/html" };
                     let length = page.len();
                     let head = format!("content-type: {kind}\r\ncontent-length: {length}\r\n\r\n");
@@ -62,7 +62,7 @@ async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
     zipped.app = "counted-gzip".into();
     zipped.compression = Some(CompressionConfig::default());
     serve(&proxy, &zipped).await;
-    for (path, takes, coding) in [
+    for (path, accept_encoding, coding) in [
         ("/", "gzip", Some("gzip")),
         ("/", "br;q=0.2, gzip;q=0.5", Some("gzip")),
         ("/", "identity", None),
@@ -70,11 +70,15 @@ async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
     ] {
         let mut client = connect(zipped_listen).await;
         let request = format!(
-            "GET {path} HTTP/1.1\r\nhost: a\r\naccept-encoding: {takes}\r\nconnection: close\r\n\r\n"
+            "GET {path} HTTP/1.1\r\nhost: a\r\naccept-encoding: {accept_encoding}\r\nconnection: close\r\n\r\n"
         );
         send(&mut client, request).await;
-        assert_eq!(field(&head(&mut client).await.unwrap(), "content-encoding"), coding, "{path} {takes}");
-        rest(&mut client).await.unwrap();
+        assert_eq!(
+            header_value(&read_head(&mut client).await.unwrap(), "content-encoding"),
+            coding,
+            "{path} {accept_encoding}"
+        );
+        read_to_end(&mut client).await.unwrap();
     }
     let mut client = connect(listen).await;
     for _ in 0..10 {
@@ -85,7 +89,7 @@ async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
     receive(&mut session, 5).await;
     let mut bad = connect(listen).await;
     send(&mut bad, "GET / HTTP/1.1\r\n\r\n").await;
-    assert_eq!(status(&head(&mut bad).await.unwrap()), 400);
+    assert_eq!(status(&read_head(&mut bad).await.unwrap()), 400);
 
     // A socket file that is not there, looked for again for a second.
     let (mut file, file_listen) = app(Tcp, &[]);
@@ -96,9 +100,9 @@ async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
     assert_reset_at(file_listen).await;
 
     // One of the two addresses of a name stops answering.
-    let (v4, v6) = both(1).await;
+    let (v4, v6) = dual_stack_listeners(1).await;
     let v4 = Origin::on(v4, greeter("four"));
-    let (dual, dual_listen, _names) = serving_name(Tcp, v4.address, |app| {
+    let (dual, dual_listen, _names) = start_dual_stack_proxy(Tcp, v4.address, |app| {
         app.app = "counted-dual".into();
         let pool = app.pools.get_mut("default").unwrap();
         let interval = Duration::from_secs(3600);
@@ -111,7 +115,7 @@ async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
     eventually("both pass", all_pass).await;
     let dual_target = dual_status().target;
     let _queued = black_hole(&v6, 1).await;
-    assert_eq!(rest(&mut connect(dual_listen).await).await.unwrap(), b"four");
+    assert_eq!(read_to_end(&mut connect(dual_listen).await).await.unwrap(), b"four");
 
     let port = listen.port();
     for want in [
@@ -145,13 +149,14 @@ async fn a_scrape_shows_what_went_through_with_help_for_every_name() {
         eventually(&want, || exporter.render().lines().any(|line| line == want)).await;
     }
     // An idle connection is parked, and again after its next request.
-    let shows = async |line: &str| eventually(line, || exporter.render().lines().any(|is| is == line)).await;
-    shows("flotilla_connections_parked{app=\"counted\"} 1").await;
+    let wait_for_line =
+        async |line: &str| eventually(line, || exporter.render().lines().any(|actual| actual == line)).await;
+    wait_for_line("flotilla_connections_parked{app=\"counted\"} 1").await;
     assert_eq!(get(&mut client, "/").await.0, 200);
-    shows("flotilla_connections_parked{app=\"counted\"} 0").await;
-    shows("flotilla_connections_parked{app=\"counted\"} 1").await;
+    wait_for_line("flotilla_connections_parked{app=\"counted\"} 0").await;
+    wait_for_line("flotilla_connections_parked{app=\"counted\"} 1").await;
     drop(client);
-    shows("flotilla_connections_parked{app=\"counted\"} 0").await;
+    wait_for_line("flotilla_connections_parked{app=\"counted\"} 0").await;
     drop(session);
     let gone = format!("flotilla_connections_active{{app=\"counted-tcp\",port=\"{}\"}} 0", tcp_listen.port());
     eventually(&gone, || exporter.render().lines().any(|line| line == gone)).await;

@@ -187,8 +187,8 @@ async fn relay_stream(
     mut to: WriteHalf<'_>,
     in_flight: &InFlight,
 ) -> std::io::Result<()> {
-    let product = u128::from(shape.bytes_per_second) * shape.rtt.as_millis() / 1000;
-    let window = Semaphore::new(usize::try_from(product).unwrap() + SEGMENT_BYTES);
+    let bandwidth_delay_product = u128::from(shape.bytes_per_second) * shape.rtt.as_millis() / 1000;
+    let window = Semaphore::new(usize::try_from(bandwidth_delay_product).unwrap() + SEGMENT_BYTES);
     let (queue, mut queued) = mpsc::channel(QUEUE_PACKETS);
     let receive = async {
         let (mut buffer, mut busy_until) = (vec![0; SEGMENT_BYTES], Instant::now());

@@ -15,14 +15,14 @@ use tower::util::MapRequestLayer;
 
 use crate::{
     h3,
-    route::{Ask, BOTH, Version, ask, mirror, route, routed},
-    secure::Authority,
+    route::{BOTH_VERSIONS, TestRequest, Version, echo_head, route, send_request, serve_http_app},
     support::*,
+    tls_support::TestCa,
 };
 
 /// Responds with 403 to paths that begin with `/adm`. Otherwise it replaces `x-user`, and copies the path to `x-seen`.
 /// Adds `x-user` to every response.
-const GUARD: &str = r#"(module
+const AUTH_FILTER: &str = r#"(module
     (import "env" "proxy_get_header_map_value" (func $get (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_replace_header_map_value" (func $replace (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_add_header_map_value" (func $add (param i32 i32 i32 i32 i32) (result i32)))
@@ -45,7 +45,7 @@ const GUARD: &str = r#"(module
         i32.const 0))"#;
 
 /// Overwrites the first three bytes of every response body.
-const OVERWRITES: &str = r#"(module
+const BODY_FILTER: &str = r#"(module
     (import "env" "proxy_set_buffer_bytes" (func $set (param i32 i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 1)
     (data (i32.const 64) "new")
@@ -75,7 +75,7 @@ fn prefixes(strip: &str, add: &str) -> RewriteConfig {
 }
 
 fn routes() -> Vec<RouteConfig> {
-    let closed = |route| RouteConfig { to: respond(403, ""), ..route };
+    let forbidden = |route| RouteConfig { to: respond(403, ""), ..route };
     let regex = |name, pattern: &str| RouteConfig {
         path: Some(PathMatch::Regex(pattern.into())),
         ..route(name, "/")
@@ -85,21 +85,24 @@ fn routes() -> Vec<RouteConfig> {
         ..RewriteConfig::default()
     };
     vec![
-        closed(route("admin", "/admin")),
-        closed(route("staff", "/@staff")),
-        closed(regex("php", r"\.php$")),
-        closed(RouteConfig { expr: Some("request.path == '/rule'".into()), ..route("rule", "/") }),
-        closed(RouteConfig {
+        forbidden(route("admin", "/admin")),
+        forbidden(route("staff", "/@staff")),
+        forbidden(regex("php", r"\.php$")),
+        forbidden(RouteConfig { expr: Some("request.path == '/rule'".into()), ..route("rule", "/") }),
+        forbidden(RouteConfig {
             expr: Some("request.path.startsWith('/q%2f')".into()),
             ..route("spelled", "/")
         }),
-        closed(regex("tea", r"^/th%c3%a9|^/café|^/m\[1\]")),
-        closed(regex("tilde", r"^/%7Ebob|^/%7eeve%2fx|^/x%2ey")),
-        closed(RouteConfig { expr: Some("request.path == '/%7Erule'".into()), ..route("tilde-rule", "/") }),
+        forbidden(regex("tea", r"^/th%c3%a9|^/café|^/m\[1\]")),
+        forbidden(regex("tilde", r"^/%7Ebob|^/%7eeve%2fx|^/x%2ey")),
+        forbidden(RouteConfig {
+            expr: Some("request.path == '/%7Erule'".into()),
+            ..route("tilde-rule", "/")
+        }),
         RouteConfig { rewrite: regex_rewrite("^/%7Eann/(.*)", "/home/$1"), ..regex("home", "^/%7Eann/") },
-        RouteConfig { timeout: Some(PATIENCE), ..route("slow", "/slow") },
+        RouteConfig { timeout: Some(TIMEOUT), ..route("slow", "/slow") },
         RouteConfig { rewrite: prefixes("/", "/top"), ..regex("top", "^/t-[^/;]+$") },
-        closed(route("below", "/t-admin")),
+        forbidden(route("below", "/t-admin")),
         RouteConfig { rewrite: prefixes("/s", "/"), ..route("strip", "/s") },
         RouteConfig { rewrite: regex_rewrite("^/@me/(.*)", "/users/me/$1"), ..route("me", "/@me") },
         RouteConfig { rewrite: prefixes("/v1", "/app"), ..route("v1", "/v1") },
@@ -109,21 +112,21 @@ fn routes() -> Vec<RouteConfig> {
     ]
 }
 
-/// The request target that reached [`mirror`], or the status of any other response.
+/// The request target that reached [`echo_head`], or the status of any other response.
 fn outcome(status: u16, body: &str) -> String {
     if status == 200 { body.split(' ').nth(1).unwrap().to_owned() } else { status.to_string() }
 }
 
 async fn check(listen: SocketAddr, cases: &[(&str, &str)]) {
-    for version in BOTH {
+    for version in BOTH_VERSIONS {
         for (path, expected) in cases {
-            let response = ask(version, listen, Ask::get(path)).await;
+            let response = send_request(version, listen, TestRequest::get(path)).await;
             assert_eq!(outcome(response.status, response.text()), *expected, "{version:?} {path}");
         }
     }
 }
 
-const SPELLINGS: &[(&str, &str)] = &[
+const PATH_CASES: &[(&str, &str)] = &[
     // The normalised path takes the route.
     ("/%61dmin/x", "403"),
     ("//admin", "403"),
@@ -182,19 +185,19 @@ const SPELLINGS: &[(&str, &str)] = &[
 ];
 
 #[tokio::test]
-async fn no_spelling_of_a_path_gets_past_a_route_or_out_of_a_prefix() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| app.routes = routes()).await;
-    check(listen, SPELLINGS).await;
-    for (path, expected) in SPELLINGS {
+async fn no_path_encoding_bypasses_a_route_or_escapes_a_prefix() {
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| app.routes = routes()).await;
+    check(listen, PATH_CASES).await;
+    for (path, expected) in PATH_CASES {
         let (status, body) = get(&mut connect(listen).await, &format!("http://web.test{path}")).await;
         assert_eq!(outcome(status, &body), *expected, "absolute form of {path}");
     }
 }
 
 #[tokio::test]
-async fn a_path_with_final_parameters_gets_the_response_headers_of_the_path_without_them() {
-    let origin = mirror().await;
+async fn a_path_with_trailing_parameters_gets_the_response_headers_of_the_bare_path() {
+    let origin = echo_head().await;
     let setting = |pattern: &str, names: &[&str]| RouteConfig {
         path: Some(PathMatch::Regex(pattern.into())),
         response_headers: EditConfig {
@@ -203,7 +206,7 @@ async fn a_path_with_final_parameters_gets_the_response_headers_of_the_path_with
         },
         ..route(pattern, "/")
     };
-    let (_proxy, listen) = routed(&origin, |app| {
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
         let request_headers = EditConfig { remove: vec!["cookie".into()], ..EditConfig::default() };
         app.pools.insert("other".to_owned(), pool(&[origin.address]));
         app.routes = vec![
@@ -216,7 +219,7 @@ async fn a_path_with_final_parameters_gets_the_response_headers_of_the_path_with
         ];
     })
     .await;
-    for version in BOTH {
+    for version in BOTH_VERSIONS {
         for (path, expected, is_cached) in [
             ("/a.css;jsessionid=1?q", "/a.css;jsessionid=1?q", true),
             ("/%61.css;jsessionid=1", "/%61.css;jsessionid=1", true),
@@ -232,18 +235,22 @@ async fn a_path_with_final_parameters_gets_the_response_headers_of_the_path_with
             ("/a.svg;jsessionid=1", "400", false),
             ("/a.gif;jsessionid=1", "400", false),
         ] {
-            let response = ask(version, listen, Ask::get(path)).await;
+            let response = send_request(version, listen, TestRequest::get(path)).await;
             assert_eq!(outcome(response.status, response.text()), expected, "{version:?} {path}");
-            assert_eq!(response.all("x-cached") == ["1"], is_cached, "{version:?} {path}");
-            assert_eq!(response.all("x-all") == ["1"], response.status == 200, "{version:?} {path}");
+            assert_eq!(response.header_values("x-cached") == ["1"], is_cached, "{version:?} {path}");
+            assert_eq!(
+                response.header_values("x-all") == ["1"],
+                response.status == 200,
+                "{version:?} {path}"
+            );
         }
     }
 }
 
 #[tokio::test]
-async fn no_spelling_of_a_path_gets_past_the_rate_limit_of_its_route() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| {
+async fn no_path_encoding_bypasses_the_rate_limit_of_a_route() {
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.routes = vec![route("login", "/login")];
         app.limits.rate = Some(RateConfig { key: RateKey::Route, ..RateConfig::default() });
     })
@@ -253,13 +260,13 @@ async fn no_spelling_of_a_path_gets_past_the_rate_limit_of_its_route() {
 }
 
 #[tokio::test]
-async fn http3_has_the_same_paths() {
-    let (origin, authority, proxy) = (mirror().await, Authority::new(), proxy());
-    authority.issue("web", &["web.test"]);
+async fn http3_handles_paths_the_same_way() {
+    let (origin, ca, proxy) = (echo_head().await, TestCa::new(), proxy());
+    ca.issue("web", &["web.test"]);
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    serve(&proxy, &h3::with_http3(AppConfig { routes: routes(), ..app }, authority.tls(&["web"]))).await;
-    let client = h3::Client::new(&authority, listen).await;
-    for (path, expected) in SPELLINGS {
+    serve(&proxy, &h3::with_http3(AppConfig { routes: routes(), ..app }, ca.tls(&["web"]))).await;
+    let client = h3::Client::new(&ca, listen).await;
+    for (path, expected) in PATH_CASES {
         let (status, body) = client.get(path).await;
         assert_eq!(outcome(status, &body), *expected, "{path}");
     }
@@ -267,8 +274,9 @@ async fn http3_has_the_same_paths() {
 
 #[tokio::test]
 async fn raw_paths_are_matched_and_forwarded_as_sent() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| (app.routes, app.raw_paths) = (routes(), true)).await;
+    let origin = echo_head().await;
+    let (_proxy, listen) =
+        serve_http_app(&origin, |app| (app.routes, app.raw_paths) = (routes(), true)).await;
     let cases = [
         ("/admin", "403"),
         ("/%61dmin", "/%61dmin"),
@@ -282,9 +290,9 @@ async fn raw_paths_are_matched_and_forwarded_as_sent() {
 
 #[tokio::test]
 async fn filters_see_the_normalized_path_before_the_rewrite() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| {
-        app.filters = vec![filter("guard", GUARD)];
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
+        app.filters = vec![filter("guard", AUTH_FILTER)];
         app.routes =
             ["/admin", "/v1"].map(|at| RouteConfig { rewrite: prefixes(at, "/"), ..route(at, at) }).into();
     })
@@ -298,18 +306,24 @@ async fn filters_see_the_normalized_path_before_the_rewrite() {
         ("/queues/%2f/%7ea", "/queues/%2f/%7ea"),
     ];
     check(listen, &cases).await;
-    let received = ask(Version::Http1, listen, Ask::get("/v1/%7ea?q").with(&[("x_user", "boss")])).await;
+    let received = send_request(
+        Version::Http1,
+        listen,
+        TestRequest::get("/v1/%7ea?q").with_headers(&[("x_user", "boss")]),
+    )
+    .await;
     assert_eq!(outcome(received.status, received.text()), "/%7ea?q");
-    assert_eq!(field(received.text(), "x-seen"), Some("/v1/~a?q"));
+    assert_eq!(header_value(received.text(), "x-seen"), Some("/v1/~a?q"));
     assert!(!received.text().contains("boss"), "{}", received.text());
 }
 
 #[tokio::test]
 async fn filters_see_local_responses() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| {
-        app.pools = [("down".to_owned(), pool(&[free()]))].into();
-        app.filters = vec![filter("first", GUARD), filter("second", GUARD), filter("body", OVERWRITES)];
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
+        app.pools = [("down".to_owned(), pool(&[free_addr()]))].into();
+        app.filters =
+            vec![filter("first", AUTH_FILTER), filter("second", AUTH_FILTER), filter("body", BODY_FILTER)];
         let moved = RedirectConfig { host: Some("new.test".into()), ..RedirectConfig::default() };
         app.routes = vec![
             RouteConfig { to: respond(200, "old text"), ..route("text", "/text") },
@@ -319,7 +333,7 @@ async fn filters_see_local_responses() {
         ];
     })
     .await;
-    for version in BOTH {
+    for version in BOTH_VERSIONS {
         // The filters behind one that rejects a request see neither the request nor the response.
         for (path, status, filters, body) in [
             ("/text", 200, 2, "new text"),
@@ -328,24 +342,28 @@ async fn filters_see_local_responses() {
             ("/none", 404, 2, "newroute"),
             ("/down", 502, 2, "new"),
         ] {
-            let response = ask(version, listen, Ask::get(path)).await;
+            let response = send_request(version, listen, TestRequest::get(path)).await;
             assert_eq!(
-                (response.status, response.all("x-user").len()),
+                (response.status, response.header_values("x-user").len()),
                 (status, filters),
                 "{version:?} {path}"
             );
             assert!(response.text().starts_with(body), "{version:?} {path}: {response:?}");
-            assert_eq!(response.all("content-length"), [response.body.len().to_string()]);
-            assert_eq!(response.all("location") == ["http://new.test/moved/%7e"], status == 302);
-            let head = ask(version, listen, Ask { method: "HEAD", ..Ask::get(path) }).await;
-            assert_eq!((head.status, head.all("x-user").len(), head.body.len()), (status, filters, 0));
+            assert_eq!(response.header_values("content-length"), [response.body.len().to_string()]);
+            assert_eq!(response.header_values("location") == ["http://new.test/moved/%7e"], status == 302);
+            let head =
+                send_request(version, listen, TestRequest { method: "HEAD", ..TestRequest::get(path) }).await;
+            assert_eq!(
+                (head.status, head.header_values("x-user").len(), head.body.len()),
+                (status, filters, 0)
+            );
         }
     }
 }
 
 #[tokio::test]
 async fn layers_see_the_normalized_path_and_their_headers_cannot_be_forged() {
-    let origin = mirror().await;
+    let origin = echo_head().await;
     let mut layers = Layers::default();
     let tag = |mut request: ::http::Request<()>| {
         let path = request.uri().path().parse().unwrap();
@@ -357,18 +375,23 @@ async fn layers_see_the_normalized_path_and_their_headers_cannot_be_forged() {
     let proxy = Proxy::start_with(config, Extensions { layers, ..Extensions::default() }).unwrap();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
     serve(&proxy, &AppConfig { layers: vec!["tag".into()], ..app }).await;
-    let received = ask(Version::Http1, listen, Ask::get("/%61//b").with(&[("x_seen", "boss")])).await;
+    let received =
+        send_request(Version::Http1, listen, TestRequest::get("/%61//b").with_headers(&[("x_seen", "boss")]))
+            .await;
     assert_eq!(outcome(received.status, received.text()), "/%61//b");
-    assert_eq!((field(received.text(), "x-seen"), field(received.text(), "x_seen")), (Some("/a/b"), None));
+    assert_eq!(
+        (header_value(received.text(), "x-seen"), header_value(received.text(), "x_seen")),
+        (Some("/a/b"), None)
+    );
 }
 
 /// Sets `x-user` by forward auth and `x-tier` by a route, and removes `x-role` and `x-internal`. The service's copy of
 /// the URI is in `x-uri`.
-async fn with_identity(origin: &Origin) -> (Proxy, SocketAddr, Origin) {
+async fn serve_with_forward_auth(origin: &Origin) -> (Proxy, SocketAddr, Origin) {
     let service = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let uri = field(&head, "x-forwarded-uri").unwrap();
+            while let Ok(head) = read_head(&mut stream).await {
+                let uri = header_value(&head, "x-forwarded-uri").unwrap();
                 let status = if head.contains("forged") { 403 } else { 200 };
                 let headers = format!("x-user: ann\r\nx-uri: {uri}\r\ncontent-length: 0");
                 send(&mut stream, format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n")).await;
@@ -376,11 +399,11 @@ async fn with_identity(origin: &Origin) -> (Proxy, SocketAddr, Origin) {
         })
     })
     .await;
-    let (proxy, listen) = routed(origin, |app| {
+    let (proxy, listen) = serve_http_app(origin, |app| {
         app.pools.insert("auth".to_owned(), pool(&[service.address]));
         let copy = ["x-user", "x-role", "x-uri"].map(str::to_owned).into();
         app.access.forward =
-            Some(ForwardAuthConfig { pool: "auth".into(), path: "/".into(), copy, timeout: PATIENCE });
+            Some(ForwardAuthConfig { pool: "auth".into(), path: "/".into(), copy, timeout: TIMEOUT });
         let set = vec![("x-tier".into(), "free".into())];
         let request_headers = EditConfig { set, remove: vec!["x-internal".into()], add: Vec::new() };
         app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
@@ -390,9 +413,9 @@ async fn with_identity(origin: &Origin) -> (Proxy, SocketAddr, Origin) {
 }
 
 #[tokio::test]
-async fn a_client_cannot_forge_or_remove_the_headers_of_the_proxy() {
-    let origin = mirror().await;
-    let (_proxy, listen, _service) = with_identity(&origin).await;
+async fn a_client_cannot_forge_or_remove_headers_set_by_the_proxy() {
+    let origin = echo_head().await;
+    let (_proxy, listen, _service) = serve_with_forward_auth(&origin).await;
     let aliases = [
         ("x_user", "boss"),
         ("x.role", "boss"),
@@ -403,23 +426,28 @@ async fn a_client_cannot_forge_or_remove_the_headers_of_the_proxy() {
         ("x_request_id", "forged"),
         ("api_key", "7"),
     ];
-    for version in BOTH {
-        let response = ask(version, listen, Ask::get("/a/%2e%2e/%62").with(&aliases)).await;
+    for version in BOTH_VERSIONS {
+        let response =
+            send_request(version, listen, TestRequest::get("/a/%2e%2e/%62").with_headers(&aliases)).await;
         let received = response.text();
         assert_eq!(outcome(response.status, received), "/b");
         assert!(!received.contains("boss") && !received.contains("forged"), "{received}");
-        assert_eq!((field(received, "x-uri"), field(received, "api_key")), (Some("/b"), Some("7")));
+        assert_eq!(
+            (header_value(received, "x-uri"), header_value(received, "api_key")),
+            (Some("/b"), Some("7"))
+        );
         let two = [("authorization", "Bearer checked"), ("authorization", "Bearer unchecked")];
-        assert_eq!(ask(version, listen, Ask::get("/").with(&two)).await.status, 400);
+        assert_eq!(send_request(version, listen, TestRequest::get("/").with_headers(&two)).await.status, 400);
     }
     let options = [("connection", "x-user, x-tier, x-forwarded-for, x-hop"), ("x-hop", "1")];
-    let response = ask(Version::Http1, listen, Ask::get("/").with(&options)).await;
-    let received = ["x-user", "x-tier", "x-forwarded-for", "x-hop"].map(|name| field(response.text(), name));
+    let response = send_request(Version::Http1, listen, TestRequest::get("/").with_headers(&options)).await;
+    let received =
+        ["x-user", "x-tier", "x-forwarded-for", "x-hop"].map(|name| header_value(response.text(), name));
     assert_eq!(received, [Some("ann"), Some("free"), Some("127.0.0.1"), None]);
 }
 
 #[tokio::test]
-async fn trailers_cannot_carry_the_headers_of_the_proxy() {
+async fn trailers_cannot_forge_headers_set_by_the_proxy() {
     const TRAILERS: [(&str, &str); 5] = [
         ("x-user", "boss"),
         ("x_role", "boss"),
@@ -430,15 +458,15 @@ async fn trailers_cannot_carry_the_headers_of_the_proxy() {
     // Responds with the chunked body, which ends with an empty line like a head.
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while head(&mut stream).await.is_ok() {
-                let body = head(&mut stream).await.unwrap();
+            while read_head(&mut stream).await.is_ok() {
+                let body = read_head(&mut stream).await.unwrap();
                 send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
                     .await;
             }
         })
     })
     .await;
-    let (_proxy, listen, _service) = with_identity(&origin).await;
+    let (_proxy, listen, _service) = serve_with_forward_auth(&origin).await;
     let expected = "1\r\na\r\n0\r\nsum: 7\r\n\r\n";
 
     let mut client = connect(listen).await;
@@ -448,7 +476,7 @@ async fn trailers_cannot_carry_the_headers_of_the_proxy() {
         format!("POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n0\r\n{lines}\r\n"),
     )
     .await;
-    assert_eq!(response(&mut client).await.1, expected);
+    assert_eq!(read_response(&mut client).await.1, expected);
 
     let (mut client, connection) = ::h2::client::handshake(connect(listen).await).await.unwrap();
     let mut tasks = JoinSet::new();
@@ -459,6 +487,6 @@ async fn trailers_cannot_carry_the_headers_of_the_proxy() {
     let trailers =
         TRAILERS.map(|(name, value)| (::http::HeaderName::from_static(name), value.parse().unwrap()));
     body.send_trailers(trailers.into_iter().collect()).unwrap();
-    let mut response = timeout(PATIENCE, response).await.unwrap().unwrap().into_body();
-    assert_eq!(timeout(PATIENCE, response.data()).await.unwrap().unwrap().unwrap(), expected);
+    let mut response = timeout(TIMEOUT, response).await.unwrap().unwrap().into_body();
+    assert_eq!(timeout(TIMEOUT, response.data()).await.unwrap().unwrap().unwrap(), expected);
 }

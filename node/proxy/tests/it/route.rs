@@ -11,7 +11,7 @@ use flotilla_proxy::{
     AppConfig, Proxy,
     config::{
         CompressionConfig, EditConfig, HashOn, MirrorConfig, PathMatch, Protocol, RedirectConfig,
-        RespondConfig, RewriteConfig, RouteConfig, RouteTo, SplitConfig, ValueMatch, Wanted,
+        RespondConfig, RewriteConfig, RouteConfig, RouteTo, SplitConfig, StringMatch, ValueMatch,
     },
 };
 use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
@@ -19,34 +19,34 @@ use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
 use crate::support::*;
 
 /// A request that can be sent in HTTP/1.1 and in HTTP/2.
-pub(crate) struct Ask<'a> {
+pub(crate) struct TestRequest<'a> {
     pub(crate) method: &'a str,
     pub(crate) path: &'a str,
-    pub(crate) fields: &'a [(&'a str, &'a str)],
+    pub(crate) headers: &'a [(&'a str, &'a str)],
     pub(crate) body: &'a [u8],
 }
 
-impl<'a> Ask<'a> {
-    pub(crate) fn get(path: &'a str) -> Ask<'a> {
-        Ask { method: "GET", path, fields: &[], body: b"" }
+impl<'a> TestRequest<'a> {
+    pub(crate) fn get(path: &'a str) -> TestRequest<'a> {
+        TestRequest { method: "GET", path, headers: &[], body: b"" }
     }
 
-    pub(crate) fn with(self, fields: &'a [(&'a str, &'a str)]) -> Ask<'a> {
-        Ask { fields, ..self }
+    pub(crate) fn with_headers(self, headers: &'a [(&'a str, &'a str)]) -> TestRequest<'a> {
+        TestRequest { headers, ..self }
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct TestResponse {
     pub(crate) status: u16,
     /// Header fields, with names in lower case.
-    pub(crate) fields: Vec<(String, String)>,
+    pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
-    pub(crate) fn all(&self, name: &str) -> Vec<&str> {
-        self.fields.iter().filter(|(found, _)| found == name).map(|(_, value)| value.as_str()).collect()
+impl TestResponse {
+    pub(crate) fn header_values(&self, name: &str) -> Vec<&str> {
+        self.headers.iter().filter(|(found, _)| found == name).map(|(_, value)| value.as_str()).collect()
     }
 
     pub(crate) fn text(&self) -> &str {
@@ -60,29 +60,32 @@ pub(crate) enum Version {
     Http2,
 }
 
-pub(crate) const BOTH: [Version; 2] = [Version::Http1, Version::Http2];
+pub(crate) const BOTH_VERSIONS: [Version; 2] = [Version::Http1, Version::Http2];
 
 /// Sends one request on a connection of its own, and returns the answer.
-pub(crate) async fn ask(version: Version, listen: SocketAddr, ask: Ask<'_>) -> Answer {
+pub(crate) async fn send_request(version: Version, listen: SocketAddr, ask: TestRequest<'_>) -> TestResponse {
     match version {
-        Version::Http1 => ask1(listen, ask).await,
-        Version::Http2 => ask2(listen, ask).await,
+        Version::Http1 => send_http1(listen, ask).await,
+        Version::Http2 => send_http2(listen, ask).await,
     }
 }
 
-async fn ask1(listen: SocketAddr, Ask { method, path, fields, body }: Ask<'_>) -> Answer {
+async fn send_http1(
+    listen: SocketAddr,
+    TestRequest { method, path, headers, body }: TestRequest<'_>,
+) -> TestResponse {
     let mut stream = connect(listen).await;
-    let fields: String = fields.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let length = if body.is_empty() { String::new() } else { format!("content-length: {}\r\n", body.len()) };
-    send(&mut stream, format!("{method} {path} HTTP/1.1\r\nhost: web.test\r\n{fields}{length}\r\n")).await;
+    send(&mut stream, format!("{method} {path} HTTP/1.1\r\nhost: web.test\r\n{headers}{length}\r\n")).await;
     // The answer may come before all of it is read.
     let _early = stream.write_all(body).await;
-    let head = head(&mut stream).await.unwrap();
-    let field_is = |name, value: &str| field(&head, name).is_some_and(|found| found == value);
+    let head = read_head(&mut stream).await.unwrap();
+    let header_is = |name, value: &str| header_value(&head, name).is_some_and(|found| found == value);
     let status = status(&head);
     let body = if method == "HEAD" || matches!(status, 204 | 304) {
         Vec::new()
-    } else if field_is("transfer-encoding", "chunked") {
+    } else if header_is("transfer-encoding", "chunked") {
         let mut body = Vec::new();
         loop {
             let mut line = Vec::new();
@@ -97,57 +100,64 @@ async fn ask1(listen: SocketAddr, Ask { method, path, fields, body }: Ask<'_>) -
             }
         }
     } else {
-        receive(&mut stream, field(&head, "content-length").unwrap().parse().unwrap()).await
+        receive(&mut stream, header_value(&head, "content-length").unwrap().parse().unwrap()).await
     };
-    let fields = head.lines().skip(1).filter_map(|line| line.split_once(": "));
-    let fields = fields.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned())).collect();
-    Answer { status, fields, body }
+    let headers = head.lines().skip(1).filter_map(|line| line.split_once(": "));
+    let headers = headers.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned())).collect();
+    TestResponse { status, headers, body }
 }
 
-async fn ask2(listen: SocketAddr, Ask { method, path, fields, body }: Ask<'_>) -> Answer {
+async fn send_http2(
+    listen: SocketAddr,
+    TestRequest { method, path, headers, body }: TestRequest<'_>,
+) -> TestResponse {
     let (mut client, connection) = ::h2::client::handshake(connect(listen).await).await.unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
     let mut request = ::http::Request::builder().method(method).uri(format!("http://web.test{path}"));
-    for (name, value) in fields {
+    for (name, value) in headers {
         request = request.header(*name, *value);
     }
     let request = request.body(()).unwrap();
-    let (response, mut sending) = client.send_request(request, body.is_empty()).unwrap();
+    let (response, mut send_stream) = client.send_request(request, body.is_empty()).unwrap();
     if !body.is_empty() {
-        sending.send_data(Bytes::copy_from_slice(body), true).unwrap();
+        send_stream.send_data(Bytes::copy_from_slice(body), true).unwrap();
     }
-    let response = timeout(PATIENCE, response).await.expect("a response in time").unwrap();
-    let fields = response.headers().iter();
-    let fields = fields.map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect();
+    let response = timeout(TIMEOUT, response).await.expect("a response in time").unwrap();
+    let headers = response.headers().iter();
+    let headers =
+        headers.map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect();
     let status = response.status().as_u16();
     let mut incoming = response.into_body();
     let mut body = Vec::new();
-    while let Some(data) = timeout(PATIENCE, incoming.data()).await.expect("data in time") {
+    while let Some(data) = timeout(TIMEOUT, incoming.data()).await.expect("data in time") {
         let data = data.unwrap();
         incoming.flow_control().release_capacity(data.len()).unwrap();
         body.extend_from_slice(&data);
     }
-    Answer { status, fields, body }
+    TestResponse { status, headers, body }
 }
 
 /// An origin that answers with the head that it got, and with fields of its own.
-pub(crate) async fn mirror() -> Origin {
+pub(crate) async fn echo_head() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 let length = head.len();
-                let answer = format!(
+                let response = format!(
                     "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nX-Up: 1\r\nServer: origin\r\n\r\n{head}"
                 );
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         })
     })
     .await
 }
 
-pub(crate) async fn routed(origin: &Origin, change: impl FnOnce(&mut AppConfig)) -> (Proxy, SocketAddr) {
+pub(crate) async fn serve_http_app(
+    origin: &Origin,
+    change: impl FnOnce(&mut AppConfig),
+) -> (Proxy, SocketAddr) {
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
     change(&mut config);
@@ -167,37 +177,37 @@ fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn patterns_fields_and_parameters_choose_a_route() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| {
-        let answers =
+async fn routes_match_on_path_regex_headers_and_query_parameters() {
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
+        let respond =
             |status| RouteTo::Respond(RespondConfig { status, headers: Vec::new(), body: String::new() });
-        let ask = |name: &str, value| vec![ValueMatch { name: name.to_owned(), value }];
+        let matcher = |name: &str, value| vec![ValueMatch { name: name.to_owned(), value }];
         let any = || RouteConfig::hosts("any", Vec::<String>::new(), "default");
         app.routes = vec![
             RouteConfig {
                 name: "pattern".into(),
                 path: Some(PathMatch::Regex("^/v[0-9]+$".into())),
-                to: answers(501),
+                to: respond(501),
                 ..any()
             },
             RouteConfig {
                 name: "field".into(),
-                headers: ask("X-Beta", Wanted::Exact("1".into())),
-                to: answers(502),
+                headers: matcher("X-Beta", StringMatch::Exact("1".into())),
+                to: respond(502),
                 ..any()
             },
             RouteConfig {
                 name: "query".into(),
-                query: ask("v", Wanted::Regex("^2".into())),
-                to: answers(503),
+                query: matcher("v", StringMatch::Regex("^2".into())),
+                to: respond(503),
                 ..any()
             },
         ];
     })
     .await;
-    for version in BOTH {
-        for (path, fields, status) in [
+    for version in BOTH_VERSIONS {
+        for (path, headers, status) in [
             ("/v12", &[][..], 501),
             ("/v12/x", &[], 200),
             ("/", &[("x-beta", "1")], 502),
@@ -205,16 +215,16 @@ async fn patterns_fields_and_parameters_choose_a_route() {
             ("/?a&v=21", &[], 503),
             ("/?v=12", &[], 200),
         ] {
-            let answer = ask(version, listen, Ask::get(path).with(fields)).await;
-            assert_eq!(answer.status, status, "{version:?} {path} {fields:?}");
+            let response = send_request(version, listen, TestRequest::get(path).with_headers(headers)).await;
+            assert_eq!(response.status, status, "{version:?} {path} {headers:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_route_changes_the_path_and_fields_either_way() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| {
+async fn a_route_rewrites_the_path_and_the_request_and_response_headers() {
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.routes = vec![RouteConfig {
             rewrite: RewriteConfig {
                 strip_prefix: Some("/v1".into()),
@@ -235,29 +245,39 @@ async fn a_route_changes_the_path_and_fields_either_way() {
         }];
     })
     .await;
-    let fields = [("x-internal", "secret"), ("x-more", "1"), ("x-forwarded-app", "forged")];
-    for version in BOTH {
-        let answer = ask(version, listen, Ask::get("/v1/x?a=/v1").with(&fields)).await;
-        let seen = answer.text().to_ascii_lowercase();
-        assert!(seen.starts_with("get /app/x?a=/v1 http/1.1\r\n"), "{seen}");
-        assert!(seen.contains("\r\nx-forwarded-app: web\r\n") && !seen.contains("forged"), "{seen}");
-        assert!(seen.contains("\r\nx-more: 1\r\n") && seen.contains("\r\nx-more: 2\r\n"), "{seen}");
-        assert!(!seen.contains("x-internal"), "{seen}");
-        assert_eq!(answer.all("x-up"), ["1", "2"]);
-        assert_eq!(answer.all("strict-transport-security"), ["max-age=1"]);
-        assert!(answer.all("server").is_empty());
+    let headers = [("x-internal", "secret"), ("x-more", "1"), ("x-forwarded-app", "forged")];
+    for version in BOTH_VERSIONS {
+        let response =
+            send_request(version, listen, TestRequest::get("/v1/x?a=/v1").with_headers(&headers)).await;
+        let received = response.text().to_ascii_lowercase();
+        assert!(received.starts_with("get /app/x?a=/v1 http/1.1\r\n"), "{received}");
+        assert!(
+            received.contains("\r\nx-forwarded-app: web\r\n") && !received.contains("forged"),
+            "{received}"
+        );
+        assert!(
+            received.contains("\r\nx-more: 1\r\n") && received.contains("\r\nx-more: 2\r\n"),
+            "{received}"
+        );
+        assert!(!received.contains("x-internal"), "{received}");
+        assert_eq!(response.header_values("x-up"), ["1", "2"]);
+        assert_eq!(response.header_values("strict-transport-security"), ["max-age=1"]);
+        assert!(response.header_values("server").is_empty());
 
-        let answer = ask(version, listen, Ask::get("/v10").with(&fields)).await;
-        let seen = answer.text().to_ascii_lowercase();
-        assert!(seen.starts_with("get /v10 http/1.1\r\n") && seen.contains("x-internal: secret"), "{seen}");
-        assert_eq!(answer.all("server"), ["origin"]);
+        let response = send_request(version, listen, TestRequest::get("/v10").with_headers(&headers)).await;
+        let received = response.text().to_ascii_lowercase();
+        assert!(
+            received.starts_with("get /v10 http/1.1\r\n") && received.contains("x-internal: secret"),
+            "{received}"
+        );
+        assert_eq!(response.header_values("server"), ["origin"]);
     }
 }
 
 #[tokio::test]
-async fn a_route_answers_itself_and_the_connection_goes_on() {
-    let origin = mirror().await;
-    let (_proxy, listen) = routed(&origin, |app| {
+async fn a_direct_response_keeps_the_connection_open() {
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.routes = vec![
             RouteConfig {
                 to: RouteTo::Respond(RespondConfig {
@@ -282,68 +302,78 @@ async fn a_route_answers_itself_and_the_connection_goes_on() {
         ];
     })
     .await;
-    for version in BOTH {
-        let tea = ask(version, listen, Ask::get("/tea")).await;
+    for version in BOTH_VERSIONS {
+        let tea = send_request(version, listen, TestRequest::get("/tea")).await;
         assert_eq!((tea.status, tea.text()), (418, "short and stout\n"));
-        assert_eq!((tea.all("x-pot"), tea.all("content-type")), (vec!["tea"], vec!["text/plain"]));
-        assert_eq!(tea.all("date").len(), 1);
-        let head = ask(version, listen, Ask { method: "HEAD", ..Ask::get("/tea") }).await;
-        assert_eq!((head.status, head.text(), head.all("content-length")), (418, "", vec!["16"]));
+        assert_eq!(
+            (tea.header_values("x-pot"), tea.header_values("content-type")),
+            (vec!["tea"], vec!["text/plain"])
+        );
+        assert_eq!(tea.header_values("date").len(), 1);
+        let head =
+            send_request(version, listen, TestRequest { method: "HEAD", ..TestRequest::get("/tea") }).await;
+        assert_eq!((head.status, head.text(), head.header_values("content-length")), (418, "", vec!["16"]));
         let body: &[u8] = if version == Version::Http1 { b"milk" } else { b"" };
-        let posted = ask(version, listen, Ask { method: "POST", body, ..Ask::get("/tea") }).await;
+        let posted =
+            send_request(version, listen, TestRequest { method: "POST", body, ..TestRequest::get("/tea") })
+                .await;
         assert_eq!((posted.status, posted.text()), (418, "short and stout\n"));
-        let nothing = ask(version, listen, Ask::get("/nothing")).await;
-        assert_eq!((nothing.status, nothing.all("content-length").len()), (204, 0));
-        let moved = ask(version, listen, Ask::get("/old?q=1")).await;
-        assert_eq!((moved.status, moved.all("location")), (301, vec!["http://web.test/new?q=1"]));
+        let nothing = send_request(version, listen, TestRequest::get("/nothing")).await;
+        assert_eq!((nothing.status, nothing.header_values("content-length").len()), (204, 0));
+        let moved = send_request(version, listen, TestRequest::get("/old?q=1")).await;
+        assert_eq!((moved.status, moved.header_values("location")), (301, vec!["http://web.test/new?q=1"]));
     }
     let mut client = connect(listen).await;
     for path in ["/tea", "/old", "/tea"] {
         send(&mut client, format!("GET {path} HTTP/1.1\r\nhost: web.test\r\n\r\n")).await;
-        assert!(status(&response(&mut client).await.0) > 300);
+        assert!(status(&read_response(&mut client).await.0) > 300);
     }
     send(&mut client, "GET / HTTP/1.1\r\nhost: web.test\r\n\r\n").await;
-    assert_eq!(status(&response(&mut client).await.0), 200, "the same connection still reaches the origin");
+    assert_eq!(
+        status(&read_response(&mut client).await.0),
+        200,
+        "the same connection still reaches the origin"
+    );
     assert_eq!(origin.accepted(), 1);
 }
 
 #[tokio::test]
-async fn a_route_has_a_time_of_its_own() {
+async fn a_route_can_override_the_request_timeout() {
     let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
-    let (_proxy, listen) = routed(&silent, |app| {
+    let (_proxy, listen) = serve_http_app(&silent, |app| {
         let short = Some(std::time::Duration::from_millis(200));
         app.routes = vec![RouteConfig { timeout: short, ..route("short", "/short") }];
         app.timeouts.request = std::time::Duration::from_secs(3600);
         app.timeouts.response_header = std::time::Duration::ZERO;
     })
     .await;
-    for version in BOTH {
-        assert_eq!(ask(version, listen, Ask::get("/short")).await.status, 504);
+    for version in BOTH_VERSIONS {
+        assert_eq!(send_request(version, listen, TestRequest::get("/short")).await.status, 504);
     }
 }
 
 #[tokio::test]
-async fn a_port_sends_everybody_to_https_with_the_method_they_came_with() {
-    let origin = mirror().await;
+async fn a_port_redirects_every_request_to_https_and_preserves_the_method() {
+    let origin = echo_head().await;
     for (port, expected) in [(443, "https://web.test/a?b=c"), (8443, "https://web.test:8443/a?b=c")] {
-        let (_proxy, listen) = routed(&origin, |app| app.ports[0].redirect_https = Some(port)).await;
-        for version in BOTH {
+        let (_proxy, listen) = serve_http_app(&origin, |app| app.ports[0].redirect_https = Some(port)).await;
+        for version in BOTH_VERSIONS {
             let body: &[u8] = if version == Version::Http1 { b"secret" } else { b"" };
-            let posted = Ask { method: "POST", body, ..Ask::get("/a?b=c") };
-            let answer = ask(version, listen, posted).await;
-            assert_eq!((answer.status, answer.all("location")), (308, vec![expected]));
+            let posted = TestRequest { method: "POST", body, ..TestRequest::get("/a?b=c") };
+            let response = send_request(version, listen, posted).await;
+            assert_eq!((response.status, response.header_values("location")), (308, vec![expected]));
         }
         let mut old = connect(listen).await;
         send(&mut old, "GET / HTTP/1.0\r\n\r\n").await;
-        assert_eq!(status(&head(&mut old).await.unwrap()), 400, "it names no host");
+        assert_eq!(status(&read_head(&mut old).await.unwrap()), 400, "it names no host");
     }
     assert_eq!(origin.accepted(), 0);
 }
 
 #[tokio::test]
-async fn what_could_split_a_message_is_refused_before_anything_serves() {
+async fn a_header_value_with_a_line_break_is_rejected_at_prepare() {
     let proxy = proxy();
-    let (mut app, _) = app(Protocol::Http, &[free()]);
+    let (mut app, _) = app(Protocol::Http, &[free_addr()]);
     app.routes = vec![RouteConfig {
         response_headers: EditConfig { set: pairs(&[("x", "a\r\nset-cookie: b")]), ..EditConfig::default() },
         ..route("split", "/")
@@ -353,28 +383,28 @@ async fn what_could_split_a_message_is_refused_before_anything_serves() {
 }
 
 /// An origin that keeps what it is sent, head and body, and answers `ok`.
-async fn keeper() -> (Origin, Arc<Mutex<Vec<String>>>) {
-    let kept = Arc::new(Mutex::new(Vec::new()));
-    let into = Arc::clone(&kept);
+async fn recording_origin() -> (Origin, Arc<Mutex<Vec<String>>>) {
+    let recorded = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&recorded);
     let origin = Origin::new(move |mut stream| {
-        let into = Arc::clone(&into);
+        let log = Arc::clone(&log);
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let length = field(&head, "content-length").map_or(0, |value| value.parse().unwrap());
+            while let Ok(head) = read_head(&mut stream).await {
+                let length = header_value(&head, "content-length").map_or(0, |value| value.parse().unwrap());
                 let body = String::from_utf8(receive(&mut stream, length).await).unwrap();
-                into.lock().unwrap().push(head + &body);
+                log.lock().unwrap().push(head + &body);
                 send(&mut stream, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
             }
         })
     })
     .await;
-    (origin, kept)
+    (origin, recorded)
 }
 
 #[tokio::test]
-async fn a_split_shares_requests_out_and_keeps_alike_ones_together() {
+async fn a_split_distributes_requests_by_weight_and_sticky_key() {
     let (stable, canary) = (Origin::http("stable").await, Origin::http("canary").await);
-    let (_proxy, listen) = routed(&stable, |app| {
+    let (_proxy, listen) = serve_http_app(&stable, |app| {
         app.pools.insert("canary".into(), pool(&[canary.address]));
         let split = |weight, sticky| {
             let pools = vec![("default".to_owned(), 50), ("canary".to_owned(), weight)];
@@ -390,32 +420,34 @@ async fn a_split_shares_requests_out_and_keeps_alike_ones_together() {
         ];
     })
     .await;
-    let answers = async |version, path: &str, user: &dyn Fn(usize) -> String| {
+    let count_canary = async |version, path: &str, user: &dyn Fn(usize) -> String| {
         let mut canary = 0;
         for n in 0..40 {
             let user = user(n);
-            let answer = ask(version, listen, Ask::get(path).with(&[("x-user", &user)])).await;
-            canary += usize::from(answer.text() == "canary");
+            let response =
+                send_request(version, listen, TestRequest::get(path).with_headers(&[("x-user", &user)]))
+                    .await;
+            canary += usize::from(response.text() == "canary");
         }
         canary
     };
-    for version in BOTH {
-        let same = answers(version, "/sticky", &|_| "one".into()).await;
+    for version in BOTH_VERSIONS {
+        let same = count_canary(version, "/sticky", &|_| "one".into()).await;
         assert!(same == 0 || same == 40, "one user sees one of them: {same}");
         // One of the two targets misses all of 40 fair draws only once in 2^39 runs.
         for path in ["/sticky", "/any"] {
-            let some = answers(version, path, &|n| format!("user {n}")).await;
+            let some = count_canary(version, path, &|n| format!("user {n}")).await;
             assert!((1..40).contains(&some), "{path}: {some} of 40");
         }
-        assert_eq!(answers(version, "/none", &|_| "one".into()).await, 0);
+        assert_eq!(count_canary(version, "/none", &|_| "one".into()).await, 0);
     }
 }
 
 #[tokio::test]
-async fn a_mirror_gets_copies_and_the_client_nothing_of_it() {
-    let (origin, seen) = keeper().await;
-    let (shadow, copied) = keeper().await;
-    let (_proxy, listen) = routed(&origin, |app| {
+async fn a_mirror_receives_copies_without_affecting_the_client() {
+    let (origin, received) = recording_origin().await;
+    let (shadow, copied) = recording_origin().await;
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.pools.insert("shadow".into(), pool(&[shadow.address]));
         let mirror = |percent| Some(MirrorConfig { pool: "shadow".into(), percent, body_bytes_max: 100 });
         let rewrite = RewriteConfig { strip_prefix: Some("/all".into()), ..RewriteConfig::default() };
@@ -426,20 +458,21 @@ async fn a_mirror_gets_copies_and_the_client_nothing_of_it() {
     })
     .await;
     let long = "x".repeat(101);
-    for version in BOTH {
+    for version in BOTH_VERSIONS {
         for (path, body) in
             [("/all/get", ""), ("/none", ""), ("/all/long", long.as_str()), ("/all/post", "body")]
         {
             let method = if body.is_empty() { "GET" } else { "POST" };
             let length = body.len().to_string();
-            let fields = [("content-length", length.as_str())];
-            let fields = if version == Version::Http2 && !body.is_empty() { &fields[..] } else { &[] };
-            let asked = Ask { method, body: body.as_bytes(), ..Ask::get(path) }.with(fields);
-            assert_eq!(ask(version, listen, asked).await.text(), "ok");
+            let headers = [("content-length", length.as_str())];
+            let headers = if version == Version::Http2 && !body.is_empty() { &headers[..] } else { &[] };
+            let request =
+                TestRequest { method, body: body.as_bytes(), ..TestRequest::get(path) }.with_headers(headers);
+            assert_eq!(send_request(version, listen, request).await.text(), "ok");
         }
         eventually("both copies", || copied.lock().unwrap().len() == 2).await;
         let mut copies = std::mem::take(&mut *copied.lock().unwrap());
-        let mut originals = std::mem::take(&mut *seen.lock().unwrap());
+        let mut originals = std::mem::take(&mut *received.lock().unwrap());
         assert_eq!(originals.len(), 4, "{version:?}");
         originals.retain(|text| text.starts_with("GET /get ") || text.starts_with("POST /post "));
         copies.sort();
@@ -449,11 +482,11 @@ async fn a_mirror_gets_copies_and_the_client_nothing_of_it() {
 }
 
 #[tokio::test]
-async fn a_mirror_that_is_gone_or_silent_delays_nobody() {
+async fn an_unreachable_or_unresponsive_mirror_does_not_delay_clients() {
     let origin = Origin::http("here").await;
     let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
-    for shadow in [silent.address, free()] {
-        let (_proxy, listen) = routed(&origin, |app| {
+    for shadow in [silent.address, free_addr()] {
+        let (_proxy, listen) = serve_http_app(&origin, |app| {
             app.pools.insert("shadow".into(), pool(&[shadow]));
             let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
             app.routes = vec![RouteConfig { mirror, ..route("all", "/") }];
@@ -468,15 +501,15 @@ async fn a_mirror_that_is_gone_or_silent_delays_nobody() {
 }
 
 #[tokio::test]
-async fn texts_are_compressed_for_those_who_take_it() {
+async fn text_is_compressed_for_clients_that_accept_it() {
     let page = "<p>the same again and again</p>\n".repeat(4000);
-    let answers = page.clone();
+    let origin_page = page.clone();
     let origin = Origin::new(move |mut stream| {
-        let page = answers.clone();
+        let page = origin_page.clone();
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 let path = head.split(' ').nth(1).unwrap().to_owned();
-                let (status, fields, body) = match path.as_str() {
+                let (status, headers, body) = match path.as_str() {
                     "/chunked" => {
                         (200, "Content-Type: text/html\r\nTransfer-Encoding: chunked", page.as_str())
                     }
@@ -489,82 +522,111 @@ async fn texts_are_compressed_for_those_who_take_it() {
                         (200, "Content-Type: text/html\r\nETag: \"a\"\r\nAccept-Ranges: bytes", page.as_str())
                     }
                 };
-                let mut answer = format!("HTTP/1.1 {status} OK\r\n{fields}\r\n");
+                let mut response = format!("HTTP/1.1 {status} OK\r\n{headers}\r\n");
                 if path == "/chunked" {
-                    answer += &format!("\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
+                    response += &format!("\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len());
                 } else {
-                    answer += &format!("Content-Length: {}\r\n\r\n", body.len());
-                    answer += if head.starts_with("HEAD") { "" } else { body };
+                    response += &format!("Content-Length: {}\r\n\r\n", body.len());
+                    response += if head.starts_with("HEAD") { "" } else { body };
                 }
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         })
     })
     .await;
-    let (_proxy, listen) = routed(&origin, |app| app.compression = Some(CompressionConfig::default())).await;
-    let takes = [("accept-encoding", "deflate, gzip")];
-    for version in BOTH {
+    let (_proxy, listen) =
+        serve_http_app(&origin, |app| app.compression = Some(CompressionConfig::default())).await;
+    let accept_encoding = [("accept-encoding", "deflate, gzip")];
+    for version in BOTH_VERSIONS {
         for path in ["/", "/chunked"] {
-            let answer = ask(version, listen, Ask::get(path).with(&takes)).await;
-            assert_eq!(answer.all("content-encoding"), ["gzip"], "{version:?} {path}");
-            assert!(answer.all("content-length").is_empty() && answer.all("accept-ranges").is_empty());
-            assert_eq!(answer.all("vary"), ["Accept-Encoding"]);
-            assert!(answer.body.len() < page.len() / 20, "{} bytes", answer.body.len());
+            let response =
+                send_request(version, listen, TestRequest::get(path).with_headers(&accept_encoding)).await;
+            assert_eq!(response.header_values("content-encoding"), ["gzip"], "{version:?} {path}");
+            assert!(
+                response.header_values("content-length").is_empty()
+                    && response.header_values("accept-ranges").is_empty()
+            );
+            assert_eq!(response.header_values("vary"), ["Accept-Encoding"]);
+            assert!(response.body.len() < page.len() / 20, "{} bytes", response.body.len());
             let mut text = String::new();
-            flate2::read::GzDecoder::new(&answer.body[..]).read_to_string(&mut text).unwrap();
+            flate2::read::GzDecoder::new(&response.body[..]).read_to_string(&mut text).unwrap();
             assert_eq!(text, page);
         }
-        let answer = ask(version, listen, Ask::get("/").with(&takes)).await;
-        assert_eq!(answer.all("etag"), ["W/\"a\""]);
-        let plain = ask(version, listen, Ask::get("/")).await;
-        assert_eq!((plain.all("vary"), plain.all("etag")), (vec!["Accept-Encoding"], vec!["\"a\""]));
+        let response =
+            send_request(version, listen, TestRequest::get("/").with_headers(&accept_encoding)).await;
+        assert_eq!(response.header_values("etag"), ["W/\"a\""]);
+        let plain = send_request(version, listen, TestRequest::get("/")).await;
+        assert_eq!(
+            (plain.header_values("vary"), plain.header_values("etag")),
+            (vec!["Accept-Encoding"], vec!["\"a\""])
+        );
         assert_eq!(plain.text(), page);
-        for (takes, coding) in [("gzip, deflate, br, zstd", "zstd"), ("br, gzip;q=0.5", "br")] {
-            let takes = [("accept-encoding", takes)];
-            let answer = ask(version, listen, Ask::get("/").with(&takes)).await;
-            assert_eq!(answer.all("content-encoding"), [coding]);
+        for (accept_encoding, coding) in [("gzip, deflate, br, zstd", "zstd"), ("br, gzip;q=0.5", "br")] {
+            let accept_encoding = [("accept-encoding", accept_encoding)];
+            let response =
+                send_request(version, listen, TestRequest::get("/").with_headers(&accept_encoding)).await;
+            assert_eq!(response.header_values("content-encoding"), [coding]);
             let mut text = String::new();
             match coding {
                 "zstd" => {
-                    zstd::stream::read::Decoder::new(&answer.body[..]).unwrap().read_to_string(&mut text)
+                    zstd::stream::read::Decoder::new(&response.body[..]).unwrap().read_to_string(&mut text)
                 }
-                _ => brotli::Decompressor::new(&answer.body[..], 4096).read_to_string(&mut text),
+                _ => brotli::Decompressor::new(&response.body[..], 4096).read_to_string(&mut text),
             }
             .unwrap();
             assert_eq!(text, page, "{version:?} {coding}");
         }
         for path in ["/png", "/part", "/coded", "/small"] {
-            let answer = ask(version, listen, Ask::get(path).with(&takes)).await;
+            let response =
+                send_request(version, listen, TestRequest::get(path).with_headers(&accept_encoding)).await;
             let coding = if path == "/coded" { vec!["br"] } else { Vec::new() };
-            assert_eq!((answer.all("content-encoding"), answer.all("vary").len()), (coding, 0), "{path}");
-            assert_eq!(answer.all("content-length").len(), 1);
+            assert_eq!(
+                (response.header_values("content-encoding"), response.header_values("vary").len()),
+                (coding, 0),
+                "{path}"
+            );
+            assert_eq!(response.header_values("content-length").len(), 1);
         }
-        let same = ask(version, listen, Ask::get("/same").with(&takes)).await;
-        assert_eq!((same.status, same.all("vary")), (304, vec!["Accept-Encoding"]));
+        let same =
+            send_request(version, listen, TestRequest::get("/same").with_headers(&accept_encoding)).await;
+        assert_eq!((same.status, same.header_values("vary")), (304, vec!["Accept-Encoding"]));
         // An answer to HEAD says of the body what GET says, which has another length here.
-        let head = ask(version, listen, Ask { method: "HEAD", ..Ask::get("/").with(&takes) }).await;
-        assert_eq!((head.all("content-encoding"), head.all("etag")), (vec!["gzip"], vec!["W/\"a\""]));
-        assert_eq!(head.all("vary"), ["Accept-Encoding"]);
-        assert!(head.all("content-length").is_empty() && head.body.is_empty());
-        let head = ask(version, listen, Ask { method: "HEAD", ..Ask::get("/") }).await;
-        assert_eq!((head.all("vary"), head.all("etag")), (vec!["Accept-Encoding"], vec!["\"a\""]));
-        assert_eq!(head.all("content-length"), [page.len().to_string()]);
+        let head = send_request(
+            version,
+            listen,
+            TestRequest { method: "HEAD", ..TestRequest::get("/").with_headers(&accept_encoding) },
+        )
+        .await;
+        assert_eq!(
+            (head.header_values("content-encoding"), head.header_values("etag")),
+            (vec!["gzip"], vec!["W/\"a\""])
+        );
+        assert_eq!(head.header_values("vary"), ["Accept-Encoding"]);
+        assert!(head.header_values("content-length").is_empty() && head.body.is_empty());
+        let head =
+            send_request(version, listen, TestRequest { method: "HEAD", ..TestRequest::get("/") }).await;
+        assert_eq!(
+            (head.header_values("vary"), head.header_values("etag")),
+            (vec!["Accept-Encoding"], vec!["\"a\""])
+        );
+        assert_eq!(head.header_values("content-length"), [page.len().to_string()]);
     }
-    let (_proxy, listen) = routed(&origin, |_| ()).await;
-    let answer = ask(Version::Http1, listen, Ask::get("/").with(&takes)).await;
+    let (_proxy, listen) = serve_http_app(&origin, |_| ()).await;
+    let response =
+        send_request(Version::Http1, listen, TestRequest::get("/").with_headers(&accept_encoding)).await;
     assert!(
-        answer.all("content-encoding").is_empty() && answer.all("vary").is_empty(),
+        response.header_values("content-encoding").is_empty() && response.header_values("vary").is_empty(),
         "it is off by default"
     );
 }
 
 #[tokio::test]
-async fn a_compressed_stream_of_events_arrives_event_by_event() {
+async fn a_compressed_event_stream_is_flushed_after_each_event() {
     let (more, wait) = tokio::sync::watch::channel(false);
     let origin = Origin::new(move |mut stream| {
         let mut wait = wait.clone();
         Box::pin(async move {
-            let _head = head(&mut stream).await;
+            let _head = read_head(&mut stream).await;
             let begin = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n";
             stream.write_all(begin.as_bytes()).await.unwrap();
             wait.wait_for(|more| *more).await.unwrap();
@@ -572,28 +634,29 @@ async fn a_compressed_stream_of_events_arrives_event_by_event() {
         })
     })
     .await;
-    let (_proxy, listen) = routed(&origin, |app| app.compression = Some(CompressionConfig::default())).await;
+    let (_proxy, listen) =
+        serve_http_app(&origin, |app| app.compression = Some(CompressionConfig::default())).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: web.test\r\naccept-encoding: gzip\r\n\r\n").await;
-    assert_eq!(field(&head(&mut client).await.unwrap(), "content-encoding"), Some("gzip"));
-    let mut packed = Vec::new();
-    let text_of = |packed: &[u8]| {
+    assert_eq!(header_value(&read_head(&mut client).await.unwrap(), "content-encoding"), Some("gzip"));
+    let mut compressed = Vec::new();
+    let decompress = |compressed: &[u8]| {
         let mut text = Vec::new();
-        let _more_to_come = flate2::read::GzDecoder::new(packed).read_to_end(&mut text);
+        let _truncated = flate2::read::GzDecoder::new(compressed).read_to_end(&mut text);
         String::from_utf8(text).unwrap()
     };
-    let mut sees = async |wanted: &str| {
-        while text_of(&packed) != wanted {
+    let mut read_until = async |expected: &str| {
+        while decompress(&compressed) != expected {
             let mut line = Vec::new();
             while !line.ends_with(b"\r\n") {
                 line.extend_from_slice(&receive(&mut client, 1).await);
             }
             let size = usize::from_str_radix(std::str::from_utf8(&line).unwrap().trim(), 16).unwrap();
-            assert!(size > 0, "it ended with {:?}", text_of(&packed));
-            packed.extend_from_slice(&receive(&mut client, size + 2).await[..size]);
+            assert!(size > 0, "it ended with {:?}", decompress(&compressed));
+            compressed.extend_from_slice(&receive(&mut client, size + 2).await[..size]);
         }
     };
-    sees("data: 1\n\n").await;
+    read_until("data: 1\n\n").await;
     more.send(true).unwrap();
-    sees("data: 1\n\ndata: 2\n\n").await;
+    read_until("data: 1\n\ndata: 2\n\n").await;
 }

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, process::Command};
 use flotilla_proxy::{
     AppConfig,
     config::{
-        BasicConfig, JwtConfig, Protocol::Http, RespondConfig, RouteConfig, RouteTo, ValueMatch, Wanted,
+        BasicConfig, JwtConfig, Protocol::Http, RespondConfig, RouteConfig, RouteTo, StringMatch, ValueMatch,
     },
     files::{self, MemoryDirectory},
 };
@@ -18,7 +18,7 @@ fn app_with(reference: &str, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) 
     let route = |name| RouteConfig::hosts(name, Vec::<String>::new(), "default");
     let (mut matched, mut forwarded) = (route("matched"), route("forwarded"));
     matched.headers =
-        vec![ValueMatch { name: "x-key".to_owned(), value: Wanted::Exact(reference.to_owned()) }];
+        vec![ValueMatch { name: "x-key".to_owned(), value: StringMatch::Exact(reference.to_owned()) }];
     matched.to =
         RouteTo::Respond(RespondConfig { status: 202, headers: header("x-fixed"), body: String::new() });
     forwarded.request_headers.set = header("authorization");
@@ -29,10 +29,10 @@ fn app_with(reference: &str, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) 
 }
 
 #[tokio::test]
-async fn a_header_value_follows_its_secret_on_an_open_connection() {
+async fn a_header_value_tracks_its_secret_on_an_open_connection() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
-            while let Ok(request) = head(&mut stream).await {
+            while let Ok(request) = read_head(&mut stream).await {
                 let response =
                     format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{request}", request.len());
                 send(&mut stream, response).await;
@@ -56,26 +56,29 @@ async fn a_header_value_follows_its_secret_on_an_open_connection() {
                 format!("GET / HTTP/1.1\r\nhost: a\r\nauthorization: own\r\nx-key: {key}\r\n\r\n"),
             )
             .await;
-            response(&mut client).await
+            read_response(&mut client).await
         };
         let (head, forwarded) = request(&reference).await;
-        assert_eq!((field(&forwarded, "authorization"), field(&head, "x-added")), (Some(value), Some(value)));
+        assert_eq!(
+            (header_value(&forwarded, "authorization"), header_value(&head, "x-added")),
+            (Some(value), Some(value))
+        );
         assert!(!forwarded.contains(": own"), "{forwarded}");
         let (head, _) = request(value).await;
-        assert_eq!((status(&head), field(&head, "x-fixed")), (202, Some(value)));
+        assert_eq!((status(&head), header_value(&head, "x-fixed")), (202, Some(value)));
     }
 }
 
 #[tokio::test]
-async fn a_missing_or_unusable_secret_is_rejected_and_not_repeated() {
+async fn a_missing_or_invalid_secret_is_rejected_without_leaking_its_content() {
     let secrets = MemoryDirectory::create("secret:rejects").unwrap();
     let file = secrets.write("lines", b"MARKER\nMARKER".into());
     let proxy = proxy();
     for (name, expected) in
         [("lines", "secret `lines` is not one line"), ("none", "there is no secret `none`")]
     {
-        let (config, _) = app_with(&format!("secret:rejects/{name}"), &[free()]);
-        assert_eq!(files::validate(&config, &file).is_err(), name == "lines");
+        let (config, _) = app_with(&format!("secret:rejects/{name}"), &[free_addr()]);
+        assert_eq!(unix_sockets::validate(&config, &file).is_err(), name == "lines");
         let error = proxy.prepare(config).await.unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("MARKER"), "{error}");
     }
@@ -88,7 +91,7 @@ async fn a_pipe_or_a_device_in_place_of_a_file_is_rejected() {
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     let proxy = proxy();
     for path in [pipe, "/dev/zero".into()] {
-        let (mut passwords, mut keys) = (app(Http, &[free()]).0, app(Http, &[free()]).0);
+        let (mut passwords, mut keys) = (app(Http, &[free_addr()]).0, app(Http, &[free_addr()]).0);
         keys.access.jwt = Some(JwtConfig { jwks: path.display().to_string(), ..JwtConfig::default() });
         passwords.access.basic = Some(BasicConfig { file: Some(path), ..BasicConfig::default() });
         for config in [passwords, keys] {

@@ -11,29 +11,29 @@ use tokio::{io::AsyncReadExt, net::TcpStream};
 use crate::{frames::*, support::*};
 
 /// An origin that counts the request heads it sees.
-async fn counting() -> (Origin, Arc<AtomicUsize>) {
-    let seen = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&seen);
+async fn counting_origin() -> (Origin, Arc<AtomicUsize>) {
+    let received = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&received);
     let origin = Origin::new(move |mut stream| {
         let count = Arc::clone(&count);
         Box::pin(async move {
-            while head(&mut stream).await.is_ok() {
+            while read_head(&mut stream).await.is_ok() {
                 count.fetch_add(1, SeqCst);
                 send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
             }
         })
     })
     .await;
-    (origin, seen)
+    (origin, received)
 }
 
 #[tokio::test]
-async fn every_ambiguous_request_is_refused_and_nothing_of_it_is_forwarded() {
-    let (origin, seen) = counting().await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+async fn every_ambiguous_request_is_rejected_and_nothing_is_forwarded() {
+    let (origin, received) = counting_origin().await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let long_line = format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(16 * 1024));
-    let long_field = format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(64 * 1024));
-    let many_fields = format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "X: y\r\n".repeat(100));
+    let long_header = format!("GET / HTTP/1.1\r\nHost: a\r\nX: {}\r\n\r\n", "x".repeat(64 * 1024));
+    let many_headers = format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "X: y\r\n".repeat(100));
     for (request, want) in [
         (
             "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\nX",
@@ -73,37 +73,37 @@ async fn every_ambiguous_request_is_refused_and_nothing_of_it_is_forwarded() {
         ("GET http://u@b/ HTTP/1.1\r\nHost: a\r\n\r\n", 400),
         ("CONNECT a:443 HTTP/1.1\r\nHost: a:443\r\n\r\n", 501),
         (&long_line, 414),
-        (&long_field, 431),
-        (&many_fields, 431),
+        (&long_header, 431),
+        (&many_headers, 431),
     ] {
         let mut client = connect(listen).await;
         send(&mut client, request).await;
-        let answer = String::from_utf8(rest(&mut client).await.unwrap()).unwrap();
+        let response = String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap();
         let start: String = request.chars().take(120).collect();
-        assert!(answer.starts_with("HTTP/1.1 "), "{start:?}: {answer:?}");
-        assert_eq!(status(&answer), want, "{start:?}");
-        assert_eq!(answer.matches("HTTP/1.1").count(), 1, "one answer and the end: {start:?}");
+        assert!(response.starts_with("HTTP/1.1 "), "{start:?}: {response:?}");
+        assert_eq!(status(&response), want, "{start:?}");
+        assert_eq!(response.matches("HTTP/1.1").count(), 1, "one answer and the end: {start:?}");
     }
-    assert_eq!(seen.load(SeqCst), 0);
+    assert_eq!(received.load(SeqCst), 0);
 }
 
 #[tokio::test]
-async fn a_request_hidden_behind_a_good_one_is_refused_after_the_answer_to_that() {
-    let (origin, seen) = counting().await;
-    let (_proxy, listen) = serving(Http, &[origin.address]).await;
+async fn an_invalid_pipelined_request_is_rejected_after_the_response_to_the_valid_one() {
+    let (origin, received) = counting_origin().await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     let good = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n";
     let evil = "POST /evil HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n";
     send(&mut client, format!("{good}{evil}")).await;
-    let answer = String::from_utf8(rest(&mut client).await.unwrap()).unwrap();
-    let statuses: Vec<&str> = answer.lines().filter(|line| line.starts_with("HTTP/1.1")).collect();
+    let response = String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap();
+    let statuses: Vec<&str> = response.lines().filter(|line| line.starts_with("HTTP/1.1")).collect();
     assert_eq!(statuses, ["HTTP/1.1 200 OK", "HTTP/1.1 400 Bad Request"]);
-    assert_eq!(seen.load(SeqCst), 1);
+    assert_eq!(received.load(SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_response_with_two_framings_is_not_forwarded() {
-    for fields in [
+async fn a_response_with_ambiguous_framing_is_not_forwarded() {
+    for headers in [
         "content-length: 3\r\ntransfer-encoding: chunked",
         "transfer-encoding: gzip",
         "content-length: 3, 4",
@@ -112,26 +112,26 @@ async fn a_response_with_two_framings_is_not_forwarded() {
         "content-length: 9223372036854775808",
         "x: y\r\n z",
     ] {
-        let answer = format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n3\r\nabc\r\n0\r\n\r\n");
-        let origin = Origin::once(answer, After::Hold).await;
-        let (_proxy, listen) = serving(Http, &[origin.address]).await;
-        assert_eq!(get(&mut connect(listen).await, "/").await.0, 502, "{fields:?}");
+        let response = format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n3\r\nabc\r\n0\r\n\r\n");
+        let origin = Origin::respond_once(response, AfterResponse::Hold).await;
+        let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
+        assert_eq!(get(&mut connect(listen).await, "/").await.0, 502, "{headers:?}");
     }
 }
 
 /// An origin that reads strictly what it gets, and writes down each message: request line and body.
-async fn recording() -> (Origin, Arc<Mutex<Vec<String>>>) {
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    let log = Arc::clone(&seen);
+async fn recording_origin() -> (Origin, Arc<Mutex<Vec<String>>>) {
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&received);
     let origin = Origin::new(move |mut stream| {
         let log = Arc::clone(&log);
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let length = field(&head, "content-length").map(|length| length.parse().unwrap());
-                let body = match (field(&head, "transfer-encoding"), length) {
+            while let Ok(head) = read_head(&mut stream).await {
+                let length = header_value(&head, "content-length").map(|length| length.parse().unwrap());
+                let body = match (header_value(&head, "transfer-encoding"), length) {
                     (Some(_), Some(_)) => panic!("two framings: {head}"),
-                    (Some(_), None) => chunks(&mut stream).await,
-                    (None, length) => exactly(&mut stream, length.unwrap_or(0)).await,
+                    (Some(_), None) => read_chunked_body(&mut stream).await,
+                    (None, length) => read_exact(&mut stream, length.unwrap_or(0)).await,
                 };
                 // A request whose body is not complete does not count.
                 let Some(body) = body else { return };
@@ -142,25 +142,25 @@ async fn recording() -> (Origin, Arc<Mutex<Vec<String>>>) {
         })
     })
     .await;
-    (origin, seen)
+    (origin, received)
 }
 
-async fn exactly(stream: &mut TcpStream, n: usize) -> Option<Vec<u8>> {
+async fn read_exact(stream: &mut TcpStream, n: usize) -> Option<Vec<u8>> {
     let mut bytes = vec![0; n];
     stream.read_exact(&mut bytes).await.ok()?;
     Some(bytes)
 }
 
-async fn chunks(stream: &mut TcpStream) -> Option<Vec<u8>> {
+async fn read_chunked_body(stream: &mut TcpStream) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let mut line = Vec::new();
         while !line.ends_with(b"\r\n") {
-            line.extend(exactly(stream, 1).await?);
+            line.extend(read_exact(stream, 1).await?);
         }
         let size = std::str::from_utf8(&line).unwrap().trim();
         let size = usize::from_str_radix(size, 16).unwrap();
-        let data = exactly(stream, size + 2).await?;
+        let data = read_exact(stream, size + 2).await?;
         body.extend_from_slice(&data[..size]);
         if size == 0 {
             return Some(body);
@@ -171,26 +171,26 @@ async fn chunks(stream: &mut TcpStream) -> Option<Vec<u8>> {
 /// The classes have the names that attackers give them. CL.TE, for example, means that of two readers in a row the
 /// first goes by Content-Length and the second by Transfer-Encoding.
 #[tokio::test]
-async fn of_each_class_of_smuggling_the_origin_sees_one_request_or_none() {
+async fn the_origin_receives_at_most_one_request_for_each_smuggling_class() {
     const EVIL: &str = "GET /evil HTTP/1.1\r\nHost: a\r\n\r\n";
-    let post = |fields: &str, body: &str| format!("POST /good HTTP/1.1\r\nHost: a\r\n{fields}\r\n{body}");
+    let post = |headers: &str, body: &str| format!("POST /good HTTP/1.1\r\nHost: a\r\n{headers}\r\n{body}");
     let chunked = format!("{:x}\r\n{EVIL}\r\n0\r\n\r\n", EVIL.len());
-    let long = format!("Content-Length: {}\r\n", EVIL.len());
+    let length_header = format!("Content-Length: {}\r\n", EVIL.len());
     let size = "1f";
     assert_eq!(usize::from_str_radix(size, 16), Ok(EVIL.len()));
     let none: &[&str] = &[];
-    let inside = format!("POST /good HTTP/1.1 {EVIL}");
-    let inside = &[inside.as_str()][..];
+    let as_body = format!("POST /good HTTP/1.1 {EVIL}");
+    let as_body = &[as_body.as_str()][..];
     for (class, message, want) in [
         ("CL.TE", post("Content-Length: 6\r\nTransfer-Encoding: chunked\r\n", &format!("0\r\n\r\n{EVIL}")), none),
         ("TE.CL", post("Transfer-Encoding: chunked\r\nContent-Length: 4\r\n", &chunked), none),
-        ("TE.TE, another case", post("Transfer-Encoding: CHUNKED\r\n", &chunked), inside),
+        ("TE.TE, another case", post("Transfer-Encoding: CHUNKED\r\n", &chunked), as_body),
         ("TE.TE, twice", post("Transfer-Encoding: chunked\r\nTransfer-Encoding: cow\r\n", &chunked), none),
         ("TE.TE, twice the same", post("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n", &chunked), none),
         ("TE.TE, a list", post("Transfer-Encoding: chunked, identity\r\n", &chunked), none),
         ("TE.TE, identity", post("Transfer-Encoding: identity\r\n", EVIL), none),
         ("TE.TE, an x in front", post("Transfer-Encoding: xchunked\r\n", &chunked), none),
-        ("TE.TE, a tab", post("Transfer-Encoding:\tchunked\r\n", &chunked), inside),
+        ("TE.TE, a tab", post("Transfer-Encoding:\tchunked\r\n", &chunked), as_body),
         ("TE.TE, a vertical tab", post("Transfer-Encoding: \x0bchunked\r\n", &chunked), none),
         ("TE.TE, quotes", post("Transfer-Encoding: \"chunked\"\r\n", &chunked), none),
         ("TE.TE, a space before the colon", post("Transfer-Encoding : chunked\r\n", &chunked), none),
@@ -198,9 +198,9 @@ async fn of_each_class_of_smuggling_the_origin_sees_one_request_or_none() {
         ("TE.TE, behind another line end", post("X: y\nTransfer-Encoding: chunked\r\n", &chunked), none),
         ("TE.TE, behind a bare CR", post("X: y\rTransfer-Encoding: chunked\r\n", &chunked), none),
         ("TE.0: the length of the body is left out", post("Transfer-Encoding: chunked\r\n", EVIL), none),
-        ("CL.0", post(&long, EVIL), inside),
-        ("0.CL", post(&format!("Content-Length: 0\r\n{long}"), EVIL), none),
-        ("CL.CL", post(&format!("{long}Content-Length: 0\r\n"), EVIL), none),
+        ("CL.0", post(&length_header, EVIL), as_body),
+        ("0.CL", post(&format!("Content-Length: 0\r\n{length_header}"), EVIL), none),
+        ("CL.CL", post(&format!("{length_header}Content-Length: 0\r\n"), EVIL), none),
         ("CL with a sign", post(&format!("Content-Length: +{}\r\n", EVIL.len()), EVIL), none),
         ("CL in another base", post("Content-Length: 0x21\r\n", EVIL), none),
         ("CL with a list", post("Content-Length: 0, 33\r\n", EVIL), none),
@@ -209,7 +209,7 @@ async fn of_each_class_of_smuggling_the_origin_sees_one_request_or_none() {
         ("a chunk size beyond 64 bits", post("Transfer-Encoding: chunked\r\n", &format!("10000000000000021\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk that ends with LF alone", post("Transfer-Encoding: chunked\r\n", &format!("{:x}\n{EVIL}\r\n0\r\n\r\n", EVIL.len())), none),
         ("a chunk extension with LF", post("Transfer-Encoding: chunked\r\n", &format!("2;\nxx\r\n21\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("TE.TE, a space behind", post("Transfer-Encoding: chunked \r\n", &chunked), inside),
+        ("TE.TE, a space behind", post("Transfer-Encoding: chunked \r\n", &chunked), as_body),
         ("TE.TE, a parameter", post("Transfer-Encoding: chunked;a=b\r\n", &chunked), none),
         ("TE.TE, a comma", post("Transfer-Encoding: ,chunked\r\n", &chunked), none),
         ("TE.TE, empty", post("Transfer-Encoding:\r\n", &chunked), none),
@@ -218,14 +218,14 @@ async fn of_each_class_of_smuggling_the_origin_sees_one_request_or_none() {
         ("TE.TE, a name of another alphabet", post("Transfer\u{2d}Encod\u{131}ng: chunked\r\n", &chunked), none),
         ("TE.TE, on the line below", post("Transfer-Encoding:\r\nchunked\r\n", &chunked), none),
         ("TE.TE, the first line folded", format!("POST /good HTTP/1.1\r\n Transfer-Encoding: chunked\r\nHost: a\r\n\r\n{chunked}"), none),
-        ("TE.TE, two and a length", post(&format!("{long}Transfer-Encoding: x\r\nTransfer-Encoding: chunked\r\n"), &chunked), none),
+        ("TE.TE, two and a length", post(&format!("{length_header}Transfer-Encoding: x\r\nTransfer-Encoding: chunked\r\n"), &chunked), none),
         ("CL with a space in it", post("Content-Length: 3 1\r\n", EVIL), none),
         ("CL in quotes", post("Content-Length: \"31\"\r\n", EVIL), none),
         ("CL with a fraction", post("Content-Length: 31.0\r\n", EVIL), none),
         ("CL empty", post("Content-Length:\r\n", EVIL), none),
         ("CL in other digits", post("Content-Length: \u{ff13}\u{ff11}\r\n", EVIL), none),
         ("CL folded", post(&format!("Content-Length:\r\n {}\r\n", EVIL.len()), EVIL), none),
-        ("CL with zeros in front", post(&format!("Content-Length: 000{}\r\n", EVIL.len()), EVIL), inside),
+        ("CL with zeros in front", post(&format!("Content-Length: 000{}\r\n", EVIL.len()), EVIL), as_body),
         ("a chunk size with a sign", post("Transfer-Encoding: chunked\r\n", &format!("+{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk size with a base", post("Transfer-Encoding: chunked\r\n", &format!("0x{size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk size with a space in front", post("Transfer-Encoding: chunked\r\n", &format!(" {size}\r\n{EVIL}\r\n0\r\n\r\n")), none),
@@ -239,15 +239,15 @@ async fn of_each_class_of_smuggling_the_origin_sees_one_request_or_none() {
         ("a chunk size with a bare CR", post("Transfer-Encoding: chunked\r\n", &format!("1\rf\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk extension with a bare CR", post("Transfer-Encoding: chunked\r\n", &format!("{size};\rx\r\n{EVIL}\r\n0\r\n\r\n")), none),
         ("a chunk extension with NUL", post("Transfer-Encoding: chunked\r\n", &format!("{size};\0\r\n{EVIL}\r\n0\r\n\r\n")), none),
-        ("a chunk extension with a quote", post("Transfer-Encoding: chunked\r\n", &format!("{size};a=\"\r\n{EVIL}\r\n0\r\n\r\n")), inside),
+        ("a chunk extension with a quote", post("Transfer-Encoding: chunked\r\n", &format!("{size};a=\"\r\n{EVIL}\r\n0\r\n\r\n")), as_body),
         ("a chunk extension without end", post("Transfer-Encoding: chunked\r\n", &format!("{size};{}\r\n{EVIL}\r\n0\r\n\r\n", "x".repeat(20_000))), none),
         ("a trailer that frames", post("Transfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\nContent-Length: 33\r\nTransfer-Encoding: chunked\r\nHost: b\r\n\r\n"), &["POST /good HTTP/1.1 x"]),
         ("a trailer that is folded", post("Transfer-Encoding: chunked\r\n", &format!("1\r\nx\r\n0\r\nX: y\r\n {EVIL}")), none),
         ("a trailer with a space before the colon", post("Transfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\nX : y\r\n\r\n"), none),
         ("a trailer that ends with LF", post("Transfer-Encoding: chunked\r\n", "1\r\nx\r\n0\r\nX: y\n\r\n"), none),
         ("a trailer that is no field", post("Transfer-Encoding: chunked\r\n", &format!("1\r\nx\r\n0\r\n{EVIL}")), none),
-        ("an empty line in front", format!("\r\n{}", post(&long, EVIL)), inside),
-        ("a request line with a space in front", format!(" {}", post(&long, EVIL)), none),
+        ("an empty line in front", format!("\r\n{}", post(&length_header, EVIL)), as_body),
+        ("a request line with a space in front", format!(" {}", post(&length_header, EVIL)), none),
         ("a request line with tabs", "GET\t/good\tHTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), none),
         ("a request line with a space behind", "GET /good HTTP/1.1 \r\nHost: a\r\n\r\n".to_owned(), none),
         ("a request line with a bare CR", "GET /good\rHTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), none),
@@ -263,54 +263,55 @@ async fn of_each_class_of_smuggling_the_origin_sees_one_request_or_none() {
         ("a host in two words", "GET /good HTTP/1.1\r\nHost: a b\r\n\r\n".to_owned(), none),
         ("a length in HTTP/1.0 with an encoding", format!("POST /good HTTP/1.0\r\nHost: a\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n{chunked}"), none),
         ("HTTP/0.9", format!("GET /good\r\n{EVIL}"), none),
-        ("a GET with a body", format!("GET /good HTTP/1.1\r\nHost: a\r\n{long}\r\n{EVIL}"), &[&format!("GET /good HTTP/1.1 {EVIL}")]),
-        ("Expect and an early body", post(&format!("{long}Expect: 100-continue\r\n"), EVIL), inside),
+        ("a GET with a body", format!("GET /good HTTP/1.1\r\nHost: a\r\n{length_header}\r\n{EVIL}"), &[&format!("GET /good HTTP/1.1 {EVIL}")]),
+        ("Expect and an early body", post(&format!("{length_header}Expect: 100-continue\r\n"), EVIL), as_body),
         ("two hosts", "GET /good HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n".to_owned(), none),
         ("an address of another host", "GET http://b/good HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), &["GET /good HTTP/1.1 "]),
-        ("a request named in Connection", post(&format!("{long}Connection: content-length, host\r\n"), EVIL), inside),
+        ("a request named in Connection", post(&format!("{length_header}Connection: content-length, host\r\n"), EVIL), as_body),
         ("h2c", "GET /good HTTP/1.1\r\nHost: a\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n\r\n".to_owned(), &["GET /good HTTP/1.1 "]),
     ] {
-        let (origin, seen) = recording().await;
-        let (_proxy, listen) = serving(Http, &[origin.address]).await;
+        let (origin, received) = recording_origin().await;
+        let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
         let mut client = connect(listen).await;
         send(&mut client, &message).await;
-        let answer = if want.is_empty() {
-            String::from_utf8(rest(&mut client).await.unwrap()).unwrap()
+        let response = if want.is_empty() {
+            String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap()
         } else {
-            let first = head(&mut client).await.unwrap();
-            if status(&first) == 100 { head(&mut client).await.unwrap() } else { first }
+            let first = read_head(&mut client).await.unwrap();
+            if status(&first) == 100 { read_head(&mut client).await.unwrap() } else { first }
         };
-        assert_eq!(*seen.lock().unwrap(), want, "{class}: {answer}");
-        assert_eq!(status(&answer) == 200, want.len() == 1, "{class}: {answer}");
-        assert_eq!(answer.matches("HTTP/1.1").count(), 1, "one answer, and the end: {class}: {answer}");
+        assert_eq!(*received.lock().unwrap(), want, "{class}: {response}");
+        assert_eq!(status(&response) == 200, want.len() == 1, "{class}: {response}");
+        assert_eq!(response.matches("HTTP/1.1").count(), 1, "one answer, and the end: {class}: {response}");
         // Whatever the request did with the connection to the origin, the next one gets its own answer.
         assert_eq!(get(&mut connect(listen).await, "/next").await.0, 200, "{class}");
-        assert_eq!(seen.lock().unwrap().last().unwrap(), "GET /next HTTP/1.1 ", "{class}");
+        assert_eq!(received.lock().unwrap().last().unwrap(), "GET /next HTTP/1.1 ", "{class}");
     }
 }
 
 /// The same from HTTP/2, where a value may hold what is structure in HTTP/1.1 (RFC 9113 §10.3).
 #[tokio::test]
-async fn of_each_class_of_downgrading_the_origin_sees_one_request_or_none() {
+async fn the_origin_receives_at_most_one_request_for_each_http2_downgrade_class() {
     const EVIL: &str = "GET /evil HTTP/1.1\r\nHost: a\r\n\r\n";
-    let get =
-        |fields: &[(&str, &str)]| frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_list("/good", fields));
-    let path = |path: &str| frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_list(path, &[]));
-    let post = |fields: &[(&str, &str)], body: &str| {
+    let get = |headers: &[(&str, &str)]| {
+        frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_header_block("/good", headers))
+    };
+    let path = |path: &str| frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_header_block(path, &[]));
+    let post = |headers: &[(&str, &str)], body: &str| {
         [
-            frame(HEADERS, END_HEADERS, 1, &post_list("/good", fields)),
+            frame(HEADERS, END_HEADERS, 1, &post_header_block("/good", headers)),
             frame(DATA, END_STREAM, 1, body.as_bytes()),
         ]
         .concat()
     };
     let pseudo = |method: &str, scheme: &str, authority: &str| {
-        let fields =
+        let headers =
             [(":method", method), (":scheme", scheme), (":path", "/good"), (":authority", authority)];
-        frame(HEADERS, END_HEADERS | END_STREAM, 1, &list(&fields))
+        frame(HEADERS, END_HEADERS | END_STREAM, 1, &header_block(&headers))
     };
     let none: &[&str] = &[];
-    let inside = format!("POST /good HTTP/1.1 {EVIL}");
-    let inside = &[inside.as_str()][..];
+    let as_body = format!("POST /good HTTP/1.1 {EVIL}");
+    let as_body = &[as_body.as_str()][..];
     let good = &["GET /good HTTP/1.1 "][..];
     let length = EVIL.len().to_string();
     for (class, frames, want) in [
@@ -319,14 +320,14 @@ async fn of_each_class_of_downgrading_the_origin_sees_one_request_or_none() {
         ("H2.CL, too long", post(&[("content-length", "99")], EVIL), none),
         ("H2.CL, beyond 63 bits", post(&[("content-length", "9223372036854775808")], EVIL), none),
         ("H2.CL, twice", post(&[("content-length", &length), ("content-length", "0")], EVIL), none),
-        ("H2.CL, right", post(&[("content-length", &length)], EVIL), inside),
+        ("H2.CL, right", post(&[("content-length", &length)], EVIL), as_body),
         ("H2.TE", post(&[("transfer-encoding", "chunked")], &format!("0\r\n\r\n{EVIL}")), none),
         (
             "H2.TE in another case",
             post(&[("Transfer-Encoding", "chunked")], &format!("0\r\n\r\n{EVIL}")),
             none,
         ),
-        ("H2.0", post(&[], EVIL), inside),
+        ("H2.0", post(&[], EVIL), as_body),
         ("a body that looks like chunks", post(&[], "0\r\n\r\n"), &["POST /good HTTP/1.1 0\r\n\r\n"]),
         ("a value with CR LF", get(&[("x", "y\r\nTransfer-Encoding: chunked")]), none),
         ("a value with LF", get(&[("x", "y\nTransfer-Encoding: chunked")]), none),
@@ -356,13 +357,13 @@ async fn of_each_class_of_downgrading_the_origin_sees_one_request_or_none() {
         (
             "a trailer that frames",
             [
-                frame(HEADERS, END_HEADERS, 1, &post_list("/good", &[])),
+                frame(HEADERS, END_HEADERS, 1, &post_header_block("/good", &[])),
                 frame(DATA, 0, 1, b"x"),
                 frame(
                     HEADERS,
                     END_HEADERS | END_STREAM,
                     1,
-                    &list(&[("content-length", "0"), ("transfer-encoding", "chunked")]),
+                    &header_block(&[("content-length", "0"), ("transfer-encoding", "chunked")]),
                 ),
             ]
             .concat(),
@@ -371,32 +372,32 @@ async fn of_each_class_of_downgrading_the_origin_sees_one_request_or_none() {
         (
             "a trailer that is a field of a head",
             [
-                frame(HEADERS, END_HEADERS, 1, &post_list("/good", &[])),
+                frame(HEADERS, END_HEADERS, 1, &post_header_block("/good", &[])),
                 frame(DATA, 0, 1, b"x"),
                 frame(
                     HEADERS,
                     END_HEADERS | END_STREAM,
                     1,
-                    &list(&[("host", "b"), ("x-forwarded-for", "1.2.3.4")]),
+                    &header_block(&[("host", "b"), ("x-forwarded-for", "1.2.3.4")]),
                 ),
             ]
             .concat(),
             &["POST /good HTTP/1.1 x"],
         ),
     ] {
-        let (origin, seen) = recording().await;
-        let (_proxy, listen) = serving(Http, &[origin.address]).await;
-        let mut raw = Raw::connect(listen).await;
+        let (origin, received) = recording_origin().await;
+        let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
+        let mut raw = RawH2Conn::connect(listen).await;
         raw.send(&frames).await;
         let got = raw.outcome(false).await;
-        assert_eq!(got == Outcome::Answer(200), want.len() == 1, "{class}: {got:?}");
-        assert!(got != Outcome::Nothing, "{class}");
+        assert_eq!(got == Outcome::Status(200), want.len() == 1, "{class}: {got:?}");
+        assert!(got != Outcome::TimedOut, "{class}");
         assert_eq!(self::get(&mut connect(listen).await, "/next").await.0, 200, "{class}");
-        let mut saw = seen.lock().unwrap().clone();
-        let next = saw.iter().position(|request| request == "GET /next HTTP/1.1 ");
-        saw.remove(next.expect("the next one gets its own answer"));
+        let mut forwarded = received.lock().unwrap().clone();
+        let next = forwarded.iter().position(|request| request == "GET /next HTTP/1.1 ");
+        forwarded.remove(next.expect("the next one gets its own answer"));
         // A head that is sound by itself may be on its way before the frame comes that breaks its promise.
-        let is_head_alone = class == "H2.CL, too short" && saw == ["POST /good HTTP/1.1 "];
-        assert!(saw == want || is_head_alone, "{class}: {got:?}: {saw:?}");
+        let is_head_only = class == "H2.CL, too short" && forwarded == ["POST /good HTTP/1.1 "];
+        assert!(forwarded == want || is_head_only, "{class}: {got:?}: {forwarded:?}");
     }
 }

@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn proxy_with(change: impl FnOnce(&mut ProxyConfig)) -> Proxy {
     let mut config =
@@ -40,12 +40,12 @@ pub(crate) fn proxy() -> Proxy {
 
 /// An address nobody uses. It stays bound, without listening, until the process ends, so that no other
 /// test and no outgoing connection gets it; `SO_REUSEADDR` lets the proxy under test have it.
-pub(crate) fn free() -> SocketAddr {
-    free_at(LOCALHOST)
+pub(crate) fn free_addr() -> SocketAddr {
+    free_addr_at(LOCALHOST)
 }
 
 /// The same at another address, or at all of them: what had the port at one of the others may still be known there.
-pub(crate) fn free_at(address: IpAddr) -> SocketAddr {
+pub(crate) fn free_addr_at(address: IpAddr) -> SocketAddr {
     let address = SocketAddr::new(address, 0);
     let holder = Socket::new(Domain::for_address(address), Type::STREAM, None).unwrap();
     holder.bind(&address.into()).unwrap();
@@ -57,7 +57,7 @@ pub(crate) fn free_at(address: IpAddr) -> SocketAddr {
 
 /// An app on a free port in front of `targets`, not checked.
 pub(crate) fn app(protocol: Protocol, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
-    let listen = free();
+    let listen = free_addr();
     let targets: Vec<String> = targets.iter().map(ToString::to_string).collect();
     let mut app = match protocol {
         Protocol::Tcp => AppConfig::tcp("web", listen, targets),
@@ -80,7 +80,7 @@ pub(crate) async fn serve(proxy: &Proxy, app: &AppConfig) {
 }
 
 /// A proxy that serves `targets`, and the address where it listens.
-pub(crate) async fn serving(protocol: Protocol, targets: &[SocketAddr]) -> (Proxy, SocketAddr) {
+pub(crate) async fn serve_targets(protocol: Protocol, targets: &[SocketAddr]) -> (Proxy, SocketAddr) {
     let proxy = proxy();
     let (app, listen) = app(protocol, targets);
     serve(&proxy, &app).await;
@@ -99,13 +99,13 @@ impl Random {
         (z ^ (z >> 31)) % n
     }
 
-    pub(crate) fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[usize::try_from(self.below(of.len() as u64)).unwrap()]
+    pub(crate) fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[usize::try_from(self.below(items.len() as u64)).unwrap()]
     }
 }
 
 pub(crate) async fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !is_true() {
         assert!(Instant::now() < deadline, "never: {what}");
         sleep(Duration::from_millis(5)).await;
@@ -180,12 +180,13 @@ impl Origin {
     pub(crate) async fn http(body: &'static str) -> Origin {
         Origin::new(move |mut stream| {
             Box::pin(async move {
-                while let Ok(head) = head(&mut stream).await {
-                    let length = field(&head, "content-length").map_or(0, |value| value.parse().unwrap());
+                while let Ok(head) = read_head(&mut stream).await {
+                    let length =
+                        header_value(&head, "content-length").map_or(0, |value| value.parse().unwrap());
                     let mut sent = vec![0; length];
                     stream.read_exact(&mut sent).await.unwrap();
-                    let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-                    stream.write_all(answer.as_bytes()).await.unwrap();
+                    let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+                    stream.write_all(response.as_bytes()).await.unwrap();
                 }
             })
         })
@@ -193,19 +194,19 @@ impl Origin {
     }
 
     /// An origin that answers the first request of every connection with these bytes, then lets `after` happen.
-    pub(crate) async fn once(answer: impl Into<Vec<u8>>, after: After) -> Origin {
-        let answer = answer.into();
+    pub(crate) async fn respond_once(response: impl Into<Vec<u8>>, after: AfterResponse) -> Origin {
+        let response = response.into();
         Origin::new(move |mut stream| {
-            let answer = answer.clone();
+            let response = response.clone();
             Box::pin(async move {
-                if head(&mut stream).await.is_err() {
+                if read_head(&mut stream).await.is_err() {
                     return;
                 }
-                stream.write_all(&answer).await.unwrap();
+                stream.write_all(&response).await.unwrap();
                 match after {
-                    After::Close => {}
-                    After::Reset => reset(stream),
-                    After::Hold => hold(stream).await,
+                    AfterResponse::Close => {}
+                    AfterResponse::Reset => reset(stream),
+                    AfterResponse::Hold => hold(stream).await,
                 }
             })
         })
@@ -214,7 +215,7 @@ impl Origin {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum After {
+pub(crate) enum AfterResponse {
     Close,
     Reset,
     Hold,
@@ -232,7 +233,7 @@ pub(crate) fn reset(stream: TcpStream) {
 }
 
 pub(crate) async fn connect(address: SocketAddr) -> TcpStream {
-    timeout(PATIENCE, TcpStream::connect(address)).await.expect("a connection in time").unwrap()
+    timeout(TIMEOUT, TcpStream::connect(address)).await.expect("a connection in time").unwrap()
 }
 
 pub(crate) async fn send(stream: &mut TcpStream, bytes: impl AsRef<[u8]>) {
@@ -241,19 +242,19 @@ pub(crate) async fn send(stream: &mut TcpStream, bytes: impl AsRef<[u8]>) {
 
 pub(crate) async fn receive(stream: &mut TcpStream, n: usize) -> Vec<u8> {
     let mut bytes = vec![0; n];
-    timeout(PATIENCE, stream.read_exact(&mut bytes)).await.expect("bytes in time").unwrap();
+    timeout(TIMEOUT, stream.read_exact(&mut bytes)).await.expect("bytes in time").unwrap();
     bytes
 }
 
 /// Reads everything until the end of the connection; an error if it ends with a reset.
-pub(crate) async fn rest(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_to_end(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    timeout(PATIENCE, stream.read_to_end(&mut bytes)).await.expect("an end in time")?;
+    timeout(TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("an end in time")?;
     Ok(bytes)
 }
 
 pub(crate) async fn assert_reset(stream: &mut TcpStream) {
-    let error = rest(stream).await.expect_err("a reset, not a clean end");
+    let error = read_to_end(stream).await.expect_err("a reset, not a clean end");
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{error}");
 }
 
@@ -266,15 +267,15 @@ pub(crate) async fn assert_reset_at(address: SocketAddr) {
 }
 
 /// Reads one message head, byte for byte, without reading beyond it.
-pub(crate) async fn head(stream: &mut TcpStream) -> io::Result<String> {
+pub(crate) async fn read_head(stream: &mut TcpStream) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(timeout(PATIENCE * 3, stream.read_u8()).await.map_err(|_| io::ErrorKind::TimedOut)??);
+        head.push(timeout(TIMEOUT * 3, stream.read_u8()).await.map_err(|_| io::ErrorKind::TimedOut)??);
     }
     Ok(String::from_utf8(head).unwrap())
 }
 
-pub(crate) fn field<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn header_value<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     head.lines()
         .filter_map(|line| line.split_once(':'))
         .find(|(found, _)| found.eq_ignore_ascii_case(name))
@@ -286,10 +287,10 @@ pub(crate) fn status(head: &str) -> u16 {
 }
 
 /// Reads a response of known length: its head and its body.
-pub(crate) async fn response(stream: &mut TcpStream) -> (String, String) {
-    let head = head(stream).await.unwrap();
+pub(crate) async fn read_response(stream: &mut TcpStream) -> (String, String) {
+    let head = read_head(stream).await.unwrap();
     let length =
-        field(&head, "content-length").unwrap_or_else(|| panic!("no length: {head}")).parse().unwrap();
+        header_value(&head, "content-length").unwrap_or_else(|| panic!("no length: {head}")).parse().unwrap();
     let body = receive(stream, length).await;
     (head, String::from_utf8(body).unwrap())
 }
@@ -297,7 +298,7 @@ pub(crate) async fn response(stream: &mut TcpStream) -> (String, String) {
 /// Sends a GET on a connection that stays open, and returns status and body.
 pub(crate) async fn get(stream: &mut TcpStream, path: &str) -> (u16, String) {
     send(stream, format!("GET {path} HTTP/1.1\r\nhost: test\r\n\r\n")).await;
-    let (head, body) = response(stream).await;
+    let (head, body) = read_response(stream).await;
     (status(&head), body)
 }
 

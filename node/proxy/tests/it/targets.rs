@@ -19,7 +19,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{any_client::*, secure::Authority, support::*};
+use crate::{any_client::*, support::*, tls_support::TestCa};
 
 const MIB: usize = 1024 * 1024;
 /// More than the socket buffers towards a target hold.
@@ -43,12 +43,12 @@ async fn skip_head<S: AsyncRead + Unpin>(stream: S) -> BufReader<S> {
 }
 
 #[tokio::test]
-async fn sloppy_responses_reach_clients_of_every_version() {
+async fn non_conforming_responses_reach_clients_of_every_version() {
     let cookies = "set-cookie: a=b\r\n".repeat(150);
     let response = format!(
         "HTTP/1.2  200  OK\r\nx-a: b \t\r\nx-c: d\x1be\r\n{cookies}content-length: 2\r\nContent-Length: 2, 2\r\nconnection: close\r\n\r\nok"
     );
-    let origin = Origin::once(response, After::Close).await;
+    let origin = Origin::respond_once(response, AfterResponse::Close).await;
     let site = Site::new(&[origin.address], |_| ()).await;
     for version in VERSIONS {
         let Response { status, headers, body } = site.client(version).await.get("/", &[]).await;
@@ -62,18 +62,18 @@ async fn sloppy_responses_reach_clients_of_every_version() {
 }
 
 #[tokio::test]
-async fn chunk_lines_that_end_in_a_bare_lf_are_encoded_again() {
+async fn chunk_lines_that_end_in_a_bare_lf_are_re_encoded() {
     let response =
         "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\nconnection: close\r\n\r\n1\no\n1\r\nk\n0\nt: v\n\n";
-    let origin = Origin::once(response, After::Hold).await;
+    let origin = Origin::respond_once(response, AfterResponse::Hold).await;
     let site = Site::new(&[origin.address], |_| ()).await;
     for version in VERSIONS {
         assert_eq!(site.client(version).await.get("/", &[]).await.body, "ok", "{version:?}");
     }
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
-    let received = String::from_utf8(rest(&mut client).await.unwrap()).unwrap();
+    let received = String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap();
     assert!(received.ends_with("\r\n\r\n2\r\nok\r\n0\r\nt: v\r\n\r\n"), "{received:?}");
 }
 
@@ -81,7 +81,7 @@ async fn chunk_lines_that_end_in_a_bare_lf_are_encoded_again() {
 async fn a_204_loses_its_content_length_and_a_304_keeps_it() {
     for (status, expected) in [(204, None), (304, Some("5"))] {
         let response = format!("HTTP/1.1 {status} x\r\ncontent-length: 5\r\nconnection: close\r\n\r\n");
-        let origin = Origin::once(response, After::Hold).await;
+        let origin = Origin::respond_once(response, AfterResponse::Hold).await;
         let site = Site::new(&[origin.address], |_| ()).await;
         for version in VERSIONS {
             let response = site.client(version).await.get("/", &[]).await;
@@ -99,20 +99,20 @@ async fn a_body_after_the_response_to_a_head_request_reaches_no_client() {
     for (is_late, expected) in [(false, 200), (true, 502)] {
         let origin = Origin::new(move |mut stream| {
             Box::pin(async move {
-                if head(&mut stream).await.unwrap().starts_with("GET") {
+                if read_head(&mut stream).await.unwrap().starts_with("GET") {
                     return send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
                 }
                 send(&mut stream, [HEAD, if is_late { "" } else { BODY }].concat()).await;
-                if head(&mut stream).await.is_ok() {
+                if read_head(&mut stream).await.is_ok() {
                     send(&mut stream, BODY).await;
                 }
             })
         })
         .await;
-        let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+        let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
         let mut client = connect(listen).await;
         send(&mut client, "HEAD / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        assert_eq!(status(&head(&mut client).await.unwrap()), 200);
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
         let (status, body) = get(&mut client, "/").await;
         assert!(status == expected && !body.contains("stray"), "{status} {body}");
     }
@@ -120,9 +120,12 @@ async fn a_body_after_the_response_to_a_head_request_reaches_no_client() {
 
 #[tokio::test]
 async fn a_502_for_too_many_headers_names_the_limit() {
-    let origin =
-        Origin::once(format!("HTTP/1.1 200 OK\r\n{}\r\n", "a: b\r\n".repeat(1001)), After::Hold).await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let origin = Origin::respond_once(
+        format!("HTTP/1.1 200 OK\r\n{}\r\n", "a: b\r\n".repeat(1001)),
+        AfterResponse::Hold,
+    )
+    .await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let (status, body) = get(&mut connect(listen).await, "/").await;
     assert!(status == 502 && body.contains("1000 headers"), "{status} {body}");
 }
@@ -132,11 +135,11 @@ async fn many_interim_responses_and_many_trailers_are_forwarded() {
     let (interim, trailers) = ("HTTP/1.1 102 Processing\r\n\r\n".repeat(50), "t: v\r\n".repeat(50));
     let response =
         format!("{interim}HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n0\r\n{trailers}\r\n");
-    let origin = Origin::once(response, After::Hold).await;
-    let (_proxy, listen) = serving(Protocol::Http, &[origin.address]).await;
+    let origin = Origin::respond_once(response, AfterResponse::Hold).await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
-    let received = String::from_utf8(rest(&mut client).await.unwrap()).unwrap();
+    let received = String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap();
     assert!(
         received.starts_with(&interim) && received.ends_with(&format!("0\r\n{trailers}\r\n")),
         "{received}"
@@ -144,10 +147,10 @@ async fn many_interim_responses_and_many_trailers_are_forwarded() {
 }
 
 #[tokio::test]
-async fn a_426_names_its_protocol_to_http1_clients() {
+async fn a_426_keeps_its_upgrade_header_for_http1_clients() {
     let response =
         "HTTP/1.1 426 x\r\nupgrade: websocket\r\nconnection: upgrade, close\r\ncontent-length: 0\r\n\r\n";
-    let origin = Origin::once(response, After::Close).await;
+    let origin = Origin::respond_once(response, AfterResponse::Close).await;
     let site = Site::new(&[origin.address], |_| ()).await;
     for version in VERSIONS {
         let Response { status, headers, .. } = site
@@ -165,7 +168,7 @@ async fn a_426_names_its_protocol_to_http1_clients() {
 
 #[tokio::test]
 async fn a_target_may_close_tls_without_close_notify_unless_its_body_is_incomplete() {
-    let ca = Authority::new();
+    let ca = TestCa::new();
     ca.issue("target", &["target.test"]);
     let (_directory, root) = ca.root_file();
     for (request, response, ending) in [
@@ -190,7 +193,7 @@ async fn a_target_may_close_tls_without_close_notify_unless_its_body_is_incomple
         send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{request}\r\n\r\n")).await;
         match ending {
             Some(ending) => {
-                assert!(rest(&mut client).await.unwrap().ends_with(ending.as_bytes()), "{response}")
+                assert!(read_to_end(&mut client).await.unwrap().ends_with(ending.as_bytes()), "{response}")
             }
             None => assert_reset(&mut client).await,
         }
@@ -208,7 +211,7 @@ async fn accept_early(stream: impl AsyncRead + AsyncWrite + Unpin, length: usize
 
 #[tokio::test]
 async fn an_upload_continues_after_an_early_success() {
-    let ca = Authority::new();
+    let ca = TestCa::new();
     ca.issue("target", &["target.test"]);
     let (_directory, root) = ca.root_file();
     let (report, mut reports) = mpsc::channel(1);
@@ -230,7 +233,7 @@ async fn an_upload_continues_after_an_early_success() {
             assert_eq!(client.post(&[], MIB, chunks).await.body, "ok");
             body.try_send(vec![0; MIB].into()).unwrap();
             drop(body);
-            assert_eq!(timeout(PATIENCE, reports.recv()).await, Ok(Some(MIB as u64)), "{version:?}");
+            assert_eq!(timeout(TIMEOUT, reports.recv()).await, Ok(Some(MIB as u64)), "{version:?}");
         }
     }
 }
@@ -244,12 +247,12 @@ async fn a_client_that_stalls_after_an_early_success_is_closed_without_a_reset()
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nabc").await;
-    assert!(rest(&mut client).await.unwrap().ends_with(b"ok"));
-    assert_eq!(timeout(PATIENCE, reports.recv()).await, Ok(Some(3)));
+    assert!(read_to_end(&mut client).await.unwrap().ends_with(b"ok"));
+    assert_eq!(timeout(TIMEOUT, reports.recv()).await, Ok(Some(3)));
 }
 
 #[tokio::test]
-async fn an_upload_that_the_target_does_not_read_is_a_504_and_one_that_the_client_does_not_send_a_408() {
+async fn a_stalled_upload_is_a_504_if_the_target_stalls_and_a_408_if_the_client_does() {
     let http1 = Origin::new(|stream| {
         Box::pin(async move {
             let _unread = stream;
@@ -289,7 +292,7 @@ async fn an_upload_that_the_target_does_not_read_is_a_504_and_one_that_the_clien
 }
 
 #[tokio::test]
-async fn a_busy_target_may_pause_for_longer_than_a_client() {
+async fn a_busy_target_may_pause_for_longer_than_the_request_body_timeout() {
     let pause = Duration::from_secs(1);
     let origin = Origin::new(move |stream| {
         Box::pin(async move {
@@ -313,7 +316,7 @@ async fn a_busy_target_may_pause_for_longer_than_a_client() {
         .concat(),
     )
     .await;
-    assert_eq!(status(&response(&mut client).await.0), 200);
+    assert_eq!(status(&read_response(&mut client).await.0), 200);
 }
 
 /// A target whose check passes or fails, and that responds to other requests with its name, or with 503 while it is down.
@@ -322,7 +325,7 @@ async fn server(name: &'static str, check: u16, is_down: &Arc<AtomicBool>) -> Or
     Origin::new(move |mut stream| {
         let is_down = Arc::clone(&is_down);
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
+            while let Ok(head) = read_head(&mut stream).await {
                 let usual = if is_down.load(SeqCst) { 503 } else { 200 };
                 let status = if head.starts_with("GET /check ") { check } else { usual };
                 let more = "a: b\r\n".repeat(120);
@@ -338,7 +341,7 @@ async fn server(name: &'static str, check: u16, is_down: &Arc<AtomicBool>) -> Or
 }
 
 #[tokio::test]
-async fn targets_that_fail_their_check_get_nothing_even_if_the_only_other_one_fails_requests() {
+async fn unhealthy_targets_get_no_traffic_even_if_the_only_healthy_one_fails_requests() {
     let is_down = Arc::default();
     let mut servers = vec![server("primary", 200, &is_down).await];
     for _ in 0..3 {
@@ -348,7 +351,7 @@ async fn targets_that_fail_their_check_get_nothing_even_if_the_only_other_one_fa
     let site = Site::new(&addresses, |app| {
         let kind = CheckKind::Http { path: "/check".into(), host: None, expect: vec![(200, 200)] };
         app.pools.get_mut("default").unwrap().check =
-            CheckConfig { kind, timeout: PATIENCE, ..CheckConfig::default() };
+            CheckConfig { kind, timeout: TIMEOUT, ..CheckConfig::default() };
     })
     .await;
     let is_checked =
@@ -380,12 +383,12 @@ async fn outliers_are_ejected_without_a_health_check() {
 }
 
 /// A target that responds with its name, and gives a session cookie to clients that have none.
-async fn with_sessions(name: &'static str) -> Origin {
+async fn session_origin(name: &'static str) -> Origin {
     static SESSIONS: AtomicUsize = AtomicUsize::new(0);
     Origin::new(move |mut stream| {
         Box::pin(async move {
-            while let Ok(head) = head(&mut stream).await {
-                let cookie = match field(&head, "cookie") {
+            while let Ok(head) = read_head(&mut stream).await {
+                let cookie = match header_value(&head, "cookie") {
                     Some(_) => "set-cookie: other=1".to_owned(),
                     None => format!("set-cookie: sid={}; Path=/; Max-Age=60", SESSIONS.fetch_add(1, SeqCst)),
                 };
@@ -398,8 +401,8 @@ async fn with_sessions(name: &'static str) -> Origin {
 }
 
 #[tokio::test]
-async fn a_new_session_stays_in_its_pool_on_every_node_until_that_has_no_weight() {
-    let (old, new) = (with_sessions("old").await, with_sessions("new").await);
+async fn a_new_session_sticks_to_its_pool_on_every_node_until_the_pool_has_weight_zero() {
+    let (old, new) = (session_origin("old").await, session_origin("new").await);
     let node = async |weight| {
         Site::new(&[old.address], |app| {
             app.pools.insert("canary".into(), pool(&[new.address]));

@@ -11,39 +11,39 @@ use tokio::{io::AsyncWriteExt, net::TcpListener};
 use crate::support::*;
 
 #[tokio::test]
-async fn bytes_go_both_ways_and_the_end_of_one_way_leaves_the_other_open() {
+async fn bytes_flow_both_ways_and_a_half_close_leaves_the_other_direction_open() {
     let origin = Origin::echo().await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, "one").await;
     assert_eq!(receive(&mut client, 3).await, b"one");
     send(&mut client, "two").await;
     client.shutdown().await.unwrap();
-    assert_eq!(rest(&mut client).await.unwrap(), b"two");
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"two");
 }
 
 #[tokio::test]
-async fn a_client_may_go_on_sending_after_the_origin_has_said_all() {
-    let (got, mut told) = tokio::sync::mpsc::channel(1);
+async fn a_client_can_keep_sending_after_the_origin_half_closes() {
+    let (tx, mut rx) = tokio::sync::mpsc::channel(1);
     let origin = Origin::new(move |mut stream| {
-        let got = got.clone();
+        let tx = tx.clone();
         Box::pin(async move {
             send(&mut stream, "bye").await;
             stream.shutdown().await.unwrap();
-            got.send(rest(&mut stream).await.unwrap()).await.unwrap();
+            tx.send(read_to_end(&mut stream).await.unwrap()).await.unwrap();
         })
     })
     .await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
-    assert_eq!(rest(&mut client).await.unwrap(), b"bye");
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"bye");
     send(&mut client, "still here").await;
     client.shutdown().await.unwrap();
-    assert_eq!(told.recv().await.unwrap(), b"still here");
+    assert_eq!(rx.recv().await.unwrap(), b"still here");
 }
 
 #[tokio::test]
-async fn a_reset_of_the_origin_is_a_reset_for_the_client() {
+async fn a_reset_by_the_origin_is_propagated_to_the_client() {
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
             receive(&mut stream, 2).await;
@@ -51,7 +51,7 @@ async fn a_reset_of_the_origin_is_a_reset_for_the_client() {
         })
     })
     .await;
-    let (proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
     send(&mut client, "go").await;
     assert_reset(&mut client).await;
@@ -59,14 +59,14 @@ async fn a_reset_of_the_origin_is_a_reset_for_the_client() {
 }
 
 #[tokio::test]
-async fn a_reset_of_the_client_is_a_reset_for_the_origin_even_after_it_was_half_closed() {
+async fn a_reset_by_the_client_is_propagated_to_the_origin_even_after_a_half_close() {
     for half_closed in [false, true] {
-        let (got, mut told) = tokio::sync::mpsc::channel(1);
+        let (tx, mut rx) = tokio::sync::mpsc::channel(1);
         let origin = Origin::new(move |mut stream| {
-            let got = got.clone();
+            let tx = tx.clone();
             Box::pin(async move {
                 receive(&mut stream, 2).await;
-                let mut end = rest(&mut stream).await;
+                let mut end = read_to_end(&mut stream).await;
                 if half_closed {
                     assert!(end.is_ok(), "the end of the client comes first");
                     // Reading has ended for good; only writing can tell.
@@ -75,11 +75,11 @@ async fn a_reset_of_the_client_is_a_reset_for_the_origin_even_after_it_was_half_
                     }
                     end = Err(std::io::ErrorKind::ConnectionReset.into());
                 }
-                got.send(end.map_err(|error| error.kind())).await.unwrap();
+                tx.send(end.map_err(|error| error.kind())).await.unwrap();
             })
         })
         .await;
-        let (proxy, listen) = serving(Tcp, &[origin.address]).await;
+        let (proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
         let mut client = connect(listen).await;
         send(&mut client, "go").await;
         if half_closed {
@@ -89,7 +89,7 @@ async fn a_reset_of_the_client_is_a_reset_for_the_origin_even_after_it_was_half_
         eventually("the session is there", || origin.accepted() == 1).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         reset(client);
-        assert_eq!(told.recv().await.unwrap(), Err(std::io::ErrorKind::ConnectionReset));
+        assert_eq!(rx.recv().await.unwrap(), Err(std::io::ErrorKind::ConnectionReset));
         eventually("the session ended", || proxy.status()[0].pins == 0).await;
         assert_eq!(proxy.status()[0].tally.resets, 0, "the generation is not to blame");
     }
@@ -98,7 +98,7 @@ async fn a_reset_of_the_client_is_a_reset_for_the_origin_even_after_it_was_half_
 #[tokio::test]
 async fn a_half_closed_idle_session_ends_when_its_client_resets() {
     let origin = Origin::new(|stream| Box::pin(async move { hold_open(stream).await })).await;
-    let (proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let mut client = connect(listen).await;
     client.shutdown().await.unwrap();
     eventually("the session is there", || origin.accepted() == 1 && proxy.status()[0].pins == 1).await;
@@ -113,24 +113,24 @@ async fn hold_open(stream: tokio::net::TcpStream) {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_refuses_is_passed_over_for_another() {
+async fn a_refused_connection_is_retried_on_another_endpoint() {
     let origin = Origin::greeter("here").await;
-    let (_proxy, listen) = serving(Tcp, &[free(), free(), free(), origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[free_addr(), free_addr(), free_addr(), origin.address]).await;
     for _ in 0..20 {
-        assert_eq!(rest(&mut connect(listen).await).await.unwrap(), b"here");
+        assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"here");
     }
 }
 
 #[tokio::test]
 async fn a_client_is_reset_when_no_endpoint_can_be_reached() {
-    let (proxy, listen) = serving(Tcp, &[free(), free()]).await;
+    let (proxy, listen) = serve_targets(Tcp, &[free_addr(), free_addr()]).await;
     assert_reset_at(listen).await;
     eventually("nothing is pinned", || proxy.status()[0].pins == 0).await;
     eventually("nothing is counted", || proxy.connections() == 0).await;
 }
 
 #[tokio::test]
-async fn a_session_in_which_nothing_moves_is_reset_after_its_time() {
+async fn an_idle_session_is_reset_after_the_idle_timeout() {
     let origin = Origin::echo().await;
     let proxy = proxy();
     let (mut app, listen) = app(Tcp, &[origin.address]);
@@ -144,13 +144,13 @@ async fn a_session_in_which_nothing_moves_is_reset_after_its_time() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_reset(&mut client).await;
-    let lived = start.elapsed();
-    assert!(lived > Duration::from_millis(850), "traffic must extend its life: {lived:?}");
+    let elapsed = start.elapsed();
+    assert!(elapsed > Duration::from_millis(850), "traffic must extend its life: {elapsed:?}");
 }
 
 #[tokio::test]
-async fn a_slow_reader_stops_the_sender_instead_of_filling_memory() {
-    let (sent, told) = tokio::sync::watch::channel(0);
+async fn a_slow_reader_applies_backpressure_instead_of_filling_memory() {
+    let (sent, rx) = tokio::sync::watch::channel(0);
     let origin = Origin::new(move |mut stream| {
         let sent = sent.clone();
         Box::pin(async move {
@@ -164,12 +164,12 @@ async fn a_slow_reader_stops_the_sender_instead_of_filling_memory() {
         })
     })
     .await;
-    let (_proxy, listen) = serving(Tcp, &[origin.address]).await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
     let client = connect(listen).await;
     // The number is steady when nothing was sent for a while: then only the kernel's buffers hold anything.
     let mut before = usize::MAX;
-    while before != *told.borrow() {
-        before = *told.borrow();
+    while before != *rx.borrow() {
+        before = *rx.borrow();
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     assert!(before < 64 * 1024 * 1024, "{before} bytes of 256 MiB were taken from the origin");
@@ -177,7 +177,7 @@ async fn a_slow_reader_stops_the_sender_instead_of_filling_memory() {
 }
 
 #[tokio::test]
-async fn a_place_over_the_limits_is_refused_and_comes_back() {
+async fn a_connection_over_the_limit_is_rejected_until_another_one_closes() {
     let origin = Origin::echo().await;
     let proxy = proxy_with(|config| config.max_connections_per_source = 2);
     let (app, listen) = app(Tcp, &[origin.address]);
@@ -196,7 +196,7 @@ async fn a_place_over_the_limits_is_refused_and_comes_back() {
 }
 
 #[tokio::test]
-async fn sessions_end_with_the_health_of_their_target_only_where_the_app_asks_for_that() {
+async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
     for closes_sessions in [true, false] {
         let origin = Origin::echo().await;
         // A database that says elsewhere whether it is well, and hangs with its connections open.
@@ -213,8 +213,8 @@ async fn sessions_end_with_the_health_of_their_target_only_where_the_app_asks_fo
             ..CheckConfig::default()
         };
         serve(&proxy, &config).await;
-        let is_up = |wanted: bool| {
-            proxy.status()[0].targets[0].endpoints.iter().all(|one| one.available == Some(wanted))
+        let is_up = |expected: bool| {
+            proxy.status()[0].targets[0].endpoints.iter().all(|one| one.available == Some(expected))
         };
         eventually("it is up", || is_up(true)).await;
         let mut client = connect(listen).await;
@@ -239,7 +239,7 @@ async fn sessions_end_with_the_health_of_their_target_only_where_the_app_asks_fo
 async fn an_app_whose_target_is_itself_does_not_connect_to_itself() {
     let proxy = proxy();
     for (generation, address) in [(1, LOCALHOST), (2, Ipv4Addr::UNSPECIFIED.into())] {
-        let port = free_at(address).port();
+        let port = free_addr_at(address).port();
         let listen = SocketAddr::new(LOCALHOST, port);
         let (mut app, _) = app(Tcp, &[listen]);
         app.generation = generation;

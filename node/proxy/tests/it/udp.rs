@@ -30,24 +30,24 @@ struct Target {
 
 impl Target {
     async fn new(name: &'static str) -> Target {
-        Target::answering(name, 1).await
+        Target::with_responses(name, 1).await
     }
 
-    async fn answering(name: &'static str, answers: usize) -> Target {
+    async fn with_responses(name: &'static str, responses: usize) -> Target {
         let socket = UdpSocket::bind(ANY).await.unwrap();
         let address = socket.local_addr().unwrap();
         let (clients, received): (Arc<Mutex<BTreeSet<SocketAddr>>>, Arc<AtomicUsize>) = Default::default();
-        let (seen, count) = (Arc::clone(&clients), Arc::clone(&received));
+        let (sources, count) = (Arc::clone(&clients), Arc::clone(&received));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let mut datagram = vec![0; 65_536];
             loop {
                 let Ok((length, from)) = socket.recv_from(&mut datagram).await else { continue };
-                seen.lock().unwrap().insert(from);
+                sources.lock().unwrap().insert(from);
                 count.fetch_add(1, SeqCst);
-                let answer = [name.as_bytes(), &datagram[..length]].concat();
-                for _ in 0..answers {
-                    socket.send_to(&answer, from).await.unwrap();
+                let response = [name.as_bytes(), &datagram[..length]].concat();
+                for _ in 0..responses {
+                    socket.send_to(&response, from).await.unwrap();
                 }
             }
         });
@@ -60,9 +60,9 @@ impl Target {
 }
 
 /// An app on a free port in front of `targets`, not checked. `answers` = 0: each client has one session.
-fn udp(targets: &[SocketAddr], answers: u32) -> (AppConfig, SocketAddr) {
+fn udp(targets: &[SocketAddr], responses: u32) -> (AppConfig, SocketAddr) {
     let (mut app, listen) = app(Protocol::Udp, targets);
-    app.ports[0].answers = answers;
+    app.ports[0].answers = responses;
     (app, listen)
 }
 
@@ -72,49 +72,49 @@ async fn client(to: SocketAddr) -> UdpSocket {
     client
 }
 
-async fn ask(client: &UdpSocket, question: &str) -> String {
-    client.send(question.as_bytes()).await.unwrap();
-    hear(client).await
+async fn round_trip(client: &UdpSocket, request: &str) -> String {
+    client.send(request.as_bytes()).await.unwrap();
+    recv_response(client).await
 }
 
-async fn hear(client: &UdpSocket) -> String {
-    let mut answer = vec![0; 65_536];
-    let length = timeout(PATIENCE, client.recv(&mut answer)).await.expect("an answer in time").unwrap();
-    String::from_utf8(answer[..length].to_vec()).unwrap()
+async fn recv_response(client: &UdpSocket) -> String {
+    let mut response = vec![0; 65_536];
+    let length = timeout(TIMEOUT, client.recv(&mut response)).await.expect("an answer in time").unwrap();
+    String::from_utf8(response[..length].to_vec()).unwrap()
 }
 
 #[tokio::test]
-async fn a_client_has_one_session_until_nothing_moves_any_more() {
+async fn a_client_has_one_session_until_the_idle_timeout() {
     let target = Target::new("a:").await;
     let (mut app, listen) = udp(&[target.address], 0);
     app.timeouts.udp_idle = Duration::from_millis(300);
     let proxy = proxy();
     serve(&proxy, &app).await;
     let one = client(listen).await;
-    assert_eq!(ask(&one, "1").await, "a:1");
-    assert_eq!(ask(&one, "").await, "a:", "an empty datagram is one, too");
-    assert_eq!(ask(&one, &"x".repeat(20_000)).await.len(), 20_002);
+    assert_eq!(round_trip(&one, "1").await, "a:1");
+    assert_eq!(round_trip(&one, "").await, "a:", "an empty datagram is one, too");
+    assert_eq!(round_trip(&one, &"x".repeat(20_000)).await.len(), 20_002);
     assert_eq!((target.clients(), proxy.connections()), (1, 1));
-    assert_eq!(ask(&client(listen).await, "2").await, "a:2");
+    assert_eq!(round_trip(&client(listen).await, "2").await, "a:2");
     assert_eq!(target.clients(), 2);
     eventually("the sessions have ended", || proxy.connections() == 0).await;
-    assert_eq!(ask(&one, "3").await, "a:3");
+    assert_eq!(round_trip(&one, "3").await, "a:3");
     assert_eq!(target.clients(), 3);
-    let tally = &proxy.status()[0].tally;
-    assert_eq!((tally.requests, tally.unreached, tally.resets), (3, 0, 0));
+    let stats = &proxy.status()[0].tally;
+    assert_eq!((stats.requests, stats.unreached, stats.resets), (3, 0, 0));
 }
 
 #[tokio::test]
-async fn a_request_ends_with_its_last_answer_and_the_next_one_may_go_elsewhere() {
-    let (a, b) = (Target::answering("a:", 2).await, Target::answering("b:", 2).await);
+async fn a_session_ends_with_its_last_response_and_the_next_request_is_balanced_again() {
+    let (a, b) = (Target::with_responses("a:", 2).await, Target::with_responses("b:", 2).await);
     let (mut app, listen) = udp(&[a.address, b.address], 2);
     app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
     let proxy = proxy();
     serve(&proxy, &app).await;
     let client = client(listen).await;
     for number in 0..20 {
-        let first = ask(&client, &number.to_string()).await;
-        assert_eq!(hear(&client).await, first);
+        let first = round_trip(&client, &number.to_string()).await;
+        assert_eq!(recv_response(&client).await, first);
         eventually("the session has ended", || proxy.connections() == 0).await;
     }
     assert_eq!((a.received.load(SeqCst), b.received.load(SeqCst)), (10, 10));
@@ -124,17 +124,20 @@ async fn a_request_ends_with_its_last_answer_and_the_next_one_may_go_elsewhere()
 }
 
 #[tokio::test]
-async fn a_target_that_refuses_is_passed_over_and_nothing_is_lost() {
-    for answers in [0, 1] {
+async fn a_refused_datagram_is_retried_on_another_target() {
+    for responses in [0, 1] {
         let target = Target::new("here:").await;
-        let (app, listen) = udp(&[free(), free(), free(), target.address], answers);
+        let (app, listen) = udp(&[free_addr(), free_addr(), free_addr(), target.address], responses);
         let proxy = proxy();
         serve(&proxy, &app).await;
         for number in 0..20 {
-            assert_eq!(ask(&client(listen).await, &number.to_string()).await, format!("here:{number}"));
+            assert_eq!(
+                round_trip(&client(listen).await, &number.to_string()).await,
+                format!("here:{number}")
+            );
         }
-        let tally = &proxy.status()[0].tally;
-        assert_eq!((tally.requests, tally.unreached), (20, 0));
+        let stats = &proxy.status()[0].tally;
+        assert_eq!((stats.requests, stats.unreached), (20, 0));
     }
 }
 
@@ -148,15 +151,15 @@ async fn a_datagram_that_cannot_be_sent_does_not_end_its_session() {
     let proxy = proxy();
     serve(&proxy, &app).await;
     client.connect((app.ports[0].address, listen.port())).await.unwrap();
-    assert_eq!(ask(&client, "1").await, "a1");
+    assert_eq!(round_trip(&client, "1").await, "a1");
     client.send(&vec![0; 65_520]).await.unwrap();
-    assert_eq!(ask(&client, "2").await, "a2");
+    assert_eq!(round_trip(&client, "2").await, "a2");
     assert_eq!(target.clients(), 1);
 }
 
 #[tokio::test]
-async fn where_every_target_refuses_the_session_ends() {
-    let (app, listen) = udp(&[free(), free()], 0);
+async fn the_session_ends_if_every_target_refuses() {
+    let (app, listen) = udp(&[free_addr(), free_addr()], 0);
     let proxy = proxy();
     serve(&proxy, &app).await;
     client(listen).await.send(b"?").await.unwrap();
@@ -165,8 +168,8 @@ async fn where_every_target_refuses_the_session_ends() {
 }
 
 #[tokio::test]
-async fn a_target_that_refuses_is_taken_out_as_one_of_tcp_is() {
-    let (gone, target) = (free(), Target::new("here:").await);
+async fn a_target_that_refuses_fails_its_udp_health_check() {
+    let (gone, target) = (free_addr(), Target::new("here:").await);
     let (mut app, listen) = udp(&[gone, target.address], 1);
     let pool = app.pools.get_mut("default").unwrap();
     pool.check = CheckConfig {
@@ -176,31 +179,31 @@ async fn a_target_that_refuses_is_taken_out_as_one_of_tcp_is() {
     };
     let proxy = proxy();
     serve(&proxy, &app).await;
-    let is_out = || {
+    let is_unhealthy = || {
         let endpoints =
             proxy.status()[0].targets.iter().flat_map(|target| target.endpoints.clone()).collect::<Vec<_>>();
         endpoints.iter().map(|endpoint| endpoint.available).collect::<Vec<_>>() == [Some(false), Some(true)]
     };
-    eventually("the check has found it", is_out).await;
+    eventually("the check has found it", is_unhealthy).await;
     for _ in 0..9 {
-        assert_eq!(ask(&client(listen).await, "1").await, "here:1");
+        assert_eq!(round_trip(&client(listen).await, "1").await, "here:1");
     }
 }
 
 /// A client that goes on asking, one question after the other, and remembers who has answered.
-async fn go_on_asking(to: SocketAddr, stop: Arc<AtomicBool>) -> Vec<String> {
+async fn run_client(to: SocketAddr, stop: Arc<AtomicBool>) -> Vec<String> {
     let client = client(to).await;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     while !stop.load(SeqCst) {
-        let question = format!(":{}", answers.len());
-        let answer = ask(&client, &question).await;
-        answers.push(answer.strip_suffix(&question).expect("the answer to this question").to_owned());
+        let request = format!(":{}", responses.len());
+        let response = round_trip(&client, &request).await;
+        responses.push(response.strip_suffix(&request).expect("the answer to this question").to_owned());
     }
-    answers
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shift_loses_no_datagram_and_requests_follow_it_at_once() {
+async fn a_shift_loses_no_datagram_and_applies_to_requests_immediately() {
     let (old, new) = (Target::new("old").await, Target::new("new").await);
     let (first, listen) = udp(&[old.address], 1);
     let proxy = proxy();
@@ -208,7 +211,7 @@ async fn a_shift_loses_no_datagram_and_requests_follow_it_at_once() {
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for _ in 0..4 {
-        clients.spawn(go_on_asking(listen, Arc::clone(&stop)));
+        clients.spawn(run_client(listen, Arc::clone(&stop)));
     }
     for generation in 2..12 {
         let target = if generation % 2 == 0 { &new } else { &old };
@@ -217,84 +220,85 @@ async fn a_shift_loses_no_datagram_and_requests_follow_it_at_once() {
         serve(&proxy, &next).await;
         let before = target.received.load(SeqCst);
         eventually("it is asked", || target.received.load(SeqCst) > before + 8).await;
-        proxy.remove("web", generation - 1, Some(PATIENCE)).unwrap();
+        proxy.remove("web", generation - 1, Some(TIMEOUT)).unwrap();
     }
     stop.store(true, SeqCst);
     // Every question had its answer, or its client would have waited in vain.
-    for answers in clients.join_all().await {
-        assert!(answers.windows(2).any(|two| two[0] != two[1]), "the client has moved");
+    for responses in clients.join_all().await {
+        assert!(responses.windows(2).any(|two| two[0] != two[1]), "the client has moved");
     }
     eventually("every session has ended", || proxy.connections() == 0).await;
     assert!(proxy.status().iter().all(|status| status.tally.unreached == 0));
 }
 
 #[tokio::test]
-async fn a_session_stays_with_its_generation_until_that_is_cut() {
+async fn a_session_stays_on_its_generation_until_it_is_aborted() {
     let (old, new) = (Target::new("old:").await, Target::new("new:").await);
     let (first, listen) = udp(&[old.address], 0);
     let proxy = proxy();
     serve(&proxy, &first).await;
     let early = client(listen).await;
-    assert_eq!(ask(&early, "1").await, "old:1");
+    assert_eq!(round_trip(&early, "1").await, "old:1");
     let pools = [("default".to_owned(), pool(&[new.address]))].into();
     serve(&proxy, &AppConfig { generation: 2, pools, ..first.clone() }).await;
-    assert_eq!(ask(&early, "2").await, "old:2");
-    assert_eq!(ask(&client(listen).await, "3").await, "new:3");
+    assert_eq!(round_trip(&early, "2").await, "old:2");
+    assert_eq!(round_trip(&client(listen).await, "3").await, "new:3");
     proxy.remove("web", 1, Some(Duration::from_millis(300))).unwrap();
-    assert_eq!(ask(&early, "4").await, "old:4");
+    assert_eq!(round_trip(&early, "4").await, "old:4");
     eventually("the old session was cut", || proxy.connections() == 1).await;
-    assert_eq!(ask(&early, "5").await, "new:5");
+    assert_eq!(round_trip(&early, "5").await, "new:5");
 }
 
 #[tokio::test]
-async fn a_closing_port_serves_the_sessions_it_has_and_nobody_else() {
+async fn a_closing_port_serves_existing_sessions_and_accepts_no_new_ones() {
     let target = Target::new("a:").await;
     let (app, listen) = udp(&[target.address], 0);
     let proxy = proxy();
     serve(&proxy, &app).await;
-    let known = client(listen).await;
-    assert_eq!(ask(&known, "1").await, "a:1");
+    let existing = client(listen).await;
+    assert_eq!(round_trip(&existing, "1").await, "a:1");
     proxy.drain("web", 1).unwrap();
-    let is_last = || {
+    let is_past_horizon = || {
         let state = proxy.status()[0].ports.first().map(|port| port.state);
         state == Some(PortState::Closing { left: Duration::ZERO })
     };
-    eventually("the port takes nobody any more", is_last).await;
+    eventually("the port takes nobody any more", is_past_horizon).await;
     // The workers are told a moment later.
     let late = client(listen).await;
-    let is_refused = async { while timeout(Duration::from_millis(100), ask(&late, "2")).await.is_ok() {} };
+    let is_refused =
+        async { while timeout(Duration::from_millis(100), round_trip(&late, "2")).await.is_ok() {} };
     // A session that has begun in that moment is one that the port has.
-    let _known = timeout(Duration::from_secs(1), is_refused).await;
-    let nobody = client(listen).await;
-    nobody.send(b"3").await.unwrap();
-    assert_eq!(ask(&known, "4").await, "a:4");
-    assert!(timeout(Duration::from_millis(200), nobody.recv(&mut [0; 9])).await.is_err());
+    let _timed_out = timeout(Duration::from_secs(1), is_refused).await;
+    let rejected = client(listen).await;
+    rejected.send(b"3").await.unwrap();
+    assert_eq!(round_trip(&existing, "4").await, "a:4");
+    assert!(timeout(Duration::from_millis(200), rejected.recv(&mut [0; 9])).await.is_err());
     proxy.remove("web", 1, Some(Duration::from_millis(100))).unwrap();
     eventually("the port is closed", || proxy.status().is_empty()).await;
     assert_eq!(proxy.connections(), 0);
 }
 
 #[tokio::test]
-async fn an_app_that_comes_back_does_not_wait_for_the_sessions_of_the_old_one() {
+async fn an_app_that_is_added_again_does_not_wait_for_its_old_sessions() {
     let target = Target::new("a:").await;
     let (app, listen) = udp(&[target.address], 0);
     let proxy = proxy();
     serve(&proxy, &app).await;
-    let known = client(listen).await;
-    assert_eq!(ask(&known, "1").await, "a:1");
+    let existing = client(listen).await;
+    assert_eq!(round_trip(&existing, "1").await, "a:1");
     proxy.remove("web", 1, None).unwrap();
-    let is_last = || {
+    let is_past_horizon = || {
         let status = proxy.status();
         let port = status.first().and_then(|status| status.ports.first());
         port.is_none_or(|port| port.state == PortState::Closing { left: Duration::ZERO })
     };
-    eventually("the port waits for its session", is_last).await;
-    timeout(PATIENCE, serve(&proxy, &AppConfig { generation: 2, ..app })).await.unwrap();
-    assert_eq!(ask(&known, "2").await, "a:2");
+    eventually("the port waits for its session", is_past_horizon).await;
+    timeout(TIMEOUT, serve(&proxy, &AppConfig { generation: 2, ..app })).await.unwrap();
+    assert_eq!(round_trip(&existing, "2").await, "a:2");
 }
 
 #[tokio::test]
-async fn the_same_number_is_another_port_over_tcp_and_may_belong_to_another_app() {
+async fn tcp_and_udp_ports_with_the_same_number_may_belong_to_different_apps() {
     let (target, origin) = (Target::new("udp:").await, Origin::greeter("tcp").await);
     let (app, listen) = udp(&[target.address], 0);
     let proxy = proxy();
@@ -302,21 +306,24 @@ async fn the_same_number_is_another_port_over_tcp_and_may_belong_to_another_app(
     let mut other = AppConfig::tcp("other", listen, [origin.address.to_string()]);
     other.pools.insert("default".to_owned(), pool(&[origin.address]));
     serve(&proxy, &other).await;
-    assert_eq!(ask(&client(listen).await, "1").await, "udp:1");
-    assert_eq!(rest(&mut connect(listen).await).await.unwrap(), b"tcp");
+    assert_eq!(round_trip(&client(listen).await, "1").await, "udp:1");
+    assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"tcp");
     let same = AppConfig { app: "third".into(), ..app };
     let taken = proxy.prepare(same).await.unwrap_err();
-    assert!(matches!(&taken, PrepareError::Taken(why) if why.contains("belongs to app `web`")), "{taken}");
+    assert!(
+        matches!(&taken, PrepareError::Taken(reason) if reason.contains("belongs to app `web`")),
+        "{taken}"
+    );
 }
 
 #[tokio::test]
-async fn the_limits_and_the_access_list_of_an_app_hold_for_its_sessions() {
+async fn the_limits_and_the_access_list_of_an_app_apply_to_udp_sessions() {
     let target = Target::new("a:").await;
     let (mut app, listen) = udp(&[target.address], 0);
     app.limits.max_connections_per_source = 1;
     let proxy = proxy();
     serve(&proxy, &app).await;
-    assert_eq!(ask(&client(listen).await, "1").await, "a:1");
+    assert_eq!(round_trip(&client(listen).await, "1").await, "a:1");
     client(listen).await.send(b"2").await.unwrap();
     eventually("the second session was refused", || proxy.status()[0].tally.rejected == 1).await;
     let access = AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() };
@@ -327,7 +334,7 @@ async fn the_limits_and_the_access_list_of_an_app_hold_for_its_sessions() {
 }
 
 #[tokio::test]
-async fn a_target_that_owes_an_answer_is_told_in_the_log() {
+async fn a_missing_response_is_logged_as_a_target_timeout() {
     let silent = UdpSocket::bind(ANY).await.unwrap();
     let (mut app, listen) = udp(&[silent.local_addr().unwrap()], 1);
     app.timeouts.udp_idle = Duration::from_millis(300);
@@ -346,15 +353,16 @@ async fn a_target_that_owes_an_answer_is_told_in_the_log() {
 }
 
 #[tokio::test]
-async fn what_udp_does_not_have_is_refused() {
+async fn settings_that_udp_does_not_support_are_rejected() {
     let proxy = proxy();
-    let refused = |change: fn(&mut AppConfig)| {
-        let (mut app, _) = udp(&[free()], 0);
+    let compile_error = |change: fn(&mut AppConfig)| {
+        let (mut app, _) = udp(&[free_addr()], 0);
         change(&mut app);
         proxy.compile(app).err().expect("refused").to_string()
     };
-    let hosts = refused(|app| app.ports[0].hosts = vec!["a.test".to_owned()]);
+    let hosts = compile_error(|app| app.ports[0].hosts = vec!["a.test".to_owned()]);
     assert!(hosts.ends_with("is UDP: it has no TLS, no hosts and no redirects"), "{hosts}");
-    let file = refused(|app| app.pools.get_mut("default").unwrap().targets[0].address = "unix:/a".to_owned());
+    let file =
+        compile_error(|app| app.pools.get_mut("default").unwrap().targets[0].address = "unix:/a".to_owned());
     assert_eq!(file, "pool `default`: unix:/a is a socket file, which UDP does not reach");
 }

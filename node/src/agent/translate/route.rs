@@ -39,8 +39,8 @@ fn header_values(route: &mut proxy::RouteConfig) -> impl Iterator<Item = &mut St
     };
     let conditions = route.headers.iter_mut().chain(&mut route.query);
     let matched = conditions.filter_map(|condition| match &mut condition.value {
-        proxy::Wanted::Exact(value) => Some(value),
-        proxy::Wanted::Present(_) | proxy::Wanted::Regex(_) => None,
+        proxy::StringMatch::Exact(value) => Some(value),
+        proxy::StringMatch::Present(_) | proxy::StringMatch::Regex(_) => None,
     });
     edited.chain(fixed).map(|(_, value)| value).chain(matched)
 }
@@ -126,9 +126,9 @@ fn values(values: &BTreeMap<String, spec::ValueMatch>) -> Vec<proxy::ValueMatch>
     let one = |(name, value): (&String, &spec::ValueMatch)| proxy::ValueMatch {
         name: name.clone(),
         value: match value {
-            spec::ValueMatch::Exact(value) => proxy::Wanted::Exact(value.clone()),
-            spec::ValueMatch::Present(is_there) => proxy::Wanted::Present(*is_there),
-            spec::ValueMatch::Regex(pattern) => proxy::Wanted::Regex(pattern.clone()),
+            spec::ValueMatch::Exact(value) => proxy::StringMatch::Exact(value.clone()),
+            spec::ValueMatch::Present(is_there) => proxy::StringMatch::Present(*is_there),
+            spec::ValueMatch::Regex(pattern) => proxy::StringMatch::Regex(pattern.clone()),
         },
     };
     values.iter().map(one).collect()

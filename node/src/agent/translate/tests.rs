@@ -464,10 +464,10 @@ fn every_field_of_a_route_arrives() {
         proxy::RouteConfig {
             path: Some(proxy::PathMatch::Regex("^/v".to_owned())),
             headers: vec![
-                value("a", proxy::Wanted::Exact("b".to_owned())),
-                value("c", proxy::Wanted::Present(false)),
+                value("a", proxy::StringMatch::Exact("b".to_owned())),
+                value("c", proxy::StringMatch::Present(false)),
             ],
-            query: vec![value("d", proxy::Wanted::Regex("e".to_owned()))],
+            query: vec![value("d", proxy::StringMatch::Regex("e".to_owned()))],
             expr: Some("true".to_owned()),
             to: proxy::RouteTo::Split(split),
             timeout: Some(millis(1000)),

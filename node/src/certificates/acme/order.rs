@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_proxy::certificate::{self, Facts, select::Validity};
+use flotilla_proxy::certificate::{self, CertificateInfo, select::Validity};
 use flotilla_raft_store::{
     Availability, Certificate, Challenge, OpenOrder, OrderChange, Origin, SchemaVersion, Timestamp,
 };
@@ -103,7 +103,7 @@ impl Client {
         let checked = certificate::check(chain.into_bytes(), key).map_err(|why| useless(&open.url, &why))?;
         let fleet = self.replica.fleet();
         let current = fleet.certificates.get(host).filter(|known| known.origin != Origin::Internal);
-        let current = current.and_then(|known| Facts::of(&known.chain));
+        let current = current.and_then(|known| CertificateInfo::of(&known.chain));
         check_issued(host, &open.url, &checked.facts, current.as_ref(), certificates::now())?;
         // An import or another CA has ended the order meanwhile.
         let is_current =
@@ -270,14 +270,14 @@ impl Client {
 fn check_issued(
     host: &str,
     url: &str,
-    issued: &Facts,
-    current: Option<&Facts>,
+    issued: &CertificateInfo,
+    current: Option<&CertificateInfo>,
     now: i64,
 ) -> Result<(), Failure> {
     if !issued.covers(host) {
         return Err(useless(url, &format!("it is not for {host}")));
     }
-    let validity = |facts: &Facts| Validity::at(now, facts.not_before, facts.not_after);
+    let validity = |facts: &CertificateInfo| Validity::at(now, facts.not_before, facts.not_after);
     if !current.is_some_and(|current| current.covers(host) && validity(current) == Validity::Valid) {
         return Ok(());
     }
@@ -333,11 +333,11 @@ mod tests {
 
     #[test]
     fn an_invalid_certificate_never_replaces_a_valid_one() {
-        let facts = |host: &str, not_before, not_after| Facts {
+        let facts = |host: &str, not_before, not_after| CertificateInfo {
             hosts: vec![host.to_owned()],
             not_before,
             not_after,
-            ..Facts::default()
+            ..CertificateInfo::default()
         };
         let (valid, expired, future) =
             (facts("a.test", 0, 200), facts("a.test", 0, 99), facts("a.test", 101, 300));

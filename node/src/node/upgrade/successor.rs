@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use flotilla_proxy::{PassedPort, Proxy};
+use flotilla_proxy::{InheritedPort, Proxy};
 use flotilla_raft_store::{Desired, Fleet, Identity, LastKnownGood, NodeId, codec::decode_fleet};
 use flotilla_spec::AppName;
 use nix::{
@@ -115,12 +115,12 @@ impl Predecessor {
         let fleet = self.line.receive_bytes(fleet_bytes).context("hear what was served last")?;
         let count = apps.iter().map(|(_, _, sockets)| sockets).sum::<usize>() + own.len();
         let mut sockets = self.line.receive_sockets(count).context("take the sockets")?.into_iter();
-        let apps = apps.into_iter().map(|(address, port, count)| PassedPort {
+        let apps = apps.into_iter().map(|(address, port, count)| InheritedPort {
             address,
             port,
             sockets: sockets.by_ref().take(count).collect(),
         });
-        let apps: Vec<PassedPort> = apps.collect();
+        let apps: Vec<InheritedPort> = apps.collect();
         proxy.inherit(apps)?;
         sockets::inherit(own.into_iter().zip(sockets).collect());
         faults::at(Moment::TakeOver, &BTreeMap::new(), &|| {});

@@ -19,7 +19,7 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::{Tally, metrics::LATENCY_BUCKETS};
+use flotilla_proxy::{GenerationStats, metrics::LATENCY_BUCKETS};
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AbortOn;
 
@@ -51,7 +51,7 @@ pub(super) enum Verdict {
 }
 
 /// Counts the requests that went wrong in one way.
-type Counted = fn(&Tally) -> u64;
+type Counted = fn(&GenerationStats) -> u64;
 
 pub(super) fn judge(policy: &AbortOn, window: &Window, from: GenerationId) -> Verdict {
     let Window { new, old, .. } = window;
@@ -139,8 +139,8 @@ fn silent(needed: u64, window: &Window) -> Option<String> {
 
 /// The numbers that the gate looked at, in words for the events, with all kinds of failures added up.
 pub(super) fn saw(window: &Window, from: GenerationId) -> String {
-    let failed = |tally: &Tally| tally.errors + tally.unreached + tally.resets;
-    let of = |tally: &Tally| percent(failed(tally), tally.requests);
+    let failed = |tally: &GenerationStats| tally.errors + tally.unreached + tally.resets;
+    let of = |tally: &GenerationStats| percent(failed(tally), tally.requests);
     match (window.new.requests, window.old.requests) {
         (0, _) => "no request came".to_owned(),
         (new, 0) => format!("{} of {new} requests failed", of(&window.new)),
@@ -163,7 +163,7 @@ fn exceeds(policy: &AbortOn, bad: u64, requests: u64, before: u64, before_of: u6
 }
 
 /// Number of requests that surely took longer than `limit`, and number of all requests.
-fn slower(tally: &Tally, limit: Duration) -> (u64, u64) {
+fn slower(tally: &GenerationStats, limit: Duration) -> (u64, u64) {
     let limit = limit.as_secs_f64();
     let lower_bounds = std::iter::once(0.0).chain(LATENCY_BUCKETS);
     let slow = tally.latency.iter().zip(lower_bounds).filter(|(_, lower)| *lower >= limit);
@@ -179,11 +179,11 @@ fn percent(part: u64, all: u64) -> String {
 mod tests {
     use super::*;
 
-    fn tally(requests: u64, errors: u64) -> Tally {
-        Tally { requests, errors, ..Tally::default() }
+    fn tally(requests: u64, errors: u64) -> GenerationStats {
+        GenerationStats { requests, errors, ..GenerationStats::default() }
     }
 
-    fn check(new: Tally, old: Tally, expected: &str) {
+    fn check(new: GenerationStats, old: GenerationStats, expected: &str) {
         let window =
             Window { age: Duration::from_secs(10), here: new.requests, new, old, ..Window::default() };
         look(&window, expected);
@@ -238,7 +238,7 @@ mod tests {
     fn traffic(seconds: u64, (requests, rejected): (u64, u64), before: (u64, u64, u64)) -> Window {
         Window {
             age: Duration::from_secs(seconds),
-            new: Tally { requests, rejected, ..Tally::default() },
+            new: GenerationStats { requests, rejected, ..GenerationStats::default() },
             here: requests,
             before: Before { requests: before.0 * 60, steady: before.1 * 60, rejected: before.2 * 60 },
             ..Window::default()
@@ -261,7 +261,7 @@ mod tests {
         look(&traffic(10, (900, 100), (100, 90, 10)), "as well");
         // Connections are refused everywhere, which is not this generation's doing.
         let mut everywhere = traffic(10, (800, 200), (100, 90, 0));
-        everywhere.old = Tally { requests: 1600, rejected: 400, ..Tally::default() };
+        everywhere.old = GenerationStats { requests: 1600, rejected: 400, ..GenerationStats::default() };
         look(&everywhere, "as well");
     }
 
@@ -292,9 +292,9 @@ mod tests {
 
     #[test]
     fn sessions_and_times_count_too() {
-        let unreached = Tally { requests: 200, unreached: 20, ..Tally::default() };
+        let unreached = GenerationStats { requests: 200, unreached: 20, ..GenerationStats::default() };
         check(unreached, tally(0, 0), "10.0 % of 200 requests found no target");
-        let resets = Tally { requests: 200, resets: 20, ..Tally::default() };
+        let resets = GenerationStats { requests: 200, resets: 20, ..GenerationStats::default() };
         check(resets, tally(0, 0), "10.0 % of 200 requests were reset");
         // The ninth bucket ends at 250 ms, the tenth at 500 ms.
         let slow = |bucket: usize| {

@@ -35,7 +35,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::Tally;
+use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{
     ApplyApp, Availability, Change, GenerationId, Member, NodeId, Reply, RolloutAction, Step, Transition,
 };
@@ -72,7 +72,7 @@ struct Node {
     connections: u64,
     quiet_for: Duration,
     generations: Generations,
-    tallies: BTreeMap<(AppName, GenerationId), Tally>,
+    tallies: BTreeMap<(AppName, GenerationId), GenerationStats>,
     before: BTreeMap<(AppName, GenerationId), Before>,
 }
 

@@ -16,9 +16,9 @@ use quinn_proto::{
 use rustls::{ServerConfig, server::ResolvesServerCertUsingSni};
 
 use crate::{
-    accept::client_hello::{self, Peeked},
-    port::{ServerName, Slot},
-    serving::split::Asker,
+    accept::client_hello::{self, PeekResult},
+    generation::split::SplitKey,
+    port::{ListenerState, ServerName},
     tls,
 };
 
@@ -31,12 +31,12 @@ const DECODE_ERROR: u8 = 50;
 const INTERNAL_ERROR: u8 = 80;
 
 /// Whether a handshake failed because no app has the name.
-pub(crate) fn is_unclaimed(error: &TransportError) -> bool {
+pub(crate) fn is_unrecognized_name(error: &TransportError) -> bool {
     error.code == TransportErrorCode::crypto(UNRECOGNIZED_NAME)
 }
 
 /// Returns settings that are good for the first packets of every connection. Their keys are no secret (RFC 9001 §5.2).
-pub(crate) fn first_packets() -> Arc<QuicServerConfig> {
+pub(crate) fn initial_crypto() -> Arc<QuicServerConfig> {
     let config = ServerConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider knows TLS 1.3")
@@ -46,28 +46,28 @@ pub(crate) fn first_packets() -> Arc<QuicServerConfig> {
 }
 
 /// The choice of TLS settings for one client.
-pub(crate) struct Greeter {
-    pub(crate) slot: Arc<Slot>,
-    pub(crate) asker: Asker,
+pub(crate) struct ConfigSelector {
+    pub(crate) listener: Arc<ListenerState>,
+    pub(crate) split_key: SplitKey,
     /// The address that the client has sent its packets to.
     pub(crate) local: Option<IpAddr>,
     /// Random bits for the choice between two generations.
     pub(crate) random: u64,
-    pub(crate) first_packets: Arc<QuicServerConfig>,
+    pub(crate) initial_crypto: Arc<QuicServerConfig>,
 }
 
-impl Greeter {
+impl ConfigSelector {
     /// Begins the session for a client that asks for `name`.
-    fn greet(
+    fn select_session(
         &self,
         name: Option<&str>,
         version: u32,
         parameters: &TransportParameters,
     ) -> Result<Box<dyn crypto::Session>, TransportError> {
         let name = ServerName::new(name, || self.local);
-        let serving = self.slot.serving(name, self.asker, self.random);
-        let serving = serving.ok_or_else(|| alert(UNRECOGNIZED_NAME, "no app has the name"))?;
-        let tls = serving.edge.as_ref().and_then(|edge| edge.tls.as_ref());
+        let active = self.listener.select_config(name, self.split_key, self.random);
+        let active = active.ok_or_else(|| alert(UNRECOGNIZED_NAME, "no app has the name"))?;
+        let tls = active.listener_filters.as_ref().and_then(|filters| filters.tls.as_ref());
         let tls = tls.ok_or_else(|| alert(UNRECOGNIZED_NAME, "the port no longer ends TLS"))?;
         let config = QuicServerConfig::try_from(tls.current().server(name.address()))
             .map_err(|_| alert(INTERNAL_ERROR, "no cipher for the first packets"))?;
@@ -79,13 +79,13 @@ fn alert(code: u8, reason: &str) -> TransportError {
     TransportError { code: TransportErrorCode::crypto(code), frame: None, reason: reason.to_owned() }
 }
 
-impl crypto::ServerConfig for Greeter {
+impl crypto::ServerConfig for ConfigSelector {
     fn initial_keys(&self, version: u32, id: &ConnectionId) -> Result<Keys, UnsupportedVersion> {
-        self.first_packets.initial_keys(version, id)
+        self.initial_crypto.initial_keys(version, id)
     }
 
     fn retry_tag(&self, version: u32, id: &ConnectionId, packet: &[u8]) -> [u8; 16] {
-        self.first_packets.retry_tag(version, id, packet)
+        self.initial_crypto.retry_tag(version, id, packet)
     }
 
     fn start_session(
@@ -93,97 +93,102 @@ impl crypto::ServerConfig for Greeter {
         version: u32,
         parameters: &TransportParameters,
     ) -> Box<dyn crypto::Session> {
-        Box::new(Session { greeter: self, version, parameters: *parameters, stage: Stage::Hello(Vec::new()) })
+        Box::new(LazySession {
+            selector: self,
+            version,
+            parameters: *parameters,
+            stage: SessionStage::ReadingHello(Vec::new()),
+        })
     }
 }
 
 /// A TLS session that begins once the hello is there.
-struct Session {
-    greeter: Arc<Greeter>,
+struct LazySession {
+    selector: Arc<ConfigSelector>,
     version: u32,
     parameters: TransportParameters,
-    stage: Stage,
+    stage: SessionStage,
 }
 
-enum Stage {
+enum SessionStage {
     /// The part of the hello that has come.
-    Hello(Vec<u8>),
-    Begun(Box<dyn crypto::Session>),
+    ReadingHello(Vec<u8>),
+    Started(Box<dyn crypto::Session>),
 }
 
-impl Session {
-    fn begun(&self) -> Option<&dyn crypto::Session> {
+impl LazySession {
+    fn inner(&self) -> Option<&dyn crypto::Session> {
         match &self.stage {
-            Stage::Hello(_) => None,
-            Stage::Begun(session) => Some(&**session),
+            SessionStage::ReadingHello(_) => None,
+            SessionStage::Started(session) => Some(&**session),
         }
     }
 
-    fn begun_mut(&mut self) -> Option<&mut dyn crypto::Session> {
+    fn inner_mut(&mut self) -> Option<&mut dyn crypto::Session> {
         match &mut self.stage {
-            Stage::Hello(_) => None,
-            Stage::Begun(session) => Some(&mut **session),
+            SessionStage::ReadingHello(_) => None,
+            SessionStage::Started(session) => Some(&mut **session),
         }
     }
 }
 
-impl crypto::Session for Session {
+impl crypto::Session for LazySession {
     fn initial_keys(&self, id: &ConnectionId, _: Side) -> Keys {
-        let keys = crypto::ServerConfig::initial_keys(&*self.greeter, self.version, id);
+        let keys = crypto::ServerConfig::initial_keys(&*self.selector, self.version, id);
         keys.expect("the version was accepted with the first packet")
     }
 
     fn read_handshake(&mut self, bytes: &[u8]) -> Result<bool, TransportError> {
         let hello = match &mut self.stage {
-            Stage::Begun(session) => return session.read_handshake(bytes),
-            Stage::Hello(hello) => hello,
+            SessionStage::Started(session) => return session.read_handshake(bytes),
+            SessionStage::ReadingHello(hello) => hello,
         };
         hello.extend_from_slice(bytes);
         let name = match client_hello::peek_message(hello) {
-            Ok(Peeked::Incomplete) => return Ok(false),
-            Ok(Peeked::Name(name)) => name,
+            Ok(PeekResult::Incomplete) => return Ok(false),
+            Ok(PeekResult::Complete(name)) => name,
             Err(error) => return Err(alert(DECODE_ERROR, &error.to_string())),
         };
-        let mut session = self.greeter.greet(name.as_deref(), self.version, &self.parameters)?;
-        let is_known = session.read_handshake(hello);
-        self.stage = Stage::Begun(session);
-        is_known
+        let mut session = self.selector.select_session(name.as_deref(), self.version, &self.parameters)?;
+        let result = session.read_handshake(hello);
+        self.stage = SessionStage::Started(session);
+        result
     }
 
     fn write_handshake(&mut self, buffer: &mut Vec<u8>) -> Option<Keys> {
-        self.begun_mut()?.write_handshake(buffer)
+        self.inner_mut()?.write_handshake(buffer)
     }
 
     fn is_handshaking(&self) -> bool {
-        self.begun().is_none_or(|session| session.is_handshaking())
+        self.inner().is_none_or(|session| session.is_handshaking())
     }
 
     fn handshake_data(&self) -> Option<Box<dyn Any>> {
-        self.begun()?.handshake_data()
+        self.inner()?.handshake_data()
     }
 
     fn peer_identity(&self) -> Option<Box<dyn Any>> {
-        self.begun()?.peer_identity()
+        self.inner()?.peer_identity()
     }
 
     fn early_crypto(&self) -> Option<(Box<dyn HeaderKey>, Box<dyn PacketKey>)> {
-        self.begun()?.early_crypto()
+        self.inner()?.early_crypto()
     }
 
     fn early_data_accepted(&self) -> Option<bool> {
-        self.begun()?.early_data_accepted()
+        self.inner()?.early_data_accepted()
     }
 
     fn transport_parameters(&self) -> Result<Option<TransportParameters>, TransportError> {
-        self.begun().map_or(Ok(None), |session| session.transport_parameters())
+        self.inner().map_or(Ok(None), |session| session.transport_parameters())
     }
 
     fn next_1rtt_keys(&mut self) -> Option<KeyPair<Box<dyn PacketKey>>> {
-        self.begun_mut()?.next_1rtt_keys()
+        self.inner_mut()?.next_1rtt_keys()
     }
 
     fn is_valid_retry(&self, id: &ConnectionId, header: &[u8], payload: &[u8]) -> bool {
-        self.begun().is_some_and(|session| session.is_valid_retry(id, header, payload))
+        self.inner().is_some_and(|session| session.is_valid_retry(id, header, payload))
     }
 
     fn export_keying_material(
@@ -192,7 +197,7 @@ impl crypto::Session for Session {
         label: &[u8],
         context: &[u8],
     ) -> Result<(), ExportKeyingMaterialError> {
-        let session = self.begun().ok_or(ExportKeyingMaterialError)?;
+        let session = self.inner().ok_or(ExportKeyingMaterialError)?;
         session.export_keying_material(output, label, context)
     }
 }

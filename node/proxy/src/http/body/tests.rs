@@ -6,32 +6,32 @@ const MAX: u64 = 0;
 
 /// Feeds `wire` to a body in pieces of `piece` bytes. Returns the body, its trailers, and what was left over.
 fn read(framing: Framing, wire: &[u8], piece: usize) -> Result<(Vec<u8>, String, Vec<u8>), BodyError> {
-    let mut body = Incoming::default();
+    let mut body = BodyDecoder::default();
     body.begin(framing, MAX);
     feed(body, wire, piece)
 }
 
-fn feed(mut body: Incoming, wire: &[u8], piece: usize) -> Result<(Vec<u8>, String, Vec<u8>), BodyError> {
-    let buffers = Buffers::default();
-    let (mut held, mut out) = (Held::default(), Vec::new());
+fn feed(mut body: BodyDecoder, wire: &[u8], piece: usize) -> Result<(Vec<u8>, String, Vec<u8>), BodyError> {
+    let buffers = ReadBufferPool::default();
+    let (mut read_buf, mut out) = (ReadBuffer::default(), Vec::new());
     let mut cx = Context::from_waker(std::task::Waker::noop());
     let mut pieces = wire.chunks(piece);
     while !body.is_done() {
-        let Some(mut piece) = pieces.next() else { return Err(BodyError::BrokeOff) };
+        let Some(mut piece) = pieces.next() else { return Err(BodyError::Incomplete) };
         while !piece.is_empty() {
-            assert!(held.poll_fill(&mut cx, &buffers, &mut piece).is_ready());
+            assert!(read_buf.poll_fill(&mut cx, &buffers, &mut piece).is_ready());
         }
-        body.decode(&mut held)?;
-        out.extend_from_slice(&held.buffer.as_ref().unwrap()[body.ready.clone()]);
-        body.ready = 0..0;
+        body.decode(&mut read_buf)?;
+        out.extend_from_slice(&read_buf.buffer.as_ref().unwrap()[body.decoded.clone()]);
+        body.decoded = 0..0;
     }
     let trailers = String::from_utf8(body.trailers).unwrap();
-    let left = [held.bytes(), &pieces.flatten().copied().collect::<Vec<u8>>()].concat();
-    Ok((out, trailers, left))
+    let leftover = [read_buf.bytes(), &pieces.flatten().copied().collect::<Vec<u8>>()].concat();
+    Ok((out, trailers, leftover))
 }
 
 #[test]
-fn a_body_comes_out_of_its_framing_however_the_reads_cut_it() {
+fn a_body_is_decoded_regardless_of_read_boundaries() {
     let long = format!("{:x}\r\n{}\r\n0\r\n\r\n", 3000, "y".repeat(3000));
     for (framing, wire, want, trailers) in [
         (Framing::Length(5), "hello", "hello", ""),
@@ -51,15 +51,15 @@ fn a_body_comes_out_of_its_framing_however_the_reads_cut_it() {
     ] {
         for piece in [1, 2, 3, 7, 10_000] {
             let wire = format!("{wire}GET /\n");
-            let (body, read_trailers, left) = read(framing, wire.as_bytes(), piece).unwrap();
+            let (body, read_trailers, leftover) = read(framing, wire.as_bytes(), piece).unwrap();
             assert_eq!((body, read_trailers), (want.into(), trailers.to_owned()), "{wire:?} by {piece}");
-            assert_eq!(left, b"GET /\n", "{wire:?} by {piece}");
+            assert_eq!(leftover, b"GET /\n", "{wire:?} by {piece}");
         }
     }
 }
 
 #[test]
-fn chunks_that_two_could_read_differently_are_refused() {
+fn ambiguous_chunk_framing_is_rejected() {
     for wire in [
         "5\nhello\r\n0\r\n\r\n",
         "5\r\nhello0\r\n\r\n",
@@ -106,7 +106,7 @@ fn chunk_lines_of_a_response_may_end_in_a_bare_lf() {
     ] {
         for piece in [1, 2, 3, 10_000] {
             let wire = format!("{wire}\nnext");
-            let mut body = Incoming::default();
+            let mut body = BodyDecoder::default();
             body.begin_response(Framing::Chunked, MAX);
             let expected =
                 trailers.map(|trailers| (b"hello".to_vec(), trailers.to_owned(), b"\nnext".to_vec()));
@@ -117,22 +117,22 @@ fn chunk_lines_of_a_response_may_end_in_a_bare_lf() {
 }
 
 #[test]
-fn a_body_over_its_limit_is_noticed_in_the_read_that_brings_it() {
+fn an_oversized_body_fails_in_the_read_that_exceeds_the_limit() {
     let mut cx = Context::from_waker(std::task::Waker::noop());
     for (wire, want) in
         [("3\r\nabc\r\n0\r\n\r\n", Ok(())), ("4\r\nabcd\r\n0\r\n\r\n", Err(BodyError::TooLarge))]
     {
-        let (mut held, mut body) = (Held::default(), Incoming::default());
+        let (mut read_buf, mut body) = (ReadBuffer::default(), BodyDecoder::default());
         body.begin(Framing::Chunked, 3);
-        assert!(held.poll_fill(&mut cx, &Buffers::default(), &mut wire.as_bytes()).is_ready());
-        assert_eq!(body.decode(&mut held), want);
+        assert!(read_buf.poll_fill(&mut cx, &ReadBufferPool::default(), &mut wire.as_bytes()).is_ready());
+        assert_eq!(body.decode(&mut read_buf), want);
     }
 }
 
 /// A body that is complete from the start.
-struct Whole<'a>(&'a [u8], &'a [u8]);
+struct FullBody<'a>(&'a [u8], &'a [u8]);
 
-impl Source for Whole<'_> {
+impl BodySource for FullBody<'_> {
     fn poll_bytes(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         Poll::Ready(Ok(()))
     }
@@ -151,17 +151,17 @@ impl Source for Whole<'_> {
 }
 
 /// A writer that takes `.1` bytes at a time.
-struct Slow(Vec<u8>, usize);
+struct SlowWriter(Vec<u8>, usize);
 
-impl Medium for Slow {}
+impl BodyIo for SlowWriter {}
 
-impl AsyncRead for Slow {
+impl AsyncRead for SlowWriter {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Slow {
+impl AsyncWrite for SlowWriter {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let n = bytes.len().min(this.1);
@@ -177,16 +177,16 @@ impl AsyncWrite for Slow {
 }
 
 #[test]
-fn a_message_goes_out_whole_however_little_is_taken_at_a_time() {
-    let sent = Count::unseen();
+fn a_message_is_written_completely_despite_partial_writes() {
+    let sent = LocalCounter::noop();
     let mut cx = Context::from_waker(std::task::Waker::noop());
-    let mut out = Outgoing::default();
+    let mut out = MessageWriter::default();
     for bytes in [0, 1, 15, 16, COPY_MAX, COPY_MAX + 1, 3 * COPY_MAX] {
         let body = "z".repeat(bytes);
-        for (encode, trailers, want) in [
-            (Encode::Plain, "", format!("head\r\n\r\n{body}")),
+        for (encoding, trailers, want) in [
+            (BodyEncoding::Plain, "", format!("head\r\n\r\n{body}")),
             (
-                Encode::Chunked,
+                BodyEncoding::Chunked,
                 "",
                 match bytes {
                     0 => "head\r\n\r\n0\r\n\r\n".to_owned(),
@@ -194,7 +194,7 @@ fn a_message_goes_out_whole_however_little_is_taken_at_a_time() {
                 },
             ),
             (
-                Encode::Chunked,
+                BodyEncoding::Chunked,
                 "t: 1\r\n",
                 match bytes {
                     0 => "head\r\n\r\n0\r\nt: 1\r\n\r\n".to_owned(),
@@ -204,13 +204,13 @@ fn a_message_goes_out_whole_however_little_is_taken_at_a_time() {
         ] {
             for piece in [1, 5, 100_000] {
                 out.reset();
-                out.begin(encode).extend_from_slice(b"head\r\n\r\n");
-                let mut to = Slow(Vec::new(), piece);
-                let mut source = Whole(body.as_bytes(), trailers.as_bytes());
-                let moved = out.poll_move(&mut cx, &mut source, &mut to, &sent);
-                assert_eq!(moved, Poll::Ready(Ok(())));
+                out.begin(encoding).extend_from_slice(b"head\r\n\r\n");
+                let mut to = SlowWriter(Vec::new(), piece);
+                let mut source = FullBody(body.as_bytes(), trailers.as_bytes());
+                let result = out.poll_write_message(&mut cx, &mut source, &mut to, &sent);
+                assert_eq!(result, Poll::Ready(Ok(())));
                 assert_eq!(String::from_utf8(to.0).unwrap(), want, "{bytes} by {piece}");
-                assert_eq!(out.moved(), want.len() as u64);
+                assert_eq!(out.bytes_written(), want.len() as u64);
             }
         }
     }

@@ -4,26 +4,26 @@ use flate2::read::GzDecoder;
 
 use super::*;
 
-const GZIP: Coding = Coding::Is(ContentCoding::Gzip);
+const GZIP: CodingChoice = CodingChoice::Compressed(ContentCoding::Gzip);
 
-fn request(fields: &str) -> Head {
+fn request(headers: &str) -> Head {
     let mut head = Head::default();
-    let text = format!("GET / HTTP/1.1\r\nHost: h\r\n{fields}\r\n");
+    let text = format!("GET / HTTP/1.1\r\nHost: h\r\n{headers}\r\n");
     assert_eq!(head.parse_request(text.as_bytes(), 9999), Ok(Some(text.len())));
     head
 }
 
-fn response(status: u16, fields: &str) -> Head {
+fn response(status: u16, headers: &str) -> Head {
     let mut head = Head::default();
-    let text = format!("HTTP/1.1 {status} X\r\n{fields}\r\n");
+    let text = format!("HTTP/1.1 {status} X\r\n{headers}\r\n");
     assert_eq!(head.parse_response(text.as_bytes(), 9999), Ok(Some(text.len())));
     head
 }
 
 #[test]
-fn a_client_gets_the_coding_that_it_likes_best() {
+fn the_coding_with_the_highest_weight_is_negotiated() {
     use ContentCoding::{Brotli, Gzip, Zstd};
-    for (accepted, gets) in [
+    for (accepted, expected) in [
         ("", None),
         ("gzip", Some(Gzip)),
         ("deflate, GZIP;q=0.5", Some(Gzip)),
@@ -44,57 +44,62 @@ fn a_client_gets_the_coding_that_it_likes_best() {
         ("zstd;q=x, br;q=0.3", Some(Zstd)),
     ] {
         let request = request(&format!("Accept-Encoding: {accepted}\r\n"));
-        assert_eq!(preferred(&request, &ContentCoding::ALL), gets, "{accepted}");
+        assert_eq!(negotiate(&request, &ContentCoding::ALL), expected, "{accepted}");
     }
-    assert_eq!(preferred(&request(""), &ContentCoding::ALL), None);
+    assert_eq!(negotiate(&request(""), &ContentCoding::ALL), None);
     let both = request("Accept-Encoding: deflate\r\naccept-encoding: zstd, gzip\r\n");
-    assert_eq!(preferred(&both, &[Gzip, Zstd]), Some(Gzip), "the app prefers it");
-    assert_eq!(preferred(&both, &[Brotli]), None);
+    assert_eq!(negotiate(&both, &[Gzip, Zstd]), Some(Gzip), "the app prefers it");
+    assert_eq!(negotiate(&both, &[Brotli]), None);
 }
 
 #[test]
-fn whole_texts_that_are_long_enough_are_compressed() {
+fn full_text_responses_above_the_minimum_size_are_compressed() {
     let config = CompressionConfig::default();
     let html = "Content-Type: text/html; charset=utf-8\r\n";
     let long = Framing::Length(100_000);
-    for (status, fields, framing, coding) in [
+    for (status, headers, framing, coding) in [
         (200, html, long, GZIP),
         (200, html, Framing::Chunked, GZIP),
         (200, html, Framing::UntilClose, GZIP),
         (404, html, long, GZIP),
         (200, "content-type: Application/JSON\r\n", long, GZIP),
         (200, "content-type: image/svg+xml\r\n", long, GZIP),
-        (200, html, Framing::Length(10), Coding::AsItIs),
-        (200, html, Framing::Length(0), Coding::AsItIs),
-        (204, html, Framing::Length(0), Coding::AsItIs),
-        (206, html, long, Coding::AsItIs),
-        (304, html, Framing::Length(0), Coding::Varies),
-        (304, "", Framing::Length(0), Coding::Varies),
-        (304, "Content-Type: image/png\r\n", Framing::Length(0), Coding::AsItIs),
-        (304, "Cache-Control: no-transform\r\n", Framing::Length(0), Coding::AsItIs),
-        (200, "Content-Type: image/png\r\n", long, Coding::AsItIs),
-        (200, "Content-Type: textual/x\r\n", long, Coding::AsItIs),
-        (200, "", long, Coding::AsItIs),
-        (200, "Content-Type: text/html\r\nContent-Encoding: br\r\n", long, Coding::AsItIs),
-        (200, "Content-Type: text/html\r\nContent-Range: bytes 0-1/2\r\n", long, Coding::AsItIs),
-        (200, "Content-Type: text/html\r\nRepr-Digest: x\r\n", long, Coding::AsItIs),
-        (200, "Content-Type: text/html\r\nCache-Control: private, No-Transform\r\n", long, Coding::AsItIs),
+        (200, html, Framing::Length(10), CodingChoice::Identity),
+        (200, html, Framing::Length(0), CodingChoice::Identity),
+        (204, html, Framing::Length(0), CodingChoice::Identity),
+        (206, html, long, CodingChoice::Identity),
+        (304, html, Framing::Length(0), CodingChoice::VaryOnly),
+        (304, "", Framing::Length(0), CodingChoice::VaryOnly),
+        (304, "Content-Type: image/png\r\n", Framing::Length(0), CodingChoice::Identity),
+        (304, "Cache-Control: no-transform\r\n", Framing::Length(0), CodingChoice::Identity),
+        (200, "Content-Type: image/png\r\n", long, CodingChoice::Identity),
+        (200, "Content-Type: textual/x\r\n", long, CodingChoice::Identity),
+        (200, "", long, CodingChoice::Identity),
+        (200, "Content-Type: text/html\r\nContent-Encoding: br\r\n", long, CodingChoice::Identity),
+        (200, "Content-Type: text/html\r\nContent-Range: bytes 0-1/2\r\n", long, CodingChoice::Identity),
+        (200, "Content-Type: text/html\r\nRepr-Digest: x\r\n", long, CodingChoice::Identity),
+        (
+            200,
+            "Content-Type: text/html\r\nCache-Control: private, No-Transform\r\n",
+            long,
+            CodingChoice::Identity,
+        ),
     ] {
         assert_eq!(
-            choose(&config, &response(status, fields), framing, Some(ContentCoding::Gzip)),
+            choose(&config, &response(status, headers), framing, Some(ContentCoding::Gzip)),
             coding,
-            "{status} {fields}"
+            "{status} {headers}"
         );
-        let without = if coding == GZIP { Coding::Varies } else { coding };
-        assert_eq!(choose(&config, &response(status, fields), framing, None), without, "{status} {fields}");
+        let without = if coding == GZIP { CodingChoice::VaryOnly } else { coding };
+        assert_eq!(choose(&config, &response(status, headers), framing, None), without, "{status} {headers}");
     }
 }
 
 #[test]
-fn the_head_says_what_was_done() {
+fn response_headers_reflect_the_chosen_coding() {
     for (coding, before, after) in [
-        (Coding::AsItIs, "ETag: \"x\"\r\n", "ETag: \"x\"\r\n"),
-        (Coding::Varies, "ETag: \"x\"\r\n", "ETag: \"x\"\r\nVary: Accept-Encoding\r\n"),
+        (CodingChoice::Identity, "ETag: \"x\"\r\n", "ETag: \"x\"\r\n"),
+        (CodingChoice::VaryOnly, "ETag: \"x\"\r\n", "ETag: \"x\"\r\nVary: Accept-Encoding\r\n"),
         (
             GZIP,
             "ETag: \"x\"\r\nContent-Length: 7\r\nAccept-Ranges: bytes\r\n",
@@ -113,24 +118,24 @@ fn the_head_says_what_was_done() {
         (GZIP, "Vary: *\r\n", "Vary: *\r\nContent-Encoding: gzip\r\n"),
     ] {
         let mut head = response(200, before);
-        announce(coding, &mut head);
+        update_headers(coding, &mut head);
         let mut out = Vec::new();
-        head.write_fields(&mut out);
+        head.write_headers(&mut out);
         assert_eq!(String::from_utf8(out).unwrap(), after);
     }
 }
 
 /// A body in pieces, with pauses between them that last until the test ends them.
-struct Pieces {
-    left: VecDeque<Option<Vec<u8>>>,
-    now: Vec<u8>,
+struct PausingBody {
+    remaining: VecDeque<Option<Vec<u8>>>,
+    current: Vec<u8>,
 }
 
-impl Source for Pieces {
+impl BodySource for PausingBody {
     fn poll_bytes(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        if self.now.is_empty() {
-            match self.left.front() {
-                Some(Some(_)) => self.now = self.left.pop_front().flatten().unwrap(),
+        if self.current.is_empty() {
+            match self.remaining.front() {
+                Some(Some(_)) => self.current = self.remaining.pop_front().flatten().unwrap(),
                 Some(None) => return Poll::Pending,
                 None => {}
             }
@@ -139,15 +144,15 @@ impl Source for Pieces {
     }
 
     fn bytes(&self) -> &[u8] {
-        &self.now
+        &self.current
     }
 
     fn consume(&mut self, n: usize) {
-        self.now.drain(..n);
+        self.current.drain(..n);
     }
 
     fn is_end(&self) -> bool {
-        self.left.is_empty()
+        self.remaining.is_empty()
     }
 
     fn trailers(&self) -> &[u8] {
@@ -156,58 +161,59 @@ impl Source for Pieces {
 }
 
 /// Reads what was compressed back, as far as it goes.
-fn unpacked(coding: ContentCoding, packed: &[u8]) -> Vec<u8> {
+fn decompress(coding: ContentCoding, compressed: &[u8]) -> Vec<u8> {
     let mut text = Vec::new();
-    let _more_to_come = match coding {
-        ContentCoding::Gzip => GzDecoder::new(packed).read_to_end(&mut text),
-        ContentCoding::Zstd => zstd::stream::read::Decoder::new(packed).unwrap().read_to_end(&mut text),
-        ContentCoding::Brotli => brotli::Decompressor::new(packed, 4096).read_to_end(&mut text),
+    let _may_be_truncated = match coding {
+        ContentCoding::Gzip => GzDecoder::new(compressed).read_to_end(&mut text),
+        ContentCoding::Zstd => zstd::stream::read::Decoder::new(compressed).unwrap().read_to_end(&mut text),
+        ContentCoding::Brotli => brotli::Decompressor::new(compressed, 4096).read_to_end(&mut text),
     };
     text
 }
 
 #[test]
-fn what_is_there_goes_out_before_more_is_awaited_and_all_of_it_reads_back() {
+fn output_is_flushed_when_the_source_is_pending_and_round_trips() {
     let large: Vec<u8> = (0..200_000_u32).flat_map(|n| (n / 7).to_string().into_bytes()).collect();
     for (coding, level) in ContentCoding::ALL.into_iter().flat_map(|coding| [(coding, 1), (coding, 9)]) {
         let pieces = [Some(b"event: 1\n\n".to_vec()), None, Some(large.clone()), None, Some(b"end".to_vec())];
-        let mut source = Pieces { left: pieces.into(), now: Vec::new() };
-        let mut packer = Packer::new(coding, &CompressionConfig { level, ..CompressionConfig::default() });
+        let mut source = PausingBody { remaining: pieces.into(), current: Vec::new() };
+        let mut compressor =
+            Compressor::new(coding, &CompressionConfig { level, ..CompressionConfig::default() });
         let mut cx = Context::from_waker(std::task::Waker::noop());
         let (mut out, mut pauses) = (Vec::new(), 0);
         loop {
-            let mut squeezed = Squeezed { source: &mut source, packer: &mut packer };
-            match squeezed.poll_bytes(&mut cx) {
+            let mut body = CompressedBody { source: &mut source, compressor: &mut compressor };
+            match body.poll_bytes(&mut cx) {
                 Poll::Ready(result) => {
                     result.unwrap();
-                    let n = squeezed.bytes().len().min(999);
-                    out.extend_from_slice(&squeezed.bytes()[..n]);
-                    squeezed.consume(n);
-                    if squeezed.is_end() && squeezed.bytes().is_empty() {
+                    let n = body.bytes().len().min(999);
+                    out.extend_from_slice(&body.bytes()[..n]);
+                    body.consume(n);
+                    if body.is_end() && body.bytes().is_empty() {
                         break;
                     }
                 }
                 Poll::Pending => {
                     pauses += 1;
-                    source.left.pop_front();
+                    source.remaining.pop_front();
                     if pauses == 1 {
-                        assert_eq!(unpacked(coding, &out), b"event: 1\n\n", "{coding:?}");
+                        assert_eq!(decompress(coding, &out), b"event: 1\n\n", "{coding:?}");
                     }
                 }
             }
         }
-        assert!(unpacked(coding, &out) == [b"event: 1\n\n", &large[..], b"end"].concat(), "{coding:?}");
+        assert!(decompress(coding, &out) == [b"event: 1\n\n", &large[..], b"end"].concat(), "{coding:?}");
         assert_eq!(pauses, 2);
         assert!(out.len() < large.len() / 3, "{coding:?} {level}: {} bytes", out.len());
     }
 }
 
 #[test]
-fn what_went_in_comes_out_before_its_source_is_said_to_have_broken_off() {
-    struct Broken(Vec<u8>);
-    impl Source for Broken {
+fn buffered_input_is_flushed_before_a_source_error_is_returned() {
+    struct FailingBody(Vec<u8>);
+    impl BodySource for FailingBody {
         fn poll_bytes(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-            Poll::Ready(if self.0.is_empty() { Err(BodyError::BrokeOff) } else { Ok(()) })
+            Poll::Ready(if self.0.is_empty() { Err(BodyError::Incomplete) } else { Ok(()) })
         }
         fn bytes(&self) -> &[u8] {
             &self.0
@@ -222,16 +228,16 @@ fn what_went_in_comes_out_before_its_source_is_said_to_have_broken_off() {
             b""
         }
     }
-    let mut source = Broken(b"half".to_vec());
-    let mut packer = Packer::new(ContentCoding::Gzip, &CompressionConfig::default());
+    let mut source = FailingBody(b"half".to_vec());
+    let mut compressor = Compressor::new(ContentCoding::Gzip, &CompressionConfig::default());
     let mut cx = Context::from_waker(std::task::Waker::noop());
     let mut out = Vec::new();
     let end = loop {
-        let mut squeezed = Squeezed { source: &mut source, packer: &mut packer };
-        match squeezed.poll_bytes(&mut cx) {
+        let mut body = CompressedBody { source: &mut source, compressor: &mut compressor };
+        match body.poll_bytes(&mut cx) {
             Poll::Ready(Ok(())) => {
-                out.extend_from_slice(squeezed.bytes());
-                squeezed.consume(squeezed.bytes().len());
+                out.extend_from_slice(body.bytes());
+                body.consume(body.bytes().len());
             }
             Poll::Ready(Err(error)) => break error,
             Poll::Pending => panic!("nothing is awaited"),
@@ -239,5 +245,5 @@ fn what_went_in_comes_out_before_its_source_is_said_to_have_broken_off() {
     };
     let mut text = [0; 4];
     GzDecoder::new(&out[..]).read_exact(&mut text).unwrap();
-    assert_eq!((&text, end), (b"half", BodyError::BrokeOff));
+    assert_eq!((&text, end), (b"half", BodyError::Incomplete));
 }

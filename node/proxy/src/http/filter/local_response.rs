@@ -4,71 +4,75 @@
 
 use std::{future::poll_fn, task::Poll};
 
-use super::{Direction, Filtered};
+use super::{Direction, FilterChain};
 use crate::{
     http::{
         body::Framing,
         deadline::Deadline,
-        head::{Head, Tag, lines::write_line},
-        own::Own,
-        refusal::Refusal,
-        reply::Answer,
+        direct_response::LocalResponse,
+        error::ProxyError,
+        head::{Head, KnownHeader, header_lines::write_line},
+        subrequest::SubrequestBody,
     },
-    worker::clock::Expired,
+    worker::clock::Expiry,
 };
 
-impl Filtered {
+impl FilterChain {
     /// Returns the response as the filters leave it; `None` if they do not see it. `is_head`: the request's method is
     /// HEAD, so no body is sent.
     pub(in crate::http) async fn local_response(
         &mut self,
-        response: &Answer,
+        response: &LocalResponse,
         is_head: bool,
         deadline: &Deadline,
-    ) -> Result<Option<Answer>, Refusal> {
+    ) -> Result<Option<LocalResponse>, ProxyError> {
         let (mut text, mut head) = (Vec::new(), Head::default());
         let head_len = response.write(&self.worker.date.at(self.worker.clock.now()), None, &mut text);
-        if self.view.parts().response.is_some() || head.parse_response(&text[..head_len], head_len).is_err() {
+        if self.context.state().response.is_some()
+            || head.parse_response(&text[..head_len], head_len).is_err()
+        {
             return Ok(None);
         }
         // A filter whose failure caused this response must not fail it again.
-        for link in &mut self.links {
-            link.is_out |= !link.has_seen_request || link.running.borrow().has_crashed();
+        for entry in &mut self.entries {
+            entry.is_bypassed |= !entry.has_seen_request || entry.instance.borrow().has_crashed();
         }
-        self.stop = None;
+        self.error = None;
         let length = if is_head { 0 } else { response.body.len() as u64 };
-        self.respond(&mut head, Framing::Length(length), None, deadline).await?;
-        let body = match self.reads(Direction::Response) {
-            true => self.whole_body(&response.body, deadline).await?.into(),
+        self.on_response_headers(&mut head, Framing::Length(length), None, deadline).await?;
+        let body = match self.filters_body(Direction::Response) {
+            true => self.filter_full_body(&response.body, deadline).await?.into(),
             false => response.body.clone(),
         };
-        let mut fields = Vec::new();
+        let mut header_lines = Vec::new();
         // These are written again when the response is sent.
-        let is_generated = |tag| matches!(tag, Tag::ContentLength | Tag::TransferEncoding | Tag::Date);
-        for field in head.iter().filter(|field| !is_generated(field.tag)) {
-            write_line(field.name, field.value, &mut fields);
+        let is_generated = |tag| {
+            matches!(tag, KnownHeader::ContentLength | KnownHeader::TransferEncoding | KnownHeader::Date)
+        };
+        for header in head.iter().filter(|header| !is_generated(header.kind)) {
+            write_line(header.name, header.value, &mut header_lines);
         }
-        Ok(Some(Answer { status: head.status(), fields, body }))
+        Ok(Some(LocalResponse { status: head.status(), header_lines, body }))
     }
 
     /// Passes a complete response body through the filters.
-    async fn whole_body(&mut self, body: &[u8], deadline: &Deadline) -> Result<Vec<u8>, Refusal> {
-        let (mut source, mut filtered) = (Own::new(body, |_| Poll::Pending), Vec::new());
+    async fn filter_full_body(&mut self, body: &[u8], deadline: &Deadline) -> Result<Vec<u8>, ProxyError> {
+        let (mut source, mut output) = (SubrequestBody::new(body, |_| Poll::Pending), Vec::new());
         poll_fn(|cx| {
-            while let Poll::Ready(polled) = self.poll(Direction::Response, cx, &mut source) {
+            while let Poll::Ready(polled) = self.poll_body(Direction::Response, cx, &mut source) {
                 if polled.is_err() {
-                    return Poll::Ready(Err(self.take_stop().unwrap_or(Refusal::Filter)));
+                    return Poll::Ready(Err(self.take_error().unwrap_or(ProxyError::FilterFailed)));
                 }
                 let len = self.bytes(Direction::Response).len();
-                filtered.extend_from_slice(self.bytes(Direction::Response));
+                output.extend_from_slice(self.bytes(Direction::Response));
                 self.consume(Direction::Response, len);
                 if self.is_end(Direction::Response) {
-                    return Poll::Ready(Ok(std::mem::take(&mut filtered)));
+                    return Poll::Ready(Ok(std::mem::take(&mut output)));
                 }
             }
             deadline.poll_expired(&self.worker.clock, cx).map(|expired| match expired {
-                Expired::Deadline => Err(Refusal::ResponseTimeout),
-                Expired::Cut => Err(Refusal::Cut),
+                Expiry::Deadline => Err(ProxyError::ResponseTimeout),
+                Expiry::Aborted => Err(ProxyError::Aborted),
             })
         })
         .await

@@ -9,38 +9,38 @@ use flotilla_filter::{Direction, write_pairs};
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 
-use super::view::{self, Facts, Parts};
+use super::context::{self, ContextState, RequestInfo};
 use crate::{accept::info::ConnectionInfo, config::TlsVersion, http::head::Head};
 
 type Value = Option<Vec<u8>>;
 
-pub(super) fn get(facts: &Facts, parts: &Parts, path: &[&[u8]]) -> Value {
+pub(super) fn get(info: &RequestInfo, state: &ContextState, path: &[&[u8]]) -> Value {
     let built_in = match path {
-        [b"request", rest @ ..] => request(facts, parts, rest),
-        [b"response", rest @ ..] => response(parts, rest),
-        [b"connection", name] => connection(&facts.connection, name),
-        [b"connection_id"] => Some(number(facts.connection.id)),
-        [b"source", b"address"] => Some(facts.source.to_string().into()),
-        [b"source", b"port"] => Some(number(facts.source.port())),
-        [b"destination", b"address"] => Some(facts.connection.local.to_string().into()),
-        [b"destination", b"port"] => Some(number(facts.connection.local.port())),
-        [b"upstream", b"address"] => parts.upstream.clone().map(Vec::from),
-        [b"upstream", b"port"] => parts
+        [b"request", rest @ ..] => request(info, state, rest),
+        [b"response", rest @ ..] => response(state, rest),
+        [b"connection", name] => connection(&info.connection, name),
+        [b"connection_id"] => Some(number(info.connection.id)),
+        [b"source", b"address"] => Some(info.source.to_string().into()),
+        [b"source", b"port"] => Some(number(info.source.port())),
+        [b"destination", b"address"] => Some(info.connection.local.to_string().into()),
+        [b"destination", b"port"] => Some(number(info.connection.local.port())),
+        [b"upstream", b"address"] => state.upstream.clone().map(Vec::from),
+        [b"upstream", b"port"] => state
             .upstream
             .as_deref()
             .and_then(|address| address.rsplit(':').next()?.parse::<u16>().ok())
             .map(number),
-        [b"route_name"] | [b"xds", b"route_name"] => facts.route.clone().map(Vec::from),
-        [b"cluster_name"] | [b"xds", b"cluster_name"] => Some(facts.pool.clone().into()),
-        [b"filter_state", key] => key.strip_prefix(b"wasm.").and_then(|key| stored(parts, key)),
+        [b"route_name"] | [b"xds", b"route_name"] => info.route.clone().map(Vec::from),
+        [b"cluster_name"] | [b"xds", b"cluster_name"] => Some(info.pool.clone().into()),
+        [b"filter_state", key] => key.strip_prefix(b"wasm.").and_then(|key| stored_property(state, key)),
         _ => None,
     };
     // A filter cannot replace what the proxy knows, such as the client's address, for the filters after it.
-    built_in.or_else(|| stored(parts, &path.join(&b'.')))
+    built_in.or_else(|| stored_property(state, &path.join(&b'.')))
 }
 
-fn stored(parts: &Parts, key: &[u8]) -> Value {
-    parts.own.iter().find(|(known, _)| known == key).map(|(_, value)| value.clone())
+fn stored_property(state: &ContextState, key: &[u8]) -> Value {
+    state.stored_properties.iter().find(|(stored_key, _)| stored_key == key).map(|(_, value)| value.clone())
 }
 
 fn number(number: impl Into<u64>) -> Vec<u8> {
@@ -53,15 +53,15 @@ fn nanoseconds(duration: Duration) -> Vec<u8> {
 
 /// The size of the names and values of all headers.
 fn header_bytes(head: &Head, is_secure: bool) -> u64 {
-    view::pairs(head, is_secure).iter().map(|(name, value)| (name.len() + value.len()) as u64).sum()
+    context::pairs(head, is_secure).iter().map(|(name, value)| (name.len() + value.len()) as u64).sum()
 }
 
-fn request(facts: &Facts, parts: &Parts, path: &[&[u8]]) -> Value {
-    let head = &parts.request;
-    let header = |name: &[u8]| view::value(head, facts.is_secure, name);
-    let size = || head.facts().length.unwrap_or(parts.body_bytes[Direction::Request as usize]);
+fn request(info: &RequestInfo, state: &ContextState, path: &[&[u8]]) -> Value {
+    let head = &state.request;
+    let header = |name: &[u8]| context::value(head, info.is_secure, name);
+    let size = || head.framing().content_length.unwrap_or(state.body_bytes[Direction::Request as usize]);
     match path {
-        [b"headers"] => Some(write_pairs(&view::pairs(head, facts.is_secure))),
+        [b"headers"] => Some(write_pairs(&context::pairs(head, info.is_secure))),
         [b"headers", name] => header(name),
         [b"path"] => header(b":path"),
         [b"url_path"] => Some(head.path().into()),
@@ -72,34 +72,37 @@ fn request(facts: &Facts, parts: &Parts, path: &[&[u8]]) -> Value {
         [b"referer"] => header(b"referer"),
         [b"useragent"] => header(b"user-agent"),
         [b"id"] => header(b"x-request-id"),
-        [b"protocol"] => Some(facts.protocol.into()),
+        [b"protocol"] => Some(info.protocol.into()),
         [b"time"] => {
             #[expect(clippy::disallowed_methods, reason = "filters want the time of day")]
             let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-            Some(nanoseconds(now.saturating_sub(facts.start.elapsed())))
+            Some(nanoseconds(now.saturating_sub(info.start.elapsed())))
         }
-        [b"duration"] => Some(nanoseconds(facts.start.elapsed())),
+        [b"duration"] => Some(nanoseconds(info.start.elapsed())),
         [b"size"] => Some(number(size())),
-        [b"total_size"] => Some(number(size().saturating_add(header_bytes(head, facts.is_secure)))),
+        [b"total_size"] => Some(number(size().saturating_add(header_bytes(head, info.is_secure)))),
         _ => None,
     }
 }
 
-fn response(parts: &Parts, path: &[&[u8]]) -> Value {
-    let head = parts.response.as_ref()?;
-    let trailers = &parts.trailers[Direction::Response as usize];
+fn response(state: &ContextState, path: &[&[u8]]) -> Value {
+    let head = state.response.as_ref()?;
+    let trailers = &state.trailers[Direction::Response as usize];
     let trailer = |name: &[u8]| {
-        trailers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.clone())
+        trailers
+            .iter()
+            .find(|(stored_key, _)| stored_key.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.clone())
     };
-    let size = || view::content_length(head).unwrap_or(parts.body_bytes[Direction::Response as usize]);
+    let size = || context::content_length(head).unwrap_or(state.body_bytes[Direction::Response as usize]);
     match path {
         [b"code"] => Some(number(head.status())),
-        [b"headers"] => Some(write_pairs(&view::pairs(head, false))),
-        [b"headers", name] => view::value(head, false, name),
+        [b"headers"] => Some(write_pairs(&context::pairs(head, false))),
+        [b"headers", name] => context::value(head, false, name),
         [b"trailers"] => Some(write_pairs(trailers)),
         [b"trailers", name] => trailer(name),
         [b"grpc_status"] => {
-            let status = trailer(b"grpc-status").or_else(|| view::value(head, false, b"grpc-status"))?;
+            let status = trailer(b"grpc-status").or_else(|| context::value(head, false, b"grpc-status"))?;
             std::str::from_utf8(&status).ok()?.parse::<u32>().ok().map(number)
         }
         [b"size"] => Some(number(size())),
@@ -143,16 +146,16 @@ fn distinguished_name(name: &X509Name<'_>) -> String {
         let mut text = x509_parser::objects::oid2abbrev(kind, registry)
             .map_or_else(|_| kind.to_id_string(), str::to_owned);
         text.push('=');
-        for letter in String::from_utf8_lossy(attribute.as_slice()).chars() {
-            if matches!(letter, '"' | '+' | ',' | ';' | '<' | '>' | '\\') {
+        for ch in String::from_utf8_lossy(attribute.as_slice()).chars() {
+            if matches!(ch, '"' | '+' | ',' | ';' | '<' | '>' | '\\') {
                 text.push('\\');
             }
-            text.push(letter);
+            text.push(ch);
         }
         text
     };
-    let mut parts: Vec<_> =
+    let mut components: Vec<_> =
         name.iter_rdn().map(|rdn| rdn.iter().map(component).collect::<Vec<_>>().join("+")).collect();
-    parts.reverse();
-    parts.join(",")
+    components.reverse();
+    components.join(",")
 }

@@ -4,55 +4,55 @@ use std::{rc::Rc, sync::Arc};
 
 use http::Method;
 
-use super::{Exchange, Parts};
+use super::{Exchange, RequestBuffers};
 use crate::{
-    accept::rate,
+    accept::rate_limit,
     config::{HashOn, RateKey},
+    generation::state::WorkerConfig,
     http::{
-        ask::Owner,
         body::Framing,
         compress,
-        connection::{Client, Connection},
-        deadline::Awaited,
-        filter::{Facts, Filtered},
-        head::{Head, Tag},
-        headers::{self, BadRequest, Onward, Seen},
+        connection::{Connection, Downstream},
+        deadline::TimeoutKind,
+        direct_response::LocalResponse,
+        error::ProxyError,
+        filter::{FilterChain, RequestInfo},
+        head::{Head, KnownHeader},
+        headers::{self, BadRequest, ClientInfo, RequestOptions},
         path::{self, OriginalPath},
-        refusal::Refusal,
-        reply::Answer,
-        route::{Deciders, Request, SafePath, Split, To},
+        route::{PathConsumers, RouteDestination, RouteRequest, SafePath, Split},
+        upstream::ConnectionOwner,
     },
-    log::Draft,
-    serving::generation::LocalServing,
+    log::RecordBuilder,
     tls::client::Identity,
-    upstream::key,
+    upstream::hash_key,
 };
 
 /// What the request line and the framing headers say.
-pub(super) struct Parsed {
+pub(super) struct ParsedRequest {
     method: Method,
     body: Framing,
 }
 
 /// Where a request goes if access checks and filters let it pass.
 pub(super) enum Destination {
-    Upstream(Routed),
+    Upstream(RoutedRequest),
     /// The proxy responds itself: a `respond` or `redirect` route, no route, or an ambiguous path.
-    Local(Refusal),
+    Local(ProxyError),
 }
 
 /// A request that goes to a target.
-pub(super) struct Routed {
+pub(super) struct RoutedRequest {
     /// The index of the pool that takes the request.
     pub(super) pool: usize,
     /// The hash by which a pool or endpoint is chosen; `None` where nothing is hashed.
-    pub(super) key: Option<u64>,
+    pub(super) hash_key: Option<u64>,
     pub(super) body: Framing,
     /// Whether the request has no body and may be sent twice, see [`is_idempotent`].
-    pub(super) may_repeat: bool,
+    pub(super) is_replayable: bool,
     pub(super) is_idempotent: bool,
     /// Whether the client waits for `100 Continue` before it sends the body.
-    pub(super) expects: bool,
+    pub(super) expects_continue: bool,
 }
 
 /// Whether a path needs more than byte comparisons.
@@ -65,45 +65,54 @@ pub(super) enum PathKind {
 }
 
 /// Validates the request head, and applies what holds for the whole listener: address lists and the HTTPS redirect.
-pub(super) fn parse<C: Client>(
+pub(super) fn parse<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-) -> Result<Parsed, Refusal> {
-    let Parts { request, upload, .. } = parts;
-    let Connection { worker, seen, at, .. } = connection;
+    bufs: &mut RequestBuffers,
+) -> Result<ParsedRequest, ProxyError> {
+    let RequestBuffers { request, upload, .. } = bufs;
+    let Connection { worker, client_info, listener, .. } = connection;
     // First, so that nothing relies on a header that the target will not receive.
     request.remove_connection_options();
-    exchange.draft =
-        Draft::of_request(worker, &exchange.serving, seen, at.port.slot.port, request, C::VERSION);
-    let generation = &exchange.serving.local.generation;
+    exchange.log_record = RecordBuilder::for_request(
+        worker,
+        &exchange.worker_config,
+        client_info,
+        listener.port.listener.port,
+        request,
+        C::VERSION,
+    );
+    let generation = &exchange.worker_config.local.generation;
     let max = generation.config.limits.max_body_bytes;
     let method = Method::from_bytes(request.method()).ok();
     exchange.is_head = method == Some(Method::HEAD);
-    exchange.is_last = headers::is_last(request);
-    let (body, connect) = check::<C>(&exchange.serving, request, method.as_ref()).map_err(|why| {
-        // Whether the request has a body is unknown; the connection ends anyway.
-        upload.begin(Framing::Length(0), 0);
-        worker.limits.framing.one();
-        Refusal::Bad(why)
-    })?;
-    exchange.connect = connect;
-    exchange.http3 = exchange.serving.serving.has_http3.then(|| headers::https_port_of(request));
+    exchange.close_requested = headers::closes_connection(request);
+    let (body, connect) =
+        validate_head::<C>(&exchange.worker_config, request, method.as_ref()).map_err(|reason| {
+            // Whether the request has a body is unknown; the connection ends anyway.
+            upload.begin(Framing::Length(0), 0);
+            worker.limit_metrics.framing.inc();
+            ProxyError::BadRequest(reason)
+        })?;
+    exchange.is_connect = connect;
+    exchange.http3_port = exchange.worker_config.shared.has_http3.then(|| headers::https_port_of(request));
     upload.begin(body, max);
     if max != 0 && matches!(body, Framing::Length(length) if length > max) {
-        worker.limits.body_bytes.one();
-        return Err(Refusal::TooLarge);
+        worker.limit_metrics.body_bytes.inc();
+        return Err(ProxyError::BodyTooLarge);
     }
-    if generation.entry_rules.as_ref().is_some_and(|entry_rules| !entry_rules.admits(seen.ip)) {
-        exchange.cells().rejected_access.one();
-        return Err(Refusal::Denied);
+    if generation.access_rules.as_ref().is_some_and(|entry_rules| !entry_rules.allows(client_info.ip)) {
+        exchange.metrics().rejected_access.inc();
+        return Err(ProxyError::AddressDenied);
     }
     // Redirect before any guard asks for a password or a token, which must not travel unencrypted. A client that came
     // by https to a proxy in front is not redirected: it would be sent in circles.
-    if let Some(redirect) = exchange.serving.serving.redirect.as_ref().filter(|_| !seen.is_secure()) {
-        return Err(answer(redirect.answer(request, None, seen).map(Arc::new)));
+    if let Some(redirect) =
+        exchange.worker_config.shared.redirect.as_ref().filter(|_| !client_info.is_secure())
+    {
+        return Err(direct_response(redirect.response_for(request, None, client_info).map(Arc::new)));
     }
-    Ok(Parsed { method: method.unwrap_or_default(), body })
+    Ok(ParsedRequest { method: method.unwrap_or_default(), body })
 }
 
 /// Puts the normalised path into the head, and removes aliases of the headers that the proxy sets.
@@ -111,8 +120,8 @@ pub(super) fn normalize(exchange: &mut Exchange, request: &mut Head) -> PathKind
     request.remove_reserved_aliases();
     // The target of a CONNECT is a host, not a path.
     if path::is_plain(request.path_bytes())
-        || exchange.connect
-        || exchange.serving.local.generation.config.raw_paths
+        || exchange.is_connect
+        || exchange.worker_config.local.generation.config.raw_paths
     {
         return PathKind::Plain;
     }
@@ -127,190 +136,213 @@ pub(super) fn normalize(exchange: &mut Exchange, request: &mut Head) -> PathKind
 }
 
 /// Chooses the route and the pool. Refuses a path that a target could read as belonging to another route.
-pub(super) fn match_route<C: Client>(
+pub(super) fn match_route<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     request: &mut Head,
-    Parsed { method, body }: Parsed,
+    ParsedRequest { method, body }: ParsedRequest,
     path_kind: PathKind,
-) -> Result<Destination, Refusal> {
-    let local = &exchange.serving.local;
+) -> Result<Destination, ProxyError> {
+    let local = &exchange.worker_config.local;
     let generation = &local.generation;
-    let mut input = Request::new(request, &method, &connection.seen, &local.cells.rules_failed);
+    let mut input =
+        RouteRequest::new(request, &method, &connection.client_info, &local.metrics.expression_failures);
     if path_kind == PathKind::Encoded {
         let sent = exchange.original_path.as_ref().map_or(input.path, |original| &original.sent);
-        input = input.encoded(sent);
+        input = input.with_sent_path(sent);
     }
     let Some(mut route) = generation.router.route(&input) else {
-        if exchange.connect {
-            connection.worker.limits.framing.one();
-            return Err(Refusal::Bad(BadRequest::Connect));
+        if exchange.is_connect {
+            connection.worker.limit_metrics.framing.inc();
+            return Err(ProxyError::BadRequest(BadRequest::Connect));
         }
-        return Ok(Destination::Local(Refusal::NoRoute));
+        return Ok(Destination::Local(ProxyError::NoRoute));
     };
     exchange.route = route.index;
     if path_kind == PathKind::Encoded {
         let sent = exchange.original_path.as_ref().map_or(input.path, |original| &original.sent);
         let safe_path;
         (route, safe_path) =
-            match generation.router.check_readings(&input, sent, route, deciders(&exchange.serving)) {
+            match generation.router.check_ambiguity(&input, sent, route, deciders(&exchange.worker_config)) {
                 Ok(checked) => checked,
-                Err(ambiguous) => return Ok(Destination::Local(Refusal::Bad(ambiguous))),
+                Err(ambiguous) => return Ok(Destination::Local(ProxyError::BadRequest(ambiguous))),
             };
         exchange.route = route.index;
         if safe_path == SafePath::Normalized {
             exchange.original_path = None;
         }
     }
-    let pool = match route.to {
-        To::Pool(pool) => pool,
-        To::Split(split) => {
-            let pool = choose_pool(connection, &exchange.serving, split, request);
+    let pool = match route.destination {
+        RouteDestination::Pool(pool) => pool,
+        RouteDestination::Split(split) => {
+            let pool = choose_pool(connection, &exchange.worker_config, split, request);
             exchange.pool_cookie = split.cookie(pool);
             pool
         }
-        To::Reply(reply) => {
+        RouteDestination::DirectResponse(reply) => {
             let sent = exchange.original_path.as_ref().map(|original| original.sent.as_str());
-            return Ok(Destination::Local(answer(reply.answer(request, sent, &connection.seen))));
+            return Ok(Destination::Local(direct_response(reply.response_for(
+                request,
+                sent,
+                &connection.client_info,
+            ))));
         }
     };
-    if let Some(timeout) = route.treatment.and_then(|treatment| treatment.timeout) {
-        connection.deadline.bound(connection.worker.clock.after(timeout));
+    if let Some(timeout) = route.route_filters.and_then(|route_filters| route_filters.timeout) {
+        connection.deadline.set_hard_deadline(connection.worker.clock.after(timeout));
     }
-    exchange.upgrade = !exchange.connect && headers::is_upgrade(request);
-    exchange.wanted = match &generation.config.compression {
-        Some(config) if !exchange.connect => compress::preferred(request, &config.codings),
+    exchange.is_upgrade = !exchange.is_connect && headers::is_upgrade(request);
+    exchange.accept_encoding = match &generation.config.compression {
+        Some(config) if !exchange.is_connect => compress::negotiate(request, &config.codings),
         Some(_) | None => None,
     };
-    let key = local.pools[pool].hash_on().and_then(|on| key_of(on, &connection.seen, request));
+    let hash_key =
+        local.pools[pool].hash_on().and_then(|on| compute_hash_key(on, &connection.client_info, request));
     let has_body = body != Framing::Length(0);
-    let expects = has_body && !request.is_http10() && headers::expects_continue(request);
+    let expects_continue = has_body && !request.is_http10() && headers::expects_continue(request);
     let is_idempotent = is_idempotent(&method);
-    let may_repeat = !has_body && is_idempotent;
-    Ok(Destination::Upstream(Routed { pool, key, body, may_repeat, is_idempotent, expects }))
+    let is_replayable = !has_body && is_idempotent;
+    Ok(Destination::Upstream(RoutedRequest {
+        pool,
+        hash_key,
+        body,
+        is_replayable,
+        is_idempotent,
+        expects_continue,
+    }))
 }
 
 /// Refuses a request that exceeds the rate limit of its client or route.
-pub(super) fn limit_rate<C: Client>(
+pub(super) fn limit_rate<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
     request: &Head,
-) -> Result<(), Refusal> {
-    let Some(rates) = &exchange.serving.local.generation.rates else { return Ok(()) };
-    let client = rate::Key::Client(connection.seen.ip);
-    let is_client = connection.seen.client_address().is_some();
-    let router = &exchange.serving.local.generation.router;
+) -> Result<(), ProxyError> {
+    let Some(rates) = &exchange.worker_config.local.generation.rate_limits else { return Ok(()) };
+    let client = rate_limit::Key::Client(connection.client_info.ip);
+    let has_client_address = connection.client_info.client_address().is_some();
+    let router = &exchange.worker_config.local.generation.router;
     let key = match &rates.config.key {
         RateKey::ClientIp => client,
-        RateKey::Header(name) => request.named(name.as_bytes()).next().map_or(client, rate::Key::Field),
-        RateKey::Route => rate::Key::Route(exchange.route.map_or("", |route| router.name(route))),
+        RateKey::Header(name) => {
+            request.get_all_named(name.as_bytes()).next().map_or(client, rate_limit::Key::Header)
+        }
+        RateKey::Route => rate_limit::Key::Route(exchange.route.map_or("", |route| router.name(route))),
     };
-    if key == client && !is_client {
+    if key == client && !has_client_address {
         // A balancer that does not say for whom it asks: all of its clients would share one rate.
         return Ok(());
     }
-    match rates.take(key, exchange.start) {
+    match rates.check(key, exchange.start) {
         Ok(false) => Ok(()),
         Ok(true) => {
-            connection.worker.limits.rate_keys.one();
+            connection.worker.limit_metrics.rate_keys.inc();
             Ok(())
         }
-        Err(too_often) => {
-            exchange.cells().rate_limited.one();
-            Err(Refusal::TooOften(too_often))
+        Err(limited) => {
+            exchange.metrics().rate_limited.inc();
+            Err(ProxyError::RateLimited(limited))
         }
     }
 }
 
 /// Sets `Client-Cert` (RFC 9440) to the verified certificate. What the client has sent under that name is removed, unless
 /// it is a trusted proxy and the app verifies no certificates itself.
-pub(super) fn client_certificate<C: Client>(
+pub(super) fn client_certificate<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
     request: &mut Head,
 ) {
-    if request.has(Tag::ClientCert)
-        && (!connection.seen.is_told() || exchange.serving.local.generation.verifies_client_certificates)
+    if request.has(KnownHeader::ClientCert)
+        && (!connection.client_info.is_peer_trusted()
+            || exchange.worker_config.local.generation.verifies_client_certificates)
     {
-        request.retain(|field| field.tag != Tag::ClientCert);
+        request.retain(|field| field.kind != KnownHeader::ClientCert);
     }
-    if let Some(identity) = identity(connection, &exchange.serving) {
+    if let Some(identity) = identity(connection, &exchange.worker_config) {
         request.add("Client-Cert", &[identity.certificate.as_bytes()]);
     }
 }
 
-fn identity<'a, C: Client>(connection: &'a Connection<C>, serving: &LocalServing) -> Option<&'a Identity> {
-    connection.at.tls.as_ref()?.identity(&serving.serving)
+fn identity<'a, C: Downstream>(
+    connection: &'a Connection<C>,
+    worker_config: &WorkerConfig,
+) -> Option<&'a Identity> {
+    connection.listener.tls.as_ref()?.identity(&worker_config.shared)
 }
 
 /// Runs the access checks. They also precede local responses and the 404, so that an unauthorized client learns nothing
 /// about the routes.
-pub(super) async fn authorize<C: Client>(
+pub(super) async fn authorize<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-) -> Result<(), Refusal> {
+    bufs: &mut RequestBuffers,
+) -> Result<(), ProxyError> {
     // `Authorization` is no list (RFC 9110 §11.6.2). A check would verify one, and the target might use the other.
-    if parts.request.is_repeated(b"authorization") {
-        return Err(Refusal::Bad(BadRequest::RepeatedCredentials));
+    if bufs.request.is_repeated(b"authorization") {
+        return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
     }
-    let Some(guards) = &exchange.serving.local.generation.guards else { return Ok(()) };
-    let passed = guards.pass(connection, &exchange.serving, parts).await;
-    if let (Err(_), Some(draft)) = (&passed, &mut exchange.draft) {
-        draft.is_unauthorized();
+    let Some(auth) = &exchange.worker_config.local.generation.auth else { return Ok(()) };
+    let result = auth.check_access(connection, &exchange.worker_config, bufs).await;
+    if let (Err(_), Some(log_record)) = (&result, &mut exchange.log_record) {
+        log_record.mark_unauthorized();
     }
-    passed
+    result
 }
 
 /// Replaces the headers that describe the client's hop by those of the next one, and adds the request id.
-pub(super) fn proxy_headers<C: Client>(
+pub(super) fn proxy_headers<C: Downstream>(
     connection: &Connection<C>,
     exchange: &Exchange,
     request: &mut Head,
     destination: &mut Destination,
-) -> Result<(), Refusal> {
-    let local = &exchange.serving.local;
+) -> Result<(), ProxyError> {
+    let local = &exchange.worker_config.local;
     if matches!(destination, Destination::Upstream(_)) {
-        if let Some(answer) = headers::hops::count(request) {
-            *destination = Destination::Local(Refusal::Answer(answer));
-        } else if headers::hops::goes_in_circles(request) {
-            connection.worker.warn_of_circle(&local.generation.config.app);
-            return Err(Refusal::Circle);
+        if let Some(response) = headers::loop_detection::decrement_max_forwards(request) {
+            *destination = Destination::Local(ProxyError::LocalResponse(response));
+        } else if headers::loop_detection::is_loop(request) {
+            connection.worker.warn_of_loop(&local.generation.config.app);
+            return Err(ProxyError::LoopDetected);
         }
     }
-    let (body, target) = match destination {
-        Destination::Upstream(routed) if request.has(Tag::Host) => (routed.body, ""),
-        Destination::Upstream(routed) => (routed.body, local.pools[routed.pool].host()),
+    let (body, default_host) = match destination {
+        Destination::Upstream(routed) if request.has(KnownHeader::Host) => (routed.body, ""),
+        Destination::Upstream(routed) => (routed.body, local.pools[routed.pool].default_host()),
         Destination::Local(_) if local.filters.is_empty() => return Ok(()),
         Destination::Local(_) => (Framing::Length(0), ""),
     };
-    headers::sanitize_request(request, &connection.seen, Onward { upgrade: exchange.upgrade, body, target });
-    if let Some(draft) = &exchange.draft {
-        draft.name(&connection.worker, request);
+    headers::sanitize_request(
+        request,
+        &connection.client_info,
+        RequestOptions { upgrade: exchange.is_upgrade, body, default_host },
+    );
+    if let Some(log_record) = &exchange.log_record {
+        log_record.add_id_headers(&connection.worker, request);
     }
     Ok(())
 }
 
 /// Passes the request headers through the app's filters. The body of a request with a local response is not read, so
 /// filters see none.
-pub(super) async fn request_filters<C: Client>(
+pub(super) async fn request_filters<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     request: &mut Head,
     destination: &mut Destination,
-) -> Result<(), Refusal> {
-    let Connection { worker, deadline, seen, at, .. } = connection;
-    let serving = Rc::clone(&exchange.serving);
-    let local = &serving.local;
-    deadline.enter(&worker.clock, Awaited::Upstream, local.generation.config.timeouts.response_header);
+) -> Result<(), ProxyError> {
+    let Connection { worker, deadline, client_info, listener, .. } = connection;
+    let worker_config = Rc::clone(&exchange.worker_config);
+    let local = &worker_config.local;
+    deadline.start(&worker.clock, TimeoutKind::Upstream, local.generation.config.timeouts.response_header);
     let routed = match destination {
         Destination::Upstream(routed) => Some(routed),
         Destination::Local(_) => None,
     };
-    let facts = Facts {
-        source: seen.asker().address,
-        connection: at.connection_info(seen.asker().address, &serving.serving),
-        is_secure: seen.is_secure(),
+    let info = RequestInfo {
+        source: client_info.split_key().address,
+        connection: listener.connection_info(client_info.split_key().address, &worker_config.shared),
+        is_secure: client_info.is_secure(),
         protocol: match C::VERSION {
             // A version of HTTP/2 or HTTP/3 has no second number.
             Some(version) => version.trim_end_matches(".0"),
@@ -323,43 +355,50 @@ pub(super) async fn request_filters<C: Client>(
             .as_ref()
             .map_or_else(String::new, |routed| local.generation.pools[routed.pool].name.to_string()),
     };
-    let filtered = Filtered::open(worker, &serving, request, facts, deadline).await?;
+    let chain = FilterChain::open(worker, &worker_config, request, info, deadline).await?;
     // Stored before the filters run, because they also see the response if one of them rejects the request.
-    let filtered = exchange.filtered.insert(Box::new(filtered));
+    let chain = exchange.filter_chain.insert(Box::new(chain));
     let Some(routed) = routed else {
-        return filtered.request(request, &mut Framing::Length(0), deadline).await;
+        return chain.on_request_headers(request, &mut Framing::Length(0), deadline).await;
     };
-    filtered.request(request, &mut routed.body, deadline).await?;
+    chain.on_request_headers(request, &mut routed.body, deadline).await?;
     // A filter may have changed the method, and with it what can be done twice.
     routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
-    routed.may_repeat &= routed.is_idempotent;
+    routed.is_replayable &= routed.is_idempotent;
     Ok(())
 }
 
 /// Applies the route's `request_headers` and `rewrite`.
-pub(super) fn rewrite<C: Client>(
+pub(super) fn rewrite<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
     request: &mut Head,
-) -> Result<(), Refusal> {
-    let generation = &exchange.serving.local.generation;
-    let Some(treatment) = exchange.route.and_then(|route| generation.router.treatment(route)) else {
+) -> Result<(), ProxyError> {
+    let generation = &exchange.worker_config.local.generation;
+    let Some(route_filters) = exchange.route.and_then(|route| generation.router.route_filters(route)) else {
         return Ok(());
     };
-    treatment.request.apply_to_request(request, &connection.seen, identity(connection, &exchange.serving));
-    if exchange.connect || treatment.rewrite.is_none() {
+    route_filters.request.apply_to_request(
+        request,
+        &connection.client_info,
+        identity(connection, &exchange.worker_config),
+    );
+    if exchange.is_connect || route_filters.rewrite.is_empty() {
         return Ok(());
     }
     if generation.config.raw_paths {
-        treatment.rewrite.apply(request);
+        route_filters.rewrite.apply(request);
         return Ok(());
     }
-    treatment.rewrite.apply_normalized(request, &mut exchange.original_path).map_err(Refusal::Bad)
+    route_filters
+        .rewrite
+        .apply_normalized(request, &mut exchange.original_path)
+        .map_err(ProxyError::BadRequest)
 }
 
 /// Checks the head of a request. Returns where its body ends, and whether it is a CONNECT that a route may take.
-fn check<C: Client>(
-    serving: &LocalServing,
+fn validate_head<C: Downstream>(
+    worker_config: &WorkerConfig,
     request: &mut Head,
     method: Option<&Method>,
 ) -> Result<(Framing, bool), BadRequest> {
@@ -367,57 +406,60 @@ fn check<C: Client>(
         Some(method) => headers::check_request(request, method),
         None => Err(BadRequest::Method),
     };
-    let is_redirected = serving.serving.redirect.is_some();
+    let is_redirected = worker_config.shared.redirect.is_some();
     match checked {
         Err(BadRequest::Connect)
-            if !C::IS_FRAMED && !is_redirected && serving.local.generation.router.takes_connect() =>
+            if !C::IS_FRAMED && !is_redirected && worker_config.local.generation.router.accepts_connect() =>
         {
             headers::check_connect(request)?;
-            request.take_authority_form();
+            request.parse_authority_form();
             Ok((Framing::Length(0), true))
         }
         checked => checked.map(|body| (body, false)),
     }
 }
 
-fn deciders(serving: &LocalServing) -> Deciders {
-    let local = &serving.local;
+fn deciders(worker_config: &WorkerConfig) -> PathConsumers {
+    let local = &worker_config.local;
     let access = &local.generation.config.access;
     let has_service = access.forward.is_some() || access.grpc.is_some();
     match has_service || !local.filters.is_empty() || local.layers.is_some() {
-        true => Deciders::External,
-        false => Deciders::Routes,
+        true => PathConsumers::External,
+        false => PathConsumers::Routes,
     }
 }
 
 /// The answer that a route gives. `None`: the answer needs a host, and the request names none.
-fn answer(answer: Option<Arc<Answer>>) -> Refusal {
-    answer.map_or(Refusal::Bad(BadRequest::NoHost), Refusal::Answer)
+fn direct_response(response: Option<Arc<LocalResponse>>) -> ProxyError {
+    response.map_or(ProxyError::BadRequest(BadRequest::MissingHost), ProxyError::LocalResponse)
 }
 
 /// Chooses the pool of a split: the one that the client has logged in to, else the one of its session, else by weight.
-fn choose_pool<C: Client>(
+fn choose_pool<C: Downstream>(
     connection: &Connection<C>,
-    serving: &LocalServing,
+    worker_config: &WorkerConfig,
     split: &Split,
     request: &Head,
 ) -> usize {
-    let owner = Owner { connections: &connection.private, address: &connection.seen.ip };
-    let key = split.sticky.as_ref().and_then(|on| key_of(on, &connection.seen, request));
+    let owner =
+        ConnectionOwner { connections: &connection.private_conns, address: &connection.client_info.ip };
+    let key = split.sticky.as_ref().and_then(|on| compute_hash_key(on, &connection.client_info, request));
     split
         .pools()
-        .find(|&pool| owner.has_connection(&serving.local.generation, pool))
+        .find(|&pool| owner.has_connection(&worker_config.local.generation, pool))
         .or_else(|| key.and_then(|_| split.pool_in_cookie(request)))
         .unwrap_or_else(|| split.choose(key, connection.worker.random()))
 }
 
 /// The hash of what a request is known by, for choices that must be the same each time.
-fn key_of(on: &HashOn, seen: &Seen, request: &Head) -> Option<u64> {
+fn compute_hash_key(on: &HashOn, client_info: &ClientInfo, request: &Head) -> Option<u64> {
     match on {
-        HashOn::ClientIp => seen.client_address().map(key::of_client),
-        HashOn::Header(name) => request.named(name.as_bytes()).next().map(key::hash),
-        HashOn::Cookie(name) => key::cookie(request.named(b"cookie"), name).map(key::hash),
-        HashOn::Path => Some(key::hash(request.path_bytes())),
+        HashOn::ClientIp => client_info.client_address().map(hash_key::hash_client_ip),
+        HashOn::Header(name) => request.get_all_named(name.as_bytes()).next().map(hash_key::hash),
+        HashOn::Cookie(name) => {
+            hash_key::find_cookie(request.get_all_named(b"cookie"), name).map(hash_key::hash)
+        }
+        HashOn::Path => Some(hash_key::hash(request.path_bytes())),
     }
 }
 

@@ -2,128 +2,139 @@
 
 use std::{future::poll_fn, rc::Rc, task::Poll};
 
-use super::{Exchange, Parts, Then};
+use super::{Exchange, KeepAlive, RequestBuffers};
 use crate::{
     config::ContentCoding,
+    generation::{session::CloseReason, state::WorkerConfig},
     http::{
-        ask::{Answered, Upload},
-        body::{Encode, Framing, Medium as _, Outgoing},
-        compress::{self, Coding, Packer},
-        connection::{Client, Close, Connection, Tunnel},
-        deadline::Awaited,
+        body::{BodyEncoding, BodyIo as _, Framing, MessageWriter},
+        body_copy::{self, BodyCopy},
+        compress::{self, CodingChoice, Compressor},
+        connection::{CloseAction, Connection, Downstream, Tunnel},
+        deadline::TimeoutKind,
+        direct_response::{LocalResponse, is_bodiless},
+        error::ProxyError,
         error_page,
         filter::Direction,
-        head::{Head, Tag},
-        headers::{self, Outward},
-        layered::Layered,
-        refusal::Refusal,
-        reply::{Answer, is_bodiless},
-        transfer::{self, Transfer},
+        head::{Head, KnownHeader},
+        headers::{self, ResponseOptions},
+        middleware::MiddlewareCall,
+        upstream::{UploadState, UpstreamResponse},
     },
     log::Reason,
-    serving::{generation::LocalServing, session::End},
 };
 
 /// What follows the head of an endpoint's response.
-pub(super) enum Behind {
-    Body(Answered, Reused),
-    Tunnel(Then),
+pub(super) enum ResponseKind {
+    Body(UpstreamResponse, ResponsePlan),
+    Tunnel(KeepAlive),
 }
 
 /// Passes the response head through the layers and the filters.
-pub(super) async fn response_filters<C: Client>(
+pub(super) async fn response_filters<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     response: &mut Head,
-    answered: &Answered,
-    layered: Option<Layered>,
-) -> Result<(), Refusal> {
+    upstream_response: &UpstreamResponse,
+    layered: Option<MiddlewareCall>,
+) -> Result<(), ProxyError> {
     if let Some(layered) = layered {
-        layered.end(response, &connection.deadline, &connection.worker.clock).await?;
+        layered.on_response(response, &connection.deadline, &connection.worker.clock).await?;
     }
-    if let Some(filtered) = &mut exchange.filtered {
+    if let Some(chain) = &mut exchange.filter_chain {
         let bodiless = exchange.is_head || is_bodiless(response.status());
-        let body = headers::check_response(response, bodiless).map_err(Refusal::Upstream)?;
-        let endpoint = answered.in_flight.0.address.to_string();
-        exchange.is_resized = filtered.respond(response, body, Some(endpoint), &connection.deadline).await?;
+        let body = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
+        let endpoint = upstream_response.in_flight.0.address.to_string();
+        exchange.length_may_change =
+            chain.on_response_headers(response, body, Some(endpoint), &connection.deadline).await?;
     }
     Ok(())
 }
 
 /// Applies error pages and the route's `response_headers`, and sends or queues the response head.
-pub(super) fn response_headers<C: Client>(
+pub(super) fn response_headers<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: Answered,
-) -> Result<Behind, Refusal> {
-    let Parts { request, response, download, .. } = parts;
-    let local = &exchange.serving.local;
-    if let Some(page) = error_page::instead_of(&local.generation.config.error_pages, request, response) {
-        error_page::skip(answered, response, download, exchange.is_head, &connection.worker, &local.cells);
-        return Err(Refusal::answer_with(page));
+    bufs: &mut RequestBuffers,
+    upstream_response: UpstreamResponse,
+) -> Result<ResponseKind, ProxyError> {
+    let RequestBuffers { request, response, download, .. } = bufs;
+    let local = &exchange.worker_config.local;
+    if let Some(page) =
+        error_page::for_upstream_response(&local.generation.config.error_pages, request, response)
+    {
+        error_page::discard_body(
+            upstream_response,
+            response,
+            download,
+            exchange.is_head,
+            &connection.worker,
+            &local.metrics,
+        );
+        return Err(ProxyError::from_response(page));
     }
-    let reused = write_head(connection, exchange, parts, &answered)?;
-    if C::IS_FRAMED && connection.io.send_head(&parts.response, reused.is_whole).is_err() {
-        return Err(Refusal::Gone);
+    let plan = write_head(connection, exchange, bufs, &upstream_response)?;
+    if C::IS_FRAMED && connection.io.send_head(&bufs.response, plan.end_stream).is_err() {
+        return Err(ProxyError::ClientDisconnected);
     }
-    Ok(Behind::Body(answered, reused))
+    Ok(ResponseKind::Body(upstream_response, plan))
 }
 
 /// Which connections can be used again after a response, and how its body goes out.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reused {
+pub(super) struct ResponsePlan {
     /// Whether the connection to the endpoint can carry another request, as far as the response says.
-    link: bool,
+    reuse_upstream: bool,
     /// Whether the connection to the client can carry another request.
-    client: bool,
+    reuse_downstream: bool,
     /// How the body is compressed on its way to the client; `None`: it is not.
-    squeezed: Option<ContentCoding>,
+    content_coding: Option<ContentCoding>,
     /// Whether the response has no body.
-    is_whole: bool,
+    end_stream: bool,
 }
 
 /// Makes the head of a response ready for the client, and decides what becomes of both connections afterwards.
-fn write_head<C: Client>(
+fn write_head<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: &Answered,
-) -> Result<Reused, Refusal> {
-    let Parts { request, response, download, down, granted, .. } = parts;
+    bufs: &mut RequestBuffers,
+    upstream_response: &UpstreamResponse,
+) -> Result<ResponsePlan, ProxyError> {
+    let RequestBuffers { request, response, download, response_writer, auth_headers, .. } = bufs;
     let bodiless = exchange.is_head || matches!(response.status(), 204 | 304);
-    let framing = headers::check_response(response, bodiless).map_err(Refusal::Upstream)?;
+    let framing = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
     let is_http10 = request.is_http10();
-    let coding = match &exchange.serving.local.generation.config.compression {
+    let coding = match &exchange.worker_config.local.generation.config.compression {
         // A route that sets `Content-Encoding` itself knows better.
-        Some(config) if !is_http10 && !exchange.sets_coding() => {
+        Some(config) if !is_http10 && !exchange.sets_content_encoding() => {
             // RFC 9110 §9.3.2: the answer to a HEAD has the fields that the answer to a GET would have, so the body of
             // that one decides.
             let body = if exchange.is_head { headers::check_response(response, false) } else { Ok(framing) };
-            compress::choose(config, response, body.unwrap_or(framing), exchange.wanted)
+            compress::choose(config, response, body.unwrap_or(framing), exchange.accept_encoding)
         }
-        Some(_) | None => Coding::AsItIs,
+        Some(_) | None => CodingChoice::Identity,
     };
-    let squeezed = match coding {
-        Coding::Is(coding) if !exchange.is_head => Some(coding),
-        Coding::Is(_) | Coding::Varies | Coding::AsItIs => None,
+    let content_coding = match coding {
+        CodingChoice::Compressed(coding) if !exchange.is_head => Some(coding),
+        CodingChoice::Compressed(_) | CodingChoice::VaryOnly | CodingChoice::Identity => None,
     };
-    let has_length = matches!(framing, Framing::Length(_)) && squeezed.is_none() && !exchange.is_resized;
+    let has_length =
+        matches!(framing, Framing::Length(_)) && content_coding.is_none() && !exchange.length_may_change;
     // Decided only now, because it may have changed while the endpoint took its time. If the client was never asked for
     // its body, it is unknown where its next request begins.
     let closes = C::IS_FRAMED
-        || exchange.is_over
-        || exchange.is_last
-        || connection.is_unwanted()
-        || answered.upload == Upload::Waiting
-        || exchange.connect && !connection.held.is_empty()
+        || exchange.max_requests_reached
+        || exchange.close_requested
+        || connection.should_close()
+        || upstream_response.upload == UploadState::AwaitingContinue
+        || exchange.is_connect && !connection.read_buf.is_empty()
         || is_http10 && !has_length;
     let chunked = !has_length && !is_http10 && !C::IS_FRAMED;
-    let link = !headers::is_last(response) && framing != Framing::UntilClose;
+    let reuse_upstream = !headers::closes_connection(response) && framing != Framing::UntilClose;
     let date = connection.worker.date.at(connection.worker.clock.now());
-    let outward = Outward {
+    let options = ResponseOptions {
         // RFC 9110 §15.5.22: a 426 names the protocols that it requires. HTTP/2 and HTTP/3 have no such header.
-        upgrade: !C::IS_FRAMED && response.status() == 426 && response.has(Tag::Upgrade),
+        upgrade: !C::IS_FRAMED && response.status() == 426 && response.has(KnownHeader::Upgrade),
         chunked,
         connection: match (closes, is_http10) {
             (true, _) if C::IS_FRAMED => None,
@@ -133,262 +144,307 @@ fn write_head<C: Client>(
         },
         date: &date,
     };
-    headers::sanitize_response(response, &outward);
-    if let Some(port) = exchange.http3 {
-        headers::announce_http3(response, port);
+    headers::sanitize_response(response, &options);
+    if let Some(port) = exchange.http3_port {
+        headers::advertise_http3(response, port);
     }
-    if let Some(treatment) = exchange.treatment() {
-        treatment.response.apply(response);
+    if let Some(route_filters) = exchange.route_filters() {
+        route_filters.response.apply(response);
     }
-    granted.apply(response);
-    compress::announce(coding, response);
-    let out = down.begin(if chunked { Encode::Chunked } else { Encode::Plain });
+    auth_headers.apply(response);
+    compress::update_headers(coding, response);
+    let out = response_writer.begin(if chunked { BodyEncoding::Chunked } else { BodyEncoding::Plain });
     if !C::IS_FRAMED {
         response.write_status_line(out);
-        response.write_fields(out);
+        response.write_headers(out);
         out.extend_from_slice(b"\r\n");
     }
     // In frames, trailers may follow a body of known length. The status of a gRPC call is one.
-    let may_trail = C::IS_FRAMED && response.facts().is_framed && !bodiless;
-    let framing = if may_trail { Framing::UntilClose } else { framing };
+    let may_have_trailers = C::IS_FRAMED && response.framing().has_framed_body && !bodiless;
+    let framing = if may_have_trailers { Framing::UntilClose } else { framing };
     download.begin_response(framing, 0);
     exchange.status = response.status();
     let first_byte = exchange.start.elapsed();
-    exchange.cells().first_byte.record(first_byte);
+    exchange.metrics().first_byte.record(first_byte);
     exchange.first_byte = Some(first_byte);
-    let is_whole = framing == Framing::Length(0);
-    Ok(Reused { link, client: !closes, squeezed, is_whole })
+    let end_stream = framing == Framing::Length(0);
+    Ok(ResponsePlan { reuse_upstream, reuse_downstream: !closes, content_coding, end_stream })
 }
 
 /// Carries the response to the client, and what is left of the request to the endpoint.
 #[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
-pub(super) fn stream<C: Client>(
+pub(super) fn stream_body<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: Answered,
-    reused: Reused,
-) -> impl Future<Output = Then> {
+    bufs: &mut RequestBuffers,
+    upstream_response: UpstreamResponse,
+    plan: ResponsePlan,
+) -> impl Future<Output = KeepAlive> {
     async move {
-        let serving = Rc::clone(&exchange.serving);
-        let (local, cells) = (&serving.local, &serving.local.cells);
-        let Connection { io, held, worker, deadline, .. } = connection;
-        let Parts { request, response, upload, up, download, down, .. } = parts;
-        deadline.enter(&worker.clock, Awaited::Body, local.generation.config.timeouts.stream_idle);
+        let worker_config = Rc::clone(&exchange.worker_config);
+        let (local, metrics) = (&worker_config.local, &worker_config.local.metrics);
+        let Connection { io, read_buf, worker, deadline, .. } = connection;
+        let RequestBuffers { request, response, upload, request_writer, download, response_writer, .. } =
+            bufs;
+        deadline.start(&worker.clock, TimeoutKind::Body, local.generation.config.timeouts.stream_idle);
         let uploaded = upload.bytes();
-        let coding = local.generation.config.compression.as_ref().zip(reused.squeezed);
-        let packer = coding.map(|(config, coding)| Box::new(Packer::new(coding, config).in_turns()));
-        let filters = exchange.filtered.as_ref().is_some_and(|filtered| filtered.reads(Direction::Response));
-        let is_bare = packer.is_none() && !filters;
-        down.let_splice(is_bare && io.is_plain() && answered.link.stream.is_plain());
-        down.is_last = exchange.is_last;
-        let mut transfer = Transfer {
+        let coding = local.generation.config.compression.as_ref().zip(plan.content_coding);
+        let compressor =
+            coding.map(|(config, coding)| Box::new(Compressor::new(coding, config).with_time_slices()));
+        let filters_body =
+            exchange.filter_chain.as_ref().is_some_and(|chain| chain.filters_body(Direction::Response));
+        let is_passthrough = compressor.is_none() && !filters_body;
+        response_writer.allow_splice(
+            is_passthrough && io.is_plain_tcp() && upstream_response.conn.stream.is_plain_tcp(),
+        );
+        response_writer.is_last = exchange.close_requested;
+        let mut transfer = BodyCopy {
             io,
-            held,
+            read_buf,
             worker,
             deadline,
-            cells,
-            answered,
+            metrics,
+            upstream_response,
             upload,
-            up,
+            request_writer,
             download,
-            down,
-            packer,
-            filtered: exchange.filtered.as_deref_mut(),
+            response_writer,
+            compressor,
+            filter_chain: exchange.filter_chain.as_deref_mut(),
             timeouts: &local.generation.config.timeouts,
-            state: transfer::State::default(),
+            state: body_copy::CopyState::default(),
         };
-        let broken = poll_fn(|cx| {
-            let moved = transfer.poll(cx);
-            if C::IS_FRAMED && moved.is_pending() && response.facts().is_framed {
+        let abort = poll_fn(|cx| {
+            let progress = transfer.poll(cx);
+            if C::IS_FRAMED && progress.is_pending() && response.framing().has_framed_body {
                 // A stream of gRPC may wait for days, and its heads have gone out.
                 (*request, *response) = Default::default();
-                transfer.up.shrink(0);
+                transfer.request_writer.shrink(0);
             }
-            moved
+            progress
         })
         .await;
-        let Transfer { packer, state, held, answered, upload, download, down, .. } = transfer;
-        if let (true, Some(tally)) = (state.has_broken_off, &serving.tally) {
-            tally.reset();
+        let BodyCopy {
+            compressor,
+            state,
+            read_buf,
+            upstream_response,
+            upload,
+            download,
+            response_writer,
+            ..
+        } = transfer;
+        if let (true, Some(stats)) = (state.is_truncated, &worker_config.stats) {
+            stats.record_reset();
         }
-        cells.request_bytes.add(upload.bytes() - uploaded);
-        cells.response_bytes.add(download.bytes());
-        if packer.is_some() {
-            cells.compressed.one();
-            cells.compressed_bytes.add(download.bytes());
+        metrics.request_bytes.add(upload.bytes() - uploaded);
+        metrics.response_bytes.add(download.bytes());
+        if compressor.is_some() {
+            metrics.compressed.inc();
+            metrics.compressed_bytes.add(download.bytes());
         }
         if !state.has_waited {
-            exchange.whole = exchange.first_byte;
+            exchange.total_time = exchange.first_byte;
         }
-        if let Some(draft) = &mut exchange.draft {
+        if let Some(log_record) = &mut exchange.log_record {
             // What compression leaves is known only together with the head.
-            draft.moved(upload.bytes(), if packer.is_some() { down.moved() } else { download.bytes() });
-            draft.end_with(why(broken.as_ref()));
+            log_record.set_byte_counts(
+                upload.bytes(),
+                if compressor.is_some() { response_writer.bytes_written() } else { download.bytes() },
+            );
+            log_record.set_reason(log_reason(abort.as_ref()));
         }
-        if let Some(close) = broken {
-            return Then::Close(close);
+        if let Some(close) = abort {
+            return KeepAlive::Close(close);
         }
-        let sent = answered.upload;
-        let has_heard_all = (sent == Upload::Done || sent != Upload::Waiting && upload.skip(held))
+        let sent = upstream_response.upload;
+        let is_request_consumed = (sent == UploadState::Done || sent != UploadState::AwaitingContinue && upload.discard_buffered(read_buf))
         // After a CONNECT that was refused, bytes meant for the tunnel are no request.
-        && (!exchange.connect || held.is_empty());
-        answered.release(worker, reused.link);
-        match (reused.client && has_heard_all, exchange.is_last && has_heard_all) {
-            (true, _) => Then::Next,
-            (false, true) => Then::Close(Close::Done),
-            (false, false) => Then::Close(Close::Politely),
+        && (!exchange.is_connect || read_buf.is_empty());
+        upstream_response.release(worker, plan.reuse_upstream);
+        match (plan.reuse_downstream && is_request_consumed, exchange.close_requested && is_request_consumed)
+        {
+            (true, _) => KeepAlive::Reuse,
+            (false, true) => KeepAlive::Close(CloseAction::Immediate),
+            (false, false) => KeepAlive::Close(CloseAction::Linger),
         }
     }
 }
 
 /// Why the log says that a response ended. `broken`: what became of the connection because it is not complete.
-fn why(broken: Option<&Close>) -> Reason {
-    match broken {
+fn log_reason(abort: Option<&CloseAction>) -> Reason {
+    match abort {
         None => Reason::Done,
-        Some(Close::BrokeOff) => Reason::TargetBroke,
-        Some(Close::Reset(end)) => (*end).into(),
+        Some(CloseAction::ResetAfterDelivery) => Reason::TargetBroke,
+        Some(CloseAction::Reset(end)) => (*end).into(),
         Some(_) => Reason::ClientGone,
     }
 }
 
 /// Passes on the 101, or the 2xx to a CONNECT, and turns both connections into a tunnel.
-pub(super) async fn switch<C: Client>(
+pub(super) async fn switch_protocols<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-    answered: Answered,
-) -> Result<Then, Refusal> {
-    if !exchange.upgrade && parts.response.status() == 101 {
-        return Err(Refusal::Upstream("the endpoint changed the protocol unasked\n"));
+    bufs: &mut RequestBuffers,
+    upstream_response: UpstreamResponse,
+) -> Result<KeepAlive, ProxyError> {
+    if !exchange.is_upgrade && bufs.response.status() == 101 {
+        return Err(ProxyError::Upstream("the endpoint changed the protocol unasked\n"));
     }
-    let serving = Rc::clone(&exchange.serving);
-    let Parts { response, download, down, granted, .. } = parts;
+    let worker_config = Rc::clone(&exchange.worker_config);
+    let RequestBuffers { response, download, response_writer, auth_headers, .. } = bufs;
     let date = connection.worker.date.at(connection.worker.clock.now());
-    if exchange.connect {
+    if exchange.is_connect {
         // RFC 9110 §9.3.6: neither a length nor a transfer encoding means anything here. `sanitize_response` removes
         // the encoding.
-        response.retain(|field| field.tag != Tag::ContentLength);
+        response.retain(|field| field.kind != KnownHeader::ContentLength);
     }
-    let outward = Outward { upgrade: exchange.upgrade, chunked: false, connection: None, date: &date };
-    headers::sanitize_response(response, &outward);
-    granted.apply(response);
-    let out = down.begin(Encode::Plain);
+    let options =
+        ResponseOptions { upgrade: exchange.is_upgrade, chunked: false, connection: None, date: &date };
+    headers::sanitize_response(response, &options);
+    auth_headers.apply(response);
+    let out = response_writer.begin(BodyEncoding::Plain);
     response.write_status_line(out);
-    response.write_fields(out);
+    response.write_headers(out);
     out.extend_from_slice(b"\r\n");
     download.begin(Framing::Length(0), 0);
     exchange.status = response.status();
     let first_byte = exchange.start.elapsed();
-    exchange.cells().first_byte.record(first_byte);
-    if let Some(end) = write_out(connection, &serving, down).await {
-        return Ok(Then::Close(Close::Reset(end)));
+    exchange.metrics().first_byte.record(first_byte);
+    if let Some(end) = flush_response(connection, &worker_config, response_writer).await {
+        return Ok(KeepAlive::Close(CloseAction::Reset(end)));
     }
-    let Some((upstream, early, active)) = answered.link.into_stream(&connection.worker.buffers) else {
-        return Ok(Then::Close(Close::Reset(End::Reset)));
+    let Some((upstream, buffered_upstream, active)) =
+        upstream_response.conn.into_stream(&connection.worker.buffers)
+    else {
+        return Ok(KeepAlive::Close(CloseAction::Reset(CloseReason::ClientReset)));
     };
-    let idle = serving.local.generation.config.timeouts.tunnel;
-    let pin = exchange.pin.take().expect("a request is pinned until it is answered");
-    let mut draft = exchange.draft.take();
-    if let Some(draft) = &mut draft {
-        draft.become_tunnel(exchange.status, exchange.route, first_byte, exchange.start);
+    let idle_timeout = worker_config.local.generation.config.timeouts.tunnel;
+    let generation_guard =
+        exchange.generation_guard.take().expect("a request is pinned until it is answered");
+    let mut log_record = exchange.log_record.take();
+    if let Some(log_record) = &mut log_record {
+        log_record.start_tunnel(exchange.status, exchange.route, first_byte, exchange.start);
     }
-    let tunnel = Tunnel { upstream, early, idle, pin, in_flight: answered.in_flight, active, draft };
-    Ok(Then::Close(Close::Tunnel(Box::new(tunnel))))
+    let tunnel = Tunnel {
+        upstream,
+        buffered_upstream,
+        idle_timeout,
+        generation_guard,
+        in_flight: upstream_response.in_flight,
+        active,
+        log_record,
+    };
+    Ok(KeepAlive::Close(CloseAction::Tunnel(Box::new(tunnel))))
 }
 
 /// Writes all of a message without a body. Returns why it could not, or `None`.
-async fn write_out<C: Client>(
+async fn flush_response<C: Downstream>(
     connection: &mut Connection<C>,
-    serving: &LocalServing,
-    down: &mut Outgoing,
-) -> Option<End> {
+    worker_config: &WorkerConfig,
+    writer: &mut MessageWriter,
+) -> Option<CloseReason> {
     let Connection { io, worker, deadline, .. } = connection;
     if C::IS_FRAMED {
-        return io.answer(down.text()).err().map(|_gone| End::Reset);
+        return io.send_raw_response(writer.serialized()).err().map(|_disconnected| CloseReason::ClientReset);
     }
-    deadline.enter(&worker.clock, Awaited::Body, serving.local.generation.config.timeouts.stream_idle);
-    poll_fn(|cx| match down.poll_head(cx, io, &serving.local.cells.sent_client) {
+    deadline.start(
+        &worker.clock,
+        TimeoutKind::Body,
+        worker_config.local.generation.config.timeouts.stream_idle,
+    );
+    poll_fn(|cx| match writer.poll_write_head(cx, io, &worker_config.local.metrics.sent_client) {
         Poll::Ready(Ok(())) => Poll::Ready(None),
-        Poll::Ready(Err(_)) => Poll::Ready(Some(End::Reset)),
+        Poll::Ready(Err(_)) => Poll::Ready(Some(CloseReason::ClientReset)),
         Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expired| Some(expired.into())),
     })
     .await
 }
 
 /// Answers a request without an endpoint.
-pub(super) async fn refuse<C: Client>(
+pub(super) async fn send_local_response<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    parts: &mut Parts,
-    mut refusal: Refusal,
-) -> Then {
-    let ends_connection = refusal.ends_connection();
-    let pages = &exchange.serving.local.generation.config.error_pages;
-    let mut page = error_page::of_refusal(pages, &refusal, &parts.request);
-    if exchange.filtered.is_some() && !matches!(refusal, Refusal::Gone | Refusal::Cut) {
-        page = Box::pin(filter_local(connection, exchange, &parts.request, &mut refusal, page)).await;
+    bufs: &mut RequestBuffers,
+    mut error: ProxyError,
+) -> KeepAlive {
+    let ends_connection = error.closes_connection();
+    let pages = &exchange.worker_config.local.generation.config.error_pages;
+    let mut page = error_page::for_proxy_error(pages, &error, &bufs.request);
+    if exchange.filter_chain.is_some()
+        && !matches!(error, ProxyError::ClientDisconnected | ProxyError::Aborted)
+    {
+        page = Box::pin(filter_local_response(connection, exchange, &bufs.request, &mut error, page)).await;
     }
-    if let Some(draft) = &mut exchange.draft {
-        draft.refuse(refusal.reason());
+    if let Some(log_record) = &mut exchange.log_record {
+        log_record.set_local_reason(error.log_reason());
     }
-    match refusal {
-        Refusal::Gone => return Then::Close(Close::Reset(End::Reset)),
-        Refusal::Cut => return Then::Close(Close::Reset(End::Cut)),
+    match error {
+        ProxyError::ClientDisconnected => {
+            return KeepAlive::Close(CloseAction::Reset(CloseReason::ClientReset));
+        }
+        ProxyError::Aborted => return KeepAlive::Close(CloseAction::Reset(CloseReason::Cut)),
         _ => {}
     }
-    let serving = Rc::clone(&exchange.serving);
-    let Parts { request, upload, down, .. } = parts;
+    let worker_config = Rc::clone(&exchange.worker_config);
+    let RequestBuffers { request, upload, response_writer, .. } = bufs;
     // Bytes behind a CONNECT may be meant for the tunnel, so none of them are read as a request.
-    let has_heard_all = !ends_connection && !exchange.connect && upload.skip(&mut connection.held);
-    let goes_on = has_heard_all && !exchange.is_over && !exchange.is_last && !connection.is_unwanted();
-    let out = down.begin(Encode::Plain);
-    let again = refusal.retry_after();
-    let given = match &refusal {
-        Refusal::Answer(answer) => Some(&**answer),
+    let is_request_consumed =
+        !ends_connection && !exchange.is_connect && upload.discard_buffered(&mut connection.read_buf);
+    let keep_alive = is_request_consumed
+        && !exchange.max_requests_reached
+        && !exchange.close_requested
+        && !connection.should_close();
+    let out = response_writer.begin(BodyEncoding::Plain);
+    let retry_after = error.retry_after();
+    let direct = match &error {
+        ProxyError::LocalResponse(response) => Some(&**response),
         _ => None,
     };
-    let (status, head) = match page.as_ref().or(given) {
-        Some(answer) => {
+    let (status, head) = match page.as_ref().or(direct) {
+        Some(response) => {
             let date = connection.worker.date.at(connection.worker.clock.now());
-            let says = Refusal::connection(request.is_http10(), goes_on);
-            (answer.status, answer.write(&date, says, out))
+            let connection_header = ProxyError::connection_header(request.is_http10(), keep_alive);
+            (response.status, response.write(&date, connection_header, out))
         }
         None => {
-            let (status, text) = refusal.answer();
-            (status, Refusal::write(status, request.is_http10(), goes_on, again, &text, out))
+            let (status, text) = error.status_and_body();
+            (
+                status,
+                ProxyError::write_response(status, request.is_http10(), keep_alive, retry_after, &text, out),
+            )
         }
     };
     out.truncate(if exchange.is_head { head } else { out.len() });
-    if let Some(draft) = &mut exchange.draft {
-        draft.moved(upload.bytes(), (out.len() - head) as u64);
+    if let Some(log_record) = &mut exchange.log_record {
+        log_record.set_byte_counts(upload.bytes(), (out.len() - head) as u64);
     }
     exchange.status = status;
-    if let Some(end) = write_out(connection, &serving, down).await {
-        return Then::Close(Close::Reset(end));
+    if let Some(end) = flush_response(connection, &worker_config, response_writer).await {
+        return KeepAlive::Close(CloseAction::Reset(end));
     }
-    if goes_on { Then::Next } else { Then::Close(Close::Politely) }
+    if keep_alive { KeepAlive::Reuse } else { KeepAlive::Close(CloseAction::Linger) }
 }
 
 /// Passes a local response through the filters: `page` if there is one, otherwise that of `refusal`. Returns what is sent
 /// instead of the latter. If a filter fails or responds itself, that replaces `refusal`.
-async fn filter_local<C: Client>(
+async fn filter_local_response<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     request: &Head,
-    refusal: &mut Refusal,
-    page: Option<Answer>,
-) -> Option<Answer> {
-    let Some(filtered) = &mut exchange.filtered else { return page };
-    let config = &exchange.serving.local.generation.config;
+    error: &mut ProxyError,
+    page: Option<LocalResponse>,
+) -> Option<LocalResponse> {
+    let Some(chain) = &mut exchange.filter_chain else { return page };
+    let config = &exchange.worker_config.local.generation.config;
     let Connection { worker, deadline, .. } = connection;
-    deadline.enter(&worker.clock, Awaited::Upstream, config.timeouts.response_header);
-    let response = page.unwrap_or_else(|| refusal.to_response());
-    match filtered.local_response(&response, exchange.is_head, deadline).await {
+    deadline.start(&worker.clock, TimeoutKind::Upstream, config.timeouts.response_header);
+    let response = page.unwrap_or_else(|| error.to_response());
+    match chain.local_response(&response, exchange.is_head, deadline).await {
         Ok(changed) => Some(changed.unwrap_or(response)),
         Err(replacement) => {
-            *refusal = replacement;
-            error_page::of_refusal(&config.error_pages, refusal, request)
+            *error = replacement;
+            error_page::for_proxy_error(&config.error_pages, error, request)
         }
     }
 }

@@ -18,7 +18,7 @@ pub(super) const END_STREAM: u8 = 0x1;
 pub(super) const END_HEADERS: u8 = 0x4;
 pub(super) const PADDED: u8 = 0x8;
 /// Whether a priority stands before the fields of HEADERS.
-pub(super) const PRIORITIZED: u8 = 0x20;
+pub(super) const PRIORITY_FLAG: u8 = 0x20;
 
 /// The bytes that a client begins with (RFC 9113 §3.4).
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -29,14 +29,14 @@ const FRAME_BYTES_MAX: usize = 16 * 1024;
 
 /// What a mistake of the peer ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum H2Error {
     Connection(Reason),
     Stream(u32, Reason),
 }
 
-impl From<Reason> for Fault {
-    fn from(reason: Reason) -> Fault {
-        Fault::Connection(reason)
+impl From<Reason> for H2Error {
+    fn from(reason: Reason) -> H2Error {
+        H2Error::Connection(reason)
     }
 }
 
@@ -46,32 +46,36 @@ pub(super) struct Frame<'a> {
     pub(super) kind: u8,
     pub(super) flags: u8,
     /// The stream; 0 = the connection.
-    pub(super) number: u32,
+    pub(super) stream_id: u32,
     pub(super) payload: &'a [u8],
 }
 
 impl<'a> Frame<'a> {
     /// The frame at the front of `bytes`, and its length with the header. `None`: it has not come whole.
-    pub(super) fn first(bytes: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, Fault> {
+    pub(super) fn parse(bytes: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, H2Error> {
         let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-        let [a, b, c, kind, flags, number @ ..] = *header;
+        let [a, b, c, kind, flags, stream_id @ ..] = *header;
         let length = usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c);
         if length > FRAME_BYTES_MAX {
             return Err(Reason::FRAME_SIZE_ERROR.into());
         }
         let end = HEADER_BYTES + length;
-        let frame =
-            |payload| Frame { kind, flags, number: u32::from_be_bytes(number) & u32::MAX >> 1, payload };
+        let frame = |payload| Frame {
+            kind,
+            flags,
+            stream_id: u32::from_be_bytes(stream_id) & u32::MAX >> 1,
+            payload,
+        };
         Ok(bytes.get(HEADER_BYTES..end).map(|payload| (frame(payload), end)))
     }
 
-    pub(super) fn has(&self, flag: u8) -> bool {
+    pub(super) fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
     /// The payload without its padding.
-    pub(super) fn unpadded(&self) -> Result<&'a [u8], Fault> {
-        if !self.has(PADDED) {
+    pub(super) fn unpadded(&self) -> Result<&'a [u8], H2Error> {
+        if !self.has_flag(PADDED) {
             return Ok(self.payload);
         }
         let padded = self.payload.split_first();
@@ -82,7 +86,7 @@ impl<'a> Frame<'a> {
 }
 
 /// Whether a frame of this kind can have a payload of `size` bytes (RFC 9113 §6.3-§6.9).
-pub(super) fn is_sized(kind: u8, flags: u8, size: usize) -> bool {
+pub(super) fn is_valid_length(kind: u8, flags: u8, size: usize) -> bool {
     match kind {
         PRIORITY => size == 5,
         RST_STREAM | WINDOW_UPDATE => size == 4,
@@ -94,19 +98,19 @@ pub(super) fn is_sized(kind: u8, flags: u8, size: usize) -> bool {
 }
 
 /// The number that `bytes` begin with, without the reserved bit.
-pub(super) fn number(bytes: &[u8]) -> Option<u32> {
+pub(super) fn read_u31(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().map(|bytes| u32::from_be_bytes(*bytes) & u32::MAX >> 1)
 }
 
 /// Appends a frame. Its payload must not be longer than a frame can be.
-pub(super) fn put(out: &mut Vec<u8>, kind: u8, flags: u8, number: u32, payload: &[u8]) {
-    out.extend_from_slice(&header(payload.len(), kind, flags, number));
+pub(super) fn write_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream_id: u32, payload: &[u8]) {
+    out.extend_from_slice(&encode_header(payload.len(), kind, flags, stream_id));
     out.extend_from_slice(payload);
 }
 
-pub(super) fn header(length: usize, kind: u8, flags: u8, number: u32) -> [u8; HEADER_BYTES] {
+pub(super) fn encode_header(length: usize, kind: u8, flags: u8, stream_id: u32) -> [u8; HEADER_BYTES] {
     let [.., a, b, c] = length.to_be_bytes();
-    let [d, e, f, g] = number.to_be_bytes();
+    let [d, e, f, g] = stream_id.to_be_bytes();
     [a, b, c, kind, flags, d, e, f, g]
 }
 
@@ -115,29 +119,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_read_as_it_was_written_once_it_is_whole() {
+    fn a_frame_round_trips_once_it_is_complete() {
         let mut bytes = Vec::new();
-        put(&mut bytes, DATA, PADDED | END_STREAM, 0x8000_0007, &[2, b'h', b'i', 0, 0]);
+        write_frame(&mut bytes, DATA, PADDED | END_STREAM, 0x8000_0007, &[2, b'h', b'i', 0, 0]);
         for end in 0..bytes.len() {
-            assert!(Frame::first(&bytes[..end]).unwrap().is_none());
+            assert!(Frame::parse(&bytes[..end]).unwrap().is_none());
         }
-        let (frame, length) = Frame::first(&[&bytes[..], b"more"].concat())
+        let (frame, length) = Frame::parse(&[&bytes[..], b"more"].concat())
             .map(Option::unwrap)
             .map(|(frame, length)| {
                 assert_eq!(frame.unpadded(), Ok(&b"hi"[..]));
-                ((frame.kind, frame.flags, frame.number), length)
+                ((frame.kind, frame.flags, frame.stream_id), length)
             })
             .unwrap();
         assert_eq!((frame, length), ((DATA, PADDED | END_STREAM, 7), bytes.len()));
     }
 
     #[test]
-    fn more_than_was_allowed_and_more_padding_than_payload_are_faults() {
-        let long = header(FRAME_BYTES_MAX + 1, DATA, 0, 1);
-        assert_eq!(Frame::first(&long).unwrap_err(), Fault::Connection(Reason::FRAME_SIZE_ERROR));
+    fn oversized_frames_and_excess_padding_are_connection_errors() {
+        let long = encode_header(FRAME_BYTES_MAX + 1, DATA, 0, 1);
+        assert_eq!(Frame::parse(&long).unwrap_err(), H2Error::Connection(Reason::FRAME_SIZE_ERROR));
         for payload in [&[][..], &[1], &[3, 0, 0]] {
-            let frame = Frame { kind: DATA, flags: PADDED, number: 1, payload };
-            assert_eq!(frame.unpadded(), Err(Fault::Connection(Reason::PROTOCOL_ERROR)));
+            let frame = Frame { kind: DATA, flags: PADDED, stream_id: 1, payload };
+            assert_eq!(frame.unpadded(), Err(H2Error::Connection(Reason::PROTOCOL_ERROR)));
         }
     }
 }

@@ -10,4 +10,4 @@ pub use decoders::{h2_frames, hpack};
 pub use differential::h2_differential;
 pub use server::h2_server;
 
-pub use super::link::fuzz::h2_client;
+pub use super::client::fuzz::h2_client;

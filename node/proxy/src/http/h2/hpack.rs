@@ -7,17 +7,17 @@ use std::collections::VecDeque;
 mod decode;
 mod encode;
 
-pub(super) use decode::{Decoder, Unread};
-pub(super) use encode::{Encoder, Manner};
+pub(super) use decode::{DecodeError, Decoder};
+pub(super) use encode::{Encoder, PseudoOptions};
 
 /// What an entry of the table costs beside its name and value, in bytes (RFC 7541 §4.1).
-const ENTRY_BYTES: usize = 32;
+const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// Size of a table before anybody has asked for another one, in bytes (RFC 9113 §6.5.2).
-const TABLE_BYTES: usize = 4096;
+const DEFAULT_TABLE_BYTES: usize = 4096;
 
 /// Entries that are always there, the first one with number 1 (RFC 7541 appendix A).
 #[rustfmt::skip]
-pub(super) const FIXED: [(&str, &str); 61] = [
+pub(super) const STATIC_TABLE: [(&str, &str); 61] = [
     (":authority", ""), (":method", "GET"), (":method", "POST"), (":path", "/"), (":path", "/index.html"),
     (":scheme", "http"), (":scheme", "https"), (":status", "200"), (":status", "204"), (":status", "206"),
     (":status", "304"), (":status", "400"), (":status", "404"), (":status", "500"), ("accept-charset", ""),
@@ -34,9 +34,9 @@ pub(super) const FIXED: [(&str, &str); 61] = [
 ];
 
 /// Fields that a connection has added to the fixed ones.
-struct Table {
+struct DynamicTable {
     /// The latest one comes first.
-    added: VecDeque<Entry>,
+    entries: VecDeque<Entry>,
     /// Size of all entries, and the largest it may become, in bytes.
     size: usize,
     max: usize,
@@ -44,57 +44,57 @@ struct Table {
 
 struct Entry {
     /// The name, and the value behind it.
-    text: Box<[u8]>,
+    bytes: Box<[u8]>,
     /// Length of the name.
-    name: usize,
+    name_len: usize,
 }
 
 impl Entry {
     fn new(name: &[u8], value: &[u8]) -> Entry {
-        Entry { text: [name, value].concat().into(), name: name.len() }
+        Entry { bytes: [name, value].concat().into(), name_len: name.len() }
     }
 
-    fn field(&self) -> (&[u8], &[u8]) {
-        self.text.split_at(self.name)
+    fn header(&self) -> (&[u8], &[u8]) {
+        self.bytes.split_at(self.name_len)
     }
 
     fn size(&self) -> usize {
-        self.text.len() + ENTRY_BYTES
+        self.bytes.len() + ENTRY_OVERHEAD_BYTES
     }
 }
 
-impl Table {
-    fn new() -> Table {
-        Table { added: VecDeque::new(), size: 0, max: TABLE_BYTES }
+impl DynamicTable {
+    fn new() -> DynamicTable {
+        DynamicTable { entries: VecDeque::new(), size: 0, max: DEFAULT_TABLE_BYTES }
     }
 
     /// The field with this number.
-    fn get(&self, number: usize) -> Option<(&[u8], &[u8])> {
-        let at = number.checked_sub(1)?;
-        match FIXED.get(at) {
+    fn get(&self, index: usize) -> Option<(&[u8], &[u8])> {
+        let at = index.checked_sub(1)?;
+        match STATIC_TABLE.get(at) {
             Some((name, value)) => Some((name.as_bytes(), value.as_bytes())),
-            None => self.added.get(at - FIXED.len()).map(Entry::field),
+            None => self.entries.get(at - STATIC_TABLE.len()).map(Entry::header),
         }
     }
 
     /// Adds a field. One that is larger than the table only empties it (RFC 7541 §4.4).
-    fn add(&mut self, entry: Entry) {
-        self.shrink(self.max.saturating_sub(entry.size()));
+    fn insert(&mut self, entry: Entry) {
+        self.evict_to(self.max.saturating_sub(entry.size()));
         if entry.size() <= self.max {
             self.size += entry.size();
-            self.added.push_front(entry);
+            self.entries.push_front(entry);
         }
     }
 
     fn resize(&mut self, max: usize) {
         self.max = max;
-        self.shrink(max);
+        self.evict_to(max);
     }
 
     /// Removes the oldest fields until the others need no more than `size` bytes.
-    fn shrink(&mut self, size: usize) {
+    fn evict_to(&mut self, size: usize) {
         while self.size > size
-            && let Some(oldest) = self.added.pop_back()
+            && let Some(oldest) = self.entries.pop_back()
         {
             self.size -= oldest.size();
         }
@@ -111,24 +111,24 @@ mod tests {
     proptest! {
         /// Responses of a few origins that repeat themselves, to a client that changes its mind about the table.
         #[test]
-        fn what_is_written_is_read(
+        fn encoded_responses_round_trip(
             heads in proptest::collection::vec(
                 (200_u16..600, proptest::collection::vec(("[A-Za-z][a-z-]{0,70}", "[!-~]{0,3}"), 0..6)), 1..40),
             sizes in proptest::collection::vec((0_usize..40, 0_usize..9000), 0..6),
         ) {
-            let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new(TABLE_BYTES));
+            let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new(DEFAULT_TABLE_BYTES));
             for (at, (status, fields)) in heads.iter().enumerate() {
-                sizes.iter().filter(|(when, _)| *when == at).for_each(|(_, size)| encoder.limit(*size));
+                sizes.iter().filter(|(when, _)| *when == at).for_each(|(_, size)| encoder.set_max_table_size(*size));
                 let mut text = format!("HTTP/1.1 {status} x\r\n");
                 fields.iter().for_each(|(name, value)| text += &format!("{name}: {value}\r\n"));
                 let (mut head, mut out) = (Head::default(), Vec::new());
                 head.parse_response(format!("{text}\r\n").as_bytes(), 64 * 1024).unwrap().unwrap();
-                encoder.put_response(&head, &mut out);
+                encoder.encode_response(&head, &mut out);
                 let mut got = Vec::new();
-                let read = decoder.read(&out, |name, value| got.push((name.to_vec(), value.to_vec())));
+                let read = decoder.decode(&out, |name, value| got.push((name.to_vec(), value.to_vec())));
                 prop_assert!(read.is_ok());
                 let mut want = vec![(b":status".to_vec(), status.to_string().into_bytes())];
-                let kept = head.iter().filter(|field| !field.tag.is_of_http1());
+                let kept = head.iter().filter(|field| !field.kind.is_connection_specific());
                 want.extend(kept.map(|field| (field.name.to_ascii_lowercase(), field.value.to_vec())));
                 prop_assert_eq!(got, want);
             }

@@ -18,32 +18,32 @@ use slab::Slab;
 use tokio::{io::AsyncWrite, time::Instant};
 
 use super::{
-    frame::{self, ACK, Fault, GOAWAY, PING, PREFACE, RST_STREAM, SETTINGS, WINDOW_UPDATE},
+    frame::{self, ACK, GOAWAY, H2Error, PING, PREFACE, RST_STREAM, SETTINGS, WINDOW_UPDATE},
     hpack::Encoder,
     window::INITIAL_RTT,
 };
 use crate::{
     config::Http2Limits,
-    worker::{buffers::Queues, window_budget::Reservation},
+    worker::{buffers::WriteBufferPool, window_budget::Reservation},
 };
 
-mod inward;
-mod outward;
+mod recv;
+mod send;
 
 /// How many bytes may wait to be sent before bodies are held back.
-const OUT_BYTES: usize = 256 * 1024;
+const WRITE_BUF_BYTES: usize = 256 * 1024;
 /// How many bytes may wait before nothing more is read from the peer. Only one that asks and does not listen gets there.
-const STUCK_BYTES: usize = 1024 * 1024;
+const BACKLOG_BYTES_MAX: usize = 1024 * 1024;
 /// How many bytes a buffer may keep allocated.
-pub(super) const KEPT_BYTES: usize = 16 * 1024;
+pub(super) const RETAINED_BYTES_MAX: usize = 16 * 1024;
 /// The windows of both sides before anybody has changed them, in bytes (RFC 9113 §6.9.2).
-const WINDOW: i64 = 65_535;
+const DEFAULT_WINDOW: i64 = 65_535;
 /// The largest window (RFC 9113 §6.9.1).
 const WINDOW_MAX: i64 = 0x7fff_ffff;
 /// How many mistakes of the peer may be answered with resets, beside one for each request.
-const FAULTS_MAX: u32 = 1024;
+const STREAM_ERRORS_MAX: u32 = 1024;
 /// How many streams are remembered that ended here before the peer had ended them.
-const DROPPED_MAX: usize = 256;
+const RECENTLY_RESET_MAX: usize = 256;
 
 /// The other side of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,101 +56,101 @@ pub(super) enum Peer {
 pub(super) struct Mux {
     pub(super) peer: Peer,
     /// How many streams the peer takes at once.
-    pub(super) streams_max: u32,
+    pub(super) peer_streams_max: u32,
     /// Whether the peer takes WebSockets on streams (RFC 8441 §3).
-    pub(super) takes_websockets: bool,
+    pub(super) peer_supports_websockets: bool,
     /// How many bytes have left since the connection began.
     written: u64,
     /// Frames for the peer, and how many bytes of them have left. The buffer is lent only while there are any.
-    out: Vec<u8>,
-    sent: usize,
-    queues: Rc<Queues>,
+    write_buf: Vec<u8>,
+    write_pos: usize,
+    buffer_pool: Rc<WriteBufferPool>,
     /// How many PINGs the peer may send because of these frames.
-    pings: u32,
+    ping_credit: u32,
     /// How many final responses have begun since this was last taken.
-    responses: u32,
+    responses_started: u32,
     encoder: Encoder,
     streams: Slab<Stream>,
     /// The numbers of the open streams in ascending order, each with its place in `streams`.
     open: Vec<(u32, usize)>,
     /// Streams that ended here while the peer may still be sending. What comes on them is skipped.
-    dropped: VecDeque<u32>,
+    recently_reset: VecDeque<u32>,
     /// The latest stream that was begun.
-    last: u32,
+    last_stream_id: u32,
     /// Whether later streams are skipped, because the peer was told so.
-    is_last: bool,
+    goaway_sent: bool,
     /// How many bytes of bodies the peer takes on all streams together, and on a new one.
-    room: i64,
-    first_room: i64,
+    send_window: i64,
+    initial_send_window: i64,
     /// Longest payload that the peer takes, in bytes.
-    frame_bytes: usize,
+    max_frame_size: usize,
     /// Counts how often the buffer was written.
-    turn: u32,
+    write_cycle: u32,
     /// Streams that wait for room in the buffer or on the connection: those that got none in this turn, and the others.
-    hungry: Vec<usize>,
-    fed: Vec<usize>,
+    blocked_starved: Vec<usize>,
+    blocked: Vec<usize>,
     /// How many bytes of bodies the peer may send on all streams together.
-    window: i64,
+    recv_window: i64,
     /// How many bytes the receive windows of all streams have grown by.
     growth: Reservation,
     /// When this side sent its SETTINGS frame, and the round-trip time that the acknowledgement took.
     opened_at: Instant,
     rtt: Duration,
     limits: Http2Limits,
-    faults: u32,
+    stream_errors: u32,
     /// The task of the connection.
-    task: Option<Waker>,
+    waker: Option<Waker>,
     /// Whether that task looks at the buffer anyway, without being woken.
     is_awake: bool,
 }
 
 /// One request and its response.
 struct Stream {
-    number: u32,
+    id: u32,
     /// How many bytes of this side's body the peer takes. Less than nothing after it has thought better of it.
-    room: i64,
+    send_window: i64,
     /// In which turn bytes of the body last went out, and how many.
-    turn: u32,
-    used: usize,
-    is_waiting: bool,
+    write_cycle: u32,
+    cycle_bytes: usize,
+    is_blocked: bool,
     /// The rest of a body whose sender has left, and how much of it went out.
-    rest: Vec<u8>,
-    rest_sent: usize,
+    pending_body: Vec<u8>,
+    pending_sent: usize,
     /// Bytes of the peer's body that were not read yet.
-    data: VecDeque<u8>,
+    recv_buf: VecDeque<u8>,
     /// How many bytes the peer may send.
-    window: i64,
+    recv_window: i64,
     /// How many bytes were read since the last window update, and when that was.
-    unannounced: i64,
+    pending_window_update: i64,
     updated_at: Option<Instant>,
     /// How many bytes the receive window has grown by.
     growth: u32,
     /// How many bytes the peer has announced and not sent.
-    announced: Option<u64>,
+    content_length_left: Option<u64>,
     /// Whether the client may end its body short of the announced length, because the rest is not wanted.
     may_truncate: bool,
     /// The peer's trailers, as field lines.
     trailers: Vec<u8>,
     /// Whether the peer's message has come whole.
-    has_ended: bool,
+    is_recv_closed: bool,
     /// Whether this side's message was sent whole.
-    is_sent: bool,
+    is_send_closed: bool,
     /// Whether the stream was reset, or its connection has ended.
-    is_gone: bool,
+    is_reset: bool,
     /// Whether nobody reads or writes the stream any more.
-    is_left: bool,
-    task: Option<Waker>,
+    is_released: bool,
+    waker: Option<Waker>,
 }
 
 impl Stream {
-    fn wait(&mut self, cx: &Context<'_>) {
-        if !self.task.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
-            self.task = Some(cx.waker().clone());
+    fn register_waker(&mut self, cx: &Context<'_>) {
+        if !self.waker.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
+            self.waker = Some(cx.waker().clone());
         }
     }
 
     fn wake(&self) {
-        if let Some(task) = &self.task {
+        if let Some(task) = &self.waker {
             task.wake_by_ref();
         }
     }
@@ -158,37 +158,37 @@ impl Stream {
 
 impl Mux {
     /// Begins a connection with the settings of this side (RFC 9113 §6.5.2).
-    pub(super) fn new(peer: Peer, limits: Http2Limits, queues: Rc<Queues>) -> Mux {
-        let own = i64::from(limits.connection_window_bytes);
+    pub(super) fn new(peer: Peer, limits: Http2Limits, buffer_pool: Rc<WriteBufferPool>) -> Mux {
+        let configured_window = i64::from(limits.connection_window_bytes);
         let mut mux = Mux {
             peer,
-            streams_max: u32::MAX,
-            takes_websockets: false,
+            peer_streams_max: u32::MAX,
+            peer_supports_websockets: false,
             written: 0,
-            out: if peer == Peer::Endpoint { PREFACE.to_vec() } else { Vec::new() },
-            sent: 0,
-            queues,
-            pings: 0,
-            responses: 0,
+            write_buf: if peer == Peer::Endpoint { PREFACE.to_vec() } else { Vec::new() },
+            write_pos: 0,
+            buffer_pool,
+            ping_credit: 0,
+            responses_started: 0,
             encoder: Encoder::new(),
             streams: Slab::new(),
             open: Vec::new(),
-            dropped: VecDeque::new(),
-            last: 0,
-            is_last: false,
-            room: WINDOW,
-            first_room: WINDOW,
-            frame_bytes: 16 * 1024,
-            turn: 0,
-            hungry: Vec::new(),
-            fed: Vec::new(),
-            window: own.max(WINDOW),
+            recently_reset: VecDeque::new(),
+            last_stream_id: 0,
+            goaway_sent: false,
+            send_window: DEFAULT_WINDOW,
+            initial_send_window: DEFAULT_WINDOW,
+            max_frame_size: 16 * 1024,
+            write_cycle: 0,
+            blocked_starved: Vec::new(),
+            blocked: Vec::new(),
+            recv_window: configured_window.max(DEFAULT_WINDOW),
             growth: Reservation::default(),
             opened_at: Instant::now(),
             rtt: INITIAL_RTT,
             limits,
-            faults: 0,
-            task: None,
+            stream_errors: 0,
+            waker: None,
             is_awake: true,
         };
         let settings = [
@@ -202,9 +202,9 @@ impl Mux {
             (6, limits.header_list_bytes),
         ];
         let settings = settings.map(|(id, value)| [&id.to_be_bytes()[..], &value.to_be_bytes()].concat());
-        mux.put(SETTINGS, 0, 0, &settings.concat());
-        if own > WINDOW {
-            mux.put_window(0, own - WINDOW);
+        mux.send_frame(SETTINGS, 0, 0, &settings.concat());
+        if configured_window > DEFAULT_WINDOW {
+            mux.send_window_update(0, configured_window - DEFAULT_WINDOW);
         }
         mux
     }
@@ -217,22 +217,22 @@ impl Mux {
     // The task of the connection.
 
     /// Notes that the task of the connection runs.
-    pub(super) fn begin_turn(&mut self, cx: &Context<'_>) {
+    pub(super) fn begin_poll(&mut self, cx: &Context<'_>) {
         self.is_awake = true;
-        if !self.task.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
-            self.task = Some(cx.waker().clone());
+        if !self.waker.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
+            self.waker = Some(cx.waker().clone());
         }
     }
 
     /// Notes that the task of the connection goes to sleep. `is_blocked`: it is woken once more can be written.
-    pub(super) fn end_turn(&mut self, is_blocked: bool) {
+    pub(super) fn end_poll(&mut self, is_blocked: bool) {
         self.is_awake = is_blocked;
     }
 
     /// Has the task of the connection run.
     pub(super) fn wake(&mut self) {
         if !std::mem::replace(&mut self.is_awake, true)
-            && let Some(task) = &self.task
+            && let Some(task) = &self.waker
         {
             task.wake_by_ref();
         }
@@ -240,7 +240,7 @@ impl Mux {
 
     /// The bytes that wait to be sent.
     pub(super) fn unsent(&self) -> &[u8] {
-        &self.out[self.sent..]
+        &self.write_buf[self.write_pos..]
     }
 
     /// How many bytes have left since the connection began.
@@ -262,43 +262,43 @@ impl Mux {
         while !self.unsent().is_empty() {
             match ready!(Pin::new(&mut *io).poll_write(cx, self.unsent()))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                n => self.sent(n),
+                n => self.mark_written(n),
             }
         }
         Pin::new(io).poll_flush(cx)
     }
 
     /// Notes that `n` bytes were sent.
-    pub(super) fn sent(&mut self, n: usize) {
-        self.sent += n;
+    pub(super) fn mark_written(&mut self, n: usize) {
+        self.write_pos += n;
         self.written += n as u64;
-        let left = self.out.len() - self.sent;
+        let left = self.write_buf.len() - self.write_pos;
         if left == 0 {
-            self.queues.give(std::mem::take(&mut self.out));
-            self.sent = 0;
-        } else if self.sent > left {
-            self.out.drain(..self.sent);
-            self.sent = 0;
+            self.buffer_pool.put(std::mem::take(&mut self.write_buf));
+            self.write_pos = 0;
+        } else if self.write_pos > left {
+            self.write_buf.drain(..self.write_pos);
+            self.write_pos = 0;
         }
-        if left < OUT_BYTES / 2 {
-            self.turn = self.turn.wrapping_add(1);
-            self.go_on();
+        if left < WRITE_BUF_BYTES / 2 {
+            self.write_cycle = self.write_cycle.wrapping_add(1);
+            self.resume_blocked();
         }
     }
 
     /// Whether the peer asks and does not listen.
-    pub(super) fn is_stuck(&self) -> bool {
-        self.unsent().len() > STUCK_BYTES
+    pub(super) fn is_backlogged(&self) -> bool {
+        self.unsent().len() > BACKLOG_BYTES_MAX
     }
 
     /// How many PINGs the peer may send because of what it got since this was last asked.
-    pub(super) fn take_pings(&mut self) -> u32 {
-        std::mem::take(&mut self.pings)
+    pub(super) fn take_ping_credit(&mut self) -> u32 {
+        std::mem::take(&mut self.ping_credit)
     }
 
     /// Returns how many final responses have begun since the last call.
-    pub(super) fn take_responses(&mut self) -> u32 {
-        std::mem::take(&mut self.responses)
+    pub(super) fn take_responses_started(&mut self) -> u32 {
+        std::mem::take(&mut self.responses_started)
     }
 
     pub(super) fn has_streams(&self) -> bool {
@@ -306,28 +306,28 @@ impl Mux {
     }
 
     /// Tells the peer that the connection ends. Nothing is lost by that yet (RFC 9113 §6.8).
-    pub(super) fn put_goodbye(&mut self, ping: [u8; 8]) {
-        self.put_goaway(u32::MAX >> 1, Reason::NO_ERROR);
-        self.put(PING, 0, 0, &ping);
+    pub(super) fn send_graceful_goaway(&mut self, ping: [u8; 8]) {
+        self.send_goaway(u32::MAX >> 1, Reason::NO_ERROR);
+        self.send_frame(PING, 0, 0, &ping);
     }
 
     /// Tells the peer which of its streams was the last one. Later ones are skipped from now on.
-    pub(super) fn put_end(&mut self, reason: Reason) {
-        self.is_last = true;
-        self.put_goaway(if self.peer == Peer::Client { self.last } else { 0 }, reason);
+    pub(super) fn send_final_goaway(&mut self, reason: Reason) {
+        self.goaway_sent = true;
+        self.send_goaway(if self.peer == Peer::Client { self.last_stream_id } else { 0 }, reason);
     }
 
-    fn put_goaway(&mut self, last: u32, reason: Reason) {
-        let payload = [last.to_be_bytes(), u32::from(reason).to_be_bytes()];
-        self.put(GOAWAY, 0, 0, payload.as_flattened());
+    fn send_goaway(&mut self, last_stream_id: u32, reason: Reason) {
+        let payload = [last_stream_id.to_be_bytes(), u32::from(reason).to_be_bytes()];
+        self.send_frame(GOAWAY, 0, 0, payload.as_flattened());
     }
 
-    pub(super) fn put_ping(&mut self, payload: [u8; 8]) {
-        self.put(PING, 0, 0, &payload);
+    pub(super) fn send_ping(&mut self, payload: [u8; 8]) {
+        self.send_frame(PING, 0, 0, &payload);
     }
 
-    pub(super) fn put_pong(&mut self, payload: &[u8]) {
-        self.put(PING, ACK, 0, payload);
+    pub(super) fn send_ping_ack(&mut self, payload: &[u8]) {
+        self.send_frame(PING, ACK, 0, payload);
     }
 
     pub(super) fn wake_streams(&self) {
@@ -335,152 +335,157 @@ impl Mux {
     }
 
     /// Ends all streams with the connection.
-    pub(super) fn end(&mut self) {
+    pub(super) fn abort_streams(&mut self) {
         for (_, stream) in &mut self.streams {
-            stream.is_gone = true;
+            stream.is_reset = true;
             stream.wake();
         }
         self.open.clear();
     }
 
     /// Makes sure that there is a buffer for frames.
-    fn borrow(&mut self) {
-        if self.out.capacity() == 0 {
-            self.out = self.queues.take();
+    fn ensure_write_buf(&mut self) {
+        if self.write_buf.capacity() == 0 {
+            self.write_buf = self.buffer_pool.take();
         }
     }
 
-    fn put(&mut self, kind: u8, flags: u8, number: u32, payload: &[u8]) {
-        self.borrow();
-        frame::put(&mut self.out, kind, flags, number, payload);
+    fn send_frame(&mut self, kind: u8, flags: u8, id: u32, payload: &[u8]) {
+        self.ensure_write_buf();
+        frame::write_frame(&mut self.write_buf, kind, flags, id, payload);
         self.wake();
     }
 
-    fn put_window(&mut self, number: u32, more: i64) {
-        let more = u32::try_from(more).expect("it is part of a window");
-        self.put(WINDOW_UPDATE, 0, number, &more.to_be_bytes());
+    fn send_window_update(&mut self, id: u32, increment: i64) {
+        let increment = u32::try_from(increment).expect("it is part of a window");
+        self.send_frame(WINDOW_UPDATE, 0, id, &increment.to_be_bytes());
     }
 
     // What the peer says.
 
-    pub(super) fn find(&self, number: u32) -> Option<usize> {
-        let found = self.open.binary_search_by_key(&number, |(number, _)| *number);
-        found.ok().map(|at| self.open[at].1)
+    pub(super) fn find(&self, id: u32) -> Option<usize> {
+        let found = self.open.binary_search_by_key(&id, |(id, _)| *id);
+        found.ok().map(|index| self.open[index].1)
     }
 
     /// The number of the latest stream that is open.
-    pub(super) fn latest(&self) -> Option<u32> {
-        self.open.last().map(|(number, _)| *number)
+    pub(super) fn last_open_id(&self) -> Option<u32> {
+        self.open.last().map(|(id, _)| *id)
     }
 
     /// Whether a stream was never begun.
-    pub(super) fn is_idle(&self, number: u32) -> bool {
-        number.is_multiple_of(2) || number > self.last && !self.is_last
+    pub(super) fn is_idle(&self, id: u32) -> bool {
+        id.is_multiple_of(2) || id > self.last_stream_id && !self.goaway_sent
     }
 
     /// Whether nothing is to be said about what comes on a stream.
-    pub(super) fn is_skipped(&self, number: u32) -> bool {
-        if number > self.last {
-            self.is_last
+    pub(super) fn is_ignored(&self, id: u32) -> bool {
+        if id > self.last_stream_id {
+            self.goaway_sent
         } else {
-            self.peer == Peer::Endpoint || self.dropped.contains(&number)
+            self.peer == Peer::Endpoint || self.recently_reset.contains(&id)
         }
     }
 
     /// Notes that a stream was begun. False if there are too many.
-    pub(super) fn begin(&mut self, number: u32) -> bool {
-        self.last = number;
+    pub(super) fn begin_stream(&mut self, id: u32) -> bool {
+        self.last_stream_id = id;
         self.open.len() < usize::try_from(self.limits.streams).unwrap_or(usize::MAX)
     }
 
     /// Opens a stream. `announced`: the length of its body, if the peer has said it.
-    pub(super) fn open(&mut self, number: u32, is_whole: bool, announced: Option<u64>) -> usize {
-        self.faults = self.faults.saturating_sub(1);
-        let place = self.streams.insert(Stream {
-            number,
-            room: self.first_room,
-            turn: self.turn,
-            used: 0,
-            is_waiting: false,
-            rest: Vec::new(),
-            rest_sent: 0,
-            data: VecDeque::new(),
-            window: i64::from(self.limits.stream_window_bytes).max(WINDOW),
-            unannounced: 0,
+    pub(super) fn open_stream(
+        &mut self,
+        id: u32,
+        end_stream: bool,
+        content_length_left: Option<u64>,
+    ) -> usize {
+        self.stream_errors = self.stream_errors.saturating_sub(1);
+        let slot = self.streams.insert(Stream {
+            id,
+            send_window: self.initial_send_window,
+            write_cycle: self.write_cycle,
+            cycle_bytes: 0,
+            is_blocked: false,
+            pending_body: Vec::new(),
+            pending_sent: 0,
+            recv_buf: VecDeque::new(),
+            recv_window: i64::from(self.limits.stream_window_bytes).max(DEFAULT_WINDOW),
+            pending_window_update: 0,
             updated_at: None,
             growth: 0,
-            announced,
+            content_length_left,
             may_truncate: false,
             trailers: Vec::new(),
-            has_ended: is_whole,
-            is_sent: false,
-            is_gone: false,
-            is_left: false,
-            task: None,
+            is_recv_closed: end_stream,
+            is_send_closed: false,
+            is_reset: false,
+            is_released: false,
+            waker: None,
         });
-        self.open.push((number, place));
-        place
+        self.open.push((id, slot));
+        slot
     }
 
     /// Ends a stream that the peer has reset.
-    pub(super) fn given_up(&mut self, number: u32) {
-        if let Some(place) = self.find(number) {
-            self.lose(place);
+    pub(super) fn recv_reset(&mut self, id: u32) {
+        if let Some(slot) = self.find(id) {
+            self.abort_stream(slot);
         }
     }
 
     /// Answers a mistake on a stream with a reset. Too many of them end the connection.
-    pub(super) fn fault(&mut self, number: u32, reason: Reason) -> Result<(), Fault> {
-        self.faults += 1;
-        if self.faults > FAULTS_MAX {
+    pub(super) fn handle_stream_error(&mut self, id: u32, reason: Reason) -> Result<(), H2Error> {
+        self.stream_errors += 1;
+        if self.stream_errors > STREAM_ERRORS_MAX {
             return Err(Reason::ENHANCE_YOUR_CALM.into());
         }
-        self.put_reset(number, reason);
-        self.drop_rest(number);
-        if let Some(place) = self.find(number) {
-            self.lose(place);
+        self.send_reset(id, reason);
+        self.ignore_stream(id);
+        if let Some(slot) = self.find(id) {
+            self.abort_stream(slot);
         }
         Ok(())
     }
 
-    fn lose(&mut self, place: usize) {
-        let stream = &mut self.streams[place];
-        stream.is_gone = true;
+    fn abort_stream(&mut self, slot: usize) {
+        let stream = &mut self.streams[slot];
+        stream.is_reset = true;
         stream.wake();
-        let is_left = stream.is_left;
+        let is_released = stream.is_released;
         if self.peer == Peer::Client {
             // The stream no longer counts towards the limit on streams, so it must not keep its buffer.
-            stream.data = VecDeque::new();
-            self.release_if_drained(place);
+            stream.recv_buf = VecDeque::new();
+            self.release_if_drained(slot);
         }
-        self.close(place);
-        if is_left {
-            self.remove(place);
+        self.close_stream(slot);
+        if is_released {
+            self.remove_stream(slot);
         }
     }
 
     /// Follows a setting of the peer (RFC 9113 §6.5.2).
-    pub(super) fn set(&mut self, id: u16, value: u32) -> Result<(), Fault> {
+    pub(super) fn apply_setting(&mut self, id: u16, value: u32) -> Result<(), H2Error> {
         match (id, value) {
-            (1, _) => self.encoder.limit(usize::try_from(value).unwrap_or(usize::MAX)),
-            (3, _) => self.streams_max = value,
-            (8, 0 | 1) => self.takes_websockets = value == 1,
+            (1, _) => self.encoder.set_max_table_size(usize::try_from(value).unwrap_or(usize::MAX)),
+            (3, _) => self.peer_streams_max = value,
+            (8, 0 | 1) => self.peer_supports_websockets = value == 1,
             (4, 0..0x8000_0000) => {
-                let more = i64::from(value) - self.first_room;
-                self.first_room += more;
-                for at in 0..self.open.len() {
-                    let place = self.open[at].1;
-                    self.streams[place].room += more;
-                    if self.streams[place].room > WINDOW_MAX {
+                let delta = i64::from(value) - self.initial_send_window;
+                self.initial_send_window += delta;
+                for index in 0..self.open.len() {
+                    let slot = self.open[index].1;
+                    self.streams[slot].send_window += delta;
+                    if self.streams[slot].send_window > WINDOW_MAX {
                         return Err(Reason::FLOW_CONTROL_ERROR.into());
                     }
                 }
-                if more > 0 {
-                    let places: Vec<_> = self.open.iter().map(|(_, place)| *place).collect();
-                    places.into_iter().for_each(|place| self.advance(place));
+                if delta > 0 {
+                    let slots: Vec<_> = self.open.iter().map(|(_, slot)| *slot).collect();
+                    slots.into_iter().for_each(|slot| self.resume_stream(slot));
                 }
             }
-            (5, 0x4000..0x100_0000) => self.frame_bytes = usize::try_from(value).unwrap_or(usize::MAX),
+            (5, 0x4000..0x100_0000) => self.max_frame_size = usize::try_from(value).unwrap_or(usize::MAX),
             (4, _) => return Err(Reason::FLOW_CONTROL_ERROR.into()),
             (2 | 8, 2..) | (5, _) => return Err(Reason::PROTOCOL_ERROR.into()),
             _ => {}
@@ -488,8 +493,8 @@ impl Mux {
         Ok(())
     }
 
-    pub(super) fn acknowledge(&mut self) {
-        self.put(SETTINGS, ACK, 0, &[]);
+    pub(super) fn send_settings_ack(&mut self) {
+        self.send_frame(SETTINGS, ACK, 0, &[]);
     }
 
     /// Measures the round-trip time, now that the peer has acknowledged the settings of this side.
@@ -500,77 +505,77 @@ impl Mux {
     // What the streams do.
 
     /// Ready once the peer waits for nothing more on a stream.
-    pub(super) fn poll_gone(&mut self, place: usize, cx: &Context<'_>) -> Poll<()> {
-        let stream = &mut self.streams[place];
-        if stream.is_gone {
+    pub(super) fn poll_reset(&mut self, slot: usize, cx: &Context<'_>) -> Poll<()> {
+        let stream = &mut self.streams[slot];
+        if stream.is_reset {
             return Poll::Ready(());
         }
-        stream.wait(cx);
+        stream.register_waker(cx);
         Poll::Pending
     }
 
     /// Ends a stream with a reset, unless it has ended.
-    pub(super) fn reset(&mut self, place: usize, reason: Reason) {
-        let Stream { number, is_gone, is_sent, has_ended, .. } = self.streams[place];
-        if is_gone || is_sent && has_ended {
+    pub(super) fn reset_stream(&mut self, slot: usize, reason: Reason) {
+        let Stream { id, is_reset, is_send_closed, is_recv_closed, .. } = self.streams[slot];
+        if is_reset || is_send_closed && is_recv_closed {
             return;
         }
-        self.put_reset(number, reason);
-        if !has_ended {
-            self.drop_rest(number);
+        self.send_reset(id, reason);
+        if !is_recv_closed {
+            self.ignore_stream(id);
         }
-        self.streams[place].is_gone = true;
-        self.close(place);
+        self.streams[slot].is_reset = true;
+        self.close_stream(slot);
     }
 
     /// Refuses a stream that was not opened, because there are too many.
-    pub(super) fn refuse(&mut self, number: u32) {
-        self.put_reset(number, Reason::REFUSED_STREAM);
-        self.drop_rest(number);
+    pub(super) fn refuse_stream(&mut self, id: u32) {
+        self.send_reset(id, Reason::REFUSED_STREAM);
+        self.ignore_stream(id);
     }
 
-    fn put_reset(&mut self, number: u32, reason: Reason) {
-        self.put(RST_STREAM, 0, number, &u32::from(reason).to_be_bytes());
+    fn send_reset(&mut self, id: u32, reason: Reason) {
+        self.send_frame(RST_STREAM, 0, id, &u32::from(reason).to_be_bytes());
     }
 
     /// Skips what the peer may still send on a stream.
-    fn drop_rest(&mut self, number: u32) {
-        if self.dropped.len() == DROPPED_MAX {
-            self.dropped.pop_front();
+    fn ignore_stream(&mut self, id: u32) {
+        if self.recently_reset.len() == RECENTLY_RESET_MAX {
+            self.recently_reset.pop_front();
         }
-        self.dropped.push_back(number);
+        self.recently_reset.push_back(id);
     }
 
     /// Notes that nobody reads or writes a stream any more. One that is not complete is reset.
-    pub(super) fn leave(&mut self, place: usize) {
-        let stream = &mut self.streams[place];
-        stream.task = None;
-        stream.is_left = true;
-        if !stream.is_gone && !stream.rest.is_empty() {
+    pub(super) fn release_stream(&mut self, slot: usize) {
+        let stream = &mut self.streams[slot];
+        stream.waker = None;
+        stream.is_released = true;
+        if !stream.is_reset && !stream.pending_body.is_empty() {
             return;
         }
         let reason = match self.peer {
             // RFC 9113 §8.1: behind a complete response, a client is only told that the rest of its request is not needed.
-            Peer::Client if stream.is_sent => Reason::NO_ERROR,
+            Peer::Client if stream.is_send_closed => Reason::NO_ERROR,
             Peer::Client => Reason::INTERNAL_ERROR,
             Peer::Endpoint => Reason::CANCEL,
         };
-        self.reset(place, reason);
-        self.remove(place);
+        self.reset_stream(slot, reason);
+        self.remove_stream(slot);
     }
 
-    fn remove(&mut self, place: usize) {
-        let growth = self.streams.remove(place).growth;
+    fn remove_stream(&mut self, slot: usize) {
+        let growth = self.streams.remove(slot).growth;
         if growth > 0 {
             self.growth.resize(self.growth.bytes() - u64::from(growth));
         }
     }
 
     /// Takes a stream out of the open ones.
-    fn close(&mut self, place: usize) {
-        let number = self.streams[place].number;
-        if let Ok(at) = self.open.binary_search_by_key(&number, |(number, _)| *number) {
-            self.open.remove(at);
+    fn close_stream(&mut self, slot: usize) {
+        let id = self.streams[slot].id;
+        if let Ok(index) = self.open.binary_search_by_key(&id, |(id, _)| *id) {
+            self.open.remove(index);
         }
     }
 }

@@ -17,9 +17,9 @@ use h2::Reason;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
-    super::{body::Medium, connection::Client, head::Head},
+    super::{body::BodyIo, connection::Downstream, head::Head},
     mux::Mux,
-    receive::Begun,
+    server_recv::NewStream,
     window::GROWN_BYTES_MAX,
 };
 use crate::{
@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Longest head of an answer that the proxy gives itself, in bytes as text.
-const ANSWER_HEAD_BYTES_MAX: usize = 64 * 1024;
+const LOCAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long the rest of a request is discarded after its response, before the stream is reset. It is short, because
 /// browsers report the response only once their upload has ended.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(2);
@@ -39,9 +39,9 @@ const DISCARD_BYTES_MAX: u64 = 2 * GROWN_BYTES_MAX;
 pub(crate) struct StreamIo {
     mux: Rc<RefCell<Mux>>,
     /// Where the stream is in `mux`.
-    place: usize,
-    number: u32,
-    stage: Stage,
+    slot: usize,
+    stream_id: u32,
+    send_state: SendState,
     /// Whether the method is HEAD, so that the response has no body.
     is_head: bool,
     has_responded: bool,
@@ -49,22 +49,29 @@ pub(crate) struct StreamIo {
 
 /// The part of the response that comes next.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum SendState {
     Head,
     Body,
     Done,
 }
 
 impl StreamIo {
-    pub(super) fn new(mux: &Rc<RefCell<Mux>>, begun: &Begun) -> StreamIo {
-        let is_head = begun.parts.request.method() == b"HEAD";
-        let Begun { number, place, .. } = *begun;
-        StreamIo { mux: Rc::clone(mux), place, number, stage: Stage::Head, is_head, has_responded: false }
+    pub(super) fn new(mux: &Rc<RefCell<Mux>>, new_stream: &NewStream) -> StreamIo {
+        let is_head = new_stream.buffers.request.method() == b"HEAD";
+        let NewStream { stream_id, slot, .. } = *new_stream;
+        StreamIo {
+            mux: Rc::clone(mux),
+            slot,
+            stream_id,
+            send_state: SendState::Head,
+            is_head,
+            has_responded: false,
+        }
     }
 
     /// The number of the stream.
-    pub(super) fn number(&self) -> u32 {
-        self.number
+    pub(super) fn stream_id(&self) -> u32 {
+        self.stream_id
     }
 
     /// Whether the head of the final response was sent.
@@ -74,7 +81,7 @@ impl StreamIo {
 
     /// Whether the client may still send some of its request.
     pub(super) fn is_receiving(&self) -> bool {
-        self.mux.borrow().is_receiving(self.place)
+        self.mux.borrow().is_receiving(self.slot)
     }
 
     /// Discards the rest of a request that has its response, within bounds. RFC 9113 §8.1 allows an immediate
@@ -83,39 +90,40 @@ impl StreamIo {
         let mut discarded = 0;
         let discard = poll_fn(|cx| {
             while discarded < DISCARD_BYTES_MAX
-                && let n @ 1.. = ready!(self.mux.borrow_mut().poll_discard(self.place, cx))
+                && let n @ 1.. = ready!(self.mux.borrow_mut().poll_discard(self.slot, cx))
             {
                 discarded += n as u64;
             }
             Poll::Ready(())
         });
-        let _done_or_late = worker.clock.within(timer, worker.clock.after(DISCARD_TIME_MAX), discard).await;
+        let _done_or_timed_out =
+            worker.clock.timeout_at(timer, worker.clock.after(DISCARD_TIME_MAX), discard).await;
     }
 
     /// Refuses a malformed request with a reset (RFC 9113 §8.1.1).
-    pub(super) fn refuse(mut self, reason: Reason) {
-        self.stage = Stage::Done;
-        self.mux.borrow_mut().reset(self.place, reason);
+    pub(super) fn reject(mut self, reason: Reason) {
+        self.send_state = SendState::Done;
+        self.mux.borrow_mut().reset_stream(self.slot, reason);
     }
 }
 
-impl Client for StreamIo {
+impl Downstream for StreamIo {
     const IS_FRAMED: bool = true;
     const VERSION: Option<&'static str> = Some("HTTP/2.0");
 
     /// The future lives on the heap, so that a stream whose response goes on for long does not keep its memory.
-    fn lodge<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
         Box::pin(future)
     }
 
     fn reset(&mut self) {
-        if self.stage != Stage::Done {
-            self.stage = Stage::Done;
-            self.mux.borrow_mut().reset(self.place, Reason::INTERNAL_ERROR);
+        if self.send_state != SendState::Done {
+            self.send_state = SendState::Done;
+            self.mux.borrow_mut().reset_stream(self.slot, Reason::INTERNAL_ERROR);
         }
     }
 
-    async fn delivered(&mut self, _: &Worker, _: &Timer) {
+    async fn wait_delivered(&mut self, _: &Worker, _: &Timer) {
         // A reset goes behind everything else that was sent.
     }
 
@@ -123,31 +131,31 @@ impl Client for StreamIo {
         None
     }
 
-    fn send_head(&mut self, head: &Head, is_whole: bool) -> io::Result<()> {
+    fn send_head(&mut self, head: &Head, end_stream: bool) -> io::Result<()> {
         let is_final = head.status() >= 200;
-        let is_whole = is_final && (is_whole || self.is_head || matches!(head.status(), 204 | 304));
-        self.mux.borrow_mut().put_head(self.place, head, is_whole)?;
+        let end_stream = is_final && (end_stream || self.is_head || matches!(head.status(), 204 | 304));
+        self.mux.borrow_mut().send_response_head(self.slot, head, end_stream)?;
         if is_final {
             self.has_responded = true;
-            self.stage = if is_whole { Stage::Done } else { Stage::Body };
+            self.send_state = if end_stream { SendState::Done } else { SendState::Body };
         }
         Ok(())
     }
 
     fn send_continue(&mut self) -> io::Result<()> {
-        self.mux.borrow_mut().put_continue(self.place)
+        self.mux.borrow_mut().send_continue(self.slot)
     }
 
-    fn answer(&mut self, text: &[u8]) -> io::Result<()> {
+    fn send_raw_response(&mut self, text: &[u8]) -> io::Result<()> {
         let mut head = Head::default();
-        let Ok(Some(used)) = head.parse_response(text, ANSWER_HEAD_BYTES_MAX) else {
+        let Ok(Some(used)) = head.parse_response(text, LOCAL_HEAD_BYTES_MAX) else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let body = &text[used..];
         self.send_head(&head, body.is_empty())?;
-        if self.stage == Stage::Body {
-            self.stage = Stage::Done;
-            self.mux.borrow_mut().put_rest(self.place, body);
+        if self.send_state == SendState::Body {
+            self.send_state = SendState::Done;
+            self.mux.borrow_mut().send_buffered_body(self.slot, body);
         }
         Ok(())
     }
@@ -156,40 +164,40 @@ impl Client for StreamIo {
 /// Leaves the stream to itself. A response that is not complete is reset.
 impl Drop for StreamIo {
     fn drop(&mut self) {
-        self.mux.borrow_mut().leave(self.place);
+        self.mux.borrow_mut().release_stream(self.slot);
     }
 }
 
-impl Medium for StreamIo {
+impl BodyIo for StreamIo {
     fn is_framed(&self) -> bool {
         true
     }
 
-    fn poll_frame(
+    fn poll_send_frame(
         &mut self,
         cx: &mut Context<'_>,
         bytes: &[u8],
         end: Option<&[u8]>,
     ) -> Poll<io::Result<usize>> {
-        if self.stage != Stage::Body {
+        if self.send_state != SendState::Body {
             return Poll::Ready(Ok(bytes.len()));
         }
-        let sent = self.mux.borrow_mut().poll_body(self.place, cx, bytes, end);
+        let sent = self.mux.borrow_mut().poll_send_body(self.slot, cx, bytes, end);
         if end.is_some() && matches!(sent, Poll::Ready(Ok(n)) if n == bytes.len()) {
-            self.stage = Stage::Done;
+            self.send_state = SendState::Done;
         }
         sent
     }
 
     fn take_trailers(&mut self, out: &mut Vec<u8>) {
-        self.mux.borrow_mut().take_trailers(self.place, out);
+        self.mux.borrow_mut().take_trailers(self.slot, out);
     }
 
-    fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.stage == Stage::Done {
+    fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.send_state == SendState::Done {
             Poll::Pending
         } else {
-            self.mux.borrow_mut().poll_gone(self.place, cx)
+            self.mux.borrow_mut().poll_reset(self.slot, cx)
         }
     }
 }
@@ -200,13 +208,13 @@ impl AsyncRead for StreamIo {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.mux.borrow_mut().poll_read(self.place, cx, buffer)
+        self.mux.borrow_mut().poll_read(self.slot, cx, buffer)
     }
 }
 
 impl AsyncWrite for StreamIo {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.get_mut().poll_frame(cx, bytes, None)
+        self.get_mut().poll_send_frame(cx, bytes, None)
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

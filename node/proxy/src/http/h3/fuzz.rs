@@ -4,9 +4,9 @@ use bytes::Bytes;
 use quinn_proto::{VarInt, coding::Codec};
 
 use super::{
-    fields::{self, Unread},
-    frames::{self, Frames},
-    table::TABLE,
+    frames::{self, FrameReader},
+    qpack::{self, QpackError},
+    static_table::STATIC_TABLE,
 };
 use crate::{
     fuzz::{
@@ -24,20 +24,20 @@ pub fn h3_frames(data: &[u8]) {
     let mut choices = Choices(data);
     let (chunk_bytes, read_bytes) = (1 + choices.below(40), 1 + choices.below(256));
     let stream = choices.0;
-    let (mut decoder, mut found) = (Frames::default(), Vec::<Frame>::new());
+    let (mut decoder, mut found) = (FrameReader::default(), Vec::<Frame>::new());
     for chunk in stream.chunks(chunk_bytes) {
         let mut chunk = Bytes::copy_from_slice(chunk);
         while !chunk.is_empty() {
-            if decoder.left > 0 {
-                let payload = decoder.take(&mut chunk, read_bytes);
+            if decoder.payload_left > 0 {
+                let payload = decoder.take_payload(&mut chunk, read_bytes);
                 assert!((1..=read_bytes).contains(&payload.len()));
                 found.last_mut().expect("a payload follows a header").2.extend_from_slice(&payload);
-            } else if decoder.begin(&mut chunk) {
-                found.push((decoder.kind, decoder.left, Vec::new()));
+            } else if decoder.read_header(&mut chunk) {
+                found.push((decoder.kind, decoder.payload_left, Vec::new()));
             }
         }
     }
-    assert_eq!((found, decoder.is_between()), split_frames(stream), "in chunks of {chunk_bytes}");
+    assert_eq!((found, decoder.is_at_boundary()), split_frames(stream), "in chunks of {chunk_bytes}");
 }
 
 /// Returns the frames of a stream, and whether it ends on a frame boundary.
@@ -60,7 +60,7 @@ fn split_frames(mut stream: &[u8]) -> (Vec<Frame>, bool) {
 fn varint(stream: &mut &[u8]) -> Option<u64> {
     let number = VarInt::decode(stream).ok()?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    frames::put_number(number.into_inner(), &mut ours);
+    frames::write_varint(number.into_inner(), &mut ours);
     number.encode(&mut theirs);
     assert_eq!(ours, theirs);
     Some(number.into_inner())
@@ -72,12 +72,12 @@ pub fn qpack(data: &[u8]) {
     let mut choices = Choices(data);
     let max = choices.pick(&[4096, 64 * 1024, 256]);
     let section = choices.0;
-    let (request, trailers) = (fields::request(section, max), fields::trailers(section, max));
-    let Some(sent) = reference::qpack(&TABLE, section) else {
+    let (request, trailers) = (qpack::decode_request(section, max), qpack::decode_trailers(section, max));
+    let Some(sent) = reference::decode_qpack(&STATIC_TABLE, section) else {
         return assert!(request.is_err() && trailers.is_err(), "a compression error was accepted");
     };
-    assert_ne!(request.as_ref().err(), Some(&Unread::Compression));
-    assert_ne!(trailers.as_ref().err(), Some(&Unread::Compression));
+    assert_ne!(request.as_ref().err(), Some(&QpackError::Compression));
+    assert_ne!(trailers.as_ref().err(), Some(&QpackError::Compression));
     let fits = list_size(&sent) <= max;
     assert_eq!(trailers.is_ok(), fits && sent.iter().all(is_valid), "{trailers:?}");
     if let Ok(trailers) = trailers {
@@ -86,13 +86,13 @@ pub fn qpack(data: &[u8]) {
         let trimmed: Vec<Header> =
             sent.iter().map(|(name, value)| (name.clone(), value.trim_ascii().to_vec())).collect();
         let mut encoded = Vec::new();
-        fields::put_trailers(&reference::lines(&trimmed), &mut encoded);
-        assert_eq!(reference::qpack(&TABLE, &encoded), Some(trimmed));
+        qpack::encode_trailers(&reference::lines(&trimmed), &mut encoded);
+        assert_eq!(reference::decode_qpack(&STATIC_TABLE, &encoded), Some(trimmed));
     }
     if let Ok(request) = request {
         assert!(fits, "a header list over the limit was accepted");
         let mut head = Head::default();
-        if head.take_request(&request, true, max).is_ok() {
+        if head.set_request_parts(&request, true, max).is_ok() {
             reference::check_request(&head, &sent);
         }
     }

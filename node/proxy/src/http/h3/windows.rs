@@ -131,7 +131,7 @@ impl Windows {
 }
 
 /// One stream's share of the [`Windows`], which it holds until this is dropped.
-pub(super) struct Share {
+pub(super) struct WindowShare {
     windows: Rc<Windows>,
     /// Bytes of the request body that had not been read at the last adjustment; `u64::MAX` if the length is unknown.
     remaining: u64,
@@ -143,9 +143,9 @@ pub(super) struct Share {
     written: u64,
 }
 
-impl Share {
-    pub(super) fn new(windows: &Rc<Windows>) -> Share {
-        Share { windows: Rc::clone(windows), remaining: 0, read: 0, claimed: 0, written: 0 }
+impl WindowShare {
+    pub(super) fn new(windows: &Rc<Windows>) -> WindowShare {
+        WindowShare { windows: Rc::clone(windows), remaining: 0, read: 0, claimed: 0, written: 0 }
     }
 
     /// Extends the connection's window for a request body of `length` bytes, or of unknown length.
@@ -191,7 +191,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for WindowShare {
     fn drop(&mut self) {
         let windows = &self.windows;
         windows.claimed.update(|all| all - self.claimed);

@@ -6,9 +6,9 @@
 //! underscores are forwarded as they are.
 
 use super::{
-    Head, Tag, at,
-    lines::{fields_in, write_line},
-    retain_slots,
+    Head, KnownHeader,
+    header_lines::{parse_lines, write_line},
+    retain_slots, slice,
 };
 
 /// Names that are protected in every request, in addition to those that begin with `X-Forwarded-`.
@@ -30,22 +30,24 @@ impl Head {
     /// Removes the headers that `Connection` names (RFC 9110 §7.6.1). It refers to the message as received, so this
     /// runs before the proxy adds a header, and has no effect a second time.
     ///
-    /// Headers with a [`Tag`] that the next hop depends on, such as `Host` and `Content-Length`, stay.
+    /// Headers with a [`KnownHeader`] that the next hop depends on, such as `Host` and `Content-Length`, stay.
     pub(crate) fn remove_connection_options(&mut self) {
-        if !std::mem::take(&mut self.facts.options.names) {
+        if !std::mem::take(&mut self.framing.options.lists_headers) {
             return;
         }
-        let options: Vec<Vec<u8>> = self.tokens(Tag::Connection).map(<[u8]>::to_vec).collect();
-        self.retain(|field| {
-            !matches!(field.tag, Tag::Other | Tag::Date | Tag::Expect)
-                || !options.iter().any(|option| option.eq_ignore_ascii_case(field.name))
+        let options: Vec<Vec<u8>> = self.tokens(KnownHeader::Connection).map(<[u8]>::to_vec).collect();
+        self.retain(|header| {
+            !matches!(header.kind, KnownHeader::Other | KnownHeader::Date | KnownHeader::Expect)
+                || !options.iter().any(|option| option.eq_ignore_ascii_case(header.name))
         });
     }
 
     /// Removes aliases of the headers that are protected in every request, such as `X_Forwarded_For`.
     pub(crate) fn remove_reserved_aliases(&mut self) {
         let Head { bytes, slots, .. } = self;
-        retain_slots(slots, |slot| slot.tag != Tag::Other || !is_reserved_alias(at(bytes, slot.name)));
+        retain_slots(slots, |slot| {
+            slot.kind != KnownHeader::Other || !is_reserved_alias(slice(bytes, slot.name))
+        });
     }
 
     /// Removes the aliases of a request header, and bans its name from the trailers. Aliases that are protected
@@ -53,15 +55,17 @@ impl Head {
     pub(crate) fn protect(&mut self, name: &[u8]) {
         let Head { bytes, slots, protected, status: 0, .. } = self else { return };
         let is_protected =
-            |name: &[u8]| protected.iter().any(|known| at(bytes, *known).eq_ignore_ascii_case(name));
+            |name: &[u8]| protected.iter().any(|known| slice(bytes, *known).eq_ignore_ascii_case(name));
         let is_alias = |other: &[u8]| {
             is_same_variable(other, name) && !other.eq_ignore_ascii_case(name) && !is_protected(other)
         };
         retain_slots(slots, |slot| {
-            slot.name.len() != name.len() || slot.tag != Tag::Other || !is_alias(at(bytes, slot.name))
+            slot.name.len() != name.len()
+                || slot.kind != KnownHeader::Other
+                || !is_alias(slice(bytes, slot.name))
         });
         if !is_protected(name) {
-            let name = self.put(name);
+            let name = self.push_bytes(name);
             self.protected.push(name);
         }
     }
@@ -74,12 +78,12 @@ impl Head {
 
     /// Protects the headers that were set or removed since `before`, for callers that replace all headers at once.
     pub(crate) fn protect_changes(&mut self, before: &Head) {
-        let names = self.iter().chain(before.iter()).map(|field| field.name);
-        let changed = names.filter(|name| self.named(name).ne(before.named(name)));
+        let names = self.iter().chain(before.iter()).map(|header| header.name);
+        let changed = names.filter(|name| self.get_all_named(name).ne(before.get_all_named(name)));
         let changed: Vec<Vec<u8>> = changed.map(<[u8]>::to_vec).collect();
         // All are recorded first, so that none of them is removed as an alias of another.
         for name in &changed {
-            let name = self.put(name);
+            let name = self.push_bytes(name);
             self.protected.push(name);
         }
         changed.iter().for_each(|name| self.protect(name));
@@ -87,11 +91,11 @@ impl Head {
 
     /// Whether there is more than one header with this name or an alias of it.
     pub(crate) fn is_repeated(&self, name: &[u8]) -> bool {
-        self.iter().filter(|field| is_same_variable(field.name, name)).nth(1).is_some()
+        self.iter().filter(|header| is_same_variable(header.name, name)).nth(1).is_some()
     }
 
     pub(crate) fn protected_names(&self) -> ProtectedNames {
-        ProtectedNames(self.protected.iter().map(|name| self.at(*name).into()).collect())
+        ProtectedNames(self.protected.iter().map(|name| self.slice(*name).into()).collect())
     }
 }
 
@@ -104,16 +108,16 @@ impl ProtectedNames {
             let mut all = fixed.chain(self.0.iter().map(|name| &**name));
             is_reserved_alias(name) || all.any(|protected| is_same_variable(name, protected))
         };
-        if fields_in(trailers).any(|(name, _)| is_protected(name)) {
+        if parse_lines(trailers).any(|(name, _)| is_protected(name)) {
             let lines = std::mem::take(trailers);
-            for (name, value) in fields_in(&lines).filter(|(name, _)| !is_protected(name)) {
+            for (name, value) in parse_lines(&lines).filter(|(name, _)| !is_protected(name)) {
                 write_line(name, value, trailers);
             }
         }
     }
 }
 
-/// Whether a name without a [`Tag`] is an alias of one that is always protected.
+/// Whether a name without a [`KnownHeader`] is an alias of one that is always protected.
 #[inline]
 fn is_reserved_alias(name: &[u8]) -> bool {
     // This runs for every header of every request: the first letter and the length rule out nearly all.
@@ -147,7 +151,7 @@ mod tests {
         let mut head = Head::default();
         head.parse_request(format!("GET / HTTP/1.1\r\n{lines}\r\n").as_bytes(), 4096).unwrap();
         change(&mut head);
-        head.iter().map(|field| String::from_utf8_lossy(field.name)).collect::<Vec<_>>().join(" ")
+        head.iter().map(|header| String::from_utf8_lossy(header.name)).collect::<Vec<_>>().join(" ")
     }
 
     #[test]

@@ -9,7 +9,10 @@ use std::mem::MaybeUninit;
 use httparse::{Header, ParserConfig, Status};
 use memchr::memchr;
 
-use super::{FIELDS_MAX, Head, Malformed, Span, Tag, check_no_delete, malformed, number, span_in, tag};
+use super::{
+    HEADER_COUNT_MAX, Head, KnownHeader, MalformedHead, Span, check_no_del, classify_error, header_kind,
+    parse_content_length, span_in,
+};
 
 /// Most headers in a response. More cause a 502.
 pub(crate) const HEADERS_MAX: usize = 1000;
@@ -17,14 +20,18 @@ pub(crate) const HEADERS_MAX: usize = 1000;
 impl Head {
     /// Reads the response head at the front of `bytes`. Returns its length in bytes, or `None` if it is not complete
     /// yet.
-    pub(crate) fn parse_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, Malformed> {
-        let mut headers = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+    pub(crate) fn parse_response(
+        &mut self,
+        bytes: &[u8],
+        max: usize,
+    ) -> Result<Option<usize>, MalformedHead> {
+        let mut headers = [const { MaybeUninit::uninit() }; HEADER_COUNT_MAX];
         self.parse_response_with(&ParserConfig::default(), bytes, max, &mut headers)
             .or_else(|_| self.parse_irregular_response(bytes, max))
     }
 
     #[cold]
-    fn parse_irregular_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, Malformed> {
+    fn parse_irregular_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
         let mut repaired = bytes.to_vec();
         repair(&mut repaired);
         let mut config = ParserConfig::default();
@@ -38,27 +45,27 @@ impl Head {
         bytes: &'b [u8],
         max: usize,
         headers: &mut [MaybeUninit<Header<'b>>],
-    ) -> Result<Option<usize>, Malformed> {
+    ) -> Result<Option<usize>, MalformedHead> {
         let mut response = httparse::Response::new(&mut []);
         let used = match config.parse_response_with_uninit_headers(&mut response, bytes, headers) {
             Ok(Status::Complete(used)) => used,
-            Ok(Status::Partial) if bytes.len() >= max => return Err(Malformed::HeaderBytes),
+            Ok(Status::Partial) if bytes.len() >= max => return Err(MalformedHead::HeadTooLarge),
             Ok(Status::Partial) => return Ok(None),
-            Err(error) => return Err(malformed(error, bytes)),
+            Err(error) => return Err(classify_error(error, bytes)),
         };
         if used > max {
-            return Err(Malformed::HeaderBytes);
+            return Err(MalformedHead::HeadTooLarge);
         }
-        check_no_delete(&bytes[..used])?;
-        self.start(&bytes[..used], response.version == Some(0));
+        check_no_del(&bytes[..used])?;
+        self.reset(&bytes[..used], response.version == Some(0));
         self.status = response.code.expect("a whole response has a status");
         let reason = response.reason.unwrap_or_default();
         self.reason = if reason.is_empty() { Span::default() } else { span_in(bytes, reason.as_bytes()) };
         // Lines may end with LF alone: the client gets them with CR LF.
         for header in response.headers.iter() {
-            self.push(bytes, header);
+            self.index_header(bytes, header);
         }
-        if self.facts.lengths > u8::from(self.facts.length.is_some()) {
+        if self.framing.content_length_count > u8::from(self.framing.content_length.is_some()) {
             self.merge_content_lengths();
         }
         Ok(Some(used))
@@ -68,14 +75,15 @@ impl Head {
     #[cold]
     fn merge_content_lengths(&mut self) {
         let common = {
-            let values = self.all(Tag::ContentLength).flat_map(|line| line.split(|&byte| byte == b','));
-            let mut lengths = values.map(|value| number(value.trim_ascii()));
+            let values =
+                self.get_all(KnownHeader::ContentLength).flat_map(|line| line.split(|&byte| byte == b','));
+            let mut lengths = values.map(|value| parse_content_length(value.trim_ascii()));
             lengths.next().flatten().filter(|&first| lengths.all(|length| length == Some(first)))
         };
         let Some(length) = common else { return };
-        self.retain(|header| header.tag != Tag::ContentLength);
+        self.retain(|header| header.kind != KnownHeader::ContentLength);
         self.add("Content-Length", &[length.to_string().as_bytes()]);
-        (self.facts.lengths, self.facts.length) = (1, Some(length));
+        (self.framing.content_length_count, self.framing.content_length) = (1, Some(length));
     }
 }
 
@@ -89,7 +97,7 @@ fn repair(message: &mut [u8]) {
     for line in lines.take_while(|line| !is_empty(line)) {
         // Headers that the proxy itself acts on are not guessed at.
         if let Some(colon) = memchr(b':', line)
-            && tag(&line[..colon]) == Tag::Other
+            && header_kind(&line[..colon]) == KnownHeader::Other
         {
             blank_control_characters(&mut line[colon..]);
         }
@@ -126,13 +134,13 @@ mod tests {
     use super::*;
 
     /// Parses a head, also every prefix of it, and serialises it again.
-    fn forwarded(text: &str) -> Result<String, Malformed> {
+    fn round_trip(text: &str) -> Result<String, MalformedHead> {
         let (mut head, message) = (Head::default(), format!("{text}\r\n\r\n\x01body"));
         let length = text.len() + 4;
         assert_eq!(head.parse_response(message.as_bytes(), 64 * 1024)?, Some(length));
         let mut out = Vec::new();
         head.write_status_line(&mut out);
-        head.write_fields(&mut out);
+        head.write_headers(&mut out);
         for end in 0..length.min(200) {
             assert_eq!(
                 head.parse_response(&message.as_bytes()[..end], 64 * 1024),
@@ -155,7 +163,7 @@ mod tests {
                 "HTTP/1.1 200 OK\r\nContent-Length: 2",
             ),
         ] {
-            assert_eq!(forwarded(text).as_deref(), Ok(expected));
+            assert_eq!(round_trip(text).as_deref(), Ok(expected));
         }
     }
 
@@ -170,8 +178,8 @@ mod tests {
             "Transfer-Encoding: chunked\x0c",
         ] {
             assert_eq!(
-                forwarded(&format!("HTTP/1.1 200 OK\r\n{header}")),
-                Err(Malformed::Syntax),
+                round_trip(&format!("HTTP/1.1 200 OK\r\n{header}")),
+                Err(MalformedHead::Syntax),
                 "{header:?}"
             );
         }
@@ -180,8 +188,8 @@ mod tests {
 
     #[test]
     fn the_number_of_headers_is_bounded() {
-        let with = |count| forwarded(&format!("HTTP/1.1 200 OK{}", "\r\na: b".repeat(count)));
+        let with = |count| round_trip(&format!("HTTP/1.1 200 OK{}", "\r\na: b".repeat(count)));
         assert_eq!(with(HEADERS_MAX).unwrap().lines().count(), HEADERS_MAX + 1);
-        assert_eq!(with(HEADERS_MAX + 1), Err(Malformed::HeaderFields));
+        assert_eq!(with(HEADERS_MAX + 1), Err(MalformedHead::TooManyHeaders));
     }
 }

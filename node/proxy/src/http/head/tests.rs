@@ -4,7 +4,7 @@ const MAX: usize = 64 * 1024;
 
 /// Reads `text` whole, and then every beginning of it: no part of a good head may be refused, none of a bad one taken.
 #[track_caller]
-fn check(text: &str, want: Option<Malformed>) {
+fn check(text: &str, want: Option<MalformedHead>) {
     let mut head = Head::default();
     let bytes = text.as_bytes();
     match want {
@@ -20,10 +20,10 @@ fn check(text: &str, want: Option<Malformed>) {
 }
 
 #[test]
-fn a_head_that_two_could_read_differently_is_none() {
-    use Malformed::*;
-    let head = |fields: &str| format!("POST / HTTP/1.1\r\nHost: a\r\n{fields}\r\n");
-    for (fields, want) in [
+fn an_ambiguous_head_is_rejected() {
+    use MalformedHead::*;
+    let head = |headers: &str| format!("POST / HTTP/1.1\r\nHost: a\r\n{headers}\r\n");
+    for (headers, want) in [
         ("", None),
         ("x:\r\n", None),
         ("x: \"\u{e9}\"\t \r\n", None),
@@ -42,7 +42,7 @@ fn a_head_that_two_could_read_differently_is_none() {
         ("x: 1\x0b\r\n", Some(Syntax)),
         ("x: 1\x7f\r\n", Some(Syntax)),
     ] {
-        check(&head(fields), want);
+        check(&head(headers), want);
     }
     for (line, want) in [
         ("GET / HTTP/1.0", None),
@@ -56,10 +56,10 @@ fn a_head_that_two_could_read_differently_is_none() {
         ("GET / HTTP/2.0", Some(Syntax)),
         ("GET / http/1.1", Some(Syntax)),
         ("GET /", Some(Syntax)),
-        ("GET /a#b HTTP/1.1", Some(Target)),
-        ("GET /?a#b HTTP/1.1", Some(Target)),
+        ("GET /a#b HTTP/1.1", Some(InvalidTarget)),
+        ("GET /?a#b HTTP/1.1", Some(InvalidTarget)),
         ("GET /a\x7fb HTTP/1.1", Some(Syntax)),
-        ("GET http://a/b#c HTTP/1.1", Some(Target)),
+        ("GET http://a/b#c HTTP/1.1", Some(InvalidTarget)),
     ] {
         check(&format!("{line}\r\nhost: a\r\n\r\n"), want);
     }
@@ -67,39 +67,39 @@ fn a_head_that_two_could_read_differently_is_none() {
     check("GET / HTTP/1.1\r\nhost: a\r\n\n", Some(BareLineFeed));
     check("GET / HTTP/1.1\n\n", Some(BareLineFeed));
     check("\r\n\r\nGET / HTTP/1.1\r\nhost: a\r\n\r\n", None);
-    check("\r\n\r\n\r\nGET", Some(EmptyLines));
+    check("\r\n\r\n\r\nGET", Some(TooManyEmptyLines));
     check("\nGET / HTTP/1.1\r\n\r\n", Some(BareLineFeed));
     let bytes = b"GET /\xff HTTP/1.1\r\n\r\n";
-    assert_eq!(Head::default().parse_request(bytes, MAX), Err(Malformed::Syntax), "not even UTF-8");
+    assert_eq!(Head::default().parse_request(bytes, MAX), Err(MalformedHead::Syntax), "not even UTF-8");
 }
 
 #[test]
-fn heads_are_bounded_in_every_direction() {
+fn request_line_header_count_and_head_size_are_limited() {
     let line = |bytes: usize| format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(bytes - 14));
     check(&line(REQUEST_LINE_MAX), None);
-    check(&line(REQUEST_LINE_MAX + 1), Some(Malformed::RequestLine));
+    check(&line(REQUEST_LINE_MAX + 1), Some(MalformedHead::RequestLineTooLong));
     let endless = "x".repeat(REQUEST_LINE_MAX);
-    check(&endless, Some(Malformed::RequestLine));
-    let fields = "a: b\r\n".repeat(FIELDS_MAX);
-    check(&format!("GET / HTTP/1.1\r\n{fields}\r\n"), None);
-    check(&format!("GET / HTTP/1.1\r\n{fields}a: b\r\n\r\n"), Some(Malformed::HeaderFields));
+    check(&endless, Some(MalformedHead::RequestLineTooLong));
+    let headers = "a: b\r\n".repeat(HEADER_COUNT_MAX);
+    check(&format!("GET / HTTP/1.1\r\n{headers}\r\n"), None);
+    check(&format!("GET / HTTP/1.1\r\n{headers}a: b\r\n\r\n"), Some(MalformedHead::TooManyHeaders));
     let huge = "y".repeat(MAX);
-    check(&format!("GET / HTTP/1.1\r\nx: {huge}\r\n\r\n"), Some(Malformed::HeaderBytes));
-    check(&format!("GET / HTTP/1.1\r\nx: {huge}"), Some(Malformed::HeaderBytes));
+    check(&format!("GET / HTTP/1.1\r\nx: {huge}\r\n\r\n"), Some(MalformedHead::HeadTooLarge));
+    check(&format!("GET / HTTP/1.1\r\nx: {huge}"), Some(MalformedHead::HeadTooLarge));
 }
 
 #[test]
-fn the_end_of_a_head_is_found_wherever_the_reads_end() {
+fn the_end_of_a_head_is_found_at_any_read_boundary() {
     for text in ["GET / HTTP/1.1\r\nhost: a\r\n\r\n", "GET / HTTP/1.1\nhost: a\n\n"] {
         for scanned in 1..text.len() {
-            assert!(may_be_whole(text.as_bytes(), scanned), "{scanned} of {text:?}");
-            assert!(!may_be_whole(&text.as_bytes()[..text.len() - 1], scanned), "{scanned} of {text:?}");
+            assert!(may_be_complete(text.as_bytes(), scanned), "{scanned} of {text:?}");
+            assert!(!may_be_complete(&text.as_bytes()[..text.len() - 1], scanned), "{scanned} of {text:?}");
         }
     }
 }
 
 #[test]
-fn a_number_is_digits_that_fit() {
+fn a_content_length_is_only_digits_and_fits_in_63_bits() {
     for (value, want) in [
         ("0", Some(0)),
         ("007", Some(7)),
@@ -113,44 +113,45 @@ fn a_number_is_digits_that_fit() {
         ("1,1", None),
         ("0x1", None),
     ] {
-        assert_eq!(number(value.as_bytes()), want, "{value}");
+        assert_eq!(parse_content_length(value.as_bytes()), want, "{value}");
     }
 }
 
 #[test]
-fn every_known_name_is_known_in_any_case_and_nothing_else_is() {
+fn only_known_header_names_are_recognised_ignoring_case() {
     let known = [
-        ("Host", Tag::Host),
-        ("Content-Length", Tag::ContentLength),
-        ("Transfer-Encoding", Tag::TransferEncoding),
-        ("Connection", Tag::Connection),
-        ("Keep-Alive", Tag::KeepAlive),
-        ("Proxy-Connection", Tag::ProxyConnection),
-        ("Proxy-Authenticate", Tag::ProxyAuthenticate),
-        ("Proxy-Authorization", Tag::ProxyAuthorization),
-        ("TE", Tag::Te),
-        ("Upgrade", Tag::Upgrade),
-        ("HTTP2-Settings", Tag::Http2Settings),
-        ("Expect", Tag::Expect),
-        ("Date", Tag::Date),
-        ("X-Forwarded-For", Tag::XForwarded),
-        ("X-Forwarded-Anything-Else-At-All", Tag::XForwarded),
-        ("Forwarded", Tag::Forwarded),
-        ("X-Real-IP", Tag::XRealIp),
-        ("Client-Cert", Tag::ClientCert),
-        ("Client-Cert-Chain", Tag::ClientCert),
+        ("Host", KnownHeader::Host),
+        ("Content-Length", KnownHeader::ContentLength),
+        ("Transfer-Encoding", KnownHeader::TransferEncoding),
+        ("Connection", KnownHeader::Connection),
+        ("Keep-Alive", KnownHeader::KeepAlive),
+        ("Proxy-Connection", KnownHeader::ProxyConnection),
+        ("Proxy-Authenticate", KnownHeader::ProxyAuthenticate),
+        ("Proxy-Authorization", KnownHeader::ProxyAuthorization),
+        ("TE", KnownHeader::Te),
+        ("Upgrade", KnownHeader::Upgrade),
+        ("HTTP2-Settings", KnownHeader::Http2Settings),
+        ("Expect", KnownHeader::Expect),
+        ("Date", KnownHeader::Date),
+        ("X-Forwarded-For", KnownHeader::XForwarded),
+        ("X-Forwarded-Anything-Else-At-All", KnownHeader::XForwarded),
+        ("Forwarded", KnownHeader::Forwarded),
+        ("X-Real-IP", KnownHeader::XRealIp),
+        ("Client-Cert", KnownHeader::ClientCert),
+        ("Client-Cert-Chain", KnownHeader::ClientCert),
     ];
     for (name, want) in known {
         for name in [name.to_owned(), name.to_ascii_lowercase(), name.to_ascii_uppercase()] {
-            assert_eq!(tag(name.as_bytes()), want, "{name}");
-            assert_eq!(tag(&name.as_bytes()[1..]), Tag::Other, "{name}");
+            assert_eq!(header_kind(name.as_bytes()), want, "{name}");
+            assert_eq!(header_kind(&name.as_bytes()[1..]), KnownHeader::Other, "{name}");
         }
-        let compared = if want == Tag::XForwarded { "x-forwarded-".len() } else { name.len() };
+        let compared = if want == KnownHeader::XForwarded { "x-forwarded-".len() } else { name.len() };
         for (index, byte) in (0..compared).flat_map(|index| (0..=u8::MAX).map(move |byte| (index, byte))) {
             let mut changed = name.as_bytes().to_vec();
             changed[index] = byte;
-            let expected = if changed.eq_ignore_ascii_case(name.as_bytes()) { want } else { Tag::Other };
-            assert_eq!(tag(&changed), expected, "{name} with {byte} at {index}");
+            let expected =
+                if changed.eq_ignore_ascii_case(name.as_bytes()) { want } else { KnownHeader::Other };
+            assert_eq!(header_kind(&changed), expected, "{name} with {byte} at {index}");
         }
     }
 }

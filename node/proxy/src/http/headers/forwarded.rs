@@ -7,77 +7,78 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::{
-    super::head::{Field, Head, Tag},
+    super::head::{Head, HeaderField, KnownHeader},
+    client_info::ClientInfo,
     is_host,
-    seen::Seen,
 };
 use crate::accept::access::Networks;
 
 /// The client of a request, as a trusted sender describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct ForwardedInfo {
     /// The address of the client, or of the last known proxy if the client is not named.
     pub(super) client: IpAddr,
     /// Whether `client` is the address of a client, and not of a proxy.
-    pub(super) is_named: bool,
+    pub(super) is_client: bool,
     /// Whether the client used TLS; `None` if that is not said.
     pub(super) is_secure: Option<bool>,
 }
 
 /// Reads what a request says about its client. `sender`: the trusted proxy that the request came from.
-pub(super) fn read(request: &Head, trusted: &Networks, sender: IpAddr) -> Told {
-    let mut told = Told { client: sender, is_named: false, is_secure: None };
-    if request.has(Tag::XForwarded) {
-        let addresses = items(request, "x-forwarded-for").map(address);
-        (told.client, told.is_named) = client(addresses, trusted, sender);
-        told.is_secure = scheme(request).map(is_secure);
-        if told.is_named || items(request, "x-forwarded-for").next().is_some() {
-            return told;
+pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> ForwardedInfo {
+    let mut info = ForwardedInfo { client: peer, is_client: false, is_secure: None };
+    if request.has(KnownHeader::XForwarded) {
+        let addresses = list_members(request, "x-forwarded-for").map(parse_address);
+        (info.client, info.is_client) = find_client(addresses, trusted, peer);
+        info.is_secure = scheme(request).map(is_secure);
+        if info.is_client || list_members(request, "x-forwarded-for").next().is_some() {
+            return info;
         }
     }
-    if request.has(Tag::Forwarded) {
-        let elements = || request.all(Tag::Forwarded).rev().flat_map(elements);
-        let addresses = elements().map(|element| address(parameter(element, "for")?));
-        (told.client, told.is_named) = client(addresses, trusted, sender);
+    if request.has(KnownHeader::Forwarded) {
+        let elements = || request.get_all(KnownHeader::Forwarded).rev().flat_map(elements);
+        let addresses = elements().map(|element| parse_address(parameter(element, "for")?));
+        (info.client, info.is_client) = find_client(addresses, trusted, peer);
         // The scheme that belongs to the client's own connection, as far as the proxies on the way are trusted.
-        let is_own = |element: &&[u8]| parameter(element, "for").and_then(address) == Some(told.client);
-        let own = elements().find(is_own).and_then(|element| parameter(element, "proto"));
-        told.is_secure = told.is_secure.or(own.filter(|proto| is_scheme(proto)).map(is_secure));
+        let is_client_hop =
+            |element: &&[u8]| parameter(element, "for").and_then(parse_address) == Some(info.client);
+        let client_proto = elements().find(is_client_hop).and_then(|element| parameter(element, "proto"));
+        info.is_secure = info.is_secure.or(client_proto.filter(|proto| is_scheme(proto)).map(is_secure));
     }
-    told
+    info
 }
 
 /// The first address, from the last proxy backwards, that is not one of `trusted`; and whether it belongs to a client.
 /// A member that is no address ends the search, because nobody knows what is behind it.
-fn client(
+fn find_client(
     addresses: impl Iterator<Item = Option<IpAddr>>,
     trusted: &Networks,
-    sender: IpAddr,
+    peer: IpAddr,
 ) -> (IpAddr, bool) {
-    let (mut last, mut is_named) = (sender, false);
+    let (mut last, mut is_client) = (peer, false);
     for address in addresses {
         let Some(address) = address else { return (last, false) };
-        (last, is_named) = (address, true);
+        (last, is_client) = (address, true);
         if !trusted.contains(address) {
             break;
         }
     }
-    (last, is_named)
+    (last, is_client)
 }
 
 /// The members of a list field over all its lines, the last one first.
-fn items<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
-    let is_named = move |field: &Field<'_>| {
-        field.tag == Tag::XForwarded && field.name.eq_ignore_ascii_case(name.as_bytes())
+fn list_members<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+    let has_name = move |header: &HeaderField<'_>| {
+        header.kind == KnownHeader::XForwarded && header.name.eq_ignore_ascii_case(name.as_bytes())
     };
-    let lines = request.iter().rev().filter(is_named).map(|field| field.value);
+    let lines = request.iter().rev().filter(has_name).map(|header| header.value);
     let items = lines.flat_map(|line| line.rsplit(|byte| *byte == b','));
     items.map(<[u8]>::trim_ascii).filter(|item| !item.is_empty())
 }
 
 /// Parses an address as proxies write it: with or without a port, IPv6 with or without brackets, quoted or not. `None`
 /// for `unknown`, for a made-up name that hides an address (RFC 7239 §6.3), and for anything else.
-fn address(text: &[u8]) -> Option<IpAddr> {
+fn parse_address(text: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(unquoted(text)).ok()?;
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Some(ip.to_canonical());
@@ -94,8 +95,8 @@ fn address(text: &[u8]) -> Option<IpAddr> {
     };
     // A port may be hidden behind a made-up name, too (RFC 7239 §6.2).
     let is_port = |port: &str| {
-        let is_hidden = port.len() > 1 && port.starts_with('_');
-        is_hidden || (1..=5).contains(&port.len()) && port.bytes().all(|byte| byte.is_ascii_digit())
+        let is_obfuscated = port.len() > 1 && port.starts_with('_');
+        is_obfuscated || (1..=5).contains(&port.len()) && port.bytes().all(|byte| byte.is_ascii_digit())
     };
     (rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port)).then(|| ip.to_canonical())
 }
@@ -129,12 +130,12 @@ fn parameter<'a>(element: &'a [u8], name: &str) -> Option<&'a [u8]> {
 }
 
 /// The text before and behind the last `mark` that is not in quotes.
-fn split_last(text: &[u8], mark: u8) -> (Option<&[u8]>, &[u8]) {
+fn split_last(text: &[u8], delimiter: u8) -> (Option<&[u8]>, &[u8]) {
     let mut is_quoted = false;
     for (at, byte) in text.iter().enumerate().rev() {
         if *byte == b'"' {
             is_quoted ^= at == 0 || text[at - 1] != b'\\';
-        } else if *byte == mark && !is_quoted {
+        } else if *byte == delimiter && !is_quoted {
             return (Some(&text[..at]), &text[at + 1..]);
         }
     }
@@ -147,7 +148,7 @@ fn unquoted(text: &[u8]) -> &[u8] {
 
 /// The scheme that the client used: the first one in the list, if every proxy on the way has added its own.
 fn scheme(request: &Head) -> Option<&[u8]> {
-    items(request, "x-forwarded-proto").last().filter(|scheme| is_scheme(scheme))
+    list_members(request, "x-forwarded-proto").last().filter(|scheme| is_scheme(scheme))
 }
 
 fn is_scheme(scheme: &[u8]) -> bool {
@@ -159,65 +160,70 @@ fn is_secure(scheme: &[u8]) -> bool {
 }
 
 /// The host that the client asked for, if a trusted proxy has put another one into `Host`.
-pub(super) fn host<'a>(request: &'a Head, seen: &Seen) -> Option<&'a [u8]> {
-    if !seen.is_told() {
+pub(super) fn host<'a>(request: &'a Head, client_info: &ClientInfo) -> Option<&'a [u8]> {
+    if !client_info.is_peer_trusted() {
         return None;
     }
-    items(request, "x-forwarded-host").last().filter(|host| is_host(host))
+    list_members(request, "x-forwarded-host").last().filter(|host| is_host(host))
 }
 
 /// Whether a field of a trusted sender is kept as it is. The others are written anew or removed: nobody in front of
 /// this proxy may set a field such as `X-Forwarded-User`.
-pub(super) fn stays(field: &Field<'_>) -> bool {
-    field.name.eq_ignore_ascii_case(b"x-forwarded-prefix")
+pub(super) fn is_preserved(header: &HeaderField<'_>) -> bool {
+    header.name.eq_ignore_ascii_case(b"x-forwarded-prefix")
 }
 
 /// The fields that replace those of a trusted sender on the way to an endpoint. They say the same, and add one hop.
-pub(super) struct Further {
-    fields: Vec<(&'static str, Vec<u8>)>,
+pub(super) struct ForwardedHeaders {
+    headers: Vec<(&'static str, Vec<u8>)>,
 }
 
-impl Further {
+impl ForwardedHeaders {
     /// Computes the new fields from a request that still has the old ones.
-    pub(super) fn of(request: &Head, seen: &Seen) -> Further {
-        let (sender, client) = (seen.sender().to_string(), seen.client());
-        let mut fields: Vec<(&'static str, Vec<u8>)> = Vec::with_capacity(6);
-        let asked = host(request, seen).or_else(|| request.get(Tag::Host));
-        if let Some(host) = asked {
-            fields.push(("X-Forwarded-Host", host.to_vec()));
+    pub(super) fn from_request(request: &Head, client_info: &ClientInfo) -> ForwardedHeaders {
+        let (peer, client) = (client_info.peer_ip().to_string(), client_info.client());
+        let mut headers: Vec<(&'static str, Vec<u8>)> = Vec::with_capacity(6);
+        let original_host = host(request, client_info).or_else(|| request.get(KnownHeader::Host));
+        if let Some(host) = original_host {
+            headers.push(("X-Forwarded-Host", host.to_vec()));
         }
-        let mut hops: Vec<&[u8]> = items(request, "x-forwarded-for").collect();
+        let mut hops: Vec<&[u8]> = list_members(request, "x-forwarded-for").collect();
         hops.reverse();
-        let latest = hops.last().copied().map(address);
-        if latest.is_none() && client != sender {
+        let last_hop = hops.last().copied().map(parse_address);
+        if last_hop.is_none() && client != peer {
             hops.push(client.as_bytes());
         }
-        hops.push(sender.as_bytes());
-        fields.push(("X-Forwarded-For", hops.join(&b", "[..])));
-        let own: &[u8] = if seen.is_secure() { b"https" } else { b"http" };
-        let told = scheme(request);
-        fields.push(("X-Forwarded-Proto", told.map_or_else(|| own.to_vec(), <[u8]>::to_ascii_lowercase)));
-        fields.push(("X-Forwarded-Port", port(request, seen, asked)));
-        if request.has(Tag::XRealIp) {
-            fields.push(("X-Real-IP", client.as_bytes().to_vec()));
+        hops.push(peer.as_bytes());
+        headers.push(("X-Forwarded-For", hops.join(&b", "[..])));
+        let default_scheme: &[u8] = if client_info.is_secure() { b"https" } else { b"http" };
+        let forwarded_scheme = scheme(request);
+        headers.push((
+            "X-Forwarded-Proto",
+            forwarded_scheme.map_or_else(|| default_scheme.to_vec(), <[u8]>::to_ascii_lowercase),
+        ));
+        headers.push(("X-Forwarded-Port", port(request, client_info, original_host)));
+        if request.has(KnownHeader::XRealIp) {
+            headers.push(("X-Real-IP", client.as_bytes().to_vec()));
         }
-        let chain: Vec<&[u8]> = request.all(Tag::Forwarded).collect();
-        let mut named =
+        let chain: Vec<&[u8]> = request.get_all(KnownHeader::Forwarded).collect();
+        let mut for_value =
             chain.iter().rev().flat_map(|line| elements(line)).map(|element| parameter(element, "for"));
         // If `Forwarded` ends with another address than `X-Forwarded-For`, a client has written it.
-        let agrees = |latest| named.next().is_some_and(|named| named.and_then(address) == latest);
-        if !chain.is_empty() && latest.is_none_or(agrees) {
-            let hop = match seen.sender() {
+        let agrees = |last_hop| {
+            for_value.next().is_some_and(|for_value| for_value.and_then(parse_address) == last_hop)
+        };
+        if !chain.is_empty() && last_hop.is_none_or(agrees) {
+            let hop = match client_info.peer_ip() {
                 IpAddr::V4(ip) => format!("for={ip}"),
                 IpAddr::V6(ip) => format!("for=\"[{ip}]\""),
             };
-            fields.push(("Forwarded", [&chain[..], &[hop.as_bytes()]].concat().join(&b", "[..])));
+            headers.push(("Forwarded", [&chain[..], &[hop.as_bytes()]].concat().join(&b", "[..])));
         }
-        Further { fields }
+        ForwardedHeaders { headers }
     }
 
     pub(super) fn add_to(&self, request: &mut Head) {
-        for (name, value) in &self.fields {
+        for (name, value) in &self.headers {
             request.add(name, &[value]);
         }
     }
@@ -225,23 +231,23 @@ impl Further {
 
 /// The port that the client connected to. If the sender names only a scheme or a host, it means the default port; the
 /// port that the sender itself connected to says nothing then.
-fn port(request: &Head, seen: &Seen, host: Option<&[u8]>) -> Vec<u8> {
-    let told = items(request, "x-forwarded-port").last();
+fn port(request: &Head, client_info: &ClientInfo, host: Option<&[u8]>) -> Vec<u8> {
+    let forwarded_port = list_members(request, "x-forwarded-port").last();
     let is_port = |port: &&[u8]| {
         std::str::from_utf8(port).ok().and_then(|port| port.parse::<u16>().ok()).is_some_and(|port| port != 0)
     };
-    if let Some(told) = told.filter(is_port) {
-        return told.to_vec();
+    if let Some(forwarded_port) = forwarded_port.filter(is_port) {
+        return forwarded_port.to_vec();
     }
-    if !seen.tells_scheme() {
-        return seen.local_port().to_vec();
+    if !client_info.has_forwarded_scheme() {
+        return client_info.local_port().to_vec();
     }
-    let behind = host.and_then(|host| {
+    let host_port = host.and_then(|host| {
         let colon = host.iter().rposition(|byte| *byte == b':')?;
         Some(&host[colon + 1..]).filter(is_port)
     });
-    let usual: &[u8] = if seen.is_secure() { b"443" } else { b"80" };
-    behind.unwrap_or(usual).to_vec()
+    let default_port: &[u8] = if client_info.is_secure() { b"443" } else { b"80" };
+    host_port.unwrap_or(default_port).to_vec()
 }
 
 #[cfg(test)]

@@ -3,12 +3,12 @@ use super::*;
 const MAX: usize = 64 * 1024;
 
 /// Parses a request that is written with one field a line.
-fn wire(text: &str) -> String {
+fn to_wire_format(text: &str) -> String {
     format!("{}\r\n\r\n", text.replace('\n', "\r\n"))
 }
 
 fn request(text: &str) -> Head {
-    let (text, mut head) = (wire(text), Head::default());
+    let (text, mut head) = (to_wire_format(text), Head::default());
     assert_eq!(head.parse_request(text.as_bytes(), MAX), Ok(Some(text.len())), "{text}");
     head
 }
@@ -18,22 +18,22 @@ fn check_request(head: &Head) -> Result<Framing, BadRequest> {
 }
 
 /// The fields that go out.
-fn written(head: &Head) -> String {
+fn serialized(head: &Head) -> String {
     let mut out = Vec::new();
     head.write_request_line(&mut out);
-    head.write_fields(&mut out);
+    head.write_headers(&mut out);
     out.extend_from_slice(b"\r\n");
     String::from_utf8(out).unwrap()
 }
 
 /// The fields sorted, with names in lower case, and without those that have a test of their own.
-fn fields(head: &Head, without: &[Tag]) -> String {
+fn sorted_headers(head: &Head, without: &[KnownHeader]) -> String {
     let mut lines: Vec<String> = head
         .iter()
-        .filter(|field| !without.contains(&field.tag))
-        .map(|field| {
-            let name = String::from_utf8(field.name.to_ascii_lowercase()).unwrap();
-            format!("{name}: {}", String::from_utf8(field.value.to_vec()).unwrap())
+        .filter(|header| !without.contains(&header.kind))
+        .map(|header| {
+            let name = String::from_utf8(header.name.to_ascii_lowercase()).unwrap();
+            format!("{name}: {}", String::from_utf8(header.value.to_vec()).unwrap())
         })
         .collect();
     lines.sort();
@@ -49,21 +49,21 @@ fn forwarded(text_in: &str) -> String {
     let upgrade = is_upgrade(&head);
     sanitize_request(
         &mut head,
-        &Seen::new(CLIENT.parse().unwrap(), 8080, false),
-        Onward { upgrade, body, target: "target:81" },
+        &ClientInfo::new(CLIENT.parse().unwrap(), 8080, false),
+        RequestOptions { upgrade, body, default_host: "target:81" },
     );
     // The outgoing message must read strictly as the same one, or the next proxy may see another.
-    let out = written(&head);
-    let mut again = Head::default();
-    assert_eq!(again.parse_request(out.as_bytes(), MAX), Ok(Some(out.len())), "{out}");
-    assert_eq!(written(&again), out);
-    assert_eq!(check_request(&again), Ok(body), "{text_in}");
+    let out = serialized(&head);
+    let mut reparsed = Head::default();
+    assert_eq!(reparsed.parse_request(out.as_bytes(), MAX), Ok(Some(out.len())), "{out}");
+    assert_eq!(serialized(&reparsed), out);
+    assert_eq!(check_request(&reparsed), Ok(body), "{text_in}");
     let line = out.lines().next().unwrap();
-    format!("{line}\n{}", fields(&again, &[Tag::XForwarded]))
+    format!("{line}\n{}", sorted_headers(&reparsed, &[KnownHeader::XForwarded]))
 }
 
 #[test]
-fn ambiguous_requests_are_refused_with_the_reason() {
+fn ambiguous_requests_are_rejected_with_a_reason() {
     use BadRequest::*;
     for (text, expected) in [
         ("GET / HTTP/1.1\nHost: a", Ok(())),
@@ -76,11 +76,11 @@ fn ambiguous_requests_are_refused_with_the_reason() {
         ("GET / HTTP/1.0\nHost: a", Ok(())),
         ("PURGE / HTTP/1.1\nHost: a", Ok(())),
         // Host.
-        ("GET / HTTP/1.1", Err(NoHost)),
-        ("GET http://a/ HTTP/1.1", Err(NoHost)),
-        ("GET / HTTP/1.1\nHost: a\nHost: a", Err(ManyHosts)),
-        ("GET / HTTP/1.1\nHost: a\nhOST: b", Err(ManyHosts)),
-        ("GET / HTTP/1.0\nHost: a\nHost: b", Err(ManyHosts)),
+        ("GET / HTTP/1.1", Err(MissingHost)),
+        ("GET http://a/ HTTP/1.1", Err(MissingHost)),
+        ("GET / HTTP/1.1\nHost: a\nHost: a", Err(MultipleHosts)),
+        ("GET / HTTP/1.1\nHost: a\nhOST: b", Err(MultipleHosts)),
+        ("GET / HTTP/1.0\nHost: a\nHost: b", Err(MultipleHosts)),
         ("GET / HTTP/1.1\nHost:", Err(Host)),
         ("GET / HTTP/1.1\nHost: :80", Err(Host)),
         ("GET / HTTP/1.1\nHost: a, b", Err(Host)),
@@ -138,9 +138,9 @@ fn ambiguous_requests_are_refused_with_the_reason() {
 }
 
 #[test]
-fn a_connect_names_one_host_and_port_and_has_no_body() {
+fn connect_requires_one_host_and_port_and_no_body() {
     use BadRequest::*;
-    for (target, fields, expected) in [
+    for (target, headers, expected) in [
         ("a:443", "Host: a:443", Ok(())),
         ("A.b:443", "Host: a.B:443", Ok(())),
         ("a:443", "Host: a", Ok(())),
@@ -166,8 +166,8 @@ fn a_connect_names_one_host_and_port_and_has_no_body() {
         ("*", "Host: a", Err(ConnectTarget)),
         ("http://a:443", "Host: a:443", Err(ConnectTarget)),
         ("http://a:443/", "Host: a:443", Err(ConnectTarget)),
-        ("a:443", "X: y", Err(NoHost)),
-        ("a:443", "Host: a:443\nHost: a:443", Err(ManyHosts)),
+        ("a:443", "X: y", Err(MissingHost)),
+        ("a:443", "Host: a:443\nHost: a:443", Err(MultipleHosts)),
         ("a:443", "Host:", Err(Host)),
         ("a:443", "Host: b:443", Err(ConnectHost)),
         ("a:443", "Host: a:80", Err(ConnectHost)),
@@ -177,36 +177,36 @@ fn a_connect_names_one_host_and_port_and_has_no_body() {
         ("a:443", "Host: a:443\nTransfer-Encoding: chunked", Err(ConnectBody)),
         ("a:443", "Host: a:443\nContent-Length: 5\nTransfer-Encoding: chunked", Err(ConnectBody)),
     ] {
-        let head = request(&format!("CONNECT {target} HTTP/1.1\n{fields}"));
-        assert_eq!(check_connect(&head), expected, "{target} {fields}");
+        let head = request(&format!("CONNECT {target} HTTP/1.1\n{headers}"));
+        assert_eq!(check_connect(&head), expected, "{target} {headers}");
         assert_eq!(check_request(&head), Err(Connect), "never unasked");
     }
     assert_eq!(check_connect(&request("CONNECT a:443 HTTP/1.0\nHost: a:443")), Err(Connect));
 }
 
 #[test]
-fn a_connect_goes_on_with_its_target_as_the_host() {
+fn connect_is_forwarded_with_its_target_as_the_host() {
     let mut head = request(
         "CONNECT a:443 HTTP/1.1\nHost: A\nConnection: x-a\nX-A: 1\nProxy-Connection: keep-alive\nX-Forwarded-For: z",
     );
     check_connect(&head).unwrap();
-    head.take_authority_form();
+    head.parse_authority_form();
     assert_eq!(host_of(&head), "a:443");
-    let onward = Onward { upgrade: false, body: Framing::Length(0), target: "" };
-    sanitize_request(&mut head, &Seen::new(CLIENT.parse().unwrap(), 8080, false), onward);
+    let options = RequestOptions { upgrade: false, body: Framing::Length(0), default_host: "" };
+    sanitize_request(&mut head, &ClientInfo::new(CLIENT.parse().unwrap(), 8080, false), options);
     let want = "CONNECT a:443 HTTP/1.1\nHost: a:443\nX-Forwarded-Host: a:443\nX-Forwarded-For: 192.0.2.7\n\
         X-Forwarded-Proto: http\nX-Forwarded-Port: 8080";
-    assert_eq!(written(&head), wire(want));
+    assert_eq!(serialized(&head), to_wire_format(want));
 }
 
 #[test]
-fn a_host_that_is_not_ascii_is_refused() {
+fn a_non_ascii_host_is_rejected() {
     assert_eq!(check_request(&request("GET / HTTP/1.1\nHost: caf\u{e9}")), Err(BadRequest::Host));
 }
 
 #[test]
-fn an_upgrade_needs_both_fields_and_a_protocol_we_let_through() {
-    for (fields, expected) in [
+fn an_upgrade_needs_both_headers_and_an_allowed_protocol() {
+    for (headers, expected) in [
         ("Connection: upgrade\nUpgrade: websocket", true),
         ("Connection: keep-alive, Upgrade\nUpgrade: WebSocket", true),
         ("Connection: keep-alive\nConnection: upgrade\nUpgrade: x", true),
@@ -219,13 +219,13 @@ fn an_upgrade_needs_both_fields_and_a_protocol_we_let_through() {
         ("Connection: xupgrade\nUpgrade: websocket", false),
         ("Upgrade: websocket", false),
     ] {
-        assert_eq!(is_upgrade(&request(&format!("GET / HTTP/1.1\n{fields}"))), expected, "{fields}");
+        assert_eq!(is_upgrade(&request(&format!("GET / HTTP/1.1\n{headers}"))), expected, "{headers}");
     }
 }
 
 #[test]
-fn fields_about_this_connection_stay_here() {
-    for (fields, kept) in [
+fn hop_by_hop_request_headers_are_removed() {
+    for (headers, kept) in [
         ("Accept: x", "accept: x\nhost: h"),
         ("Connection: close", "host: h"),
         ("Connection: keep-alive\nKeep-Alive: timeout=5\nProxy-Connection: keep-alive", "host: h"),
@@ -256,7 +256,7 @@ fn fields_about_this_connection_stay_here() {
             "connection: upgrade, te\nhost: h\nte: trailers\nupgrade: websocket",
         ),
     ] {
-        let text = format!("GET / HTTP/1.1\nHost: h\n{fields}");
+        let text = format!("GET / HTTP/1.1\nHost: h\n{headers}");
         assert_eq!(forwarded(&text), format!("GET / HTTP/1.1\n{kept}"), "{text}");
     }
 }
@@ -276,14 +276,14 @@ fn the_absolute_form_wins_over_host_and_becomes_a_path() {
 }
 
 #[test]
-fn an_http_1_0_request_goes_on_as_http_1_1() {
+fn an_http_1_0_request_is_forwarded_as_http_1_1() {
     assert_eq!(forwarded("GET / HTTP/1.0\nHost: a"), "GET / HTTP/1.1\nhost: a");
     assert_eq!(forwarded("GET / HTTP/1.0"), "GET / HTTP/1.1\nhost: target:81");
 }
 
 #[test]
-fn what_a_client_claims_about_itself_is_replaced_by_what_we_saw() {
-    let seen =
+fn forwarding_headers_from_an_untrusted_client_are_replaced() {
+    let observed =
         "x-forwarded-for: 192.0.2.7\nx-forwarded-host: h:80\nx-forwarded-port: 8080\nx-forwarded-proto: http";
     for claims in [
         "",
@@ -293,32 +293,32 @@ fn what_a_client_claims_about_itself_is_replaced_by_what_we_saw() {
         "\nConnection: x-forwarded-for, X-Forwarded-Host",
     ] {
         let mut head = request(&format!("GET / HTTP/1.1\nHost: h:80{claims}"));
-        let onward = Onward { upgrade: false, body: Framing::Length(0), target: "" };
-        sanitize_request(&mut head, &Seen::new(CLIENT.parse().unwrap(), 8080, false), onward);
-        assert_eq!(fields(&head, &[]), format!("host: h:80\n{seen}"), "{claims}");
+        let options = RequestOptions { upgrade: false, body: Framing::Length(0), default_host: "" };
+        sanitize_request(&mut head, &ClientInfo::new(CLIENT.parse().unwrap(), 8080, false), options);
+        assert_eq!(sorted_headers(&head, &[]), format!("host: h:80\n{observed}"), "{claims}");
     }
 }
 
 #[test]
-fn addresses_are_written_as_people_know_them() {
+fn addresses_are_written_in_canonical_form() {
     for (client, expected) in [
         ("[::ffff:192.0.2.7]:1", "192.0.2.7"),
         ("[2001:db8::1]:1", "2001:db8::1"),
         ("[2001:db8:ffff:ffff:ffff:ffff:ffff:ffff]:1", "2001:db8:ffff:ffff:ffff:ffff:ffff:ffff"),
         ("255.255.255.255:1", "255.255.255.255"),
     ] {
-        assert_eq!(Seen::new(client.parse().unwrap(), 1, false).client(), expected);
+        assert_eq!(ClientInfo::new(client.parse().unwrap(), 1, false).client(), expected);
     }
 }
 
 fn response(text: &str) -> Head {
-    let (text, mut head) = (wire(text), Head::default());
+    let (text, mut head) = (to_wire_format(text), Head::default());
     assert_eq!(head.parse_response(text.as_bytes(), MAX), Ok(Some(text.len())), "{text}");
     head
 }
 
 #[test]
-fn responses_lose_what_concerns_the_upstream_connection() {
+fn hop_by_hop_response_headers_are_removed() {
     for (given, upgrade, kept) in [
         ("Content-Length: 3\nServer: s", false, "content-length: 3\nserver: s"),
         ("Connection: close, x-a\nX-A: 1\nKeep-Alive: timeout=1\nX-B: 2", false, "x-b: 2"),
@@ -333,14 +333,14 @@ fn responses_lose_what_concerns_the_upstream_connection() {
         ("Set-Cookie: a=1\nSet-Cookie: b=2", false, "set-cookie: a=1\nset-cookie: b=2"),
     ] {
         let mut head = response(&format!("HTTP/1.0 200 OK\n{given}"));
-        let outward = Outward { upgrade, chunked: false, connection: None, date: b"now" };
-        sanitize_response(&mut head, &outward);
-        assert_eq!(fields(&head, &[Tag::Date]), kept, "{given}");
+        let options = ResponseOptions { upgrade, chunked: false, connection: None, date: b"now" };
+        sanitize_response(&mut head, &options);
+        assert_eq!(sorted_headers(&head, &[KnownHeader::Date]), kept, "{given}");
     }
 }
 
 #[test]
-fn the_last_request_of_a_client_is_known_by_its_connection_field_or_its_version() {
+fn keep_alive_depends_on_the_connection_header_and_the_version() {
     for (text, want) in [
         ("GET / HTTP/1.1\nHost: a", false),
         ("GET / HTTP/1.1\nHost: a\nConnection: close", true),
@@ -350,25 +350,25 @@ fn the_last_request_of_a_client_is_known_by_its_connection_field_or_its_version(
         ("GET / HTTP/1.0\nConnection: keep-alive", false),
         ("GET / HTTP/1.0\nConnection: keep-alive, close", true),
     ] {
-        assert_eq!(is_last(&request(text)), want, "{text}");
+        assert_eq!(closes_connection(&request(text)), want, "{text}");
     }
 }
 
 #[test]
-fn fields_keep_their_order_their_case_and_their_bytes() {
+fn headers_keep_their_order_case_and_bytes() {
     let mut head = request(
         "GET /A%2e?b HTTP/1.1\nX-Zed:1\nAccept:  a , b \t\nhOsT: h\nKeep-Alive: x\nx-zed: \u{e9}\"\nEMPTY:",
     );
-    let onward = Onward { upgrade: false, body: Framing::Length(0), target: "" };
-    sanitize_request(&mut head, &Seen::new(CLIENT.parse().unwrap(), 8080, false), onward);
+    let options = RequestOptions { upgrade: false, body: Framing::Length(0), default_host: "" };
+    sanitize_request(&mut head, &ClientInfo::new(CLIENT.parse().unwrap(), 8080, false), options);
     let want = "GET /A%2e?b HTTP/1.1\nX-Zed: 1\nAccept: a , b\nhOsT: h\nx-zed: \u{e9}\"\nEMPTY: \n\
         X-Forwarded-Host: h\nX-Forwarded-For: 192.0.2.7\nX-Forwarded-Proto: http\nX-Forwarded-Port: 8080";
-    assert_eq!(written(&head), wire(want));
+    assert_eq!(serialized(&head), to_wire_format(want));
 }
 
 #[test]
-fn a_response_says_one_thing_about_its_length_or_is_refused() {
-    for (fields, bodiless, want) in [
+fn a_response_with_ambiguous_framing_is_rejected() {
+    for (headers, bodiless, want) in [
         ("", false, Ok(Framing::UntilClose)),
         ("", true, Ok(Framing::Length(0))),
         ("Content-Length: 3", false, Ok(Framing::Length(3))),
@@ -384,8 +384,8 @@ fn a_response_says_one_thing_about_its_length_or_is_refused() {
         ("Content-Length: x", false, Err(())),
         ("Content-Length: x", true, Err(())),
     ] {
-        let head = response(format!("HTTP/1.1 200 OK\n{fields}").trim_end());
-        assert_eq!(check_response(&head, bodiless).map_err(drop), want, "{fields}");
+        let head = response(format!("HTTP/1.1 200 OK\n{headers}").trim_end());
+        assert_eq!(check_response(&head, bodiless).map_err(drop), want, "{headers}");
     }
 }
 
@@ -400,8 +400,8 @@ fn a_response_without_a_date_gets_one_and_others_keep_theirs() {
         ("Date:", b"", ""),
     ] {
         let mut head = response(format!("HTTP/1.1 200 OK\n{given}").trim_end());
-        let outward = Outward { upgrade: false, chunked: false, connection: None, date };
-        sanitize_response(&mut head, &outward);
-        assert_eq!(fields(&head, &[]), want);
+        let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date };
+        sanitize_response(&mut head, &options);
+        assert_eq!(sorted_headers(&head, &[]), want);
     }
 }

@@ -59,7 +59,7 @@ fn the_path_of_an_absolute_form_target_is_normalized_without_its_host_and_query(
 }
 
 #[test]
-fn readings_are_what_targets_make_of_a_path() {
+fn interpretations_cover_how_servers_resolve_a_path() {
     for (path, expected) in [
         ("/a/b", &["/a/b"][..]),
         ("/%61%20b", &["/a%20b"]),
@@ -78,9 +78,9 @@ fn readings_are_what_targets_make_of_a_path() {
         ("/a//../b//c", &["/b/c", "/a/../b/c", "/a/b//c", "/a//../b//c", "/a/b/c"]),
     ] {
         let mut found = Vec::new();
-        for reading in readings(path).unwrap() {
-            if !found.contains(&reading) {
-                found.push(reading);
+        for interpretation in interpretations(path).unwrap() {
+            if !found.contains(&interpretation) {
+                found.push(interpretation);
             }
         }
         assert_eq!(found, expected, "{path}");
@@ -89,15 +89,15 @@ fn readings_are_what_targets_make_of_a_path() {
 
 #[test]
 fn the_work_for_one_path_is_bounded() {
-    assert!(readings("//a%2F..%5Cb\\c;d%40").is_none());
+    assert!(interpretations("//a%2F..%5Cb\\c;d%40").is_none());
     let long = "x".repeat(16_000);
-    assert!(readings(&format!("/a%2Fb//c;d/{long}")).is_some());
-    assert!(readings(&format!("/a%2Fb//c;d%40/{long}")).is_none());
+    assert!(interpretations(&format!("/a%2Fb//c;d/{long}")).is_some());
+    assert!(interpretations(&format!("/a%2Fb//c;d%40/{long}")).is_none());
 }
 
 #[test]
-fn dot_segments_that_leave_the_root_are_found_in_every_spelling() {
-    for (path, dots, leaves) in [
+fn dot_segments_that_escape_the_root_are_found_in_every_encoding() {
+    for (path, dots, escapes) in [
         ("/a/b..c/...", 0, false),
         ("/%252e%252e/a", 0, false),
         ("/a/../b", 1, false),
@@ -112,7 +112,7 @@ fn dot_segments_that_leave_the_root_are_found_in_every_spelling() {
         ("/;x/..", 1, true),
         ("/a%2Fb/..\\..\\c", 2, true),
     ] {
-        assert_eq!((dot_segments(path), leaves_root(path)), (dots, leaves), "{path}");
+        assert_eq!((count_dot_segments(path), escapes_root(path)), (dots, escapes), "{path}");
     }
 }
 

@@ -4,7 +4,7 @@
 //! response sets the session cookie, the proxy therefore adds a second cookie that names the pool. It has the same
 //! attributes, so both are sent and expire together, and every node can read it without shared state.
 
-use crate::{http::head::Head, upstream::key};
+use crate::{http::head::Head, upstream::hash_key};
 
 /// Appended to the name of the session cookie, which keeps a prefix such as `__Host-` in effect.
 const SUFFIX: &str = "-flotilla-pool";
@@ -21,12 +21,12 @@ pub(crate) struct PoolCookie {
 
 impl PoolCookie {
     pub(super) fn new(session: &str, pool: &str) -> PoolCookie {
-        let value = format!("{:016x}", key::hash(pool.as_bytes()));
+        let value = format!("{:016x}", hash_key::hash(pool.as_bytes()));
         PoolCookie { session: session.to_owned(), name: format!("{session}{SUFFIX}"), value }
     }
 
     pub(super) fn is_in(&self, request: &Head) -> bool {
-        key::cookie(values(request, "cookie"), &self.name) == Some(self.value.as_bytes())
+        hash_key::find_cookie(header_values(request, "cookie"), &self.name) == Some(self.value.as_bytes())
     }
 
     /// Adds the cookie to a response once for each time that it sets or deletes the session cookie.
@@ -36,13 +36,13 @@ impl PoolCookie {
             let name = &pair[..memchr::memchr(b'=', pair)?];
             (name.trim_ascii() == self.session.as_bytes()).then(|| attributes.to_vec())
         };
-        let all: Vec<Vec<u8>> = values(response, "set-cookie").filter_map(attributes).collect();
+        let all: Vec<Vec<u8>> = header_values(response, "set-cookie").filter_map(attributes).collect();
         for attributes in all {
             response.add("Set-Cookie", &[self.name.as_bytes(), b"=", self.value.as_bytes(), &attributes]);
         }
     }
 }
 
-fn values<'a>(head: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+fn header_values<'a>(head: &'a Head, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
     head.iter().filter(|header| header.name.eq_ignore_ascii_case(name.as_bytes())).map(|header| header.value)
 }

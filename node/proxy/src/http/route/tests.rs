@@ -1,18 +1,18 @@
 use super::*;
 use crate::{
-    config::{RespondConfig, SplitConfig, ValueMatch, Wanted},
-    http::{head::Head, headers::Seen},
-    metrics::Count,
+    config::{RespondConfig, SplitConfig, StringMatch, ValueMatch},
+    http::{head::Head, headers::ClientInfo},
+    metrics::LocalCounter,
 };
 
-struct Named {
+struct TestRouter {
     router: Router,
     names: Vec<String>,
 }
 
 /// Parses a route: `name host[,host] path [METHOD,..]`. `-` leaves a part out, and a path that ends in `*` is a prefix.
 /// The name is also that of the pool.
-fn router(lines: &[&str]) -> Named {
+fn router(lines: &[&str]) -> TestRouter {
     let mut pools = vec!["default".to_owned()];
     let list = |text: &str| match text {
         "-" => Vec::new(),
@@ -34,17 +34,18 @@ fn router(lines: &[&str]) -> Named {
             ..RouteConfig::hosts(words[0], list(words[1]), words[0])
         });
     }
-    Named {
+    TestRouter {
         router: Router::compile(&routes, &pools, PathForm::Normalized).unwrap(),
         names: pools.split_off(1),
     }
 }
 
 #[track_caller]
-fn check(Named { router, names }: &Named, request: &str, expected: Option<&str>) {
+fn check(TestRouter { router, names }: &TestRouter, request: &str, expected: Option<&str>) {
     let (method, rest) = request.split_once(' ').unwrap();
     let (host, path) = rest.split_once(' ').unwrap();
-    let route = Request { path, method: &method.parse().unwrap(), ..Request::by_name(host) };
+    let route =
+        RouteRequest { path, method: &method.parse().unwrap(), ..RouteRequest::from_server_name(host) };
     let route = router.route(&route).unwrap();
     assert_eq!(route.index.map(|index| names[index].as_str()), expected, "{request}");
     assert_eq!(route.pool() == Some(0), expected.is_none(), "only the default pool is pool 0");
@@ -95,11 +96,11 @@ fn hosts_match_exactly_or_by_whole_labels_at_either_end() {
 }
 
 #[test]
-fn a_pattern_with_an_empty_label_is_refused() {
+fn a_host_pattern_with_an_empty_label_is_rejected() {
     for host in ["a..*", ".a.*", ".*", "*..a", "*.", "a..b", ".a", "a..", ""] {
         let route = RouteConfig::hosts("r", [host], "web");
-        let refused = Router::compile(&[route], &["web".to_owned()], PathForm::Normalized);
-        assert!(matches!(refused, Err(CompileError::Host { .. })), "{host}: {refused:?}");
+        let result = Router::compile(&[route], &["web".to_owned()], PathForm::Normalized);
+        assert!(matches!(result, Err(CompileError::Host { .. })), "{host}: {result:?}");
         assert!(!is_host_pattern(host), "{host}");
     }
     for host in ["a.b.", "*.a.", "a.*", "[::1]"] {
@@ -150,7 +151,7 @@ fn methods_narrow_a_route() {
 }
 
 #[test]
-fn the_first_route_in_the_file_wins_whatever_kind_of_host_it_names() {
+fn the_first_route_in_the_file_wins_regardless_of_its_host_pattern() {
     let by_order = ["any - /a*", "wild *.x.y /b*", "exact h.x.y -", "deep *.h.x.y -", "late - -"];
     let router = router(&by_order);
     check(&router, "GET h.x.y /a", Some("any"));
@@ -162,22 +163,22 @@ fn the_first_route_in_the_file_wins_whatever_kind_of_host_it_names() {
 }
 
 #[test]
-fn the_answer_is_that_of_trying_every_route_in_order() {
+fn routing_is_equivalent_to_trying_every_route_in_order() {
     // Compares all combinations of a small universe with the obvious implementation.
     let hosts = ["-", "a.b", "*.b", "*.a.b", "c"];
     let paths = ["-", "/p", "/p*"];
     let mut lines = Vec::new();
-    for turn in 0..60_usize {
+    for round in 0..60_usize {
         // A fixed shuffle: both factors are coprime to the number of combinations.
-        let pick = (turn * 7 + turn / 15) % 15;
-        lines.push(format!("r{turn} {} {}", hosts[pick % 5], paths[pick / 5]));
+        let pick = (round * 7 + round / 15) % 15;
+        lines.push(format!("r{round} {} {}", hosts[pick % 5], paths[pick / 5]));
     }
     for start in 0..lines.len() {
         let lines: Vec<&str> = lines[start..].iter().take(4).map(String::as_str).collect();
         let compiled = router(&lines);
         for host in ["a.b", "x.b", "x.a.b", "b", "c", "d"] {
             for path in ["/p", "/p/q", "/q"] {
-                let claims = |line: &&&str| {
+                let is_match = |line: &&&str| {
                     let words: Vec<&str> = line.split(' ').collect();
                     let by_host = match words[1] {
                         "-" => true,
@@ -193,7 +194,7 @@ fn the_answer_is_that_of_trying_every_route_in_order() {
                             _ => path == "/p" || path.starts_with("/p/"),
                         }
                 };
-                let expected = lines.iter().find(claims).map(|line| line.split(' ').next().unwrap());
+                let expected = lines.iter().find(is_match).map(|line| line.split(' ').next().unwrap());
                 check(&compiled, &format!("GET {host} {path}"), expected);
             }
         }
@@ -201,17 +202,17 @@ fn the_answer_is_that_of_trying_every_route_in_order() {
 }
 
 #[test]
-fn without_a_default_pool_an_unclaimed_request_has_no_route() {
+fn without_a_default_pool_an_unmatched_request_has_no_route() {
     let route = RouteConfig::hosts("r", ["h"], "p");
     let router = Router::compile(&[route], &["p".to_owned()], PathForm::Normalized).unwrap();
-    let route = router.route(&Request::by_name("h")).unwrap();
+    let route = router.route(&RouteRequest::from_server_name("h")).unwrap();
     assert_eq!((route.index, route.pool()), (Some(0), Some(0)));
-    assert!(router.route(&Request::by_name("i")).is_none());
+    assert!(router.route(&RouteRequest::from_server_name("i")).is_none());
 }
 
 #[test]
-fn a_pattern_is_found_anywhere_in_the_path_unless_it_is_anchored() {
-    for (pattern, path, fits) in [
+fn a_regex_matches_anywhere_in_the_path_unless_it_is_anchored() {
+    for (pattern, path, should_match) in [
         ("^/v[0-9]+/", "/v12/x", true),
         ("^/v[0-9]+/", "/a/v12/x", false),
         ("/v[0-9]+$", "/a/v12", true),
@@ -225,24 +226,24 @@ fn a_pattern_is_found_anywhere_in_the_path_unless_it_is_anchored() {
         let path_is = Some(PathMatch::Regex(pattern.to_owned()));
         let routes = [RouteConfig { path: path_is, ..RouteConfig::hosts("r", ["h"], "p") }];
         let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
-        let found = router.route(&Request { path, ..Request::by_name("h") }).is_some();
-        assert_eq!(found, fits, "{pattern} {path}");
+        let found = router.route(&RouteRequest { path, ..RouteRequest::from_server_name("h") }).is_some();
+        assert_eq!(found, should_match, "{pattern} {path}");
     }
 }
 
 #[test]
-fn fields_and_parameters_narrow_a_route() {
-    let wanted = |text: &str| {
+fn headers_and_query_parameters_narrow_a_route() {
+    let parse_condition = |text: &str| {
         let (name, value) = text.split_once('=').unwrap();
         let value = match (value, value.strip_prefix('~')) {
-            ("+", _) => Wanted::Present(true),
-            ("-", _) => Wanted::Present(false),
-            (_, Some(pattern)) => Wanted::Regex(pattern.to_owned()),
-            (exact, None) => Wanted::Exact(exact.to_owned()),
+            ("+", _) => StringMatch::Present(true),
+            ("-", _) => StringMatch::Present(false),
+            (_, Some(pattern)) => StringMatch::Regex(pattern.to_owned()),
+            (exact, None) => StringMatch::Exact(exact.to_owned()),
         };
         ValueMatch { name: name.to_owned(), value }
     };
-    for (headers, query, target, fields, fits) in [
+    for (headers, query, target, header_lines, should_match) in [
         ("X-Beta=1", "", "/", "x-beta: 1", true),
         ("X-Beta=1", "", "/", "x-beta: 10", false),
         ("X-Beta=1", "", "/", "x-beta: 0\r\nX-BETA: 1", true),
@@ -274,7 +275,7 @@ fn fields_and_parameters_narrow_a_route() {
         ("a=1", "v=2", "/?v=2", "a: 1", true),
         ("a=1", "v=2", "/?v=2", "a: 2", false),
     ] {
-        let list = |text: &str| text.split_whitespace().map(wanted).collect::<Vec<_>>();
+        let list = |text: &str| text.split_whitespace().map(parse_condition).collect::<Vec<_>>();
         let routes = [RouteConfig {
             headers: list(headers),
             query: list(query),
@@ -282,20 +283,21 @@ fn fields_and_parameters_narrow_a_route() {
         }];
         let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
         let mut head = Head::default();
-        let fields = if fields.is_empty() { String::new() } else { format!("{fields}\r\n") };
-        let text = format!("GET {target} HTTP/1.1\r\nHost: h\r\n{fields}\r\n");
+        let header_lines =
+            if header_lines.is_empty() { String::new() } else { format!("{header_lines}\r\n") };
+        let text = format!("GET {target} HTTP/1.1\r\nHost: h\r\n{header_lines}\r\n");
         assert_eq!(head.parse_request(text.as_bytes(), 9999), Ok(Some(text.len())));
-        let seen = Seen::new("192.0.2.1:1".parse().unwrap(), 80, false);
-        let failed = Count::unseen();
-        let found = router.route(&Request::new(&head, &Method::GET, &seen, &failed)).is_some();
-        assert_eq!(found, fits, "{headers} {query}: {text}");
-        assert!(router.route(&Request::by_name("h")).is_none(), "a name alone has neither");
+        let client_info = ClientInfo::new("192.0.2.1:1".parse().unwrap(), 80, false);
+        let failed = LocalCounter::noop();
+        let found = router.route(&RouteRequest::new(&head, &Method::GET, &client_info, &failed)).is_some();
+        assert_eq!(found, should_match, "{headers} {query}: {text}");
+        assert!(router.route(&RouteRequest::from_server_name("h")).is_none(), "a name alone has neither");
     }
 }
 
 #[test]
-fn a_rule_takes_what_it_is_true_of_and_is_counted_where_it_cannot_be_evaluated() {
-    for (rule, takes, failed) in [
+fn an_expression_matches_when_true_and_evaluation_errors_are_counted() {
+    for (expression, should_match, failed) in [
         ("true", true, 0),
         ("false", false, 0),
         (r#"request.method == "GET" && request.path == "/a/b""#, true, 0),
@@ -323,7 +325,7 @@ fn a_rule_takes_what_it_is_true_of_and_is_counted_where_it_cannot_be_evaluated()
         (r#"path == "/""#, false, 1),
     ] {
         let routes = [RouteConfig {
-            expr: Some(rule.to_owned()),
+            expr: Some(expression.to_owned()),
             ..RouteConfig::hosts("r", Vec::<String>::new(), "p")
         }];
         let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
@@ -331,14 +333,14 @@ fn a_rule_takes_what_it_is_true_of_and_is_counted_where_it_cannot_be_evaluated()
         let text = "GET /a/b?v=3&w=%20&v=4 HTTP/1.1\r\nHost: H.example:80\r\nX-Beta: 1\r\nX-Twice: 1\r\n\
             x-twice: 2\r\nCookie: a=1\r\ncookie: b=2\r\nx-word: two\r\n\r\n";
         assert_eq!(head.parse_request(text.as_bytes(), 9999), Ok(Some(text.len())));
-        let seen = Seen::new("192.0.2.1:1".parse().unwrap(), 80, false);
-        let count = Count::unseen();
-        let found = router.route(&Request::new(&head, &Method::GET, &seen, &count)).is_some();
-        assert_eq!((found, count.pending()), (takes, failed), "{rule}");
+        let client_info = ClientInfo::new("192.0.2.1:1".parse().unwrap(), 80, false);
+        let count = LocalCounter::noop();
+        let found = router.route(&RouteRequest::new(&head, &Method::GET, &client_info, &count)).is_some();
+        assert_eq!((found, count.pending()), (should_match, failed), "{expression}");
     }
-    for rule in ["(", "", "request.path ==", &"x".repeat(2000)] {
+    for expression in ["(", "", "request.path ==", &"x".repeat(2000)] {
         let routes = [RouteConfig {
-            expr: Some(rule.to_owned()),
+            expr: Some(expression.to_owned()),
             ..RouteConfig::hosts("r", Vec::<String>::new(), "p")
         }];
         let error =
@@ -348,7 +350,7 @@ fn a_rule_takes_what_it_is_true_of_and_is_counted_where_it_cannot_be_evaluated()
 }
 
 #[test]
-fn a_connect_goes_only_where_a_route_asks_for_it() {
+fn connect_matches_only_routes_that_accept_it() {
     let pools = ["default".to_owned(), "p".to_owned()];
     let any = RouteConfig::hosts("any", Vec::<String>::new(), "p");
     let tunnel = RouteConfig { connect: true, ..RouteConfig::hosts("tunnel", ["a", "*.a"], "p") };
@@ -372,15 +374,15 @@ fn a_connect_goes_only_where_a_route_asks_for_it() {
         (&without[..], "CONNECT a:443", None),
     ] {
         let router = Router::compile(routes, &pools, PathForm::Normalized).unwrap();
-        assert_eq!(router.takes_connect(), routes.len() > 2);
+        assert_eq!(router.accepts_connect(), routes.len() > 2);
         let (method, host) = request.split_once(' ').unwrap();
         let target = if method == "CONNECT" { host } else { "/" };
         let text = format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n\r\n");
         let mut head = Head::default();
         head.parse_request(text.as_bytes(), 4096).unwrap().unwrap();
-        let (method, failed) = (method.parse().unwrap(), Count::unseen());
-        let seen = Seen::new("192.0.2.7:4711".parse().unwrap(), 80, false);
-        let found = router.route(&Request::new(&head, &method, &seen, &failed));
+        let (method, failed) = (method.parse().unwrap(), LocalCounter::noop());
+        let client_info = ClientInfo::new("192.0.2.7:4711".parse().unwrap(), 80, false);
+        let found = router.route(&RouteRequest::new(&head, &method, &client_info, &failed));
         assert_eq!(found.map(|route| route.index), want.map(Some), "{request}");
     }
     let respond = RouteTo::Respond(RespondConfig { status: 200, headers: Vec::new(), body: String::new() });
@@ -390,14 +392,14 @@ fn a_connect_goes_only_where_a_route_asks_for_it() {
         RouteConfig { to: respond, ..tunnel.clone() },
         RouteConfig { mirror, ..tunnel },
     ] {
-        let why = Router::compile(std::slice::from_ref(&route), &pools, PathForm::Normalized).unwrap_err();
-        assert_eq!(why, CompileError::Connect { route: route.name });
+        let error = Router::compile(std::slice::from_ref(&route), &pools, PathForm::Normalized).unwrap_err();
+        assert_eq!(error, CompileError::Connect { route: route.name });
     }
     // The name that a TLS client asks for is no request.
     assert!(
         Router::compile(&[any], &pools, PathForm::Normalized)
             .unwrap()
-            .route(&Request::by_name("a"))
+            .route(&RouteRequest::from_server_name("a"))
             .is_some()
     );
 }
@@ -415,12 +417,14 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
         )
     };
     let spread = |router: &Router, keyed: bool| {
-        let Some(Route { to: To::Split(split), .. }) = router.route(&Request::by_name("h")) else {
+        let Some(Route { destination: RouteDestination::Split(split), .. }) =
+            router.route(&RouteRequest::from_server_name("h"))
+        else {
             panic!("it is split")
         };
         let mut counts = [0_u32; 3];
         for n in 0..100_000_u64 {
-            let number = crate::upstream::key::hash(&n.to_be_bytes());
+            let number = crate::upstream::hash_key::hash(&n.to_be_bytes());
             let pool = if keyed { split.choose(Some(number), 0) } else { split.choose(None, number) };
             assert!(!keyed || pool == split.choose(Some(number), u64::MAX), "the key alone decides");
             counts[pool] += 1;
@@ -432,36 +436,36 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
         assert!((94_500..95_500).contains(&counts[0]) && counts[2] == 0, "{counts:?}");
         assert_eq!(spread(&split(&[("c", 1)]).unwrap(), keyed), [0, 0, 100_000]);
     }
-    let fails = |weights| split(weights).unwrap_err().to_string();
-    assert_eq!(fails(&[("a", 0), ("b", 0)]), "route `r`: no pool has any weight");
-    assert_eq!(fails(&[]), "route `r`: no pool has any weight");
-    assert_eq!(fails(&[("q", 1)]), "route `r`: there is no pool `q`");
+    let compile_error = |weights| split(weights).unwrap_err().to_string();
+    assert_eq!(compile_error(&[("a", 0), ("b", 0)]), "route `r`: no pool has any weight");
+    assert_eq!(compile_error(&[]), "route `r`: no pool has any weight");
+    assert_eq!(compile_error(&[("q", 1)]), "route `r`: there is no pool `q`");
 }
 
 #[test]
-fn what_cannot_be_compiled_is_named() {
+fn compile_errors_name_the_route_and_the_cause() {
     let good = RouteConfig::hosts("r", Vec::<String>::new(), "p");
-    let fails = |route: RouteConfig| {
+    let compile_error = |route: RouteConfig| {
         Router::compile(&[route], &["p".to_owned()], PathForm::Normalized).unwrap_err().to_string()
     };
     let pool = RouteConfig { to: RouteTo::Pool("q".to_owned()), ..good.clone() };
-    assert_eq!(fails(pool), "route `r`: there is no pool `q`");
+    assert_eq!(compile_error(pool), "route `r`: there is no pool `q`");
     let method = RouteConfig { methods: vec!["GE T".to_owned()], ..good.clone() };
-    assert_eq!(fails(method), "route `r`: `GE T` is not an HTTP method");
+    assert_eq!(compile_error(method), "route `r`: `GE T` is not an HTTP method");
     for path in [PathMatch::Prefix("v1".to_owned()), PathMatch::Exact("v1".to_owned())] {
         let path = RouteConfig { path: Some(path), ..good.clone() };
-        assert_eq!(fails(path), "route `r`: the path `v1` does not start with `/`");
+        assert_eq!(compile_error(path), "route `r`: the path `v1` does not start with `/`");
     }
     let long = "a".repeat(2000);
     for pattern in ["(", "a{9999}{9999}", &long] {
         let path = RouteConfig { path: Some(PathMatch::Regex(pattern.to_owned())), ..good.clone() };
-        let why = fails(path);
-        assert!(why.starts_with(&format!("route `r`: the pattern `{pattern}`: ")), "{why}");
+        let error = compile_error(path);
+        assert!(error.starts_with(&format!("route `r`: the pattern `{pattern}`: ")), "{error}");
     }
     for host in ["", "*", "*.", ".*", "a..b", "a b", "*.a.*", "a*", "*.*.b", "a:80", "[::1", "http://a"] {
         let route = RouteConfig { hosts: vec![host.to_owned()], ..good.clone() };
         assert_eq!(
-            fails(route),
+            compile_error(route),
             format!("route `r`: `{host}` is no host name, and neither `*.` nor `.*` with one")
         );
     }

@@ -53,7 +53,7 @@ fn crl(issuer: &Ca, number: u64, serials: &[u64]) -> rcgen::CertificateRevocatio
     params.signed_by(issuer).unwrap()
 }
 
-fn pem(issuer: &Ca, number: u64, serials: &[u64]) -> String {
+fn crl_pem(issuer: &Ca, number: u64, serials: &[u64]) -> String {
     crl(issuer, number, serials).pem().unwrap()
 }
 
@@ -69,50 +69,55 @@ fn policy(bundle: &[&Ca], crls: &str) -> Result<Arc<Policy>, String> {
 
 /// `expected` is a part of the error, or empty for a success.
 #[track_caller]
-fn check<T>(what: &str, result: Result<T, impl ToString>, expected: &str) {
+fn check<T>(case: &str, result: Result<T, impl ToString>, expected: &str) {
     let error = result.err().map(|error| error.to_string()).unwrap_or_default();
-    assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{what}: {error}");
+    assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{case}: {error}");
 }
 
 #[test]
-fn lists_that_the_client_ca_has_not_signed_are_refused() {
-    let (staff, namesake, other) = (root("staff"), root("staff"), root("other"));
-    let below = intermediate("below", &staff);
+fn crls_that_the_client_ca_has_not_signed_are_rejected() {
+    let (staff, same_name, other) = (root("staff"), root("staff"), root("other"));
+    let sub_ca = intermediate("below", &staff);
     let (wrong_key, unrelated) = ("the newest CRL of `CN=staff` is not signed", "no CRL is signed by a CA");
-    for (what, bundle, crls, expected) in [
-        ("own", &[&staff][..], pem(&staff, 1, &[]), ""),
-        ("one CA of two", &[&staff, &other], pem(&other, 1, &[]), ""),
-        ("another key", &[&staff], pem(&namesake, 1, &[]), wrong_key),
-        ("another key, appended", &[&staff], pem(&staff, 1, &[]) + &pem(&namesake, 2, &[]), wrong_key),
-        ("unrelated", &[&staff], pem(&other, 1, &[]), unrelated),
-        ("an unknown intermediate alone", &[&staff], pem(&below, 1, &[]), unrelated),
-        ("a listed intermediate", &[&staff, &below], pem(&below, 1, &[]), ""),
-        ("the whole chain", &[&staff], pem(&staff, 1, &[]) + &pem(&below, 2, &[]), ""),
-        ("after a key rollover", &[&namesake], pem(&staff, 1, &[]) + &pem(&namesake, 2, &[]), ""),
+    for (case, bundle, crls, expected) in [
+        ("own", &[&staff][..], crl_pem(&staff, 1, &[]), ""),
+        ("one CA of two", &[&staff, &other], crl_pem(&other, 1, &[]), ""),
+        ("another key", &[&staff], crl_pem(&same_name, 1, &[]), wrong_key),
+        (
+            "another key, appended",
+            &[&staff],
+            crl_pem(&staff, 1, &[]) + &crl_pem(&same_name, 2, &[]),
+            wrong_key,
+        ),
+        ("unrelated", &[&staff], crl_pem(&other, 1, &[]), unrelated),
+        ("an unknown intermediate alone", &[&staff], crl_pem(&sub_ca, 1, &[]), unrelated),
+        ("a listed intermediate", &[&staff, &sub_ca], crl_pem(&sub_ca, 1, &[]), ""),
+        ("the whole chain", &[&staff], crl_pem(&staff, 1, &[]) + &crl_pem(&sub_ca, 2, &[]), ""),
+        ("after a key rollover", &[&same_name], crl_pem(&staff, 1, &[]) + &crl_pem(&same_name, 2, &[]), ""),
     ] {
-        check(what, policy(bundle, &crls), expected);
+        check(case, policy(bundle, &crls), expected);
     }
 }
 
 #[test]
-fn a_list_of_openssl_with_an_rsa_signature_is_accepted() {
+fn an_rsa_signed_crl_from_openssl_is_accepted() {
     let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata");
     let (client_ca, client_crl) = (Some(testdata.join("rsa-ca.pem")), Some(testdata.join("rsa-crl.pem")));
     check("RSA", Policy::load(&TlsConfig { client_ca, client_crl, ..TlsConfig::default() }, None), "");
 }
 
 #[test]
-fn the_list_of_an_intermediate_that_clients_send_counts() {
+fn the_crl_of_an_intermediate_that_clients_send_is_applied() {
     let staff = root("staff");
-    let below = intermediate("below", &staff);
-    let policy = policy(&[&staff], &(pem(&staff, 1, &[]) + &pem(&below, 1, &[2]))).unwrap();
+    let sub_ca = intermediate("below", &staff);
+    let policy = policy(&[&staff], &(crl_pem(&staff, 1, &[]) + &crl_pem(&sub_ca, 1, &[2]))).unwrap();
     for (serial, expected) in [(1, ""), (2, "Revoked")] {
-        check("client", policy.verify(&[client(serial, &below), below.der().clone()]), expected);
+        check("client", policy.verify(&[client(serial, &sub_ca), sub_ca.der().clone()]), expected);
     }
 }
 
 #[test]
-fn a_new_ca_or_list_is_validated_together_with_the_other() {
+fn a_new_ca_or_crl_is_validated_together_with_the_other() {
     let directory = tempfile::tempdir().unwrap();
     let [ca, list] = ["ca", "crl"].map(|name| directory.path().join(name));
     let mut app = AppConfig::http("web", ([127, 0, 0, 1], 443).into(), ["a:1"]);
@@ -127,7 +132,7 @@ fn a_new_ca_or_list_is_validated_together_with_the_other() {
     // The extension `cRLNumber` (2.5.29.20) becomes `deltaCRLIndicator` (2.5.29.27), which has the same syntax.
     let mut delta = own.clone();
     delta[memchr::memmem::find(&own, &[6, 3, 85, 29, 20]).unwrap() + 4] = 27;
-    let unrelated = pem(&root("other"), 1, &[]).into_bytes();
+    let unrelated = crl_pem(&root("other"), 1, &[]).into_bytes();
     for (content, expected) in [(own, ""), (delta, "UnsupportedDeltaCrl"), (unrelated, "no CRL is signed")] {
         std::fs::write(&list, content).unwrap();
         check("the list", validate(&app, &list), expected);
@@ -136,7 +141,7 @@ fn a_new_ca_or_list_is_validated_together_with_the_other() {
 }
 
 #[test]
-fn a_ca_is_a_client_only_if_it_is_self_signed_and_listed() {
+fn a_ca_is_accepted_as_a_client_only_if_it_is_self_signed_and_listed() {
     let with = |name, change: fn(&mut CertificateParams)| {
         let mut params = ca_params(name);
         change(&mut params);
@@ -146,18 +151,18 @@ fn a_ca_is_a_client_only_if_it_is_self_signed_and_listed() {
     let expired = with("expired", |params| params.not_after = date_time_ymd(2020, 1, 1));
     let server =
         with("server", |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
-    let (below, listed_below) = (intermediate("below", &listed), intermediate("listed below", &listed));
+    let (sub_ca, listed_sub_ca) = (intermediate("below", &listed), intermediate("listed below", &listed));
     let policy =
-        policy(&[&listed, &revoked, &expired, &server, &listed_below], &pem(&revoked, 1, &[7])).unwrap();
-    for (what, ca, expected) in [
+        policy(&[&listed, &revoked, &expired, &server, &listed_sub_ca], &crl_pem(&revoked, 1, &[7])).unwrap();
+    for (case, ca, expected) in [
         ("listed", &listed, ""),
         ("revoked", &revoked, "Revoked"),
         ("expired", &expired, "expired"),
         ("for servers", &server, "InvalidPurpose"),
         ("the same name with another key", &unlisted, "marked as a CA (CA:TRUE)"),
-        ("an intermediate", &below, "marked as a CA (CA:TRUE)"),
-        ("a listed intermediate", &listed_below, "marked as a CA (CA:TRUE)"),
+        ("an intermediate", &sub_ca, "marked as a CA (CA:TRUE)"),
+        ("a listed intermediate", &listed_sub_ca, "marked as a CA (CA:TRUE)"),
     ] {
-        check(what, policy.verify(std::slice::from_ref(ca.der())), expected);
+        check(case, policy.verify(std::slice::from_ref(ca.der())), expected);
     }
 }

@@ -10,17 +10,18 @@ fn pair() -> (String, String) {
 }
 
 /// The objects in a file with the lines where they begin, or why the file is refused.
-fn found(text: impl AsRef<[u8]>) -> Result<Vec<(Kind, usize)>, String> {
-    let found = items(&file::plain(text.as_ref().to_vec())).map_err(|fault| fault.to_string())?;
+fn parse_kinds(text: impl AsRef<[u8]>) -> Result<Vec<(Kind, usize)>, String> {
+    let found =
+        parse_items(&file_watch::strip_bom(text.as_ref().to_vec())).map_err(|error| error.to_string())?;
     Ok(found.iter().map(|item| (item.kind, item.line)).collect())
 }
 
 #[test]
-fn all_of_a_file_is_read_however_it_was_saved() {
+fn the_whole_file_is_parsed_in_any_encoding_or_layout() {
     let ((a, key), (b, _)) = (pair(), pair());
     let plain = format!("{a}{b}{key}");
     let expected: Vec<_> =
-        items(plain.as_bytes()).unwrap().into_iter().map(|item| (item.kind, item.der)).collect();
+        parse_items(plain.as_bytes()).unwrap().into_iter().map(|item| (item.kind, item.der)).collect();
     assert_eq!(
         expected.iter().map(|one| one.0).collect::<Vec<_>>(),
         [Kind::Certificate, Kind::Certificate, Kind::Key]
@@ -32,7 +33,7 @@ fn all_of_a_file_is_read_however_it_was_saved() {
     let described = format!(
         "Certificate:\n  Data: - the one of END users\n{a}\n\nBag Attributes\n  a: b\n{b}# key\n{key}\nthe end"
     );
-    for (what, text) in [
+    for (case, text) in [
         ("a byte-order mark", format!("\u{feff}{plain}").into_bytes()),
         ("UTF-16", utf16([0xff, 0xfe], u16::to_le_bytes)),
         ("UTF-16, the other way", utf16([0xfe, 0xff], u16::to_be_bytes)),
@@ -54,60 +55,64 @@ fn all_of_a_file_is_read_however_it_was_saved() {
         ),
         ("labels exchanged", plain.replace("CERTIFICATE", "PRIVATE KEY").into_bytes()),
     ] {
-        let read = items(&file::plain(text)).unwrap_or_else(|fault| panic!("{what}: {fault}"));
+        let read =
+            parse_items(&file_watch::strip_bom(text)).unwrap_or_else(|error| panic!("{case}: {error}"));
         let read: Vec<_> = read.into_iter().map(|item| (item.kind, item.der)).collect();
-        assert!(read == expected, "{what}");
+        assert!(read == expected, "{case}");
     }
     let der = expected[2].1.reveal();
-    assert_eq!(found(der), Ok(vec![(Kind::Key, 1)]), "a file in DER");
-    assert_eq!(found(expected[0].1.reveal()), Ok(vec![(Kind::Certificate, 1)]));
+    assert_eq!(parse_kinds(der), Ok(vec![(Kind::Key, 1)]), "a file in DER");
+    assert_eq!(parse_kinds(expected[0].1.reveal()), Ok(vec![(Kind::Certificate, 1)]));
 }
 
 #[test]
-fn what_is_damaged_is_named_by_its_line_and_never_left_out() {
+fn a_malformed_block_is_reported_with_its_line_and_never_skipped() {
     let ((a, key), (b, _)) = (pair(), pair());
     let second = a.lines().count() + 1;
-    let at = |line: usize, cause: &str| Err(format!("line {line}: {cause}"));
+    let error_at = |line: usize, cause: &str| Err(format!("line {line}: {cause}"));
     let line = |text: &str, number: usize| text.lines().nth(number).unwrap().to_owned();
     let without = |text: &str, number: usize| text.replacen(&format!("{}\n", line(text, number)), "", 1);
     let last = b.lines().count() - 1;
     const NO_END: &str = "what begins here has no END line: the file is cut off or damaged";
     const MISSING: &str = "some of what begins here is missing";
     const DASHES: &str = "this line is damaged: it has five plain dashes at either end";
-    for (what, text, expected) in [
-        ("cut off", format!("{a}{}", &b[..200]), at(second, NO_END)),
-        ("an END line missing", format!("{a}{}{key}", without(&b, last)), at(second, NO_END)),
-        ("a line missing", format!("{a}{}", without(&b, 3)), at(second, MISSING)),
+    for (case, text, expected) in [
+        ("cut off", format!("{a}{}", &b[..200]), error_at(second, NO_END)),
+        ("an END line missing", format!("{a}{}{key}", without(&b, last)), error_at(second, NO_END)),
+        ("a line missing", format!("{a}{}", without(&b, 3)), error_at(second, MISSING)),
         (
             "a BEGIN line missing",
             format!("{a}{}", without(&b, 0)),
-            at(second + last - 1, "an END line without its BEGIN line: what is before it is incomplete"),
+            error_at(
+                second + last - 1,
+                "an END line without its BEGIN line: what is before it is incomplete",
+            ),
         ),
         (
             "another END line",
             format!("{a}{}", b.replace("END CERT", "END PRIVATE KEY")),
-            at(second, "the END line of what begins here is of something else, or cut off"),
+            error_at(second, "the END line of what begins here is of something else, or cut off"),
         ),
-        ("a dash missing", format!("{a}{}", &b[1..]), at(second, DASHES)),
-        ("dashes of a word processor", b.replace("-----", "\u{2014}\u{2014}-"), at(1, DASHES)),
+        ("a dash missing", format!("{a}{}", &b[1..]), error_at(second, DASHES)),
+        ("dashes of a word processor", b.replace("-----", "\u{2014}\u{2014}-"), error_at(1, DASHES)),
         (
             "a letter that is none",
             format!("{a}{}", b.replacen(&line(&b, 2), "&quot;", 1)),
-            at(second + 2, "there is something in it that is not base64"),
+            error_at(second + 2, "there is something in it that is not base64"),
         ),
-        ("empty", " \n".to_owned(), at(1, "the file is empty")),
+        ("empty", " \n".to_owned(), error_at(1, "the file is empty")),
         (
             "something else",
             "<html>".to_owned(),
-            at(1, "this is no PEM: that has a line `-----BEGIN CERTIFICATE-----`, or one of a key"),
+            error_at(1, "this is no PEM: that has a line `-----BEGIN CERTIFICATE-----`, or one of a key"),
         ),
     ] {
-        assert_eq!(found(text), expected, "{what}");
+        assert_eq!(parse_kinds(text), expected, "{case}");
     }
 }
 
 #[test]
-fn what_is_there_instead_is_said_with_what_to_do() {
+fn errors_name_the_content_that_was_found_and_give_a_hint() {
     let (certificate, key) = pair();
     let armoured = |label: &str| format!("-----BEGIN {label}-----\nMAA=\n-----END {label}-----\n");
     let legacy = String::from(

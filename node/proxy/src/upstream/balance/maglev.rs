@@ -4,7 +4,7 @@
 //! This is the most even of the hash strategies, and a pick is one array access. When an endpoint goes, its places go
 //! to the others, and few other places move.
 
-use super::{Balance, Candidates, draw_by_key, mix};
+use super::{Balance, Candidates, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct Maglev;
@@ -18,23 +18,23 @@ pub(super) struct Table(Vec<u32>);
 const SIZES: [(usize, usize); 4] = [(20, 2_039), (160, 16_381), (655, 65_537), (usize::MAX, 655_373)];
 
 /// Number of places to look at if the endpoint of the first one was tried already.
-const LOOKS_MAX: u64 = 8;
+const PROBES_MAX: u64 = 8;
 
 impl Balance for Maglev {
     fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
-        let Some(Table(places)) = candidates.set.layout() else { return draw_by_key(candidates) };
-        if places.is_empty() {
+        let Some(Table(slots)) = candidates.set.layout() else { return sample_by_key(candidates) };
+        if slots.is_empty() {
             return None;
         }
         let mut key = candidates.key.unwrap_or(candidates.random);
-        for _ in 0..LOOKS_MAX {
-            let endpoint = places[super::wheel::scale_to(key, places.len())];
+        for _ in 0..PROBES_MAX {
+            let endpoint = slots[super::weighted_index::scale_to(key, slots.len())];
             if !candidates.tried.contains(&endpoint) {
                 return Some(endpoint);
             }
             key = mix(key);
         }
-        draw_by_key(candidates)
+        sample_by_key(candidates)
     }
 
     fn wants_key(&self) -> bool {
@@ -43,10 +43,10 @@ impl Balance for Maglev {
 }
 
 /// An endpoint that walks through the table in an order of its own.
-struct Walker {
+struct Permutation {
     endpoint: u32,
     next: usize,
-    step: usize,
+    skip: usize,
     /// Number of places it may take per round, where the heaviest endpoint takes one; `credit` is left over from
     /// earlier rounds.
     share: f64,
@@ -63,45 +63,45 @@ impl Table {
             .into_iter()
             .find(|(endpoints, _)| set.endpoints.len() <= *endpoints)
             .expect("the last one has no bound");
-        let heaviest = set.eligible().map(|(_, weight)| weight).max().unwrap_or(1);
-        let mut walkers: Vec<Walker> = set
+        let max_weight = set.eligible().map(|(_, weight)| weight).max().unwrap_or(1);
+        let mut permutations: Vec<Permutation> = set
             .eligible()
             .map(|(endpoint, weight)| {
                 let identity = set.endpoints[endpoint as usize].identity();
-                Walker {
+                Permutation {
                     endpoint,
-                    next: super::wheel::scale_to(identity, size),
-                    step: 1 + super::wheel::scale_to(mix(identity), size - 1),
-                    share: f64::from(weight) / f64::from(heaviest),
+                    next: super::weighted_index::scale_to(identity, size),
+                    skip: 1 + super::weighted_index::scale_to(mix(identity), size - 1),
+                    share: f64::from(weight) / f64::from(max_weight),
                     credit: 0.0,
                 }
             })
             .collect();
         // The first endpoint gets a place that two want, so the order must not depend on how the targets are listed.
-        walkers.sort_by_key(|walker| set.endpoints[walker.endpoint as usize].identity());
-        if walkers.is_empty() {
+        permutations.sort_by_key(|permutation| set.endpoints[permutation.endpoint as usize].identity());
+        if permutations.is_empty() {
             return Self(Vec::new());
         }
         const FREE: u32 = u32::MAX;
-        let mut places = vec![FREE; size];
-        let mut taken = 0;
+        let mut slots = vec![FREE; size];
+        let mut filled = 0;
         'all: loop {
-            for walker in &mut walkers {
-                walker.credit += walker.share;
-                if walker.credit < 1.0 {
+            for permutation in &mut permutations {
+                permutation.credit += permutation.share;
+                if permutation.credit < 1.0 {
                     continue;
                 }
-                walker.credit -= 1.0;
-                while places[walker.next] != FREE {
-                    walker.next = (walker.next + walker.step) % size;
+                permutation.credit -= 1.0;
+                while slots[permutation.next] != FREE {
+                    permutation.next = (permutation.next + permutation.skip) % size;
                 }
-                places[walker.next] = walker.endpoint;
-                taken += 1;
-                if taken == size {
+                slots[permutation.next] = permutation.endpoint;
+                filled += 1;
+                if filled == size {
                     break 'all;
                 }
             }
         }
-        Self(places)
+        Self(slots)
     }
 }

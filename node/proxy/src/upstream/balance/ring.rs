@@ -3,7 +3,7 @@
 //!
 //! When an endpoint goes, only its own keys move, each to a neighbour. The shares are less even than with maglev.
 
-use super::{Balance, Candidates, draw_by_key, mix};
+use super::{Balance, Candidates, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct RingHash;
@@ -13,19 +13,19 @@ pub(super) struct Ring(Vec<(u64, u32)>);
 
 /// Number of points of an endpoint with the default weight of 100. The shares of n endpoints vary by about 1/sqrt(160)
 /// = 8 %.
-const POINTS: u64 = 160;
-const WEIGHT: u64 = 100;
+const POINTS_PER_ENDPOINT: u64 = 160;
+const DEFAULT_WEIGHT: u64 = 100;
 /// Largest number of points of a whole ring, at 16 bytes each. Larger pools get fewer points per endpoint.
 const POINTS_MAX: usize = 1 << 20;
 
 impl Balance for RingHash {
     fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
-        let Some(Ring(points)) = candidates.set.layout() else { return draw_by_key(candidates) };
+        let Some(Ring(points)) = candidates.set.layout() else { return sample_by_key(candidates) };
         let key = candidates.key.unwrap_or(candidates.random);
         let start = points.partition_point(|&(point, _)| point < key);
         // The first point decides, unless this is a retry: then the next endpoint on the ring does.
-        let mut around = points[start..].iter().chain(&points[..start]);
-        around.find(|(_, endpoint)| !candidates.tried.contains(endpoint)).map(|&(_, endpoint)| endpoint)
+        let mut clockwise = points[start..].iter().chain(&points[..start]);
+        clockwise.find(|(_, endpoint)| !candidates.tried.contains(endpoint)).map(|&(_, endpoint)| endpoint)
     }
 
     fn wants_key(&self) -> bool {
@@ -41,7 +41,8 @@ impl Ring {
         let mut points: Vec<(u64, u32)> = set
             .eligible()
             .flat_map(|(endpoint, weight)| {
-                let count = (u64::from(weight) * POINTS / WEIGHT).clamp(1, per_endpoint.max(1));
+                let count =
+                    (u64::from(weight) * POINTS_PER_ENDPOINT / DEFAULT_WEIGHT).clamp(1, per_endpoint.max(1));
                 let identity = set.endpoints[endpoint as usize].identity();
                 (0..count).map(move |number| (mix(identity ^ mix(number)), endpoint))
             })

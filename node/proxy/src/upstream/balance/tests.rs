@@ -3,8 +3,8 @@
 use std::{cell::Cell, net::SocketAddr};
 
 use super::{
-    choice::{LeastConn, P2c, PeakEwma},
-    turns::RoundRobin,
+    p2c::{LeastConn, P2c, PeakEwma},
+    round_robin::RoundRobin,
     *,
 };
 use crate::upstream::Endpoint;
@@ -34,7 +34,7 @@ fn random(seed: u64) -> impl FnMut() -> u64 {
 }
 
 /// Returns every strategy with its name and the function for its lookup data.
-fn all() -> Vec<(String, Box<dyn Balance>, Option<Layout>)> {
+fn all_strategies() -> Vec<(String, Box<dyn Balance>, Option<Layout>)> {
     let strategies = Strategies::default();
     let one = |name: &str| (name.to_owned(), strategies.get(name).unwrap(), strategies.layout(name));
     let all: Vec<_> = strategies.names().map(one).collect();
@@ -42,9 +42,9 @@ fn all() -> Vec<(String, Box<dyn Balance>, Option<Layout>)> {
     all
 }
 
-fn lay_out(set: EndpointSet, layout: Option<&Layout>) -> EndpointSet {
+fn with_layout(set: EndpointSet, layout: Option<&Layout>) -> EndpointSet {
     match layout {
-        Some(layout) => set.laid_out(layout),
+        Some(layout) => set.with_layout(layout),
         None => set,
     }
 }
@@ -61,14 +61,14 @@ fn shares(strategy: &dyn Balance, set: &EndpointSet, tried: &[u32], picks: usize
 }
 
 #[test]
-fn a_pick_is_available_weighted_and_untried_or_there_is_none() {
+fn a_pick_is_available_untried_and_of_nonzero_weight_or_none() {
     // This tries every subset of five endpoints as down, and every subset as tried. The last one has weight 0.
     let weights = [1, 100, 3, 50, 0];
     let members = |bits: u32| (0..5).filter(move |i| bits >> i & 1 == 1).collect::<Vec<u32>>();
-    for (name, strategy, layout) in all() {
+    for (name, strategy, layout) in all_strategies() {
         let mut random = random(1);
         for down in 0..32 {
-            let set = lay_out(set(&weights, &members(down)), layout.as_ref());
+            let set = with_layout(set(&weights, &members(down)), layout.as_ref());
             for tried in 0..32 {
                 let may_pick = !(down | tried) & 0b01111;
                 for _ in 0..20 {
@@ -86,16 +86,16 @@ fn a_pick_is_available_weighted_and_untried_or_there_is_none() {
 }
 
 #[test]
-fn an_empty_set_has_nobody() {
-    for (name, strategy, layout) in all() {
-        for set in [EndpointSet::default(), lay_out(EndpointSet::default(), layout.as_ref())] {
+fn an_empty_set_yields_no_endpoint() {
+    for (name, strategy, layout) in all_strategies() {
+        for set in [EndpointSet::default(), with_layout(EndpointSet::default(), layout.as_ref())] {
             assert_eq!(strategy.pick(&candidates(&set, 7)), None, "{name}");
         }
     }
 }
 
 #[test]
-fn an_idle_pool_is_shared_by_weight() {
+fn an_idle_pool_is_balanced_by_weight() {
     let picks = 40_000;
     for (weights, down) in [
         (&[1, 1, 1][..], &[][..]),
@@ -109,7 +109,7 @@ fn an_idle_pool_is_shared_by_weight() {
         let set = set(weights, down);
         let total: u32 = set.available.iter().map(|&i| weights[i as usize]).sum();
         // The hash strategies have tests of their own.
-        for (name, strategy, _) in all().into_iter().filter(|(_, _, layout)| layout.is_none()) {
+        for (name, strategy, _) in all_strategies().into_iter().filter(|(_, _, layout)| layout.is_none()) {
             for (i, share) in shares(&*strategy, &set, &[], picks, 2).into_iter().enumerate() {
                 let is_available = set.available.contains(&u32::try_from(i).unwrap());
                 let weight = if is_available { weights[i] } else { 0 };
@@ -127,9 +127,9 @@ fn an_idle_pool_is_shared_by_weight() {
 }
 
 #[test]
-fn a_retry_is_shared_by_weight_among_those_left() {
+fn retries_are_balanced_by_weight_among_untried_endpoints() {
     let set = set(&[10, 20, 30, 40], &[]);
-    for (name, strategy, _) in all() {
+    for (name, strategy, _) in all_strategies() {
         let shares = shares(&*strategy, &set, &[3, 0], 10_000, 3);
         assert_eq!((shares[0], shares[3]), (0, 0), "{name}");
         assert!((3_500..4_500).contains(&shares[1]), "{name}: {shares:?}");
@@ -137,7 +137,7 @@ fn a_retry_is_shared_by_weight_among_those_left() {
 }
 
 #[test]
-fn p2c_takes_the_less_loaded_of_two() {
+fn p2c_picks_the_less_loaded_of_two() {
     // With two endpoints both are always compared, so the order of the draw cannot matter.
     for (weights, pending, expected) in [
         ([1, 1], [1, 0], 1),
@@ -161,7 +161,7 @@ fn p2c_takes_the_less_loaded_of_two() {
 }
 
 #[test]
-fn p2c_never_takes_the_most_loaded_of_many() {
+fn p2c_never_picks_the_most_loaded_of_many() {
     let set = set(&[1; 10], &[]);
     let mut random = random(5);
     for _ in 0..10_000 {
@@ -172,14 +172,14 @@ fn p2c_never_takes_the_most_loaded_of_many() {
 }
 
 #[test]
-fn p2c_keeps_a_busy_pool_level() {
+fn p2c_keeps_a_busy_pool_balanced() {
     // The fullest bin of p2c stays within a few of the mean.
     let (low, high) = fill(&P2c, &[1; 50], 50_000, 6);
     assert!(low >= 990 && high <= 1010, "{low}..{high}");
 }
 
 #[test]
-fn round_robin_gives_every_endpoint_its_turn_in_every_round() {
+fn round_robin_picks_every_endpoint_once_per_round() {
     let set = set(&[1; 5], &[2]);
     let strategy = RoundRobin::default();
     for round in 0..10 {
@@ -188,7 +188,7 @@ fn round_robin_gives_every_endpoint_its_turn_in_every_round() {
 }
 
 #[test]
-fn round_robin_starts_anywhere() {
+fn round_robin_starts_at_a_random_endpoint() {
     let set = set(&[1; 8], &[]);
     let mut random = random(7);
     let first = |random| RoundRobin::default().pick(&candidates(&set, random)).unwrap();
@@ -197,7 +197,7 @@ fn round_robin_starts_anywhere() {
 }
 
 #[test]
-fn round_robin_goes_on_when_the_set_shrinks() {
+fn round_robin_continues_when_the_set_shrinks() {
     let strategy = RoundRobin::default();
     shares(&strategy, &set(&[1; 100], &[]), &[], 99, 8);
     assert_eq!(shares(&strategy, &set(&[1; 3], &[]), &[], 3, 8), [1, 1, 1]);
@@ -205,7 +205,7 @@ fn round_robin_goes_on_when_the_set_shrinks() {
 }
 
 #[test]
-fn strategies_are_found_by_name_and_added_by_name() {
+fn strategies_are_registered_and_looked_up_by_name() {
     struct Last;
     impl Balance for Last {
         fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
@@ -225,7 +225,7 @@ fn strategies_are_found_by_name_and_added_by_name() {
 }
 
 #[test]
-fn a_layout_is_made_once_per_set_and_read_by_every_worker() {
+fn a_layout_is_built_once_per_set_and_read_by_every_worker() {
     struct Table(u32);
     struct First;
     impl Balance for First {
@@ -235,7 +235,7 @@ fn a_layout_is_made_once_per_set_and_read_by_every_worker() {
     }
     let mut strategies = Strategies::default();
     strategies.register_with_layout("first", || Box::new(First), |set| Table(set.available[0]));
-    let set = set(&[1, 1, 1], &[0]).laid_out(&strategies.layout("first").unwrap());
+    let set = set(&[1, 1, 1], &[0]).with_layout(&strategies.layout("first").unwrap());
     for _worker in 0..2 {
         assert_eq!(strategies.get("first").unwrap().pick(&candidates(&set, 0)), Some(1));
     }
@@ -244,7 +244,7 @@ fn a_layout_is_made_once_per_set_and_read_by_every_worker() {
 }
 
 #[test]
-fn unequal_weights_have_exactly_their_turns_in_any_stretch_of_a_round() {
+fn weighted_round_robin_matches_the_weights_in_any_window_of_one_round() {
     for (weights, down) in [
         (&[2, 1][..], &[][..]),
         (&[3, 2, 1], &[]),
@@ -257,38 +257,41 @@ fn unequal_weights_have_exactly_their_turns_in_any_stretch_of_a_round() {
         let mut random = random(9);
         let mut pick = || strategy.pick(&candidates(&set, random())).unwrap() as usize;
         let mut picks = std::collections::VecDeque::new();
-        let mut turns = vec![0_u32; weights.len()];
+        let mut counts = vec![0_u32; weights.len()];
         for _ in 0..3 * round {
             let next = pick();
             picks.push_back(next);
-            turns[next] += 1;
+            counts[next] += 1;
             if picks.len() <= round as usize {
                 continue;
             }
-            turns[picks.pop_front().unwrap()] -= 1;
-            for (endpoint, (&had, &weight)) in (0..).zip(turns.iter().zip(weights)) {
+            counts[picks.pop_front().unwrap()] -= 1;
+            for (endpoint, (&count, &weight)) in (0..).zip(counts.iter().zip(weights)) {
                 let expected = if set.available.contains(&endpoint) { weight } else { 0 };
                 // If a turn is due at the very end of the series, it may fall on either side.
-                assert!(had.abs_diff(expected) <= 1, "{weights:?}: {endpoint} had {had} turns");
+                assert!(count.abs_diff(expected) <= 1, "{weights:?}: {endpoint} had {count} turns");
             }
         }
     }
 }
 
 #[test]
-fn turns_of_unequal_weights_are_spread_out() {
+fn weighted_round_robin_interleaves_endpoints_evenly() {
     let set = set(&[5, 1, 1], &[]);
     let strategy = RoundRobin::default();
     let mut random = random(10);
     let picks: Vec<u32> = (0..70).map(|_| strategy.pick(&candidates(&set, random())).unwrap()).collect();
     for endpoint in [1, 2] {
-        let turns: Vec<usize> = (0..70).filter(|&at| picks[at] == endpoint).collect();
-        assert!(turns.windows(2).all(|two| (6..=8).contains(&(two[1] - two[0]))), "{endpoint}: {picks:?}");
+        let positions: Vec<usize> = (0..70).filter(|&at| picks[at] == endpoint).collect();
+        assert!(
+            positions.windows(2).all(|two| (6..=8).contains(&(two[1] - two[0]))),
+            "{endpoint}: {picks:?}"
+        );
     }
 }
 
 #[test]
-fn least_conn_takes_the_least_of_all() {
+fn least_conn_picks_the_least_loaded_endpoint() {
     let mut random = random(11);
     for size in [1, 2, 10, 100] {
         let set = set(&vec![1; size], &[]);
@@ -360,7 +363,7 @@ fn simulate(strategy: &dyn Balance, millis: &[u64], seed: u64) -> Vec<u32> {
 }
 
 #[test]
-fn peak_ewma_prefers_who_answers_fast_and_avoids_who_fails_fast() {
+fn peak_ewma_prefers_fast_endpoints_and_avoids_those_that_fail_fast() {
     for seed in 0..3 {
         let shares = simulate(&PeakEwma, &[3, 3, 30], seed);
         assert!(shares[2] * 8 < shares[0], "seed {seed}: the slow one of {shares:?}");
@@ -374,7 +377,7 @@ fn peak_ewma_prefers_who_answers_fast_and_avoids_who_fails_fast() {
 }
 
 #[test]
-fn peak_ewma_comes_back_to_who_has_recovered() {
+fn peak_ewma_returns_to_a_recovered_endpoint() {
     use crate::upstream::ewma::Latency;
     let set = set(&[100, 100], &[]);
     let mut recovered = Latency::default();
@@ -389,7 +392,7 @@ fn peak_ewma_comes_back_to_who_has_recovered() {
 }
 
 #[test]
-fn peak_ewma_lets_one_request_find_out_how_fast_a_new_endpoint_is() {
+fn peak_ewma_measures_a_new_endpoint_with_a_single_request() {
     let set = set(&[100, 100], &[]);
     let pending = Cell::new(0);
     let in_flight = |i: usize| if i == 1 { pending.get() } else { 0 };

@@ -12,21 +12,21 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use tokio::time::Instant;
 
 use super::{
-    Found, Kind, Question, Service,
-    ask::{self, Failure, Records},
-    system::System,
+    Query, QueryKind, ResolvedAddress, SrvData,
+    client::{self, LookupError, Records},
+    resolv_conf::SystemConfig,
 };
 use crate::config::Family;
 
 /// Largest number of hosts that are used for one service.
-const SERVICE_HOSTS_MAX: usize = 1_000;
+const SRV_HOSTS_MAX: usize = 1_000;
 /// Time to live of an entry in the hosts file, in seconds: it is valid until the file changes.
-const FILE_TTL: u32 = u32::MAX;
+const HOSTS_FILE_TTL: u32 = u32::MAX;
 
 /// A successful answer, which is never empty.
 #[derive(Debug)]
-pub(super) struct Answer {
-    pub(super) addresses: Vec<Found>,
+pub(super) struct DnsAnswer {
+    pub(super) addresses: Vec<ResolvedAddress>,
     pub(super) ttl: Duration,
     /// Whether the answer for one of the address families is missing.
     pub(super) is_partial: bool,
@@ -34,24 +34,24 @@ pub(super) struct Answer {
 
 /// The last answer for each address family of a host, and when it came.
 #[derive(Debug, Default)]
-pub(super) struct Last(HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>);
+pub(super) struct FamilyCache(HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>);
 
 /// The answer for one host.
-struct Host {
+struct HostAnswer {
     addresses: Vec<IpAddr>,
     ttl: u32,
     missing: Vec<RecordType>,
 }
 
-impl Last {
+impl FamilyCache {
     /// Fills in the last answer for a family that has none now, unless that is too old, and remembers the new answers
     /// for the next time.
-    fn complete(&mut self, name: &str, host: &mut Host, now: Instant, stale: Duration) {
+    fn fill_missing(&mut self, name: &str, host: &mut HostAnswer, now: Instant, stale: Duration) {
         for kind in [RecordType::A, RecordType::AAAA] {
             let key = (name.to_owned(), kind);
             if host.missing.contains(&kind) {
-                let known = self.0.get(&key).filter(|(_, at)| now < *at + stale);
-                host.addresses.extend(known.into_iter().flat_map(|(addresses, _)| addresses));
+                let cached = self.0.get(&key).filter(|(_, at)| now < *at + stale);
+                host.addresses.extend(cached.into_iter().flat_map(|(addresses, _)| addresses));
             } else {
                 let of_kind = |ip: &&IpAddr| ip.is_ipv6() == (kind == RecordType::AAAA);
                 let addresses = host.addresses.iter().filter(of_kind).copied().collect();
@@ -63,93 +63,103 @@ impl Last {
 }
 
 /// Returns the name servers in the order in which to ask them.
-fn order(system: &System) -> Vec<SocketAddr> {
-    static TURN: AtomicUsize = AtomicUsize::new(0);
+fn server_order(system: &SystemConfig) -> Vec<SocketAddr> {
+    static ROTATION: AtomicUsize = AtomicUsize::new(0);
     let mut order = system.servers.addresses.clone();
-    if system.servers.rotates {
-        let turn = TURN.fetch_add(1, Relaxed) % order.len();
-        order.rotate_left(turn);
+    if system.servers.rotate {
+        let offset = ROTATION.fetch_add(1, Relaxed) % order.len();
+        order.rotate_left(offset);
     }
     order
 }
 
 pub(super) async fn look_up(
-    system: &System,
-    question: &Question,
-    last: &mut Last,
-) -> Result<Answer, Failure> {
-    let Question { host: name, kind, family, stale, .. } = question;
+    system: &SystemConfig,
+    query: &Query,
+    family_cache: &mut FamilyCache,
+) -> Result<DnsAnswer, LookupError> {
+    let Query { host: name, kind, family, stale, .. } = query;
     match kind {
-        Kind::Host => {
+        QueryKind::Host => {
             let mut host = look_up_host(system, name, *family).await?;
-            last.complete(name, &mut host, Instant::now(), *stale);
-            Ok(Answer {
-                addresses: host.addresses.into_iter().map(Found::from).collect(),
+            family_cache.fill_missing(name, &mut host, Instant::now(), *stale);
+            Ok(DnsAnswer {
+                addresses: host.addresses.into_iter().map(ResolvedAddress::from).collect(),
                 ttl: Duration::from_secs(host.ttl.into()),
                 is_partial: !host.missing.is_empty(),
             })
         }
-        Kind::Service => look_up_service(system, question, last).await,
-        Kind::Source => Err(Failure::Refusal("it is no name in DNS".to_owned())),
+        QueryKind::Srv => look_up_srv(system, query, family_cache).await,
+        QueryKind::Source => Err(LookupError::Failed("it is no name in DNS".to_owned())),
     }
 }
 
 /// Resolves a service and then each host that it names. The answer is valid for as long as the shortest of them all. A
 /// host that cannot be resolved does not affect the others.
-async fn look_up_service(system: &System, question: &Question, last: &mut Last) -> Result<Answer, Failure> {
-    let Records { all, mut ttl, .. } = search(system, &question.host, &[RecordType::SRV]).await?;
-    let mut hosts: Vec<(Service, String)> = Vec::new();
+async fn look_up_srv(
+    system: &SystemConfig,
+    query: &Query,
+    family_cache: &mut FamilyCache,
+) -> Result<DnsAnswer, LookupError> {
+    let Records { all, mut ttl, .. } = search(system, &query.host, &[RecordType::SRV]).await?;
+    let mut hosts: Vec<(SrvData, String)> = Vec::new();
     for record in all {
         let RData::SRV(srv) = record else { continue };
         // A target of `.` means that the service is decidedly not available (RFC 2782).
-        if !srv.target.is_root() && hosts.len() < SERVICE_HOSTS_MAX {
-            let service = Service { priority: srv.priority, weight: srv.weight, port: srv.port };
+        if !srv.target.is_root() && hosts.len() < SRV_HOSTS_MAX {
+            let service = SrvData { priority: srv.priority, weight: srv.weight, port: srv.port };
             hosts.push((service, srv.target.to_ascii()));
         }
     }
     // Name servers rotate their answers, so the order of the records means nothing.
     hosts.sort();
-    let lookups = hosts.iter().map(|(_, name)| look_up_host(system, name, question.family));
+    let lookups = hosts.iter().map(|(_, name)| look_up_host(system, name, query.family));
     let answers = join_all(lookups).await;
     let (mut addresses, mut failure, mut is_partial) = (Vec::new(), None, false);
     for (((service, name), answer), number) in hosts.iter().zip(answers).zip(0..) {
         match answer {
             Ok(mut host) => {
-                last.complete(name, &mut host, Instant::now(), question.stale);
+                family_cache.fill_missing(name, &mut host, Instant::now(), query.stale);
                 ttl = ttl.min(host.ttl);
                 is_partial |= !host.missing.is_empty();
                 let service = Some(*service);
-                addresses.extend(host.addresses.iter().map(|&ip| Found { ip, host: number, service }));
+                addresses.extend(host.addresses.iter().map(|&ip| ResolvedAddress {
+                    ip,
+                    host: number,
+                    service,
+                }));
             }
-            Err(Failure::Silence(reason)) => failure = Some(Failure::Silence(format!("{name}: {reason}"))),
-            Err(why) => failure = Some(Failure::Refusal(format!("{name}: {why}"))),
+            Err(LookupError::NoResponse(reason)) => {
+                failure = Some(LookupError::NoResponse(format!("{name}: {reason}")))
+            }
+            Err(error) => failure = Some(LookupError::Failed(format!("{name}: {error}"))),
         }
     }
     if addresses.is_empty() {
-        return Err(failure.unwrap_or_else(|| Failure::Refusal("the service is not offered".to_owned())));
+        return Err(failure.unwrap_or_else(|| LookupError::Failed("the service is not offered".to_owned())));
     }
-    Ok(Answer { addresses, ttl: Duration::from_secs(ttl.into()), is_partial })
+    Ok(DnsAnswer { addresses, ttl: Duration::from_secs(ttl.into()), is_partial })
 }
 
-async fn look_up_host(system: &System, name: &str, family: Family) -> Result<Host, Failure> {
-    let known = |addresses| Ok(Host { addresses, ttl: FILE_TTL, missing: Vec::new() });
+async fn look_up_host(system: &SystemConfig, name: &str, family: Family) -> Result<HostAnswer, LookupError> {
+    let static_answer = |addresses| Ok(HostAnswer { addresses, ttl: HOSTS_FILE_TTL, missing: Vec::new() });
     let listed = system.hosts.find(name, family);
     if !listed.is_empty() {
-        return known(listed);
+        return static_answer(listed);
     }
     if is_localhost(name) {
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let of_family = |ip: &IpAddr| family == Family::Any || ip.is_ipv6() == (family == Family::V6);
-        return known(loopback.into_iter().filter(of_family).collect());
+        return static_answer(loopback.into_iter().filter(of_family).collect());
     }
-    let kinds: &[RecordType] = match family {
+    let record_types: &[RecordType] = match family {
         Family::V4 => &[RecordType::A],
         Family::V6 => &[RecordType::AAAA],
-        Family::Any if system.servers.no_v6 => &[RecordType::A],
+        Family::Any if system.servers.no_aaaa => &[RecordType::A],
         Family::Any => &[RecordType::A, RecordType::AAAA],
     };
-    let Records { all, ttl, missing } = search(system, name, kinds).await?;
-    Ok(Host { addresses: all.iter().filter_map(RData::ip_addr).collect(), ttl, missing })
+    let Records { all, ttl, missing } = search(system, name, record_types).await?;
+    Ok(HostAnswer { addresses: all.iter().filter_map(RData::ip_addr).collect(), ttl, missing })
 }
 
 /// Whether the name means this machine, whatever name servers say (RFC 6761 §6.3).
@@ -160,21 +170,25 @@ fn is_localhost(name: &str) -> bool {
 
 /// Asks for each possible name until there is an answer. A name that fails does not keep the next one from being tried;
 /// if no server answers at all, asking for more names is of no use.
-async fn search(system: &System, name: &str, kinds: &[RecordType]) -> Result<Records, Failure> {
-    let mut order = order(system);
-    let mut failure = Failure::NoName;
+async fn search(
+    system: &SystemConfig,
+    name: &str,
+    record_types: &[RecordType],
+) -> Result<Records, LookupError> {
+    let mut order = server_order(system);
+    let mut failure = LookupError::NxDomain;
     for candidate in system.servers.candidates(name) {
         let found = match candidate.parse::<Name>() {
             Ok(mut name) => {
                 name.set_fqdn(true);
-                ask::ask(&system.servers, &mut order, &name, kinds).await
+                client::query_servers(&system.servers, &mut order, &name, record_types).await
             }
-            Err(error) => Err(Failure::Refusal(format!("`{candidate}` is no name: {error}"))),
+            Err(error) => Err(LookupError::Failed(format!("`{candidate}` is no name: {error}"))),
         };
         match found {
             Ok(records) => return Ok(records),
-            Err(silence @ Failure::Silence(_)) => return Err(silence),
-            Err(why) => failure = failure.max(why),
+            Err(no_response @ LookupError::NoResponse(_)) => return Err(no_response),
+            Err(reason) => failure = failure.max(reason),
         }
     }
     Err(failure)

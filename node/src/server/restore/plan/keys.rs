@@ -3,7 +3,7 @@
 //!
 //! All of this precedes the apps, so the leader never sees an app without its certificate and orders none.
 
-use flotilla_proxy::certificate::Facts;
+use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
     Blob, CERTIFICATES_MAX, Certificate, CertificateChange, Change, Object, OrderChange, Origin, Root,
     TrustChange,
@@ -113,7 +113,7 @@ impl Trial<'_> {
     fn needs_reissue(&self, certificate: &Certificate) -> bool {
         let has_expired = || {
             let now = i64::try_from(self.now.wall.0 / 1000).unwrap_or(i64::MAX);
-            Facts::of(&certificate.chain).is_some_and(|facts| facts.not_after <= now)
+            CertificateInfo::of(&certificate.chain).is_some_and(|facts| facts.not_after <= now)
         };
         let [current, saved] =
             [&self.fleet, self.backup].map(|fleet| fleet.root.as_ref().map(|root| &root.certificate));

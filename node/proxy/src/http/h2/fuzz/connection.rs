@@ -1,4 +1,4 @@
-//! Runs a whole HTTP/2 connection without I/O, in either role: the input interleaves frames of the [`Remote`], partial
+//! Runs a whole HTTP/2 connection without I/O, in either role: the input interleaves frames of the [`RemotePeer`], partial
 //! writes to the socket, and steps of the tasks that serve the streams.
 //!
 //! Beyond what the remote checks in each frame, these must hold:
@@ -26,10 +26,10 @@ use tokio::{
 
 use super::{
     super::{
-        frame::{Fault, Frame, PREFACE},
+        frame::{Frame, H2Error, PREFACE},
         mux::{Mux, Peer},
     },
-    remote::{self, BODY_BYTES_MAX, Remote, body},
+    remote::{self, BODY_BYTES_MAX, RemotePeer, body},
 };
 use crate::{fuzz::Choices, worker::window_budget::WindowBudget};
 
@@ -39,29 +39,29 @@ const STEPS_MAX: usize = 200;
 const PROBE_BYTES: usize = 100_000;
 
 /// The proxy's end of the connection, as a server or as a client.
-pub(in super::super) trait Local {
+pub(in super::super) trait LocalPeer {
     const REMOTE: Peer;
 
     fn mux(&mut self) -> impl DerefMut<Target = Mux>;
     /// Handles a frame. Returns the slot of the stream if the frame begins a valid request.
-    fn receive(&mut self, frame: &Frame<'_>, remote: &Remote) -> Result<Option<usize>, Fault>;
+    fn receive(&mut self, frame: &Frame<'_>, remote: &RemotePeer) -> Result<Option<usize>, H2Error>;
     /// Sends a request, and returns the slot of its stream. A server sends none.
-    fn open(&mut self, number: u32, choices: &mut Choices<'_>) -> Option<usize>;
+    fn open(&mut self, stream_id: u32, choices: &mut Choices<'_>) -> Option<usize>;
     /// Sends or receives the response headers. `false`: the stream carries no more than that.
-    fn poll_response(&mut self, task: &Task, remote: &Remote, choices: &mut Choices<'_>) -> Poll<bool>;
+    fn poll_response(&mut self, task: &Task, remote: &RemotePeer, choices: &mut Choices<'_>) -> Poll<bool>;
     /// Gives up a stream, whether it is complete or not.
     fn close(&mut self, slot: usize);
 }
 
 /// Returns the header lines that mark a message of the proxy, sometimes too long for one frame.
-pub(in super::super) fn header_lines(number: u32, choices: &mut Choices<'_>) -> String {
+pub(in super::super) fn header_lines(stream_id: u32, choices: &mut Choices<'_>) -> String {
     let filler = "x".repeat(choices.pick(&[3, 3, 3, 3, 3, 300, 300, 20_000]));
-    format!("X-Stream: {number}\r\nX-Filler: {filler}\r\n")
+    format!("X-Stream: {stream_id}\r\nX-Filler: {filler}\r\n")
 }
 
-struct Woken(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Relaxed);
     }
@@ -69,10 +69,10 @@ impl Wake for Woken {
 
 /// The task that serves one stream.
 pub(in super::super) struct Task {
-    pub(in super::super) number: u32,
+    pub(in super::super) stream_id: u32,
     pub(in super::super) slot: usize,
     pub(in super::super) waker: Waker,
-    woken: Arc<Woken>,
+    woken: Arc<WakeFlag>,
     has_response: bool,
     /// How many bytes of the remote's body were read; `None` after its end.
     read: Option<usize>,
@@ -82,23 +82,23 @@ pub(in super::super) struct Task {
 }
 
 impl Task {
-    fn new(number: u32, slot: usize, length: usize, choices: &mut Choices<'_>) -> Task {
-        let woken = Arc::new(Woken(AtomicBool::new(true)));
+    fn new(stream_id: u32, slot: usize, length: usize, choices: &mut Choices<'_>) -> Task {
+        let woken = Arc::new(WakeFlag(AtomicBool::new(true)));
         let trailers =
-            if choices.one_in(4) { header_lines(number, choices).into_bytes() } else { Vec::new() };
-        let (waker, unsent) = (Arc::clone(&woken).into(), Some(&body(number)[..length]));
-        Task { number, slot, waker, woken, has_response: false, read: Some(0), unsent, trailers }
+            if choices.one_in(4) { header_lines(stream_id, choices).into_bytes() } else { Vec::new() };
+        let (waker, unsent) = (Arc::clone(&woken).into(), Some(&body(stream_id)[..length]));
+        Task { stream_id, slot, waker, woken, has_response: false, read: Some(0), unsent, trailers }
     }
 
     /// Reads once. `false`: the stream has failed.
-    fn poll_read(&mut self, mux: &mut Mux, remote: &Remote, buffer: &mut [u8]) -> Poll<bool> {
+    fn poll_read(&mut self, mux: &mut Mux, remote: &RemotePeer, buffer: &mut [u8]) -> Poll<bool> {
         let Some(offset) = self.read else { return Poll::Pending };
         let mut buffer = ReadBuf::new(buffer);
         if ready!(mux.poll_read(self.slot, &Context::from_waker(&self.waker), &mut buffer)).is_err() {
             return Poll::Ready(false);
         }
-        let (sent, read) = (&remote.sent.streams[&self.number], buffer.filled());
-        assert!(sent.body[offset..].starts_with(read), "stream {} reads a corrupt body", self.number);
+        let (sent, read) = (&remote.sent.streams[&self.stream_id], buffer.filled());
+        assert!(sent.body[offset..].starts_with(read), "stream {} reads a corrupt body", self.stream_id);
         self.read = (!read.is_empty()).then_some(offset + read.len());
         assert!(
             self.read.is_some() || sent.has_ended && offset == sent.body.len(),
@@ -112,7 +112,8 @@ impl Task {
         let Some(unsent) = self.unsent else { return Poll::Pending };
         let end = (unsent.len() <= max).then_some(&self.trailers[..]);
         let bytes = &unsent[..unsent.len().min(max)];
-        let Ok(n) = ready!(mux.poll_body(self.slot, &Context::from_waker(&self.waker), bytes, end)) else {
+        let Ok(n) = ready!(mux.poll_send_body(self.slot, &Context::from_waker(&self.waker), bytes, end))
+        else {
             return Poll::Ready(false);
         };
         self.unsent = (n < unsent.len()).then(|| &unsent[n..]);
@@ -125,7 +126,7 @@ struct Closed;
 
 struct Connection<L> {
     local: L,
-    remote: Remote,
+    remote: RemotePeer,
     tasks: Vec<Task>,
     /// How many bytes of the proxy's output the remote has seen. It sees them before they leave the send buffer.
     checked: u64,
@@ -135,7 +136,7 @@ struct Connection<L> {
 }
 
 /// Runs the connection that `choices` describes.
-pub(in super::super) fn run<L: Local>(new: impl FnOnce() -> L, mut choices: Choices<'_>) {
+pub(in super::super) fn run<L: LocalPeer>(new: impl FnOnce() -> L, mut choices: Choices<'_>) {
     let runtime =
         Builder::new_current_thread().enable_time().start_paused(true).build().expect("it has no I/O");
     let handle = runtime.handle().clone();
@@ -146,18 +147,18 @@ pub(in super::super) fn run<L: Local>(new: impl FnOnce() -> L, mut choices: Choi
     let total = free();
     local.mux().allow_growth(budget.reservation(u64::MAX));
     let checked = if L::REMOTE == Peer::Endpoint { PREFACE.len() as u64 } else { 0 };
-    let (remote, buffer) = (Remote::new(L::REMOTE), vec![0; 32 * 1024]);
+    let (remote, buffer) = (RemotePeer::new(L::REMOTE), vec![0; 32 * 1024]);
     let mut connection = Connection { local, remote, tasks: Vec::new(), checked, buffer, runtime };
     if connection.run(&mut choices).is_ok() {
         assert_eq!(free(), total, "an idle connection holds window memory");
     } else {
-        connection.local.mux().end();
+        connection.local.mux().abort_streams();
         connection.run_woken_tasks();
         assert!(connection.tasks.is_empty(), "a task outlives its connection");
     }
 }
 
-impl<L: Local> Connection<L> {
+impl<L: LocalPeer> Connection<L> {
     fn run(&mut self, choices: &mut Choices<'_>) -> Result<(), Closed> {
         self.check_output();
         for _ in 0..STEPS_MAX {
@@ -169,8 +170,8 @@ impl<L: Local> Connection<L> {
             return Err(Closed);
         }
         self.deliver(&self.remote.end_streams(), &mut Choices(&[]))?;
-        self.settle()?;
-        assert!(self.tasks.is_empty(), "stream {} is stuck", self.tasks[0].number);
+        self.run_until_idle()?;
+        assert!(self.tasks.is_empty(), "stream {} is stuck", self.tasks[0].stream_id);
         assert!(!self.local.mux().has_streams(), "a stream without a task is still open");
         if self.remote.has_sent_goaway { Ok(()) } else { self.probe() }
     }
@@ -197,26 +198,27 @@ impl<L: Local> Connection<L> {
     }
 
     fn open(&mut self, length: usize, choices: &mut Choices<'_>) {
-        let number = self.remote.next_stream();
-        self.tasks
-            .extend(self.local.open(number, choices).map(|slot| Task::new(number, slot, length, choices)));
+        let stream_id = self.remote.next_stream();
+        self.tasks.extend(
+            self.local.open(stream_id, choices).map(|slot| Task::new(stream_id, slot, length, choices)),
+        );
         self.check_output();
     }
 
     /// Hands frames of the remote to the proxy.
     fn deliver(&mut self, mut bytes: &[u8], choices: &mut Choices<'_>) -> Result<(), Closed> {
-        while let Some((frame, length)) = Frame::first(bytes).expect("generated frames are not too long") {
+        while let Some((frame, length)) = Frame::parse(bytes).expect("generated frames are not too long") {
             bytes = &bytes[length..];
             self.remote.send(&frame);
             match self.local.receive(&frame, &self.remote) {
                 Ok(None) => {}
                 Ok(Some(slot)) => {
                     let length = choices.pick(&[PROBE_BYTES, 0, 5, 5, 20_000, BODY_BYTES_MAX]);
-                    self.tasks.push(Task::new(frame.number, slot, length, choices));
+                    self.tasks.push(Task::new(frame.stream_id, slot, length, choices));
                 }
-                Err(fault) => {
-                    let is_flood = fault == Fault::Connection(Reason::ENHANCE_YOUR_CALM);
-                    assert!(is_flood || !self.remote.is_conforming, "{fault:?} for {frame:?}");
+                Err(error) => {
+                    let is_flood = error == H2Error::Connection(Reason::ENHANCE_YOUR_CALM);
+                    assert!(is_flood || !self.remote.is_conforming, "{error:?} for {frame:?}");
                     return Err(Closed);
                 }
             }
@@ -238,14 +240,14 @@ impl<L: Local> Connection<L> {
         let mut mux = self.local.mux();
         let n = mux.unsent().len().min(max);
         if n > 0 {
-            mux.sent(n);
+            mux.mark_written(n);
         }
     }
 
     /// Lets a task do one thing in each direction. Returns whether it can do more; a finished task is removed.
-    fn poll_task(&mut self, at: usize, max: usize, choices: &mut Choices<'_>) -> bool {
+    fn poll_task(&mut self, index: usize, max: usize, choices: &mut Choices<'_>) -> bool {
         let Connection { local, remote, tasks, buffer, .. } = self;
-        let (task, mut results) = (&mut tasks[at], [Poll::Pending; 3]);
+        let (task, mut results) = (&mut tasks[index], [Poll::Pending; 3]);
         if !task.has_response {
             results[0] = local.poll_response(task, remote, choices);
             task.has_response = results[0].is_ready();
@@ -257,7 +259,7 @@ impl<L: Local> Connection<L> {
             results[2] = task.poll_write(&mut local.mux(), max);
         }
         if results.contains(&Poll::Ready(false)) || task.read.is_none() && task.unsent.is_none() {
-            local.close(tasks.remove(at).slot);
+            local.close(tasks.remove(index).slot);
             return false;
         }
         let is_runnable = results.iter().any(Poll::is_ready);
@@ -265,19 +267,19 @@ impl<L: Local> Connection<L> {
         is_runnable
     }
 
-    fn run_task(&mut self, at: usize, choices: &mut Choices<'_>) {
-        while self.poll_task(at, self.buffer.len(), choices) {}
+    fn run_task(&mut self, index: usize, choices: &mut Choices<'_>) {
+        while self.poll_task(index, self.buffer.len(), choices) {}
     }
 
     /// Runs tasks as a runtime would: only those that were woken.
     fn run_woken_tasks(&mut self) {
-        while let Some(at) = self.tasks.iter().position(|task| task.woken.0.load(Relaxed)) {
-            self.run_task(at, &mut Choices(&[]));
+        while let Some(index) = self.tasks.iter().position(|task| task.woken.0.load(Relaxed)) {
+            self.run_task(index, &mut Choices(&[]));
         }
     }
 
     /// Runs both sides until neither has anything left to do.
-    fn settle(&mut self) -> Result<(), Closed> {
+    fn run_until_idle(&mut self) -> Result<(), Closed> {
         loop {
             self.run_woken_tasks();
             self.check_output();
@@ -292,22 +294,25 @@ impl<L: Local> Connection<L> {
 
     /// Checks that the connection still carries a large request and its response.
     fn probe(&mut self) -> Result<(), Closed> {
-        let (number, plain) = (self.remote.next_stream(), &mut Choices(&[]));
-        self.open(PROBE_BYTES, plain);
+        let (stream_id, defaults) = (self.remote.next_stream(), &mut Choices(&[]));
+        self.open(PROBE_BYTES, defaults);
         let headers = match L::REMOTE {
-            Peer::Client => remote::request(number, plain),
-            Peer::Endpoint => remote::response(number, plain),
+            Peer::Client => remote::request(stream_id, defaults),
+            Peer::Endpoint => remote::response(stream_id, defaults),
         };
-        self.deliver(&self.remote.headers(number, &headers, false, plain), plain)?;
-        while self.remote.sent.streams[&number].body.len() < PROBE_BYTES {
-            self.settle()?;
-            let before = self.remote.sent.streams[&number].body.len();
-            self.deliver(&self.remote.data(number, 16_384, false, plain), plain)?;
-            assert!(self.remote.sent.streams[&number].body.len() > before, "the receive window stays closed");
+        self.deliver(&self.remote.headers(stream_id, &headers, false, defaults), defaults)?;
+        while self.remote.sent.streams[&stream_id].body.len() < PROBE_BYTES {
+            self.run_until_idle()?;
+            let before = self.remote.sent.streams[&stream_id].body.len();
+            self.deliver(&self.remote.data(stream_id, 16_384, false, defaults), defaults)?;
+            assert!(
+                self.remote.sent.streams[&stream_id].body.len() > before,
+                "the receive window stays closed"
+            );
         }
-        self.deliver(&self.remote.end_streams(), plain)?;
-        self.settle()?;
-        let received = &self.remote.received.streams[&number];
+        self.deliver(&self.remote.end_streams(), defaults)?;
+        self.run_until_idle()?;
+        let received = &self.remote.received.streams[&stream_id];
         assert_eq!((received.body.len(), received.has_ended, received.is_reset), (PROBE_BYTES, true, false));
         assert!(self.tasks.is_empty());
         Ok(())

@@ -3,9 +3,11 @@
 use std::rc::Rc;
 
 use super::super::{
-    follow::{Follower, Said},
-    frame::{self, CONTINUATION, DATA, END_HEADERS, END_STREAM, Fault, Frame, HEADERS, PADDED, PRIORITIZED},
-    hpack::{Decoder, Encoder, FIXED},
+    dispatch::{FrameDecoder, FrameEvent},
+    frame::{
+        self, CONTINUATION, DATA, END_HEADERS, END_STREAM, Frame, H2Error, HEADERS, PADDED, PRIORITY_FLAG,
+    },
+    hpack::{Decoder, Encoder, STATIC_TABLE},
     mux::{Mux, Peer},
 };
 use crate::{
@@ -14,7 +16,7 @@ use crate::{
         Choices,
         reference::{self, Header, Hpack, is_valid},
     },
-    http::head::{Head, reading::Reading},
+    http::head::{Head, builder::HeadBuilder},
 };
 
 /// Takes a frame of any size off the front of `bytes`, without the real decoder (RFC 9113 §4.1).
@@ -22,13 +24,13 @@ pub(super) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     let ([a, b, c, kind, flags, d, e, f, g], rest) = bytes.split_first_chunk()?;
     let (payload, rest) = rest.split_at_checked(u32::from_be_bytes([0, *a, *b, *c]) as usize)?;
     *bytes = rest;
-    Some(Frame { kind: *kind, flags: *flags, number: u32::from_be_bytes([d & 0x7f, *e, *f, *g]), payload })
+    Some(Frame { kind: *kind, flags: *flags, stream_id: u32::from_be_bytes([d & 0x7f, *e, *f, *g]), payload })
 }
 
 /// Returns the data or the header block fragment of a frame; `None` if its padding or priority does not fit.
-pub(super) fn content<'a>(frame: &Frame<'a>) -> Option<&'a [u8]> {
+pub(super) fn frame_content<'a>(frame: &Frame<'a>) -> Option<&'a [u8]> {
     let is_padded = frame.kind != CONTINUATION && frame.flags & PADDED != 0;
-    let has_priority = frame.kind == HEADERS && frame.flags & PRIORITIZED != 0;
+    let has_priority = frame.kind == HEADERS && frame.flags & PRIORITY_FLAG != 0;
     let padding = if is_padded { usize::from(*frame.payload.first()?) } else { 0 };
     let start = usize::from(is_padded) + 5 * usize::from(has_priority);
     frame.payload.get(start..frame.payload.len().checked_sub(padding)?)
@@ -37,57 +39,64 @@ pub(super) fn content<'a>(frame: &Frame<'a>) -> Option<&'a [u8]> {
 /// Compares the frame decoder with a simple one: frame boundaries, padding, and header blocks in several frames.
 pub fn h2_frames(data: &[u8]) {
     let limits = Http2Limits::default();
-    let (mut follower, mut mux) = (Follower::new(limits), Mux::new(Peer::Client, limits, Rc::default()));
+    let (mut decoder, mut mux) = (FrameDecoder::new(limits), Mux::new(Peer::Client, limits, Rc::default()));
     // The first frame of an unfinished header block, and the block so far.
     let mut unfinished: Option<(Frame<'_>, Vec<u8>)> = None;
     let mut rest = data;
     while let Some(frame) = next_frame(&mut rest) {
-        if !frame::is_sized(frame.kind, frame.flags, frame.payload.len()) {
+        if !frame::is_valid_length(frame.kind, frame.flags, frame.payload.len()) {
             return;
         }
-        let event = match follower.take(&frame, &mut mux) {
+        let event = match decoder.recv_frame(&frame, &mut mux) {
             Ok(event) => event,
-            Err(Fault::Stream(number, _)) => {
-                assert!(number == frame.number && number != 0 && unfinished.is_none());
+            Err(H2Error::Stream(stream_id, _)) => {
+                assert!(stream_id == frame.stream_id && stream_id != 0 && unfinished.is_none());
                 continue;
             }
-            Err(Fault::Connection(_)) => {
-                let is_message = matches!(frame.kind, DATA | HEADERS) && frame.number != 0;
+            Err(H2Error::Connection(_)) => {
+                let is_message = matches!(frame.kind, DATA | HEADERS) && frame.stream_id != 0;
                 let is_valid = unfinished.is_none()
-                    && (frame.kind > CONTINUATION || is_message && content(&frame).is_some());
+                    && (frame.kind > CONTINUATION || is_message && frame_content(&frame).is_some());
                 return assert!(!is_valid, "rejected {frame:?}");
             }
         };
         // RFC 9113 §6.10: CONTINUATION frames follow their HEADERS frame, and nothing else does.
-        let continued = unfinished.as_ref().map(|(first, _)| first.number);
-        assert_eq!(continued, (frame.kind == CONTINUATION).then_some(frame.number));
+        let continued = unfinished.as_ref().map(|(first, _)| first.stream_id);
+        assert_eq!(continued, (frame.kind == CONTINUATION).then_some(frame.stream_id));
         if matches!(frame.kind, HEADERS | CONTINUATION) {
-            unfinished.get_or_insert((frame, Vec::new())).1.extend(content(&frame).expect("valid padding"));
+            unfinished
+                .get_or_insert((frame, Vec::new()))
+                .1
+                .extend(frame_content(&frame).expect("valid padding"));
         }
-        let finished = unfinished.take_if(|_| frame.has(END_HEADERS));
+        let finished = unfinished.take_if(|_| frame.has_flag(END_HEADERS));
         match (event, finished) {
-            (Said::List(list), Some((first, block))) => {
+            (FrameEvent::Headers(header_block), Some((first, block))) => {
                 assert_eq!(
-                    (list.number, list.is_end, &*list.bytes),
-                    (first.number, first.has(END_STREAM), &*block)
+                    (header_block.stream_id, header_block.end_stream, &*header_block.bytes),
+                    (first.stream_id, first.has_flag(END_STREAM), &*block)
                 );
             }
-            (Said::List(_), None) | (_, Some(_)) => panic!("wrong end of a header block at {frame:?}"),
-            (Said::Data(data), None) => assert_eq!((frame.kind, Some(data)), (DATA, content(&frame))),
+            (FrameEvent::Headers(_), None) | (_, Some(_)) => {
+                panic!("wrong end of a header block at {frame:?}")
+            }
+            (FrameEvent::Data(data), None) => {
+                assert_eq!((frame.kind, Some(data)), (DATA, frame_content(&frame)))
+            }
             (_, None) => assert_ne!(frame.kind, DATA),
         }
     }
 }
 
 fn parts(frame: Frame<'_>) -> (u8, u8, u32, &[u8]) {
-    (frame.kind, frame.flags, frame.number, frame.payload)
+    (frame.kind, frame.flags, frame.stream_id, frame.payload)
 }
 
 /// Takes a frame off the front of `bytes` with both decoders, and checks that they agree.
 fn next_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     let all = *bytes;
     let is_too_long = all.len() >= 9 && all[..3] > [0, 0x40, 0][..];
-    let Ok(decoded) = Frame::first(all) else {
+    let Ok(decoded) = Frame::parse(all) else {
         assert!(is_too_long);
         return None;
     };
@@ -95,9 +104,9 @@ fn next_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     assert_eq!(decoded.map(|(frame, _)| parts(frame)), split_frame(bytes).map(parts));
     let (frame, length) = decoded?;
     assert_eq!(length, all.len() - bytes.len());
-    assert!(matches!(Frame::first(&all[..length - 1]), Ok(None)), "an incomplete frame");
+    assert!(matches!(Frame::parse(&all[..length - 1]), Ok(None)), "an incomplete frame");
     let mut encoded = Vec::new();
-    frame::put(&mut encoded, frame.kind, frame.flags, frame.number, frame.payload);
+    frame::write_frame(&mut encoded, frame.kind, frame.flags, frame.stream_id, frame.payload);
     assert_eq!(split_frame(&mut &encoded[..]).map(parts), Some(parts(frame)));
     Some(frame)
 }
@@ -108,27 +117,27 @@ fn next_frame<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
 /// The input is a series of blocks, each behind one byte for the table size and two for its length.
 pub fn hpack(data: &[u8]) {
     let mut choices = Choices(data);
-    let (mut decoder, mut expected) = (Decoder::new(4096), Hpack::new(&FIXED));
-    let (mut encoder, mut peer) = (Encoder::new(), Hpack::new(&FIXED));
+    let (mut decoder, mut expected) = (Decoder::new(4096), Hpack::new(&STATIC_TABLE));
+    let (mut encoder, mut peer) = (Encoder::new(), Hpack::new(&STATIC_TABLE));
     let (mut head, mut cookies) = (Head::default(), Vec::new());
     while !choices.0.is_empty() {
         if let Some(&limit) = [0, 40, 100, 256, 4096, 16_384].get(usize::from(choices.byte())) {
-            decoder.limit(limit);
-            encoder.limit(limit);
+            decoder.set_max_table_size(limit);
+            encoder.set_max_table_size(limit);
             (expected.limit, peer.limit) = (limit, limit);
         }
         let length = usize::from(choices.byte() % 8) << 8 | usize::from(choices.byte());
         let block = choices.bytes(length);
-        let (mut headers, mut request) = (Vec::new(), Reading::new(&mut head, &mut cookies, 64 * 1024));
-        let decoded = decoder.read(block, |name, value| {
+        let (mut headers, mut builder) = (Vec::new(), HeadBuilder::new(&mut head, &mut cookies, 64 * 1024));
+        let decoded = decoder.decode(block, |name, value| {
             headers.push((name.to_vec(), value.to_vec()));
-            request.field(name, value);
+            builder.push_header(name, value);
         });
         assert_eq!(decoded.is_ok().then_some(&headers), expected.decode(block).as_ref());
         if decoded.is_err() {
             return;
         }
-        if request.finish(false).is_ok() {
+        if builder.finish(false).is_ok() {
             reference::check_request(&head, &headers);
         }
         // These must not find spans of the previous request, even if this one is malformed.
@@ -136,7 +145,7 @@ pub fn hpack(data: &[u8]) {
 
         headers.retain(|header: &Header| is_valid(header) && header.1.trim_ascii() == header.1);
         let mut encoded = Vec::new();
-        encoder.put_trailers(&reference::lines(&headers), &mut encoded);
+        encoder.encode_trailers(&reference::lines(&headers), &mut encoded);
         assert_eq!(peer.decode(&encoded), Some(headers));
         assert!(peer.table_size <= peer.limit, "the encoder ignores the table size of the peer");
     }

@@ -12,10 +12,10 @@ use tokio::io::{AsyncWrite, DuplexStream, ReadBuf};
 
 use super::{
     super::{
-        frame::{DATA, END_STREAM, Fault, PREFACE, SETTINGS},
-        hpack::{Encoder, FIXED, Manner},
+        frame::{DATA, END_STREAM, H2Error, PREFACE, SETTINGS},
+        hpack::{Encoder, PseudoOptions, STATIC_TABLE},
     },
-    connection::Local,
+    connection::LocalPeer,
     decoders::split_frame,
     remote::{encode, header_frames, request},
     server::Server,
@@ -26,7 +26,7 @@ use crate::{
         Choices,
         reference::{Header, Hpack, check_request, headers_of, sorted},
     },
-    http::head::{Head, encoded},
+    http::head::{Head, escape_target},
 };
 
 /// Most requests of one input. Their bodies fit into the initial connection window.
@@ -40,26 +40,26 @@ const REQUESTS_MAX: usize = 40;
 pub fn h2_differential(data: &[u8]) {
     let mut choices = Choices(data);
     let (mut ours, mut theirs, mut client) =
-        (Server::new(Http2Limits::default()), Crate::new(), Hpack::new(&FIXED));
-    let (mut encoder, mut target) = (Encoder::new(), Crate::new());
-    for number in (1..).step_by(2).take(REQUESTS_MAX) {
+        (Server::new(Http2Limits::default()), ReferenceServer::new(), Hpack::new(&STATIC_TABLE));
+    let (mut encoder, mut target) = (Encoder::new(), ReferenceServer::new());
+    for stream_id in (1..).step_by(2).take(REQUESTS_MAX) {
         let (is_raw, length) = (choices.one_in(2), choices.below(256));
         let block = match is_raw {
             true => choices.bytes(length).to_vec(),
-            false => client.encode(&request(number, &mut choices), &mut choices),
+            false => client.encode(&request(stream_id, &mut choices), &mut choices),
         };
         let length = choices.pick(&[0, 5, 200]);
         let body = choices.bytes(length);
-        let frames = message(number, &block, body, &mut choices);
-        let (sent, expected) = (client.decode(&block), theirs.take(&frames));
+        let frames = request_frames(stream_id, &block, body, &mut choices);
+        let (sent, expected) = (client.decode(&block), theirs.recv_request(&frames));
         // `h2` takes an empty name for an incomplete header, and its table is wrong from then on.
         if sent.iter().flatten().any(|(name, _)| name.is_empty()) {
             return;
         }
-        let slot = match take_all(&mut ours, &frames) {
+        let slot = match recv_frames(&mut ours, &frames) {
             Ok(slot) => slot,
-            Err(fault) => {
-                return assert!(expected.is_none() || is_flood(fault), "{fault:?}, but h2 accepts {sent:?}");
+            Err(error) => {
+                return assert!(expected.is_none() || is_flood(error), "{error:?}, but h2 accepts {sent:?}");
             }
         };
         if let Some(slot) = slot {
@@ -68,10 +68,15 @@ pub fn h2_differential(data: &[u8]) {
             if is_known_difference(&sent.expect("we have decoded it")) {
                 return;
             }
-            assert_eq!(found.as_deref(), expected.as_ref().map(|(_, body)| &body[..]), "{:?}", shown(head));
+            assert_eq!(
+                found.as_deref(),
+                expected.as_ref().map(|(_, body)| &body[..]),
+                "{:?}",
+                display_head(head)
+            );
             if let Some((parts, _)) = expected {
                 check_request(head, &header_list(&parts));
-                forward(head, number, body, &mut encoder, &mut target);
+                forward(head, stream_id, body, &mut encoder, &mut target);
             }
             ours.close(slot);
         }
@@ -81,8 +86,8 @@ pub fn h2_differential(data: &[u8]) {
     }
 }
 
-fn is_flood(fault: Fault) -> bool {
-    fault == Fault::Connection(h2::Reason::ENHANCE_YOUR_CALM)
+fn is_flood(error: H2Error) -> bool {
+    error == H2Error::Connection(h2::Reason::ENHANCE_YOUR_CALM)
 }
 
 /// Whether we accept these headers on purpose, although `h2` does not or reads them differently.
@@ -98,23 +103,23 @@ fn is_known_difference(headers: &[Header]) -> bool {
     !has_strict_path || headers.iter().any(is_unusual)
 }
 
-fn shown(head: &Head) -> String {
+fn display_head(head: &Head) -> String {
     let mut text = Vec::new();
     head.write_request_line(&mut text);
-    head.write_fields(&mut text);
+    head.write_headers(&mut text);
     text.escape_ascii().to_string()
 }
 
-fn message(number: u32, block: &[u8], body: &[u8], choices: &mut Choices<'_>) -> Vec<u8> {
-    let data = if body.is_empty() { Vec::new() } else { encode(DATA, END_STREAM, number, body) };
-    [header_frames(number, block, body.is_empty(), choices), data].concat()
+fn request_frames(stream_id: u32, block: &[u8], body: &[u8], choices: &mut Choices<'_>) -> Vec<u8> {
+    let data = if body.is_empty() { Vec::new() } else { encode(DATA, END_STREAM, stream_id, body) };
+    [header_frames(stream_id, block, body.is_empty(), choices), data].concat()
 }
 
 /// Hands the frames of one request to our server. Returns the slot of its stream if its headers are valid.
-fn take_all(server: &mut Server, mut frames: &[u8]) -> Result<Option<usize>, Fault> {
+fn recv_frames(server: &mut Server, mut frames: &[u8]) -> Result<Option<usize>, H2Error> {
     let mut slot = None;
     while let Some(frame) = split_frame(&mut frames) {
-        slot = server.take(&frame)?.or(slot);
+        slot = server.recv_frame(&frame)?.or(slot);
     }
     Ok(slot)
 }
@@ -141,7 +146,7 @@ fn header_list(parts: &request::Parts) -> Vec<Header> {
 }
 
 /// Encodes a request as for a target, and checks what `h2` reads.
-fn forward(head: &Head, number: u32, body: &[u8], encoder: &mut Encoder, target: &mut Crate) {
+fn forward(head: &Head, stream_id: u32, body: &[u8], encoder: &mut Encoder, target: &mut ReferenceServer) {
     let mut headers = headers_of(head);
     // The proxy validates `Host` at a later stage.
     let is_host =
@@ -150,32 +155,33 @@ fn forward(head: &Head, number: u32, body: &[u8], encoder: &mut Encoder, target:
     headers[host].0 = b":authority".to_vec();
     headers.retain(|(name, _)| name != b"expect" && name != b"http2-settings");
     headers.push((b":method".to_vec(), head.method().to_vec()));
-    headers.push((b":path".to_vec(), encoded(head.path_and_query()).as_bytes().to_vec()));
+    headers.push((b":path".to_vec(), escape_target(head.path_and_query()).as_bytes().to_vec()));
     let mut block = Vec::new();
-    encoder.put_request(head, Manner { is_secure: false, is_websocket: false }, &mut block);
-    let (parts, found) =
-        target.take(&message(number, &block, body, &mut Choices(&[]))).expect("h2 accepts it");
+    encoder.encode_request(head, PseudoOptions { is_secure: false, is_websocket: false }, &mut block);
+    let (parts, found) = target
+        .recv_request(&request_frames(stream_id, &block, body, &mut Choices(&[])))
+        .expect("h2 accepts it");
     assert_eq!((sorted(header_list(&parts)), &found[..]), (sorted(headers), body));
 }
 
 /// A server of the `h2` crate on a connection in memory.
-struct Crate {
+struct ReferenceServer {
     connection: server::Connection<DuplexStream, Bytes>,
     client: DuplexStream,
     is_closed: bool,
 }
 
-impl Crate {
-    fn new() -> Crate {
+impl ReferenceServer {
+    fn new() -> ReferenceServer {
         let (mut client, io) = tokio::io::duplex(1 << 20);
         write(&mut client, &[PREFACE, &encode(SETTINGS, 0, 0, &[])].concat());
         let handshake = Pin::new(&mut server::handshake(io)).poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(Ok(connection)) = handshake else { panic!("the preface is complete") };
-        Crate { connection, client, is_closed: false }
+        ReferenceServer { connection, client, is_closed: false }
     }
 
     /// Sends the frames of one request, and returns it with its body if it is accepted.
-    fn take(&mut self, frames: &[u8]) -> Option<(request::Parts, Vec<u8>)> {
+    fn recv_request(&mut self, frames: &[u8]) -> Option<(request::Parts, Vec<u8>)> {
         let mut cx = Context::from_waker(Waker::noop());
         write(&mut self.client, frames);
         let Poll::Ready(accepted) = self.connection.poll_accept(&mut cx) else { return None };

@@ -9,10 +9,10 @@ use std::{
 use super::{
     super::{
         frame::{self, *},
-        hpack::FIXED,
+        hpack::STATIC_TABLE,
         mux::Peer,
     },
-    decoders::{content, split_frame},
+    decoders::{frame_content, split_frame},
 };
 use crate::fuzz::{
     Choices,
@@ -25,15 +25,15 @@ const INITIAL_WINDOW: i64 = 65_535;
 const WINDOW_MAX: i64 = 0x7fff_ffff;
 
 /// Returns the body of a stream. It differs between streams, so bytes on the wrong stream or at the wrong offset show.
-pub(in super::super) fn body(number: u32) -> &'static [u8] {
+pub(in super::super) fn body(stream_id: u32) -> &'static [u8] {
     static PATTERN: LazyLock<Vec<u8>> =
         LazyLock::new(|| (0..251).cycle().take(BODY_BYTES_MAX + 251).collect());
-    &PATTERN[number as usize % 251..][..BODY_BYTES_MAX]
+    &PATTERN[stream_id as usize % 251..][..BODY_BYTES_MAX]
 }
 
 /// One direction of a stream.
 #[derive(Default)]
-pub(in super::super) struct Half {
+pub(in super::super) struct StreamHalf {
     pub(in super::super) header_lists: Vec<Vec<Header>>,
     pub(in super::super) body: Vec<u8>,
     pub(in super::super) has_ended: bool,
@@ -44,7 +44,7 @@ pub(in super::super) struct Half {
 
 /// Everything that one side has sent.
 pub(in super::super) struct Sender {
-    pub(in super::super) streams: BTreeMap<u32, Half>,
+    pub(in super::super) streams: BTreeMap<u32, StreamHalf>,
     /// How many bytes this side may send on the connection, and on a new stream.
     pub(in super::super) window: i64,
     initial_window: i64,
@@ -61,46 +61,49 @@ impl Sender {
             window: INITIAL_WINDOW,
             initial_window: INITIAL_WINDOW,
             frame_bytes_max: 16_384,
-            hpack: Hpack::new(&FIXED),
+            hpack: Hpack::new(&STATIC_TABLE),
             unfinished: None,
         }
     }
 
-    fn stream_window(&self, number: u32) -> i64 {
-        self.initial_window + self.streams.get(&number).map_or(0, |stream| stream.credit)
+    fn stream_window(&self, stream_id: u32) -> i64 {
+        self.initial_window + self.streams.get(&stream_id).map_or(0, |stream| stream.credit)
     }
 
     /// Records a frame of this side. Returns `None` if it cannot be decoded.
     fn record(&mut self, frame: &Frame<'_>, receiver: &mut Sender) -> Option<()> {
         match frame.kind {
             DATA => {
-                let stream = self.streams.entry(frame.number).or_default();
+                let stream = self.streams.entry(frame.stream_id).or_default();
                 self.window -= frame.payload.len() as i64;
                 stream.credit -= frame.payload.len() as i64;
                 if !stream.has_ended && !stream.is_reset {
-                    stream.body.extend_from_slice(content(frame)?);
-                    stream.has_ended = frame.has(END_STREAM);
+                    stream.body.extend_from_slice(frame_content(frame)?);
+                    stream.has_ended = frame.has_flag(END_STREAM);
                 }
             }
             HEADERS | CONTINUATION => {
-                let first = (frame.number, frame.has(END_STREAM), Vec::new());
-                self.unfinished.get_or_insert(first).2.extend_from_slice(content(frame)?);
-                if let Some((number, is_end, block)) = self.unfinished.take_if(|_| frame.has(END_HEADERS)) {
-                    let stream = self.streams.entry(number).or_default();
+                let first = (frame.stream_id, frame.has_flag(END_STREAM), Vec::new());
+                self.unfinished.get_or_insert(first).2.extend_from_slice(frame_content(frame)?);
+                if let Some((stream_id, end_stream, block)) =
+                    self.unfinished.take_if(|_| frame.has_flag(END_HEADERS))
+                {
+                    let stream = self.streams.entry(stream_id).or_default();
                     stream.header_lists.push(self.hpack.decode(&block)?);
-                    stream.has_ended |= is_end;
+                    stream.has_ended |= end_stream;
                 }
             }
             // A reset of a stream that was never opened has no effect on a later stream of that number.
             RST_STREAM
-                if self.streams.contains_key(&frame.number)
-                    || receiver.streams.contains_key(&frame.number) =>
+                if self.streams.contains_key(&frame.stream_id)
+                    || receiver.streams.contains_key(&frame.stream_id) =>
             {
-                self.streams.entry(frame.number).or_default().is_reset = true;
+                self.streams.entry(frame.stream_id).or_default().is_reset = true;
             }
-            WINDOW_UPDATE if frame.number == 0 => receiver.window += i64::from(number(frame.payload)?),
+            WINDOW_UPDATE if frame.stream_id == 0 => receiver.window += i64::from(read_u31(frame.payload)?),
             WINDOW_UPDATE => {
-                receiver.streams.entry(frame.number).or_default().credit += i64::from(number(frame.payload)?);
+                receiver.streams.entry(frame.stream_id).or_default().credit +=
+                    i64::from(read_u31(frame.payload)?);
             }
             SETTINGS => {
                 for &[a, b, c, d, e, f] in frame.payload.as_chunks().0 {
@@ -120,7 +123,7 @@ impl Sender {
 }
 
 /// The client or target at the other end of the connection.
-pub(in super::super) struct Remote {
+pub(in super::super) struct RemotePeer {
     role: Peer,
     pub(in super::super) sent: Sender,
     pub(in super::super) received: Sender,
@@ -133,9 +136,9 @@ pub(in super::super) struct Remote {
     acks_due: VecDeque<Vec<u8>>,
 }
 
-impl Remote {
-    pub(super) fn new(role: Peer) -> Remote {
-        Remote {
+impl RemotePeer {
+    pub(super) fn new(role: Peer) -> RemotePeer {
+        RemotePeer {
             role,
             sent: Sender::new(),
             received: Sender::new(),
@@ -150,7 +153,7 @@ impl Remote {
     pub(super) fn send(&mut self, frame: &Frame<'_>) {
         self.is_conforming &= self.sent.record(frame, &mut self.received).is_some();
         self.has_sent_goaway |= frame.kind == GOAWAY;
-        if frame.kind == PING && !frame.has(ACK) {
+        if frame.kind == PING && !frame.has_flag(ACK) {
             self.pings_sent.push_back(frame.payload.to_vec());
         }
     }
@@ -160,13 +163,17 @@ impl Remote {
         while let Some(frame) = split_frame(&mut bytes) {
             self.check(&frame);
             self.received.record(&frame, &mut self.sent).expect("the proxy sends valid header blocks");
-            assert!(self.sent.window <= WINDOW_MAX && self.sent.stream_window(frame.number) <= WINDOW_MAX);
-            if matches!(frame.kind, HEADERS | CONTINUATION) && frame.has(END_HEADERS) {
+            assert!(self.sent.window <= WINDOW_MAX && self.sent.stream_window(frame.stream_id) <= WINDOW_MAX);
+            if matches!(frame.kind, HEADERS | CONTINUATION) && frame.has_flag(END_HEADERS) {
                 assert!(self.received.hpack.table_size <= self.received.hpack.limit);
                 let headers =
-                    self.received.streams[&frame.number].header_lists.last().expect("just recorded");
-                let marker = (b"x-stream".to_vec(), frame.number.to_string().into_bytes());
-                assert!(headers.contains(&marker), "stream {} has the headers of another one", frame.number);
+                    self.received.streams[&frame.stream_id].header_lists.last().expect("just recorded");
+                let marker = (b"x-stream".to_vec(), frame.stream_id.to_string().into_bytes());
+                assert!(
+                    headers.contains(&marker),
+                    "stream {} has the headers of another one",
+                    frame.stream_id
+                );
             }
         }
         assert!(
@@ -177,29 +184,34 @@ impl Remote {
 
     fn check(&mut self, frame: &Frame<'_>) {
         let (proxy, length) = (&self.received, frame.payload.len());
-        assert!(length <= proxy.frame_bytes_max && is_sized(frame.kind, frame.flags, length));
-        let continued = proxy.unfinished.as_ref().map(|(number, ..)| *number);
-        assert_eq!(continued, (frame.kind == CONTINUATION).then_some(frame.number));
-        let stream = proxy.streams.get(&frame.number);
+        assert!(length <= proxy.frame_bytes_max && is_valid_length(frame.kind, frame.flags, length));
+        let continued = proxy.unfinished.as_ref().map(|(stream_id, ..)| *stream_id);
+        assert_eq!(continued, (frame.kind == CONTINUATION).then_some(frame.stream_id));
+        let stream = proxy.streams.get(&frame.stream_id);
         if matches!(frame.kind, DATA | HEADERS) {
             assert!(stream.is_none_or(|stream| !stream.has_ended && !stream.is_reset), "a closed stream");
             assert!(
-                self.sent.streams.get(&frame.number).is_none_or(|stream| !stream.is_reset),
+                self.sent.streams.get(&frame.stream_id).is_none_or(|stream| !stream.is_reset),
                 "a reset stream"
             );
         }
         match frame.kind {
             DATA => {
-                let window = proxy.window.min(proxy.stream_window(frame.number));
+                let window = proxy.window.min(proxy.stream_window(frame.stream_id));
                 assert!(length == 0 || length as i64 <= window, "{length} bytes into a window of {window}");
                 let stream =
                     stream.filter(|stream| !stream.header_lists.is_empty()).expect("headers come first");
-                assert!(body(frame.number)[stream.body.len()..].starts_with(frame.payload), "a corrupt body");
+                assert!(
+                    body(frame.stream_id)[stream.body.len()..].starts_with(frame.payload),
+                    "a corrupt body"
+                );
             }
-            WINDOW_UPDATE => assert_ne!(number(frame.payload), Some(0)),
-            PING if frame.has(ACK) => assert_eq!(self.pings_sent.pop_front().as_deref(), Some(frame.payload)),
-            PING if !frame.has(ACK) => self.acks_due.push_back(encode(PING, ACK, 0, frame.payload)),
-            SETTINGS if !frame.has(ACK) => self.acks_due.push_back(encode(SETTINGS, ACK, 0, &[])),
+            WINDOW_UPDATE => assert_ne!(read_u31(frame.payload), Some(0)),
+            PING if frame.has_flag(ACK) => {
+                assert_eq!(self.pings_sent.pop_front().as_deref(), Some(frame.payload))
+            }
+            PING if !frame.has_flag(ACK) => self.acks_due.push_back(encode(PING, ACK, 0, frame.payload)),
+            SETTINGS if !frame.has_flag(ACK) => self.acks_due.push_back(encode(SETTINGS, ACK, 0, &[])),
             _ => {}
         }
     }
@@ -216,18 +228,19 @@ impl Remote {
 
     pub(super) fn next_stream(&self) -> u32 {
         let opened = self.client().streams.iter().rfind(|(_, stream)| !stream.header_lists.is_empty());
-        opened.map_or(1, |(number, _)| (number + 1) | 1)
+        opened.map_or(1, |(stream_id, _)| (stream_id + 1) | 1)
     }
 
     /// Returns the streams that were opened, and which this side has not reset.
     fn streams(&self) -> Vec<u32> {
         let opened = self.client().streams.iter().filter(|(_, stream)| !stream.header_lists.is_empty());
-        let is_live = |number: &u32| self.sent.streams.get(number).is_none_or(|stream| !stream.is_reset);
-        opened.map(|(number, _)| *number).filter(is_live).collect()
+        let is_live =
+            |stream_id: &u32| self.sent.streams.get(stream_id).is_none_or(|stream| !stream.is_reset);
+        opened.map(|(stream_id, _)| *stream_id).filter(is_live).collect()
     }
 
-    fn has_ended(&self, number: u32) -> bool {
-        self.sent.streams.get(&number).is_some_and(|stream| stream.has_ended)
+    fn has_ended(&self, stream_id: u32) -> bool {
+        self.sent.streams.get(&stream_id).is_some_and(|stream| stream.has_ended)
     }
 
     /// Generates the next frames. Only raw frames can be connection errors; the others are at worst stream errors.
@@ -235,24 +248,24 @@ impl Remote {
         let (kind, streams) = (choices.below(16), self.streams());
         let stream = (!streams.is_empty()).then(|| choices.pick(&streams));
         let increment = |choices: &mut Choices<'_>| choices.pick(&[1_u32, 100, 16_384, 70_000]).to_be_bytes();
-        match (kind, stream.filter(|number| !self.has_ended(*number)), stream) {
+        match (kind, stream.filter(|stream_id| !self.has_ended(*stream_id)), stream) {
             (0..3, ..) if self.role == Peer::Client => {
                 let headers = request(self.next_stream(), choices);
                 self.headers(self.next_stream(), &headers, choices.one_in(2), choices)
             }
-            (0..3, Some(number), _) => {
-                self.headers(number, &response(number, choices), choices.one_in(4), choices)
+            (0..3, Some(stream_id), _) => {
+                self.headers(stream_id, &response(stream_id, choices), choices.one_in(4), choices)
             }
-            (3..7, Some(number), _) => {
+            (3..7, Some(stream_id), _) => {
                 let length = choices.pick(&[5, 0, 1, 1000, 16_000, 16_000]);
-                self.data(number, length, choices.one_in(4), choices)
+                self.data(stream_id, length, choices.one_in(4), choices)
             }
-            (7, Some(number), _) => {
-                let trailers = mutated(vec![header("x-trailer", &number.to_string())], choices);
-                self.headers(number, &trailers, !choices.one_in(8), choices)
+            (7, Some(stream_id), _) => {
+                let trailers = mutated(vec![header("x-trailer", &stream_id.to_string())], choices);
+                self.headers(stream_id, &trailers, !choices.one_in(8), choices)
             }
-            (8, _, Some(number)) => encode(RST_STREAM, 0, number, &[0, 0, 0, choices.byte() % 16]),
-            (9, _, Some(number)) => encode(WINDOW_UPDATE, 0, number, &increment(choices)),
+            (8, _, Some(stream_id)) => encode(RST_STREAM, 0, stream_id, &[0, 0, 0, choices.byte() % 16]),
+            (9, _, Some(stream_id)) => encode(WINDOW_UPDATE, 0, stream_id, &increment(choices)),
             (10, ..) => encode(WINDOW_UPDATE, 0, 0, &increment(choices)),
             (11, ..) => {
                 let (id, value): (u8, u32) = match choices.below(3) {
@@ -265,9 +278,9 @@ impl Remote {
             (12, ..) => encode(PING, 0, 0, &[choices.byte(); 8]),
             (15, ..) => {
                 self.is_conforming = false;
-                let (kind, flags, number) = (choices.byte() % 11, choices.byte(), choices.byte() % 16);
+                let (kind, flags, stream_id) = (choices.byte() % 11, choices.byte(), choices.byte() % 16);
                 let length = choices.below(32);
-                encode(kind, flags, number.into(), choices.bytes(length))
+                encode(kind, flags, stream_id.into(), choices.bytes(length))
             }
             _ => self.acks_due.pop_front().unwrap_or_default(),
         }
@@ -276,56 +289,58 @@ impl Remote {
     /// Encodes a header list, with any padding and priority and in any number of frames.
     pub(super) fn headers(
         &self,
-        number: u32,
+        stream_id: u32,
         headers: &[Header],
-        is_end: bool,
+        end_stream: bool,
         choices: &mut Choices<'_>,
     ) -> Vec<u8> {
-        header_frames(number, &self.sent.hpack.encode(headers, choices), is_end, choices)
+        header_frames(stream_id, &self.sent.hpack.encode(headers, choices), end_stream, choices)
     }
 
     /// Encodes as much of the next `length` bytes of a body as the windows allow.
     pub(super) fn data(
         &self,
-        number: u32,
+        stream_id: u32,
         length: usize,
-        is_end: bool,
+        end_stream: bool,
         choices: &mut Choices<'_>,
     ) -> Vec<u8> {
-        let window = usize::try_from(self.sent.window.min(self.sent.stream_window(number))).unwrap_or(0);
-        let rest = body(number).get(self.sent.streams.get(&number).map_or(0, |stream| stream.body.len())..);
+        let window = usize::try_from(self.sent.window.min(self.sent.stream_window(stream_id))).unwrap_or(0);
+        let rest =
+            body(stream_id).get(self.sent.streams.get(&stream_id).map_or(0, |stream| stream.body.len())..);
         let rest = rest.unwrap_or_default();
         let data = &rest[..length.min(window).min(rest.len())];
-        let flags = if is_end { END_STREAM } else { 0 };
+        let flags = if end_stream { END_STREAM } else { 0 };
         match choices.pick(&[None, None, Some(0), Some(255)]).filter(|_| data.len() + 256 <= window) {
-            None => encode(DATA, flags, number, data),
-            Some(padding) => encode(DATA, flags | PADDED, number, &padded(data, padding)),
+            None => encode(DATA, flags, stream_id, data),
+            Some(padding) => encode(DATA, flags | PADDED, stream_id, &padded(data, padding)),
         }
     }
 
     /// Returns frames that end all streams of this side.
     pub(super) fn end_streams(&self) -> Vec<u8> {
-        let open = self.streams().into_iter().filter(|number| !self.has_ended(*number));
-        open.flat_map(|number| encode(DATA, END_STREAM, number, &[])).collect()
+        let open = self.streams().into_iter().filter(|stream_id| !self.has_ended(*stream_id));
+        open.flat_map(|stream_id| encode(DATA, END_STREAM, stream_id, &[])).collect()
     }
 
     /// Returns the acknowledgements that are due, and window updates for every window that is less than half open.
     pub(super) fn unblock(&mut self) -> Vec<u8> {
-        let streams = self.streams().into_iter().map(|number| (number, self.received.stream_window(number)));
+        let streams =
+            self.streams().into_iter().map(|stream_id| (stream_id, self.received.stream_window(stream_id)));
         let low =
             streams.chain([(0, self.received.window)]).filter(|(_, window)| *window < INITIAL_WINDOW / 2);
-        let update = |(number, window): (u32, i64)| {
+        let update = |(stream_id, window): (u32, i64)| {
             let increment = u32::try_from((INITIAL_WINDOW - window).min(WINDOW_MAX)).expect("31 bits");
-            encode(WINDOW_UPDATE, 0, number, &increment.to_be_bytes())
+            encode(WINDOW_UPDATE, 0, stream_id, &increment.to_be_bytes())
         };
         let updates: Vec<_> = low.map(update).collect();
         self.acks_due.drain(..).chain(updates).flatten().collect()
     }
 }
 
-pub(super) fn encode(kind: u8, flags: u8, number: u32, payload: &[u8]) -> Vec<u8> {
+pub(super) fn encode(kind: u8, flags: u8, stream_id: u32, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    frame::put(&mut bytes, kind, flags, number, payload);
+    frame::write_frame(&mut bytes, kind, flags, stream_id, payload);
     bytes
 }
 
@@ -334,19 +349,24 @@ fn padded(content: &[u8], padding: u8) -> Vec<u8> {
 }
 
 /// Puts a header block into a HEADERS frame and maybe CONTINUATION frames.
-pub(super) fn header_frames(number: u32, block: &[u8], is_end: bool, choices: &mut Choices<'_>) -> Vec<u8> {
+pub(super) fn header_frames(
+    stream_id: u32,
+    block: &[u8],
+    end_stream: bool,
+    choices: &mut Choices<'_>,
+) -> Vec<u8> {
     let form = choices.byte();
     let (first, rest) =
         block.split_at(if form & 1 == 0 { block.len() } else { choices.below(block.len() + 1) });
-    let mut flags = form & (PADDED | PRIORITIZED) | if is_end { END_STREAM } else { 0 };
+    let mut flags = form & (PADDED | PRIORITY_FLAG) | if end_stream { END_STREAM } else { 0 };
     flags |= if rest.is_empty() { END_HEADERS } else { 0 };
-    let priority: &[u8] = if form & PRIORITIZED == 0 { &[] } else { &[0, 0, 0, 0, 15] };
+    let priority: &[u8] = if form & PRIORITY_FLAG == 0 { &[] } else { &[0, 0, 0, 0, 15] };
     let payload = [priority, first].concat();
     let mut bytes =
-        encode(HEADERS, flags, number, &if form & PADDED == 0 { payload } else { padded(&payload, 3) });
+        encode(HEADERS, flags, stream_id, &if form & PADDED == 0 { payload } else { padded(&payload, 3) });
     let fragments = rest.chunks(rest.len().div_ceil(2).max(1));
     for (left, fragment) in (0..fragments.len()).rev().zip(fragments) {
-        bytes.extend(encode(CONTINUATION, if left == 0 { END_HEADERS } else { 0 }, number, fragment));
+        bytes.extend(encode(CONTINUATION, if left == 0 { END_HEADERS } else { 0 }, stream_id, fragment));
     }
     bytes
 }
@@ -356,21 +376,21 @@ fn header(name: &str, value: &str) -> Header {
 }
 
 /// Generates the headers of a request. It is valid if `choices` has only zeroes.
-pub(super) fn request(number: u32, choices: &mut Choices<'_>) -> Vec<Header> {
+pub(super) fn request(stream_id: u32, choices: &mut Choices<'_>) -> Vec<Header> {
     let headers = vec![
         header(":method", choices.pick(&["POST", "GET", "HEAD", "OPTIONS"])),
         header(":scheme", "http"),
         header(":authority", "a.test"),
-        header(":path", &format!("/{number}?a=b")),
-        header("cookie", &format!("id={number}")),
+        header(":path", &format!("/{stream_id}?a=b")),
+        header("cookie", &format!("id={stream_id}")),
     ];
     mutated(headers, choices)
 }
 
 /// Generates the headers of a response. It is valid if `choices` has only zeroes.
-pub(super) fn response(number: u32, choices: &mut Choices<'_>) -> Vec<Header> {
+pub(super) fn response(stream_id: u32, choices: &mut Choices<'_>) -> Vec<Header> {
     let status = choices.pick(&["200", "200", "404", "103", "100", "101", "204", "304"]);
-    mutated(vec![header(":status", status), header("etag", &number.to_string())], choices)
+    mutated(vec![header(":status", status), header("etag", &stream_id.to_string())], choices)
 }
 
 /// Adds, removes and changes up to three headers. The result may be malformed.

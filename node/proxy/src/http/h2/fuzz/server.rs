@@ -6,19 +6,19 @@ use h2::Reason;
 
 use super::{
     super::{
-        frame::{Fault, Frame, is_sized},
+        frame::{Frame, H2Error, is_valid_length},
         mux::{Mux, Peer},
-        receive::{Begun, Event, Receiver},
+        server_recv::{NewStream, RequestReceiver, ServerEvent},
         stream::StreamIo,
     },
-    connection::{Local, Task, header_lines, run},
-    remote::{Remote, body},
+    connection::{LocalPeer, Task, header_lines, run},
+    remote::{RemotePeer, body},
 };
 use crate::{
     config::Http2Limits,
     fuzz::{Choices, reference::check_request},
-    http::{connection::Client, forward::Parts, head::Head},
-    worker::buffers::Spares,
+    http::{connection::Downstream, forward::RequestBuffers, head::Head},
+    worker::buffers::ObjectPool,
 };
 
 /// Serves any series of requests on one connection; see [`connection`](super::connection) for what is checked.
@@ -36,55 +36,62 @@ pub fn h2_server(data: &[u8]) {
 
 /// The parts of a client's connection that do no I/O, put together as `Session` does.
 pub(super) struct Server {
-    receiver: Receiver,
+    receiver: RequestReceiver,
     mux: Rc<RefCell<Mux>>,
-    pool: Spares<Parts>,
+    pool: ObjectPool<RequestBuffers>,
     /// The valid requests in progress, by the slot of their stream.
-    pub(super) requests: HashMap<usize, (StreamIo, Box<Parts>)>,
+    pub(super) requests: HashMap<usize, (StreamIo, Box<RequestBuffers>)>,
 }
 
 impl Server {
     pub(super) fn new(limits: Http2Limits) -> Server {
         let mux = Rc::new(RefCell::new(Mux::new(Peer::Client, limits, Rc::default())));
-        Server { receiver: Receiver::new(limits), mux, pool: Spares::default(), requests: HashMap::new() }
+        Server {
+            receiver: RequestReceiver::new(limits),
+            mux,
+            pool: ObjectPool::default(),
+            requests: HashMap::new(),
+        }
     }
 
     /// Handles a frame. Returns the slot of the stream if the frame begins a valid request.
-    pub(super) fn take(&mut self, frame: &Frame<'_>) -> Result<Option<usize>, Fault> {
-        if !is_sized(frame.kind, frame.flags, frame.payload.len()) {
+    pub(super) fn recv_frame(&mut self, frame: &Frame<'_>) -> Result<Option<usize>, H2Error> {
+        if !is_valid_length(frame.kind, frame.flags, frame.payload.len()) {
             return Err(Reason::FRAME_SIZE_ERROR.into());
         }
-        let event = self.receiver.take(frame, &mut self.mux.borrow_mut(), &self.pool);
+        let event = self.receiver.recv_frame(frame, &mut self.mux.borrow_mut(), &self.pool);
         match event {
-            Ok(Event::Request(begun)) => Ok(self.start(begun)),
+            Ok(ServerEvent::Request(new_stream)) => Ok(self.start_request(new_stream)),
             Ok(_) => Ok(None),
-            Err(Fault::Stream(number, reason)) => self.mux.borrow_mut().fault(number, reason).map(|()| None),
-            Err(fault @ Fault::Connection(_)) => Err(fault),
+            Err(H2Error::Stream(stream_id, reason)) => {
+                self.mux.borrow_mut().handle_stream_error(stream_id, reason).map(|()| None)
+            }
+            Err(error @ H2Error::Connection(_)) => Err(error),
         }
     }
 
-    fn start(&mut self, begun: Begun) -> Option<usize> {
-        let io = StreamIo::new(&self.mux, &begun);
-        if begun.taken.is_err() {
-            io.refuse(Reason::PROTOCOL_ERROR);
-            self.pool.give(begun.parts);
+    fn start_request(&mut self, new_stream: NewStream) -> Option<usize> {
+        let io = StreamIo::new(&self.mux, &new_stream);
+        if new_stream.head_result.is_err() {
+            io.reject(Reason::PROTOCOL_ERROR);
+            self.pool.put(new_stream.buffers);
             return None;
         }
-        self.requests.insert(begun.place, (io, begun.parts));
-        Some(begun.place)
+        self.requests.insert(new_stream.slot, (io, new_stream.buffers));
+        Some(new_stream.slot)
     }
 }
 
-impl Local for Server {
+impl LocalPeer for Server {
     const REMOTE: Peer = Peer::Client;
 
     fn mux(&mut self) -> impl DerefMut<Target = Mux> {
         self.mux.borrow_mut()
     }
 
-    fn receive(&mut self, frame: &Frame<'_>, remote: &Remote) -> Result<Option<usize>, Fault> {
-        let Some(slot) = self.take(frame)? else { return Ok(None) };
-        let sent = remote.sent.streams[&frame.number].header_lists.last().expect("a valid header block");
+    fn receive(&mut self, frame: &Frame<'_>, remote: &RemotePeer) -> Result<Option<usize>, H2Error> {
+        let Some(slot) = self.recv_frame(frame)? else { return Ok(None) };
+        let sent = remote.sent.streams[&frame.stream_id].header_lists.last().expect("a valid header block");
         check_request(&self.requests[&slot].1.request, sent);
         Ok(Some(slot))
     }
@@ -93,22 +100,23 @@ impl Local for Server {
         None
     }
 
-    fn poll_response(&mut self, task: &Task, _: &Remote, choices: &mut Choices<'_>) -> Poll<bool> {
-        let (io, parts) = self.requests.get_mut(&task.slot).expect("each task has a request");
-        let mut text = format!("HTTP/1.1 200 OK\r\n{}\r\n", header_lines(task.number, choices)).into_bytes();
+    fn poll_response(&mut self, task: &Task, _: &RemotePeer, choices: &mut Choices<'_>) -> Poll<bool> {
+        let (io, buffers) = self.requests.get_mut(&task.slot).expect("each task has a request");
+        let mut text =
+            format!("HTTP/1.1 200 OK\r\n{}\r\n", header_lines(task.stream_id, choices)).into_bytes();
         if choices.one_in(4) {
             // A response of the proxy itself, whose body is sent after its task has ended.
-            text.extend_from_slice(&body(task.number)[..choices.pick(&[0, 10, 70_000])]);
-            let _reset = io.answer(&text);
+            text.extend_from_slice(&body(task.stream_id)[..choices.pick(&[0, 10, 70_000])]);
+            let _reset = io.send_raw_response(&text);
             return Poll::Ready(false);
         }
         let mut head = Head::default();
         head.parse_response(&text, usize::MAX).expect("a valid response");
-        Poll::Ready(io.send_head(&head, false).is_ok() && parts.request.method() != b"HEAD")
+        Poll::Ready(io.send_head(&head, false).is_ok() && buffers.request.method() != b"HEAD")
     }
 
     fn close(&mut self, slot: usize) {
-        let (_, parts) = self.requests.remove(&slot).expect("each task has a request");
-        self.pool.give(parts);
+        let (_, buffers) = self.requests.remove(&slot).expect("each task has a request");
+        self.pool.put(buffers);
     }
 }

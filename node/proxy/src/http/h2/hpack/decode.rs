@@ -2,36 +2,36 @@
 
 use std::ops::Range;
 
-use super::{Entry, TABLE_BYTES, Table};
-use crate::http::{h2::mux::KEPT_BYTES, huffman, prefixed};
+use super::{DEFAULT_TABLE_BYTES, DynamicTable, Entry};
+use crate::http::{h2::mux::RETAINED_BYTES_MAX, huffman, prefix_int};
 
 /// The compression is wrong, so nothing that follows on the connection can be believed.
 #[derive(Debug, PartialEq, Eq)]
-pub(in super::super) struct Unread;
+pub(in super::super) struct DecodeError;
 
 pub(in super::super) struct Decoder {
-    table: Table,
+    table: DynamicTable,
     /// The largest table that the peer may use, in bytes.
-    limit: usize,
+    max_table_size: usize,
     /// Room for strings in Huffman code.
-    text: Vec<u8>,
+    huffman_buf: Vec<u8>,
 }
 
 /// Where a string is.
-enum Found<'a> {
-    Plain(&'a [u8]),
-    /// The string was in Huffman code, and is now in [`Decoder::text`].
-    Coded(Range<usize>),
+enum StringLiteral<'a> {
+    Raw(&'a [u8]),
+    /// The string was in Huffman code, and is now in [`Decoder::huffman_buf`].
+    Huffman(Range<usize>),
 }
 
-impl<'a> Found<'a> {
-    fn within<'b>(&self, text: &'b [u8]) -> &'b [u8]
+impl<'a> StringLiteral<'a> {
+    fn resolve<'b>(&self, huffman_buf: &'b [u8]) -> &'b [u8]
     where
         'a: 'b,
     {
         match self {
-            Found::Plain(string) => string,
-            Found::Coded(at) => &text[at.clone()],
+            StringLiteral::Raw(string) => string,
+            StringLiteral::Huffman(at) => &huffman_buf[at.clone()],
         }
     }
 }
@@ -39,79 +39,86 @@ impl<'a> Found<'a> {
 impl Decoder {
     /// `limit`: the table that the peer is offered. It may use one of the usual size before it has heard of that.
     pub(in super::super) fn new(limit: usize) -> Decoder {
-        Decoder { table: Table::new(), limit: limit.max(TABLE_BYTES), text: Vec::new() }
+        Decoder {
+            table: DynamicTable::new(),
+            max_table_size: limit.max(DEFAULT_TABLE_BYTES),
+            huffman_buf: Vec::new(),
+        }
     }
 
     /// Sets the largest table that the peer may use, because it has heard of it.
-    pub(in super::super) fn limit(&mut self, limit: usize) {
-        self.limit = limit;
+    pub(in super::super) fn set_max_table_size(&mut self, limit: usize) {
+        self.max_table_size = limit;
     }
 
     /// Reads all fields of a list, and hands them over one by one.
-    pub(in super::super) fn read(
+    pub(in super::super) fn decode(
         &mut self,
-        mut list: &[u8],
-        mut each: impl FnMut(&[u8], &[u8]),
-    ) -> Result<(), Unread> {
+        mut block: &[u8],
+        mut on_header: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), DecodeError> {
         // RFC 7541 §4.2: the size of the table changes only at the beginning of a list.
         let mut may_resize = true;
-        while let Some(first) = list.first().copied() {
+        while let Some(first) = block.first().copied() {
             if first >> 5 == 1 {
-                let size = number(&mut list, 5)?;
-                if !may_resize || size > self.limit {
-                    return Err(Unread);
+                let size = decode_int(&mut block, 5)?;
+                if !may_resize || size > self.max_table_size {
+                    return Err(DecodeError);
                 }
                 self.table.resize(size);
                 continue;
             }
             may_resize = false;
             if first >= 0x80 {
-                let (name, value) = self.table.get(number(&mut list, 7)?).ok_or(Unread)?;
-                each(name, value);
+                let (name, value) = self.table.get(decode_int(&mut block, 7)?).ok_or(DecodeError)?;
+                on_header(name, value);
                 continue;
             }
-            let Decoder { table, text, .. } = self;
-            text.clear();
-            let is_added = first & 0x40 != 0;
-            let named = match number(&mut list, if is_added { 6 } else { 4 })? {
-                0 => Err(string(&mut list, text)?),
-                number => Ok(number),
+            let Decoder { table, huffman_buf, .. } = self;
+            huffman_buf.clear();
+            let is_inserted = first & 0x40 != 0;
+            let name_ref = match decode_int(&mut block, if is_inserted { 6 } else { 4 })? {
+                0 => Err(decode_string(&mut block, huffman_buf)?),
+                index => Ok(index),
             };
-            let value = string(&mut list, text)?;
-            let value = value.within(text);
-            let name = match &named {
-                Ok(number) => table.get(*number).ok_or(Unread)?.0,
-                Err(name) => name.within(text),
+            let value = decode_string(&mut block, huffman_buf)?;
+            let value = value.resolve(huffman_buf);
+            let name = match &name_ref {
+                Ok(index) => table.get(*index).ok_or(DecodeError)?.0,
+                Err(name) => name.resolve(huffman_buf),
             };
-            each(name, value);
-            if is_added {
+            on_header(name, value);
+            if is_inserted {
                 let entry = Entry::new(name, value);
-                table.add(entry);
+                table.insert(entry);
             }
         }
-        if self.text.capacity() > KEPT_BYTES {
-            self.text = Vec::new();
+        if self.huffman_buf.capacity() > RETAINED_BYTES_MAX {
+            self.huffman_buf = Vec::new();
         }
         Ok(())
     }
 }
 
-fn number(list: &mut &[u8], bits: u32) -> Result<usize, Unread> {
-    prefixed::read(list, bits).and_then(|number| usize::try_from(number).ok()).ok_or(Unread)
+fn decode_int(block: &mut &[u8], bits: u32) -> Result<usize, DecodeError> {
+    prefix_int::decode(block, bits).and_then(|number| usize::try_from(number).ok()).ok_or(DecodeError)
 }
 
 /// Reads a string (RFC 7541 §5.2).
-fn string<'a>(list: &mut &'a [u8], text: &mut Vec<u8>) -> Result<Found<'a>, Unread> {
-    let is_coded = list.first().ok_or(Unread)? & 0x80 != 0;
-    let length = number(list, 7)?;
-    let (string, rest) = list.split_at_checked(length).ok_or(Unread)?;
-    *list = rest;
-    if !is_coded {
-        return Ok(Found::Plain(string));
+fn decode_string<'a>(
+    block: &mut &'a [u8],
+    huffman_buf: &mut Vec<u8>,
+) -> Result<StringLiteral<'a>, DecodeError> {
+    let is_huffman = block.first().ok_or(DecodeError)? & 0x80 != 0;
+    let length = decode_int(block, 7)?;
+    let (string, rest) = block.split_at_checked(length).ok_or(DecodeError)?;
+    *block = rest;
+    if !is_huffman {
+        return Ok(StringLiteral::Raw(string));
     }
-    let start = text.len();
-    huffman::decode_to(string, text).ok_or(Unread)?;
-    Ok(Found::Coded(start..text.len()))
+    let start = huffman_buf.len();
+    huffman::decode_to(string, huffman_buf).ok_or(DecodeError)?;
+    Ok(StringLiteral::Huffman(start..huffman_buf.len()))
 }
 
 #[cfg(test)]
@@ -121,9 +128,9 @@ mod tests {
     use super::*;
 
     /// Reads a list of fields as lines, and returns the size of the table behind it.
-    fn read(decoder: &mut Decoder, list: &[u8]) -> Result<(String, usize), Unread> {
+    fn read(decoder: &mut Decoder, block: &[u8]) -> Result<(String, usize), DecodeError> {
         let mut lines = String::new();
-        decoder.read(list, |name, value| {
+        decoder.decode(block, |name, value| {
             lines += &format!("{}={} ", String::from_utf8_lossy(name), String::from_utf8_lossy(value));
         })?;
         Ok((lines, decoder.table.size))
@@ -131,9 +138,9 @@ mod tests {
 
     /// From RFC 7541 appendix C.4 and C.6: requests and responses in a row, in Huffman code.
     #[test]
-    fn the_examples_of_the_standard_are_read_as_it_says() {
-        let mut decoder = Decoder::new(TABLE_BYTES);
-        for (list, want, size) in [
+    fn the_rfc_examples_decode_correctly() {
+        let mut decoder = Decoder::new(DEFAULT_TABLE_BYTES);
+        for (block, want, size) in [
             (
                 &b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff"[..],
                 ":method=GET :scheme=http :path=/ :authority=www.example.com ",
@@ -150,9 +157,9 @@ mod tests {
                 164,
             ),
         ] {
-            assert_eq!(read(&mut decoder, list), Ok((want.to_owned(), size)));
+            assert_eq!(read(&mut decoder, block), Ok((want.to_owned(), size)));
         }
-        let mut small = Decoder::new(TABLE_BYTES);
+        let mut small = Decoder::new(DEFAULT_TABLE_BYTES);
         small.table.resize(256);
         let first = b"\x48\x82\x64\x02\x58\x85\xae\xc3\x77\x1a\x4b\x61\x96\xd0\x7a\xbe\x94\x10\x54\xd4\x44\xa8\x20\x05\
             \x95\x04\x0b\x81\x66\xe0\x82\xa6\x2d\x1b\xff\x6e\x91\x9d\x29\xad\x17\x18\x63\xc7\x8f\x0b\x97\xc8\xe9\xae\
@@ -168,8 +175,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused() {
-        for list in [
+    fn invalid_header_blocks_are_rejected() {
+        for block in [
             &b"\x80"[..],
             b"\xbe",
             b"\x7f\x00\x01a",
@@ -179,22 +186,22 @@ mod tests {
             b"\x00\x81\x00\x00",
             b"\xff\x80\x80\x80\x80\x80\x00",
         ] {
-            assert_eq!(Decoder::new(100).read(list, |_, _| ()), Err(Unread), "{list:x?}");
+            assert_eq!(Decoder::new(100).decode(block, |_, _| ()), Err(DecodeError), "{block:x?}");
         }
         let mut decoder = Decoder::new(100);
-        assert_eq!(decoder.read(b"\x3f\xe1\x1f", |_, _| ()), Ok(()), "it has not heard of the limit");
-        decoder.limit(100);
-        assert_eq!(decoder.read(b"\x3f\x46", |_, _| ()), Err(Unread), "a byte too many");
-        assert_eq!(decoder.read(b"\x3f\x45", |_, _| ()), Ok(()));
+        assert_eq!(decoder.decode(b"\x3f\xe1\x1f", |_, _| ()), Ok(()), "it has not heard of the limit");
+        decoder.set_max_table_size(100);
+        assert_eq!(decoder.decode(b"\x3f\x46", |_, _| ()), Err(DecodeError), "a byte too many");
+        assert_eq!(decoder.decode(b"\x3f\x45", |_, _| ()), Ok(()));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(lists in proptest::collection::vec(any::<Vec<u8>>(), 0..9)) {
-            let mut decoder = Decoder::new(TABLE_BYTES);
-            for list in lists {
-                let _any = decoder.read(&list, |_, _| ());
-                let size: usize = decoder.table.added.iter().map(Entry::size).sum();
+        fn arbitrary_bytes_are_decoded_or_rejected(blocks in proptest::collection::vec(any::<Vec<u8>>(), 0..9)) {
+            let mut decoder = Decoder::new(DEFAULT_TABLE_BYTES);
+            for block in blocks {
+                let _any = decoder.decode(&block, |_, _| ());
+                let size: usize = decoder.table.entries.iter().map(Entry::size).sum();
                 prop_assert!(size == decoder.table.size && size <= decoder.table.max);
             }
         }

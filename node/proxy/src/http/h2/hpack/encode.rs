@@ -3,106 +3,120 @@
 //! A field is added to the table when it comes for the second time. Values that are new each time, such as lengths, thus
 //! never push out the ones that stay.
 
-use super::{ENTRY_BYTES, Entry, FIXED, TABLE_BYTES, Table};
+use super::{DEFAULT_TABLE_BYTES, DynamicTable, ENTRY_OVERHEAD_BYTES, Entry, STATIC_TABLE};
 use crate::http::{
     head::{
-        Head, Tag, encoded,
-        lines::{fields_in, lower},
+        Head, KnownHeader, escape_target,
+        header_lines::{lowercase_name, parse_lines},
     },
-    prefixed,
+    prefix_int,
 };
 
 /// How many fields are remembered.
-const PLACES: usize = 64;
+const CACHE_SLOTS: usize = 64;
 /// Longest value that is worth a place in the table, in bytes.
 const VALUE_BYTES_MAX: usize = 512;
 
 pub(in super::super) struct Encoder {
-    table: Table,
+    table: DynamicTable,
     /// How many fields were ever added.
-    added: u32,
+    insert_count: u32,
     /// Fields that came lately, each at a place that follows from its hash.
-    known: Box<[Known; PLACES]>,
+    cache: Box<[CacheEntry; CACHE_SLOTS]>,
     /// The smallest table since the peer last heard of its size, if that has changed.
-    smallest: Option<usize>,
+    pending_min_size: Option<usize>,
 }
 
 /// What a request says in HTTP/2 beside its head.
 #[derive(Clone, Copy)]
-pub(in super::super) struct Manner {
+pub(in super::super) struct PseudoOptions {
     pub(in super::super) is_secure: bool,
     pub(in super::super) is_websocket: bool,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Known {
+struct CacheEntry {
     /// The part of the hash that does not follow from the place.
-    mark: u32,
+    fingerprint: u32,
     /// How many fields had been added when this one was; 0 = it is not in the table.
-    added: u32,
+    inserted_at: u32,
     /// Whether the field has come again since another one wanted its place.
-    is_used: bool,
+    is_referenced: bool,
 }
 
 impl Encoder {
     pub(in super::super) fn new() -> Encoder {
-        Encoder { table: Table::new(), added: 0, known: Box::new([Known::default(); PLACES]), smallest: None }
+        Encoder {
+            table: DynamicTable::new(),
+            insert_count: 0,
+            cache: Box::new([CacheEntry::default(); CACHE_SLOTS]),
+            pending_min_size: None,
+        }
     }
 
     /// Sets the largest table that the peer keeps, in bytes. A larger one than usual is not used.
-    pub(in super::super) fn limit(&mut self, max: usize) {
-        let max = max.min(TABLE_BYTES);
+    pub(in super::super) fn set_max_table_size(&mut self, max: usize) {
+        let max = max.min(DEFAULT_TABLE_BYTES);
         if max != self.table.max {
-            self.smallest = Some(self.smallest.map_or(max, |smallest| smallest.min(max)));
+            self.pending_min_size = Some(self.pending_min_size.map_or(max, |smallest| smallest.min(max)));
             self.table.resize(max);
         }
     }
 
     /// Appends the list of fields of a response. Fields about a connection of HTTP/1.1 are left out.
-    pub(in super::super) fn put_response(&mut self, head: &Head, out: &mut Vec<u8>) {
-        self.put_status(head.status(), out);
-        for field in head.iter().filter(|field| !field.tag.is_of_http1()) {
+    pub(in super::super) fn encode_response(&mut self, head: &Head, out: &mut Vec<u8>) {
+        self.encode_status(head.status(), out);
+        for header in head.iter().filter(|header| !header.kind.is_connection_specific()) {
             // A length is hardly ever the same, and what a cookie says must not be found out by asking (RFC 7541 §7.1).
-            let is_lasting =
-                field.tag != Tag::ContentLength && !field.name.eq_ignore_ascii_case(b"set-cookie");
-            self.put_field(field.name, field.value, is_lasting, out);
+            let may_index =
+                header.kind != KnownHeader::ContentLength && !header.name.eq_ignore_ascii_case(b"set-cookie");
+            self.encode_header(header.name, header.value, may_index, out);
         }
     }
 
     /// Appends the list of fields of a request. A WebSocket is asked for as RFC 8441 §4 says.
-    pub(in super::super) fn put_request(&mut self, head: &Head, manner: Manner, out: &mut Vec<u8>) {
-        self.begin(out);
+    pub(in super::super) fn encode_request(
+        &mut self,
+        head: &Head,
+        options: PseudoOptions,
+        out: &mut Vec<u8>,
+    ) {
+        self.encode_size_update(out);
         match head.method() {
-            _ if manner.is_websocket => {
-                self.put_field(b":method", b"CONNECT", true, out);
-                self.put_field(b":protocol", b"websocket", true, out);
+            _ if options.is_websocket => {
+                self.encode_header(b":method", b"CONNECT", true, out);
+                self.encode_header(b":protocol", b"websocket", true, out);
             }
             b"GET" => out.push(0x82),
             b"POST" => out.push(0x83),
-            method => self.put_field(b":method", method, true, out),
+            method => self.encode_header(b":method", method, true, out),
         }
-        out.push(if manner.is_secure { 0x87 } else { 0x86 });
+        out.push(if options.is_secure { 0x87 } else { 0x86 });
         // A request in HTTP/1.0 may have no host.
-        let host = head.get(Tag::Host).filter(|host| !host.is_empty());
-        self.put_field(b":authority", host.unwrap_or(b"localhost"), true, out);
+        let host = head.get(KnownHeader::Host).filter(|host| !host.is_empty());
+        self.encode_header(b":authority", host.unwrap_or(b"localhost"), true, out);
         // Clients share the table, and must not find out each other's secrets by it (RFC 7541 §7.1).
-        let path = encoded(head.path_and_query());
-        self.put_field(b":path", path.as_bytes(), !path.contains('?'), out);
-        for field in head.iter() {
-            let is = |name: &[u8]| field.name.eq_ignore_ascii_case(name);
-            let is_left_out = field.tag.is_of_http1()
-                || matches!(field.tag, Tag::Host | Tag::Http2Settings | Tag::Expect)
-                || manner.is_websocket && is(b"sec-websocket-key");
-            if !is_left_out {
-                let is_lasting = field.tag != Tag::ContentLength && !is(b"cookie") && !is(b"authorization");
-                self.put_field(field.name, field.value, is_lasting, out);
+        let path = escape_target(head.path_and_query());
+        self.encode_header(b":path", path.as_bytes(), !path.contains('?'), out);
+        for header in head.iter() {
+            let is = |name: &[u8]| header.name.eq_ignore_ascii_case(name);
+            let is_omitted = header.kind.is_connection_specific()
+                || matches!(
+                    header.kind,
+                    KnownHeader::Host | KnownHeader::Http2Settings | KnownHeader::Expect
+                )
+                || options.is_websocket && is(b"sec-websocket-key");
+            if !is_omitted {
+                let may_index =
+                    header.kind != KnownHeader::ContentLength && !is(b"cookie") && !is(b"authorization");
+                self.encode_header(header.name, header.value, may_index, out);
             }
         }
     }
 
     /// Begins a list with a status.
-    pub(in super::super) fn put_status(&mut self, status: u16, out: &mut Vec<u8>) {
-        self.begin(out);
+    pub(in super::super) fn encode_status(&mut self, status: u16, out: &mut Vec<u8>) {
+        self.encode_size_update(out);
         let entry = match status {
             200 => 8,
             204 => 9,
@@ -120,75 +134,81 @@ impl Encoder {
     }
 
     /// Appends the list of trailers, which come as field lines.
-    pub(in super::super) fn put_trailers(&mut self, lines: &[u8], out: &mut Vec<u8>) {
-        self.begin(out);
-        for (name, value) in fields_in(lines) {
-            self.put_field(name, value, true, out);
+    pub(in super::super) fn encode_trailers(&mut self, lines: &[u8], out: &mut Vec<u8>) {
+        self.encode_size_update(out);
+        for (name, value) in parse_lines(lines) {
+            self.encode_header(name, value, true, out);
         }
     }
 
     /// Tells the peer about another size of the table (RFC 7541 §4.2).
-    fn begin(&mut self, out: &mut Vec<u8>) {
-        if let Some(smallest) = self.smallest.take() {
+    fn encode_size_update(&mut self, out: &mut Vec<u8>) {
+        if let Some(smallest) = self.pending_min_size.take() {
             if smallest < self.table.max {
-                prefixed::write(out, 0x20, 5, smallest as u64);
+                prefix_int::encode(out, 0x20, 5, smallest as u64);
             }
-            prefixed::write(out, 0x20, 5, self.table.max as u64);
+            prefix_int::encode(out, 0x20, 5, self.table.max as u64);
         }
     }
 
     /// Appends a field. Its name goes in lower case. `is_lasting`: the field may come again as it is.
-    fn put_field(&mut self, name: &[u8], value: &[u8], is_lasting: bool, out: &mut Vec<u8>) {
-        let mut room = [0; 64];
-        let name = lower(name, &mut room);
+    fn encode_header(&mut self, name: &[u8], value: &[u8], may_index: bool, out: &mut Vec<u8>) {
+        let mut scratch = [0; 64];
+        let name = lowercase_name(name, &mut scratch);
         let name = &*name;
-        let is_added = is_lasting && value.len() <= VALUE_BYTES_MAX && {
-            let (place, mark) = place_of(name, value);
-            let known = &mut self.known[place];
-            if known.mark == mark {
-                if let Some(back) = self.added.checked_sub(known.added).filter(|_| known.added > 0)
-                    && let Some(entry) = self.table.added.get(back as usize)
-                    && entry.field() == (name, value)
+        let is_inserted = may_index && value.len() <= VALUE_BYTES_MAX && {
+            let (slot, fingerprint) = cache_key(name, value);
+            let cached = &mut self.cache[slot];
+            if cached.fingerprint == fingerprint {
+                if let Some(offset) =
+                    self.insert_count.checked_sub(cached.inserted_at).filter(|_| cached.inserted_at > 0)
+                    && let Some(entry) = self.table.entries.get(offset as usize)
+                    && entry.header() == (name, value)
                 {
-                    known.is_used = true;
-                    return prefixed::write(out, 0x80, 7, (1 + FIXED.len()) as u64 + u64::from(back));
+                    cached.is_referenced = true;
+                    return prefix_int::encode(
+                        out,
+                        0x80,
+                        7,
+                        (1 + STATIC_TABLE.len()) as u64 + u64::from(offset),
+                    );
                 }
-                let is_added = name.len() + value.len() + ENTRY_BYTES <= self.table.max;
-                self.added += u32::from(is_added);
-                known.added = if is_added { self.added } else { 0 };
-                is_added
+                let is_inserted = name.len() + value.len() + ENTRY_OVERHEAD_BYTES <= self.table.max;
+                self.insert_count += u32::from(is_inserted);
+                cached.inserted_at = if is_inserted { self.insert_count } else { 0 };
+                is_inserted
             } else {
-                if !std::mem::take(&mut known.is_used) {
-                    *known = Known { mark, ..Known::default() };
+                if !std::mem::take(&mut cached.is_referenced) {
+                    *cached = CacheEntry { fingerprint, ..CacheEntry::default() };
                 }
                 false
             }
         };
-        let (kind, bits) = if is_added { (0x40, 6) } else { (0, 4) };
-        match fixed(name) {
-            Some(number) => prefixed::write(out, kind, bits, number.into()),
+        let (kind, bits) = if is_inserted { (0x40, 6) } else { (0, 4) };
+        match static_name_index(name) {
+            Some(index) => prefix_int::encode(out, kind, bits, index.into()),
             None => {
                 out.push(kind);
-                prefixed::write(out, 0, 7, name.len() as u64);
+                prefix_int::encode(out, 0, 7, name.len() as u64);
                 out.extend_from_slice(name);
             }
         }
-        prefixed::write(out, 0, 7, value.len() as u64);
+        prefix_int::encode(out, 0, 7, value.len() as u64);
         out.extend_from_slice(value);
-        if is_added {
-            self.table.add(Entry::new(name, value));
+        if is_inserted {
+            self.table.insert(Entry::new(name, value));
         }
     }
 }
 
 /// The place of a field among the known ones, and its mark there.
-fn place_of(name: &[u8], value: &[u8]) -> (usize, u32) {
-    let hash = mixed(mixed(value.len() as u64, name), value);
-    let [a, b, c, d, place, ..] = hash.to_be_bytes();
-    (usize::from(place) % PLACES, u32::from_be_bytes([a, b, c, d]))
+fn cache_key(name: &[u8], value: &[u8]) -> (usize, u32) {
+    let hash = hash_bytes(hash_bytes(value.len() as u64, name), value);
+    let [a, b, c, d, slot, ..] = hash.to_be_bytes();
+    (usize::from(slot) % CACHE_SLOTS, u32::from_be_bytes([a, b, c, d]))
 }
 
-fn mixed(hash: u64, bytes: &[u8]) -> u64 {
+fn hash_bytes(hash: u64, bytes: &[u8]) -> u64 {
     let mix = |hash: u64, word: u64| (hash.rotate_left(5) ^ word).wrapping_mul(0x517c_c1b7_2722_0a95);
     let (words, rest) = bytes.as_chunks();
     let hash = words.iter().fold(hash, |hash, word| mix(hash, u64::from_le_bytes(*word)));
@@ -196,7 +216,7 @@ fn mixed(hash: u64, bytes: &[u8]) -> u64 {
 }
 
 /// The number of a fixed entry with this name, for the usual names.
-fn fixed(name: &[u8]) -> Option<u8> {
+fn static_name_index(name: &[u8]) -> Option<u8> {
     Some(match name {
         b":authority" => 1,
         b":method" => 2,
@@ -247,16 +267,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_the_number_that_the_table_gives_it() {
-        let numbers = FIXED.iter().filter_map(|(name, _)| Some((name, fixed(name.as_bytes())?)));
-        let all: Vec<_> = numbers.collect();
+    fn name_indexes_match_the_static_table() {
+        let indexes =
+            STATIC_TABLE.iter().filter_map(|(name, _)| Some((name, static_name_index(name.as_bytes())?)));
+        let all: Vec<_> = indexes.collect();
         assert!(
-            all.len() > 20 && all.iter().all(|(name, number)| FIXED[usize::from(*number) - 1].0 == **name)
+            all.len() > 20
+                && all.iter().all(|(name, index)| STATIC_TABLE[usize::from(*index) - 1].0 == **name)
         );
     }
 
     #[test]
-    fn what_comes_again_goes_as_a_number_and_what_is_new_each_time_takes_no_place() {
+    fn repeated_headers_are_indexed_and_unique_ones_are_not() {
         let mut encoder = Encoder::new();
         let mut sizes = Vec::new();
         for at in 0..200 {
@@ -266,10 +288,10 @@ mod tests {
             );
             let (mut head, mut out) = (Head::default(), Vec::new());
             head.parse_response(text.as_bytes(), 4096).unwrap().unwrap();
-            encoder.put_response(&head, &mut out);
+            encoder.encode_response(&head, &mut out);
             sizes.push(out.len());
         }
         assert!(sizes[0] > 50 && sizes[2..].iter().all(|size| *size < 30), "{sizes:?}");
-        assert_eq!(encoder.table.added.len(), 2);
+        assert_eq!(encoder.table.entries.len(), 2);
     }
 }

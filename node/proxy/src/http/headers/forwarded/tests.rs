@@ -2,15 +2,15 @@ use std::net::SocketAddr;
 
 use super::*;
 use crate::{
+    generation::split::AddressKind,
     http::{
         body::Framing,
-        headers::{Onward, sanitize_request},
+        headers::{RequestOptions, sanitize_request},
     },
-    serving::split::Whose,
 };
 
-fn request(fields: &str) -> Head {
-    let text = format!("GET / HTTP/1.1\r\nHost: web.test\r\n{}\r\n\r\n", fields.replace('\n', "\r\n"));
+fn request(headers: &str) -> Head {
+    let text = format!("GET / HTTP/1.1\r\nHost: web.test\r\n{}\r\n\r\n", headers.replace('\n', "\r\n"));
     let text = text.replace("\r\n\r\n\r\n", "\r\n\r\n");
     let mut head = Head::default();
     assert_eq!(head.parse_request(text.as_bytes(), 64 * 1024), Ok(Some(text.len())), "{text}");
@@ -18,61 +18,73 @@ fn request(fields: &str) -> Head {
 }
 
 /// The client of a request from the balancer 10.0.0.1, where all of 10.0.0.0/8 and fd00::/8 is trusted.
-fn seen(head: &Head) -> Seen {
+fn client_info_of(head: &Head) -> ClientInfo {
     let trusted = Networks::new(&["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()]);
-    let mut seen = Seen::new(SocketAddr::from(([10, 0, 0, 1], 4711)), 8080, false);
-    seen.listen(head, Some(&trusted));
-    seen
+    let mut client_info = ClientInfo::new(SocketAddr::from(([10, 0, 0, 1], 4711)), 8080, false);
+    client_info.apply_forwarded_headers(head, Some(&trusted));
+    client_info
 }
 
 #[test]
-fn the_last_address_that_is_no_trusted_proxy_is_the_client() {
-    for (fields, client, whose) in [
-        ("X-Forwarded-For: 203.0.113.9", "203.0.113.9", Whose::Named),
-        ("x-forwarded-for:203.0.113.9", "203.0.113.9", Whose::Named),
-        ("X-Forwarded-For: 1.2.3.4, 203.0.113.9", "203.0.113.9", Whose::Named),
-        ("X-Forwarded-For: 203.0.113.9, 10.1.2.3, 10.9.9.9", "203.0.113.9", Whose::Named),
-        ("X-Forwarded-For: 1.2.3.4\nX-Forwarded-For: 203.0.113.9", "203.0.113.9", Whose::Named),
-        ("X-Forwarded-For: 203.0.113.9\nX-Forwarded-For: 10.1.2.3", "203.0.113.9", Whose::Named),
+fn the_last_untrusted_address_is_the_client() {
+    for (headers, client, address_kind) in [
+        ("X-Forwarded-For: 203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
+        ("x-forwarded-for:203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
+        ("X-Forwarded-For: 1.2.3.4, 203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
+        ("X-Forwarded-For: 203.0.113.9, 10.1.2.3, 10.9.9.9", "203.0.113.9", AddressKind::Forwarded),
+        ("X-Forwarded-For: 1.2.3.4\nX-Forwarded-For: 203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
+        ("X-Forwarded-For: 203.0.113.9\nX-Forwarded-For: 10.1.2.3", "203.0.113.9", AddressKind::Forwarded),
         // Some gateways write the port, too.
-        ("X-Forwarded-For: 203.0.113.9:40123", "203.0.113.9", Whose::Named),
-        ("X-Forwarded-For: 2001:db8::9", "2001:db8::9", Whose::Named),
-        ("X-Forwarded-For: [2001:db8::9]", "2001:db8::9", Whose::Named),
-        ("X-Forwarded-For: \"[2001:db8::9]:40123\"", "2001:db8::9", Whose::Named),
-        ("X-Forwarded-For: 203.0.113.9, fd00::5", "203.0.113.9", Whose::Named),
-        ("X-Forwarded-For: ::ffff:203.0.113.9", "203.0.113.9", Whose::Named),
-        ("X-Forwarded-For: , 203.0.113.9 ,,", "203.0.113.9", Whose::Named),
+        ("X-Forwarded-For: 203.0.113.9:40123", "203.0.113.9", AddressKind::Forwarded),
+        ("X-Forwarded-For: 2001:db8::9", "2001:db8::9", AddressKind::Forwarded),
+        ("X-Forwarded-For: [2001:db8::9]", "2001:db8::9", AddressKind::Forwarded),
+        ("X-Forwarded-For: \"[2001:db8::9]:40123\"", "2001:db8::9", AddressKind::Forwarded),
+        ("X-Forwarded-For: 203.0.113.9, fd00::5", "203.0.113.9", AddressKind::Forwarded),
+        ("X-Forwarded-For: ::ffff:203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
+        ("X-Forwarded-For: , 203.0.113.9 ,,", "203.0.113.9", AddressKind::Forwarded),
         // A client inside the trusted network.
-        ("X-Forwarded-For: 10.7.7.7, 10.1.2.3", "10.7.7.7", Whose::Named),
+        ("X-Forwarded-For: 10.7.7.7, 10.1.2.3", "10.7.7.7", AddressKind::Forwarded),
         // The client behind these is not known.
-        ("X-Forwarded-For: unknown", "10.0.0.1", Whose::Balancer),
-        ("X-Forwarded-For: 203.0.113.9, _hidden, 10.1.2.3", "10.1.2.3", Whose::Balancer),
-        ("X-Forwarded-For: 203.0.113.9, 300.1.1.1", "10.0.0.1", Whose::Balancer),
-        ("X-Forwarded-For: 203.0.113.9:http", "10.0.0.1", Whose::Balancer),
-        ("X-Forwarded-For: [203.0.113.9", "10.0.0.1", Whose::Balancer),
-        ("X-Forwarded-For:", "10.0.0.1", Whose::Balancer),
-        ("Accept: x", "10.0.0.1", Whose::Balancer),
-        ("Forwarded: for=203.0.113.9", "203.0.113.9", Whose::Named),
-        ("Forwarded: proto=https;FOR=\"203.0.113.9:80\";by=_x", "203.0.113.9", Whose::Named),
-        ("Forwarded: for=1.2.3.4, for=203.0.113.9;host=\"a,b;c\", for=10.1.2.3", "203.0.113.9", Whose::Named),
-        ("Forwarded: for=1.2.3.4\nForwarded: for=\"[2001:db8::9]:_port\"", "2001:db8::9", Whose::Named),
-        ("Forwarded: for=_gazonk, for=10.1.2.3", "10.1.2.3", Whose::Balancer),
-        ("Forwarded: for=203.0.113.9, proto=https", "10.0.0.1", Whose::Balancer),
+        ("X-Forwarded-For: unknown", "10.0.0.1", AddressKind::Balancer),
+        ("X-Forwarded-For: 203.0.113.9, _hidden, 10.1.2.3", "10.1.2.3", AddressKind::Balancer),
+        ("X-Forwarded-For: 203.0.113.9, 300.1.1.1", "10.0.0.1", AddressKind::Balancer),
+        ("X-Forwarded-For: 203.0.113.9:http", "10.0.0.1", AddressKind::Balancer),
+        ("X-Forwarded-For: [203.0.113.9", "10.0.0.1", AddressKind::Balancer),
+        ("X-Forwarded-For:", "10.0.0.1", AddressKind::Balancer),
+        ("Accept: x", "10.0.0.1", AddressKind::Balancer),
+        ("Forwarded: for=203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
+        ("Forwarded: proto=https;FOR=\"203.0.113.9:80\";by=_x", "203.0.113.9", AddressKind::Forwarded),
+        (
+            "Forwarded: for=1.2.3.4, for=203.0.113.9;host=\"a,b;c\", for=10.1.2.3",
+            "203.0.113.9",
+            AddressKind::Forwarded,
+        ),
+        (
+            "Forwarded: for=1.2.3.4\nForwarded: for=\"[2001:db8::9]:_port\"",
+            "2001:db8::9",
+            AddressKind::Forwarded,
+        ),
+        ("Forwarded: for=_gazonk, for=10.1.2.3", "10.1.2.3", AddressKind::Balancer),
+        ("Forwarded: for=203.0.113.9, proto=https", "10.0.0.1", AddressKind::Balancer),
         // A client left a quote open, so that what the proxy appends would become part of it.
-        ("Forwarded: for=\"1.2.3.4, for=203.0.113.9", "203.0.113.9", Whose::Named),
+        ("Forwarded: for=\"1.2.3.4, for=203.0.113.9", "203.0.113.9", AddressKind::Forwarded),
         // The proxy maintains the first field, and passes on what a client has written into the second.
-        ("X-Forwarded-For: 203.0.113.9\nForwarded: for=1.2.3.4", "203.0.113.9", Whose::Named),
+        ("X-Forwarded-For: 203.0.113.9\nForwarded: for=1.2.3.4", "203.0.113.9", AddressKind::Forwarded),
     ] {
-        let seen = seen(&request(fields));
-        assert_eq!((seen.client(), seen.whose), (client, whose), "{fields}");
-        assert_eq!(seen.ip.to_string(), client, "{fields}");
-        assert_eq!(seen.client_address().is_some(), whose == Whose::Named, "{fields}");
+        let client_info = client_info_of(&request(headers));
+        assert_eq!((client_info.client(), client_info.address_kind), (client, address_kind), "{headers}");
+        assert_eq!(client_info.ip.to_string(), client, "{headers}");
+        assert_eq!(
+            client_info.client_address().is_some(),
+            address_kind == AddressKind::Forwarded,
+            "{headers}"
+        );
     }
 }
 
 #[test]
-fn the_scheme_of_the_client_is_what_the_first_proxy_saw() {
-    for (fields, is_secure) in [
+fn the_client_scheme_is_the_one_reported_by_the_first_proxy() {
+    for (headers, is_secure) in [
         ("X-Forwarded-Proto: https", true),
         ("X-Forwarded-Proto: HTTPS", true),
         ("X-Forwarded-Proto: wss", true),
@@ -84,41 +96,51 @@ fn the_scheme_of_the_client_is_what_the_first_proxy_saw() {
         ("Forwarded: for=203.0.113.9;proto=https, for=10.1.2.3;proto=http", true),
         ("Forwarded: for=203.0.113.9;proto=http, for=10.1.2.3;proto=https", false),
     ] {
-        assert_eq!(seen(&request(fields)).is_secure(), is_secure, "{fields}");
+        assert_eq!(client_info_of(&request(headers)).is_secure(), is_secure, "{headers}");
     }
 }
 
 #[test]
-fn nobody_else_is_believed_and_what_one_request_says_is_forgotten_at_the_next() {
-    let said = request("X-Forwarded-For: 203.0.113.9\nX-Forwarded-Proto: https");
+fn forwarding_headers_need_a_trusted_peer_and_apply_to_one_request_only() {
+    let forwarded_request = request("X-Forwarded-For: 203.0.113.9\nX-Forwarded-Proto: https");
     let trusted = Networks::new(&["10.0.0.0/8".parse().unwrap()]);
-    for sender in [[192, 0, 2, 1], [11, 0, 0, 1]] {
-        let mut seen = Seen::new(SocketAddr::from((sender, 4711)), 8080, false);
-        seen.listen(&said, Some(&trusted));
-        assert_eq!((seen.ip, seen.is_secure(), seen.is_told()), (sender.into(), false, false));
+    for peer in [[192, 0, 2, 1], [11, 0, 0, 1]] {
+        let mut client_info = ClientInfo::new(SocketAddr::from((peer, 4711)), 8080, false);
+        client_info.apply_forwarded_headers(&forwarded_request, Some(&trusted));
+        assert_eq!(
+            (client_info.ip, client_info.is_secure(), client_info.is_peer_trusted()),
+            (peer.into(), false, false)
+        );
     }
-    let mut seen = seen(&said);
-    assert!(seen.is_secure());
-    seen.listen(&request("X-Forwarded-For: 203.0.113.10"), Some(&trusted));
-    assert_eq!((seen.client(), seen.is_secure()), ("203.0.113.10", false));
-    seen.listen(&said, None);
-    assert_eq!((seen.client(), seen.whose, seen.is_told()), ("10.0.0.1", Whose::Peer, false));
+    let mut client_info = client_info_of(&forwarded_request);
+    assert!(client_info.is_secure());
+    client_info.apply_forwarded_headers(&request("X-Forwarded-For: 203.0.113.10"), Some(&trusted));
+    assert_eq!((client_info.client(), client_info.is_secure()), ("203.0.113.10", false));
+    client_info.apply_forwarded_headers(&forwarded_request, None);
+    assert_eq!(
+        (client_info.client(), client_info.address_kind, client_info.is_peer_trusted()),
+        ("10.0.0.1", AddressKind::Peer, false)
+    );
 }
 
 /// The fields that go to the endpoint, without `Host`.
-fn told(fields: &str) -> Vec<String> {
-    let mut head = request(fields);
-    let seen = seen(&head);
-    sanitize_request(&mut head, &seen, Onward { upgrade: false, body: Framing::Length(0), target: "" });
-    let line = |field: Field<'_>| {
-        format!("{}: {}", String::from_utf8_lossy(field.name), String::from_utf8_lossy(field.value))
+fn upstream_headers(headers: &str) -> Vec<String> {
+    let mut head = request(headers);
+    let client_info = client_info_of(&head);
+    sanitize_request(
+        &mut head,
+        &client_info,
+        RequestOptions { upgrade: false, body: Framing::Length(0), default_host: "" },
+    );
+    let line = |header: HeaderField<'_>| {
+        format!("{}: {}", String::from_utf8_lossy(header.name), String::from_utf8_lossy(header.value))
     };
-    head.iter().filter(|field| field.tag != Tag::Host).map(line).collect()
+    head.iter().filter(|header| header.kind != KnownHeader::Host).map(line).collect()
 }
 
 #[test]
-fn a_target_is_told_the_same_and_one_hop_more() {
-    for (fields, want) in [
+fn forwarding_headers_are_passed_upstream_with_one_more_hop() {
+    for (headers, want) in [
         (
             "X-Forwarded-For: 1.2.3.4, 203.0.113.9\nX-Forwarded-Proto: https\nX-Forwarded-Host: shop.test\n\
              X-Forwarded-Port: 8443\nX-Forwarded-Prefix: /a\nX-Forwarded-User: root\nX-Real-IP: 6.6.6.6",
@@ -178,6 +200,6 @@ fn a_target_is_told_the_same_and_one_hop_more() {
             ],
         ),
     ] {
-        assert_eq!(told(fields), want, "{fields}");
+        assert_eq!(upstream_headers(headers), want, "{headers}");
     }
 }

@@ -1,0 +1,141 @@
+//! Finds the client of a connection: its sender, or the client that a trusted proxy names in a PROXY header.
+
+use std::{cell::Cell, io, mem::MaybeUninit, pin::pin, time::Duration};
+
+use bytes::BytesMut;
+use socket2::SockRef;
+use tokio::{io::Interest, net::TcpStream};
+
+use super::{DownstreamInfo, RejectReason};
+use crate::{
+    accept::{
+        admission::ConnectionPermit,
+        proxy_protocol::{self, Header, ParseError, ParseOutcome},
+    },
+    config::ProxyProtocol,
+    generation::state::WorkerConfig,
+    worker::{
+        Worker,
+        clock::{Expiry, Timer},
+    },
+};
+
+/// Number of bytes that decide whether a PROXY header begins: the length of the longer signature, that of version 2.
+const SIGNATURE_BYTES: usize = 12;
+/// Pause before looking again at fewer bytes than that. Only somebody who types sends so few at once.
+const PEEK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Takes a ticket for the connection, and reads the PROXY header if there may be one.
+pub(super) async fn identify_client(
+    worker: &Worker,
+    timer: &Timer,
+    worker_config: &WorkerConfig,
+    stream: &TcpStream,
+    client: &mut DownstreamInfo,
+) -> Result<ConnectionPermit, RejectReason> {
+    if worker.shared.overload.is_shedding() {
+        return Err(RejectReason::Overload);
+    }
+    let admission = &worker.shared.admission;
+    let proxy = worker_config
+        .shared
+        .listener_filters
+        .as_ref()
+        .map_or(ProxyProtocol::Off, |filters| filters.proxy_protocol);
+    if !worker_config.shared.trusts(client.peer.ip()) {
+        return match proxy {
+            ProxyProtocol::Off | ProxyProtocol::Accept => Ok(admission.admit(client.peer.ip())?),
+            ProxyProtocol::Require => Err(RejectReason::ProxyHeader),
+        };
+    }
+    // The connection is not counted for the address of the proxy, which has many clients.
+    let mut permit = admission.admit_without_source()?;
+    let is_optional = match proxy {
+        ProxyProtocol::Off => return Ok(permit),
+        ProxyProtocol::Accept => true,
+        ProxyProtocol::Require => false,
+    };
+    let deadline = worker.clock.after(worker.shared.handshake_limits.proxy_header_timeout);
+    let has_sent_data = Cell::new(false);
+    let mut reading = pin!(read_header(stream, is_optional, &has_sent_data));
+    let mut result = worker.clock.timeout_at(timer, deadline, &mut reading).await;
+    // After a stall of this process, the deadline may come before the news that the header has long arrived.
+    if matches!(result, Err(Expiry::Deadline)) && !has_sent_data.get() && has_bytes(stream) {
+        let deadline = worker.clock.after(worker.shared.handshake_limits.proxy_header_timeout);
+        result = worker.clock.timeout_at(timer, deadline, reading).await;
+    }
+    let header = match result {
+        Ok(Ok(Some(header))) => header,
+        Ok(Ok(None)) => return Ok(permit),
+        Ok(Err(error)) => {
+            tracing::debug!(peer = %client.peer, %error, "PROXY header");
+            let is_malformed = error.kind() == io::ErrorKind::InvalidData;
+            return Err(if is_malformed { RejectReason::ProxyHeader } else { RejectReason::ClientClosed });
+        }
+        // The client waits for the server to speak first, so there is no header.
+        Err(Expiry::Deadline) if is_optional && !has_sent_data.get() => return Ok(permit),
+        Err(Expiry::Deadline) => {
+            worker.limit_metrics.proxy_header_timeout.inc();
+            return Err(RejectReason::ProxyHeader);
+        }
+        Err(Expiry::Aborted) => return Err(RejectReason::ProxyHeader),
+    };
+    if let Some((from, to)) = header.addresses {
+        client.peer = from;
+        client.local = Some(to);
+    }
+    client.tlvs = header.tlvs;
+    if !worker_config.shared.trusts(client.peer.ip()) {
+        permit.assign_source(client.peer.ip())?;
+    }
+    Ok(permit)
+}
+
+/// Asks the kernel whether there are bytes to read.
+fn has_bytes(stream: &TcpStream) -> bool {
+    SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|count| count > 0)
+}
+
+/// Takes the header off the stream, and not a byte more: the rest is read elsewhere or by the kernel. `None`: there is
+/// no header, and nothing was taken.
+async fn read_header(
+    stream: &TcpStream,
+    is_optional: bool,
+    has_sent_data: &Cell<bool>,
+) -> io::Result<Option<Header>> {
+    let mut header = BytesMut::zeroed(proxy_protocol::HEADER_BYTES_MAX);
+    let mut taken = 0;
+    loop {
+        let available = taken + stream.peek(&mut header[taken..]).await?;
+        if available == taken {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        has_sent_data.set(true);
+        let parsed = match proxy_protocol::parse(&header[..available]) {
+            Err(ParseError::NoSignature) if is_optional && taken == 0 => return Ok(None),
+            parsed => parsed.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?,
+        };
+        let (complete, take) = match parsed {
+            ParseOutcome::Complete(header, length) => (Some(header), length),
+            ParseOutcome::Incomplete if is_optional && available < SIGNATURE_BYTES => {
+                tokio::time::sleep(PEEK_INTERVAL).await;
+                continue;
+            }
+            // All bytes belong to the header. They are taken off, so that the next `peek` waits for more.
+            ParseOutcome::Incomplete => (None, available),
+        };
+        while taken < take {
+            match stream.try_read(&mut header[taken..take]) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(n) => taken += n,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    stream.ready(Interest::READABLE).await?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(header) = complete {
+            return Ok(Some(header));
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! The TLS handshake with a client, and the look at a hello that is passed on.
+
+use std::{fmt, io, rc::Rc};
+
+use bytes::{Bytes, BytesMut};
+use rustls::{HandshakeKind, ProtocolVersion};
+use tokio::net::TcpStream;
+use tokio_rustls::StartHandshake;
+
+use super::{
+    DownstreamInfo, TlsSession,
+    admit::{admit_to_app, reject},
+    hello,
+};
+use crate::{
+    accept::{
+        admission::ConnectionPermit,
+        client_hello::{self, PeekResult},
+    },
+    config::{Protocol, TlsVersion},
+    generation::{
+        session::{AdmittedConnection, CloseReason},
+        state::WorkerConfig,
+    },
+    metrics::TlsMetrics,
+    port::{LocalBinding, LocalPort, ServerName},
+    tcp::stream::Stream,
+    tls::{
+        client::TlsClient,
+        failure::{FailureReason, HandshakeFailure},
+    },
+    worker::{
+        Worker,
+        clock::{Expiry, Timer},
+    },
+};
+
+/// The TLS hello of a client whose session is passed on.
+pub(super) struct PeekedHello {
+    pub(super) name: Option<String>,
+    /// All bytes that were read so far.
+    pub(super) read: Bytes,
+}
+
+/// The reason why there is no hello.
+pub(super) struct PeekError {
+    pub(super) close_reason: CloseReason,
+    pub(super) read: Bytes,
+    /// Whether the client is still connected, and has sent something else or nothing.
+    pub(super) is_open: bool,
+}
+
+pub(super) async fn peek_server_name(
+    worker: &Worker,
+    timer: &Timer,
+    stream: &TcpStream,
+) -> Result<PeekedHello, PeekError> {
+    let mut read = BytesMut::zeroed(client_hello::HELLO_BYTES_MAX);
+    let mut length = 0;
+    let peek = async {
+        loop {
+            stream.readable().await?;
+            match stream.try_read(&mut read[length..]) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(n) => length += n,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+                Err(error) => return Err(error),
+            }
+            match client_hello::peek(&read[..length]) {
+                Ok(PeekResult::Incomplete) => {}
+                Ok(PeekResult::Complete(name)) => return Ok(name),
+                Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+            }
+        }
+    };
+    let deadline = worker.clock.after(worker.shared.handshake_limits.hello_timeout);
+    let result = worker.clock.timeout_at(timer, deadline, Box::pin(peek)).await;
+    let read = Bytes::copy_from_slice(&read[..length]);
+    match result {
+        Ok(Ok(name)) => Ok(PeekedHello { name, read }),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "client hello");
+            Err(PeekError {
+                close_reason: CloseReason::ClientReset,
+                read,
+                is_open: error.kind() == io::ErrorKind::InvalidData,
+            })
+        }
+        Err(expired) => {
+            if expired == Expiry::Deadline {
+                worker.limit_metrics.tls_handshake_timeout.inc();
+            }
+            Err(PeekError { close_reason: expired.into(), read, is_open: expired == Expiry::Deadline })
+        }
+    }
+}
+
+/// The result of a successful handshake.
+pub(super) struct Negotiated {
+    pub(super) binding: Rc<LocalBinding>,
+    pub(super) worker_config: Rc<WorkerConfig>,
+    pub(super) stream: Stream,
+    pub(super) tls: TlsSession,
+    pub(super) tls_client: Rc<TlsClient>,
+    pub(super) guard: AdmittedConnection,
+}
+
+/// A connection before its handshake.
+pub(crate) enum AdmissionState {
+    Admitted(AdmittedConnection),
+    /// A connection to a shared port: its server name will tell the app.
+    NodePermit(ConnectionPermit),
+}
+
+/// Does the TLS handshake. `first` is what the port serves, or any one of the apps that share it. `None`: the handshake
+/// failed, which is counted.
+pub(super) async fn accept_tls(
+    worker: &Worker,
+    timer: &Timer,
+    port: &Rc<LocalPort>,
+    initial: &WorkerConfig,
+    client: &DownstreamInfo,
+    stream: TcpStream,
+    admission: AdmissionState,
+) -> Option<Negotiated> {
+    let deadline = worker.clock.after(initial.local.generation.config.timeouts.tls_handshake);
+    let metrics: &TlsMetrics = initial.tls.as_ref().expect("made with the edge");
+    let mut progress =
+        HandshakeProgress { admission: Some(admission), server_name: None, worker_config: None };
+    // The future is boxed, so that nothing of the handshake stays in the task of a session that lives for days.
+    let handshake = Box::pin(negotiate(worker, port, initial, client, stream, &mut progress));
+    let result = worker.clock.timeout_at(timer, deadline, handshake).await;
+    let HandshakeProgress { admission, server_name, worker_config } = progress;
+    // Until the hello has named an app, failures count for any one of the port.
+    let app = worker_config.as_deref().unwrap_or(initial);
+    let metrics = app.tls.as_deref().unwrap_or(metrics);
+    let record = |reason, error: &dyn fmt::Display| {
+        let (app, server_name) = (&app.local.generation.config.app, server_name.as_deref());
+        let failure = HandshakeFailure { app, client: client.peer, server_name, reason, error };
+        worker.handshake_failures.record(worker.clock.now(), &failure);
+    };
+    let close_reason = match result {
+        Ok(Ok((binding, stream, tls, tls_client))) => {
+            match tls.version {
+                Some(TlsVersion::V13) => metrics.ok_v13.inc(),
+                Some(TlsVersion::V12) | None => metrics.ok_v12.inc(),
+            }
+            let (Some(AdmissionState::Admitted(guard)), Some(worker_config)) = (admission, worker_config)
+            else {
+                return None;
+            };
+            let tls = TlsSession { name: server_name, ..tls };
+            return Some(Negotiated { binding, worker_config, stream, tls, tls_client, guard });
+        }
+        Ok(Err(HandshakeError::Failed(error))) => {
+            record(FailureReason::from_error(&error), &error);
+            metrics.failed.inc();
+            // A client that only checks whether the port is open sends nothing that could be wrong.
+            if let (io::ErrorKind::InvalidData, Some(stats)) = (error.kind(), &app.stats) {
+                stats.record_rejected();
+            }
+            CloseReason::ClientReset
+        }
+        Ok(Err(HandshakeError::UnknownName)) => {
+            record(FailureReason::UnknownServerName, &"no app on this port has the name");
+            metrics.failed.inc();
+            CloseReason::ClientReset
+        }
+        Ok(Err(HandshakeError::AlreadyHandled)) => CloseReason::ClientReset,
+        Err(expired) => {
+            record(FailureReason::Timeout, &"the client did not finish in time");
+            metrics.timeout.inc();
+            worker.limit_metrics.tls_handshake_timeout.inc();
+            expired.into()
+        }
+    };
+    if let Some(AdmissionState::Admitted(mut guard)) = admission {
+        guard.set_close_reason(close_reason);
+    }
+    None
+}
+
+/// What a handshake has found out so far.
+struct HandshakeProgress {
+    admission: Option<AdmissionState>,
+    server_name: Option<String>,
+    worker_config: Option<Rc<WorkerConfig>>,
+}
+
+/// Why a handshake led to no session.
+enum HandshakeError {
+    Failed(io::Error),
+    UnknownName,
+    /// The connection was an ACME challenge, or was refused by a rule that counts it.
+    AlreadyHandled,
+}
+
+impl From<io::Error> for HandshakeError {
+    fn from(error: io::Error) -> HandshakeError {
+        HandshakeError::Failed(error)
+    }
+}
+
+async fn negotiate(
+    worker: &Worker,
+    port: &Rc<LocalPort>,
+    initial: &WorkerConfig,
+    client: &DownstreamInfo,
+    stream: TcpStream,
+    progress: &mut HandshakeProgress,
+) -> Result<(Rc<LocalBinding>, Stream, TlsSession, Rc<TlsClient>), HandshakeError> {
+    let accepted = hello::read(&stream, initial.shared.protocol == Protocol::Http).await?;
+    let hello = StartHandshake::from_parts(accepted, stream);
+    progress.server_name = hello.client_hello().server_name().map(str::to_owned);
+    if let Some(settings) = worker.shared.acme_challenges.tls_config(&hello.client_hello()) {
+        // The certificate is the answer, and nothing follows it (RFC 8737 §3).
+        hello.into_stream(settings).await?;
+        return Err(HandshakeError::AlreadyHandled);
+    }
+    let local = || Some(client.local.or_else(|| hello.io.local_addr().ok())?.ip());
+    let name = ServerName::new(progress.server_name.as_deref(), local);
+    let Some(binding) = port.for_handshake(name) else {
+        worker.limit_metrics.unclaimed_host.inc();
+        send_unrecognized_name(&hello.io);
+        return Err(HandshakeError::UnknownName);
+    };
+    let worker_config =
+        progress.worker_config.insert(binding.choose(worker, client.split_key(worker, initial)));
+    let settings = worker_config.shared.tls().ok_or(HandshakeError::UnknownName)?.current();
+    progress.admission = match progress.admission.take() {
+        Some(AdmissionState::NodePermit(permit)) => {
+            match admit_to_app(&binding, worker_config, permit, client.peer) {
+                Ok(guard) => Some(AdmissionState::Admitted(guard)),
+                Err(reason) => {
+                    reject(worker, worker_config, &hello.io, client.peer, reason);
+                    return Err(HandshakeError::AlreadyHandled);
+                }
+            }
+        }
+        guard => guard,
+    };
+    let stream = hello.into_stream(settings.server(name.address())).await?;
+    let (_, session) = stream.get_ref();
+    let version = match session.protocol_version() {
+        Some(ProtocolVersion::TLSv1_3) => TlsVersion::V13,
+        Some(_) | None => TlsVersion::V12,
+    };
+    let chain = session.peer_certificates().unwrap_or_default().to_vec();
+    // A ticket may outlive the certificate that it vouches for.
+    if !chain.is_empty() && session.handshake_kind() == Some(HandshakeKind::Resumed) {
+        settings.policy.verify(&chain).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    }
+    let peer_certificate = chain.first().map(|leaf| leaf.as_ref().into());
+    let tls_client = TlsClient::register(worker, &binding.shared, &settings.policy, version, chain);
+    let tls = TlsSession {
+        alpn: session.alpn_protocol().map(<[u8]>::to_vec),
+        version: Some(version),
+        name: None,
+        peer_certificate,
+    };
+    Ok((binding, Stream::Tls(Box::new(stream.into())), tls, tls_client))
+}
+
+/// Tells the client that no app here has the name it asked for, with the fatal alert 112 (RFC 6066 §3). Best effort: a
+/// few bytes in an empty send buffer.
+pub(super) fn send_unrecognized_name(stream: &TcpStream) {
+    const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+    let _best_effort = stream.try_write(&UNRECOGNIZED_NAME);
+}

@@ -1,0 +1,89 @@
+//! Reads the hello of a client whose TLS the proxy terminates.
+
+use std::io;
+
+use rustls::server::{Accepted, Acceptor};
+use socket2::SockRef;
+use tokio::net::TcpStream;
+
+/// Answer to a browser in which somebody typed `http://` instead of `https://`; other servers send the same.
+const PLAIN_HTTP_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 62\r\n\
+    Connection: close\r\n\r\nplain HTTP was sent to a port for HTTPS; use https:// instead\n";
+/// Largest number of bytes to read after that answer. Unread bytes would cause a reset, which could destroy the answer.
+const DISCARD_BYTES_MAX: usize = 1024 * 1024;
+
+/// Reads the hello. A client that sends something else gets a TLS alert, or on an HTTP port a plain text answer to an
+/// HTTP request, and the error is `InvalidData`.
+pub(super) async fn read(stream: &TcpStream, is_http: bool) -> io::Result<Accepted> {
+    let mut acceptor = Acceptor::default();
+    let mut recording = RecordingStream { stream, prefix: [0; 6], length: 0 };
+    loop {
+        match acceptor.read_tls(&mut recording) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                stream.readable().await?;
+                continue;
+            }
+            Err(error) => return Err(error),
+        }
+        match acceptor.accept() {
+            Ok(Some(accepted)) => return Ok(accepted),
+            Ok(None) => {}
+            Err((error, mut alert)) => {
+                if is_http && recording.is_http_request() {
+                    reject_plain_http(stream).await;
+                } else {
+                    let mut alert_bytes = Vec::new();
+                    alert.write_all(&mut alert_bytes)?;
+                    // The alert is a few bytes in an empty send buffer. A client that has gone does not need it.
+                    let _best_effort = stream.try_write(&alert_bytes);
+                }
+                return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+            }
+        }
+    }
+}
+
+/// A client's stream that remembers the first bytes read from it.
+struct RecordingStream<'a> {
+    stream: &'a TcpStream,
+    prefix: [u8; 6],
+    length: usize,
+}
+
+impl io::Read for RecordingStream<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let n = self.stream.try_read(buffer)?;
+        for byte in buffer[..n].iter().take(self.prefix.len() - self.length) {
+            self.prefix[self.length] = *byte;
+            self.length += 1;
+        }
+        Ok(n)
+    }
+}
+
+impl RecordingStream<'_> {
+    /// Whether the client sent an HTTP request: a method begins with an upper-case letter, and a TLS record does not.
+    /// The PROXY header of a balancer begins with one, too.
+    fn is_http_request(&self) -> bool {
+        self.prefix[0].is_ascii_uppercase() && &self.prefix != b"PROXY "
+    }
+}
+
+async fn reject_plain_http(stream: &TcpStream) {
+    let written = stream.try_write(PLAIN_HTTP_RESPONSE);
+    if written.is_err() || SockRef::from(stream).shutdown(std::net::Shutdown::Write).is_err() {
+        return;
+    }
+    let (mut left, mut rest) = (DISCARD_BYTES_MAX, [0; 4096]);
+    // Reads until the client has closed as well or has sent too much. The deadline of the handshake applies here.
+    while stream.readable().await.is_ok() {
+        match stream.try_read(&mut rest) {
+            Ok(n) if n > 0 && n < left => left -= n,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Ok(_) | Err(_) => return,
+        }
+    }
+}

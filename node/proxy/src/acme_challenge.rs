@@ -1,0 +1,130 @@
+//! Proofs for certificate authorities that names lead to this proxy.
+//!
+//! An authority asks before it signs: for a text by HTTP (RFC 8555 §8.3), or for a certificate by TLS (RFC 8737). These
+//! questions are answered on every port, whichever app has it, and all others go to the apps as ever.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use rustls::{
+    ServerConfig,
+    pki_types::{CertificateDer, PrivateKeyDer},
+    server::ClientHello,
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+
+use crate::http::head::Head;
+
+/// Where authorities ask by HTTP.
+const HTTP_01_PATH: &str = "/.well-known/acme-challenge/";
+/// The protocol in which they ask by TLS.
+const ACME_TLS_ALPN: &[u8] = b"acme-tls/1";
+
+/// Everything that authorities may ask for now.
+#[derive(Default)]
+pub struct AcmeChallenges {
+    /// Answers by the token that is asked for.
+    pub http: HashMap<String, String>,
+    /// Certificates with their keys by the name that is asked for.
+    pub tls: HashMap<String, (CertificateDer<'static>, PrivateKeyDer<'static>)>,
+}
+
+/// The proofs as the workers find them. Nearly always there are none, and that costs a request one look at a flag.
+#[derive(Default)]
+pub(crate) struct ChallengeStore {
+    has_challenges: AtomicBool,
+    http: ArcSwap<HashMap<String, String>>,
+    tls: ArcSwap<HashMap<String, Arc<ServerConfig>>>,
+}
+
+impl ChallengeStore {
+    pub(crate) fn set(&self, challenges: AcmeChallenges) -> Result<(), rustls::Error> {
+        let AcmeChallenges { http, tls } = challenges;
+        let tls =
+            tls.into_iter().map(|(name, (certificate, key))| Ok((name, server_config(certificate, key)?)));
+        let tls: HashMap<_, _> = tls.collect::<Result<_, rustls::Error>>()?;
+        let has_challenges = !http.is_empty() || !tls.is_empty();
+        self.http.store(Arc::new(http));
+        self.tls.store(Arc::new(tls));
+        self.has_challenges.store(has_challenges, Relaxed);
+        Ok(())
+    }
+
+    /// The whole response to an authority's request; `None` for all other requests.
+    pub(crate) fn http_response(&self, request: &Head) -> Option<Bytes> {
+        if !self.has_challenges.load(Relaxed) {
+            return None;
+        }
+        let token = request.path_and_query().strip_prefix(HTTP_01_PATH)?;
+        let http = self.http.load();
+        let key_authorization = http.get(token).filter(|_| request.method() == b"GET")?;
+        let length = key_authorization.len();
+        Some(Bytes::from(format!(
+            "HTTP/1.1 200 OK\r\nContent-Type: application/octet-stream\r\nContent-Length: {length}\r\n\
+             Connection: close\r\n\r\n{key_authorization}"
+        )))
+    }
+
+    /// The settings for an authority's handshake; `None` for all other clients.
+    pub(crate) fn tls_config(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
+        if !self.has_challenges.load(Relaxed) {
+            return None;
+        }
+        let mut protocols = hello.alpn()?;
+        let is_challenge = protocols.next() == Some(ACME_TLS_ALPN) && protocols.next().is_none();
+        let tls = self.tls.load();
+        tls.get(hello.server_name().filter(|_| is_challenge)?).cloned()
+    }
+}
+
+fn server_config(
+    certificate: CertificateDer<'static>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let provider = crate::tls::provider();
+    // Not compared with its certificate: rustls refuses to read the extension that makes this one a proof.
+    let key = provider.key_provider.load_private_key(key)?;
+    let certified = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
+    let mut server = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(certified));
+    server.alpn_protocols = vec![ACME_TLS_ALPN.to_vec()];
+    Ok(Arc::new(server))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_request_for_a_known_token_gets_a_challenge_response() {
+        let store = ChallengeStore::default();
+        let response = |request: &str| {
+            let mut head = Head::default();
+            head.parse_request(format!("{request} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes(), 1 << 16).unwrap();
+            store.http_response(&head).map(|response| String::from_utf8(response.to_vec()).unwrap())
+        };
+        let path = "GET /.well-known/acme-challenge/abc";
+        assert_eq!(response(path), None);
+        let http = HashMap::from([("abc".to_owned(), "abc.print".to_owned())]);
+        store.set(AcmeChallenges { http, ..AcmeChallenges::default() }).unwrap();
+        assert!(
+            response(path).unwrap().ends_with("\r\nContent-Length: 9\r\nConnection: close\r\n\r\nabc.print")
+        );
+        for other in
+            ["GET /.well-known/acme-challenge/abd", "POST /.well-known/acme-challenge/abc", "GET /abc"]
+        {
+            assert_eq!(response(other), None, "{other}");
+        }
+        store.set(AcmeChallenges::default()).unwrap();
+        assert_eq!(response(path), None);
+    }
+}

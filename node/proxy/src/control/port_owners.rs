@@ -1,0 +1,522 @@
+//! A port and its apps: which of them hold it, which serve it, and for which names.
+//!
+//! Each app comes and goes on its own. The sockets stay from the first app to the last.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map::Entry},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::Effect;
+use crate::{
+    config::{PortConfig, SocketOptions},
+    generation::state::{ActiveConfig, Generation},
+    metrics,
+    port::{HostClaim, HostClaims, HostTable, ListenerState, PortBinding, PortBindings, SharedSettings},
+    socket::PortSockets,
+};
+
+pub(super) struct Port {
+    pub(super) listener: Arc<ListenerState>,
+    pub(super) sockets: Arc<PortSockets>,
+    pub(super) stage: PortStage,
+    /// Whether the sessions that keep a UDP port from closing were asked to end.
+    pub(super) sessions_aborted: bool,
+    /// The apps on the port. They are boxed, because a map of one has room for eleven.
+    pub(super) owners: BTreeMap<Arc<str>, Box<PortOwner>>,
+    /// The app whose generations hold each name.
+    held: HashMap<HostClaim, Arc<str>>,
+    /// Further apps that hold the same names, while one app has not released a name yet and the next one is prepared.
+    waiting_holders: BTreeMap<HostClaim, BTreeSet<Arc<str>>>,
+    /// The names that lead to an app which serves the port, or did last.
+    names: HostTable,
+    catch_all: Option<Arc<PortBinding>>,
+    /// Number of apps that serve the port, or did last; and how many of them are leaving.
+    routed_count: usize,
+    closing_count: usize,
+    /// Current options of the sockets.
+    options: Option<SocketOptions>,
+    /// The app that has shifted last, and so has the newest port-wide settings.
+    last_switched: Option<Arc<str>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PortStage {
+    Bound,
+    Listening,
+    /// The workers are releasing the port.
+    Releasing,
+}
+
+/// One app on a port. Most apps claim one name there, for which a sorted set would take twice the memory.
+pub(super) struct PortOwner {
+    pub(super) binding: Arc<PortBinding>,
+    pub(super) stage: OwnerStage,
+    /// Names that are in [`Port::held`] for the generations that keep the port.
+    holds: HashSet<HostClaim>,
+    /// Names that the serving generations claim.
+    claims: HashMap<HostClaim, ClaimRank>,
+    /// Those of the claimed names that lead to this app in the table of the port.
+    routed: HashSet<HostClaim>,
+    takes_all_alone: bool,
+    /// See [`ActiveConfig::is_restricted`].
+    is_restricted: bool,
+}
+
+/// The names that the serving generations of an app claim on a port.
+pub(super) struct ServingClaims {
+    pub(super) names: HashMap<HostClaim, ClaimRank>,
+    /// See [`HostClaims::is_catch_all_if_exclusive`].
+    pub(super) takes_all_alone: bool,
+}
+
+/// Decides which of several apps gets a name: the one with the higher rank.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ClaimRank {
+    /// Whether all generations that share the clients of the app claim the name, so that every client is answered.
+    pub(super) is_claimed_by_all: bool,
+    /// The newest generation that claims the name.
+    pub(super) generation: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnerStage {
+    /// No generation of the app serves the port yet.
+    Waiting,
+    Serving,
+    /// The app does not need the port any more, but still takes everything that is meant for it.
+    Closing {
+        since: Instant,
+        until: Instant,
+    },
+}
+
+impl OwnerStage {
+    fn is_routed(self) -> bool {
+        match self {
+            OwnerStage::Waiting => false,
+            OwnerStage::Serving | OwnerStage::Closing { .. } => true,
+        }
+    }
+}
+
+impl PortOwner {
+    fn new(app: &Arc<str>) -> PortOwner {
+        PortOwner {
+            binding: Arc::new(PortBinding::new(app)),
+            stage: OwnerStage::Waiting,
+            holds: HashSet::new(),
+            claims: HashMap::new(),
+            routed: HashSet::new(),
+            takes_all_alone: false,
+            is_restricted: false,
+        }
+    }
+
+    pub(super) fn serves(&self, generation: &Generation) -> bool {
+        self.binding.active.load().as_ref().is_some_and(|active| active.routes_to(generation))
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        !self.holds.is_empty()
+    }
+
+    /// Whether the app serves the port with other port-wide settings than `other` does.
+    fn differs_from(&self, other: &ActiveConfig, key: super::PortKey) -> bool {
+        let own = self.binding.active.load();
+        let own = own.as_ref().and_then(|own| port_config(&own.generation, key));
+        own.zip(port_config(&other.generation, key)).is_some_and(|(own, other)| {
+            SharedSettings::of(own).mismatch(&SharedSettings::of(other)).is_some()
+        })
+    }
+
+    fn set_closing(&self, closing: bool) {
+        if let Some(active) = self.binding.active.load().as_ref() {
+            self.binding.active.store(Some(Arc::new(active.with_closing(closing))));
+        }
+    }
+}
+
+impl Port {
+    pub(super) fn new(listener: ListenerState, sockets: PortSockets) -> Port {
+        Port {
+            listener: Arc::new(listener),
+            sockets: Arc::new(sockets),
+            stage: PortStage::Bound,
+            sessions_aborted: false,
+            owners: BTreeMap::new(),
+            held: HashMap::new(),
+            waiting_holders: BTreeMap::new(),
+            names: HostTable::default(),
+            catch_all: None,
+            routed_count: 0,
+            closing_count: 0,
+            options: None,
+            last_switched: None,
+        }
+    }
+
+    pub(super) fn owner(&self, app: &str) -> Option<&PortOwner> {
+        self.owners.get(app).map(Box::as_ref)
+    }
+
+    /// Returns the reason why an app cannot have this port for these names; `None` if it can. `others` returns the
+    /// settings with which another app has the port, `differ` why two settings cannot be combined, and `lets_go` whether
+    /// another app will soon release a name.
+    pub(super) fn find_conflict<'a>(
+        &self,
+        app: &str,
+        config: &PortConfig,
+        claims: &HostClaims,
+        differ: impl Fn(&SharedSettings<'_>, &SharedSettings<'_>) -> Option<&'static str>,
+        others: impl FnOnce(&str) -> Vec<&'a PortConfig>,
+        is_releasing: impl Fn(&str, &HostClaim) -> bool,
+    ) -> Option<String> {
+        let port = self.listener.port;
+        // All apps that hold the port agree with each other, so it is enough to compare with one.
+        let other = self.owners.iter().find(|(name, port_owner)| port_owner.is_held() && &***name != app);
+        let (name, _) = other?;
+        let settings = SharedSettings::of(config);
+        if let Some(reason) =
+            others(name).into_iter().find_map(|other| differ(&settings, &SharedSettings::of(other)))
+        {
+            return Some(format!("port {port} belongs to app `{name}`: {reason}"));
+        }
+        let holders = |claim| self.holders(claim).map(move |holder| (claim, holder));
+        let mut clashes = claims.names.iter().flat_map(holders);
+        let (claim, other_app) =
+            clashes.find(|(claim, other_app)| &***other_app != app && !is_releasing(other_app, claim))?;
+        let help = match claim {
+            HostClaim::Any => "; one of the two must name its hosts",
+            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) => "",
+        };
+        Some(format!("port {port} belongs to app `{other_app}` for {claim}{help}"))
+    }
+
+    /// Updates the names that the generations of an app hold on the port.
+    pub(super) fn set_held_hosts(&mut self, app: &Arc<str>, holds: HashSet<HostClaim>) {
+        let port_owner = self.owners.entry(Arc::clone(app)).or_insert_with(|| Box::new(PortOwner::new(app)));
+        let before = std::mem::replace(&mut port_owner.holds, holds.clone());
+        for claim in before.difference(&holds) {
+            self.release_host(app, claim);
+        }
+        for claim in holds.difference(&before) {
+            match self.held.entry(claim.clone()) {
+                Entry::Vacant(free) => drop(free.insert(Arc::clone(app))),
+                Entry::Occupied(_) => {
+                    self.waiting_holders.entry(claim.clone()).or_default().insert(Arc::clone(app));
+                }
+            }
+        }
+    }
+
+    fn holders(&self, claim: &HostClaim) -> impl Iterator<Item = &Arc<str>> {
+        self.held.get(claim).into_iter().chain(self.waiting_holders.get(claim).into_iter().flatten())
+    }
+
+    fn release_host(&mut self, app: &Arc<str>, claim: &HostClaim) {
+        let mut next = self.waiting_holders.remove(claim).unwrap_or_default();
+        if self.held.get(claim) == Some(app) {
+            match next.pop_first() {
+                Some(next_owner) => drop(self.held.insert(claim.clone(), next_owner)),
+                None => drop(self.held.remove(claim)),
+            }
+        } else {
+            next.remove(app);
+        }
+        if !next.is_empty() {
+            self.waiting_holders.insert(claim.clone(), next);
+        }
+    }
+
+    /// Returns the claimed names that the app gets, and takes them from other apps that have served them until now.
+    fn acquire_hosts(
+        &mut self,
+        app: &Arc<str>,
+        claims: &HashMap<HostClaim, ClaimRank>,
+        is_releasing: impl Fn(&str, &HostClaim) -> bool,
+    ) -> HashSet<HostClaim> {
+        let mut names: HashSet<HostClaim> = claims.keys().cloned().collect();
+        if self.waiting_holders.is_empty() {
+            return names;
+        }
+        names.retain(|claim| {
+            let own = claims[claim];
+            let others: Vec<_> = self.holders(claim).filter(|other| *other != app).cloned().collect();
+            let keeps = |other: &Arc<str>| {
+                let port_owner = self.owners.get(other).filter(|other| other.stage == OwnerStage::Serving);
+                let rank = port_owner.and_then(|other| other.claims.get(claim));
+                rank.is_some_and(|rank| own < *rank && !(own.is_claimed_by_all && is_releasing(other, claim)))
+            };
+            if others.iter().any(keeps) {
+                return false;
+            }
+            for other in others {
+                if let Some(port_owner) = self.owners.get_mut(&other) {
+                    port_owner.routed.remove(claim);
+                }
+            }
+            true
+        });
+        names
+    }
+
+    /// Gives names that an app had to another app that serves them as well, if there is one.
+    fn reassign_hosts(&mut self, app: &Arc<str>, names: &HashSet<HostClaim>) {
+        for claim in names {
+            let candidates = self.holders(claim).filter_map(|other| {
+                let port_owner = self.owners.get(other).filter(|_| other != app)?;
+                let rank = port_owner.claims.get(claim).filter(|_| port_owner.stage.is_routed())?;
+                Some((*rank, Arc::clone(other)))
+            });
+            match candidates.max() {
+                Some((_, next_owner)) => {
+                    let Some(port_owner) = self.owners.get_mut(&next_owner) else { continue };
+                    port_owner.routed.insert(claim.clone());
+                    let binding = Arc::clone(&port_owner.binding);
+                    self.add_host(claim, &binding);
+                }
+                None => self.remove_host(claim),
+            }
+        }
+    }
+
+    /// Makes an app lead to `serving`, with one store. Returns the closing apps that had to make room and were removed
+    /// from the port.
+    pub(super) fn route_to(
+        &mut self,
+        active: ActiveConfig,
+        claims: ServingClaims,
+        is_releasing: impl Fn(&str, &HostClaim) -> bool,
+    ) -> Vec<Arc<str>> {
+        let config = &active.generation.config;
+        let app = Arc::clone(&config.app);
+        self.last_switched = Some(Arc::clone(&app));
+        let mut evicted = Vec::new();
+        if self.closing_count > 0 {
+            let key = self.listener.key();
+            let closing = self.owners.iter_mut().filter(|(name, port_owner)| {
+                **name != app && matches!(port_owner.stage, OwnerStage::Closing { .. })
+            });
+            for (name, other) in closing {
+                // Names that the new app does not claim stay with the closing one.
+                other.routed.retain(|claim| !claims.names.contains_key(claim));
+                if other.routed.is_empty() || other.differs_from(&active, key) {
+                    evicted.push(Arc::clone(name));
+                }
+            }
+        }
+        for other in &evicted {
+            self.remove_owner(other);
+        }
+        let names = self.acquire_hosts(&app, &claims.names, is_releasing);
+        let Some(port_owner) = self.owners.get_mut(&app) else { return evicted };
+        let binding = Arc::clone(&port_owner.binding);
+        let was_restricted = std::mem::replace(&mut port_owner.is_restricted, active.is_restricted());
+        binding.active.store(Some(Arc::new(active)));
+        let is_listed = port_owner.stage.is_routed()
+            && port_owner.is_restricted == was_restricted
+            && port_owner.routed == names
+            && port_owner.takes_all_alone == claims.takes_all_alone;
+        self.closing_count -= usize::from(matches!(port_owner.stage, OwnerStage::Closing { .. }));
+        self.routed_count += usize::from(!port_owner.stage.is_routed());
+        port_owner.stage = OwnerStage::Serving;
+        port_owner.claims = claims.names;
+        if is_listed && evicted.is_empty() {
+            return evicted;
+        }
+        let before = std::mem::replace(&mut port_owner.routed, names.clone());
+        port_owner.takes_all_alone = claims.takes_all_alone;
+        self.reassign_hosts(&app, &before.difference(&names).cloned().collect());
+        for claim in &names {
+            self.add_host(claim, &binding);
+        }
+        self.publish();
+        evicted
+    }
+
+    /// Starts to listen, if an app serves the port and it does not listen yet.
+    pub(super) fn listen(&mut self) -> Option<Effect> {
+        let options =
+            self.options.as_ref().filter(|_| self.stage == PortStage::Bound && self.routed_count > 0)?;
+        if let Err(error) = self.sockets.listen(options.backlog) {
+            let ListenerState { address, port, .. } = *self.listener;
+            tracing::error!(%address, port, %error, "failed to listen");
+            return None;
+        }
+        self.stage = PortStage::Listening;
+        Some(Effect::Listen { listener: Arc::clone(&self.listener), sockets: Arc::clone(&self.sockets) })
+    }
+
+    /// Returns the effect that starts the filters of an app, if it has any.
+    pub(super) fn start_filters(&self, app: &str) -> Option<Effect> {
+        let binding = &self.owner(app)?.binding;
+        let has_filters = binding.active.load().as_ref()?.has_filters();
+        has_filters
+            .then(|| Effect::StartFilters { listener_id: self.listener.id, binding: Arc::clone(binding) })
+    }
+
+    /// Sets the options of the sockets. A change applies to connections that are accepted from then on.
+    pub(super) fn set_options(&mut self, options: &SocketOptions) {
+        if self.options.as_ref() == Some(options) {
+            return;
+        }
+        let before = self.options.replace(options.clone());
+        let backlog_changed = before.is_some_and(|before| before.backlog != options.backlog);
+        let mut set = self.sockets.set_options(options);
+        if self.stage == PortStage::Listening && backlog_changed {
+            set = set.and_then(|()| self.sockets.listen(options.backlog));
+        }
+        if let Err(error) = set {
+            let ListenerState { address, port, .. } = *self.listener;
+            tracing::error!(%address, port, %error, "set socket options");
+        }
+    }
+
+    /// Takes the next step for one app on the port. Returns true if the port itself must be closed now.
+    pub(super) fn reconcile(&mut self, app: &Arc<str>, now: Instant, horizon: Duration) -> bool {
+        let others_hold = || self.owners.iter().any(|(name, other)| name != app && other.is_held());
+        let Some(port_owner) = self.owners.get(app) else { return false };
+        match (port_owner.stage, port_owner.is_held()) {
+            (OwnerStage::Waiting, false) => {
+                self.owners.remove(app);
+            }
+            // Listening on the port has failed or is deferred.
+            (OwnerStage::Serving | OwnerStage::Closing { .. }, false) if self.stage == PortStage::Bound => {
+                self.remove_owner(app)
+            }
+            // Any app of the port may supply the settings for a new connection, so outdated ones must not linger.
+            (OwnerStage::Serving, false)
+                if self.stage == PortStage::Listening && self.is_outdated(port_owner) =>
+            {
+                metrics::set_listener_state(app, self.listener.port, false, false);
+                self.remove_owner(app);
+                self.publish();
+            }
+            (OwnerStage::Serving, false) if self.stage == PortStage::Listening => {
+                self.set_stage(app, OwnerStage::Closing { since: now, until: now + horizon });
+            }
+            (OwnerStage::Closing { .. }, true) if self.stage == PortStage::Listening => {
+                self.set_stage(app, OwnerStage::Serving)
+            }
+            (OwnerStage::Closing { since, until }, false)
+                if until <= now && self.stage == PortStage::Listening =>
+            {
+                if self.routed_count > 1 {
+                    metrics::set_listener_state(app, self.listener.port, false, false);
+                    metrics::record_drain_duration(app, now.saturating_duration_since(since));
+                    self.remove_owner(app);
+                    self.publish();
+                } else if others_hold() {
+                    // An app has to answer until those that hold the port serve it.
+                    self.set_stage(app, OwnerStage::Closing { since, until: now + horizon });
+                } else {
+                    self.stage = PortStage::Releasing;
+                    return true;
+                }
+            }
+            (OwnerStage::Waiting, true) | (OwnerStage::Serving | OwnerStage::Closing { .. }, _) => {}
+        }
+        false
+    }
+
+    /// Whether the apps that stay on the port have other port-wide settings than one that leaves it.
+    fn is_outdated(&self, leaving: &PortOwner) -> bool {
+        let stays = |other: &&PortOwner| other.stage == OwnerStage::Serving && other.is_held();
+        // The others may all be about to leave as well, except for the one that has brought the new settings.
+        let latest = self.last_switched.as_ref().and_then(|app| self.owner(app)).filter(stays);
+        let staying = latest.or_else(|| self.owners.values().map(Box::as_ref).find(stays));
+        let active = staying.and_then(|other| other.binding.active.load_full());
+        active.is_some_and(|active| leaving.differs_from(&active, self.listener.key()))
+    }
+
+    fn set_stage(&mut self, app: &Arc<str>, stage: OwnerStage) {
+        let Some(port_owner) = self.owners.get_mut(app) else { return };
+        let closes = |stage| matches!(stage, OwnerStage::Closing { .. });
+        if closes(stage) != closes(port_owner.stage) {
+            port_owner.set_closing(closes(stage));
+            metrics::set_listener_state(app, self.listener.port, !closes(stage), closes(stage));
+            self.closing_count = if closes(stage) { self.closing_count + 1 } else { self.closing_count - 1 };
+        }
+        port_owner.stage = stage;
+    }
+
+    /// Starts to close the port for all apps at once.
+    pub(super) fn close_now(&mut self, now: Instant) {
+        let apps: Vec<Arc<str>> = self.owners.keys().cloned().collect();
+        for app in apps {
+            if self.owner(&app).is_some_and(|port_owner| port_owner.stage == OwnerStage::Serving) {
+                self.set_stage(&app, OwnerStage::Closing { since: now, until: now });
+            }
+        }
+        self.stage = PortStage::Releasing;
+    }
+
+    /// Returns the apps that are leaving, each with the time since which it has been leaving and the time at which it
+    /// will have left.
+    pub(super) fn closing(&self) -> impl Iterator<Item = (&Arc<str>, Instant, Instant)> {
+        let some = if self.closing_count > 0 { Some(&self.owners) } else { None };
+        some.into_iter().flatten().filter_map(|(app, port_owner)| match port_owner.stage {
+            OwnerStage::Closing { since, until } => Some((app, since, until)),
+            OwnerStage::Waiting | OwnerStage::Serving => None,
+        })
+    }
+
+    /// Removes an app from the port, without telling the workers yet.
+    fn remove_owner(&mut self, app: &Arc<str>) {
+        let Some(port_owner) = self.owners.remove(app) else { return };
+        port_owner.binding.is_removed.store(true, Relaxed);
+        self.reassign_hosts(app, &port_owner.routed);
+        for claim in &port_owner.holds {
+            self.release_host(app, claim);
+        }
+        self.routed_count -= usize::from(port_owner.stage.is_routed());
+        self.closing_count -= usize::from(matches!(port_owner.stage, OwnerStage::Closing { .. }));
+    }
+
+    fn add_host(&mut self, claim: &HostClaim, binding: &Arc<PortBinding>) {
+        match claim {
+            HostClaim::Any => self.catch_all = Some(Arc::clone(binding)),
+            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) => {
+                self.names.insert(claim, binding)
+            }
+        }
+    }
+
+    fn remove_host(&mut self, claim: &HostClaim) {
+        match claim {
+            HostClaim::Any => self.catch_all = None,
+            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) => self.names.remove(claim),
+        }
+    }
+
+    fn publish(&self) {
+        let mut routed = self.owners.values().filter(|port_owner| port_owner.stage.is_routed());
+        let Some(first) = routed.next() else { return };
+        let bindings = if self.routed_count == 1 && first.takes_all_alone {
+            PortBindings::exclusive(&first.binding)
+        } else {
+            // In HTTP each request names its app. A TCP session would end up at an app that it was not meant for.
+            let is_http =
+                first.binding.active.load().as_ref().is_some_and(|active| active.protocol.is_http());
+            let open = [first].into_iter().chain(routed).find(|port_owner| !port_owner.is_restricted);
+            PortBindings {
+                exclusive: None,
+                no_sni_default: (is_http || self.routed_count == 1)
+                    .then(|| Arc::clone(&open.unwrap_or(first).binding)),
+                first: Arc::clone(&first.binding),
+                hosts: self.names.clone(),
+                catch_all: self.catch_all.clone(),
+            }
+        };
+        self.listener.bindings.store(Some(Arc::new(bindings)));
+    }
+}
+
+/// Returns the settings with which a generation has a port.
+pub(super) fn port_config(generation: &Generation, key: super::PortKey) -> Option<&PortConfig> {
+    generation.config.ports.iter().find(|port| super::PortKey::from_config(port) == key)
+}

@@ -1,0 +1,110 @@
+//! A private way in to one generation: a listener on the loopback interface that leads to this generation, whichever
+//! one serves its ports.
+//!
+//! A connection that comes in there is accepted, routed and balanced like that of a client, and counts in the metrics
+//! of the app. But it is not in any [`crate::GenerationStats`] and begins no session of [`crate::AppLoad`], because only clients
+//! should affect how rollouts compare, how an app scales, and what a drain waits for.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{Arc, OnceLock},
+};
+
+use arc_swap::ArcSwapOption;
+
+use super::{ControlState, PortKey};
+use crate::{
+    config::Protocol,
+    generation::state::ActiveConfig,
+    port::{ListenerState, PortBinding, PortBindings},
+    socket::PortSockets,
+};
+
+/// The worker that serves all doors. They have few connections.
+pub(crate) const PROBE_WORKER: usize = 0;
+
+pub(crate) struct ProbeSocket {
+    pub(crate) listener: Arc<ListenerState>,
+    pub(crate) sockets: Arc<PortSockets>,
+    pub(crate) address: SocketAddr,
+}
+
+/// The reason why a door could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeListenerError {
+    #[error(transparent)]
+    UnknownGeneration(#[from] super::UnknownGeneration),
+    #[error("the generation has no {}", describe_port(*.port, *.protocol))]
+    NoSuchPort { port: Option<u16>, protocol: Option<Protocol> },
+    #[error("open a door: {0}")]
+    Io(#[from] io::Error),
+}
+
+fn describe_port(port: Option<u16>, protocol: Option<Protocol>) -> String {
+    let protocol = match protocol {
+        Some(Protocol::Http) => "HTTP ",
+        Some(Protocol::Http3) => "HTTP/3 ",
+        Some(Protocol::Tcp) => "TCP ",
+        Some(Protocol::Udp) => "UDP ",
+        None => "",
+    };
+    match port {
+        Some(port) => format!("{protocol}port {port}"),
+        None => format!("{protocol}port"),
+    }
+}
+
+impl ControlState {
+    /// Opens a door behind the first port of the generation that matches `port` and `protocol`, if those are given.
+    pub(crate) fn open_probe_listener(
+        &mut self,
+        app: &str,
+        number: u64,
+        port: Option<u16>,
+        protocol: Option<Protocol>,
+    ) -> Result<ProbeSocket, ProbeListenerError> {
+        let entry = self.entry(app, number).ok_or(super::UnknownGeneration(number))?;
+        let is_match = |candidate: &&crate::config::PortConfig| {
+            port.is_none_or(|port| port == candidate.port)
+                && protocol.is_none_or(|protocol| protocol == candidate.protocol)
+        };
+        let config = entry.generation.config.ports.iter().find(is_match);
+        let config = config.ok_or(ProbeListenerError::NoSuchPort { port, protocol })?;
+        let active = ActiveConfig {
+            generation: Arc::clone(&entry.generation),
+            protocol: config.protocol,
+            max_connections: 0,
+            // Connections through a door are unencrypted and come from this node, so none of these checks apply.
+            listener_filters: None,
+            access_rules: None,
+            redirect: None,
+            closing: false,
+            split: None,
+            has_http3: false,
+            is_probe_listener: true,
+            udp_responses: config.answers,
+        };
+        let label = config.port;
+        let transport = config.protocol.transport();
+        let key = PortKey { address: IpAddr::V4(Ipv4Addr::LOCALHOST), port: 0, transport };
+        let sockets = PortSockets::bind(key, 1)?;
+        sockets.set_options(&config.socket)?;
+        sockets.listen(config.socket.backlog)?;
+        let address = sockets.local_address()?;
+        self.last_id += 1;
+        let binding = PortBinding::new(&active.generation.config.app);
+        binding.active.store(Some(Arc::new(active)));
+        let listener = ListenerState {
+            id: self.last_id,
+            address: address.ip(),
+            // The port that the door stands for. It is a label of metrics, and a door must not create new values for
+            // it.
+            port: label,
+            transport,
+            bindings: Arc::new(ArcSwapOption::from_pointee(PortBindings::exclusive(&Arc::new(binding)))),
+            datagram_router: OnceLock::new(),
+        };
+        Ok(ProbeSocket { listener: Arc::new(listener), sockets: Arc::new(sockets), address })
+    }
+}

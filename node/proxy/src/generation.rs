@@ -1,0 +1,10 @@
+//! Generations of apps, and which of them serves a client.
+
+pub(crate) mod filters;
+pub(crate) mod heavy_hitters;
+pub mod layers;
+pub(crate) mod session;
+pub(crate) mod shift;
+pub(crate) mod split;
+pub(crate) mod state;
+pub(crate) mod stats;

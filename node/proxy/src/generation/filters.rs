@@ -1,0 +1,150 @@
+//! Filters as generations have them: their compiled modules, and instances that are ready for the workers.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use flotilla_filter::{Program, Setup, Shared};
+use tokio::sync::watch;
+
+use crate::{
+    config::{AppConfig, FilterConfig},
+    http::filter::{FilterContext, Instance},
+};
+
+/// The longest that a filter may take to start. Some read thousands of rules.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The filters that are in use. Generations with the same filter share it, and with it what it has learned.
+#[derive(Default)]
+pub(crate) struct Filters(Mutex<Vec<Weak<Filter>>>);
+
+/// A filter of an app.
+pub(crate) struct Filter {
+    pub(crate) config: FilterConfig,
+    program: Program<FilterContext>,
+    setup: Arc<Setup>,
+    spares: Mutex<Spares>,
+    /// The outcome of the latest attempt to start a spare.
+    started: watch::Sender<StartOutcome>,
+}
+
+/// Instances that no worker has taken yet.
+struct Spares {
+    ready: Vec<Instance>,
+    is_starting: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StartOutcome {
+    Started,
+    Failed,
+}
+
+impl Filters {
+    /// Starts the filters of an app, or finds those that run. `workers`: how many instances they need.
+    pub(crate) fn get_or_start(
+        &self,
+        config: &AppConfig,
+        workers: usize,
+    ) -> Result<Arc<[Arc<Filter>]>, String> {
+        config
+            .filters
+            .iter()
+            .map(|filter| {
+                self.start(config, filter, workers)
+                    .map_err(|error| format!("filter `{}`: {error}", filter.name))
+            })
+            .collect()
+    }
+
+    fn running(&self) -> MutexGuard<'_, Vec<Weak<Filter>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn start(&self, app: &AppConfig, config: &FilterConfig, workers: usize) -> Result<Arc<Filter>, String> {
+        let pools: Vec<String> = app.pools.keys().cloned().collect();
+        let running: Vec<Arc<Filter>> = self.running().iter().filter_map(Weak::upgrade).collect();
+        let of_app = |filter: &&Arc<Filter>| filter.setup.app == app.app;
+        let same = running
+            .iter()
+            .filter(of_app)
+            .find(|running| running.config == *config && running.setup.pools == pools);
+        if let Some(same) = same {
+            return Ok(Arc::clone(same));
+        }
+        let same_code =
+            running.iter().find(|running| running.config.module.digest() == config.module.digest());
+        let program = match same_code {
+            Some(running) => running.program.clone(),
+            None => Program::compile(config.module.bytes()).map_err(|error| error.to_string())?,
+        };
+        let program = program.with_options(config.module.options().clone());
+        let shared = running.iter().find(of_app).map(|running| Arc::clone(&running.setup.shared));
+        let setup = Arc::new(Setup {
+            filter: Arc::clone(&config.name),
+            app: Arc::clone(&app.app),
+            settings: config.settings.to_vec(),
+            pools,
+            shared: shared.unwrap_or_else(|| Arc::new(Shared::new(Arc::clone(&app.app)))),
+            timeout: config.timeout,
+            start_timeout: START_TIMEOUT,
+            memory_bytes: usize::try_from(config.max_memory_bytes).unwrap_or(usize::MAX),
+        });
+        // One more than there are workers, so that the first one to fail goes on at once.
+        let spares = (0..=workers).map(|_| Instance::start(&program, &setup));
+        let ready = spares.collect::<Result<_, _>>().map_err(|crash| crash.to_string())?;
+        let filter = Arc::new(Filter {
+            config: config.clone(),
+            program,
+            setup,
+            spares: Mutex::new(Spares { ready, is_starting: false }),
+            started: watch::Sender::new(StartOutcome::Started),
+        });
+        let mut running = self.running();
+        running.retain(|running| running.strong_count() > 0);
+        running.push(Arc::downgrade(&filter));
+        Ok(filter)
+    }
+}
+
+impl Filter {
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.setup.shared
+    }
+
+    fn spares(&self) -> MutexGuard<'_, Spares> {
+        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a receiver that changes whenever an attempt to start a spare has ended.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<StartOutcome> {
+        self.started.subscribe()
+    }
+
+    /// Takes an instance for a worker, and starts the next spare. `None`: there is none until that one has started.
+    ///
+    /// A start can take long, so it runs on another thread, one at a time: a filter that always fails costs no more than
+    /// that thread.
+    pub(crate) fn take(self: &Arc<Self>) -> Option<Instance> {
+        let mut spares = self.spares();
+        let instance = spares.ready.pop();
+        if spares.ready.is_empty() && !std::mem::replace(&mut spares.is_starting, true) {
+            let filter = Arc::clone(self);
+            tokio::task::spawn_blocking(move || filter.start_spare());
+        }
+        instance
+    }
+
+    fn start_spare(&self) {
+        let instance = Instance::start(&self.program, &self.setup).inspect_err(|error| {
+            tracing::warn!(app = %self.setup.app, filter = %self.config.name, %error, "failed to start a filter");
+        });
+        let outcome = if instance.is_ok() { StartOutcome::Started } else { StartOutcome::Failed };
+        let mut spares = self.spares();
+        spares.ready.extend(instance);
+        spares.is_starting = false;
+        self.started.send_replace(outcome);
+    }
+}

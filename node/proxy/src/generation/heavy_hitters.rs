@@ -1,0 +1,112 @@
+//! Finds addresses and connections that carry too much of the traffic to be one client.
+//!
+//! Used only while two generations share the clients of a port. All workers share one table, because with many workers
+//! each alone sees too little. A worker that finds the table locked does not count its choice, so no worker waits.
+
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+/// Number of keys that are counted at the same time. Every key with more than a thirty-third of the traffic is among
+/// them (Misra and Gries 1982).
+const TRACKED_KEYS: usize = 32;
+/// Largest number of crowds, and the share of the traffic that makes one: more than an eighth.
+const HEAVY_HITTERS_MAX: usize = 8;
+/// Number of connections or requests of one client before anything is concluded from them.
+const COUNT_MIN: u64 = 32;
+/// Number of events after which all counts are halved, because a key that was most of the traffic may be a single
+/// client now.
+const DECAY_THRESHOLD: u64 = 4096;
+
+/// The crowds among the clients of one app on one port.
+#[derive(Default)]
+pub(crate) struct HeavyHitters {
+    pub(crate) addresses: HeavyHitterSketch,
+    pub(crate) connections: HeavyHitterSketch,
+}
+
+#[derive(Default)]
+pub(crate) struct HeavyHitterSketch {
+    counts: Mutex<Counts>,
+    /// The keys that are crowds; 0 = a free place.
+    heavy_keys: [AtomicU64; HEAVY_HITTERS_MAX],
+}
+
+#[derive(Default)]
+struct Counts {
+    total: u64,
+    /// Key and count; a count of 0 is a free place.
+    keys: [(u64, u64); TRACKED_KEYS],
+}
+
+impl HeavyHitterSketch {
+    /// Counts the key and returns whether it is a crowd.
+    pub(crate) fn observe(&self, key: u64) -> bool {
+        if let Ok(mut counts) = self.counts.try_lock() {
+            counts.add(key);
+            if counts.total.is_multiple_of(COUNT_MIN / 4) {
+                let mut heavy_hitters = counts.heavy_hitters();
+                self.heavy_keys
+                    .iter()
+                    .for_each(|found| found.store(heavy_hitters.next().unwrap_or(0), Relaxed));
+            }
+        }
+        self.heavy_keys.iter().any(|found| found.load(Relaxed) == key)
+    }
+}
+
+impl Counts {
+    fn add(&mut self, key: u64) {
+        self.total += 1;
+        if let Some((_, count)) = self.keys.iter_mut().find(|(known, count)| *known == key && *count > 0) {
+            *count += 1;
+        } else if let Some(free) = self.keys.iter_mut().find(|(_, count)| *count == 0) {
+            *free = (key, 1);
+        } else {
+            self.keys.iter_mut().for_each(|(_, count)| *count -= 1);
+        }
+        if self.total >= DECAY_THRESHOLD {
+            self.total /= 2;
+            self.keys.iter_mut().for_each(|(_, count)| *count /= 2);
+        }
+    }
+
+    fn heavy_hitters(&self) -> impl Iterator<Item = u64> {
+        let is_heavy = |count: u64| count >= COUNT_MIN && count * HEAVY_HITTERS_MAX as u64 > self.total;
+        self.keys.iter().filter(move |(_, count)| is_heavy(*count)).map(|(key, _)| *key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Counts the keys and returns those that are crowds at the end.
+    fn heavy_hitters(keys: impl Iterator<Item = u64>) -> Vec<u64> {
+        let sketch = HeavyHitterSketch::default();
+        for key in keys {
+            sketch.observe(key);
+        }
+        let mut found: Vec<u64> = sketch.heavy_keys.iter().map(|found| found.load(Relaxed)).collect();
+        found.retain(|key| *key != 0);
+        found.sort_unstable();
+        found
+    }
+
+    #[test]
+    fn a_key_with_a_large_share_of_the_traffic_is_a_heavy_hitter() {
+        let many = || 1_000_u64..3_000;
+        assert_eq!(heavy_hitters(many()), [0; 0], "each of them comes once");
+        assert_eq!(heavy_hitters((0..8).map(|_| 7)), [0; 0], "too few to tell");
+        assert_eq!(heavy_hitters((0..100).map(|_| 7)), [7]);
+        assert_eq!(heavy_hitters((0..1_000).map(|n| n % 5 + 1)), [1, 2, 3, 4, 5]);
+        assert_eq!(
+            heavy_hitters((0..4_000).map(|n| n % 20 + 1)),
+            [0; 0],
+            "twenty clients, and each asks much"
+        );
+        assert_eq!(heavy_hitters(many().flat_map(|n| [n, 7])), [7], "half of it among many others");
+        assert_eq!(heavy_hitters((0..1_000).map(|_| 7).chain(1_000..20_000)), [0; 0], "it has stopped");
+    }
+}

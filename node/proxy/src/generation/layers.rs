@@ -1,0 +1,166 @@
+//! Code of the embedding program that sees requests and responses: tower layers, registered by name like balance
+//! strategies.
+//!
+//! A layer sees the heads of requests and responses; bodies go past it. It may change the header fields and the path of
+//! a request, and the header fields and the status of its response. It may also answer instead of the endpoint, or
+//! refuse. Things it may not change (framing, the host, fields about one connection) are not shown to it, and are
+//! ignored if it sets them.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    future::poll_fn,
+    pin::Pin,
+    rc::Rc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker},
+};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use tower::{BoxError, Layer, Service, ServiceExt, util::UnsyncBoxService};
+
+/// The body of a response as a layer sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LayerBody {
+    /// The body that the endpoint sends, whatever it is.
+    Passing,
+    /// These bytes, in place of the endpoint's.
+    Own(Bytes),
+}
+
+type ResponseResult = Result<Response<LayerBody>, BoxError>;
+type ResponseFuture = Pin<Box<dyn Future<Output = ResponseResult>>>;
+
+/// Layers by name. An app lists the layers that its requests pass through, the outermost first.
+///
+/// ```
+/// use flotilla_proxy::{Layers, layers::Content};
+/// use http::{HeaderValue, Request, Response};
+/// use tower::util::{MapRequestLayer, MapResponseLayer};
+///
+/// let mut layers = Layers::default();
+/// layers.register("tag", MapRequestLayer::new(|mut request: Request<()>| {
+///     request.headers_mut().insert("x-tag", HeaderValue::from_static("1"));
+///     request
+/// }));
+/// layers.register("quiet", MapResponseLayer::new(|mut response: Response<Content>| {
+///     response.headers_mut().remove("server");
+///     response
+/// }));
+/// ```
+#[derive(Clone, Default)]
+pub struct Layers(BTreeMap<String, Factory>);
+
+type Factory = Arc<dyn Fn(Next) -> Next + Send + Sync>;
+
+impl Layers {
+    /// Registers a layer. It is applied once per worker and generation, and its services stay on one thread.
+    pub fn register<L>(&mut self, name: impl Into<String>, layer: L)
+    where
+        L: Layer<Next> + Send + Sync + 'static,
+        L::Service: Service<Request<()>, Response = Response<LayerBody>> + 'static,
+        <L::Service as Service<Request<()>>>::Error: Into<BoxError>,
+        <L::Service as Service<Request<()>>>::Future: 'static,
+    {
+        self.0.insert(name.into(), Arc::new(move |next| Next::new(layer.layer(next))));
+    }
+
+    /// Returns the names of all registered layers.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// Puts these layers around each other, the first outermost. `None`: one of the names is not registered.
+    pub(crate) fn stack(&self, names: &[String]) -> Option<Next> {
+        let next = Next::new(tower::service_fn(forward));
+        names.iter().rev().try_fold(next, |next, name| Some(self.0.get(name)?(next)))
+    }
+}
+
+/// The service that a layer wraps: the layers inside it, and at last the endpoint. Each request can be sent on only
+/// once.
+#[derive(Clone)]
+pub struct Next(Rc<RefCell<BoxedService>>);
+
+type BoxedService = UnsyncBoxService<Request<()>, Response<LayerBody>, BoxError>;
+
+impl Next {
+    fn new<S>(service: S) -> Next
+    where
+        S: Service<Request<()>, Response = Response<LayerBody>> + 'static,
+        S::Error: Into<BoxError>,
+        S::Future: 'static,
+    {
+        Next(Rc::new(RefCell::new(UnsyncBoxService::new(ServiceExt::map_err(service, Into::into)))))
+    }
+}
+
+impl Service<Request<()>> for Next {
+    type Response = Response<LayerBody>;
+    type Error = BoxError;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        self.0.borrow_mut().poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<()>) -> ResponseFuture {
+        Box::pin(self.0.borrow_mut().call(request))
+    }
+}
+
+/// Meeting point of a request that has passed all layers and its response.
+#[derive(Clone, Default)]
+pub(crate) struct LayerBridge(Arc<Mutex<BridgeState>>);
+
+#[derive(Default)]
+struct BridgeState {
+    request: Option<Request<()>>,
+    response: Option<Response<LayerBody>>,
+    waker: Option<Waker>,
+    is_used: bool,
+}
+
+impl LayerBridge {
+    fn state(&self) -> MutexGuard<'_, BridgeState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the request, once it has passed all layers.
+    pub(crate) fn take_request(&self) -> Option<Request<()>> {
+        self.state().request.take()
+    }
+
+    pub(crate) fn set_response(&self, response: Response<LayerBody>) {
+        let mut state = self.state();
+        state.response = Some(response);
+        if let Some(waker) = state.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+/// The innermost service: hands the request over and waits for its response.
+async fn forward(request: Request<()>) -> ResponseResult {
+    let bridge = request.extensions().get::<LayerBridge>().cloned();
+    let bridge = bridge.ok_or("a layer has taken the extensions off the request")?;
+    {
+        let mut state = bridge.state();
+        if std::mem::replace(&mut state.is_used, true) {
+            return Err("a layer has sent the request on twice".into());
+        }
+        state.request = Some(request);
+    }
+    let response = poll_fn(|cx| {
+        let mut state = bridge.state();
+        match state.response.take() {
+            Some(response) => Poll::Ready(response),
+            None => {
+                state.waker = Some(cx.waker().clone());
+                Poll::Pending
+            }
+        }
+    });
+    Ok(response.await)
+}

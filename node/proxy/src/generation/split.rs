@@ -1,0 +1,205 @@
+//! Decides which of two generations takes a client.
+//!
+//! A client that is known by its own address stays with its generation as long as the share does not change. As the
+//! share grows, clients only ever move to the newer generation. Each rollout draws the clients anew, and all nodes draw
+//! alike.
+//!
+//! Behind a balancer that does not name its clients, all have the same address. There each connection is drawn, and
+//! where one connection carries most of the requests, each request.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::generation::heavy_hitters::HeavyHitters;
+
+/// The client of a connection or request, as far as it is known.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SplitKey {
+    /// Address that the connection comes from, or the client's address as a trusted proxy named it.
+    pub(crate) address: SocketAddr,
+    pub(crate) kind: AddressKind,
+    /// Whether this is one request of a connection that may carry more of them.
+    pub(crate) is_request: bool,
+}
+
+/// Meaning of a client's address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AddressKind {
+    /// A client, named by a trusted proxy.
+    Forwarded,
+    /// The sender of the connection: a client, or a balancer that nobody has told us about.
+    Peer,
+    /// A balancer that has not named its client.
+    Balancer,
+}
+
+impl SplitKey {
+    pub(crate) fn peer(address: SocketAddr) -> SplitKey {
+        SplitKey { address, kind: AddressKind::Peer, is_request: false }
+    }
+
+    /// Returns the key by which the share is drawn: address, connection or request, the widest that is not most of the
+    /// traffic. `random` is the key of a request.
+    fn hash_key(self, heavy_hitters: &HeavyHitters, random: u64) -> u64 {
+        let address = address_bits(self.address.ip());
+        if self.kind == AddressKind::Forwarded {
+            return address;
+        }
+        let connection = mix(address ^ u64::from(self.address.port()).rotate_left(32));
+        // The connection is counted from its first request on, whatever is concluded about the address.
+        let is_shared_connection = self.is_request && heavy_hitters.connections.observe(connection);
+        let is_shared_address =
+            self.kind == AddressKind::Balancer || heavy_hitters.addresses.observe(address);
+        match (is_shared_address, is_shared_connection) {
+            (false, _) => address,
+            (true, false) => connection,
+            (true, true) => random,
+        }
+    }
+}
+
+/// Whether this client goes to the generation numbered `newer`, which has `percent` of the clients.
+pub(crate) fn selects_newer(
+    newer: u64,
+    percent: u8,
+    split_key: SplitKey,
+    heavy_hitters: &HeavyHitters,
+    random: u64,
+) -> bool {
+    is_in_share(newer, percent, split_key.hash_key(heavy_hitters, random))
+}
+
+/// Draws by the upper half of the hash, scaled to 0..100 without the bias and the cost of a division.
+fn is_in_share(newer: u64, percent: u8, key: u64) -> bool {
+    ((mix(key ^ mix(newer)) >> 32) * 100) >> 32 < u64::from(percent)
+}
+
+fn address_bits(address: IpAddr) -> u64 {
+    match address.to_canonical() {
+        IpAddr::V4(address) => u64::from(address.to_bits()),
+        IpAddr::V6(address) => {
+            let bits = address.to_bits().to_be_bytes();
+            let (high, low) = bits.split_at(8);
+            let half = |half: &[u8]| u64::from_be_bytes(half.try_into().expect("eight bytes"));
+            mix(half(high)) ^ half(low)
+        }
+    }
+}
+
+/// The finalizer of SplitMix64 (Steele, Lea and Flood 2014): every bit of the input changes every bit of the output. It
+/// is no secret, so a client that can choose its address can choose its generation.
+fn mix(bits: u64) -> u64 {
+    let mut z = bits.wrapping_add(0x9E37_79B9_7F4A_7C15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    z ^ (z >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+
+    fn clients() -> impl Iterator<Item = IpAddr> {
+        let v4 = (0..20_000_u32).map(|n| IpAddr::V4(Ipv4Addr::from_bits(0x0a00_0000 + n)));
+        let v6 = (0..20_000_u128).map(|n| IpAddr::V6(Ipv6Addr::from_bits((0x2001_0db8 << 96) + (n << 64))));
+        v4.chain(v6)
+    }
+
+    fn newer_share(newer: u64, percent: u8, client: IpAddr) -> bool {
+        is_in_share(newer, percent, address_bits(client))
+    }
+
+    #[test]
+    fn every_percentage_is_met_and_a_client_never_moves_back_as_it_grows() {
+        for generation in [1, 7, 1 << 40] {
+            let mut before: Vec<IpAddr> = Vec::new();
+            for percent in [0, 1, 5, 10, 50, 99, 100] {
+                let taken: Vec<IpAddr> =
+                    clients().filter(|client| newer_share(generation, percent, *client)).collect();
+                let share = taken.len() as f64 / 400.0;
+                let allowed = if percent % 100 == 0 { 0.0 } else { 1.0 };
+                assert!((share - f64::from(percent)).abs() <= allowed, "{share} % instead of {percent} %");
+                assert!(before.iter().all(|client| newer_share(generation, percent, *client)), "{percent} %");
+                before = taken;
+            }
+        }
+    }
+
+    #[test]
+    fn another_rollout_selects_other_clients_and_a_mapped_address_is_the_same_client() {
+        let taken = |generation| clients().filter(move |client| newer_share(generation, 10, *client));
+        let again = taken(7).filter(|client| newer_share(8, 10, *client)).count();
+        assert!((200..800).contains(&again), "{again} of 4,000 were drawn twice");
+        for client in clients().take(1_000) {
+            let IpAddr::V4(address) = client else { panic!("the first ones are IPv4") };
+            let mapped = IpAddr::V6(address.to_ipv6_mapped());
+            assert_eq!(newer_share(7, 50, client), newer_share(7, 50, mapped));
+        }
+    }
+
+    /// Returns how many of a thousand choices fall on the newer generation.
+    fn newer_per_thousand(
+        percent: u8,
+        heavy_hitters: &HeavyHitters,
+        split_key: impl Fn(u16) -> SplitKey,
+    ) -> usize {
+        let random = |n: u16| mix(u64::from(n) + 1);
+        (0..1_000)
+            .filter(|n| super::selects_newer(7, percent, split_key(*n), heavy_hitters, random(*n)))
+            .count()
+    }
+
+    fn peer(last: u8, port: u16, is_request: bool) -> SplitKey {
+        SplitKey { is_request, ..SplitKey::peer(SocketAddr::from(([10, 0, 0, last], port))) }
+    }
+
+    #[test]
+    fn the_percentage_is_met_when_clients_share_addresses_or_connections() {
+        type Clients = fn(u16) -> SplitKey;
+        let cases: [(&str, Clients); 6] = [
+            ("one address", |n| peer(1, 1_024 + n, false)),
+            ("three addresses", |n| peer(n.to_be_bytes()[1] % 3, 1_024 + n, false)),
+            ("requests on connections of their own", |n| peer(1, 1_024 + n, true)),
+            ("requests on one connection", |_| peer(1, 1_024, true)),
+            ("requests on four connections", |n| peer(1, 1_024 + n % 4, true)),
+            ("a balancer that is known", |n| SplitKey {
+                kind: AddressKind::Balancer,
+                ..peer(1, 1_024 + n, false)
+            }),
+        ];
+        for percent in [10, 50, 90] {
+            for (name, split_key) in cases {
+                let taken = newer_per_thousand(percent, &HeavyHitters::default(), split_key);
+                let expected = usize::from(percent) * 10;
+                assert!(taken.abs_diff(expected) < 200, "{name}: {taken} of 1,000 at {percent} %");
+            }
+        }
+    }
+
+    #[test]
+    fn a_forwarded_client_stays_on_its_generation_at_any_request_rate() {
+        let heavy_hitters = HeavyHitters::default();
+        for client in 0..20 {
+            let split_key = |n| SplitKey {
+                address: SocketAddr::from(([192, 0, 2, client], n)),
+                kind: AddressKind::Forwarded,
+                is_request: true,
+            };
+            assert!(
+                [0, 1_000].contains(&newer_per_thousand(50, &heavy_hitters, split_key)),
+                "client {client}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_same_session_key_always_selects_the_same_generation() {
+        let heavy_hitters = HeavyHitters::default();
+        let session = SplitKey { kind: AddressKind::Balancer, ..peer(1, 1_024, false) };
+        let first = super::selects_newer(7, 50, session, &heavy_hitters, 0);
+        assert!(
+            (0..1_000).all(|random| super::selects_newer(7, 50, session, &heavy_hitters, random) == first)
+        );
+    }
+}

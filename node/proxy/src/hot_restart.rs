@@ -1,0 +1,164 @@
+//! Passes the listening sockets to another process, so that no connecting client notices: the sockets are handed over
+//! and never closed.
+//!
+//! The successor prepares its generations without sockets ([`Proxy::await_sockets`]). When all of them are ready, it
+//! gets the sockets of the old process ([`Proxy::hand_off_sockets`], [`Proxy::inherit`]) and serves; for a moment both accept.
+//! Then the old process shuts down as always ([`Proxy::shutdown`]), but turns no client away, because connections that
+//! wait in a backlog belong to the successor as well.
+//!
+//! All datagrams of a UDP port arrive at its listening socket, so the successor gets them from then on, those of
+//! sessions that have begun before as well. The old process passes on what its targets still answer.
+//!
+//! The old process gets no more configuration. So that a revocation still ends its connections, it enforces the client
+//! policies of the successor ([`Proxy::client_policies`], [`Proxy::enforce_client_policy`]).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, SocketAddr},
+    os::fd::OwnedFd,
+    sync::Arc,
+};
+
+use socket2::Socket;
+
+use crate::{
+    ClientPolicy, Proxy,
+    accept::quic::{self, DatagramRouter},
+    control::{ControlState, PortKey, PrepareError},
+    socket::PortSockets,
+};
+
+/// The sockets of one port, TCP or UDP. There is one for each worker of the proxy that passes them on.
+#[derive(Debug)]
+pub struct InheritedPort {
+    pub address: IpAddr,
+    pub port: u16,
+    pub sockets: Vec<OwnedFd>,
+}
+
+/// The policies for client certificates, by app and listening address.
+pub type ClientPolicies = BTreeMap<(Arc<str>, SocketAddr), Arc<ClientPolicy>>;
+
+/// Origin of the sockets for a port that is needed for the first time.
+#[derive(Default)]
+pub(crate) enum SocketSource {
+    #[default]
+    /// The port is bound.
+    Bind,
+    /// The port gets its sockets later, from the old process.
+    Await,
+    /// The port gets its sockets from this map, or is bound if they are not there.
+    Inherit(BTreeMap<PortKey, PortSockets>),
+}
+
+/// Ports whose sockets another process has as well.
+pub(crate) type HandedOffPorts = BTreeSet<PortKey>;
+
+impl SocketSource {
+    /// Takes the sockets for a port; `None` if it must be bound.
+    pub(crate) fn take(&mut self, key: PortKey) -> Option<PortSockets> {
+        match self {
+            Self::Bind => None,
+            Self::Await => Some(PortSockets::placeholder()),
+            Self::Inherit(ports) => ports.remove(&key),
+        }
+    }
+}
+
+impl Proxy {
+    /// Lets generations be prepared without sockets from now on, until [`Proxy::inherit`].
+    pub fn await_sockets(&self) {
+        self.state().source = SocketSource::Await;
+    }
+
+    /// Duplicates the sockets of all ports that are not about to close. From now on, a port that closes in this process
+    /// stays open in the other one.
+    pub fn hand_off_sockets(&self) -> io::Result<Vec<InheritedPort>> {
+        let (ports, channels) = self.state().hand_off_sockets()?;
+        channels
+            .into_iter()
+            .for_each(|(router, channel)| self.spawn(quic::receive_forwarded(router, channel)));
+        Ok(ports)
+    }
+
+    /// Takes back what [`Proxy::hand_off_sockets`] has shared, because the other process is gone: the ports belong to this
+    /// process alone again.
+    pub fn cancel_handoff(&self) {
+        self.state().cancel_handoff();
+    }
+
+    /// Gives these sockets to the ports that wait for some. Waiting ports without a socket among these are bound now.
+    pub fn inherit(&self, ports: Vec<InheritedPort>) -> Result<(), PrepareError> {
+        let workers = self.workers();
+        self.state().inherit(ports, workers)
+    }
+
+    /// Closes all inherited sockets that no generation has asked for.
+    pub fn close_unused_inherited_sockets(&self) {
+        self.state().source = SocketSource::Bind;
+    }
+
+    /// Returns the policies of all serving ports that have a client CA.
+    pub fn client_policies(&self) -> ClientPolicies {
+        self.state().client_policies()
+    }
+
+    /// Replaces the client policy of an app on a port, and closes the connections that it does not admit. The TLS files
+    /// of the port are not read again from then on. Does nothing if the app does not terminate TLS there.
+    ///
+    /// # Errors
+    ///
+    /// Says why the policy cannot be loaded; the one before stays.
+    pub fn enforce_client_policy(
+        &self,
+        app: &str,
+        address: SocketAddr,
+        policy: ClientPolicy,
+    ) -> Result<(), String> {
+        let (ports, policy) = (self.state().tls_at(app, address), Arc::new(policy));
+        ports.iter().try_for_each(|tls| tls.enforce(&policy))
+    }
+}
+
+/// The line to the next process for the datagrams of a port with HTTP/3.
+type QuicChannel = (Arc<DatagramRouter>, Socket);
+
+impl ControlState {
+    fn hand_off_sockets(&mut self) -> io::Result<(Vec<InheritedPort>, Vec<QuicChannel>)> {
+        let open_ports = self.held_ports();
+        let ports = open_ports.iter().map(|(key, sockets)| {
+            Ok(InheritedPort { address: key.address, port: key.port, sockets: sockets.duplicate()? })
+        });
+        let mut ports: Vec<InheritedPort> = ports.collect::<io::Result<_>>()?;
+        let mut channels = Vec::new();
+        for (key, passed) in open_ports.keys().zip(&mut ports) {
+            if let Some(router) = self.datagram_router(*key) {
+                let (local_end, remote_end) = quic::open_line(&router)?;
+                passed.sockets.push(remote_end);
+                channels.push((router, local_end));
+            }
+        }
+        open_ports.values().for_each(|sockets| sockets.set_handed_off(true));
+        self.handed_over = open_ports.into_keys().collect();
+        Ok((ports, channels))
+    }
+
+    fn cancel_handoff(&mut self) {
+        self.held_ports().values().for_each(|sockets| sockets.set_handed_off(false));
+        self.handed_over.clear();
+    }
+
+    fn inherit(&mut self, ports: Vec<InheritedPort>, workers: usize) -> Result<(), PrepareError> {
+        let into_entry = |InheritedPort { address, port, sockets }: InheritedPort| {
+            let sockets = PortSockets::from(sockets);
+            (PortKey { address, port, transport: sockets.transport() }, sockets)
+        };
+        self.source = SocketSource::Inherit(ports.into_iter().map(into_entry).collect());
+        for key in self.ports_without_sockets() {
+            let sockets = self.open_sockets(key, workers)?;
+            self.set_sockets(key, Arc::new(sockets));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,363 @@
+//! Guards: they decide whether a client may ask at all, where an app wants to know more of it than its address.
+//!
+//! All guards fail closed: if a client cannot be checked in time, it is answered with 503, and nothing of its request
+//! goes on. An app without guards pays one comparison per request.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio_util::{sync::CancellationToken, sync::DropGuard, task::TaskTracker};
+
+use super::{
+    connection::{Connection, Downstream},
+    deadline::TimeoutKind,
+    direct_response::LocalResponse,
+    error::ProxyError,
+    forward::RequestBuffers,
+    head::Head,
+    headers::{BadRequest, ClientInfo},
+};
+use crate::{
+    config::{AccessConfig, GrpcAuthConfig, JwtConfig},
+    generation::state::WorkerConfig,
+    group::Membership,
+    metrics::AuthMetrics,
+    worker::clock::{Expiry, millis},
+};
+
+mod basic;
+mod ext_authz;
+mod forward;
+mod header_mutation;
+mod jwks;
+mod jwt;
+mod query;
+mod sign;
+mod subrequest;
+
+pub use sign::{Sign, Signers, UnsignedRequest};
+
+pub(crate) use basic::validate_passwords;
+pub(crate) use jwks::validate_key_set;
+
+pub(super) use header_mutation::HeaderMutations;
+pub(super) use subrequest::is_forwardable_header;
+
+use basic::{BasicAuth, BasicAuthError};
+use forward::ForwardAuth;
+use jwks::{JwksCache, JwksSource};
+use jwt::JwtError;
+
+/// The guards of an app. Generations with the same settings share them, and with them what they have learned.
+pub(crate) struct Auth {
+    app: Arc<str>,
+    config: AccessConfig,
+    basic: Option<BasicAuth>,
+    jwt: Option<JwtAuth>,
+    forward: Option<ForwardAuth>,
+    signer: Option<Arc<dyn Sign>>,
+}
+
+/// Checks tokens, and keeps the keys for that up to date.
+struct JwtAuth {
+    config: JwtConfig,
+    keys: Arc<JwksCache>,
+    _stop: DropGuard,
+}
+
+/// The pools that guards ask, by their index in a generation.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AuthPools {
+    forward: Option<usize>,
+    grpc: Option<usize>,
+}
+
+/// The app's name, the registered signers, and the tasks and runtime that guards are created with.
+pub(crate) struct AuthContext<'a> {
+    pub(crate) app: &'a Arc<str>,
+    pub(crate) membership: &'a Arc<Membership>,
+    pub(crate) signers: &'a Signers,
+    pub(crate) tasks: &'a TaskTracker,
+    pub(crate) runtime: &'a tokio::runtime::Handle,
+}
+
+impl AuthPools {
+    /// Finds the pools. `names`: the names of the generation's pools, in order.
+    pub(crate) fn resolve<'a>(
+        config: &AccessConfig,
+        names: impl Iterator<Item = &'a String> + Clone,
+    ) -> AuthPools {
+        let index_of = |pool: &str| names.clone().position(|name| name == pool);
+        AuthPools {
+            forward: config.forward.as_ref().and_then(|forward| index_of(&forward.pool)),
+            grpc: config.grpc.as_ref().and_then(|grpc| index_of(&grpc.pool)),
+        }
+    }
+}
+
+impl Auth {
+    /// Creates the guards of an app. `None`: only the client's address matters. `before`: the guards of the latest
+    /// generation, which are kept if the settings are the same.
+    pub(crate) fn compile(
+        config: &AccessConfig,
+        previous: Option<&Arc<Auth>>,
+        context: &AuthContext<'_>,
+    ) -> Result<Option<Arc<Auth>>, String> {
+        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer } = config;
+        if basic.is_none() && jwt.is_none() && forward.is_none() && grpc.is_none() && signer.is_none() {
+            return Ok(None);
+        }
+        let config = AccessConfig { allow: Vec::new(), deny: Vec::new(), ..config.clone() };
+        if let Some(previous) = previous.filter(|previous| previous.config == config) {
+            // A file may have changed since. It is read again now, so that nothing is prepared that could not be
+            // started a second time.
+            previous.basic.as_ref().map_or(Ok(()), BasicAuth::reload)?;
+            let keys = previous.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
+            keys.map_or(Ok(()), |keys| keys.reload(context.app))
+                .map_err(|error| format!("access: {error}"))?;
+            return Ok(Some(Arc::clone(previous)));
+        }
+        if let Some(forward) = forward {
+            let invalid = forward.copy.iter().find(|name| !forward::may_be_copied(name));
+            if let Some(name) = invalid {
+                return Err(format!("access: `{name}` is not a field that a service may set"));
+            }
+        }
+        let signer = match signer {
+            None => None,
+            Some(name) => Some(
+                context.signers.get(name).ok_or_else(|| format!("access: there is no signer `{name}`"))?,
+            ),
+        };
+        Ok(Some(Arc::new(Auth {
+            app: Arc::clone(context.app),
+            basic: basic.as_ref().map(BasicAuth::compile).transpose()?,
+            jwt: jwt.as_ref().map(|jwt| JwtAuth::start(jwt, context)).transpose()?,
+            forward: forward.clone().map(|config| ForwardAuth { config }),
+            signer,
+            config,
+        })))
+    }
+
+    /// Whether there are files that [`Auth::refresh`] has to look at.
+    pub(crate) fn has_files(&self) -> bool {
+        let keys = self.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
+        self.basic.as_ref().is_some_and(BasicAuth::has_file) || keys.is_some_and(|keys| keys.has_file())
+    }
+
+    /// Reads changed files again. If a file is not in order, the last good content stays.
+    pub(crate) fn refresh(&self) {
+        if let Some(basic) = &self.basic {
+            basic.refresh(&self.app);
+        }
+        if let Some(jwt_auth) = &self.jwt {
+            jwt_auth.keys.refresh(&self.app);
+        }
+    }
+
+    /// Lets a request pass, with the changes that its guards want. `Err`: what its client is answered.
+    pub(super) async fn check_access<C: Downstream>(
+        &self,
+        connection: &mut Connection<C>,
+        worker_config: &WorkerConfig,
+        bufs: &mut RequestBuffers,
+    ) -> Result<(), ProxyError> {
+        let Some(metrics) = &worker_config.local.auth_metrics else { return Ok(()) };
+        if let Some(basic) = &self.basic {
+            let authorization = header_value(&bufs.request, "authorization").map(<[u8]>::to_vec);
+            let verified =
+                with_timeout(connection, basic.timeout, basic.verify(authorization.as_deref())).await?;
+            match verified {
+                Some(Ok(())) => {}
+                Some(Err(BasicAuthError::Denied)) => {
+                    metrics.basic_denied.inc();
+                    return Err(unauthorized(&basic.challenge));
+                }
+                Some(Err(BasicAuthError::Busy)) | None => {
+                    metrics.basic_failed.inc();
+                    return Err(ProxyError::AuthUnavailable);
+                }
+            }
+        }
+        if let Some(jwt_auth) = &self.jwt {
+            let name = jwt_auth.config.header.as_bytes();
+            if bufs.request.is_repeated(name) {
+                return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
+            }
+            bufs.request.protect(name);
+            jwt_auth.authenticate(connection, &bufs.request, metrics).await?;
+        }
+        let pools = worker_config.local.generation.auth_pools;
+        if let (Some(forward), Some(pool)) = (&self.forward, pools.forward) {
+            let previous = tighten_deadline(connection, forward.config.timeout);
+            let result = forward.authorize(connection, worker_config, bufs, pool).await;
+            connection.deadline.set_hard_deadline(previous);
+            result.map_err(|error| fail_closed(error, &metrics.forward_denied, &metrics.forward_failed))?;
+        }
+        if let (Some(GrpcAuthConfig { timeout, .. }), Some(pool)) = (&self.config.grpc, pools.grpc) {
+            let previous = tighten_deadline(connection, *timeout);
+            let result = ext_authz::authorize(connection, worker_config, bufs, pool).await;
+            connection.deadline.set_hard_deadline(previous);
+            result.map_err(|error| fail_closed(error, &metrics.grpc_denied, &metrics.grpc_failed))?;
+        }
+        Ok(())
+    }
+
+    /// Signs a request that is otherwise ready to be sent.
+    pub(super) fn sign(&self, client_info: &ClientInfo, request: &mut Head) -> Result<(), ProxyError> {
+        let Some(signer) = &self.signer else { return Ok(()) };
+        let unsigned = UnsignedRequest {
+            method: request.method(),
+            target: request.path_and_query(),
+            host: super::headers::host_of(request),
+            client: client_info.ip,
+            head: request,
+        };
+        let headers = signer.sign(&unsigned).map_err(|error| {
+            tracing::warn!(%error, "sign a request");
+            ProxyError::AuthUnavailable
+        })?;
+        for (name, value) in headers {
+            if forward::may_be_copied(&name) && http::HeaderValue::from_str(&value).is_ok() {
+                request.remove(name.as_bytes());
+                request.add(&name, &[value.as_bytes()]);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl JwtAuth {
+    fn start(config: &JwtConfig, context: &AuthContext<'_>) -> Result<JwtAuth, String> {
+        let origin = JwksSource::compile(config).and_then(|origin| JwksCache::new(origin, context.app));
+        let keys = Arc::new(origin.map_err(|error| format!("access: {error}"))?);
+        let stop = CancellationToken::new();
+        let (task_keys, cancel, app) = (Arc::clone(&keys), stop.clone(), Arc::clone(context.app));
+        let (refresh, floor, membership) =
+            (config.refresh, config.refresh_floor, Arc::clone(context.membership));
+        context.tasks.spawn_on(
+            async move {
+                let _stopped =
+                    cancel.run_until_cancelled(task_keys.run(app, &membership, refresh, floor)).await;
+            },
+            context.runtime,
+        );
+        Ok(JwtAuth { config: config.clone(), keys, _stop: stop.drop_guard() })
+    }
+
+    async fn authenticate<C: Downstream>(
+        &self,
+        connection: &mut Connection<C>,
+        request: &Head,
+        metrics: &AuthMetrics,
+    ) -> Result<(), ProxyError> {
+        let name = &self.config.header;
+        let denied = |reason: JwtError| {
+            tracing::debug!(why = ?reason, "token refused");
+            metrics.jwt_denied.inc();
+            // RFC 6750 §3.1: a client that sent no token is not told of an error.
+            unauthorized(match reason {
+                JwtError::Missing => "WWW-Authenticate: Bearer\r\n",
+                _ => "WWW-Authenticate: Bearer error=\"invalid_token\"\r\n",
+            })
+        };
+        let token = header_value(request, name).and_then(|value| jwt::extract_token(name, value));
+        let token = token.ok_or_else(|| denied(JwtError::Missing))?;
+        let mut has_waited = false;
+        loop {
+            let watch = self.keys.subscribe();
+            let set = self.keys.key_set();
+            let checked = set.as_ref().map(|set| jwt::verify_token(token, set, &self.config, unix_time()));
+            match checked {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(JwtError::UnknownKey)) | None if !has_waited => {}
+                Some(Err(reason)) => return Err(denied(reason)),
+                None => {
+                    metrics.jwt_failed.inc();
+                    return Err(ProxyError::AuthUnavailable);
+                }
+            }
+            has_waited = true;
+            with_timeout(connection, self.config.timeout, self.keys.refetch(watch)).await?;
+        }
+    }
+}
+
+/// The time in seconds since 1970.
+fn unix_time() -> f64 {
+    #[allow(clippy::disallowed_methods, reason = "a token is good until a time of day")]
+    let now = std::time::SystemTime::now();
+    now.duration_since(std::time::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
+}
+
+/// The value of the first field with this name.
+fn header_value<'a>(request: &'a Head, name: &str) -> Option<&'a [u8]> {
+    request.iter().find(|header| header.name.eq_ignore_ascii_case(name.as_bytes())).map(|header| header.value)
+}
+
+/// The body of every 401 that is not the answer of a service, and the line that says what it is.
+const UNAUTHORIZED_BODY: &[u8] = b"not allowed\n";
+const CONTENT_TYPE_TEXT: &str = "Content-Type: text/plain\r\n";
+
+/// A 401 with this challenge, which is a whole line.
+fn unauthorized(challenge: &str) -> ProxyError {
+    let header_lines = format!("{challenge}{CONTENT_TYPE_TEXT}").into_bytes();
+    ProxyError::from_response(LocalResponse {
+        status: 401,
+        header_lines,
+        body: Bytes::from_static(UNAUTHORIZED_BODY),
+    })
+}
+
+/// Returns the challenge of a 401 that [`unauthorized`] has made; `None` for every other answer.
+pub(super) fn challenge_of(response: &LocalResponse) -> Option<&[u8]> {
+    let is_own = response.status == 401 && response.body == UNAUTHORIZED_BODY;
+    response.header_lines.strip_suffix(CONTENT_TYPE_TEXT.as_bytes()).filter(|_| is_own)
+}
+
+/// Turns the outcome of asking a service into an answer for the client: an answer of the service goes on as it is, and
+/// everything that went wrong becomes a 503. Counts either.
+fn fail_closed(
+    error: ProxyError,
+    denied: &crate::metrics::LocalCounter,
+    failed: &crate::metrics::LocalCounter,
+) -> ProxyError {
+    match error {
+        ProxyError::LocalResponse(_) => {
+            denied.inc();
+            error
+        }
+        ProxyError::ClientDisconnected | ProxyError::Aborted => error,
+        _ => {
+            failed.inc();
+            ProxyError::AuthUnavailable
+        }
+    }
+}
+
+/// Lets no phase last longer than `timeout` from now on. Returns the bound that was set before.
+fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Duration) -> u64 {
+    let previous = connection.deadline.hard_deadline();
+    let until = connection.worker.clock.now().saturating_add(millis(timeout));
+    connection.deadline.set_hard_deadline(previous.min(until));
+    previous
+}
+
+/// Waits for a guard, but no longer than `timeout`. `None`: it was not done in time.
+async fn with_timeout<C: Downstream, F: Future>(
+    connection: &mut Connection<C>,
+    timeout: Duration,
+    check: F,
+) -> Result<Option<F::Output>, ProxyError> {
+    let previous = tighten_deadline(connection, timeout);
+    let Connection { deadline, worker, .. } = &mut *connection;
+    deadline.start(&worker.clock, TimeoutKind::Upstream, timeout);
+    let until = deadline.timer.deadline();
+    let result = worker.clock.timeout_at(&deadline.timer, until, check).await;
+    deadline.set_hard_deadline(previous);
+    match result {
+        Ok(output) => Ok(Some(output)),
+        Err(Expiry::Deadline) => Ok(None),
+        Err(Expiry::Aborted) => Err(ProxyError::Aborted),
+    }
+}

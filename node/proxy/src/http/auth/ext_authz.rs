@@ -1,0 +1,482 @@
+//! Asks a service over gRPC whether a request may pass: Envoy's `ext_authz`, version 3.
+//!
+//! The messages below have only the fields that are used here (envoy/service/auth/v3/external_auth.proto and
+//! attribute_context.proto, envoy/config/core/v3/base.proto and address.proto, google/rpc/status.proto). All others are
+//! skipped when a message is read.
+
+use std::collections::HashMap;
+
+use prost::Message;
+
+use super::{
+    super::{
+        connection::{Connection, Downstream},
+        direct_response::LocalResponse,
+        error::ProxyError,
+        forward::RequestBuffers,
+        head::{Head, KnownHeader},
+        headers::{self, ClientInfo},
+    },
+    header_mutation::{AppendAction, HeaderMutations},
+    query,
+    subrequest::{AuthRequest, is_forwardable_header, send_auth_request},
+};
+use crate::generation::state::WorkerConfig;
+
+const METHOD: &str = "/envoy.service.auth.v3.Authorization/Check";
+/// Length of the prefix of a gRPC message, in bytes: whether it is compressed, and its size (the gRPC protocol over
+/// HTTP/2, "Length-Prefixed-Message").
+const PREFIX_BYTES: usize = 5;
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct CheckRequest {
+    #[prost(message, optional, tag = "1")]
+    attributes: Option<Attributes>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Attributes {
+    #[prost(message, optional, tag = "1")]
+    source: Option<Peer>,
+    #[prost(message, optional, tag = "4")]
+    request: Option<Request>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Peer {
+    #[prost(message, optional, tag = "1")]
+    address: Option<Address>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Address {
+    #[prost(message, optional, tag = "1")]
+    socket_address: Option<SocketAddress>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct SocketAddress {
+    #[prost(string, tag = "2")]
+    address: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Request {
+    #[prost(message, optional, tag = "2")]
+    http: Option<HttpRequest>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HttpRequest {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(map = "string, string", tag = "3")]
+    headers: HashMap<String, String>,
+    #[prost(string, tag = "4")]
+    path: String,
+    #[prost(string, tag = "5")]
+    host: String,
+    #[prost(string, tag = "6")]
+    scheme: String,
+    #[prost(string, tag = "10")]
+    protocol: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct CheckResponse {
+    #[prost(message, optional, tag = "1")]
+    status: Option<Status>,
+    #[prost(message, optional, tag = "2")]
+    denied: Option<DeniedHttpResponse>,
+    #[prost(message, optional, tag = "3")]
+    ok: Option<OkHttpResponse>,
+    /// Set if the service could not decide. It holds the answer for the client.
+    #[prost(message, optional, tag = "5")]
+    error: Option<DeniedHttpResponse>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Status {
+    #[prost(int32, tag = "1")]
+    code: i32,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct DeniedHttpResponse {
+    #[prost(message, optional, tag = "1")]
+    status: Option<HttpStatus>,
+    #[prost(message, repeated, tag = "2")]
+    headers: Vec<HeaderOption>,
+    #[prost(string, tag = "3")]
+    body: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HttpStatus {
+    #[prost(int32, tag = "1")]
+    code: i32,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct OkHttpResponse {
+    #[prost(message, repeated, tag = "2")]
+    headers: Vec<HeaderOption>,
+    #[prost(string, repeated, tag = "5")]
+    headers_to_remove: Vec<String>,
+    #[prost(message, repeated, tag = "6")]
+    response_headers_to_add: Vec<HeaderOption>,
+    #[prost(message, repeated, tag = "7")]
+    query_parameters_to_set: Vec<QueryParameter>,
+    #[prost(string, repeated, tag = "8")]
+    query_parameters_to_remove: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct QueryParameter {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    value: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HeaderOption {
+    #[prost(message, optional, tag = "1")]
+    header: Option<HeaderValue>,
+    /// Whether to keep other fields of the same name. If set, this decides instead of `append_action`.
+    #[prost(message, optional, tag = "2")]
+    append: Option<BoolValue>,
+    #[prost(int32, tag = "3")]
+    append_action: i32,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HeaderValue {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    value: String,
+    #[prost(bytes = "vec", tag = "3")]
+    raw_value: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct BoolValue {
+    #[prost(bool, tag = "1")]
+    value: bool,
+}
+
+/// Asks the service, and changes the request as it wants.
+pub(super) async fn authorize<C: Downstream>(
+    connection: &mut Connection<C>,
+    worker_config: &WorkerConfig,
+    bufs: &mut RequestBuffers,
+    pool: usize,
+) -> Result<(), ProxyError> {
+    let message = encode_message(&build_check_request(&bufs.request, &connection.client_info));
+    let head = format!(
+        "POST {METHOD} HTTP/1.1\r\nHost: ext-authz\r\nContent-Type: application/grpc\r\nTE: trailers\r\n\
+         Content-Length: {}\r\n\r\n",
+        message.len()
+    );
+    let auth_request = AuthRequest { pool, head: head.as_bytes(), body: &message, is_idempotent: true };
+    let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
+    let RequestBuffers { request, response, auth_headers, .. } = bufs;
+    if response.status() != 200 || grpc_status(response, &auth_response.trailers) != Some(0) {
+        return Err(ProxyError::Upstream("the service that decides has no answer\n"));
+    }
+    let verdict = decode_message(&auth_response.body).ok_or(ProxyError::Upstream("no whole answer\n"))?;
+    apply_check_response(verdict, request, auth_headers).map_err(ProxyError::from_response)
+}
+
+/// The question to the service. Pure.
+fn build_check_request(request: &Head, client_info: &ClientInfo) -> CheckRequest {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut header_map = HashMap::<String, String>::new();
+    for field in request.iter().filter(|field| is_forwardable_header(request, field.name)) {
+        let value = text(field.value);
+        // Fields of the same name are joined (RFC 9110 §5.3).
+        header_map
+            .entry(text(field.name).to_ascii_lowercase())
+            .and_modify(|joined| {
+                joined.push(',');
+                joined.push_str(&value);
+            })
+            .or_insert(value);
+    }
+    let http = HttpRequest {
+        method: text(request.method()),
+        headers: header_map,
+        path: request.path_and_query().to_owned(),
+        host: headers::original_host(request, client_info).to_owned(),
+        scheme: if client_info.is_secure() { "https" } else { "http" }.to_owned(),
+        protocol: "HTTP/1.1".to_owned(),
+    };
+    let address = SocketAddress { address: client_info.client().to_owned() };
+    let source = Peer { address: Some(Address { socket_address: Some(address) }) };
+    let attributes = Attributes { source: Some(source), request: Some(Request { http: Some(http) }) };
+    CheckRequest { attributes: Some(attributes) }
+}
+
+/// Changes the request as the service wants, and collects the fields for its response in `granted`. `Err`: the answer
+/// for the client. If the verdict has no status, the request passes only if there is an `ok` part.
+///
+/// Where Envoy's documents leave a question open, this does what Envoy 1.40 does: fields are set on requests and added
+/// to responses unless the service says otherwise, and removals come last. Pure.
+fn apply_check_response(
+    verdict: CheckResponse,
+    request: &mut Head,
+    auth_headers: &mut HeaderMutations,
+) -> Result<(), LocalResponse> {
+    let CheckResponse { status, denied, ok, error } = verdict;
+    if status.map_or(ok.is_none(), |status| status.code != 0) {
+        let DeniedHttpResponse { status, headers, body } = denied.or(error).unwrap_or_default();
+        let status = status.and_then(|status| u16::try_from(status.code).ok());
+        let status = status.filter(|status| (200..600).contains(status)).unwrap_or(403);
+        let mut mutations = HeaderMutations::default();
+        headers.into_iter().for_each(|header| header.add_to(&mut mutations, AppendAction::Append));
+        if !body.is_empty() && !mutations.contains("content-type") {
+            mutations.push("Content-Type".to_owned(), b"text/plain".to_vec(), AppendAction::Append);
+        }
+        return Err(LocalResponse {
+            status,
+            header_lines: mutations.to_header_lines(),
+            body: body.into_bytes().into(),
+        });
+    }
+    let OkHttpResponse {
+        headers,
+        headers_to_remove,
+        response_headers_to_add,
+        query_parameters_to_set,
+        query_parameters_to_remove,
+    } = ok.unwrap_or_default();
+    let mut mutations = HeaderMutations::default();
+    headers.into_iter().for_each(|header| header.add_to(&mut mutations, AppendAction::Overwrite));
+    mutations.apply(request);
+    let is_removed =
+        |name: &[u8]| headers_to_remove.iter().any(|removed| name.eq_ignore_ascii_case(removed.as_bytes()));
+    request.retain(|field| field.kind != KnownHeader::Other || !is_removed(field.name));
+    headers_to_remove.iter().for_each(|name| request.protect(name.as_bytes()));
+    response_headers_to_add.into_iter().for_each(|header| header.add_to(auth_headers, AppendAction::Append));
+    if !query_parameters_to_set.is_empty() || !query_parameters_to_remove.is_empty() {
+        let set: Vec<_> = query_parameters_to_set.into_iter().map(|one| (one.key, one.value)).collect();
+        let changed = query::update(request.path_and_query(), &set, &query_parameters_to_remove);
+        request.set_path(&changed);
+    }
+    Ok(())
+}
+
+impl HeaderOption {
+    /// Adds the field to a list. `unsaid`: how to put it on a message if the service does not say.
+    fn add_to(self, mutations: &mut HeaderMutations, default_action: AppendAction) {
+        let HeaderOption { header: Some(HeaderValue { key, value, raw_value }), append, append_action } =
+            self
+        else {
+            return;
+        };
+        let value = if raw_value.is_empty() { value.into_bytes() } else { raw_value };
+        let action = match (append, append_action) {
+            (Some(BoolValue { value: true }), _) => AppendAction::Append,
+            (Some(BoolValue { value: false }), _) | (None, 2) => AppendAction::Overwrite,
+            (None, 1) => AppendAction::AddIfAbsent,
+            (None, 3) => AppendAction::OverwriteIfExists,
+            (None, _) => default_action,
+        };
+        mutations.push(key, value, action);
+    }
+}
+
+fn encode_message(message: &CheckRequest) -> Vec<u8> {
+    let bytes = message.encode_to_vec();
+    let length = u32::try_from(bytes.len()).expect("a head is far shorter");
+    let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes.len());
+    framed.push(0);
+    framed.extend_from_slice(&length.to_be_bytes());
+    framed.extend_from_slice(&bytes);
+    framed
+}
+
+/// Reads a gRPC message. `None`: it is incomplete, malformed, or compressed, which was not asked for.
+fn decode_message(bytes: &[u8]) -> Option<CheckResponse> {
+    let (prefix, message) = bytes.split_at_checked(PREFIX_BYTES)?;
+    let length = u32::from_be_bytes(prefix[1..].try_into().expect("four are left"));
+    let is_complete = prefix[0] == 0 && usize::try_from(length) == Ok(message.len());
+    if is_complete { CheckResponse::decode(message).ok() } else { None }
+}
+
+/// The status of a gRPC call: in the trailers, or in the head if the response has no body.
+fn grpc_status(response: &Head, trailers: &[u8]) -> Option<u32> {
+    let lines = trailers.split(|byte| *byte == b'\n').filter_map(|line| {
+        let at = line.iter().position(|byte| *byte == b':')?;
+        Some((&line[..at], line[at + 1..].trim_ascii()))
+    });
+    let mut headers = response.iter().map(|field| (field.name, field.value)).chain(lines);
+    let status = headers.find(|(name, _)| name.eq_ignore_ascii_case(b"grpc-status"))?.1;
+    std::str::from_utf8(status).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request() -> Head {
+        let text =
+            b"GET /a?b HTTP/1.1\r\nHost: web\r\nX-A: 1\r\nx-a: 2\r\nX-User: spoofed\r\nConnection: x-hop\r\n\
+            X-Hop: h\r\n\r\n";
+        let mut head = Head::default();
+        head.parse_request(text, 8192).unwrap().unwrap();
+        head
+    }
+
+    fn header(key: &str, value: &str, append: bool) -> HeaderOption {
+        HeaderOption {
+            header: Some(HeaderValue { key: key.to_owned(), value: value.to_owned(), raw_value: Vec::new() }),
+            append: Some(BoolValue { value: append }),
+            append_action: 0,
+        }
+    }
+
+    fn header_with_action(key: &str, value: &str, append_action: i32) -> HeaderOption {
+        HeaderOption { append: None, append_action, ..header(key, value, false) }
+    }
+
+    fn lines(head: &Head) -> Vec<String> {
+        head.iter()
+            .map(|field| format!("{}: {}", field.name.escape_ascii(), field.value.escape_ascii()))
+            .collect()
+    }
+
+    #[test]
+    fn the_check_request_describes_the_request_and_its_client() {
+        let client_info = ClientInfo::new("192.0.2.7:1".parse().unwrap(), 80, true);
+        let check = decode_request(&encode_message(&build_check_request(&request(), &client_info)));
+        let attributes = check.attributes.unwrap();
+        let source = attributes.source.unwrap().address.unwrap().socket_address.unwrap();
+        assert_eq!(source.address, "192.0.2.7");
+        let http = attributes.request.unwrap().http.unwrap();
+        assert_eq!((http.method.as_str(), http.path.as_str(), http.host.as_str()), ("GET", "/a?b", "web"));
+        assert_eq!(http.scheme, "https");
+        assert_eq!(http.headers["x-a"], "1,2");
+        assert!(!http.headers.contains_key("x-hop"), "it is about the connection");
+    }
+
+    fn decode_request(bytes: &[u8]) -> CheckRequest {
+        CheckRequest::decode(&bytes[PREFIX_BYTES..]).unwrap()
+    }
+
+    #[test]
+    fn a_check_response_modifies_or_denies_the_request() {
+        let ok = |headers, remove: &[&str]| CheckResponse {
+            status: Some(Status { code: 0 }),
+            ok: Some(OkHttpResponse {
+                headers,
+                headers_to_remove: remove.iter().map(|name| (*name).to_owned()).collect(),
+                ..OkHttpResponse::default()
+            }),
+            ..CheckResponse::default()
+        };
+        let mut head = request();
+        let headers = vec![
+            header("x-user", "ann", false),
+            header("x-a", "3", true),
+            header("content-length", "9", false),
+            header("x-b", "a\r\nb", false),
+        ];
+        assert_eq!(
+            apply_check_response(ok(headers, &["x-hop", "host"]), &mut head, &mut HeaderMutations::default()),
+            Ok(())
+        );
+        assert_eq!(
+            lines(&head),
+            ["Host: web", "X-A: 1", "x-a: 2", "Connection: x-hop", "x-user: ann", "x-a: 3"]
+        );
+        for (verdict, status, body) in [
+            (CheckResponse::default(), 403, ""),
+            (CheckResponse { status: Some(Status { code: 7 }), ..Default::default() }, 403, ""),
+            (
+                CheckResponse {
+                    status: Some(Status { code: 16 }),
+                    denied: Some(DeniedHttpResponse {
+                        status: Some(HttpStatus { code: 401 }),
+                        headers: vec![header("WWW-Authenticate", "x", false)],
+                        body: "who?".to_owned(),
+                    }),
+                    ..CheckResponse::default()
+                },
+                401,
+                "who?",
+            ),
+        ] {
+            let denial =
+                apply_check_response(verdict, &mut request(), &mut HeaderMutations::default()).unwrap_err();
+            assert_eq!((denial.status, &*denial.body), (status, body.as_bytes()));
+            assert_eq!(denial.header_lines.is_empty(), status == 403);
+        }
+    }
+
+    #[test]
+    fn headers_are_appended_or_overwritten_according_to_append_action() {
+        let head = |text: &[u8]| {
+            let mut head = Head::default();
+            head.parse_response(text, 8192).unwrap().unwrap();
+            head
+        };
+        let options = |name: &str| {
+            (0..4)
+                .map(|action| header_with_action(&format!("x-{name}{action}"), "new", action))
+                .collect::<Vec<_>>()
+        };
+        let ok = OkHttpResponse {
+            headers: options("old").into_iter().chain(options("new")).collect(),
+            response_headers_to_add: options("old").into_iter().chain(options("new")).collect(),
+            query_parameters_to_set: vec![QueryParameter { key: "b".to_owned(), value: "2".to_owned() }],
+            query_parameters_to_remove: vec!["a".to_owned()],
+            ..OkHttpResponse::default()
+        };
+        let existing = "x-old0: 1\r\nx-old1: 1\r\nx-old2: 1\r\nx-old3: 1\r\n\r\n";
+        let mut request = Head::default();
+        request
+            .parse_request(format!("GET /?a=1&b=1 HTTP/1.1\r\n{existing}").as_bytes(), 8192)
+            .unwrap()
+            .unwrap();
+        let mut response = head(format!("HTTP/1.1 200 OK\r\n{existing}").as_bytes());
+        let mut auth_headers = HeaderMutations::default();
+        // A verdict without a status is good if it has an `ok` part.
+        let verdict = CheckResponse { ok: Some(ok), ..CheckResponse::default() };
+        assert_eq!(apply_check_response(verdict, &mut request, &mut auth_headers), Ok(()));
+        auth_headers.apply(&mut response);
+        assert_eq!(request.path_and_query(), "/?b=2");
+        let set = [
+            "x-old1: 1",
+            "x-old0: new",
+            "x-old2: new",
+            "x-old3: new",
+            "x-new0: new",
+            "x-new1: new",
+            "x-new2: new",
+        ];
+        assert_eq!(lines(&request), set);
+        let added = [
+            "x-old0: 1",
+            "x-old1: 1",
+            "x-old0: new",
+            "x-old2: new",
+            "x-old3: new",
+            "x-new0: new",
+            "x-new1: new",
+            "x-new2: new",
+        ];
+        assert_eq!(lines(&response), added);
+    }
+
+    #[test]
+    fn malformed_grpc_messages_are_rejected() {
+        for bytes in
+            [&b""[..], b"\0\0\0\0", b"\0\0\0\0\x01", b"\x01\0\0\0\0", b"\0\0\0\0\x01\xff", b"\0\0\0\0\0x"]
+        {
+            assert_eq!(decode_message(bytes), None, "{bytes:?}");
+        }
+        assert_eq!(decode_message(b"\0\0\0\0\0"), Some(CheckResponse::default()));
+    }
+}

@@ -1,0 +1,356 @@
+//! The keys that tokens are checked with. The control side fetches them, and fetches them again in time.
+//!
+//! Workers read the latest key set without a lock. A token whose key is not in the set asks for a newer one, but only
+//! every few seconds: whoever invents names of keys must not cause a fetch for each of them.
+
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use bytes::Bytes;
+use http::{Request, Uri, header};
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::{Notify, watch},
+    time::Instant,
+};
+use tokio_rustls::TlsConnector;
+
+use super::jwt::KeySet;
+use crate::{
+    config::JwtConfig,
+    group::Membership,
+    tls::upstream::{client_config_for, watched_ca_path},
+    worker::file_watch::{self, ChangeDetector, DisplayPath, FileStamp},
+};
+
+/// How long one fetch may take in all.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Largest key set, in bytes. A set of a hundred keys has about 100 KiB.
+const JWKS_BYTES_MAX: usize = 1024 * 1024;
+/// How long to wait after a failed fetch. Doubled each time, up to the usual pause between fetches.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// How long a key set is used at most before it is fetched again, whatever the server says.
+const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The latest key set of an app, and what is needed to fetch it again.
+pub(super) struct JwksCache {
+    source: JwksSource,
+    key_set: ArcSwapOption<KeySet>,
+    refresh_requested: Notify,
+    /// Counts the fetches, failed ones included.
+    fetch_count: watch::Sender<u64>,
+}
+
+/// Where a key set comes from.
+pub(super) enum JwksSource {
+    File { path: PathBuf, stamps: ChangeDetector },
+    Url { uri: Uri, tls: Option<Arc<RootCerts>> },
+}
+
+/// The authorities that a key server's certificate must come from. The control side reads their file again when it
+/// changes.
+pub(super) struct RootCerts {
+    /// Empty: the authorities that the machine trusts.
+    file: PathBuf,
+    tls: ArcSwap<ClientConfig>,
+    stamps: ChangeDetector,
+}
+
+impl RootCerts {
+    fn load(file: PathBuf) -> Result<RootCerts, String> {
+        let stamps = ChangeDetector::new(vec![FileStamp::from_path(watched_ca_path(&file))]);
+        let tls = ArcSwap::new(client_config_for(&file)?);
+        Ok(RootCerts { file, tls, stamps })
+    }
+
+    /// Reads the file again if it has changed. True if other authorities count from now on. If the file is not in
+    /// order, the old ones stay.
+    fn reload_if_changed(&self, app: &str) -> bool {
+        if !self.stamps.detect_change(vec![FileStamp::from_path(watched_ca_path(&self.file))]) {
+            return false;
+        }
+        let result = self.reload();
+        match &result {
+            Ok(()) => tracing::info!(app, "authorities of the keys of tokens read again"),
+            Err(error) => {
+                tracing::error!(
+                    app,
+                    error,
+                    "authorities of the keys of tokens not read again: those before stay"
+                );
+            }
+        }
+        result.is_ok()
+    }
+
+    /// Reads the file again, changed or not.
+    fn reload(&self) -> Result<(), String> {
+        self.tls.store(client_config_for(&self.file)?);
+        Ok(())
+    }
+}
+
+impl JwksSource {
+    pub(super) fn compile(config: &JwtConfig) -> Result<JwksSource, String> {
+        let JwtConfig { jwks, ca, .. } = config;
+        if !jwks.contains("://") {
+            let path = PathBuf::from(jwks);
+            let stamps = ChangeDetector::new(vec![FileStamp::from_path(path.clone())]);
+            return Ok(JwksSource::File { path, stamps });
+        }
+        let uri: Uri = jwks.parse().map_err(|error| format!("jwks is not an address: {error}"))?;
+        let jwks = RedactedUri(&uri);
+        let tls = match (uri.scheme_str(), ca) {
+            (Some("http"), _) => None,
+            (Some("https"), ca) => Some(Arc::new(RootCerts::load(ca.clone().unwrap_or_default())?)),
+            _ => return Err(format!("jwks `{jwks}`: neither http nor https")),
+        };
+        if uri.host().is_none() {
+            return Err(format!("jwks `{jwks}`: no host"));
+        }
+        Ok(JwksSource::Url { uri, tls })
+    }
+
+    fn root_certs(&self) -> Option<&RootCerts> {
+        match self {
+            JwksSource::File { .. } => None,
+            JwksSource::Url { uri: _, tls } => tls.as_deref(),
+        }
+    }
+
+    /// Reads a key set from its file. `None`: the set comes over the network, and is not fetched here.
+    fn read_file(&self) -> Option<Result<KeySet, String>> {
+        match self {
+            JwksSource::File { path, stamps: _ } => Some(read_key_set(path)),
+            JwksSource::Url { .. } => None,
+        }
+    }
+
+    /// Fetches the key set. The duration says how long the server considers it fresh, if it says that.
+    async fn fetch(&self, membership: &Membership) -> Result<(KeySet, Option<Duration>), String> {
+        let (bytes, age) = match self {
+            JwksSource::File { path, stamps: _ } => {
+                // Health checks run on this thread, and must not wait for a disk.
+                let path = path.clone();
+                let set = tokio::task::spawn_blocking(move || read_key_set(&path)).await;
+                return Ok((set.map_err(|error| error.to_string())??, None));
+            }
+            JwksSource::Url { uri, tls } => {
+                let tls = tls.as_ref().map(|tls| tls.tls.load_full());
+                let fetched = tokio::time::timeout(FETCH_TIMEOUT, get(uri, tls.as_ref(), membership));
+                fetched.await.map_err(|_| format!("no answer within {FETCH_TIMEOUT:?}"))??
+            }
+        };
+        Ok((KeySet::parse(&file_watch::strip_bom(bytes.into()))?, age))
+    }
+}
+
+/// Checks that a file holds a usable key set.
+pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
+    read_key_set(path).map(drop)
+}
+
+fn read_key_set(path: &Path) -> Result<KeySet, String> {
+    KeySet::parse(file_watch::read(path)?.reveal()).map_err(|error| format!("{}: {error}", DisplayPath(path)))
+}
+
+impl JwksCache {
+    /// Creates the keys of an app. A file must be in order now, because nobody could get in without it. A key server
+    /// may still be starting.
+    pub(super) fn new(source: JwksSource, app: &str) -> Result<JwksCache, String> {
+        let initial = source.read_file().transpose()?;
+        let (key_set, refresh_requested, fetch_count) =
+            (ArcSwapOption::empty(), Notify::new(), watch::Sender::new(0));
+        let keys = JwksCache { source, key_set, refresh_requested, fetch_count };
+        if let Some(key_set) = initial {
+            keys.store(key_set, app);
+        }
+        Ok(keys)
+    }
+
+    fn store(&self, set: KeySet, app: &str) {
+        let already_logged = self.key_set.load().as_ref().is_some_and(|before| before.skipped == set.skipped);
+        if !set.skipped.is_empty() && !already_logged {
+            tracing::warn!(app, skipped = set.skipped.join("; "), "some keys of tokens are not used");
+        }
+        self.key_set.store(Some(Arc::new(set)));
+    }
+
+    /// Whether there are files that [`JwksCache::refresh`] has to look at.
+    pub(super) fn has_file(&self) -> bool {
+        matches!(self.source, JwksSource::File { .. }) || self.source.root_certs().is_some()
+    }
+
+    /// Reads changed files again. A changed key set, or changed authorities, cause a new fetch.
+    pub(super) fn refresh(&self, app: &str) {
+        let has_changed = match &self.source {
+            JwksSource::File { path, stamps } => {
+                stamps.detect_change(vec![FileStamp::from_path(path.clone())])
+            }
+            JwksSource::Url { tls, .. } => tls.as_ref().is_some_and(|roots| roots.reload_if_changed(app)),
+        };
+        if has_changed {
+            self.refresh_requested.notify_one();
+        }
+    }
+
+    /// Reads the files again, changed or not.
+    pub(super) fn reload(&self, app: &str) -> Result<(), String> {
+        if let Some(set) = self.source.read_file() {
+            self.store(set?, app);
+        }
+        self.source.root_certs().map_or(Ok(()), RootCerts::reload)
+    }
+
+    /// The latest key set; `None` before the first fetch has succeeded.
+    pub(super) fn key_set(&self) -> Option<Arc<KeySet>> {
+        self.key_set.load_full()
+    }
+
+    /// A mark to wait from with [`JwksCache::refetch`]. To be taken before the set is looked at, so that no fetch in between
+    /// is missed.
+    pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.fetch_count.subscribe()
+    }
+
+    /// Asks for a newer key set than at the time of `watch`, and waits until the next fetch has ended.
+    pub(super) async fn refetch(&self, mut watch: watch::Receiver<u64>) {
+        self.refresh_requested.notify_one();
+        // The sender lives as long as `self`, so this cannot fail.
+        let _closed = watch.changed().await;
+    }
+
+    /// Fetches the keys again and again, for as long as this future is polled.
+    pub(super) async fn run(
+        &self,
+        app: Arc<str>,
+        membership: &Membership,
+        refresh: Duration,
+        min_interval: Duration,
+    ) {
+        let mut backoff = INITIAL_BACKOFF;
+        // A set from a file was read at the start.
+        if self.key_set.load().is_some() {
+            self.wait_for_next_fetch(Instant::now(), refresh, min_interval).await;
+        }
+        loop {
+            let started = Instant::now();
+            let wait = match self.source.fetch(membership).await {
+                Ok((set, age)) => {
+                    self.store(set, &app);
+                    backoff = INITIAL_BACKOFF;
+                    // Fetch again before the set is too old.
+                    age.map_or(refresh, |age| age.min(AGE_MAX).mul_f64(0.8)).clamp(min_interval, AGE_MAX)
+                }
+                Err(error) => {
+                    tracing::warn!(%app, %error, "fetch the keys of tokens");
+                    crate::metrics::jwks_fetch_failed(&app);
+                    let wait = backoff;
+                    backoff = (backoff * 2).min(refresh.max(INITIAL_BACKOFF));
+                    wait
+                }
+            };
+            self.fetch_count.send_modify(|fetch_count| *fetch_count += 1);
+            self.wait_for_next_fetch(started, wait, min_interval).await;
+        }
+    }
+
+    async fn wait_for_next_fetch(&self, started: Instant, wait: Duration, min_interval: Duration) {
+        // Both arms are cancel-safe: a wish that comes too early is kept.
+        tokio::select! {
+            () = tokio::time::sleep_until(started + wait) => {}
+            () = self.wait_for_refresh_request(started, min_interval) => {}
+        }
+    }
+
+    /// Waits until somebody wants newer keys, but at least `floor` after `begun`.
+    async fn wait_for_refresh_request(&self, started: Instant, min_interval: Duration) {
+        let min_interval =
+            if self.key_set.load().is_some() { min_interval } else { min_interval.min(INITIAL_BACKOFF) };
+        tokio::time::sleep_until(started + min_interval).await;
+        self.refresh_requested.notified().await;
+    }
+}
+
+/// An address for messages, without its possible secrets: a password before the host, or a token in the query.
+struct RedactedUri<'a>(&'a Uri);
+
+impl fmt::Display for RedactedUri<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}://{}{}", self.0.scheme_str().unwrap_or_default(), host_of(self.0), self.0.path())
+    }
+}
+
+/// The host of an address, with its port if it has one.
+fn host_of(uri: &Uri) -> &str {
+    let authority = uri.authority().map_or("", |authority| authority.as_str());
+    authority.rsplit_once('@').map_or(authority, |(_, host)| host)
+}
+
+async fn get(
+    uri: &Uri,
+    tls: Option<&Arc<ClientConfig>>,
+    membership: &Membership,
+) -> Result<(Bytes, Option<Duration>), String> {
+    let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+    let port = uri.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
+    let stream = crate::upstream::connect_within(membership, host, port)
+        .await
+        .map_err(|error| format!("{}: {error}", RedactedUri(uri)))?;
+    crate::Mark::Proxied.set(&stream);
+    match tls {
+        None => send_get(stream, uri).await,
+        Some(config) => {
+            let name = rustls::pki_types::ServerName::try_from(host.to_owned())
+                .map_err(|_| format!("`{host}` is not the name of a server"))?;
+            let stream = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
+            send_get(stream.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?, uri).await
+        }
+    }
+}
+
+async fn send_get<S>(stream: S, uri: &Uri) -> Result<(Bytes, Option<Duration>), String>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let failed = |error: hyper::Error| format!("{}: {error}", RedactedUri(uri));
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let request = Request::get(path)
+        .header(header::HOST, host_of(uri))
+        .header(header::ACCEPT, "application/json")
+        .header(header::CONNECTION, "close")
+        .body(Empty::<Bytes>::new())
+        .map_err(|error| format!("{}: {error}", RedactedUri(uri)))?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    let read = async {
+        let response = sender.send_request(request).await.map_err(failed)?;
+        if response.status() != 200 {
+            return Err(format!("{}: status {}", RedactedUri(uri), response.status().as_u16()));
+        }
+        let age =
+            response.headers().get(header::CACHE_CONTROL).and_then(|value| max_age(value.to_str().ok()?));
+        let body = Limited::new(response.into_body(), JWKS_BYTES_MAX).collect().await;
+        Ok((body.map_err(|error| format!("{}: {error}", RedactedUri(uri)))?.to_bytes(), age))
+    };
+    // The connection moves only while it is polled, and may end before its last bytes are read.
+    let mut read = std::pin::pin!(read);
+    tokio::select! {
+        read = &mut read => read,
+        _ended = connection => read.await,
+    }
+}
+
+/// How long a response is fresh, by its `Cache-Control` (RFC 9111 §5.2.2.1).
+fn max_age(cache_control: &str) -> Option<Duration> {
+    let seconds = cache_control.split(',').find_map(|part| part.trim().strip_prefix("max-age="))?;
+    seconds.trim_matches('"').parse().ok().map(Duration::from_secs)
+}

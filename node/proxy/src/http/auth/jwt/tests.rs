@@ -1,0 +1,263 @@
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use jsonwebtoken::{EncodingKey, Header, encode};
+use serde_json::{Value, json};
+
+use super::*;
+
+const NOW: f64 = 1_800_000_000.0;
+
+fn config() -> JwtConfig {
+    JwtConfig {
+        issuer: Some("https://id.example".to_owned()),
+        audience: vec!["web".to_owned(), "api".to_owned()],
+        algorithms: vec![JwtAlgorithm::Rs256, JwtAlgorithm::Es256, JwtAlgorithm::EdDsa, JwtAlgorithm::Hs256],
+        leeway: Duration::from_secs(30),
+        ..JwtConfig::default()
+    }
+}
+
+fn b64(bytes: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+fn keys(keys: &[Value]) -> KeySet {
+    KeySet::parse(&serde_json::to_vec(&json!({ "keys": keys })).unwrap()).unwrap()
+}
+
+fn secret(kid: &str, secret: &[u8]) -> Value {
+    json!({ "kty": "oct", "kid": kid, "k": b64(secret) })
+}
+
+fn valid_claims() -> Value {
+    json!({ "iss": "https://id.example", "aud": "web", "exp": NOW + 60.0, "nbf": NOW - 60.0 })
+}
+
+fn token(algorithm: Algorithm, kid: Option<&str>, claims: &Value, key: &EncodingKey) -> String {
+    let header = Header { kid: kid.map(str::to_owned), ..Header::new(algorithm) };
+    encode(&header, claims, key).unwrap()
+}
+
+/// A token with these claims, signed with the secret `s`.
+fn token_with_claims(claims: &Value) -> String {
+    token(Algorithm::HS256, Some("a"), claims, &EncodingKey::from_secret(b"s"))
+}
+
+#[test]
+fn claims_are_validated() {
+    let keys = keys(&[secret("a", b"s")]);
+    for (field, value, expected) in [
+        ("iss", json!("https://id.example"), Ok(())),
+        ("iss", json!("https://evil.example"), Err(JwtError::Issuer)),
+        ("iss", Value::Null, Err(JwtError::Issuer)),
+        ("aud", json!(["other", "api"]), Ok(())),
+        ("aud", json!(["other"]), Err(JwtError::Audience)),
+        ("aud", json!("other"), Err(JwtError::Audience)),
+        ("aud", json!([]), Err(JwtError::Audience)),
+        ("exp", json!(NOW), Ok(())),
+        ("exp", json!(NOW - 29.0), Ok(())),
+        ("exp", json!(NOW - 30.0), Err(JwtError::Expired)),
+        ("exp", Value::Null, Err(JwtError::Expired)),
+        ("exp", json!("soon"), Err(JwtError::Malformed)),
+        ("nbf", json!(NOW + 30.0), Ok(())),
+        ("nbf", json!(NOW + 31.0), Err(JwtError::NotYetValid)),
+        ("nbf", Value::Null, Ok(())),
+    ] {
+        let mut claims = valid_claims();
+        claims[field] = value.clone();
+        assert_eq!(
+            verify_token(&token_with_claims(&claims), &keys, &config(), NOW),
+            expected,
+            "{field} {value}"
+        );
+    }
+}
+
+#[test]
+fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
+    let set = keys(&[secret("a", b"s"), secret("b", b"t")]);
+    let [s, t, u] = [b"s", b"t", b"u"].map(|secret| EncodingKey::from_secret(secret));
+    let hs256 = |kid, key| token(Algorithm::HS256, kid, &valid_claims(), key);
+    for (what, token, expected) in [
+        ("named", hs256(Some("b"), &t), Ok(())),
+        ("named wrong", hs256(Some("a"), &t), Err(JwtError::Signature)),
+        ("not named", hs256(None, &t), Ok(())),
+        ("not named, unknown", hs256(None, &u), Err(JwtError::Signature)),
+        ("unknown name", hs256(Some("c"), &s), Err(JwtError::UnknownKey)),
+        ("not allowed", token(Algorithm::HS512, Some("a"), &valid_claims(), &s), Err(JwtError::Algorithm)),
+        ("no token", "a.b".to_owned(), Err(JwtError::Malformed)),
+        ("too long", "a".repeat(TOKEN_BYTES_MAX + 1), Err(JwtError::Malformed)),
+    ] {
+        assert_eq!(verify_token(&token, &set, &config(), NOW), expected, "{what}");
+    }
+    // An unsigned token (RFC 8725 §3.1).
+    let none = format!("{}.{}.", b64(br#"{"alg":"none"}"#), b64(valid_claims().to_string().as_bytes()));
+    assert_eq!(verify_token(&none, &set, &config(), NOW), Err(JwtError::Malformed));
+    let valid = token_with_claims(&valid_claims());
+    let (signed, signature) = valid.rsplit_once('.').unwrap();
+    let (header, _) = signed.split_once('.').unwrap();
+    let forged = format!("{header}.{}.{signature}", b64(json!({"exp": NOW + 1e6}).to_string().as_bytes()));
+    assert_eq!(verify_token(&forged, &set, &config(), NOW), Err(JwtError::Signature));
+}
+
+/// A token with this header, signed with the secret `s`.
+fn token_with_header(header: &Value) -> String {
+    let signed =
+        format!("{}.{}", b64(header.to_string().as_bytes()), b64(valid_claims().to_string().as_bytes()));
+    let key = EncodingKey::from_secret(b"s");
+    let signature = jsonwebtoken::crypto::sign(signed.as_bytes(), &key, Algorithm::HS256).unwrap();
+    format!("{signed}.{signature}")
+}
+
+#[test]
+fn a_token_with_an_unsupported_header_parameter_is_rejected() {
+    let set = keys(&[secret("a", b"s")]);
+    for (field, value, expected) in [
+        ("x", json!("anything else"), Ok(())),
+        ("crit", json!(["urn:example:once"]), Err(JwtError::Critical)),
+        ("crit", json!([]), Err(JwtError::Critical)),
+        ("crit", Value::Null, Err(JwtError::Critical)),
+        ("b64", json!(false), Err(JwtError::Critical)),
+        ("b64", json!(true), Ok(())),
+        ("typ", json!("at+jwt"), Ok(())),
+        ("typ", json!("JOSE"), Ok(())),
+        ("typ", json!("logout+jwt"), Err(JwtError::Type)),
+        ("typ", json!("application/SecEvent+JWT"), Err(JwtError::Type)),
+        ("kid", json!(1), Err(JwtError::Malformed)),
+    ] {
+        let mut header = json!({ "alg": "HS256", "kid": "a" });
+        header[field] = value.clone();
+        assert_eq!(
+            verify_token(&token_with_header(&header), &set, &config(), NOW),
+            expected,
+            "{field} {value}"
+        );
+    }
+    let twice = token_with_header(&json!({ "alg": "HS256" })).replacen(
+        &b64(br#"{"alg":"HS256"}"#),
+        &b64(br#"{"alg":"HS256","alg":"HS256"}"#),
+        1,
+    );
+    assert_eq!(verify_token(&twice, &set, &config(), NOW), Err(JwtError::Malformed), "RFC 7515 §4");
+}
+
+#[test]
+fn a_key_is_selected_by_kid_or_among_the_keys_without_one() {
+    let without_kid = |secret: &[u8]| json!({ "kty": "oct", "k": b64(secret) });
+    let other = json!({ "kty": "OKP", "crv": "Ed25519", "x": b64(&[7; 32]) });
+    let token_with_kid =
+        |kid: Option<&str>| token(Algorithm::HS256, kid, &valid_claims(), &EncodingKey::from_secret(b"s"));
+    for (what, set, kid, expected) in [
+        ("two of one name", vec![secret("a", b"t"), secret("a", b"s")], Some("a"), Ok(())),
+        ("none has a name", vec![without_kid(b"t"), without_kid(b"s")], Some("a"), Ok(())),
+        (
+            "its name is another's",
+            vec![secret("a", b"t"), without_kid(b"s")],
+            Some("a"),
+            Err(JwtError::Signature),
+        ),
+        (
+            "a newer set may have it",
+            vec![secret("b", b"s"), without_kid(b"t")],
+            Some("a"),
+            Err(JwtError::UnknownKey),
+        ),
+        ("neither has a name", vec![secret("b", b"t"), without_kid(b"s")], None, Ok(())),
+        ("behind many of another kind", [vec![other; 30], vec![without_kid(b"s")]].concat(), None, Ok(())),
+    ] {
+        assert_eq!(verify_token(&token_with_kid(kid), &keys(&set), &config(), NOW), expected, "{what}");
+    }
+}
+
+#[test]
+fn unusable_keys_are_skipped_and_reported() {
+    let modulus = b64(&[255; 256]);
+    let rsa = json!({ "kty": "RSA", "kid": "r", "n": modulus, "e": "AQAB" });
+    let with = |field: &str, value: Value| {
+        let mut key = rsa.clone();
+        key[field] = value;
+        key
+    };
+    const UNKNOWN: &str = "key 1 `r`: its kind, curve or algorithm is not known, or a part of it is missing";
+    for (key, skipped) in [
+        (rsa.clone(), None),
+        (with("use", json!("sig")), None),
+        (with("d", json!("a secret that is of no use here")), None),
+        (with("use", json!("enc")), Some("key 1 `r`: it is not for signatures")),
+        (with("key_ops", json!(["encrypt"])), Some("key 1 `r`: it is not for signatures")),
+        (
+            with("alg", json!("RSA-OAEP")),
+            Some("key 1 `r`: its algorithm is not one of signatures with such a key"),
+        ),
+        (with("alg", json!("ES512")), Some(UNKNOWN)),
+        (with("n", json!("short")), Some("key 1 `r`: it is shorter than 2048 bits")),
+        (with("n", Value::Null), Some(UNKNOWN)),
+        (with("kty", json!("EC")), Some(UNKNOWN)),
+    ] {
+        let set = keys(&[key.clone(), secret("a", b"s")]);
+        assert_eq!(set.skipped.first().map(String::as_str), skipped, "{key}");
+        assert_eq!(
+            verify_token(&token_with_claims(&valid_claims()), &set, &config(), NOW),
+            Ok(()),
+            "the others are used"
+        );
+    }
+    assert!(KeySet::parse(secret("a", b"s").to_string().as_bytes()).is_ok(), "one key that is no list");
+    for (json, expected) in [
+        (r#"{"keys":"a secret"}"#, "not a set of keys (RFC 7517): there is no list `keys` in it"),
+        ("{\n a secret", "not a set of keys in JSON (RFC 7517): line 2, column 2"),
+        (r#"{"keys":[]}"#, "no key in the set can be used: it is empty"),
+        (r#"{"keys":["a secret"]}"#, "no key in the set can be used: key 1: its kind"),
+    ] {
+        let error = KeySet::parse(json.as_bytes()).map(drop).unwrap_err();
+        assert!(error.starts_with(expected) && !error.contains("a secret"), "{error}");
+    }
+}
+
+#[test]
+fn each_key_type_verifies_only_its_own_algorithms() {
+    use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData as _};
+    let curve = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    let point = curve.der_bytes();
+    let (x, y) = point[1..].split_at(32);
+    let edwards = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    let set = keys(&[
+        json!({ "kty": "EC", "crv": "P-256", "kid": "ec", "alg": "ES256", "x": b64(x), "y": b64(y) }),
+        json!({ "kty": "OKP", "crv": "Ed25519", "kid": "ed", "x": b64(edwards.der_bytes()) }),
+        json!({ "kty": "future", "kid": "f" }),
+        secret("hs", b"s"),
+    ]);
+    let ec = EncodingKey::from_ec_der(&curve.serialize_der());
+    let ed = EncodingKey::from_ed_der(&edwards.serialize_der());
+    let signed = |algorithm, kid, key| token(algorithm, Some(kid), &valid_claims(), key);
+    assert_eq!(verify_token(&signed(Algorithm::ES256, "ec", &ec), &set, &config(), NOW), Ok(()));
+    assert_eq!(verify_token(&signed(Algorithm::EdDSA, "ed", &ed), &set, &config(), NOW), Ok(()));
+    assert_eq!(
+        verify_token(&signed(Algorithm::ES256, "hs", &ec), &set, &config(), NOW),
+        Err(JwtError::Signature)
+    );
+    // A public key must not be usable as a secret to sign with (RFC 8725 §2.1).
+    let public = EncodingKey::from_secret(point);
+    assert_eq!(
+        verify_token(&signed(Algorithm::HS256, "ec", &public), &set, &config(), NOW),
+        Err(JwtError::Signature)
+    );
+    assert!(KeySet::parse(br#"{"keys":[{"kty":"future"}]}"#).is_err());
+    assert!(KeySet::parse(b"<html>").is_err());
+}
+
+#[test]
+fn a_token_is_extracted_from_its_header() {
+    for (field, value, expected) in [
+        ("authorization", &b"Bearer a.b.c"[..], Some("a.b.c")),
+        ("Authorization", b"bearer  a.b.c", Some("a.b.c")),
+        ("authorization", b"Basic a", None),
+        ("authorization", b"a.b.c", None),
+        ("x-token", b"a.b.c", Some("a.b.c")),
+        ("x-token", b"Bearer a.b.c", Some("a.b.c")),
+        ("x-token", b"\xff", None),
+    ] {
+        assert_eq!(extract_token(field, value), expected, "{field} {}", value.escape_ascii());
+    }
+}

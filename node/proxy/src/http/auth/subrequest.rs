@@ -1,0 +1,124 @@
+//! Asks a service of the user whether a request may pass. The question goes through a pool of the app, with its
+//! balancing, checks and limits.
+
+use std::{future::poll_fn, task::Poll};
+
+use super::super::{
+    body::{BodyEncoding, BodyReader, BodySource, Framing},
+    connection::{Connection, Downstream},
+    error::ProxyError,
+    forward::RequestBuffers,
+    head::Head,
+    headers,
+    subrequest::SubrequestBody,
+    upstream::{ConnectionOwner, UpstreamRequest, send_upstream},
+};
+use crate::{generation::state::WorkerConfig, worker::clock::Expiry};
+
+/// Largest answer of a service, in bytes. A larger one counts as no answer.
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
+
+/// A question to a service, as it goes over the wire.
+pub(super) struct AuthRequest<'a> {
+    pub(super) pool: usize,
+    pub(super) head: &'a [u8],
+    pub(super) body: &'a [u8],
+    /// Whether asking twice does no more than asking once.
+    pub(super) is_idempotent: bool,
+}
+
+/// The answer of a service, without its head, which is in [`RequestBuffers::response`].
+pub(super) struct AuthResponse {
+    pub(super) body: Vec<u8>,
+    /// The trailers behind the body, as field lines.
+    pub(super) trailers: Vec<u8>,
+}
+
+/// Asks the service, within the deadline that the connection has.
+pub(super) async fn send_auth_request<C: Downstream>(
+    connection: &mut Connection<C>,
+    worker_config: &WorkerConfig,
+    bufs: &mut RequestBuffers,
+    auth_request: AuthRequest<'_>,
+) -> Result<AuthResponse, ProxyError> {
+    let Connection { io, read_buf, worker, deadline, client_info, private_conns, .. } = connection;
+    let RequestBuffers { response, upload, download, request_writer, .. } = bufs;
+    let metrics = &worker_config.local.metrics;
+    request_writer.reset();
+    request_writer.begin(BodyEncoding::Plain).extend_from_slice(auth_request.head);
+    let mut request_head = Head::default();
+    let is_parsed = request_head
+        .parse_request(auth_request.head, usize::MAX)
+        .is_ok_and(|used| used == Some(auth_request.head.len()));
+    debug_assert!(is_parsed, "a question is a whole head");
+    let mut client = BodyReader {
+        io: io,
+        read_buf,
+        decoder: upload,
+        buffers: &worker.buffers,
+        received: &metrics.received_client,
+    };
+    let mut source = SubrequestBody::new(auth_request.body, |cx| client.poll_disconnected(cx));
+    let req = UpstreamRequest {
+        pool: auth_request.pool,
+        hash_key: None,
+        request: &request_head,
+        request_writer,
+        response,
+        has_body: !auth_request.body.is_empty(),
+        is_replayable: auth_request.is_idempotent && auth_request.body.is_empty(),
+        is_idempotent: auth_request.is_idempotent,
+        expects_continue: false,
+        tried: None,
+        attempt_log: None,
+        owner: Some(ConnectionOwner { connections: private_conns, address: &client_info.ip }),
+    };
+    let mut upstream_response = send_upstream(worker, worker_config, deadline, req, &mut source).await?;
+    let is_bodiless = matches!(response.status(), 204 | 304);
+    let framing = headers::check_response(response, is_bodiless).map_err(ProxyError::Upstream)?;
+    download.begin_response(framing, RESPONSE_BYTES_MAX as u64);
+    let mut body = Vec::new();
+    let mut reader = BodyReader {
+        io: &mut upstream_response.conn.stream,
+        read_buf: &mut upstream_response.conn.read_buf,
+        decoder: download,
+        buffers: &worker.buffers,
+        received: &metrics.received_upstream,
+    };
+    poll_fn(|cx| {
+        loop {
+            match reader.poll_bytes(cx) {
+                Poll::Ready(Ok(())) => {
+                    let n = reader.bytes().len();
+                    body.extend_from_slice(reader.bytes());
+                    reader.consume(n);
+                    if reader.is_end() {
+                        return Poll::Ready(Ok(()));
+                    }
+                }
+                Poll::Ready(Err(_)) => return Poll::Ready(Err(ProxyError::Upstream("no whole answer\n"))),
+                Poll::Pending => break,
+            }
+        }
+        deadline.poll_expired(&worker.clock, cx).map(|expired| match expired {
+            Expiry::Aborted => Err(ProxyError::Aborted),
+            Expiry::Deadline => Err(ProxyError::ResponseTimeout),
+        })
+    })
+    .await?;
+    let trailers = reader.trailers().to_vec();
+    upstream_response
+        .release(worker, framing != Framing::UntilClose && !headers::closes_connection(response));
+    Ok(AuthResponse { body, trailers })
+}
+
+/// Whether a field may be shown to a service or taken from one: it must concern the message, and not the connection.
+pub(in crate::http) fn is_forwardable_header(head: &Head, name: &[u8]) -> bool {
+    use super::super::head::{KnownHeader, header_kind};
+    let is_connection_option = || {
+        let mut options = head.tokens(KnownHeader::Connection);
+        options.any(|option| option.eq_ignore_ascii_case(name))
+    };
+    header_kind(name) == KnownHeader::Other
+        && !(head.framing().options.lists_headers && is_connection_option())
+}

@@ -1,0 +1,275 @@
+//! The response on its way to the client, and what is left of the request on its way to the endpoint.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use tokio::io::AsyncWrite as _;
+
+use super::{
+    body::{BodyDecoder, BodyError, BodyReader, MessageWriter, TransferError},
+    compress::{CompressedBody, Compressor},
+    connection::{CloseAction, Downstream},
+    deadline::{Deadline, TimeoutKind},
+    filter::{Direction, FilterChain, FilteredBody},
+    read_buf::ReadBuffer,
+    splice,
+    upstream::{UploadState, UpstreamResponse},
+    upstream_conn::UpstreamIo,
+};
+use crate::{
+    config::Timeouts,
+    generation::session::CloseReason,
+    metrics::AppMetrics,
+    worker::{Worker, clock::Expiry},
+};
+
+/// Both directions of a request that was answered. The heads of request and response are out, or lie in `up` and
+/// `down`.
+pub(super) struct BodyCopy<'a, C> {
+    pub(super) io: &'a mut C,
+    pub(super) read_buf: &'a mut ReadBuffer,
+    pub(super) worker: &'a Worker,
+    pub(super) deadline: &'a mut Deadline,
+    pub(super) metrics: &'a AppMetrics,
+    pub(super) upstream_response: UpstreamResponse,
+    /// The body of the request.
+    pub(super) upload: &'a mut BodyDecoder,
+    pub(super) request_writer: &'a mut MessageWriter,
+    /// The body of the response.
+    pub(super) download: &'a mut BodyDecoder,
+    pub(super) response_writer: &'a mut MessageWriter,
+    /// `None`: the response goes out as it is.
+    pub(super) compressor: Option<Box<Compressor>>,
+    /// The filters that the bodies go through; `None`: there are none.
+    pub(super) filter_chain: Option<&'a mut FilterChain>,
+    pub(super) timeouts: &'a Timeouts,
+    pub(super) state: CopyState,
+}
+
+#[derive(Default)]
+pub(super) struct CopyState {
+    /// Whether the endpoint ended the response before it was complete.
+    pub(super) is_truncated: bool,
+    /// Whether the client had to be waited for.
+    pub(super) has_waited: bool,
+    /// Set once the response is complete and only the upload is left: whether that waits for the endpoint.
+    is_upload_blocked: Option<bool>,
+}
+
+fn client_disconnected() -> CloseAction {
+    CloseAction::Reset(CloseReason::ClientReset)
+}
+
+impl<C: Downstream> BodyCopy<'_, C> {
+    /// Ready when the response is complete, or with what becomes of the connection because it is not.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
+        if self.state.is_upload_blocked.is_some() {
+            return self.poll_rest_of_upload(cx);
+        }
+        let before = self.request_writer.bytes_written() + self.response_writer.bytes_written();
+        if self.upstream_response.upload == UploadState::Sending && self.poll_request(cx).is_err() {
+            return Poll::Ready(Some(client_disconnected()));
+        }
+        if let Poll::Ready(close) = self.poll_response(cx) {
+            if self.upstream_response.finishes_upload && close.is_none() {
+                return self.poll_rest_of_upload(cx);
+            }
+            return Poll::Ready(close);
+        }
+        self.state.has_waited = true;
+        if self.upstream_response.upload != UploadState::Sending
+            && self.request_reader().poll_disconnected(cx).is_ready()
+        {
+            return Poll::Ready(Some(client_disconnected()));
+        }
+        if self.request_writer.bytes_written() + self.response_writer.bytes_written() != before {
+            self.deadline.extend(&self.worker.clock);
+        }
+        self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| {
+            if expired == Expiry::Deadline {
+                self.worker.limit_metrics.body_idle.inc();
+            }
+            Some(CloseAction::Reset(expired.into()))
+        })
+    }
+
+    /// Forwards the rest of the request body after a complete response. A failure here does not reset the client's
+    /// connection, because that could destroy the response.
+    #[cold]
+    fn poll_rest_of_upload(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
+        self.state.has_waited = true;
+        let before = self.request_writer.bytes_written();
+        if self.upstream_response.upload == UploadState::Sending && self.poll_request(cx).is_err() {
+            return Poll::Ready(None);
+        }
+        let flushed = match &mut self.upstream_response.conn.stream {
+            // The process must not exit while the shared connection still buffers the end of the upload.
+            UpstreamIo::Http2(stream)
+                if self.upstream_response.upload == UploadState::Done && self.worker.is_stopping() =>
+            {
+                stream.poll_delivered(cx).map(Ok)
+            }
+            // Nothing reads from the endpoint any more, so only a flush sends what TLS has buffered.
+            stream => Pin::new(stream).poll_flush(cx),
+        };
+        match (&flushed, self.upstream_response.upload) {
+            (Poll::Pending, UploadState::Done)
+            | (Poll::Pending | Poll::Ready(Ok(())), UploadState::Sending) => {}
+            _ => return Poll::Ready(None),
+        }
+        let Self { io, read_buf, upload, worker, metrics, .. } = self;
+        let source = BodyReader {
+            io: &mut **io,
+            read_buf,
+            decoder: upload,
+            buffers: &worker.buffers,
+            received: &metrics.received_client,
+        };
+        let is_blocked = flushed.is_pending() || self.request_writer.is_blocked(&source);
+        if self.state.is_upload_blocked.replace(is_blocked) != Some(is_blocked)
+            || self.request_writer.bytes_written() != before
+        {
+            let window = if is_blocked { self.timeouts.stream_idle } else { self.timeouts.request_body };
+            self.deadline.start(&self.worker.clock, TimeoutKind::Body, window);
+        }
+        self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| match expired {
+            Expiry::Aborted => Some(CloseAction::Reset(CloseReason::Cut)),
+            Expiry::Deadline => {
+                self.worker.limit_metrics.body_idle.inc();
+                self.upstream_response.upload = UploadState::Aborted;
+                None
+            }
+        })
+    }
+
+    fn request_reader(&mut self) -> BodyReader<'_, C> {
+        BodyReader {
+            io: self.io,
+            read_buf: self.read_buf,
+            decoder: self.upload,
+            buffers: &self.worker.buffers,
+            received: &self.metrics.received_client,
+        }
+    }
+
+    /// Sends more of the request. Fails if the client has gone.
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Result<(), BodyError> {
+        let Self {
+            io,
+            read_buf,
+            worker,
+            metrics,
+            upstream_response,
+            upload,
+            request_writer,
+            filter_chain: chain,
+            ..
+        } = self;
+        let mut reader = BodyReader {
+            io: &mut **io,
+            read_buf,
+            decoder: upload,
+            buffers: &worker.buffers,
+            received: &metrics.received_client,
+        };
+        let (to, sent) = (&mut upstream_response.conn.stream, &metrics.sent_upstream);
+        let chain = chain.as_deref_mut().filter(|chain| chain.filters_body(Direction::Request));
+        let moved = match chain {
+            None => splice::poll_send(cx, &worker.pipes, request_writer, &mut reader, to, sent),
+            Some(chain) => {
+                let mut filtered_body =
+                    FilteredBody { source: &mut reader, chain, direction: Direction::Request };
+                request_writer.poll_write_message(cx, &mut filtered_body, to, sent)
+            }
+        };
+        match moved {
+            Poll::Ready(Ok(())) => upstream_response.upload = UploadState::Done,
+            Poll::Ready(Err(TransferError::Destination)) => upstream_response.upload = UploadState::Aborted,
+            // The response may still say why the rest is not wanted. The endpoint is told what the client said: no more
+            // comes.
+            Poll::Ready(Err(TransferError::Source(BodyError::Incomplete)))
+                if upload.sender.is_half_closed() && (C::IS_FRAMED || !upstream_response.conn.is_http2()) =>
+            {
+                upstream_response.upload = UploadState::Aborted;
+                // If the endpoint does not hear it, reading the response will tell.
+                let _shutdown: Poll<_> = Pin::new(&mut upstream_response.conn.stream).poll_shutdown(cx);
+            }
+            Poll::Ready(Err(TransferError::Source(error))) => return Err(error),
+            Poll::Pending => {}
+        }
+        Ok(())
+    }
+
+    fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
+        if !self.state.is_truncated {
+            match ready!(self.poll_copy_response(cx)) {
+                Ok(()) => return Poll::Ready(None),
+                Err(TransferError::Destination) => return Poll::Ready(Some(client_disconnected())),
+                Err(TransferError::Source(_)) => self.state.is_truncated = true,
+            }
+        }
+        // Whatever there is of the response goes out first, even if it is only the head.
+        let sent = self.response_writer.poll_write_head(cx, self.io, &self.metrics.sent_client);
+        sent.map(|sent| {
+            Some(if sent.is_ok() { CloseAction::ResetAfterDelivery } else { client_disconnected() })
+        })
+    }
+
+    fn poll_copy_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), TransferError>> {
+        let Self {
+            io,
+            worker,
+            metrics,
+            upstream_response,
+            download,
+            response_writer,
+            compressor,
+            filter_chain: chain,
+            ..
+        } = self;
+        let mut response = BodyReader {
+            io: &mut upstream_response.conn.stream,
+            read_buf: &mut upstream_response.conn.read_buf,
+            decoder: download,
+            buffers: &worker.buffers,
+            received: &metrics.received_upstream,
+        };
+        if let Some(chain) = chain.as_deref_mut().filter(|chain| chain.filters_body(Direction::Response)) {
+            let mut filtered_body =
+                FilteredBody { source: &mut response, chain, direction: Direction::Response };
+            return match compressor {
+                None => response_writer.poll_write_message(
+                    cx,
+                    &mut filtered_body,
+                    &mut **io,
+                    &metrics.sent_client,
+                ),
+                Some(compressor) => {
+                    let mut compressed_body = CompressedBody { source: &mut filtered_body, compressor };
+                    response_writer.poll_write_message(
+                        cx,
+                        &mut compressed_body,
+                        &mut **io,
+                        &metrics.sent_client,
+                    )
+                }
+            };
+        }
+        match compressor {
+            None => splice::poll_send(
+                cx,
+                &worker.pipes,
+                response_writer,
+                &mut response,
+                &mut **io,
+                &metrics.sent_client,
+            ),
+            Some(compressor) => {
+                let mut compressed_body = CompressedBody { source: &mut response, compressor };
+                response_writer.poll_write_message(cx, &mut compressed_body, &mut **io, &metrics.sent_client)
+            }
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Answers that the proxy gives instead of an endpoint: which trouble gets which status.
+
+use std::{borrow::Cow, sync::Arc};
+
+use http::StatusCode;
+
+use super::{direct_response::LocalResponse, headers::BadRequest};
+use crate::{accept::rate_limit::RateLimited, log::Reason, upstream::connect::ConnectError};
+
+/// Why there is no response of an endpoint to forward.
+pub(crate) enum ProxyError {
+    BadRequest(BadRequest),
+    BodyTooLarge,
+    /// The framing of the request's body is malformed.
+    MalformedBody,
+    /// No route takes the request.
+    NoRoute,
+    /// No endpoint of the pool can be used.
+    NoTarget,
+    /// As many requests as allowed are in flight, and none of them ended in time.
+    ConcurrencyLimited,
+    /// The client asks more often than the app allows.
+    RateLimited(RateLimited),
+    /// The client's address is not allowed for this app.
+    AddressDenied,
+    Unreachable,
+    ConnectTimeout,
+    /// The endpoint says that it has done nothing with the request.
+    UpstreamRefused,
+    /// The request has come back here again and again.
+    LoopDetected,
+    /// The endpoint broke off, or sent something that cannot be forwarded. The text says which.
+    Upstream(&'static str),
+    ResponseTimeout,
+    UploadTimeout,
+    /// The client has gone, so nobody would read an answer.
+    ClientDisconnected,
+    /// The request was ended from outside, with everything else that still used its generation.
+    Aborted,
+    /// A layer failed, or did with the request what it may not.
+    LayerFailed,
+    /// A filter failed, or did with the exchange what it may not.
+    FilterFailed,
+    /// A guard could not check the client in time, or the request could not be signed.
+    AuthUnavailable,
+    /// Nothing went wrong: a route, a guard or a layer answers the request.
+    LocalResponse(Arc<LocalResponse>),
+}
+
+impl ProxyError {
+    pub(crate) fn status_and_body(&self) -> (u16, Cow<'static, str>) {
+        let (status, text) = match *self {
+            ProxyError::BadRequest(error) => return (error.status(), format!("{error}\n").into()),
+            ProxyError::BodyTooLarge => (413, "request body too large\n"),
+            ProxyError::MalformedBody => (400, "malformed request body\n"),
+            ProxyError::NoRoute => (404, "no route\n"),
+            ProxyError::NoTarget => (503, "no endpoint available\n"),
+            ProxyError::ConcurrencyLimited => (503, "too many requests at once\n"),
+            ProxyError::RateLimited(_) => (429, "too many requests\n"),
+            ProxyError::AddressDenied => (403, "not for this address\n"),
+            ProxyError::Unreachable => (502, "no endpoint could be reached\n"),
+            ProxyError::UpstreamRefused => (503, "the endpoint takes no more requests\n"),
+            ProxyError::LoopDetected => {
+                (508, "the request goes in circles: a target of the app leads back to it\n")
+            }
+            ProxyError::ConnectTimeout => (504, "no endpoint could be reached in time\n"),
+            ProxyError::Upstream(reason) => (502, reason),
+            ProxyError::ResponseTimeout => (504, "the endpoint did not answer in time\n"),
+            ProxyError::UploadTimeout => (408, "request body came too slow\n"),
+            ProxyError::AuthUnavailable => (503, "access could not be checked\n"),
+            ProxyError::ClientDisconnected | ProxyError::Aborted => (502, "cut\n"),
+            ProxyError::LayerFailed => (500, "a layer failed\n"),
+            ProxyError::FilterFailed => (500, "a filter failed\n"),
+            ProxyError::LocalResponse(ref response) => (response.status, ""),
+        };
+        (status, text.into())
+    }
+
+    /// Whether the connection must end, because it is unsure where the request ends or the client may send no more.
+    pub(crate) fn closes_connection(&self) -> bool {
+        match self {
+            ProxyError::BadRequest(_)
+            | ProxyError::BodyTooLarge
+            | ProxyError::MalformedBody
+            | ProxyError::UploadTimeout
+            | ProxyError::AddressDenied
+            | ProxyError::ClientDisconnected
+            | ProxyError::Aborted => true,
+            ProxyError::NoRoute
+            | ProxyError::NoTarget
+            | ProxyError::ConcurrencyLimited
+            | ProxyError::UpstreamRefused
+            | ProxyError::LoopDetected
+            | ProxyError::RateLimited(_)
+            | ProxyError::Unreachable
+            | ProxyError::ConnectTimeout
+            | ProxyError::Upstream(_)
+            | ProxyError::AuthUnavailable
+            | ProxyError::ResponseTimeout
+            | ProxyError::LayerFailed
+            | ProxyError::FilterFailed
+            | ProxyError::LocalResponse(_) => false,
+        }
+    }
+
+    /// What the log says about it.
+    pub(crate) fn log_reason(&self) -> Reason {
+        match self {
+            ProxyError::BadRequest(_) | ProxyError::MalformedBody => Reason::BadRequest,
+            ProxyError::BodyTooLarge => Reason::TooLarge,
+            ProxyError::NoRoute => Reason::NoRoute,
+            ProxyError::NoTarget => Reason::NoTarget,
+            ProxyError::ConcurrencyLimited => Reason::Busy,
+            ProxyError::RateLimited(_) => Reason::RateLimited,
+            ProxyError::AddressDenied => Reason::Denied,
+            ProxyError::Unreachable => Reason::Unreachable,
+            ProxyError::ConnectTimeout => Reason::ConnectTimeout,
+            ProxyError::UpstreamRefused => Reason::TargetRefused,
+            ProxyError::LoopDetected => Reason::Circle,
+            ProxyError::Upstream(_) => Reason::TargetFailed,
+            ProxyError::ResponseTimeout => Reason::TargetTimeout,
+            ProxyError::UploadTimeout => Reason::ClientTimeout,
+            ProxyError::ClientDisconnected => Reason::ClientGone,
+            ProxyError::Aborted => Reason::Cut,
+            ProxyError::LayerFailed => Reason::LayerFailed,
+            ProxyError::FilterFailed => Reason::FilterFailed,
+            ProxyError::AuthUnavailable => Reason::Unverified,
+            ProxyError::LocalResponse(_) => Reason::Answered,
+        }
+    }
+
+    /// The response that the client gets if no error page replaces it.
+    pub(crate) fn to_response(&self) -> LocalResponse {
+        if let ProxyError::LocalResponse(response) = self {
+            return LocalResponse::clone(response);
+        }
+        let (status, text) = self.status_and_body();
+        let retry_after = self.retry_after().map(|seconds| format!("Retry-After: {seconds}\r\n"));
+        let header_lines = format!("Content-Type: text/plain\r\n{}", retry_after.unwrap_or_default());
+        LocalResponse { status, header_lines: header_lines.into_bytes(), body: text.into_owned().into() }
+    }
+
+    pub(crate) fn from_response(response: LocalResponse) -> ProxyError {
+        ProxyError::LocalResponse(Arc::new(response))
+    }
+
+    /// Seconds after which another try may be worth it; `None`: nothing is said about that.
+    pub(crate) fn retry_after(&self) -> Option<u64> {
+        match self {
+            ProxyError::ConcurrencyLimited | ProxyError::AuthUnavailable | ProxyError::UpstreamRefused => {
+                Some(1)
+            }
+            ProxyError::RateLimited(RateLimited { retry_after }) => Some(retry_after.as_secs() + 1),
+            ProxyError::BadRequest(_)
+            | ProxyError::BodyTooLarge
+            | ProxyError::MalformedBody
+            | ProxyError::NoRoute
+            | ProxyError::NoTarget
+            | ProxyError::AddressDenied
+            | ProxyError::Unreachable
+            | ProxyError::ConnectTimeout
+            | ProxyError::LoopDetected
+            | ProxyError::Upstream(_)
+            | ProxyError::ResponseTimeout
+            | ProxyError::UploadTimeout
+            | ProxyError::ClientDisconnected
+            | ProxyError::Aborted
+            | ProxyError::LayerFailed
+            | ProxyError::FilterFailed
+            | ProxyError::LocalResponse(_) => None,
+        }
+    }
+
+    /// The value of `Connection` in an answer; `None`: the field is left out.
+    pub(crate) fn connection_header(is_http10: bool, keep_alive: bool) -> Option<&'static str> {
+        match (keep_alive, is_http10) {
+            (false, _) => Some("close"),
+            (true, true) => Some("keep-alive"),
+            (true, false) => None,
+        }
+    }
+
+    /// Writes an answer to the end of `out`. Returns the position in `out` where its body begins.
+    pub(crate) fn write_response(
+        status: u16,
+        is_http10: bool,
+        keep_alive: bool,
+        retry_after: Option<u64>,
+        text: &str,
+        out: &mut Vec<u8>,
+    ) -> usize {
+        let retry_after = retry_after.map(|seconds| format!("Retry-After: {seconds}\r\n"));
+        let reason = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
+        let connection = match Self::connection_header(is_http10, keep_alive) {
+            Some(connection) => format!("Connection: {connection}\r\n"),
+            None => String::new(),
+        };
+        let head = format!(
+            "HTTP/1.1 {status} {}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n{}{connection}\r\n",
+            reason.unwrap_or_default(),
+            text.len(),
+            retry_after.unwrap_or_default(),
+        );
+        out.extend_from_slice(head.as_bytes());
+        let head = out.len();
+        out.extend_from_slice(text.as_bytes());
+        head
+    }
+}
+
+impl From<ConnectError> for ProxyError {
+    fn from(unreachable: ConnectError) -> ProxyError {
+        match unreachable {
+            ConnectError::Failed => ProxyError::Unreachable,
+            ConnectError::Timeout => ProxyError::ConnectTimeout,
+            ConnectError::Aborted => ProxyError::Aborted,
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Calls that filters make to the pools of their app.
+
+use std::rc::Rc;
+
+use flotilla_filter::{Call, CallResponse, Pairs};
+use http::{HeaderName, HeaderValue, header::TE};
+
+use crate::{
+    generation::state::WorkerConfig,
+    http::{
+        body::{BodyEncoding, MessageWriter},
+        error::ProxyError,
+        head::{
+            Head,
+            header_lines::{parse_lines, write_line},
+        },
+        rewrite::is_editable,
+        subrequest::Subrequest,
+    },
+    worker::Worker,
+};
+
+/// Largest body of an answer, in bytes. A longer one counts as no answer.
+const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+
+/// Writes a request as text. `None`: it has a name or a value that no request can have.
+fn serialize_request(call: &Call) -> Option<Vec<u8>> {
+    let header =
+        |name: &[u8]| call.fields.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_slice());
+    let (method, path, host) = (header(b":method")?, header(b":path")?, header(b":authority")?);
+    // A line end in one of them would begin another field.
+    [method, path, host].into_iter().try_for_each(|part| HeaderValue::from_bytes(part).map(drop)).ok()?;
+    let mut out = [method, b" ", path, b" HTTP/1.1\r\nHost: ", host, b"\r\n"].concat();
+    for (name, value) in call.fields.iter().filter(|(name, _)| !name.starts_with(b":")) {
+        let parsed = HeaderName::from_bytes(name).ok()?;
+        HeaderValue::from_bytes(value).ok()?;
+        // gRPC servers require `te: trailers`.
+        if is_editable(&parsed) || parsed == TE && value == b"trailers" {
+            write_line(name, value, &mut out);
+        }
+    }
+    if !call.body.is_empty() || !matches!(method, b"GET" | b"HEAD") {
+        out.extend_from_slice(format!("Content-Length: {}\r\n", call.body.len()).as_bytes());
+    }
+    out.extend_from_slice(b"\r\n");
+    Some(out)
+}
+
+/// What a filter gets in place of an answer that did not come. Envoy answers its filters so, and many of them do not expect
+/// anything without a status.
+fn error_response(error: &ProxyError) -> CallResponse {
+    let (status, message) = error.status_and_body();
+    let status: &[u8] = if status == 504 { b"504" } else { b"503" };
+    let fields = vec![(b":status".to_vec(), status.to_vec())];
+    CallResponse { fields, body: message.into_owned().into_bytes(), trailers: Pairs::new() }
+}
+
+/// Asks a pool. `None`: the call is none that can be made, or its answer was not whole.
+pub(super) async fn run(
+    worker: &Rc<Worker>,
+    worker_config: &Rc<WorkerConfig>,
+    call: Call,
+) -> Option<CallResponse> {
+    let text = serialize_request(&call)?;
+    let pool = worker_config.local.generation.pools.iter().position(|pool| *pool.name == *call.pool)?;
+    let mut request = Head::default();
+    if request.parse_request(&text, usize::MAX).ok()? != Some(text.len()) {
+        return None;
+    }
+    let mut writer = MessageWriter::default();
+    writer.begin(BodyEncoding::Plain).extend_from_slice(&text);
+    let subrequest = Subrequest {
+        pool,
+        request: &request,
+        writer,
+        body: &call.body,
+        has_body: !call.body.is_empty(),
+        is_idempotent: matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS"),
+        timeout: call.timeout,
+        response_bytes_max: RESPONSE_BYTES_MAX,
+    };
+    let mut body = Vec::new();
+    let reply = match subrequest.run(worker, worker_config, |bytes| body.extend_from_slice(bytes)).await {
+        Ok(reply) => reply.filter(|reply| reply.is_complete)?,
+        Err(error) => return Some(error_response(&error)),
+    };
+    let status = (b":status".to_vec(), reply.response.status().to_string().into_bytes());
+    let fields = reply.response.iter().map(|field| (field.name.to_ascii_lowercase(), field.value.to_vec()));
+    let fields = std::iter::once(status).chain(fields).collect();
+    Some(CallResponse { fields, body, trailers: parse_header_lines(&reply.trailers) })
+}
+
+/// Reads fields from lines.
+pub(super) fn parse_header_lines(lines: &[u8]) -> Pairs {
+    parse_lines(lines).map(|(name, value)| (name.to_ascii_lowercase(), value.to_vec())).collect()
+}
+
+/// Writes fields as lines.
+pub(super) fn write_header_lines(pairs: &Pairs) -> Vec<u8> {
+    let mut lines = Vec::new();
+    pairs.iter().for_each(|(name, value)| write_line(name, value, &mut lines));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn serialized(path: &[u8], host: &[u8]) -> Option<Vec<u8>> {
+        let line = [(&b":method"[..], &b"POST"[..]), (b":path", path), (b":authority", host), (b"x-a", b"1")];
+        let fields = line.map(|(name, value)| (name.to_vec(), value.to_vec())).to_vec();
+        serialize_request(&Call {
+            id: 1,
+            pool: "auth".to_owned(),
+            fields,
+            body: b"abc".to_vec(),
+            timeout: Duration::ZERO,
+        })
+    }
+
+    #[test]
+    fn a_call_cannot_inject_headers_through_its_path_or_host() {
+        let want = b"POST /a HTTP/1.1\r\nHost: b.test\r\nx-a: 1\r\nContent-Length: 3\r\n\r\n";
+        assert_eq!(serialized(b"/a", b"b.test").unwrap(), want);
+        assert_eq!(serialized(b"/a HTTP/1.1\r\nx-admin: 1\r\nx: ", b"b.test"), None);
+        assert_eq!(serialized(b"/a", b"b.test\r\nx-admin: 1"), None);
+    }
+}

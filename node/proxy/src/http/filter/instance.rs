@@ -1,0 +1,270 @@
+//! One worker's instance of a filter, and what the filter does without a request: timers, queues and calls.
+
+use std::{
+    cell::{Cell, RefCell},
+    future::{pending, poll_fn},
+    rc::{Rc, Weak},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_filter::{Call, Crash};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
+
+use super::{Instance, http_call};
+use crate::{
+    config::FilterFailure,
+    generation::{
+        filters::{Filter, StartOutcome},
+        state::WorkerConfig,
+    },
+    metrics::FilterMetrics,
+    worker::Worker,
+};
+
+/// How many new instances may fail before a waiting request has used one, if it may continue without the filter.
+const FAIL_OPEN_STARTS_MAX: u64 = 3;
+
+/// An instance that exchanges use. Those that have begun with it end with it, even if it has failed.
+pub(super) type InstanceHandle = Rc<RefCell<Instance>>;
+
+/// A filter on one worker.
+pub(crate) struct LocalFilter {
+    pub(super) filter: Arc<Filter>,
+    instance: RefCell<Option<InstanceHandle>>,
+    /// How many instances this worker has taken.
+    starts: Cell<u64>,
+    /// The ports and generations that use the filter, newest last. Calls that belong to no request go through one of them.
+    worker_configs: RefCell<Vec<Weak<WorkerConfig>>>,
+    /// The period and the number of queues that the filter wanted at last.
+    subscriptions: Cell<(Option<Duration>, usize)>,
+    /// Wakes the task of [`run_event_loop`], also once this is gone.
+    changed: Rc<Notify>,
+    metrics: Rc<FilterMetrics>,
+}
+
+impl LocalFilter {
+    pub(crate) fn new(filter: &Arc<Filter>, metrics: Rc<FilterMetrics>) -> LocalFilter {
+        LocalFilter {
+            filter: Arc::clone(filter),
+            instance: RefCell::default(),
+            starts: Cell::new(0),
+            worker_configs: RefCell::default(),
+            subscriptions: Cell::default(),
+            changed: Rc::default(),
+            metrics,
+        }
+    }
+
+    pub(crate) fn is_for(&self, filter: &Arc<Filter>) -> bool {
+        Arc::ptr_eq(&self.filter, filter)
+    }
+
+    /// Returns this worker's instance, after replacing one that has failed. `None`: the next one is still starting.
+    pub(super) fn current_instance(
+        self: &Rc<Self>,
+        worker: &Rc<Worker>,
+        worker_config: &Rc<WorkerConfig>,
+    ) -> Option<InstanceHandle> {
+        self.register(worker_config);
+        let mut handle = self.instance.borrow_mut();
+        if let Some(handle) = handle.as_ref().filter(|handle| !handle.borrow().has_crashed()) {
+            return Some(Rc::clone(handle));
+        }
+        // Frees the memory of a failed instance.
+        *handle = None;
+        let fresh = Rc::new(RefCell::new(self.filter.take()?));
+        *handle = Some(Rc::clone(&fresh));
+        drop(handle);
+        self.starts.set(self.starts.get() + 1);
+        self.subscriptions.take();
+        // Ends the task of the previous instance.
+        self.changed.notify_waiters();
+        tokio::task::spawn_local(run_event_loop(
+            Rc::downgrade(self),
+            Rc::downgrade(&fresh),
+            Rc::downgrade(worker),
+        ));
+        self.dispatch_pending(worker, worker_config, &fresh);
+        Some(fresh)
+    }
+
+    /// Waits until this worker has an instance. `None`: the filter fails to start, or keeps failing and is optional.
+    pub(super) async fn wait_for_instance(
+        self: &Rc<Self>,
+        worker: &Rc<Worker>,
+        worker_config: &Rc<WorkerConfig>,
+    ) -> Option<InstanceHandle> {
+        let mut outcomes = self.filter.subscribe();
+        let first = self.starts.get();
+        loop {
+            if let Some(handle) = self.current_instance(worker, worker_config) {
+                return Some(handle);
+            }
+            if self.filter.config.failure == FilterFailure::Open
+                && self.starts.get() - first >= FAIL_OPEN_STARTS_MAX
+            {
+                return None;
+            }
+            outcomes.changed().await.ok()?;
+            if *outcomes.borrow_and_update() == StartOutcome::Failed {
+                return None;
+            }
+        }
+    }
+
+    fn register(&self, worker_config: &Rc<WorkerConfig>) {
+        let mut worker_configs = self.worker_configs.borrow_mut();
+        if !worker_configs.iter().any(|known| known.as_ptr() == Rc::as_ptr(worker_config)) {
+            worker_configs.retain(|known| known.strong_count() > 0);
+            worker_configs.push(Rc::downgrade(worker_config));
+            self.changed.notify_one();
+        }
+    }
+
+    fn latest_config(&self) -> Option<Rc<WorkerConfig>> {
+        self.worker_configs.borrow().iter().rev().find_map(Weak::upgrade)
+    }
+
+    /// Does what the filter has asked for in the last call. `serving`: its app.
+    pub(super) fn dispatch_pending(
+        self: &Rc<Self>,
+        worker: &Rc<Worker>,
+        worker_config: &Rc<WorkerConfig>,
+        handle: &InstanceHandle,
+    ) {
+        let (calls, subscriptions) = {
+            let mut instance = handle.borrow_mut();
+            (instance.take_calls(), (instance.period(), instance.queues().len()))
+        };
+        for call in calls {
+            tokio::task::spawn_local(run_http_call(
+                Rc::clone(self),
+                Rc::clone(worker),
+                Rc::clone(worker_config),
+                Rc::clone(handle),
+                call,
+            ));
+        }
+        if self.subscriptions.replace(subscriptions) != subscriptions {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Notes that the filter has failed.
+    pub(super) fn record_failure(&self, crash: &Crash) {
+        self.metrics.failed.inc();
+        let config = &self.filter.config;
+        tracing::warn!(filter = %config.name, error = %crash, "a filter has failed");
+    }
+}
+
+impl Drop for LocalFilter {
+    fn drop(&mut self) {
+        self.changed.notify_one();
+        let Some(handle) = self.instance.take().filter(|handle| !handle.borrow().has_crashed()) else {
+            return;
+        };
+        if let Err(crash) = handle.borrow_mut().shut_down() {
+            self.record_failure(&crash);
+        }
+    }
+}
+
+/// Makes sure that this worker has an instance of each filter of `serving`, so that timers, queues and calls run without
+/// requests.
+pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
+    for filter in &worker_config.local.filters {
+        filter.current_instance(worker, worker_config);
+    }
+    if let Some((_, rest)) = &worker_config.split {
+        start_all(worker, rest);
+    }
+}
+
+/// Makes a call of the filter, and tells it of the answer.
+async fn run_http_call(
+    local: Rc<LocalFilter>,
+    worker: Rc<Worker>,
+    worker_config: Rc<WorkerConfig>,
+    handle: InstanceHandle,
+    call: Call,
+) {
+    let id = call.id;
+    let response = http_call::run(&worker, &worker_config, call).await.unwrap_or_default();
+    invoke(&local, &worker, Some(&worker_config), &handle, |instance| {
+        instance.on_call_response(id, response)
+    });
+}
+
+fn invoke(
+    local: &Rc<LocalFilter>,
+    worker: &Rc<Worker>,
+    worker_config: Option<&Rc<WorkerConfig>>,
+    handle: &InstanceHandle,
+    event: impl FnOnce(&mut Instance) -> Result<(), Crash>,
+) {
+    if handle.borrow().has_crashed() {
+        return;
+    }
+    let result = event(&mut handle.borrow_mut());
+    match (result, worker_config) {
+        (Ok(()), Some(worker_config)) => local.dispatch_pending(worker, worker_config, handle),
+        (Ok(()), None) => {}
+        (Err(crash), _) => local.record_failure(&crash),
+    }
+}
+
+/// Calls a filter whenever its period is over, and when a queue has something for it. Ends with the instance.
+async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>>, worker: Weak<Worker>) {
+    enum Event {
+        Tick,
+        QueueReady(u32),
+        Changed,
+    }
+    let Some((changed, shared)) =
+        local.upgrade().map(|local| (Rc::clone(&local.changed), Arc::clone(local.filter.shared())))
+    else {
+        return;
+    };
+    let mut timer: Option<(Duration, Instant)> = None;
+    loop {
+        let subscriptions = handle.upgrade().filter(|handle| !handle.borrow().has_crashed()).map(|handle| {
+            let instance = handle.borrow();
+            (instance.period(), instance.queues().to_vec())
+        });
+        let Some((period, queues)) = subscriptions else { return };
+        if timer.map(|(period, _)| period) != period {
+            timer = period.map(|period| (period, Instant::now() + period));
+        }
+        let next = async {
+            match timer {
+                Some((_, due)) => sleep_until(due).await,
+                None => pending().await,
+            }
+        };
+        // Cancel-safe: an item stays announced until this takes it, and the time of the next tick is kept in `timer`.
+        let event = tokio::select! {
+            () = next => Event::Tick,
+            queue = poll_fn(|cx| shared.poll_queues(&queues, cx)) => Event::QueueReady(queue),
+            () = changed.notified() => Event::Changed,
+        };
+        let (Some(local), Some(handle), Some(worker)) = (local.upgrade(), handle.upgrade(), worker.upgrade())
+        else {
+            return;
+        };
+        if matches!(event, Event::Tick) {
+            timer = None;
+        }
+        // Between two generations there is none for a moment. Calls then stay queued until the next event.
+        let worker_config = local.latest_config();
+        invoke(&local, &worker, worker_config.as_ref(), &handle, |instance| match event {
+            Event::Tick => instance.tick(),
+            Event::QueueReady(queue) => instance.on_queue_ready(queue),
+            Event::Changed => Ok(()),
+        });
+    }
+}

@@ -1,0 +1,128 @@
+//! The client of a request, as the code that asks an endpoint sees it.
+
+use std::task::Poll;
+
+use crate::{
+    http::{
+        body::{BodyEncoding, BodyError, BodyReader, BodySource, MessageWriter},
+        connection::Downstream,
+        filter::{Direction, FilterChain},
+        head::Head,
+        headers::{self, ResponseOptions},
+        mirror::MirrorRequest,
+        splice::RemainingBody,
+        upstream::RequestSource,
+    },
+    metrics::LocalCounter,
+};
+
+/// The client of a request that is being sent to an endpoint: the source of its body, and the one to be told of interim
+/// responses.
+pub(super) struct DownstreamBody<'a, C> {
+    pub(super) body: BodyReader<'a, C>,
+    pub(super) response_writer: &'a mut MessageWriter,
+    pub(super) sent: &'a LocalCounter,
+    pub(super) is_http10: bool,
+    /// The copy of the request for a mirror, if there is one.
+    pub(super) mirror: Option<&'a mut MirrorRequest>,
+    /// The filters of the request; `None`: the app has none.
+    pub(super) filter_chain: Option<&'a mut FilterChain>,
+}
+
+impl<C> DownstreamBody<'_, C> {
+    /// The filters, if the body goes through them.
+    fn body_filters(&self) -> Option<&FilterChain> {
+        self.filter_chain.as_deref().filter(|chain| chain.filters_body(Direction::Request))
+    }
+}
+
+impl<C: Downstream> BodySource for DownstreamBody<'_, C> {
+    fn poll_bytes(&mut self, cx: &mut std::task::Context<'_>) -> Poll<Result<(), BodyError>> {
+        match &mut self.filter_chain {
+            Some(chain) if chain.filters_body(Direction::Request) => {
+                chain.poll_body(Direction::Request, cx, &mut self.body)
+            }
+            Some(_) | None => self.body.poll_bytes(cx),
+        }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        self.body_filters().map_or_else(|| self.body.bytes(), |chain| chain.bytes(Direction::Request))
+    }
+
+    fn consume(&mut self, n: usize) {
+        if let Some(mirror) = &mut self.mirror {
+            let bytes = match &self.filter_chain {
+                Some(chain) if chain.filters_body(Direction::Request) => chain.bytes(Direction::Request),
+                Some(_) | None => self.body.bytes(),
+            };
+            mirror.append_body(&bytes[..n]);
+        }
+        match &mut self.filter_chain {
+            Some(chain) if chain.filters_body(Direction::Request) => chain.consume(Direction::Request, n),
+            Some(_) | None => self.body.consume(n),
+        }
+    }
+
+    fn is_end(&self) -> bool {
+        self.body_filters().map_or_else(|| self.body.is_end(), |chain| chain.is_end(Direction::Request))
+    }
+
+    fn should_splice(&self) -> bool {
+        // Filters and mirrors see every byte.
+        self.body_filters().is_none() && self.mirror.is_none() && self.body.should_splice()
+    }
+
+    fn splice_source(&mut self) -> Option<RemainingBody<'_>> {
+        self.body.splice_source()
+    }
+
+    fn trailers(&self) -> &[u8] {
+        self.body_filters().map_or_else(|| self.body.trailers(), |chain| chain.trailers(Direction::Request))
+    }
+}
+
+impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
+    fn poll_disconnected(&mut self, cx: &mut std::task::Context<'_>) -> Poll<()> {
+        if self.filter_chain.as_mut().is_some_and(|chain| chain.poll_interrupt(cx).is_ready()) {
+            return Poll::Ready(());
+        }
+        self.body.poll_disconnected(cx)
+    }
+
+    fn send_interim(&mut self, response: &mut Head) {
+        // RFC 9110 §15.2: HTTP/1.0 has no interim responses.
+        if !self.is_http10 {
+            let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date: &[] };
+            headers::sanitize_response(response, &options);
+            if C::IS_FRAMED {
+                // If this fails, reading from the client will tell.
+                let _ignored = self.body.io.send_head(response, false);
+                return;
+            }
+            let out = self.response_writer.begin(BodyEncoding::Plain);
+            response.write_status_line(out);
+            response.write_headers(out);
+            out.extend_from_slice(b"\r\n");
+        }
+    }
+
+    fn expect_trailers(&mut self) {
+        if C::IS_FRAMED {
+            self.body.decoder.read_until_end_stream();
+        }
+    }
+
+    fn send_continue(&mut self) {
+        if C::IS_FRAMED {
+            let _ignored = self.body.io.send_continue();
+            return;
+        }
+        self.response_writer.begin(BodyEncoding::Plain).extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+    }
+
+    fn poll_flush_interim(&mut self, cx: &mut std::task::Context<'_>) -> Poll<()> {
+        // If this fails, reading from the client will tell.
+        self.response_writer.poll_write_head(cx, self.body.io, self.sent).map(drop)
+    }
+}

@@ -1,0 +1,332 @@
+//! The requests on one connection to an endpoint, and what its frames mean to each of them. No I/O.
+//!
+//! The requests belong to many clients, so a mistake in one answer ends only that answer (RFC 9113 §5.4.2). A request
+//! without an answer learns whether the endpoint may have acted on it (§8.7).
+
+use std::{
+    collections::VecDeque,
+    rc::Rc,
+    task::{Context, Poll},
+};
+
+use h2::Reason;
+
+use crate::{
+    config::Http2Limits,
+    http::{
+        h2::{
+            dispatch::{FrameDecoder, FrameEvent, HeaderBlock},
+            frame::{END_STREAM, Frame, H2Error, PING, SETTINGS, is_valid_length},
+            hpack::PseudoOptions,
+            mux::{Mux, Peer},
+        },
+        head::{Head, MalformedHead},
+        upstream_conn::{HEAD_BYTES_MAX, HeadError},
+    },
+    worker::buffers::{ObjectPool, WriteBufferPool},
+};
+
+/// Most requests on one connection at the same time, if the endpoint allows that many. Further requests get another
+/// connection.
+pub(super) const STREAMS_MAX: u32 = 1000;
+/// The initial receive window of a response, in bytes.
+const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
+/// The highest number of a stream. Later requests get another connection (RFC 9113 §5.1.1).
+const STREAM_ID_MAX: u32 = u32::MAX >> 1;
+/// How many interim responses may wait to be read. More make the answer malformed.
+const INTERIM_RESPONSES_MAX: usize = 32;
+/// How many PING and SETTINGS frames an endpoint may send while it reads nothing. More end the connection.
+const BACKLOGGED_FRAMES_MAX: u32 = 1000;
+
+/// All requests of a connection.
+pub(super) struct ClientStreams {
+    pub(super) mux: Mux,
+    decoder: FrameDecoder,
+    /// The requests, each at the place of its stream in `mux`.
+    requests: Vec<RequestState>,
+    head_pool: Rc<ObjectPool<Head>>,
+    /// The number of the next stream.
+    next_stream_id: u32,
+    /// How many PING and SETTINGS frames have come since the endpoint stopped reading.
+    backlogged_frames: u32,
+    /// How many bytes of the connection came before the latest PING, and before the latest acknowledged one.
+    ping_offset: u64,
+    acked_offset: u64,
+    /// Whether any request has had its answer.
+    has_responded: bool,
+    /// Whether the endpoint has sent GOAWAY with HTTP_1_1_REQUIRED.
+    requires_http1: bool,
+    /// Whether a request has found the connection fuller than its settings say, since this was last reset.
+    pub(super) hit_stream_limit: bool,
+    /// Whether the connection takes no further requests.
+    pub(super) is_closing: bool,
+}
+
+/// One request, as far as the head of its response is concerned.
+#[derive(Default)]
+struct RequestState {
+    /// How many bytes of the connection come before the request.
+    offset: u64,
+    is_head: bool,
+    is_websocket: bool,
+    /// Interim responses that were not read yet.
+    interim: VecDeque<Box<Head>>,
+    response: ResponseState,
+}
+
+/// The head of a final response.
+#[derive(Default)]
+enum ResponseState {
+    #[default]
+    Pending,
+    Received(Box<Head>),
+    Taken,
+    Failed(HeadError),
+}
+
+impl ClientStreams {
+    pub(super) fn new(buffer_pool: Rc<WriteBufferPool>, head_pool: Rc<ObjectPool<Head>>) -> ClientStreams {
+        let limits = Http2Limits {
+            stream_window_bytes: STREAM_WINDOW_BYTES,
+            connection_window_bytes: STREAMS_MAX * STREAM_WINDOW_BYTES,
+            // A head beyond this ends the connection, and one beyond `HEAD_BYTES_MAX` only its stream.
+            header_list_bytes: 1024 * 1024,
+            header_table_bytes: 4 * 1024,
+            ..Http2Limits::default()
+        };
+        ClientStreams {
+            mux: Mux::new(Peer::Endpoint, limits, buffer_pool),
+            decoder: FrameDecoder::new(limits),
+            requests: Vec::new(),
+            head_pool,
+            next_stream_id: 1,
+            backlogged_frames: 0,
+            ping_offset: 0,
+            acked_offset: 0,
+            has_responded: false,
+            requires_http1: false,
+            hit_stream_limit: false,
+            is_closing: false,
+        }
+    }
+
+    /// Lays out the head of a request, and returns the place of its stream. `is_whole`: no body follows.
+    pub(super) fn send_request(
+        &mut self,
+        head: &Head,
+        options: PseudoOptions,
+        end_stream: bool,
+    ) -> Result<usize, HeadError> {
+        if self.is_closing {
+            return Err(HeadError::Unprocessed);
+        }
+        self.mux.begin_stream(self.next_stream_id);
+        let slot = self.mux.open_stream(self.next_stream_id, false, None);
+        self.next_stream_id += 2;
+        self.is_closing = self.next_stream_id > STREAM_ID_MAX;
+        if self.requests.len() <= slot {
+            self.requests.resize_with(slot + 1, RequestState::default);
+        }
+        self.requests[slot] = RequestState {
+            offset: self.mux.queued(),
+            is_head: head.method() == b"HEAD",
+            is_websocket: options.is_websocket,
+            ..RequestState::default()
+        };
+        let result = self
+            .mux
+            .send_headers(slot, end_stream, |encoder, out| encoder.encode_request(head, options, out));
+        result.expect("the stream has just been opened");
+        Ok(slot)
+    }
+
+    /// Waits for the head of the response, or of an interim response.
+    pub(super) fn poll_head(
+        &mut self,
+        slot: usize,
+        cx: &Context<'_>,
+        head: &mut Head,
+    ) -> Poll<Result<(), HeadError>> {
+        let request = &mut self.requests[slot];
+        let mut received = match request.interim.pop_front() {
+            Some(interim) => interim,
+            None => match std::mem::replace(&mut request.response, ResponseState::Taken) {
+                ResponseState::Received(received) => received,
+                ResponseState::Failed(error) => return Poll::Ready(Err(error)),
+                ResponseState::Taken => return Poll::Pending,
+                ResponseState::Pending => {
+                    request.response = ResponseState::Pending;
+                    let is_sent = request.offset < self.mux.written();
+                    let reason = match (self.requires_http1, is_sent) {
+                        (true, _) => HeadError::Http1Required { is_unprocessed: !is_sent },
+                        (false, true) => HeadError::Stale,
+                        (false, false) => HeadError::Unprocessed,
+                    };
+                    return self.mux.poll_reset(slot, cx).map(|()| Err(reason));
+                }
+            },
+        };
+        std::mem::swap(head, &mut received);
+        self.head_pool.put(received);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Ready once the endpoint has read the first `offset` bytes of the connection, or the stream at `place` was reset.
+    /// An acknowledged PING proves that. Streams share one PING at a time, because servers limit their rate.
+    pub(super) fn poll_acked(&mut self, slot: usize, cx: &Context<'_>, offset: u64) -> Poll<()> {
+        if self.acked_offset >= offset || self.mux.poll_reset(slot, cx).is_ready() {
+            return Poll::Ready(());
+        }
+        if self.ping_offset == self.acked_offset {
+            self.ping_offset = self.mux.queued();
+            self.mux.send_ping(self.ping_offset.to_be_bytes());
+        }
+        Poll::Pending
+    }
+
+    /// Forgets a request. One that is not complete is cancelled.
+    pub(super) fn release_stream(&mut self, slot: usize) {
+        self.requests[slot] = RequestState::default();
+        self.mux.release_stream(slot);
+    }
+
+    /// Takes a frame of the endpoint. An error ends the connection.
+    pub(super) fn recv_frame(&mut self, frame: &Frame<'_>) -> Result<(), H2Error> {
+        if !is_valid_length(frame.kind, frame.flags, frame.payload.len()) {
+            return Err(Reason::FRAME_SIZE_ERROR.into());
+        }
+        if matches!(frame.kind, PING | SETTINGS) {
+            self.backlogged_frames = if self.mux.is_backlogged() { self.backlogged_frames + 1 } else { 0 };
+            if self.backlogged_frames > BACKLOGGED_FRAMES_MAX {
+                return Err(Reason::ENHANCE_YOUR_CALM.into());
+            }
+        }
+        match self.dispatch_frame(frame) {
+            Err(H2Error::Stream(stream_id, reason)) => {
+                self.reset_malformed(stream_id, reason, MalformedHead::Syntax)
+            }
+            result => result,
+        }
+    }
+
+    fn dispatch_frame(&mut self, frame: &Frame<'_>) -> Result<(), H2Error> {
+        match self.decoder.recv_frame(frame, &mut self.mux)? {
+            FrameEvent::PingAck
+                if self.acked_offset < self.ping_offset
+                    && frame.payload == self.ping_offset.to_be_bytes() =>
+            {
+                self.acked_offset = self.ping_offset;
+                self.mux.wake_streams();
+            }
+            FrameEvent::Handled | FrameEvent::PingAck => {}
+            FrameEvent::Headers(block) => self.recv_headers(&block)?,
+            FrameEvent::Data(data) => {
+                if self
+                    .mux
+                    .find(frame.stream_id)
+                    .is_some_and(|slot| self.is_awaiting_response(slot) || self.mux.is_recv_closed(slot))
+                {
+                    self.reset_malformed(frame.stream_id, Reason::PROTOCOL_ERROR, MalformedHead::Syntax)?;
+                }
+                self.mux.recv_data(frame.stream_id, data, frame.payload.len(), frame.has_flag(END_STREAM))?;
+            }
+            FrameEvent::Reset(reason) => {
+                let error = match reason {
+                    Reason::REFUSED_STREAM if self.has_responded => HeadError::TooManyStreams,
+                    Reason::REFUSED_STREAM => HeadError::Refused,
+                    Reason::HTTP_1_1_REQUIRED => HeadError::Http1Required { is_unprocessed: true },
+                    _ => HeadError::Stale,
+                };
+                self.hit_stream_limit |= error == HeadError::TooManyStreams;
+                self.fail(frame.stream_id, error);
+                self.mux.recv_reset(frame.stream_id);
+            }
+            FrameEvent::GoAway { last_stream_id, reason } => {
+                self.is_closing = true;
+                self.requires_http1 |= reason == Reason::HTTP_1_1_REQUIRED;
+                let error = match self.requires_http1 {
+                    true => HeadError::Http1Required { is_unprocessed: true },
+                    false => HeadError::Unprocessed,
+                };
+                while let Some(stream_id) =
+                    self.mux.last_open_id().filter(|stream_id| *stream_id > last_stream_id)
+                {
+                    self.fail(stream_id, error);
+                    self.mux.recv_reset(stream_id);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn is_awaiting_response(&self, slot: usize) -> bool {
+        matches!(self.requests[slot].response, ResponseState::Pending)
+    }
+
+    /// Says why a stream gets no response, unless it has one.
+    fn fail(&mut self, stream_id: u32, error: HeadError) {
+        if let Some(slot) = self.mux.find(stream_id).filter(|slot| self.is_awaiting_response(*slot)) {
+            self.requests[slot].response = ResponseState::Failed(error);
+        }
+    }
+
+    /// Resets a stream on which the endpoint has made a mistake, unless it has ended.
+    fn reset_malformed(
+        &mut self,
+        stream_id: u32,
+        reason: Reason,
+        malformed: MalformedHead,
+    ) -> Result<(), H2Error> {
+        self.fail(stream_id, HeadError::Malformed(malformed));
+        self.mux.find(stream_id).map_or(Ok(()), |_| self.mux.handle_stream_error(stream_id, reason))
+    }
+
+    /// Takes the head or the trailers of a response.
+    fn recv_headers(&mut self, block: &HeaderBlock<'_>) -> Result<(), H2Error> {
+        let slot = match self.mux.find(block.stream_id) {
+            None if self.mux.is_idle(block.stream_id) => return Err(Reason::PROTOCOL_ERROR.into()),
+            None => return self.decoder.discard_block(block),
+            Some(slot) if self.is_awaiting_response(slot) => slot,
+            Some(slot) => return self.decoder.recv_trailers(block, slot, &mut self.mux),
+        };
+        let (mut head, mut result) = (self.head_pool.take(), Ok(()));
+        head.begin_response();
+        self.decoder.hpack.decode(&block.bytes, |name, value| {
+            result = result.and_then(|()| head.push_response_header(name, value, HEAD_BYTES_MAX));
+        })?;
+        let result = result.and_then(|()| self.recv_response_head(slot, head, block.end_stream));
+        result.or_else(|malformed| self.reset_malformed(block.stream_id, Reason::PROTOCOL_ERROR, malformed))
+    }
+
+    /// Hands a head to its request. `is_whole`: the stream ends with it.
+    fn recv_response_head(
+        &mut self,
+        slot: usize,
+        mut head: Box<Head>,
+        end_stream: bool,
+    ) -> Result<(), MalformedHead> {
+        let request = &mut self.requests[slot];
+        let has_body = match head.status() {
+            100 | 102..200 if !end_stream && request.interim.len() < INTERIM_RESPONSES_MAX => {
+                request.interim.push_back(head);
+                self.mux.wake_stream(slot);
+                return Ok(());
+            }
+            // That includes 101: HTTP/2 has no change of protocol (RFC 9113 §8.6).
+            ..200 => return Err(MalformedHead::Syntax),
+            204 | 304 => false,
+            200..300 if request.is_websocket => false,
+            _ => !request.is_head,
+        };
+        if has_body {
+            head.set_response_framing(end_stream)?;
+        }
+        self.mux.recv_response_head(slot, end_stream, head.framing().content_length.filter(|_| has_body));
+        request.response = ResponseState::Received(head);
+        self.has_responded = true;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

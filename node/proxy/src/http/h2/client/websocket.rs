@@ -1,0 +1,55 @@
+//! WebSockets to endpoints that speak HTTP/2 alone (RFC 8441): one stream takes the place of a connection. Pure.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+
+use crate::http::head::{Head, KnownHeader};
+
+/// What is put behind the key of a client before both are hashed (RFC 6455 §1.3).
+const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const ACCEPT: &str = "sec-websocket-accept";
+
+/// What the client of a WebSocket wants to read in the answer; keys exist only in HTTP/1.1 (RFC 8441 §5). `None`: the
+/// request asks for something else.
+pub(super) fn accept_key(request: &Head) -> Option<String> {
+    let is_websocket =
+        request.tokens(KnownHeader::Upgrade).any(|protocol| protocol.eq_ignore_ascii_case(b"websocket"));
+    if !is_websocket || request.method() != b"GET" {
+        return None;
+    }
+    let key = request.iter().find(|header| header.name.eq_ignore_ascii_case(b"sec-websocket-key"))?;
+    Some(STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key.value, WEBSOCKET_GUID].concat())))
+}
+
+/// Makes the answer that begins a WebSocket on a stream one that begins it on a connection.
+pub(super) fn convert_to_upgrade(response: &mut Head, accept: &str) {
+    response.set_status(101);
+    response.retain(|header| header.kind != KnownHeader::ContentLength && header.name != ACCEPT.as_bytes());
+    response.add(ACCEPT, &[accept.as_bytes()]);
+    response.add("Upgrade", &[b"websocket"]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accept_key_for(headers: &str) -> Option<String> {
+        let mut head = Head::default();
+        let text = format!("GET /chat HTTP/1.1\r\nHost: a\r\n{headers}\r\n");
+        assert_eq!(head.parse_request(text.as_bytes(), 4_096), Ok(Some(text.len())));
+        accept_key(&head)
+    }
+
+    #[test]
+    fn the_accept_key_matches_the_rfc_example() {
+        // RFC 6455 §1.3.
+        let key = "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+        assert_eq!(
+            accept_key_for(&format!("Upgrade: WebSocket\r\n{key}")).unwrap(),
+            "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+        );
+        for other in ["", "Upgrade: websocket\r\n", &format!("Upgrade: chat\r\n{key}")] {
+            assert_eq!(accept_key_for(other), None, "{other}");
+        }
+    }
+}

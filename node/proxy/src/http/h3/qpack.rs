@@ -1,0 +1,403 @@
+//! Lists of fields, as QPACK writes them (RFC 9204 §4.5). Pure.
+//!
+//! Only the static table is used. A table that grows with the connection would save some bytes of later requests, but
+//! a lost packet would then hold up requests that are complete.
+
+use std::borrow::Cow;
+
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header, request, uri::PathAndQuery};
+
+use super::{
+    super::{
+        head::{
+            Head,
+            header_lines::{lowercase_name, parse_lines},
+        },
+        huffman, prefix_int, raw_target,
+    },
+    static_table::{STATIC_TABLE, name_index},
+};
+
+/// What a field costs beside its name and value, for the limit on lists of fields (RFC 9114 §4.2.2).
+const HEADER_OVERHEAD_BYTES: usize = 32;
+
+/// Why a list of fields was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QpackError {
+    /// The compression is wrong, or uses a table that was not offered. Nothing on the connection can be believed.
+    Compression,
+    /// The fields are no message of HTTP (RFC 9114 §4.1.2).
+    Malformed,
+    /// The list is longer than the limit.
+    TooLarge,
+}
+
+/// Name and value.
+type DecodedHeader<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
+
+/// The part of a list that has not been read.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    /// Reads a number whose first byte has `bits` bits for it.
+    fn read_int(&mut self, bits: u32) -> Option<usize> {
+        usize::try_from(prefix_int::decode(&mut self.0, bits)?).ok()
+    }
+
+    /// Reads a string whose first byte has `bits` bits for the length, and before them one that says how it is coded.
+    fn read_string(&mut self, bits: u32) -> Option<Cow<'a, [u8]>> {
+        let is_huffman = self.0.first()? >> bits & 1 == 1;
+        let length = self.read_int(bits)?;
+        let (string, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        if is_huffman { Some(huffman::decode(string)?.into()) } else { Some(string.into()) }
+    }
+
+    /// Reads an entry of the static table, whose number has `bits` bits in the first byte. The bit before them is set if
+    /// the entry is of this table.
+    fn read_static_entry(&mut self, bits: u32) -> Option<(&'static str, &'static str)> {
+        let is_static = self.0.first()? >> bits & 1 == 1;
+        let entry = self.read_int(bits)?;
+        STATIC_TABLE.get(entry).copied().filter(|_| is_static)
+    }
+}
+
+/// Reads a list, and hands over its fields one by one. `max`: the largest list, in bytes.
+fn decode(
+    block: &[u8],
+    max: usize,
+    mut on_header: impl FnMut(&[u8], &[u8]) -> Result<(), QpackError>,
+) -> Result<(), QpackError> {
+    let mut reader = Reader(block);
+    // The list must not depend on entries that were inserted, because none can be.
+    let required_insert_count = reader.read_int(8).ok_or(QpackError::Compression)?;
+    // RFC 9204 §4.5.1.2: without insertions, the sign bit makes the base negative, which is invalid.
+    let is_base_negative = reader.0.first().is_some_and(|first| first & 0x80 != 0);
+    let _base = reader.read_int(7).ok_or(QpackError::Compression)?;
+    if required_insert_count != 0 || is_base_negative {
+        return Err(QpackError::Compression);
+    }
+    let mut size = 0;
+    while let Some(first) = reader.0.first() {
+        let field: Option<DecodedHeader<'_>> = match first {
+            0x80.. => reader
+                .read_static_entry(6)
+                .map(|(name, value)| (name.as_bytes().into(), value.as_bytes().into())),
+            0x40.. => reader
+                .read_static_entry(4)
+                .and_then(|(name, _)| Some((name.as_bytes().into(), reader.read_string(7)?))),
+            0x20.. => reader.read_string(3).and_then(|name| Some((name, reader.read_string(7)?))),
+            _ => None,
+        };
+        let (name, value) = field.ok_or(QpackError::Compression)?;
+        size += name.len() + value.len() + HEADER_OVERHEAD_BYTES;
+        if size > max {
+            return Err(QpackError::TooLarge);
+        }
+        on_header(&name, &value)?;
+    }
+    Ok(())
+}
+
+/// The fields of a request that say what it is for.
+#[derive(Default)]
+struct PseudoHeaders {
+    method: Option<Method>,
+    scheme: Option<String>,
+    authority: Option<String>,
+    path: Option<PathAndQuery>,
+    /// The path as it came, if the `http` crate has no room for it.
+    raw_path: Option<HeaderValue>,
+    /// The protocol that an extended CONNECT asks for (RFC 9220).
+    has_protocol: bool,
+}
+
+impl PseudoHeaders {
+    fn insert(&mut self, name: &[u8], value: &[u8]) -> Result<(), QpackError> {
+        fn set_once<T>(slot: &mut Option<T>, value: Option<T>) -> Result<(), QpackError> {
+            if slot.is_some() || value.is_none() {
+                return Err(QpackError::Malformed);
+            }
+            *slot = value;
+            Ok(())
+        }
+        let text = || std::str::from_utf8(value).ok().map(str::to_owned);
+        match name {
+            b":method" => set_once(&mut self.method, Method::from_bytes(value).ok()),
+            b":scheme" => set_once(&mut self.scheme, text()),
+            b":authority" => set_once(&mut self.authority, text().filter(|authority| !authority.is_empty())),
+            // The `http` crate would drop a fragment. HTTP/1.1 and HTTP/2 reject it.
+            b":path" if value.contains(&b'#') => Err(QpackError::Malformed),
+            b":path" => {
+                let placeholder = raw_target::header_value(value).map(|raw| {
+                    self.raw_path = Some(raw);
+                    raw_target::placeholder(value.len())
+                });
+                let value = placeholder.as_ref().map_or(value, String::as_bytes);
+                set_once(&mut self.path, PathAndQuery::try_from(value).ok().filter(|_| !value.is_empty()))
+            }
+            b":protocol" if !self.has_protocol => {
+                self.has_protocol = true;
+                Ok(())
+            }
+            _ => Err(QpackError::Malformed),
+        }
+    }
+
+    /// Checks what must be there together (RFC 9114 §4.3.1).
+    fn into_method_and_uri(self) -> Result<(Method, Uri), QpackError> {
+        let PseudoHeaders { method: Some(method), scheme, authority, path, raw_path: _, has_protocol } = self
+        else {
+            return Err(QpackError::Malformed);
+        };
+        let is_connect = method == Method::CONNECT;
+        let is_complete = if is_connect && !has_protocol {
+            scheme.is_none() && path.is_none() && authority.is_some()
+        } else {
+            scheme.is_some() && path.is_some() && is_connect == has_protocol
+        };
+        if !is_complete {
+            return Err(QpackError::Malformed);
+        }
+        let mut uri = Uri::builder();
+        if let Some(authority) = authority {
+            // A request without `:authority` has `Host`, and its target is a path alone.
+            if let Some(scheme) = scheme {
+                uri = uri.scheme(scheme.as_str());
+            }
+            uri = uri.authority(authority);
+        }
+        if let Some(path) = path {
+            uri = uri.path_and_query(path);
+        }
+        Ok((method, uri.build().map_err(|_| QpackError::Malformed)?))
+    }
+}
+
+/// Reads the head of a request.
+pub(super) fn decode_request(block: &[u8], max: usize) -> Result<request::Parts, QpackError> {
+    let (mut pseudo, mut header_map) = (PseudoHeaders::default(), HeaderMap::new());
+    decode(block, max, |name, value| {
+        if name.first() == Some(&b':') {
+            // RFC 9114 §4.3: they come before all other fields.
+            return if header_map.is_empty() {
+                pseudo.insert(name, value)
+            } else {
+                Err(QpackError::Malformed)
+            };
+        }
+        append_header(&mut header_map, name, value)
+    })?;
+    if let Some(raw) = pseudo.raw_path.take() {
+        header_map.insert(raw_target::header_name(), raw);
+    }
+    let (method, uri) = pseudo.into_method_and_uri()?;
+    let (mut parts, ()) = Request::new(()).into_parts();
+    (parts.method, parts.uri, parts.headers) = (method, uri, header_map);
+    Ok(parts)
+}
+
+/// Reads trailers.
+pub(super) fn decode_trailers(block: &[u8], max: usize) -> Result<HeaderMap, QpackError> {
+    let mut fields = HeaderMap::new();
+    decode(block, max, |name, value| append_header(&mut fields, name, value))?;
+    Ok(fields)
+}
+
+fn append_header(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<(), QpackError> {
+    // RFC 9114 §4.2: a name is a token in lower case. The `http` crate checks that, but also accepts `"`.
+    if name.contains(&b'"') {
+        return Err(QpackError::Malformed);
+    }
+    let name = HeaderName::from_lowercase(name).map_err(|_| QpackError::Malformed)?;
+    let value = HeaderValue::from_bytes(value).map_err(|_| QpackError::Malformed)?;
+    fields.try_append(name, value).map_err(|_| QpackError::TooLarge)?;
+    Ok(())
+}
+
+/// Returns the `Content-Length` of a request, if it has a single one.
+pub(super) fn content_length(fields: &HeaderMap) -> Option<u64> {
+    fields.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+/// Appends a field. Its name goes in lower case.
+fn encode_header(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+    let mut scratch = [0; 64];
+    let name = lowercase_name(name, &mut scratch);
+    let name = &*name;
+    match name_index(name) {
+        Some(first) => {
+            let same = STATIC_TABLE[first..].iter().take_while(|(known, _)| known.as_bytes() == name);
+            if let Some(at) = same.into_iter().position(|(_, known)| known.as_bytes() == value) {
+                return prefix_int::encode(out, 0xc0, 6, (first + at) as u64);
+            }
+            prefix_int::encode(out, 0x50, 4, first as u64);
+        }
+        None => {
+            prefix_int::encode(out, 0x20, 3, name.len() as u64);
+            out.extend_from_slice(name);
+        }
+    }
+    prefix_int::encode(out, 0, 7, value.len() as u64);
+    out.extend_from_slice(value);
+}
+
+/// Appends the list of fields of a response.
+pub(super) fn encode_response(head: &Head, out: &mut Vec<u8>) {
+    out.extend_from_slice(&[0, 0]);
+    let status = head.status();
+    let digit = |n: u16| b'0' + u8::try_from(n % 10).expect("it is one digit");
+    encode_header(b":status", &[digit(status / 100), digit(status / 10), digit(status)], out);
+    for field in head.iter().filter(|field| !field.kind.is_connection_specific()) {
+        encode_header(field.name, field.value, out);
+    }
+}
+
+/// Appends a list of trailers, which come as field lines.
+pub(super) fn encode_trailers(lines: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&[0, 0]);
+    for (name, value) in parse_lines(lines) {
+        encode_header(name, value, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const MAX: usize = 4096;
+
+    fn encode_block(fields: &[(&str, &str)]) -> Vec<u8> {
+        let mut out = vec![0, 0];
+        fields.iter().for_each(|(name, value)| encode_header(name.as_bytes(), value.as_bytes(), &mut out));
+        out
+    }
+
+    /// The request as method, target and fields, or why it is refused.
+    fn check(fields: &[(&str, &str)]) -> Result<String, QpackError> {
+        let parts = decode_request(&encode_block(fields), MAX)?;
+        let mut text = format!("{} {}", parts.method, parts.uri);
+        for (name, value) in &parts.headers {
+            text += &format!(" {name}={}", value.to_str().unwrap());
+        }
+        Ok(text)
+    }
+
+    #[test]
+    fn a_request_is_decoded_or_rejected_as_the_rfc_requires() {
+        let get = [(":method", "GET"), (":scheme", "https"), (":authority", "a.test"), (":path", "/x?y")];
+        let with = |more: &[(&'static str, &'static str)]| check(&[&get[..], more].concat());
+        assert_eq!(with(&[]).unwrap(), "GET https://a.test/x?y");
+        assert_eq!(with(&[("age", "0"), ("x-own", "1")]).unwrap(), "GET https://a.test/x?y age=0 x-own=1");
+        let mut head = Head::default();
+        let unusual =
+            decode_request(&encode_block(&[get[0], get[1], get[2], (":path", "/?q=<\"b\">")]), MAX).unwrap();
+        head.set_request_parts(&unusual, true, MAX).unwrap();
+        assert_eq!((head.path_and_query(), head.iter().count()), ("/?q=<\"b\">", 1));
+        let by_host = [(":method", "GET"), (":scheme", "https"), (":path", "/"), ("host", "a.test")];
+        assert_eq!(check(&by_host).unwrap(), "GET / host=a.test");
+        let connect = [(":method", "CONNECT"), (":authority", "a.test:443")];
+        assert_eq!(check(&connect).unwrap(), "CONNECT a.test:443");
+        let transport = [&get[1..], &[(":method", "CONNECT"), (":protocol", "webtransport")]].concat();
+        assert_eq!(check(&transport).unwrap(), "CONNECT https://a.test/x?y");
+        for invalid in [
+            &[("x", "1"), (":method", "GET")][..],
+            &[(":path", "/")],
+            &[(":status", "200")],
+            &[(":protocol", "websocket")],
+            &[("a b", "1")],
+            &[("x", "a\0b")],
+        ] {
+            assert_eq!(with(invalid), Err(QpackError::Malformed), "{invalid:?}");
+        }
+        for at in [0, 1, 3] {
+            let mut less = get.to_vec();
+            less.remove(at);
+            assert_eq!(check(&less), Err(QpackError::Malformed), "without {}", get[at].0);
+        }
+        assert_eq!(check(&[get[0], get[1], get[2], (":path", "")]), Err(QpackError::Malformed));
+        assert_eq!(
+            check(&[(":method", "CONNECT"), (":authority", "a"), (":path", "/")]),
+            Err(QpackError::Malformed)
+        );
+        // Capital letters, which `encode_header` does not write.
+        let mut capital = encode_block(&get);
+        capital.extend_from_slice(&[0x21, b'X', 1, b'1']);
+        assert_eq!(decode_request(&capital, MAX).err(), Some(QpackError::Malformed));
+        let long = "y".repeat(MAX);
+        assert_eq!(check(&[&get[..], &[("x", &long)]].concat()), Err(QpackError::TooLarge));
+    }
+
+    #[test]
+    fn the_rfc_example_decodes_and_dynamic_table_references_are_rejected() {
+        // RFC 9204 appendix B.1.
+        let example = [&[0, 0, 0x51, 0x0b][..], b"/index.html"].concat();
+        let mut got = Vec::new();
+        decode(&example, MAX, |name, value| {
+            got.push((name.to_vec(), value.to_vec()));
+            Ok(())
+        })
+        .unwrap();
+        assert_eq!(got, [(b":path".to_vec(), b"/index.html".to_vec())]);
+        for invalid in [
+            &[][..],
+            &[0],
+            // It depends on an insertion.
+            &[2, 0, 0x80],
+            // Its base is negative.
+            &[0, 0x80, 0xd1],
+            // Entries of the other table, before and behind the base.
+            &[0, 0, 0x80],
+            &[0, 0, 0x40, 0],
+            &[0, 0, 0x10],
+            &[0, 0, 0x00, 0],
+            // There is no entry 99, and the rest breaks off.
+            &[0, 0, 0xff, 36],
+            &[0, 0, 0x51, 0x0b, b'/'],
+            &[0, 0, 0x51, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff],
+        ] {
+            assert_eq!(decode_trailers(invalid, MAX).err(), Some(QpackError::Compression), "{invalid:x?}");
+        }
+    }
+
+    #[test]
+    fn a_response_round_trips_without_connection_specific_headers() {
+        let mut head = Head::default();
+        let text = b"HTTP/1.1 418 Teapot\r\nContent-Type: text/css\r\nX-Own: Yes\r\nConnection: close\r\n\
+                     Transfer-Encoding: chunked\r\nServer: s\r\n\r\n";
+        head.parse_response(text, MAX).unwrap().unwrap();
+        let (mut out, mut got) = (Vec::new(), String::new());
+        encode_response(&head, &mut out);
+        decode(&out, MAX, |name, value| {
+            got += &format!("{}={} ", String::from_utf8_lossy(name), String::from_utf8_lossy(value));
+            Ok(())
+        })
+        .unwrap();
+        assert_eq!(got, ":status=418 content-type=text/css x-own=Yes server=s ");
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_are_decoded_or_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let block = [&[0, 0], &bytes[..]].concat();
+            let _any = (decode_request(&block, MAX), decode_trailers(&bytes, MAX));
+        }
+
+        #[test]
+        fn encoded_headers_round_trip(
+            fields in proptest::collection::vec(("[a-z][a-z-]{0,70}", "[!-~]{0,300}"), 0..9),
+        ) {
+            let fields: Vec<(&str, &str)> = fields.iter().map(|(name, value)| (&name[..], &value[..])).collect();
+            let mut got = Vec::new();
+            decode(&encode_block(&fields), usize::MAX, |name, value| {
+                got.push((String::from_utf8(name.to_vec()).unwrap(), String::from_utf8(value.to_vec()).unwrap()));
+                Ok(())
+            })
+            .unwrap();
+            let want: Vec<_> = fields.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            prop_assert_eq!(got, want);
+        }
+    }
+}

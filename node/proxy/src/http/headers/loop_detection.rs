@@ -1,0 +1,130 @@
+//! How many proxies a request passes.
+//!
+//! `Max-Forwards` says how many more there may be (RFC 9110 §7.6.2). With it, somebody can find out what each proxy on the
+//! way does. `CDN-Loop` says who they were (RFC 8586), so that a request ends which comes back here again and again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::super::{
+    direct_response::LocalResponse,
+    head::{Head, HeaderField, KnownHeader, tokens},
+};
+
+const MAX_FORWARDS: &str = "Max-Forwards";
+
+/// The field that names the proxies on the way. `Via` would do as well, but nginx compresses nothing for a request with it.
+const CDN_LOOP: &str = "CDN-Loop";
+/// The name of this proxy in it: that of all fleets, because a way back leads through any of them.
+const CDN_ID: &[u8] = b"flotilla";
+/// How many of those before this one a request may have passed. Nobody has ten proxies of this kind in a row.
+const HOPS_MAX: usize = 10;
+
+/// Whether a request comes back here again and again, because a target leads to the app that has it. Otherwise this notes
+/// that it has been here. Requests that come from clients themselves stay as they are.
+pub(crate) fn is_loop(request: &mut Head) -> bool {
+    if !request.has(KnownHeader::XForwarded) {
+        return false;
+    }
+    let lines = request.iter().filter(|header| header.name.eq_ignore_ascii_case(CDN_LOOP.as_bytes()));
+    let own_hops = lines.flat_map(|line| tokens(line.value)).filter(|name| name.eq_ignore_ascii_case(CDN_ID));
+    if own_hops.count() >= HOPS_MAX {
+        return true;
+    }
+    request.add(CDN_LOOP, &[CDN_ID]);
+    false
+}
+
+/// Lowers the count of a request by one. Returns an answer if the request may go no further. Only OPTIONS and TRACE
+/// have this count.
+pub(crate) fn decrement_max_forwards(request: &mut Head) -> Option<Arc<LocalResponse>> {
+    let is_trace = match request.method() {
+        b"OPTIONS" => false,
+        b"TRACE" => true,
+        _ => return None,
+    };
+    let is_max_forwards =
+        |header: &HeaderField<'_>| header.name.eq_ignore_ascii_case(MAX_FORWARDS.as_bytes());
+    let value = request.iter().find(is_max_forwards)?.value;
+    // A value that is no number, or too large, limits nothing.
+    let left = std::str::from_utf8(value).ok()?.parse::<u64>().ok()?;
+    if let Some(left) = left.checked_sub(1) {
+        request.retain(|header| !is_max_forwards(&header));
+        request.add(MAX_FORWARDS, &[left.to_string().as_bytes()]);
+        return None;
+    }
+    Some(Arc::new(if is_trace { trace_response(request) } else { options_response() }))
+}
+
+fn options_response() -> LocalResponse {
+    let body = Bytes::from_static(b"a proxy answers for itself: Max-Forwards is 0\n");
+    LocalResponse { status: 200, header_lines: b"Content-Type: text/plain\r\n".to_vec(), body }
+}
+
+/// The request as it came, without the fields that prove who its sender is (RFC 9110 §9.3.8).
+fn trace_response(request: &Head) -> LocalResponse {
+    let mut echoed = request.clone();
+    echoed.retain(|header| {
+        let is_secret =
+            [&b"cookie"[..], b"authorization"].iter().any(|name| header.name.eq_ignore_ascii_case(name));
+        !is_secret && header.kind != KnownHeader::ProxyAuthorization
+    });
+    let mut body = Vec::new();
+    echoed.write_request_line(&mut body);
+    echoed.write_headers(&mut body);
+    body.extend_from_slice(b"\r\n");
+    LocalResponse { status: 200, header_lines: b"Content-Type: message/http\r\n".to_vec(), body: body.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decremented(text: &str) -> (Head, Option<Arc<LocalResponse>>) {
+        let text = format!("{}\r\n\r\n", text.replace('\n', "\r\n"));
+        let mut head = Head::default();
+        assert_eq!(head.parse_request(text.as_bytes(), 4_096), Ok(Some(text.len())));
+        let response = decrement_max_forwards(&mut head);
+        (head, response)
+    }
+
+    #[test]
+    fn max_forwards_is_decremented_and_zero_gets_a_local_response() {
+        for (request, left) in [
+            ("OPTIONS / HTTP/1.1\nMax-Forwards: 2", Some("1")),
+            ("TRACE / HTTP/1.1\nmax-forwards: 1", Some("0")),
+            ("OPTIONS * HTTP/1.1\nMax-Forwards: many", Some("many")),
+            ("OPTIONS * HTTP/1.1\nMax-Forwards: -1", Some("-1")),
+            ("GET / HTTP/1.1\nMax-Forwards: 0", Some("0")),
+            ("OPTIONS / HTTP/1.1", None),
+        ] {
+            let (head, response) = decremented(request);
+            assert!(response.is_none(), "{request}");
+            let value = head.iter().next().map(|header| String::from_utf8(header.value.to_vec()).unwrap());
+            assert_eq!(value.as_deref(), left, "{request}");
+        }
+        let (_, response) = decremented("OPTIONS / HTTP/1.1\nMax-Forwards: 0");
+        assert_eq!(response.unwrap().status, 200);
+    }
+
+    #[test]
+    fn a_forwarding_loop_is_detected() {
+        let request = |text: &str| decremented(&format!("GET / HTTP/1.1\nHost: a{text}")).0;
+        let mut from_client = request("\nCDN-Loop: flotilla");
+        assert!(!is_loop(&mut from_client));
+        assert_eq!(from_client.iter().count(), 2, "nothing is added");
+        let mut from_proxy = request("\nX-Forwarded-For: 192.0.2.1\nCDN-Loop: other; loops=90, Flotilla");
+        let passes = std::iter::from_fn(|| (!is_loop(&mut from_proxy)).then_some(()));
+        assert_eq!(passes.count(), HOPS_MAX - 1);
+    }
+
+    #[test]
+    fn trace_echoes_the_request_without_credentials() {
+        let request =
+            "TRACE /a HTTP/1.1\nHost: a\nCookie: s=1\nAuthorization: Basic x\nMax-Forwards: 0\nVia: 1.1 b";
+        let response = decremented(request).1.unwrap();
+        assert_eq!(response.body, "TRACE /a HTTP/1.1\r\nHost: a\r\nMax-Forwards: 0\r\nVia: 1.1 b\r\n\r\n");
+        assert_eq!(response.header_lines, b"Content-Type: message/http\r\n");
+    }
+}

@@ -1,0 +1,223 @@
+//! A connection that carries many requests at once, each on a stream of its own: what the streams share, when the
+//! connection is idle, and when it has to end.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
+
+use super::{
+    connection::{CloseAction, Downstream},
+    deadline::Deadline,
+    forward::KeepAlive,
+    headers::ClientInfo,
+    upstream::PrivateConnections,
+};
+use crate::{
+    config::HTTP1_REQUESTS_PER_CONNECTION,
+    port::ListenerRef,
+    worker::{
+        Worker,
+        clock::{NEVER, Timer},
+    },
+};
+
+/// How long an idle connection stays open after the client was told that it ends.
+pub(super) const GOAWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How old a request must be, in milliseconds, for the client to give it up without suspicion. This cannot be used for
+/// a flood, because the number of requests at once is limited. A request is surely recognised as old after twice that
+/// time.
+const RAPID_RESET_MILLIS: u64 = 500;
+
+/// Data that the streams of a connection share.
+pub(super) struct SharedStreamState {
+    /// How many streams are open.
+    open: Cell<usize>,
+    /// Requests that were answered, or given up by a client after a while, since the client last sent something. For
+    /// each of them the client may reset another stream without being counted.
+    pub(super) reset_credits: Cell<u32>,
+    /// Two moments in milliseconds, the older one first, and the number of the stream that began then. All streams with
+    /// lower numbers are older.
+    checkpoints: Cell<[(u64, u32); 2]>,
+    /// The deadline of the connection.
+    pub(super) timer: Timer,
+    /// Deadlines of streams that have ended, to be used again.
+    deadline_pool: RefCell<Vec<Deadline>>,
+    /// Upstream connections on which this client has logged in with NTLM or Negotiate.
+    pub(super) private_conns: PrivateConnections,
+}
+
+impl SharedStreamState {
+    pub(super) fn new(timer: Timer) -> SharedStreamState {
+        SharedStreamState {
+            open: Cell::new(0),
+            reset_credits: Cell::new(0),
+            checkpoints: Cell::default(),
+            timer,
+            deadline_pool: RefCell::default(),
+            private_conns: PrivateConnections::multiplexed(),
+        }
+    }
+
+    /// Whether no stream is open. [`SharedStreamState::timer`] is woken when that becomes true.
+    pub(super) fn is_idle(&self) -> bool {
+        self.open.get() == 0
+    }
+
+    /// Notes when a stream began, but not more often than every [`RAPID_RESET_MILLIS`].
+    pub(super) fn record_start(&self, stream: u32, now: u64) {
+        let [_, last] = self.checkpoints.get();
+        if now >= last.0 + RAPID_RESET_MILLIS {
+            self.checkpoints.set([last, (now, stream)]);
+        }
+    }
+
+    /// Whether a stream began more than [`RAPID_RESET_MILLIS`] ago. It is only certain to be noticed after twice that time.
+    pub(super) fn is_old(&self, stream: u32, now: u64) -> bool {
+        let covers_stream = |(since, id): &(u64, u32)| now >= since + RAPID_RESET_MILLIS && stream <= *id;
+        self.checkpoints.get().iter().any(covers_stream)
+    }
+
+    pub(super) fn take_deadline(&self, worker: &Worker) -> Deadline {
+        self.deadline_pool.borrow_mut().pop().unwrap_or_else(|| Deadline::new(&worker.clock))
+    }
+
+    pub(super) fn recycle_deadline(&self, mut deadline: Deadline) {
+        if deadline.clear() {
+            self.deadline_pool.borrow_mut().push(deadline);
+        }
+    }
+}
+
+/// An open stream, counted until it is dropped.
+pub(super) struct StreamGuard(pub(super) Rc<SharedStreamState>);
+
+impl StreamGuard {
+    pub(super) fn new(streams: &Rc<SharedStreamState>) -> StreamGuard {
+        streams.open.set(streams.open.get() + 1);
+        StreamGuard(Rc::clone(streams))
+    }
+}
+
+impl Drop for StreamGuard {
+    fn drop(&mut self) {
+        let open = self.0.open.get() - 1;
+        self.0.open.set(open);
+        if open == 0 {
+            // From now on the connection is idle.
+            self.0.timer.wake();
+        }
+    }
+}
+
+/// The state of the connection itself.
+pub(super) struct ConnectionState {
+    pub(super) worker: Rc<Worker>,
+    pub(super) listener: ListenerRef,
+    pub(super) client_info: ClientInfo,
+    pub(super) streams: Rc<SharedStreamState>,
+    /// A random place in the order in which connections are asked to close when the node leaves.
+    drain_order: u16,
+    /// How many requests the connection has carried.
+    requests: u32,
+    /// Whether no stream was open at the last look.
+    is_idle: bool,
+    /// Whether the client was told to begin no more streams.
+    pub(super) is_draining: bool,
+}
+
+impl ConnectionState {
+    pub(super) fn new(
+        worker: Rc<Worker>,
+        listener: ListenerRef,
+        client_info: ClientInfo,
+        streams: Rc<SharedStreamState>,
+    ) -> ConnectionState {
+        let drain_order = u16::try_from(worker.random() >> 48).unwrap_or(0);
+        ConnectionState {
+            worker,
+            listener,
+            client_info,
+            streams,
+            drain_order,
+            requests: 0,
+            is_idle: false,
+            is_draining: false,
+        }
+    }
+
+    /// Counts a request against `max`, the app's `max_requests_per_connection`. Returns by how many the limit is exceeded,
+    /// once it is reached.
+    pub(super) fn count_request(&mut self, max: u32) -> Option<u32> {
+        self.requests = self.requests.saturating_add(1);
+        if max == HTTP1_REQUESTS_PER_CONNECTION || max == 0 {
+            return None;
+        }
+        let excess = self.requests.checked_sub(max)?;
+        if !self.is_draining {
+            self.worker.limit_metrics.requests_per_connection.inc();
+        }
+        Some(excess)
+    }
+
+    /// Whether the client should open another connection, because the node or the app is closing or its address is no
+    /// longer allowed.
+    pub(super) fn should_drain(&self) -> bool {
+        let is_closing = || {
+            let local = self.listener.binding.current_config(&self.worker);
+            local.shared.closing || !local.shared.admits(self.client_info.ip)
+        };
+        !self.is_draining && (self.worker.should_drain(self.drain_order) || is_closing())
+    }
+
+    /// Notes that the client was told to begin no more streams.
+    pub(super) fn start_draining(&mut self) {
+        (self.is_draining, self.is_idle) = (true, false);
+    }
+
+    /// Keeps the deadline of the connection, which runs only while there is no open stream. Returns whether the
+    /// deadline was set again.
+    pub(super) fn update_idle_timer(&mut self) -> bool {
+        let is_idle = self.streams.is_idle();
+        if is_idle == self.is_idle && is_idle {
+            return false;
+        }
+        self.is_idle = is_idle;
+        let clock = &self.worker.clock;
+        let until = match (is_idle, self.is_draining) {
+            (false, _) => NEVER,
+            (true, true) => clock.after(GOAWAY_IDLE_TIMEOUT),
+            (true, false) => {
+                let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
+                let idle = worker_config.local.generation.config.timeouts.idle;
+                clock.after(self.worker.shutdown_idle_timeout().unwrap_or(idle))
+            }
+        };
+        clock.set(&self.streams.timer, until);
+        true
+    }
+}
+
+/// Ends the stream of a request. Returns whether the client was answered.
+pub(super) async fn finish_stream<C: Downstream>(
+    io: &mut C,
+    keep_alive: KeepAlive,
+    worker: &Worker,
+    deadline: &Deadline,
+) -> bool {
+    match keep_alive {
+        KeepAlive::Close(CloseAction::Respond(text)) => io.send_raw_response(&text).is_ok(),
+        KeepAlive::Close(CloseAction::Reset(_)) => {
+            io.reset();
+            false
+        }
+        KeepAlive::Close(CloseAction::ResetAfterDelivery) => {
+            // On the heap: this is rare and large, and should not be part of every request.
+            Box::pin(io.wait_delivered(worker, &deadline.timer)).await;
+            io.reset();
+            true
+        }
+        KeepAlive::Reuse | KeepAlive::Close(_) => true,
+    }
+}

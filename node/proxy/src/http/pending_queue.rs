@@ -1,0 +1,90 @@
+//! A request that waits for room: in its app, or at an endpoint.
+//!
+//! Requests wait only if the app limits how many may be in flight. None waits for longer than `pending_timeout`, or
+//! after its client has gone.
+
+use std::task::{Context, Poll};
+
+use super::{
+    deadline::{Deadline, TimeoutKind},
+    error::ProxyError,
+    upstream::RequestSource,
+};
+use crate::{
+    generation::state::WorkerConfig,
+    upstream::{
+        concurrency_limit::{self, ConcurrencyLimits, Permit},
+        connect::{Attempts, PendingGuard, PickedEndpoint, QueueError},
+    },
+    worker::{Worker, clock::Expiry},
+};
+
+/// Waits for a berth among the requests of the app. `None`: the app sets no limit.
+pub(super) async fn acquire_app_permit<F: RequestSource>(
+    worker: &Worker,
+    worker_config: &WorkerConfig,
+    concurrency_limits: &ConcurrencyLimits,
+    deadline: &mut Deadline,
+    source: &mut F,
+) -> Result<Option<Permit>, ProxyError> {
+    let limits = &worker_config.local.generation.config.limits;
+    if limits.max_in_flight == 0 {
+        return Ok(None);
+    }
+    let try_acquire = || concurrency_limits.requests.try_acquire(limits.max_in_flight);
+    let queue = &concurrency_limits.requests.queue;
+    if queue.is_empty()
+        && let Some(permit) = try_acquire()
+    {
+        return Ok(Some(permit));
+    }
+    worker.limit_metrics.in_flight.inc();
+    let Some(_waiting) = PendingGuard::acquire(worker, worker_config) else {
+        return Err(ProxyError::ConcurrencyLimited);
+    };
+    deadline.start(&worker.clock, TimeoutKind::Upstream, limits.pending_timeout);
+    concurrency_limit::wait(queue, try_acquire, |cx| poll_abandoned(worker, deadline, source, cx))
+        .await
+        .map(Some)
+}
+
+/// Waits for the first endpoint with room.
+pub(super) async fn wait_for_endpoint<F: RequestSource>(
+    worker: &Worker,
+    worker_config: &WorkerConfig,
+    deadline: &mut Deadline,
+    attempts: &mut Attempts<'_>,
+    source: &mut F,
+) -> Result<PickedEndpoint, ProxyError> {
+    let config = &worker_config.local.generation.config;
+    deadline.start(&worker.clock, TimeoutKind::Upstream, config.limits.pending_timeout);
+    let result = attempts
+        .wait_for_capacity(worker, worker_config, |cx| poll_abandoned(worker, deadline, source, cx))
+        .await;
+    deadline.start(&worker.clock, TimeoutKind::Upstream, config.timeouts.connect);
+    attempts.set_deadline(deadline.timer.deadline());
+    result.map_err(|queue_error| match queue_error {
+        QueueError::Full => ProxyError::ConcurrencyLimited,
+        QueueError::NoEndpoint => ProxyError::NoTarget,
+        QueueError::Cancelled(error) => error,
+    })
+}
+
+/// Ready with a refusal once the client has gone or the waiting time is over.
+fn poll_abandoned<F: RequestSource>(
+    worker: &Worker,
+    deadline: &Deadline,
+    source: &mut F,
+    cx: &mut Context<'_>,
+) -> Poll<ProxyError> {
+    if source.poll_disconnected(cx).is_ready() {
+        return Poll::Ready(ProxyError::ClientDisconnected);
+    }
+    deadline.poll_expired(&worker.clock, cx).map(|expired| match expired {
+        Expiry::Aborted => ProxyError::Aborted,
+        Expiry::Deadline => {
+            worker.limit_metrics.pending_timeout.inc();
+            ProxyError::ConcurrencyLimited
+        }
+    })
+}

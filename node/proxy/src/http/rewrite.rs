@@ -1,0 +1,456 @@
+//! Changes that a route makes to messages: to the path of requests, and to the fields of requests and responses.
+//!
+//! Everything that could make two readers disagree about a message is refused when the route is compiled: fields that
+//! frame the message or concern one connection, and values of more than one line. Pure.
+
+use http::{HeaderName, HeaderValue};
+use regex::bytes::Regex;
+
+use super::{
+    head::{self, Head},
+    headers::{self, BadRequest, ClientInfo},
+    path::{self, OriginalPath},
+    route::compile_pattern,
+};
+use crate::{
+    config::{EditConfig, RewriteConfig},
+    files::SecretValue,
+    tls::client::Identity,
+};
+
+/// Longest value of one field, in bytes. Servers accept 8 KiB for all fields together (Apache, nginx).
+const VALUE_BYTES_MAX: usize = 4 * 1024;
+/// Most changes of fields per message. A head may have a hundred fields, so this leaves room for those of clients and
+/// endpoints.
+const EDITS_MAX: usize = 50;
+
+/// Why a change of messages, or an answer of a route, cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EditError {
+    #[error("`{0}` is not the name of a field")]
+    Name(String),
+    #[error("`{0}` is about framing or the connection, and not for a route to change")]
+    Framing(String),
+    #[error(
+        "the value of `{0}` is not one line of visible ASCII, without space around it, of {VALUE_BYTES_MAX} bytes at most"
+    )]
+    Value(String),
+    #[error("{0}")]
+    Secret(String),
+    #[error("{0} changes of fields; at most {EDITS_MAX}")]
+    TooMany(usize),
+    #[error("the prefix `{0}` is not a path such as `/v1`")]
+    Prefix(String),
+    #[error("{0} is not the status of a {1}")]
+    Status(u16, &'static str),
+    #[error("a {0} has no body")]
+    Body(u16),
+    #[error("a redirect to where the request was is a loop")]
+    Loop,
+    #[error("`{0}` is not `http` or `https`")]
+    Scheme(String),
+    #[error("`{0}` is not a host")]
+    Host(String),
+    #[error("`{0}` is not a path")]
+    Path(String),
+    #[error("the pattern `{0}` for the path: {1}")]
+    Pattern(String, String),
+}
+
+/// What the client asked, as values of fields can say it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Variable {
+    ClientIp,
+    Host,
+    Method,
+    Path,
+    Scheme,
+    ClientCertSubject,
+    ClientCertSan,
+    ClientCertFingerprint,
+}
+
+const VARIABLES: [(&str, Variable); 8] = [
+    ("{client_cert_subject}", Variable::ClientCertSubject),
+    ("{client_cert_san}", Variable::ClientCertSan),
+    ("{client_cert_fingerprint}", Variable::ClientCertFingerprint),
+    ("{client_ip}", Variable::ClientIp),
+    ("{host}", Variable::Host),
+    ("{method}", Variable::Method),
+    ("{path}", Variable::Path),
+    ("{scheme}", Variable::Scheme),
+];
+
+/// A part of a value.
+#[derive(Debug, PartialEq, Eq)]
+enum TemplatePart {
+    Text(Box<str>),
+    Variable(Variable),
+}
+
+/// The parts of a value; empty if it says nothing of the request. Braces around anything else are text.
+fn parse_template(mut value: &str) -> Vec<TemplatePart> {
+    let next = |text: &str| {
+        let found =
+            VARIABLES.iter().filter_map(|(name, variable)| Some((text.find(name)?, *name, *variable)));
+        found.min_by_key(|(at, _, _)| *at)
+    };
+    let mut parts = Vec::new();
+    while let Some((at, name, variable)) = next(value) {
+        if at > 0 {
+            parts.push(TemplatePart::Text(value[..at].into()));
+        }
+        parts.push(TemplatePart::Variable(variable));
+        value = &value[at + name.len()..];
+    }
+    if !parts.is_empty() && !value.is_empty() {
+        parts.push(TemplatePart::Text(value.into()));
+    }
+    parts
+}
+
+fn variable_value<'a>(
+    variable: Variable,
+    request: &'a Head,
+    client_info: &'a ClientInfo,
+    identity: Option<&'a Identity>,
+) -> &'a [u8] {
+    match variable {
+        Variable::ClientCertSubject => identity.map_or(&[], |identity| identity.subject.as_bytes()),
+        Variable::ClientCertSan => identity.map_or(&[], |identity| identity.san.as_bytes()),
+        Variable::ClientCertFingerprint => identity.map_or(&[], |identity| identity.fingerprint.as_bytes()),
+        Variable::ClientIp => client_info.client_ascii(),
+        Variable::Host => headers::host_bytes(request),
+        Variable::Method => request.method(),
+        Variable::Path => request.path_bytes(),
+        Variable::Scheme => {
+            if client_info.is_secure() {
+                b"https"
+            } else {
+                b"http"
+            }
+        }
+    }
+}
+
+/// Headers whose values are secrets. Placeholders in a secret are not expanded.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct SecretHeaders(Vec<(Box<str>, SecretValue)>);
+
+impl SecretHeaders {
+    /// Takes those of `headers` that refer to a secret.
+    pub(crate) fn compile<'a>(
+        headers: impl Iterator<Item = &'a (String, String)>,
+    ) -> Result<Self, EditError> {
+        let secrets = headers.filter(|(_, value)| SecretValue::is_reference(value)).map(|(name, value)| {
+            parse_editable_name(name)?;
+            Ok((name.as_str().into(), SecretValue::resolve(value).map_err(EditError::Secret)?))
+        });
+        secrets.collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| &**name)
+    }
+
+    pub(crate) fn for_each(&self, mut add: impl FnMut(&str, &[u8])) {
+        self.0.iter().for_each(|(name, secret)| secret.with(|value| add(name, value)));
+    }
+}
+
+/// Changes to the fields of a message.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct HeaderEdits {
+    /// Fields to remove. Those that are set are removed first as well.
+    to_remove: Vec<HeaderName>,
+    /// Fields to add, with their values.
+    to_add: Vec<(Box<str>, Box<str>)>,
+    /// Headers to add after those in `put`.
+    secrets: SecretHeaders,
+    /// For requests: the parts of each value in `put`.
+    templates: Vec<Vec<TemplatePart>>,
+    /// For requests: each name in `gone`, `put` and `secrets`, once.
+    protected: Vec<Box<str>>,
+}
+
+impl HeaderEdits {
+    /// Changes to requests, whose values may say what the client asked.
+    pub(crate) fn compile_for_requests(config: &EditConfig) -> Result<HeaderEdits, EditError> {
+        let edits = HeaderEdits::compile(config)?;
+        let templates = edits.to_add.iter().map(|(_, value)| parse_template(value)).collect();
+        let names = edits
+            .to_remove
+            .iter()
+            .map(HeaderName::as_str)
+            .chain(edits.to_add.iter().map(|(name, _)| &**name));
+        let mut protected: Vec<Box<str>> = Vec::new();
+        for name in names.chain(edits.secrets.names()) {
+            if !protected.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+                protected.push(name.into());
+            }
+        }
+        Ok(HeaderEdits { templates, protected, ..edits })
+    }
+
+    pub(crate) fn compile(config: &EditConfig) -> Result<HeaderEdits, EditError> {
+        let EditConfig { set, add, remove } = config;
+        let count = set.len() + add.len() + remove.len();
+        if count > EDITS_MAX {
+            return Err(EditError::TooMany(count));
+        }
+        let names = remove.iter().chain(set.iter().map(|(name, _)| name));
+        let literal = set.iter().chain(add).filter(|(_, value)| !SecretValue::is_reference(value));
+        let added = literal.map(|(name, value)| validate_header(name, value));
+        Ok(HeaderEdits {
+            to_remove: names.map(|name| parse_editable_name(name)).collect::<Result<_, _>>()?,
+            to_add: added.collect::<Result<_, _>>()?,
+            secrets: SecretHeaders::compile(set.iter().chain(add))?,
+            ..HeaderEdits::default()
+        })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.to_remove.is_empty() && self.to_add.is_empty() && self.secrets.is_empty()
+    }
+
+    /// Whether a field of that name is added or removed.
+    pub(crate) fn modifies(&self, name: &str) -> bool {
+        self.to_remove.iter().any(|removed| removed == name)
+            || self.to_add.iter().any(|(added, _)| added.eq_ignore_ascii_case(name))
+            || self.secrets.names().any(|secret| secret.eq_ignore_ascii_case(name))
+    }
+
+    /// Whether every change of `other` is also one of these.
+    pub(crate) fn includes(&self, other: &HeaderEdits) -> bool {
+        other.to_remove.iter().all(|name| self.to_remove.contains(name))
+            && other.to_add.iter().all(|header| self.to_add.contains(header))
+            && other.secrets.0.iter().all(|header| self.secrets.0.contains(header))
+    }
+
+    pub(crate) fn apply(&self, head: &mut Head) {
+        self.remove_headers(head);
+        for (name, value) in &self.to_add {
+            head.add(name, &[value.as_bytes()]);
+        }
+        self.secrets.for_each(|name, value| head.add(name, &[value]));
+    }
+
+    /// A header whose placeholders leave it empty is not sent, as in nginx.
+    pub(crate) fn apply_to_request(
+        &self,
+        request: &mut Head,
+        client_info: &ClientInfo,
+        identity: Option<&Identity>,
+    ) {
+        self.protected.iter().for_each(|name| request.protect(name.as_bytes()));
+        // No placeholder stands for a header that a route may change, so the order of the changes does not matter.
+        self.remove_headers(request);
+        let mut value = Vec::new();
+        for ((name, text), parts) in self.to_add.iter().zip(&self.templates) {
+            if parts.is_empty() {
+                request.add(name, &[text.as_bytes()]);
+                continue;
+            }
+            value.clear();
+            for part in parts {
+                value.extend_from_slice(match part {
+                    TemplatePart::Text(text) => text.as_bytes(),
+                    TemplatePart::Variable(variable) => {
+                        variable_value(*variable, request, client_info, identity)
+                    }
+                });
+            }
+            if let value @ [_, ..] = value.trim_ascii() {
+                request.add(name, &[value]);
+            }
+        }
+        self.secrets.for_each(|name, value| request.add(name, &[value]));
+    }
+
+    fn remove_headers(&self, head: &mut Head) {
+        self.to_remove.iter().for_each(|name| head.remove_named(name.as_str().as_bytes()));
+    }
+}
+
+/// Checks that a field may be put on a message, and returns its name and value.
+pub(crate) fn validate_header(name: &str, value: &str) -> Result<(Box<str>, Box<str>), EditError> {
+    parse_editable_name(name)?;
+    let is_valid = value.len() <= VALUE_BYTES_MAX
+        && value.is_ascii()
+        && HeaderValue::from_str(value).is_ok()
+        && value.trim_ascii() == value;
+    if is_valid { Ok((name.into(), value.into())) } else { Err(EditError::Value(name.to_owned())) }
+}
+
+/// Parses the name of a field that a route may change. Refused are fields that concern this hop alone, or decide where
+/// a message ends or whom it is for (RFC 9110 §7.6.1, RFC 9112 §6).
+fn parse_editable_name(name: &str) -> Result<HeaderName, EditError> {
+    let parsed = HeaderName::from_bytes(name.as_bytes()).map_err(|_| EditError::Name(name.to_owned()))?;
+    if is_editable(&parsed) { Ok(parsed) } else { Err(EditError::Framing(name.to_owned())) }
+}
+
+pub(crate) fn is_editable(name: &HeaderName) -> bool {
+    let name = name.as_str().as_bytes();
+    head::header_kind(name).is_editable(name)
+}
+
+/// A change to the path of requests.
+#[derive(Debug, Default)]
+pub(crate) struct Rewrite {
+    /// The prefix to remove, without a `/` at its end.
+    strip: Option<Box<str>>,
+    /// The prefix to put in front, without a `/` at its end.
+    add: Option<Box<str>>,
+    /// A part of the path, and what takes its place.
+    replace: Option<(Regex, Box<[u8]>)>,
+}
+
+impl Rewrite {
+    pub(crate) fn compile(config: &RewriteConfig) -> Result<Rewrite, EditError> {
+        let prefix = |prefix: &Option<String>| {
+            let Some(prefix) = prefix else { return Ok(None) };
+            let trimmed = prefix.strip_suffix('/').unwrap_or(prefix);
+            let is_path = is_path(prefix) && !prefix.contains('?');
+            // A `/` strips nothing and adds nothing.
+            if is_path {
+                Ok((!trimmed.is_empty()).then(|| trimmed.into()))
+            } else {
+                Err(EditError::Prefix(prefix.clone()))
+            }
+        };
+        let replace = config.replace.as_ref().map(|(pattern, text)| {
+            let is_valid =
+                text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'#' | b'<' | b'>' | b'`' | b'?'));
+            if !is_valid || text.len() > VALUE_BYTES_MAX {
+                return Err(EditError::Path(text.clone()));
+            }
+            let pattern =
+                compile_pattern(pattern).map_err(|error| EditError::Pattern(pattern.clone(), error))?;
+            Ok((pattern, text.as_bytes().into()))
+        });
+        let (strip, add) = (prefix(&config.strip_prefix)?, prefix(&config.add_prefix)?);
+        Ok(Rewrite { strip, add, replace: replace.transpose()? })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.strip.is_none() && self.add.is_none() && self.replace.is_none()
+    }
+
+    /// Rewrites a normalised path, and the client's spelling of it in `original`. That spelling is dropped if it would no
+    /// longer be equivalent. Refuses a path that some target would read as leading out of the new prefix.
+    pub(crate) fn apply_normalized(
+        &self,
+        head: &mut Head,
+        original: &mut Option<Box<OriginalPath>>,
+    ) -> Result<(), BadRequest> {
+        let current = head.path();
+        if !current.starts_with('/') {
+            return Ok(());
+        }
+        let is_plain = path::is_plain(current) && self.strip.as_deref().is_none_or(path::is_plain);
+        if is_plain && original.is_none() && self.replace.is_none() {
+            self.apply(head);
+            return Ok(());
+        }
+        let sent =
+            original.take().filter(|original| original.normalized == current).map(|original| original.sent);
+        let should_use_original = |sent: &&str| {
+            self.replace.as_ref().is_some_and(|(pattern, _)| {
+                path::contains_non_normal_spelling(pattern.as_str()) && !pattern.is_match(current.as_bytes())
+            }) && path::count_dot_segments(sent) == 0
+        };
+        let normalized = self.rewritten(sent.as_deref().filter(should_use_original).unwrap_or(current))?;
+        let sent = sent.and_then(|sent| self.rewritten(&sent).ok());
+        let sent = sent.filter(|sent| {
+            path::normalize(sent) == path::normalize(&normalized)
+                && (!path::has_empty_first_segment(sent) || path::has_empty_first_segment(&normalized))
+        });
+        head.set_path_before_query(&normalized);
+        *original = sent.map(|sent| Box::new(OriginalPath { sent, normalized }));
+        Ok(())
+    }
+
+    fn rewritten(&self, current: &str) -> Result<String, BadRequest> {
+        let rest = self.strip.as_deref().and_then(|strip| {
+            path::strip_prefix(current, strip)
+                .or_else(|| path::strip_prefix(current, &path::normalize(strip)))
+        });
+        let rest = match rest {
+            Some("") => "/",
+            Some(rest) if rest.starts_with('/') => rest,
+            Some(_) | None => current,
+        };
+        if (self.strip.is_some() || self.add.is_some()) && path::escapes_root(rest) {
+            return Err(BadRequest::PathEscapesPrefix);
+        }
+        // Some targets would take the segment after the prefix for a host.
+        if self.add.is_none() && rest.len() < current.len() && path::has_empty_first_segment(rest) {
+            return Err(BadRequest::AmbiguousPath);
+        }
+        let prefixed = [self.add.as_deref().unwrap_or_default(), rest].concat();
+        let Some((pattern, text)) = &self.replace else { return Ok(prefixed) };
+        // As in a route's `path_regex`, `%7E` also matches `~`.
+        let replace = |path: &str| {
+            replace(path, pattern, text).or_else(|| {
+                let mut spellings =
+                    path::encode_tildes(path).filter(|_| path::contains_encoded_tilde(pattern.as_str()));
+                spellings.find_map(|path| replace(&path, pattern, text))
+            })
+        };
+        let Some(replaced) = replace(&prefixed) else {
+            let is_evaded = !path::is_plain(&prefixed)
+                && path::interpretations(&prefixed)
+                    .is_none_or(|mut all| all.any(|path| replace(&path).is_some()));
+            return if is_evaded { Err(BadRequest::AmbiguousPath) } else { Ok(prefixed) };
+        };
+        // A group may land anywhere in the new path, and may even form a dot segment there: `^/img(.*)` and `/files/$1`
+        // turn `/img../key` into `/files/../key`. So only the dot segments of the replacement itself are accepted.
+        let dots = path::count_dot_segments(&replaced);
+        if dots > 0 && dots > path::count_dot_segments(&String::from_utf8_lossy(text)) {
+            return Err(BadRequest::PathEscapesPrefix);
+        }
+        Ok(replaced)
+    }
+
+    /// Changes the path of a request byte by byte, without any check. A target that is no path (`*`) stays as it is.
+    pub(crate) fn apply(&self, head: &mut Head) {
+        let target = head.path_and_query();
+        if !target.starts_with('/') {
+            return;
+        }
+        let rest = self.strip.as_ref().and_then(|strip| target.strip_prefix(&**strip));
+        let stripped = rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?']));
+        let skip = stripped.map_or(0, |rest| target.len() - rest.len());
+        let add = self.add.as_deref().unwrap_or_default();
+        if skip > 0 || !add.is_empty() {
+            head.replace_path(skip, add);
+        }
+        if let Some(path) =
+            self.replace.as_ref().and_then(|(pattern, text)| replace(head.path(), pattern, text))
+        {
+            head.set_path_before_query(&path);
+        }
+    }
+}
+
+/// Replaces the first match in a path. `None`: the path stays as it is.
+fn replace(path: &str, pattern: &Regex, text: &[u8]) -> Option<String> {
+    let std::borrow::Cow::Owned(path) = pattern.replace(path.as_bytes(), text) else { return None };
+    // Both are ASCII, and stay so unless a pattern takes a character of two bytes apart: then the request goes on as it was.
+    let path = String::from_utf8(path).ok()?;
+    Some(if path.starts_with('/') { path } else { format!("/{path}") })
+}
+
+/// Whether this is a path as it stands in a request line (RFC 3986 §3.3), perhaps with a query.
+pub(crate) fn is_path(path: &str) -> bool {
+    path.starts_with('/')
+        && path.len() <= VALUE_BYTES_MAX
+        && path.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'<' | b'>' | b'`'))
+}
+
+#[cfg(test)]
+mod tests;

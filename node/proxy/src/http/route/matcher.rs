@@ -1,0 +1,254 @@
+//! Conditions of a route beyond host, path and method.
+
+use cel::ExecutionError;
+use http::Method;
+use regex::bytes::{Regex, RegexBuilder};
+
+use super::{CompileError, PathForm, expression::Expression};
+use crate::{
+    config::{RouteConfig, StringMatch, ValueMatch},
+    files::SecretValue,
+    http::{
+        head::Head,
+        headers::{self, ClientInfo},
+        path,
+        rewrite::EditError,
+    },
+    metrics::LocalCounter,
+};
+
+/// Longest pattern, in bytes. Matching takes time in proportion to the length of the pattern and of the text (the
+/// `regex` crate never goes back), so this and [`PROGRAM_BYTES_MAX`] limit what a request can cost.
+const PATTERN_BYTES_MAX: usize = 1024;
+/// Largest compiled pattern, in bytes.
+const PROGRAM_BYTES_MAX: usize = 128 * 1024;
+
+/// A request, as routes look at it.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteRequest<'a> {
+    /// The `Host` field as it came, in any case, with or without a port.
+    pub(crate) host: &'a [u8],
+    /// The path without the query.
+    pub(crate) path: &'a str,
+    /// Whether the path may have escapes, which equal the characters that they stand for.
+    pub(crate) is_encoded: bool,
+    /// The path as the client sent it, for conditions that name a spelling. `None` if it is plain, or has dot segments:
+    /// then it may stand for quite another path.
+    pub(crate) sent_path: Option<&'a str>,
+    pub(crate) method: &'a Method,
+    /// The address of the client, as text.
+    pub(crate) client: &'a [u8],
+    /// The whole head as it came. `None`: only a host name is known.
+    pub(crate) head: Option<&'a Head>,
+    /// Counts rules that could not be evaluated.
+    pub(crate) eval_failures: Option<&'a LocalCounter>,
+}
+
+impl<'a> RouteRequest<'a> {
+    pub(crate) fn new(
+        head: &'a Head,
+        method: &'a Method,
+        client_info: &'a ClientInfo,
+        eval_failures: &'a LocalCounter,
+    ) -> RouteRequest<'a> {
+        RouteRequest {
+            host: headers::host_bytes(head),
+            path: head.path(),
+            is_encoded: false,
+            sent_path: None,
+            method,
+            client: client_info.client_ascii(),
+            head: Some(head),
+            eval_failures: Some(eval_failures),
+        }
+    }
+
+    /// Marks the path as the normalised form of `sent`, which is not plain.
+    pub(crate) fn with_sent_path(self, sent: &'a str) -> RouteRequest<'a> {
+        RouteRequest {
+            is_encoded: true,
+            sent_path: Some(sent).filter(|sent| path::count_dot_segments(sent) == 0),
+            ..self
+        }
+    }
+
+    /// A TLS session, of which only the name that it asks for is known.
+    pub(crate) fn from_server_name(name: &'a str) -> RouteRequest<'a> {
+        RouteRequest {
+            host: name.as_bytes(),
+            path: "/",
+            is_encoded: false,
+            sent_path: None,
+            method: &Method::CONNECT,
+            client: b"",
+            head: None,
+            eval_failures: None,
+        }
+    }
+
+    /// The host without its port; empty if it is not UTF-8.
+    pub(super) fn host_name(&self) -> &'a str {
+        headers::without_port(std::str::from_utf8(self.host).unwrap_or_default())
+    }
+
+    pub(super) fn is_connect(&self) -> bool {
+        *self.method == Method::CONNECT && self.head.is_some()
+    }
+}
+
+/// Conditions that must all be true.
+#[derive(Debug)]
+pub(super) struct Matchers {
+    headers: Vec<ValueMatcher>,
+    query: Vec<ValueMatcher>,
+    expression: Option<Expression>,
+}
+
+/// A condition on the values of one header field or query parameter.
+#[derive(Debug)]
+struct ValueMatcher {
+    name: Box<[u8]>,
+    value: ValueCondition,
+}
+
+#[derive(Debug)]
+enum ValueCondition {
+    Exact(Box<[u8]>),
+    Secret(SecretValue),
+    Present,
+    Absent,
+    Regex(Box<Regex>),
+}
+
+impl Matchers {
+    pub(super) fn compile(route: &RouteConfig, form: PathForm) -> Result<Option<Matchers>, CompileError> {
+        let compile_all = |list: &[ValueMatch]| {
+            list.iter().map(|config| ValueMatcher::compile(route, config)).collect::<Result<Vec<_>, _>>()
+        };
+        let expression =
+            route.expr.as_ref().map(|text| Expression::compile(route, text, form)).transpose()?;
+        let matchers =
+            Matchers { headers: compile_all(&route.headers)?, query: compile_all(&route.query)?, expression };
+        let is_none =
+            matchers.headers.is_empty() && matchers.query.is_empty() && matchers.expression.is_none();
+        Ok((!is_none).then_some(matchers))
+    }
+
+    pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
+        let Some(head) = request.head else { return false };
+        self.headers.iter().all(|matcher| matcher.matches(head.get_all_named(&matcher.name)))
+            && self.query.iter().all(|matcher| {
+                let named =
+                    query_parameters(head.query()).filter(|(name, _)| equals_decoded(name, &matcher.name));
+                matcher.matches_decoded(named.map(|(_, value)| value))
+            })
+            && self.expression.as_ref().is_none_or(|expression| {
+                expression.accepts(request).unwrap_or_else(|error| {
+                    // A rule that asks for something the request does not have is false, not broken.
+                    if matches!(error, ExecutionError::NoSuchKey(_)) {
+                        return false;
+                    }
+                    tracing::debug!(%error, "a rule cannot be evaluated");
+                    if let Some(eval_failures) = request.eval_failures {
+                        eval_failures.inc();
+                    }
+                    false
+                })
+            })
+    }
+}
+
+impl ValueMatcher {
+    fn compile(route: &RouteConfig, config: &ValueMatch) -> Result<ValueMatcher, CompileError> {
+        let value = match &config.value {
+            StringMatch::Exact(value) if SecretValue::is_reference(value) => {
+                let secret = SecretValue::resolve(value).map_err(EditError::Secret);
+                ValueCondition::Secret(secret.map_err(super::edit_error(route))?)
+            }
+            StringMatch::Exact(value) => ValueCondition::Exact(value.as_bytes().into()),
+            StringMatch::Present(true) => ValueCondition::Present,
+            StringMatch::Present(false) => ValueCondition::Absent,
+            StringMatch::Regex(text) => ValueCondition::Regex(Box::new(compile_route_pattern(route, text)?)),
+        };
+        Ok(ValueMatcher { name: config.name.as_bytes().into(), value })
+    }
+
+    fn matches<'a>(&self, mut values: impl Iterator<Item = &'a [u8]>) -> bool {
+        match &self.value {
+            ValueCondition::Exact(exact) => values.any(|value| value == &**exact),
+            ValueCondition::Secret(secret) => values.any(|value| secret.equals(value)),
+            ValueCondition::Present => values.next().is_some(),
+            ValueCondition::Absent => values.next().is_none(),
+            ValueCondition::Regex(pattern) => values.any(|value| pattern.is_match(value)),
+        }
+    }
+
+    /// Whether one of the values fits. Values of a query may be percent-encoded.
+    fn matches_decoded<'a>(&self, mut values: impl Iterator<Item = &'a [u8]>) -> bool {
+        match &self.value {
+            ValueCondition::Exact(exact) => values.any(|value| equals_decoded(value, exact)),
+            ValueCondition::Secret(secret) => values
+                .any(|value| secret.equals(value) || secret.equals(&decoded(value).collect::<Vec<u8>>())),
+            ValueCondition::Present | ValueCondition::Absent => self.matches(values),
+            ValueCondition::Regex(pattern) => values.any(|value| {
+                pattern.is_match(value)
+                    || has_escapes(value) && pattern.is_match(&decoded(value).collect::<Vec<u8>>())
+            }),
+        }
+    }
+}
+
+/// Whether `sent` is `meant`, perhaps percent-encoded: clients choose which characters they encode.
+fn equals_decoded(sent: &[u8], expected: &[u8]) -> bool {
+    sent == expected || has_escapes(sent) && decoded(sent).eq(expected.iter().copied())
+}
+
+fn has_escapes(sent: &[u8]) -> bool {
+    memchr::memchr2(b'%', b'+', sent).is_some()
+}
+
+/// Decodes a value as forms encode it: `%20` and `+` are spaces. A `%` that begins no escape stays as it is.
+fn decoded(sent: &[u8]) -> impl Iterator<Item = u8> + '_ {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let mut rest = sent;
+    std::iter::from_fn(move || {
+        let (first, tail) = rest.split_first()?;
+        let escape = match (first, tail) {
+            (b'%', [high, low, ..]) => digit(high).zip(digit(low)),
+            _ => None,
+        };
+        rest = if escape.is_some() { &tail[2..] } else { tail };
+        Some(match (first, escape) {
+            (_, Some((high, low))) => high << 4 | low,
+            (b'+', None) => b' ',
+            (byte, None) => *byte,
+        })
+    })
+}
+
+/// The names and values of a query, as they were sent. A parameter without `=` has an empty value.
+pub(super) fn query_parameters(query: &str) -> impl Iterator<Item = (&[u8], &[u8])> {
+    query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (name.as_bytes(), value.as_bytes())
+    })
+}
+
+pub(super) fn compile_route_pattern(route: &RouteConfig, text: &str) -> Result<Regex, CompileError> {
+    let compile_error =
+        |reason| CompileError::Pattern { route: route.name.clone(), pattern: text.to_owned(), reason };
+    compile_pattern(text).map_err(compile_error)
+}
+
+/// Compiles a pattern. It matches bytes and not characters, so that no class has more than 256 members.
+pub(crate) fn compile_pattern(text: &str) -> Result<Regex, String> {
+    if text.len() > PATTERN_BYTES_MAX {
+        return Err(format!("longer than {PATTERN_BYTES_MAX} bytes"));
+    }
+    RegexBuilder::new(text)
+        .unicode(false)
+        .size_limit(PROGRAM_BYTES_MAX)
+        .dfa_size_limit(PROGRAM_BYTES_MAX)
+        .build()
+        .map_err(|error| error.to_string())
+}

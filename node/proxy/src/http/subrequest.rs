@@ -1,0 +1,172 @@
+//! Requests that the proxy sends by itself: copies, further legs of hedged requests, and questions to services.
+
+use std::{
+    future::poll_fn,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use super::{
+    body::{BodyDecoder, BodyError, BodyReader, BodySource, Framing, MessageWriter},
+    deadline::{Deadline, TimeoutKind},
+    error::ProxyError,
+    head::Head,
+    headers,
+    upstream::{RequestSource, UpstreamRequest, send_upstream},
+};
+use crate::{generation::state::WorkerConfig, worker::Worker};
+
+/// The sender of a request by the proxy itself. All of the body is there from the start, and interim responses are
+/// ignored.
+pub(super) struct SubrequestBody<'a, G> {
+    body: &'a [u8],
+    poll_cancelled: G,
+}
+
+impl<'a, G: FnMut(&mut Context<'_>) -> Poll<()>> SubrequestBody<'a, G> {
+    /// `gone`: ready once the answer is no longer wanted.
+    pub(super) fn new(body: &'a [u8], poll_cancelled: G) -> Self {
+        SubrequestBody { body, poll_cancelled }
+    }
+}
+
+impl<G> BodySource for SubrequestBody<'_, G> {
+    fn poll_bytes(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn bytes(&self) -> &[u8] {
+        self.body
+    }
+
+    fn consume(&mut self, n: usize) {
+        self.body = &self.body[n..];
+    }
+
+    fn is_end(&self) -> bool {
+        true
+    }
+
+    fn trailers(&self) -> &[u8] {
+        &[]
+    }
+}
+
+impl<G: FnMut(&mut Context<'_>) -> Poll<()>> RequestSource for SubrequestBody<'_, G> {
+    fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        (self.poll_cancelled)(cx)
+    }
+
+    fn send_interim(&mut self, _: &mut Head) {}
+
+    fn send_continue(&mut self) {}
+
+    fn poll_flush_interim(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+}
+
+/// A request that belongs to no connection of a client.
+pub(super) struct Subrequest<'a> {
+    /// The index of the pool that is asked.
+    pub(super) pool: usize,
+    pub(super) request: &'a Head,
+    /// The outgoing message. The head of the request is already in it, as text.
+    pub(super) writer: MessageWriter,
+    pub(super) body: &'a [u8],
+    pub(super) has_body: bool,
+    /// Whether asking twice does no more than asking once.
+    pub(super) is_idempotent: bool,
+    /// How long all of it may take, from now on.
+    pub(super) timeout: Duration,
+    /// Largest body of a response that is read to its end, in bytes.
+    pub(super) response_bytes_max: u64,
+}
+
+/// The response to an [`Subrequest`], without its body.
+pub(super) struct SubrequestResponse {
+    pub(super) response: Head,
+    /// The trailers, as field lines.
+    pub(super) trailers: Vec<u8>,
+    /// Whether the body was read to its end.
+    pub(super) is_complete: bool,
+}
+
+impl Subrequest<'_> {
+    /// Asks the pool, and hands over the body of the response piece by piece. `None`: the response is none that a request
+    /// can have.
+    pub(super) async fn run(
+        self,
+        worker: &Worker,
+        worker_config: &WorkerConfig,
+        mut on_chunk: impl FnMut(&[u8]),
+    ) -> Result<Option<SubrequestResponse>, ProxyError> {
+        let Subrequest {
+            pool,
+            request,
+            mut writer,
+            body,
+            has_body,
+            is_idempotent,
+            timeout,
+            response_bytes_max,
+        } = self;
+        let generation_guard = worker_config.local.users.acquire();
+        let mut deadline = Deadline::new(&worker.clock);
+        deadline.timer.set_generation(generation_guard.generation());
+        deadline.set_hard_deadline(worker.clock.after(timeout));
+        let mut source = SubrequestBody::new(body, |_| Poll::Pending);
+        let mut response = Head::default();
+        let upstream_request = UpstreamRequest {
+            pool,
+            hash_key: None,
+            request,
+            request_writer: &mut writer,
+            response: &mut response,
+            has_body,
+            is_replayable: is_idempotent && !has_body,
+            is_idempotent,
+            expects_continue: false,
+            tried: None,
+            attempt_log: None,
+            owner: None,
+        };
+        let mut upstream_response =
+            send_upstream(worker, worker_config, &mut deadline, upstream_request, &mut source).await?;
+        let is_bodiless = request.method() == b"HEAD" || matches!(response.status(), 204 | 304);
+        let framing = headers::check_response(&response, is_bodiless).ok();
+        let Some(framing) = framing.filter(|_| response.status() != 101) else { return Ok(None) };
+        let mut decoder = BodyDecoder::default();
+        decoder.begin_response(framing, response_bytes_max);
+        deadline.start(
+            &worker.clock,
+            TimeoutKind::Body,
+            worker_config.local.generation.config.timeouts.stream_idle,
+        );
+        let mut reader = BodyReader {
+            io: &mut upstream_response.conn.stream,
+            read_buf: &mut upstream_response.conn.read_buf,
+            decoder: &mut decoder,
+            buffers: &worker.buffers,
+            received: &worker_config.local.metrics.received_upstream,
+        };
+        let read = poll_fn(|cx| {
+            while let Poll::Ready(read) = reader.poll_bytes(cx) {
+                on_chunk(reader.bytes());
+                reader.consume(reader.bytes().len());
+                if read.is_err() || reader.is_end() {
+                    return Poll::Ready(read.is_ok());
+                }
+                deadline.extend(&worker.clock);
+            }
+            deadline.poll_expired(&worker.clock, cx).map(|_expired| false)
+        });
+        let is_complete = read.await;
+        let trailers = reader.trailers().to_vec();
+        upstream_response.release(
+            worker,
+            is_complete && framing != Framing::UntilClose && !headers::closes_connection(&response),
+        );
+        Ok(Some(SubrequestResponse { response, trailers, is_complete }))
+    }
+}

@@ -1,0 +1,246 @@
+//! Sends a request on a connection and waits for the head of its response.
+
+use std::{
+    future::poll_fn,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use super::{AttemptError, RequestSource, UploadState, UpstreamRequest};
+use crate::{
+    config::UpstreamProtocol,
+    generation::state::WorkerConfig,
+    http::{
+        body::{BodyIo as _, MessageWriter, TransferError},
+        deadline::{Deadline, TimeoutKind},
+        head::Head,
+        splice,
+        upstream_conn::{HeadError, UpstreamConn},
+    },
+    metrics::AppMetrics,
+    worker::{Worker, clock::Expiry},
+};
+
+/// How long to wait for an endpoint's `100 Continue`. Then the body is sent anyway (RFC 9110 §10.1.1).
+const EXPECT_WAIT: Duration = Duration::from_secs(1);
+/// How many bytes of interim responses may precede the final one (RFC 9110 §15.2). They are buffered for a client that
+/// does not read. The limit is not a count, because a long operation may send `102 Processing` every few seconds.
+const INTERIM_BYTES_MAX: usize = 256 * 1024;
+/// What an interim response counts for besides its headers, in bytes.
+const INTERIM_OVERHEAD: usize = 32;
+/// How long an endpoint may accept nothing of a request body. This is below the `TCP_USER_TIMEOUT` of the connection,
+/// which would look like a reset and cause a 502 instead of a 504.
+const SEND_TIMEOUT: Duration = Duration::from_secs(55);
+
+struct Attempt<'a, F> {
+    worker: &'a Worker,
+    metrics: &'a AppMetrics,
+    deadline: &'a mut Deadline,
+    source: &'a mut F,
+    conn: &'a mut UpstreamConn,
+    request_writer: &'a mut MessageWriter,
+    response: &'a mut Head,
+    upload: UploadState,
+    /// Whether there is a body that the endpoint has not taken yet.
+    has_body: bool,
+    /// What of the request had moved before.
+    written_before: u64,
+    interim_bytes: usize,
+    /// Whether the upload waits for the endpoint to accept data, and not for the sender to provide it.
+    is_blocked: bool,
+    /// How long the sender may pause.
+    read_timeout: Duration,
+    /// How long the endpoint may accept nothing of the body.
+    send_timeout: Duration,
+    /// How long the endpoint may take once it has the request.
+    response_timeout: Duration,
+}
+
+/// The shorter of two timeouts; zero = no limit.
+fn min_timeout(one: Duration, other: Duration) -> Duration {
+    match (one, other) {
+        (one, Duration::ZERO) => one,
+        (Duration::ZERO, other) => other,
+        (one, other) => one.min(other),
+    }
+}
+
+/// Sends the request of `question`. Returns how much of it the endpoint has taken when it answers.
+#[expect(clippy::manual_async_fn, reason = "that has room for its arguments twice")]
+pub(super) fn send<F: RequestSource>(
+    worker: &Worker,
+    worker_config: &WorkerConfig,
+    deadline: &mut Deadline,
+    req: &mut UpstreamRequest<'_>,
+    required_protocol: UpstreamProtocol,
+    source: &mut F,
+    conn: &mut UpstreamConn,
+) -> impl Future<Output = Result<UploadState, AttemptError>> {
+    async move {
+        let config = &worker_config.local.generation.config;
+        let metrics = &worker_config.local.metrics;
+        let UpstreamRequest { request, request_writer, response, has_body, expects_continue, .. } = req;
+        // A gRPC stream may be silent for longer than an upload.
+        let is_stream = required_protocol == UpstreamProtocol::Http2;
+        let mut attempt = Attempt {
+            worker,
+            metrics,
+            written_before: request_writer.bytes_written(),
+            upload: if *expects_continue { UploadState::AwaitingContinue } else { UploadState::Sending },
+            has_body: *has_body,
+            interim_bytes: 0,
+            is_blocked: false,
+            send_timeout: match is_stream {
+                true => config.timeouts.stream_idle,
+                false => min_timeout(config.timeouts.response_header, SEND_TIMEOUT),
+            },
+            read_timeout: if is_stream { config.timeouts.stream_idle } else { config.timeouts.request_body },
+            response_timeout: min_timeout(config.timeouts.response_header, config.retry.per_try_timeout),
+            deadline,
+            source,
+            conn,
+            request_writer,
+            response,
+        };
+        attempt.start(request)?;
+        poll_fn(|cx| attempt.poll(cx)).await
+    }
+}
+
+impl<F: RequestSource> Attempt<'_, F> {
+    fn start(&mut self, request: &Head) -> Result<(), AttemptError> {
+        if let Some(sent) = self.conn.send_http2_head(request, &self.metrics.sent_upstream) {
+            sent.map_err(AttemptError::from)?;
+            self.source.expect_trailers();
+            if self.upload == UploadState::AwaitingContinue {
+                // In HTTP/2 an unwanted body costs one stream and not the connection, so there is no waiting for a `100
+                // Continue`.
+                self.upload = UploadState::Sending;
+                self.source.send_continue();
+            }
+        }
+        let timeout = match (self.has_body, self.upload) {
+            (true, UploadState::AwaitingContinue) => EXPECT_WAIT,
+            (true, _) => self.read_timeout,
+            (false, _) => self.response_timeout,
+        };
+        self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);
+        self.request_writer.allow_splice(self.has_body && self.conn.stream.is_plain_tcp());
+        self.conn.start_request();
+        Ok(())
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<UploadState, AttemptError>> {
+        loop {
+            self.poll_request(cx)?;
+            match self.poll_head(cx)? {
+                Poll::Ready(true) => return Poll::Ready(Ok(self.upload)),
+                Poll::Ready(false) => continue,
+                Poll::Pending => {}
+            }
+            if self.upload != UploadState::Sending && self.source.poll_disconnected(cx).is_ready() {
+                return Poll::Ready(Err(AttemptError::ClientDisconnected));
+            }
+            let _flushed: Poll<()> = self.source.poll_flush_interim(cx);
+            let expired = ready!(self.deadline.poll_expired(&self.worker.clock, cx));
+            self.on_timeout(expired)?;
+        }
+    }
+
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
+        let before = self.request_writer.bytes_written();
+        let sent = &self.metrics.sent_upstream;
+        match self.upload {
+            UploadState::AwaitingContinue => {
+                if let Poll::Ready(Err(_)) =
+                    self.request_writer.poll_write_head(cx, &mut self.conn.stream, sent)
+                {
+                    self.upload = UploadState::Aborted;
+                }
+            }
+            UploadState::Sending => match splice::poll_send(
+                cx,
+                &self.worker.pipes,
+                self.request_writer,
+                self.source,
+                &mut self.conn.stream,
+                sent,
+            ) {
+                Poll::Ready(Ok(())) => self.upload = UploadState::Done,
+                Poll::Ready(Err(TransferError::Destination)) => self.upload = UploadState::Aborted,
+                Poll::Ready(Err(TransferError::Source(error))) => return Err(AttemptError::Body(error)),
+                Poll::Pending => {}
+            },
+            UploadState::Done | UploadState::Aborted => {}
+        }
+        if self.has_body {
+            match self.upload {
+                UploadState::Done | UploadState::Aborted => {
+                    self.has_body = false;
+                    self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, self.response_timeout);
+                }
+                UploadState::Sending => {
+                    let is_blocked = self.request_writer.is_blocked(self.source);
+                    if self.request_writer.bytes_written() != before || is_blocked != self.is_blocked {
+                        self.is_blocked = is_blocked;
+                        let timeout = if is_blocked { self.send_timeout } else { self.read_timeout };
+                        self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);
+                    }
+                }
+                UploadState::AwaitingContinue => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Ready with a head: whether it is that of the final response.
+    fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, AttemptError>> {
+        match ready!(self.conn.poll_head(cx, &self.worker.buffers, self.metrics, self.response)) {
+            Ok(()) => {}
+            Err(HeadError::Stale) if !self.conn.is_http2() => {
+                return Poll::Ready(Err(AttemptError::Stale {
+                    is_unsent: self.request_writer.bytes_written() == self.written_before,
+                }));
+            }
+            Err(error) => return Poll::Ready(Err(error.into())),
+        }
+        match self.response.status() {
+            100 if self.upload == UploadState::AwaitingContinue => self.start_body(),
+            101 | 200.. => return Poll::Ready(Ok(true)),
+            status => {
+                self.interim_bytes += self.response.len() + INTERIM_OVERHEAD;
+                if self.interim_bytes > INTERIM_BYTES_MAX {
+                    return Poll::Ready(Err(AttemptError::Truncated));
+                }
+                if status > 101 {
+                    self.source.send_interim(self.response);
+                }
+            }
+        }
+        Poll::Ready(Ok(false))
+    }
+
+    /// The body is wanted now.
+    fn start_body(&mut self) {
+        self.upload = UploadState::Sending;
+        self.source.send_continue();
+        self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, self.read_timeout);
+    }
+
+    fn on_timeout(&mut self, expired: Expiry) -> Result<(), AttemptError> {
+        match (expired, self.upload) {
+            (Expiry::Aborted, _) => Err(AttemptError::Aborted),
+            (Expiry::Deadline, UploadState::AwaitingContinue) => {
+                self.start_body();
+                Ok(())
+            }
+            (Expiry::Deadline, UploadState::Sending) if self.has_body && !self.is_blocked => {
+                self.worker.limit_metrics.body_idle.inc();
+                Err(AttemptError::UploadTimeout)
+            }
+            (Expiry::Deadline, UploadState::Sending | UploadState::Done | UploadState::Aborted) => {
+                Err(AttemptError::ResponseTimeout)
+            }
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Why a request that was sent has no response, and whether it may be sent again. Pure.
+
+use super::super::{body::BodyError, error::ProxyError, head::MalformedHead, upstream_conn::HeadError};
+use crate::upstream::retry::RetryReason;
+
+/// How many connections in a row may end, or be full, before the endpoint looked at the request. The request goes over
+/// another one each time.
+const TRANSPARENT_RETRIES_MAX: u32 = 3;
+
+const TRUNCATED: &str = "the endpoint broke off\n";
+const MALFORMED: &str = "the endpoint sent a malformed response\n";
+const HEAD_TOO_LARGE: &str = "the response of the target has more than 1000 headers or 64 KiB of them\n";
+
+/// Why a request that was sent has no response.
+pub(super) enum AttemptError {
+    /// The endpoint closed the connection without a byte of a response. `is_unsent`: none of the request had left
+    /// either.
+    Stale {
+        is_unsent: bool,
+    },
+    /// The connection ended before the endpoint looked at the request.
+    Unprocessed,
+    /// The endpoint says that it has done nothing with the request (RFC 9113 §8.7).
+    Refused,
+    /// The endpoint has refused the request on a connection that may only be full.
+    TooManyStreams,
+    /// The endpoint requires HTTP/1.1 for the request (RFC 9113 §7). `is_unprocessed`: it cannot have acted on it.
+    Http1Required {
+        is_unprocessed: bool,
+    },
+    /// The endpoint broke off after the beginning of a response, or sent interim responses without end.
+    Truncated,
+    /// The endpoint answered with something that is no response.
+    Malformed,
+    /// The response has too many headers, or too large ones.
+    HeadTooLarge,
+    /// The body of the request could not be read to its end.
+    Body(BodyError),
+    /// The client no longer waits for a response.
+    ClientDisconnected,
+    ResponseTimeout,
+    UploadTimeout,
+    /// The request was ended from outside, with everything else that still used its generation.
+    Aborted,
+}
+
+impl AttemptError {
+    /// Whether to send the request over another connection, even if no retries are set. `may_be_stale`: this was the
+    /// request's first connection, and had been used before. `unseen`: how many connections already ended before the
+    /// endpoint looked at the request.
+    pub(super) fn allows_transparent_retry(
+        &self,
+        is_idempotent: bool,
+        may_be_stale: bool,
+        retries: u32,
+    ) -> bool {
+        match self {
+            // The endpoint closed an idle connection while the request was being written.
+            AttemptError::Stale { is_unsent } => may_be_stale && (*is_unsent || is_idempotent),
+            AttemptError::Unprocessed | AttemptError::TooManyStreams => retries < TRANSPARENT_RETRIES_MAX,
+            // Another connection may have room for the request.
+            AttemptError::Refused => may_be_stale,
+            AttemptError::Http1Required { is_unprocessed } => {
+                (*is_unprocessed || is_idempotent) && retries < TRANSPARENT_RETRIES_MAX
+            }
+            AttemptError::Truncated
+            | AttemptError::Malformed
+            | AttemptError::HeadTooLarge
+            | AttemptError::Body(_)
+            | AttemptError::ClientDisconnected
+            | AttemptError::ResponseTimeout
+            | AttemptError::UploadTimeout
+            | AttemptError::Aborted => false,
+        }
+    }
+
+    /// The kind of trouble that the retry settings know this as; `None`: it is never retried.
+    pub(super) fn retry_reason(&self) -> Option<RetryReason> {
+        match self {
+            // There is no byte of a response, but the endpoint may still have acted on the request.
+            AttemptError::Stale { .. }
+            | AttemptError::Truncated
+            | AttemptError::Malformed
+            | AttemptError::HeadTooLarge => Some(RetryReason::Reset),
+            AttemptError::Unprocessed | AttemptError::Refused | AttemptError::TooManyStreams => {
+                Some(RetryReason::RefusedStream)
+            }
+            AttemptError::Http1Required { is_unprocessed: true } => Some(RetryReason::RefusedStream),
+            AttemptError::Http1Required { is_unprocessed: false } => Some(RetryReason::Reset),
+            AttemptError::ResponseTimeout => Some(RetryReason::Timeout),
+            AttemptError::Body(_)
+            | AttemptError::ClientDisconnected
+            | AttemptError::UploadTimeout
+            | AttemptError::Aborted => None,
+        }
+    }
+
+    /// Whether the endpoint is to blame, and not the client.
+    pub(super) fn is_endpoint_fault(&self) -> bool {
+        match self {
+            AttemptError::Stale { .. }
+            | AttemptError::Unprocessed
+            | AttemptError::Truncated
+            | AttemptError::Malformed
+            | AttemptError::ResponseTimeout => true,
+            // The endpoint is up, and only says that it has enough to do.
+            AttemptError::Refused | AttemptError::TooManyStreams => false,
+            AttemptError::Http1Required { .. } => false,
+            // The endpoint works; the limit is the proxy's.
+            AttemptError::HeadTooLarge => false,
+            AttemptError::Body(_)
+            | AttemptError::ClientDisconnected
+            | AttemptError::UploadTimeout
+            | AttemptError::Aborted => false,
+        }
+    }
+}
+
+impl From<HeadError> for AttemptError {
+    fn from(error: HeadError) -> AttemptError {
+        match error {
+            HeadError::Stale => AttemptError::Stale { is_unsent: false },
+            HeadError::Unprocessed => AttemptError::Unprocessed,
+            HeadError::Refused => AttemptError::Refused,
+            HeadError::TooManyStreams => AttemptError::TooManyStreams,
+            HeadError::Http1Required { is_unprocessed } => AttemptError::Http1Required { is_unprocessed },
+            HeadError::Truncated => AttemptError::Truncated,
+            HeadError::Malformed(MalformedHead::HeadTooLarge | MalformedHead::TooManyHeaders) => {
+                AttemptError::HeadTooLarge
+            }
+            HeadError::Malformed(_) => AttemptError::Malformed,
+        }
+    }
+}
+
+impl From<AttemptError> for ProxyError {
+    fn from(failure: AttemptError) -> ProxyError {
+        match failure {
+            AttemptError::Stale { .. } | AttemptError::Truncated => ProxyError::Upstream(TRUNCATED),
+            AttemptError::Malformed => ProxyError::Upstream(MALFORMED),
+            AttemptError::Http1Required { .. } => ProxyError::Upstream(
+                "the endpoint requires HTTP/1.1, and the request could not be sent again\n",
+            ),
+            AttemptError::HeadTooLarge => ProxyError::Upstream(HEAD_TOO_LARGE),
+            AttemptError::Unprocessed | AttemptError::Refused | AttemptError::TooManyStreams => {
+                ProxyError::UpstreamRefused
+            }
+            AttemptError::Body(BodyError::TooLarge) => ProxyError::BodyTooLarge,
+            AttemptError::Body(BodyError::Framing) => ProxyError::MalformedBody,
+            AttemptError::Body(BodyError::Filter) => ProxyError::FilterFailed,
+            AttemptError::Body(BodyError::Incomplete) | AttemptError::ClientDisconnected => {
+                ProxyError::ClientDisconnected
+            }
+            AttemptError::ResponseTimeout => ProxyError::ResponseTimeout,
+            AttemptError::UploadTimeout => ProxyError::UploadTimeout,
+            AttemptError::Aborted => ProxyError::Aborted,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_possibly_processed_request_is_retried_only_if_idempotent() {
+        for (failure, get, post) in [
+            (AttemptError::Stale { is_unsent: false }, true, false),
+            (AttemptError::Stale { is_unsent: true }, true, true),
+            (AttemptError::Unprocessed, true, true),
+            (AttemptError::Refused, true, true),
+            (AttemptError::TooManyStreams, true, true),
+            (AttemptError::Http1Required { is_unprocessed: true }, true, true),
+            (AttemptError::Http1Required { is_unprocessed: false }, true, false),
+            (AttemptError::Truncated, false, false),
+            (AttemptError::Malformed, false, false),
+            (AttemptError::ResponseTimeout, false, false),
+            (AttemptError::ClientDisconnected, false, false),
+        ] {
+            assert_eq!(
+                [true, false].map(|is_idempotent| failure.allows_transparent_retry(is_idempotent, true, 0)),
+                [get, post]
+            );
+            let is_retried = failure.allows_transparent_retry(true, false, TRANSPARENT_RETRIES_MAX);
+            assert!(!is_retried, "there is an end to it");
+        }
+    }
+}

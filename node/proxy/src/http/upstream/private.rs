@@ -1,0 +1,311 @@
+//! Upstream connections that belong to one client connection, because they have carried an NTLM or Negotiate login
+//! (RFC 4559 §6).
+//!
+//! Such a connection never returns to the pool of its endpoint. The client connection owns it, so it closes with the
+//! client, stays on the client's worker, and outlives a generation if the next one still has its endpoint. A login in
+//! a request that has no client connection, such as a mirrored one, closes its connection after the response.
+
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    net::IpAddr,
+    rc::Rc,
+    sync::Arc,
+    task::Context,
+    time::Duration,
+};
+
+use tokio::{sync::Notify, time::timeout};
+
+use super::{UpstreamRequest, version};
+use crate::{
+    config::UpstreamProtocol,
+    generation::state::{Generation, WorkerConfig},
+    http::{
+        connection_auth::{self, Credentials},
+        deadline::{Deadline, TimeoutKind},
+        error::ProxyError,
+        h2::client::ClientConn,
+        head::Head,
+        upstream_conn::UpstreamConn,
+    },
+    upstream::conn_pool::LocalEndpoint,
+    worker::{
+        Worker,
+        clock::{Expiry, millis},
+    },
+};
+
+mod choice;
+
+use choice::{AuthStatus, Choice, Usage};
+
+/// Most idle private connections of one client connection. Beyond that, the oldest one is closed.
+const IDLE_MAX: usize = 32;
+/// How long a connection may be busy with one request before others stop waiting for it: it may carry a long poll.
+const BUSY_MAX: Duration = Duration::from_secs(1);
+/// How long a request waits for its turn. It then goes over another connection, where the client has to log in again.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The private upstream connections of one client connection. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct PrivateConnections(OnceCell<Rc<Table>>);
+
+/// The client that a request is sent for.
+#[derive(Clone, Copy)]
+pub(crate) struct ConnectionOwner<'a> {
+    pub(crate) connections: &'a PrivateConnections,
+    /// Separates the clients that a trusted proxy sends over one connection.
+    pub(crate) address: &'a IpAddr,
+}
+
+/// The exclusive use of a private connection by one request. Dropping it closes the connection.
+pub(super) struct Lease {
+    table: Rc<Table>,
+    id: u64,
+    credentials: Option<Credentials>,
+    /// The connection that the client already had, until the first attempt takes it.
+    existing: Option<IdleConnection>,
+    /// Whether the current attempt uses the connection that the client already had.
+    is_reused: bool,
+    /// The HTTP/2 connection of the current attempt.
+    http2: Option<ClientConn>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// Whether the client can send several requests at once.
+    is_multiplexed: bool,
+    /// In the order of their latest responses.
+    entries: RefCell<Vec<Entry>>,
+    last_id: Cell<u64>,
+    released: Notify,
+}
+
+struct Entry {
+    id: u64,
+    scope: Scope,
+    status: AuthStatus,
+    /// `None` while a request has the lease.
+    idle: Option<IdleConnection>,
+    /// When the latest lease began, in milliseconds of the worker's clock.
+    leased_at: u64,
+}
+
+/// The requests that a connection may carry. It has names and no indexes, to stay valid across generations.
+#[derive(Clone, PartialEq, Eq)]
+struct Scope {
+    app: Arc<str>,
+    pool: Box<str>,
+    client: IpAddr,
+    is_grpc: bool,
+}
+
+struct IdleConnection {
+    endpoint: Rc<LocalEndpoint>,
+    connection: Transport,
+}
+
+enum Transport {
+    Http1(UpstreamConn),
+    /// For gRPC, and for endpoints without HTTP/1.1.
+    Http2(ClientConn),
+}
+
+impl PrivateConnections {
+    /// For a client connection in HTTP/2 or HTTP/3. Each of its streams gets a clone.
+    pub(crate) fn multiplexed() -> Self {
+        Self(OnceCell::from(Rc::new(Table { is_multiplexed: true, ..Table::default() })))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.get().is_none_or(|table| table.entries.borrow().is_empty())
+    }
+}
+
+impl ConnectionOwner<'_> {
+    /// Whether the client has a private connection to this pool.
+    pub(crate) fn has_connection(self, generation: &Generation, pool: usize) -> bool {
+        let is_for_pool = |Entry { scope, .. }: &Entry| {
+            scope.client == *self.address
+                && scope.app == generation.config.app
+                && scope.pool == generation.pools[pool].name
+        };
+        self.connections.0.get().is_some_and(|table| table.entries.borrow().iter().any(is_for_pool))
+    }
+}
+
+impl UpstreamRequest<'_> {
+    /// Whether the request carries a login, or its client has a private connection to its pool.
+    pub(in crate::http) fn is_private(&self, worker_config: &WorkerConfig) -> bool {
+        let has_connection = |owner: ConnectionOwner<'_>| {
+            !owner.connections.is_empty() && owner.has_connection(&worker_config.local.generation, self.pool)
+        };
+        self.owner.is_some_and(has_connection) || connection_auth::credentials(self.request).is_some()
+    }
+}
+
+impl Lease {
+    /// Leases an existing or a new private connection. `None`: the request goes over a pooled one.
+    pub(super) async fn acquire(
+        worker: &Worker,
+        worker_config: &WorkerConfig,
+        deadline: &mut Deadline,
+        req: &UpstreamRequest<'_>,
+    ) -> Result<Option<Box<Lease>>, ProxyError> {
+        let generation = &worker_config.local.generation;
+        let (table, client) = match req.owner {
+            Some(owner) => (Rc::clone(owner.connections.0.get_or_init(Rc::default)), *owner.address),
+            // Nothing but the lease holds this table, so the connection closes with the request.
+            None => (Rc::default(), IpAddr::from([0; 4])),
+        };
+        let scope = Scope {
+            app: Arc::clone(&generation.config.app),
+            pool: generation.pools[req.pool].name.clone(),
+            client,
+            is_grpc: version::required_protocol(req.request, req.has_body) == UpstreamProtocol::Http2,
+        };
+        let credentials = connection_auth::credentials(req.request);
+        let wait_until = worker.clock.after(WAIT_MAX);
+        let mut may_wait = true;
+        let id = loop {
+            let now = worker.clock.now();
+            match table.choose(&scope, credentials, now, may_wait && now < wait_until) {
+                Choice::Existing(id) => break id,
+                Choice::New => break table.add(scope),
+                Choice::Pooled => return Ok(None),
+                Choice::Wait => {}
+            }
+            deadline.start(&worker.clock, TimeoutKind::Upstream, Duration::ZERO);
+            let (timer, released) = (&deadline.timer, timeout(BUSY_MAX, table.released.notified()));
+            may_wait = match worker.clock.timeout_at(timer, timer.deadline(), released).await {
+                Ok(released) => released.is_ok(),
+                Err(Expiry::Deadline) => return Err(ProxyError::ResponseTimeout),
+                Err(Expiry::Aborted) => return Err(ProxyError::Aborted),
+            };
+        };
+        let existing = table.update(id, |entry| {
+            entry.leased_at = worker.clock.now();
+            entry.idle.take()
+        });
+        Ok(Some(Box::new(Lease { table, id, credentials, existing, is_reused: false, http2: None })))
+    }
+
+    /// The endpoint of the connection that the client already has.
+    pub(super) fn endpoint(&self) -> Option<&LocalEndpoint> {
+        self.existing.as_ref().map(|idle| &*idle.endpoint)
+    }
+
+    /// Whether the current attempt uses the connection that the client already had.
+    pub(super) fn is_reused(&self) -> bool {
+        self.is_reused
+    }
+
+    /// An open connection to `endpoint` for the next attempt: the client's own, or an idle HTTP/1.1 connection that
+    /// leaves the pool for good.
+    pub(super) fn checkout(
+        &mut self,
+        cx: &mut Context<'_>,
+        endpoint: &LocalEndpoint,
+        protocol: UpstreamProtocol,
+    ) -> Option<UpstreamConn> {
+        let own = self.take_existing(cx, endpoint);
+        self.is_reused = own.is_some();
+        if own.is_none() && protocol == UpstreamProtocol::Http1 {
+            endpoint.checkout(cx, protocol)
+        } else {
+            own
+        }
+    }
+
+    fn take_existing(&mut self, cx: &mut Context<'_>, endpoint: &LocalEndpoint) -> Option<UpstreamConn> {
+        match self.existing.take().filter(|idle| idle.endpoint.is_same_peer(endpoint))?.connection {
+            Transport::Http1(mut conn) => conn.is_open(cx).then_some(conn),
+            Transport::Http2(connection) => connection.is_open().then(|| self.open_stream(connection)),
+        }
+    }
+
+    /// Keeps an HTTP/2 connection for the client, and opens a stream on it.
+    pub(super) fn open_stream(&mut self, connection: ClientConn) -> UpstreamConn {
+        UpstreamConn::http2(self.http2.insert(connection).new_stream())
+    }
+
+    /// Records how far the login is after this response.
+    pub(super) fn record(&self, response: &Head) {
+        let is_denied = matches!(response.status(), 401 | 407);
+        let is_challenge = connection_auth::is_challenge(response);
+        let mut entries = self.table.entries.borrow_mut();
+        let Some(index) = entries.iter().position(|entry| entry.id == self.id) else { return };
+        let mut entry = entries.remove(index);
+        entry.status = match self.credentials {
+            _ if is_challenge => AuthStatus::Challenged,
+            Some(Credentials::Continuation) if !is_denied => AuthStatus::LoggedIn,
+            None if !is_denied && self.is_reused => entry.status,
+            Some(Credentials::Initial | Credentials::Continuation) | None => AuthStatus::Unknown,
+        };
+        if is_denied && !is_challenge && self.credentials == Some(Credentials::Continuation) {
+            // A login that the client has abandoned would pair every later reply with the wrong challenge.
+            entries.retain(|other| {
+                other.scope != entry.scope || other.status != AuthStatus::Challenged || other.idle.is_none()
+            });
+        }
+        entries.push(entry);
+    }
+
+    /// Keeps the connection for the client's next request. `link`: `None` if an HTTP/1.1 connection cannot be reused.
+    pub(super) fn release(&mut self, endpoint: &Rc<LocalEndpoint>, conn: Option<UpstreamConn>) {
+        let connection = match conn {
+            Some(conn) if conn.is_http2() => self.http2.take().map(Transport::Http2),
+            conn => conn.map(Transport::Http1),
+        };
+        let idle = connection.map(|connection| IdleConnection { endpoint: Rc::clone(endpoint), connection });
+        self.table.update(self.id, |entry| entry.idle = idle);
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let mut entries = self.table.entries.borrow_mut();
+        entries.retain(|entry| entry.id != self.id || entry.idle.is_some());
+        if entries.iter().filter(|entry| entry.idle.is_some()).count() > IDLE_MAX
+            && let Some(oldest) = entries.iter().position(|entry| entry.idle.is_some())
+        {
+            entries.remove(oldest);
+        }
+        self.table.released.notify_waiters();
+    }
+}
+
+impl Table {
+    fn choose(&self, scope: &Scope, credentials: Option<Credentials>, now: u64, may_wait: bool) -> Choice {
+        let usage = |entry: &Entry| match entry.idle {
+            Some(_) => Some(Usage::Idle),
+            None => (may_wait && now < entry.leased_at + millis(BUSY_MAX)).then_some(Usage::Busy),
+        };
+        let entries = self.entries.borrow();
+        let in_scope = entries.iter().filter(|entry| entry.scope == *scope);
+        let candidates: Vec<_> =
+            in_scope.filter_map(|entry| Some((entry.id, entry.status, usage(entry)?))).collect();
+        match self.is_multiplexed {
+            true => choice::for_stream(&candidates, credentials),
+            false => choice::for_http1(&candidates, credentials),
+        }
+    }
+
+    fn add(&self, scope: Scope) -> u64 {
+        let id = self.last_id.get() + 1;
+        self.last_id.set(id);
+        self.entries.borrow_mut().push(Entry {
+            id,
+            scope,
+            status: AuthStatus::Unknown,
+            idle: None,
+            leased_at: 0,
+        });
+        id
+    }
+
+    fn update<T>(&self, id: u64, change: impl FnOnce(&mut Entry) -> T) -> T {
+        let mut entries = self.entries.borrow_mut();
+        change(entries.iter_mut().find(|entry| entry.id == id).expect("only idle entries are evicted"))
+    }
+}

@@ -1,0 +1,86 @@
+//! Chooses among the private connections of a client. Pure.
+
+use crate::http::connection_auth::Credentials;
+
+/// How far the login on a connection is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AuthStatus {
+    /// The target has sent a challenge, and waits for the client's reply.
+    Challenged,
+    /// A login of several steps has succeeded. Repeating it elsewhere costs more than a short wait.
+    LoggedIn,
+    /// The login took one step, has failed, or has only just begun.
+    Unknown,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Usage {
+    Idle,
+    /// Another request has the connection, and is expected to end soon.
+    Busy,
+}
+
+/// The id and the state of a connection.
+pub(super) type Candidate = (u64, AuthStatus, Usage);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Choice {
+    Existing(u64),
+    Wait,
+    /// Another connection, which becomes private.
+    New,
+    /// A connection that all clients share.
+    Pooled,
+}
+
+/// An HTTP/1 client sends one request at a time, so it has one connection to a pool, whatever its status.
+pub(super) fn for_http1(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
+    candidates.first().map_or(without_connection(credentials), |&(id, _, _)| Choice::Existing(id))
+}
+
+/// A multiplexing client may run several logins at once. Nothing in a reply names its challenge, so replies are paired
+/// with challenges in order, and no other request may come between the two. `candidates`: the oldest first.
+pub(super) fn for_stream(candidates: &[Candidate], credentials: Option<Credentials>) -> Choice {
+    use AuthStatus::{Challenged, LoggedIn, Unknown};
+    use Usage::{Busy, Idle};
+    let preferred: &[(AuthStatus, Usage)] = match credentials {
+        None => &[(LoggedIn, Idle), (LoggedIn, Busy), (Unknown, Idle)],
+        Some(Credentials::Initial) => &[(Unknown, Idle), (LoggedIn, Idle)],
+        Some(Credentials::Continuation) => {
+            &[(Challenged, Idle), (Challenged, Busy), (LoggedIn, Idle), (Unknown, Idle)]
+        }
+    };
+    let find = |wanted| candidates.iter().find(|&&(_, status, usage)| (status, usage) == wanted);
+    match preferred.iter().copied().find_map(find) {
+        Some(&(id, _, Idle)) => Choice::Existing(id),
+        Some((_, _, Busy)) => Choice::Wait,
+        None => without_connection(credentials),
+    }
+}
+
+fn without_connection(credentials: Option<Credentials>) -> Choice {
+    if credentials.is_some() { Choice::New } else { Choice::Pooled }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_challenged_connection_is_reserved_for_the_reply() {
+        use AuthStatus::{Challenged, LoggedIn, Unknown};
+        use Choice::{Existing, New, Pooled, Wait};
+        use Usage::{Busy, Idle};
+        // The choices without credentials, for a first message, and for a later one.
+        for (candidates, expected) in [
+            (&[][..], [Pooled, New, New]),
+            (&[(1, Challenged, Idle), (2, Challenged, Idle)], [Pooled, New, Existing(1)]),
+            (&[(1, Challenged, Busy), (2, LoggedIn, Idle)], [Existing(2), Existing(2), Wait]),
+            (&[(1, Unknown, Idle), (2, LoggedIn, Busy)], [Wait, Existing(1), Existing(1)]),
+            (&[(1, Unknown, Busy)], [Pooled, New, New]),
+        ] {
+            let credentials = [None, Some(Credentials::Initial), Some(Credentials::Continuation)];
+            assert_eq!(credentials.map(|one| for_stream(candidates, one)), expected, "{candidates:?}");
+        }
+    }
+}

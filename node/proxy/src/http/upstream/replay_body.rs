@@ -1,0 +1,190 @@
+//! Keeps the beginning of a request body until there is a response, so that a request the endpoint has not looked at
+//! can go over another connection.
+//!
+//! Used only on connections that many requests share: there it is usual that a connection ends before the endpoint has
+//! looked at the latest requests.
+
+use std::task::{Context, Poll};
+
+use super::RequestSource;
+use crate::http::{
+    body::{BodyError, BodySource},
+    head::Head,
+    splice::RemainingBody,
+};
+
+/// Longest body that is kept, in bytes. A longer one can be sent only once.
+const REPLAY_BYTES_MAX: usize = 64 * 1024;
+
+/// The sender of a request, together with what it has sent.
+pub(super) struct ReplayBody<'a, F> {
+    source: &'a mut F,
+    /// The bytes that were sent; `None`: nothing is kept.
+    buffer: Option<Box<ReplayBuffer>>,
+    /// Whether something was sent that is not kept, so the body cannot be sent again.
+    is_truncated: bool,
+}
+
+#[derive(Default)]
+struct ReplayBuffer {
+    bytes: Vec<u8>,
+    /// How many of the bytes have been sent over the present connection.
+    position: usize,
+    /// Whether what is sent from now on is kept too.
+    is_recording: bool,
+}
+
+impl ReplayBuffer {
+    fn remaining(&self) -> &[u8] {
+        &self.bytes[self.position..]
+    }
+}
+
+impl<'a, F: RequestSource> ReplayBody<'a, F> {
+    pub(super) fn new(source: &'a mut F) -> ReplayBody<'a, F> {
+        ReplayBody { source, buffer: None, is_truncated: false }
+    }
+
+    /// Begins anew on another connection. What was kept on the last one is sent again. What was not kept lies in the
+    /// outgoing text already, and only the rest follows. `is_recording`: whether to keep what is sent on the new connection.
+    pub(super) fn start_attempt(&mut self, is_recording: bool) {
+        if is_recording || self.buffer.is_some() {
+            let buffer = self.buffer.get_or_insert_default();
+            if std::mem::replace(&mut buffer.is_recording, is_recording) {
+                buffer.position = 0;
+            }
+        }
+    }
+
+    /// Whether the whole body can still be sent.
+    pub(super) fn can_replay(&self) -> bool {
+        !self.is_truncated
+    }
+
+    /// The bytes that are to be sent once more.
+    fn pending_replay(&self) -> &[u8] {
+        self.buffer.as_ref().map_or(&[], |buffer| buffer.remaining())
+    }
+}
+
+impl<F: RequestSource> BodySource for ReplayBody<'_, F> {
+    fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+        if self.pending_replay().is_empty() { self.source.poll_bytes(cx) } else { Poll::Ready(Ok(())) }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        match self.pending_replay() {
+            [] => self.source.bytes(),
+            pending => pending,
+        }
+    }
+
+    fn consume(&mut self, n: usize) {
+        match &mut self.buffer {
+            Some(buffer) if !buffer.remaining().is_empty() => return buffer.position += n,
+            Some(buffer)
+                if buffer.is_recording && buffer.position + n <= REPLAY_BYTES_MAX && !self.is_truncated =>
+            {
+                buffer.bytes.extend_from_slice(&self.source.bytes()[..n]);
+                buffer.position += n;
+            }
+            buffer if n > 0 => (*buffer, self.is_truncated) = (None, true),
+            _ => {}
+        }
+        self.source.consume(n);
+    }
+
+    fn is_end(&self) -> bool {
+        self.pending_replay().is_empty() && self.source.is_end()
+    }
+
+    fn should_splice(&self) -> bool {
+        self.buffer.is_none() && self.source.should_splice()
+    }
+
+    fn splice_source(&mut self) -> Option<RemainingBody<'_>> {
+        self.is_truncated = true;
+        self.source.splice_source()
+    }
+
+    fn trailers(&self) -> &[u8] {
+        self.source.trailers()
+    }
+}
+
+impl<F: RequestSource> RequestSource for ReplayBody<'_, F> {
+    fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.source.poll_disconnected(cx)
+    }
+
+    fn send_interim(&mut self, response: &mut Head) {
+        self.source.send_interim(response);
+    }
+
+    fn expect_trailers(&mut self) {
+        self.source.expect_trailers();
+    }
+
+    fn send_continue(&mut self) {
+        self.source.send_continue();
+    }
+
+    fn poll_flush_interim(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.source.poll_flush_interim(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+    use crate::http::subrequest::SubrequestBody;
+
+    /// Sends in pieces of `size` bytes, until `max` bytes are sent or the body ends.
+    fn send(from: &mut impl BodySource, size: usize, max: usize) -> Vec<u8> {
+        let mut sent = Vec::new();
+        while sent.len() < max {
+            assert!(from.poll_bytes(&mut Context::from_waker(Waker::noop())).is_ready());
+            let n = size.min(from.bytes().len());
+            sent.extend_from_slice(&from.bytes()[..n]);
+            let is_last = from.is_end() && n == from.bytes().len();
+            from.consume(n);
+            if is_last {
+                break;
+            }
+        }
+        sent
+    }
+
+    #[test]
+    fn buffered_bytes_are_replayed_before_the_rest_of_the_body() {
+        let body: Vec<u8> = (0..=255).cycle().take(10_000).collect();
+        let mut sender = SubrequestBody::new(&body, |_: &mut Context<'_>| Poll::Pending);
+        let mut replay = ReplayBody::new(&mut sender);
+        for (size, max) in [(100, 1_000), (7, 700), (1_000, 5_000), (4_096, usize::MAX), (4_096, usize::MAX)]
+        {
+            replay.start_attempt(true);
+            let sent = send(&mut replay, size, max);
+            assert!(replay.can_replay() && sent == body[..sent.len()], "{size} {max}");
+            assert!(sent.len() == body.len() || sent.len() >= max);
+        }
+    }
+
+    #[test]
+    fn an_oversized_or_unbuffered_body_cannot_be_replayed() {
+        let body = vec![1; REPLAY_BYTES_MAX + 1];
+        for (length, is_recording, can_replay) in [
+            (0, false, true),
+            (1, false, false),
+            (REPLAY_BYTES_MAX, true, true),
+            (REPLAY_BYTES_MAX + 1, true, false),
+        ] {
+            let mut sender = SubrequestBody::new(&body[..length], |_: &mut Context<'_>| Poll::Pending);
+            let mut replay = ReplayBody::new(&mut sender);
+            replay.start_attempt(is_recording);
+            assert_eq!(send(&mut replay, 1_000, usize::MAX).len(), length);
+            assert_eq!(replay.can_replay(), can_replay, "{length} {is_recording}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Which version of HTTP a request has to go in. Pure.
+
+use super::super::head::{Head, KnownHeader};
+use crate::config::UpstreamProtocol;
+
+const CONTENT_TYPE: &[u8] = b"content-type";
+const GRPC: &[u8] = b"application/grpc";
+
+/// The version of HTTP that a request needs; `Auto`: any will do. A change of protocol or a tunnel takes an HTTP/1.1
+/// connection of its own. gRPC ends with trailers and sends both ways at once, and its servers know only HTTP/2 for
+/// that.
+pub(super) fn required_protocol(request: &Head, has_body: bool) -> UpstreamProtocol {
+    if request.get(KnownHeader::Upgrade).is_some() || request.method() == b"CONNECT" {
+        UpstreamProtocol::Http1
+    } else if has_body && is_grpc(request) {
+        UpstreamProtocol::Http2
+    } else {
+        UpstreamProtocol::Auto
+    }
+}
+
+/// Whether the request is gRPC: `application/grpc`, perhaps with a message format such as `+proto`. gRPC-Web is a
+/// different protocol, made for HTTP/1.1 as well.
+pub(in crate::http) fn is_grpc(request: &Head) -> bool {
+    let mut headers = request.iter().filter(|header| header.name.len() == CONTENT_TYPE.len());
+    let content_type = headers.find(|header| header.name.eq_ignore_ascii_case(CONTENT_TYPE));
+    content_type.and_then(|header| header.value.split_at_checked(GRPC.len())).is_some_and(|(kind, rest)| {
+        kind.eq_ignore_ascii_case(GRPC) && matches!(rest.trim_ascii_start().first(), None | Some(b'+' | b';'))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upgrades_require_http1_and_grpc_requires_http2() {
+        use UpstreamProtocol::{Auto, Http1, Http2};
+        for (method, headers, has_body, expected) in [
+            ("GET", "Connection: upgrade\r\nUpgrade: websocket\r\n", false, Http1),
+            ("CONNECT", "", false, Http1),
+            ("GET", "", false, Auto),
+            ("POST", "Content-Type: application/json\r\n", true, Auto),
+            ("POST", "content-type: application/grpc\r\n", true, Http2),
+            ("POST", "Content-Type: Application/GRPC+proto\r\n", true, Http2),
+            ("POST", "Content-Type: application/grpc; charset=utf-8\r\n", true, Http2),
+            ("POST", "Content-Type: application/grpc-web+proto\r\n", true, Auto),
+            ("POST", "Content-Type: application/grp\r\n", true, Auto),
+            ("GET", "Content-Type: application/grpc\r\n", false, Auto),
+        ] {
+            let mut head = Head::default();
+            let target = if method == "CONNECT" { "a:1" } else { "/" };
+            let text = format!("{method} {target} HTTP/1.1\r\nHost: a\r\n{headers}\r\n");
+            assert_eq!(head.parse_request(text.as_bytes(), usize::MAX), Ok(Some(text.len())), "{text}");
+            assert_eq!(required_protocol(&head, has_body), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The targets that were asked for a request or session. Of a traced request also when, and what became of it.
+
+use std::{
+    cell::{Cell, RefCell},
+    time::Instant,
+};
+
+use crate::{accept::address::Address, upstream::connect::Outcome};
+
+/// The targets that were chosen for a request or session.
+#[derive(Default)]
+pub(crate) struct AttemptLog {
+    tries: Cell<u32>,
+    last_target: RefCell<Option<Address>>,
+    /// When the choice of the next target began; `None`: just now, or nobody wants to know.
+    selection_started_at: Cell<Option<Instant>>,
+    /// `None`: the request is not traced.
+    attempts: RefCell<Option<Vec<AttemptRecord>>>,
+}
+
+/// One target that was asked for a traced request.
+#[derive(Clone, Debug)]
+pub(super) struct AttemptRecord {
+    pub(super) target: Address,
+    /// When the choice of the target began.
+    pub(super) selection_started_at: Instant,
+    pub(super) selected_at: Instant,
+    /// When the target answered or failed; `None`: it was not waited for.
+    pub(super) ended: Option<(Instant, Outcome)>,
+}
+
+impl AttemptLog {
+    /// Records the times of all attempts from now on.
+    pub(super) fn enable_tracing(&self) {
+        *self.attempts.borrow_mut() = Some(Vec::new());
+    }
+
+    /// Notes that a target is being chosen, which may take a while if all of them are busy.
+    pub(crate) fn start_selection(&self) {
+        if self.attempts.borrow().is_some() {
+            self.selection_started_at.set(Some(now()));
+        }
+    }
+
+    pub(crate) fn record_attempt(&self, target: &Address) {
+        self.tries.set(self.tries.get() + 1);
+        self.set_last_target(target);
+        if let Some(attempts) = &mut *self.attempts.borrow_mut() {
+            let selected_at = now();
+            let selection_started_at = self.selection_started_at.take().unwrap_or(selected_at);
+            attempts.push(AttemptRecord {
+                target: target.clone(),
+                selection_started_at,
+                selected_at,
+                ended: None,
+            });
+        }
+    }
+
+    pub(crate) fn set_last_target(&self, target: &Address) {
+        *self.last_target.borrow_mut() = Some(target.clone());
+    }
+
+    /// Notes what became of the last attempt at a target.
+    pub(crate) fn record_outcome(&self, target: &Address, outcome: Outcome) {
+        if let Some(attempts) = &mut *self.attempts.borrow_mut() {
+            let is_pending =
+                |attempt: &&mut AttemptRecord| attempt.ended.is_none() && attempt.target == *target;
+            let ended = now();
+            if let Some(attempt) = attempts.iter_mut().rev().find(is_pending) {
+                attempt.ended = Some((ended, outcome));
+            }
+            // If there is another attempt, its choice begins here.
+            self.selection_started_at.set(Some(ended));
+        }
+    }
+
+    pub(super) fn tries(&self) -> u32 {
+        self.tries.get()
+    }
+
+    /// Returns the number of tries, the last target and the attempts, and forgets them.
+    pub(super) fn take(&self) -> (u32, Option<Address>, Vec<AttemptRecord>) {
+        self.selection_started_at.set(None);
+        (self.tries.take(), self.last_target.take(), self.attempts.take().unwrap_or_default())
+    }
+}
+
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_attempt_has_its_own_selection_time_and_outcome() {
+        let [a, b] = [1_u16, 2].map(|port| Address::Inet(([127, 0, 0, 1], port).into()));
+        let attempt_log = AttemptLog::default();
+        attempt_log.start_selection();
+        attempt_log.record_attempt(&a);
+        assert_eq!((attempt_log.tries(), attempt_log.take().2.len()), (1, 0), "nobody traces it");
+        attempt_log.enable_tracing();
+        attempt_log.start_selection();
+        attempt_log.record_attempt(&a);
+        attempt_log.record_attempt(&b);
+        attempt_log.record_outcome(&a, Outcome::Failed);
+        attempt_log.record_attempt(&a);
+        attempt_log.record_outcome(&a, Outcome::Success);
+        let (tries, last, attempts) = attempt_log.take();
+        assert_eq!((tries, last), (3, Some(a)));
+        let outcomes: Vec<_> =
+            attempts.iter().map(|attempt| attempt.ended.map(|(_, outcome)| outcome)).collect();
+        assert_eq!(outcomes, [Some(Outcome::Failed), None, Some(Outcome::Success)]);
+        assert_eq!(attempts[2].selection_started_at, attempts[0].ended.unwrap().0);
+        assert!(attempts.iter().all(|attempt| attempt.selection_started_at <= attempt.selected_at));
+    }
+}

@@ -1,0 +1,426 @@
+//! The part of the log that runs on a worker: a record while its request or session lasts, and the batch it goes to.
+
+use std::{
+    cell::RefCell,
+    mem,
+    net::IpAddr,
+    rc::Rc,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{
+    AccessLog, AttemptLog, Batch, Kind, LogSource, Reason, TextField, WriterMessage,
+    record::{Entry, TEXT_FIELDS},
+    trace::{Span, TRACE_PARENT, TRACE_STATE, TraceParent},
+};
+use crate::{
+    config::{LogConfig, Protocol, TlsVersion},
+    generation::state::WorkerConfig,
+    http::{
+        head::{Head, KnownHeader},
+        headers::{self, ClientInfo},
+    },
+    worker::{
+        Worker,
+        buffers::{ObjectPool, Recycle, take_cleared},
+    },
+};
+
+/// Texts of a batch, in bytes, from which on it goes to the writer without waiting for the clock.
+const BATCH_BYTES: usize = 32 * 1024;
+/// Records of a batch from which on it goes to the writer.
+const BATCH_RECORDS: usize = 256;
+/// Longest value of a header field in a record, in bytes. The rest is cut off.
+const VALUE_BYTES_MAX: usize = 4 * 1024;
+/// Longest `X-Request-Id` that is taken over from a client, in bytes.
+const ID_BYTES_MAX: usize = 128;
+const HEX: &[u8; 16] = b"0123456789abcdef";
+const REQUEST_ID: &str = "X-Request-Id";
+
+/// One worker's part of the log.
+pub(crate) struct WorkerLog {
+    shared: Arc<AccessLog>,
+    batch: RefCell<Batch>,
+    builder_pool: ObjectPool<RecordBuilder>,
+}
+
+/// A record of a request or session that has not ended. Nothing is recorded if it is dropped.
+#[derive(Default)]
+pub(crate) struct RecordBuilder {
+    log: Option<Rc<WorkerLog>>,
+    source: Option<Arc<LogSource>>,
+    start: Option<Instant>,
+    entry: Entry,
+    text: Vec<u8>,
+    pub(crate) attempt_log: AttemptLog,
+    /// Whether a guard has refused the request.
+    is_unauthorized: bool,
+    /// `None`: the request is not traced.
+    span: Option<Box<Span>>,
+    /// Header fields that the request gets before it goes to a target, and whether that replaces one of the client.
+    request_id_action: IdHeaderAction,
+    traceparent_action: IdHeaderAction,
+}
+
+/// What becomes of a header field that identifies a request.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum IdHeaderAction {
+    /// The field stays as the client sent it, or is not there.
+    #[default]
+    Keep,
+    Generate,
+    /// The client sent one that is of no use.
+    Replace,
+    /// This proxy adds a span to the trace of the client.
+    Continue,
+}
+
+impl WorkerLog {
+    pub(crate) fn new(shared: &Arc<AccessLog>) -> WorkerLog {
+        WorkerLog {
+            shared: Arc::clone(shared),
+            batch: RefCell::default(),
+            builder_pool: ObjectPool::default(),
+        }
+    }
+
+    /// Hands over what was recorded since the last time.
+    pub(crate) fn flush(&self) {
+        let mut batch = self.batch.borrow_mut();
+        if batch.len() > 0 || batch.lost > 0 {
+            self.submit(&mut batch);
+        }
+    }
+
+    /// Whether somebody takes traces.
+    pub(super) fn is_traced(&self) -> bool {
+        self.shared.is_traced.load(Relaxed)
+    }
+
+    pub(crate) fn shrink(&self) {
+        self.builder_pool.shrink();
+    }
+
+    fn submit(&self, batch: &mut Batch) {
+        let next = Batch {
+            entries: Vec::with_capacity(batch.len().min(BATCH_RECORDS)),
+            text: Vec::with_capacity(batch.text.len()),
+            ..Batch::default()
+        };
+        let full = mem::replace(batch, next);
+        let records = full.lost + full.len() as u64;
+        let traces = full.traces_lost + full.traces().count() as u64;
+        if self.shared.writer.try_send(WriterMessage::Batch(full)).is_err() {
+            (batch.lost, batch.traces_lost) = (records, traces);
+        }
+    }
+
+    fn add(&self, source: &Arc<LogSource>, mut entry: Entry, text: &[u8]) {
+        let mut batch = self.batch.borrow_mut();
+        let existing = batch.sources.iter().rposition(|existing| Arc::ptr_eq(existing, source));
+        let index = existing.unwrap_or_else(|| {
+            batch.sources.push(Arc::clone(source));
+            batch.sources.len() - 1
+        });
+        entry.source = u32::try_from(index).expect("a batch has few records");
+        let offset = |text: &[u8]| u32::try_from(text.len()).expect("a batch has few bytes");
+        let start = offset(&batch.text);
+        batch.text.extend_from_slice(text);
+        entry.text = start..offset(&batch.text);
+        batch.entries.push(entry);
+        if batch.text.len() >= BATCH_BYTES || batch.len() >= BATCH_RECORDS {
+            self.submit(&mut batch);
+        }
+    }
+}
+
+impl Recycle for RecordBuilder {
+    fn recycle(&mut self) {
+        *self = RecordBuilder { text: take_cleared(&mut self.text), ..RecordBuilder::default() };
+    }
+}
+
+impl RecordBuilder {
+    /// Begins a record of what is served now; `None` if nobody wants it.
+    fn start(worker: &Worker, worker_config: &WorkerConfig) -> Option<Box<RecordBuilder>> {
+        let config = &worker_config.local.generation.config;
+        let is_enabled = config.log.is_some() || worker.log.shared.has_reader(&config.app);
+        (is_enabled && !worker_config.shared.is_probe_listener)
+            .then(|| RecordBuilder::new(worker, worker_config))
+    }
+
+    fn new(worker: &Worker, worker_config: &WorkerConfig) -> Box<RecordBuilder> {
+        let mut log_record = worker.log.builder_pool.take();
+        let source = worker_config.local.log_source();
+        let sample = source.config.as_ref().map_or(0.0, |config| config.sample);
+        log_record.entry.is_for_sink = source.has_sink() && should_sample(sample, worker);
+        log_record.log = Some(Rc::clone(&worker.log));
+        log_record.source = Some(Arc::clone(source));
+        log_record
+    }
+
+    /// Begins the record of a TCP session. `client` is asked only if somebody wants the record.
+    pub(crate) fn for_session(
+        worker: &Worker,
+        worker_config: &WorkerConfig,
+        client: impl FnOnce() -> (Option<IpAddr>, u16, Option<TlsVersion>),
+    ) -> Option<Box<RecordBuilder>> {
+        let mut log_record = RecordBuilder::start(worker, worker_config)?;
+        let (client, port, tls) = client();
+        log_record.start = Some(Instant::now());
+        let entry = &mut log_record.entry;
+        let is_udp = worker_config.shared.protocol == Protocol::Udp;
+        (entry.kind, entry.protocol) = (Kind::Session, if is_udp { "UDP" } else { "TCP" });
+        (entry.client, entry.port, entry.tls) = (client.map(|client| client.to_canonical()), port, tls);
+        Some(log_record)
+    }
+
+    /// Begins the record of a request. `port`: the port that the client connected to. `version`: the protocol,
+    /// unless the request itself says it.
+    pub(crate) fn for_request(
+        worker: &Worker,
+        worker_config: &WorkerConfig,
+        client_info: &ClientInfo,
+        port: u16,
+        request: &Head,
+        version: Option<&'static str>,
+    ) -> Option<Box<RecordBuilder>> {
+        let mut log_record = match Span::start(worker, worker_config, request) {
+            None => RecordBuilder::start(worker, worker_config)?,
+            Some(span) => {
+                let mut log_record = RecordBuilder::new(worker, worker_config);
+                log_record.span = Some(span);
+                log_record.attempt_log.enable_tracing();
+                log_record
+            }
+        };
+        let http1_version = if request.is_http10() { "HTTP/1.0" } else { "HTTP/1.1" };
+        log_record.entry.protocol = version.unwrap_or(http1_version);
+        log_record.set_client(client_info, port);
+        log_record.capture_request(worker, client_info, request);
+        Some(log_record)
+    }
+
+    /// Records a request whose head could not be read, and which got `status` as its answer.
+    pub(crate) fn log_unparsed_request(
+        worker: &Worker,
+        worker_config: &WorkerConfig,
+        client_info: &ClientInfo,
+        port: u16,
+        version: Option<&'static str>,
+        (status, end_reason): (u16, Reason),
+    ) {
+        let Some(mut log_record) = RecordBuilder::start(worker, worker_config) else { return };
+        log_record.set_client(client_info, port);
+        log_record.entry.protocol = version.unwrap_or("HTTP/1.1");
+        log_record.set_reason(end_reason);
+        log_record.finish_request(status, None, Duration::ZERO, None, Instant::now());
+    }
+
+    fn set_client(&mut self, client_info: &ClientInfo, port: u16) {
+        (self.entry.client, self.entry.port, self.entry.tls) = (Some(client_info.ip), port, client_info.tls);
+    }
+
+    fn capture_request(&mut self, worker: &Worker, client_info: &ClientInfo, request: &Head) {
+        let source = self.source.clone().expect("it has begun");
+        let logs_query = source.config.as_ref().is_some_and(|config| config.query);
+        let path = if logs_query { request.path_and_query_bytes() } else { request.path_bytes() };
+        let (mut id, mut trace) = (None, None);
+        for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
+            match header.name.len() {
+                12 if header.name.eq_ignore_ascii_case(REQUEST_ID.as_bytes()) => {
+                    // Repeated ids are replaced like an invalid one: the target could use another than the log.
+                    id = Some(if id.is_none() { header.value } else { &[] });
+                }
+                11 if trace.is_none() && header.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()) => {
+                    trace = Some(header.value);
+                }
+                _ => {}
+            }
+        }
+        self.push_text(TextField::Method, request.method());
+        self.push_text(TextField::Host, headers::original_host(request, client_info).as_bytes());
+        self.push_text(TextField::Path, path);
+        let has_log = source.config.is_some();
+        match id.filter(|id| is_valid_request_id(id)) {
+            Some(id) => self.push_text(TextField::RequestId, id),
+            None if has_log => {
+                self.request_id_action =
+                    if id.is_some() { IdHeaderAction::Replace } else { IdHeaderAction::Generate };
+                self.push_text(TextField::RequestId, &random_id(worker));
+            }
+            None => {}
+        }
+        match trace.and_then(TraceParent::parse) {
+            Some(parent) => {
+                self.traceparent_action =
+                    if self.span.is_some() { IdHeaderAction::Continue } else { IdHeaderAction::Keep };
+                self.push_text(TextField::TraceId, parent.trace_id);
+            }
+            None if source.generates_trace_ids || self.span.is_some() => {
+                self.traceparent_action =
+                    if trace.is_some() { IdHeaderAction::Replace } else { IdHeaderAction::Generate };
+                self.push_text(TextField::TraceId, &random_id(worker));
+            }
+            None => {}
+        }
+        for name in &source.headers {
+            let value = request.get_all_named(name.as_bytes()).next().unwrap_or_default();
+            let value = &value[..value.len().min(VALUE_BYTES_MAX)];
+            let length = u16::try_from(value.len()).expect("it was cut");
+            self.text.extend_from_slice(&length.to_le_bytes());
+            self.text.extend_from_slice(value);
+        }
+    }
+
+    /// Adds a text behind those before it.
+    fn push_text(&mut self, text: TextField, value: &[u8]) {
+        let value = &value[..value.len().min(usize::from(u16::MAX))];
+        self.entry.text_lengths[text as usize] = u16::try_from(value.len()).expect("it was cut");
+        self.text.extend_from_slice(value);
+    }
+
+    /// Gives a request the header fields by which it is known, before it goes to a target.
+    pub(crate) fn add_id_headers(&self, worker: &Worker, request: &mut Head) {
+        let begin: usize =
+            self.entry.text_lengths[..TextField::RequestId as usize].iter().copied().map(usize::from).sum();
+        let middle = begin + usize::from(self.entry.text_lengths[TextField::RequestId as usize]);
+        let end = middle + usize::from(self.entry.text_lengths[TextField::TraceId as usize]);
+        let mut apply = |action, name: &str, value: &[&[u8]]| {
+            if matches!(action, IdHeaderAction::Replace | IdHeaderAction::Continue) {
+                request.remove_named(name.as_bytes());
+            }
+            if action != IdHeaderAction::Keep {
+                request.add(name, value);
+            }
+        };
+        apply(self.request_id_action, REQUEST_ID, &[&self.text[begin..middle]]);
+        // W3C Trace Context §3.2: version, trace, parent, and the flag by which others record the trace.
+        let parent = self.span.as_ref().map_or_else(|| worker.random().max(1).to_be_bytes(), |span| span.id);
+        let is_sampled =
+            self.span.is_some() || self.source.as_ref().is_none_or(|source| !source.samples_traces);
+        let flags: &[u8] = if is_sampled { b"-01" } else { b"-00" };
+        apply(
+            self.traceparent_action,
+            TRACE_PARENT,
+            &[b"00-", &self.text[middle..end], b"-", &hex(parent), flags],
+        );
+        if self.traceparent_action == IdHeaderAction::Replace {
+            // What belongs to a trace goes with it (W3C Trace Context §3.3).
+            request.remove_named(TRACE_STATE.as_bytes());
+        }
+    }
+
+    /// Records why the request or session ended.
+    pub(crate) fn set_reason(&mut self, end_reason: Reason) {
+        self.entry.reason = end_reason;
+    }
+
+    pub(crate) fn mark_unauthorized(&mut self) {
+        self.is_unauthorized = true;
+    }
+
+    /// Records that the proxy answers the request itself.
+    pub(crate) fn set_local_reason(&mut self, end_reason: Reason) {
+        let is_auth_rejection = self.is_unauthorized && end_reason == Reason::Answered;
+        self.entry.reason = if is_auth_rejection { Reason::Unauthorized } else { end_reason };
+    }
+
+    /// Records how many bytes went both ways.
+    pub(crate) fn set_byte_counts(&mut self, received: u64, sent: u64) {
+        (self.entry.received, self.entry.sent) = (received, sent);
+    }
+
+    /// Ends the record of a request that began at `start` and took so long.
+    pub(crate) fn finish_request(
+        mut self: Box<Self>,
+        status: u16,
+        route: Option<usize>,
+        duration: Duration,
+        first_byte: Option<Duration>,
+        start: Instant,
+    ) {
+        let entry = &mut self.entry;
+        (entry.status, entry.duration, entry.first_byte) = (status, duration, first_byte);
+        entry.route = route.and_then(|route| u32::try_from(route).ok());
+        entry.ended_at = Some((start + duration).into_std());
+        self.commit();
+    }
+
+    /// Ends the record of a session, or of a request that became a tunnel.
+    pub(crate) fn finish_session(mut self: Box<Self>, end_reason: Reason, received: u64, sent: u64) {
+        let now = Instant::now();
+        // A tunnel has bytes from before as well: none that count.
+        (self.entry.received, self.entry.sent) = (received, sent);
+        self.entry.duration = self.start.map_or(Duration::ZERO, |start| now.saturating_duration_since(start));
+        self.entry.ended_at = Some(now.into_std());
+        self.entry.reason = match end_reason {
+            Reason::NoTarget if self.attempt_log.tries() > 0 => Reason::Unreachable,
+            end_reason => end_reason,
+        };
+        self.commit();
+    }
+
+    /// Makes the record of a request that of a tunnel, which ends later.
+    pub(crate) fn start_tunnel(
+        &mut self,
+        status: u16,
+        route: Option<usize>,
+        first_byte: Duration,
+        start: Instant,
+    ) {
+        (self.entry.status, self.entry.first_byte, self.start) = (status, Some(first_byte), Some(start));
+        self.entry.route = route.and_then(|route| u32::try_from(route).ok());
+    }
+
+    fn commit(mut self: Box<Self>) {
+        let (Some(log), Some(source)) = (self.log.take(), self.source.take()) else { return };
+        let mut entry = mem::take(&mut self.entry);
+        let attempts;
+        (entry.tries, entry.target, attempts) = self.attempt_log.take();
+        entry.span = self.span.take().map(|mut span| {
+            span.attempts = attempts;
+            span
+        });
+        entry.is_for_sink |= source.has_sink() && (entry.status >= 500 || entry.reason.is_failure());
+        let logs_all = source.config.as_ref().is_some_and(|LogConfig { sample, .. }| *sample >= 1.0);
+        entry.is_for_readers = entry.is_for_sink || logs_all || log.shared.has_reader(&source.app);
+        if entry.is_for_readers || entry.span.is_some() {
+            log.add(&source, entry, &self.text);
+        }
+        log.builder_pool.put(self);
+    }
+}
+
+/// Whether a record is among those that are written of an app that wants only a share of them.
+pub(super) fn should_sample(sample: f64, worker: &Worker) -> bool {
+    #[allow(clippy::cast_precision_loss, reason = "a share of all records needs no more than 52 bits")]
+    let random = || (worker.random() >> 12) as f64 / (1_u64 << 52) as f64;
+    sample >= 1.0 || sample > 0.0 && random() < sample
+}
+
+fn random_id(worker: &Worker) -> [u8; 32] {
+    let mut id = [0; 32];
+    for half in id.chunks_mut(16) {
+        half.copy_from_slice(&hex(worker.random().to_le_bytes()));
+    }
+    id
+}
+
+fn hex(bytes: [u8; 8]) -> [u8; 16] {
+    let mut digits = [0; 16];
+    for (pair, byte) in digits.chunks_mut(2).zip(bytes) {
+        pair.copy_from_slice(&[HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]);
+    }
+    digits
+}
+
+/// Whether the id of a request that a client has sent can be used: it goes into logs and to targets.
+fn is_valid_request_id(id: &[u8]) -> bool {
+    (1..=ID_BYTES_MAX).contains(&id.len()) && id.iter().all(u8::is_ascii_graphic)
+}
+
+const _: () = assert!(TEXT_FIELDS == TextField::TraceId as usize + 1);

@@ -1,0 +1,136 @@
+//! The host names that an app claims on a port, and the terms on which apps can share the port.
+
+use std::{collections::BTreeSet, fmt};
+
+use ipnet::IpNet;
+
+use crate::{
+    config::{AppConfig, PortConfig, Protocol, ProxyProtocol, SocketOptions},
+    http::ip_host,
+};
+
+/// A name that only one app can have on a port, in lower case and without a trailing dot.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum HostClaim {
+    /// All names that no other app claims.
+    Any,
+    Exact(Box<str>),
+    /// Names like `*.example.com`, stored as `example.com`.
+    Suffix(Box<str>),
+    /// Names like `api.*`, stored as `api`.
+    Prefix(Box<str>),
+}
+
+impl HostClaim {
+    pub(crate) fn parse(name: &str) -> HostClaim {
+        let name = ip_host::normalize(name);
+        let name = name.strip_suffix('.').unwrap_or(&name);
+        match (name.strip_prefix("*."), name.strip_suffix(".*")) {
+            (Some(suffix), _) => HostClaim::Suffix(suffix.into()),
+            (None, Some(prefix)) => HostClaim::Prefix(prefix.into()),
+            (None, None) => HostClaim::Exact(name.into()),
+        }
+    }
+}
+
+impl fmt::Display for HostClaim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            HostClaim::Any => write!(f, "any host"),
+            HostClaim::Exact(name) => write!(f, "host `{name}`"),
+            HostClaim::Suffix(name) => write!(f, "host `*.{name}`"),
+            HostClaim::Prefix(name) => write!(f, "host `{name}.*`"),
+        }
+    }
+}
+
+/// The names that an app claims on one of its ports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct HostClaims {
+    pub(crate) names: BTreeSet<HostClaim>,
+    /// Whether the app answers all other names itself, as long as it has the port to itself.
+    pub(crate) is_catch_all_if_exclusive: bool,
+}
+
+impl HostClaims {
+    /// Returns the hosts of the port; if it has none, the hosts of the routes, if every request must match one;
+    /// otherwise all names.
+    pub(crate) fn of(app: &AppConfig, port: &PortConfig) -> HostClaims {
+        if !port.hosts.is_empty() {
+            let names = port.hosts.iter().map(|host| HostClaim::parse(host)).collect();
+            return HostClaims { names, is_catch_all_if_exclusive: false };
+        }
+        // If the app has HTTP ports as well, its routes are for requests and not for TCP sessions.
+        let is_routed =
+            port.protocol.is_http() || app.ports.iter().all(|port| port.protocol == Protocol::Tcp);
+        let matches_any_host = app.routes.is_empty()
+            || app.routes.iter().any(|route| route.hosts.is_empty())
+            || app.pools.contains_key(crate::http::route::DEFAULT_POOL);
+        let hosts = app.routes.iter().flat_map(|route| &route.hosts);
+        let names = if is_routed && !matches_any_host {
+            hosts.map(|host| HostClaim::parse(host)).collect()
+        } else {
+            BTreeSet::from([HostClaim::Any])
+        };
+        HostClaims { names, is_catch_all_if_exclusive: true }
+    }
+}
+
+/// Settings that must be known before the app of a connection is, so that all apps of a port need the same ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SharedSettings<'a> {
+    protocol: Protocol,
+    /// Each app has TLS settings of its own: the server name chooses them.
+    has_tls: bool,
+    proxy_protocol: ProxyProtocol,
+    trusted_proxies: &'a [IpNet],
+    socket: &'a SocketOptions,
+}
+
+impl SharedSettings<'_> {
+    pub(crate) fn of(port: &PortConfig) -> SharedSettings<'_> {
+        let PortConfig {
+            address: _,
+            port: _,
+            protocol,
+            max_connections: _,
+            tls,
+            proxy_protocol,
+            trusted_proxies,
+            hosts: _,
+            answers: _,
+            socket,
+            // This may differ between apps, because the host of the request already tells the app.
+            redirect_https: _,
+        } = port;
+        SharedSettings {
+            protocol: *protocol,
+            has_tls: tls.is_some(),
+            proxy_protocol: *proxy_protocol,
+            trusted_proxies,
+            socket,
+        }
+    }
+
+    /// Returns the reason why two apps cannot share a port even for a moment; `None` if they can.
+    pub(crate) fn conflict(&self, other: &SharedSettings<'_>) -> Option<&'static str> {
+        if self.protocol != other.protocol {
+            return Some("one speaks HTTP there and the other TCP");
+        }
+        (self.has_tls != other.has_tls).then_some("one ends TLS there and the other does not")
+    }
+
+    /// Returns the reason why two apps cannot share a port; `None` if they can.
+    pub(crate) fn mismatch(&self, other: &SharedSettings<'_>) -> Option<&'static str> {
+        if let Some(reason) = self.conflict(other) {
+            return Some(reason);
+        }
+        if self.socket != other.socket {
+            return Some("their `socket` options there differ");
+        }
+        if self.proxy_protocol != other.proxy_protocol || self.trusted_proxies != other.trusted_proxies {
+            return Some("they differ in `proxy_protocol` or `trusted_proxies` there");
+        }
+        None
+    }
+}

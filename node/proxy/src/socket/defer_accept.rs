@@ -1,0 +1,106 @@
+//! Lets the kernel keep a new connection until its first bytes have come (`TCP_DEFER_ACCEPT`, tcp(7)).
+//!
+//! A client that asks once is then served without ever being watched. A silent one is accepted a second late, and until then
+//! a close of the port would reset it. So only ports with many clients of the first kind defer, and they take longer to close.
+
+use std::{io, sync::PoisonError, time::Duration};
+
+use socket2::Socket;
+use tokio::time::Instant;
+
+use super::PortSockets;
+
+/// How long the kernel keeps a silent client: until it repeats its SYN-ACK after a second, by a coarse timer.
+const DEFER_DELAY_MAX: Duration = Duration::from_millis(1100);
+
+/// Whether the sockets of a port defer.
+#[derive(Debug, Default)]
+pub(super) struct DeferAccept {
+    /// Whether every client of the port speaks first.
+    is_allowed: bool,
+    is_enabled: bool,
+    /// When the last client that was deferred will have been let through; `None`: deferring never ended.
+    drained_at: Option<Instant>,
+}
+
+impl DeferAccept {
+    /// Returns the state of sockets that another process has had.
+    pub(super) fn inherited(sockets: &[Socket]) -> DeferAccept {
+        DeferAccept { is_enabled: sockets.iter().any(defers), ..DeferAccept::default() }
+    }
+}
+
+impl PortSockets {
+    /// Notes that every client of the port speaks first.
+    pub(crate) fn allow_defer_accept(&self) {
+        self.deferral.lock().unwrap_or_else(PoisonError::into_inner).is_allowed = true;
+    }
+
+    /// Begins to defer, if that is allowed.
+    pub(crate) fn enable_defer_accept(&self) {
+        let mut deferral = self.deferral.lock().unwrap_or_else(PoisonError::into_inner);
+        if deferral.is_allowed && !deferral.is_enabled && !self.is_handed_off() {
+            deferral.is_enabled = true;
+            self.set_defer_accept(1);
+        }
+    }
+
+    /// Ends deferring until it is allowed again. Returns from when on the kernel keeps nobody; `None`: it never has.
+    pub(crate) fn disable_defer_accept(&self) -> Option<Instant> {
+        let mut deferral = self.deferral.lock().unwrap_or_else(PoisonError::into_inner);
+        deferral.is_allowed = false;
+        if std::mem::take(&mut deferral.is_enabled) {
+            self.set_defer_accept(0);
+            deferral.drained_at = Some(Instant::now() + DEFER_DELAY_MAX);
+        }
+        deferral.drained_at
+    }
+
+    fn set_defer_accept(&self, seconds: libc::c_int) {
+        if let Err(error) = self.sockets.iter().try_for_each(|socket| set(socket, seconds)) {
+            tracing::warn!(%error, seconds, "defer accepting");
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn set(socket: &Socket, seconds: libc::c_int) -> io::Result<()> {
+    super::option::set(socket, libc::IPPROTO_TCP, libc::TCP_DEFER_ACCEPT, seconds)
+}
+
+#[cfg(target_os = "linux")]
+fn defers(socket: &Socket) -> bool {
+    super::option::get(socket, libc::IPPROTO_TCP, libc::TCP_DEFER_ACCEPT).is_ok_and(|seconds| seconds > 0)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn set(_: &Socket, _: libc::c_int) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn defers(_: &Socket) -> bool {
+    false
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::{config::TransportProtocol, control::PortKey};
+
+    #[test]
+    fn defer_accept_is_enabled_only_while_allowed_and_a_new_process_can_disable_it() {
+        let key = PortKey { address: [127, 0, 0, 1].into(), port: 0, transport: TransportProtocol::Tcp };
+        let port = PortSockets::bind(key, 1).unwrap();
+        port.listen(1).unwrap();
+        port.enable_defer_accept();
+        assert_eq!((defers(&port.sockets[0]), port.disable_defer_accept()), (false, None));
+        port.allow_defer_accept();
+        port.enable_defer_accept();
+        assert!(defers(&port.sockets[0]));
+        let new_process = PortSockets::from(port.duplicate().unwrap());
+        assert!(new_process.disable_defer_accept().is_some());
+        new_process.enable_defer_accept();
+        assert!(!defers(&port.sockets[0]));
+    }
+}

@@ -1,0 +1,41 @@
+//! Recognises a socket that is connected to itself.
+//!
+//! While a target on this machine is down, the kernel may give its port to the very socket that calls it. That socket would
+//! hear its own bytes as the answer, and keep the target from coming back.
+
+use std::{io, net::SocketAddr, os::fd::AsFd, time::Duration};
+
+use socket2::SockRef;
+
+/// Fails as a refused connection does if `socket`, which is connected to `target`, has that address itself.
+pub(crate) fn reject_self_connect(socket: &impl AsFd, target: SocketAddr) -> io::Result<()> {
+    let socket = SockRef::from(socket);
+    if socket.local_addr()?.as_socket() != Some(target) {
+        return Ok(());
+    }
+    // An orderly close would hold the port for another minute.
+    socket.set_linger(Some(Duration::ZERO))?;
+    Err(io::ErrorKind::ConnectionRefused.into())
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use socket2::{Domain, Socket, Type};
+
+    use super::*;
+
+    #[test]
+    fn a_self_connected_socket_is_rejected() {
+        for kind in [Type::STREAM, Type::DGRAM] {
+            let socket = Socket::new(Domain::IPV4, kind, None).unwrap();
+            socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+            let own = socket.local_addr().unwrap().as_socket().unwrap();
+            socket.connect(&own.into()).unwrap();
+            assert_eq!(
+                reject_self_connect(&socket, own).unwrap_err().kind(),
+                io::ErrorKind::ConnectionRefused
+            );
+            reject_self_connect(&socket, ([127, 0, 0, 2], own.port()).into()).unwrap();
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Makes a listening socket drop new SYNs, while handshakes that have begun may finish.
+
+use std::io;
+
+use socket2::{SockFilter, Socket};
+
+use super::option::set;
+
+/// Largest number of hops that a packet can have left. The systems of clients start with 64 or 128, even for packets to
+/// themselves.
+const HOPS_MAX: libc::c_int = 255;
+
+/// Drops new SYNs with a filter, which does exactly that. Newer kernels allow filters on TCP sockets only with
+/// CAP_NET_ADMIN, so otherwise the number of hops is limited.
+pub(super) fn drop_syns(socket: &Socket) -> io::Result<()> {
+    drop_with_bpf(socket).or_else(|_| drop_with_min_ttl(socket))
+}
+
+/// Attaches a classic BPF filter on the TCP header: a SYN without ACK is dropped, everything else passes.
+fn drop_with_bpf(socket: &Socket) -> io::Result<()> {
+    const LOAD_BYTE: u16 = 0x30;
+    const AND: u16 = 0x54;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const RETURN: u16 = 0x06;
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u32 = 0x02;
+    const SYN_OR_ACK: u32 = 0x12;
+    socket.attach_filter(&[
+        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+        SockFilter::new(AND, 0, 0, SYN_OR_ACK),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, SYN),
+        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(RETURN, 0, 0, u32::MAX),
+    ])
+}
+
+/// Makes the listening socket drop every packet with fewer than 255 hops left (RFC 5082 §3), which are all SYNs.
+/// Packets of a handshake that has begun are matched to it first, so it finishes. Its connection inherits the limit,
+/// and needs [`lift_hop_limit`].
+fn drop_with_min_ttl(socket: &Socket) -> io::Result<()> {
+    set_min_ttl(socket, HOPS_MAX)
+}
+
+/// Lets a connection that was accepted after [`drop_syns`] receive packets. With the inherited limit it would drop all
+/// of them, the FIN included, and stay open until it times out. The client retransmits what was dropped so far.
+pub(super) fn lift_hop_limit(connection: &Socket) -> io::Result<()> {
+    set_min_ttl(connection, 0)
+}
+
+fn set_min_ttl(socket: &Socket, hops: libc::c_int) -> io::Result<()> {
+    // An IPv6 socket also serves IPv4 clients, so both limits are set.
+    set(socket, libc::IPPROTO_IP, libc::IP_MINTTL, hops)?;
+    match socket.local_addr()?.is_ipv6() {
+        true => set(socket, libc::IPPROTO_IPV6, libc::IPV6_MINHOPCOUNT, hops),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{Read as _, Write as _},
+        net::{SocketAddr, TcpListener, TcpStream},
+        time::Duration,
+    };
+
+    use super::*;
+
+    const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+
+    /// Checks that a client whose handshake is unfinished when the SYNs are dropped is served, and that the next one
+    /// gets no answer.
+    #[track_caller]
+    fn check(listen: &str, clients: &[&str], drop_syns: fn(&Socket) -> io::Result<()>) {
+        let listener = TcpListener::bind(listen).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let socket = Socket::from(listener.try_clone().unwrap());
+        // The kernel leaves the handshake open until the client sends something.
+        set(&socket, libc::IPPROTO_TCP, libc::TCP_DEFER_ACCEPT, 5).unwrap();
+        let address = |client: &&str| SocketAddr::new(client.parse().unwrap(), port);
+        let pending: Vec<TcpStream> =
+            clients.iter().map(|client| TcpStream::connect(address(client)).unwrap()).collect();
+        drop_syns(&socket).unwrap();
+        for client in clients {
+            let error = TcpStream::connect_timeout(&address(client), CONNECT_TIMEOUT).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{client} at {listen}");
+        }
+        for mut client in pending {
+            client.write_all(b"hello").unwrap();
+            let (mut accepted, _) = listener.accept().unwrap();
+            assert_eq!(accepted.peer_addr().unwrap().port(), client.local_addr().unwrap().port());
+            client.write_all(b" again").unwrap();
+            drop(client);
+            lift_hop_limit(&socket2::SockRef::from(&accepted)).unwrap();
+            accepted.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            let mut received = String::new();
+            accepted.read_to_string(&mut received).unwrap();
+            assert_eq!(received, "hello again");
+        }
+    }
+
+    #[test]
+    fn handshakes_in_progress_finish_and_new_ones_are_dropped() {
+        check("127.0.0.1:0", &["127.0.0.1"], drop_with_min_ttl);
+        check("127.0.0.1:0", &["127.0.0.1"], drop_syns);
+        if TcpListener::bind("[::1]:0").is_ok() {
+            check("[::]:0", &["127.0.0.1", "::1"], drop_with_min_ttl);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Finds out whether written data has reached the peer, so that closing a socket does not discard it.
+//!
+//! Closing a socket with a reset discards the data that the kernel has not delivered yet. If one side of a session
+//! breaks off, the other side should still get everything that was sent until then, and the reset after that. The same
+//! data is lost when a process exits and its network goes with it, as in a container.
+
+use std::{future::poll_fn, pin::Pin, time::Duration};
+
+use tokio::{io::AsyncWrite, net::TcpStream};
+
+use crate::{
+    tcp::stream::Stream,
+    worker::{Worker, clock::Timer},
+};
+
+/// How long the other side may accept nothing at all before it gets the reset anyway.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Shortest and longest pause between two checks; it doubles each time. The kernel does not tell when everything has
+/// arrived.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Returns the number of written bytes that the peer has yet to acknowledge.
+pub(crate) fn undelivered(to: &TcpStream) -> u32 {
+    let left = kernel::undelivered(to);
+    // A connection that was reset has no peer any more. A Unix socket has no address, and loses nothing when it is closed.
+    if left == 0 || to.peer_addr().is_err() { 0 } else { left }
+}
+
+/// The send queues of a session at its last idle timeout. A session that moves no bytes is not idle while a slow peer
+/// still reads what the kernel has queued for it.
+#[derive(Default)]
+pub(crate) struct SendQueues(u32);
+
+impl SendQueues {
+    /// Takes a sample of the queued bytes. Returns whether there are some, and not as many as in the last sample.
+    pub(crate) fn are_draining(&mut self, queued: [u32; 2]) -> bool {
+        let queued = queued[0].saturating_add(queued[1]);
+        std::mem::replace(&mut self.0, queued) != queued && queued > 0
+    }
+}
+
+/// Waits until everything that was written has arrived, as long as any of it does.
+pub(crate) async fn wait_delivered(worker: &Worker, timer: &Timer, to: &TcpStream) {
+    let (mut min_left, mut pause) = (u32::MAX, PAUSE_MIN);
+    let mut deadline = worker.clock.after(STALL_TIMEOUT);
+    loop {
+        let left = undelivered(to);
+        if left == 0 {
+            return;
+        }
+        if left < min_left {
+            (min_left, deadline) = (left, worker.clock.after(STALL_TIMEOUT));
+        }
+        if worker.clock.timeout_at(timer, deadline, tokio::time::sleep(pause)).await.is_err() {
+            return;
+        }
+        pause = PAUSE_MAX.min(2 * pause);
+    }
+}
+
+/// Waits until everything that was written has arrived, for a stream that may use TLS and hold data back itself.
+pub(crate) async fn flush_and_wait_delivered(worker: &Worker, timer: &Timer, to: &mut Stream) {
+    let flushed = poll_fn(|cx| Pin::new(&mut *to).poll_flush(cx));
+    if matches!(worker.clock.timeout_at(timer, worker.clock.after(STALL_TIMEOUT), flushed).await, Ok(Ok(())))
+    {
+        wait_delivered(worker, timer, to.tcp()).await;
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod kernel {
+    use std::os::fd::AsRawFd;
+
+    use tokio::net::TcpStream;
+
+    /// Returns the number of bytes that were written and not acknowledged (tcp(7), `SIOCOUTQ`).
+    pub(crate) fn undelivered(stream: &TcpStream) -> u32 {
+        let mut bytes: libc::c_int = 0;
+        // SAFETY: the descriptor is open as long as the stream is borrowed, and the kernel writes one `int`.
+        #[expect(unsafe_code, reason = "no crate here has a safe form of it")]
+        let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+        if result == 0 { u32::try_from(bytes).unwrap_or(0) } else { 0 }
+    }
+}
+
+/// Other systems cannot tell what was delivered, so a reset waits for nothing.
+#[cfg(not(target_os = "linux"))]
+mod kernel {
+    use tokio::net::TcpStream;
+
+    pub(crate) fn undelivered(_: &TcpStream) -> u32 {
+        0
+    }
+}

@@ -1,0 +1,73 @@
+//! Reads and writes that go straight to the kernel.
+//!
+//! The runtime would look at the readiness before each write, and the C library makes each call a point at which a thread can be
+//! cancelled, for two atomic operations.
+
+use std::{
+    io,
+    task::{Context, Poll, ready},
+};
+
+use tokio::{
+    io::{Interest, ReadBuf},
+    net::TcpStream,
+};
+
+/// Does what `AsyncRead` does for a `TcpStream`.
+pub(super) fn poll_read(
+    from: &TcpStream,
+    cx: &mut Context<'_>,
+    buffer: &mut ReadBuf<'_>,
+) -> Poll<io::Result<()>> {
+    loop {
+        ready!(from.poll_read_ready(cx))?;
+        match receive(from, buffer.initialize_unfilled()) {
+            Ok(n) => {
+                buffer.advance(n);
+                if n > 0 && buffer.remaining() > 0 {
+                    clear_readiness(from, Interest::READABLE);
+                }
+                return Poll::Ready(Ok(()));
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                clear_readiness(from, Interest::READABLE)
+            }
+            Err(error) => return Poll::Ready(Err(error)),
+        }
+    }
+}
+
+/// Does what `AsyncWrite` does for a `TcpStream`, but tries before it asks: there is nearly always room.
+pub(super) fn poll_write(to: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    loop {
+        match send(to, bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                clear_readiness(to, Interest::WRITABLE)
+            }
+            sent => return Poll::Ready(sent),
+        }
+        ready!(to.poll_write_ready(cx))?;
+    }
+}
+
+/// Reads once. The caller keeps track of readiness.
+pub(super) fn receive(from: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+    #[cfg(target_os = "linux")]
+    return Ok(rustix::net::recv(from, buffer, rustix::net::RecvFlags::empty())?.0);
+    #[cfg(not(target_os = "linux"))]
+    from.try_read(buffer)
+}
+
+/// Writes once. The caller keeps track of readiness.
+pub(super) fn send(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
+    #[cfg(target_os = "linux")]
+    return Ok(rustix::net::send(to, bytes, rustix::net::SendFlags::NOSIGNAL)?);
+    #[cfg(not(target_os = "linux"))]
+    to.try_write(bytes)
+}
+
+/// Marks a stream as not ready after a short read or write. The kernel has no more then, so the next attempt would fail
+/// until the next event (epoll(7), edge-triggered: "the read/write I/O space is exhausted").
+pub(super) fn clear_readiness(stream: &TcpStream, interest: Interest) {
+    let _would_block: io::Result<()> = stream.try_io(interest, || Err(io::ErrorKind::WouldBlock.into()));
+}

@@ -1,0 +1,108 @@
+//! Strategies that compare loads: p2c, peak EWMA and least connections. Random is here as well, but compares nothing.
+
+use super::{Balance, Candidates, mix, sample};
+
+/// Takes the better of two random endpoints (Mitzenmacher 2001). This is nearly as even as comparing all, at the price
+/// of two.
+///
+/// Both endpoints are drawn by weight, and the one with fewer requests in progress per weight wins. On a tie the first
+/// one wins, so an idle pool is shared exactly by weight.
+pub(super) struct P2c;
+
+/// Takes the better of two random endpoints by expected wait: its response time, times the number of requests it has to
+/// answer already, per weight.
+///
+/// The response time is a moving average that jumps to each peak and comes down slowly (Finagle's "Peak EWMA"). A
+/// failure counts as a slow answer; otherwise an endpoint that fails at once would look fast and attract all the
+/// traffic.
+pub(super) struct PeakEwma;
+
+/// Takes the endpoint with the fewest requests in progress per weight: of all, or of so many neighbours that it makes
+/// no difference.
+///
+/// On a tie, the endpoint that a draw by weight meets first wins, so an idle pool is shared exactly by weight.
+pub(super) struct LeastConn;
+
+/// Takes a random endpoint by weight, whatever the load.
+pub(super) struct Random;
+
+/// Largest number of endpoints that [`LeastConn`] compares. Beyond a few dozen, the best of a sample is as good as the
+/// best of all (Mitzenmacher 2001, §1: each further choice lowers the maximum by a constant at most), and a pick stays
+/// O(1).
+const SAMPLE_SIZE_MAX: usize = 128;
+
+/// Assumed response time, in microseconds, of an endpoint that has never answered but has a request already. One
+/// request finds out how fast it is; the others go elsewhere until then.
+const UNKNOWN_LATENCY_MICROS: f64 = 1e9;
+
+impl Balance for P2c {
+    fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
+        best_of_two(candidates, |endpoint| f64::from((candidates.pending)(endpoint)))
+    }
+}
+
+impl Balance for PeakEwma {
+    fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
+        best_of_two(candidates, |endpoint| {
+            let pending = f64::from((candidates.pending)(endpoint));
+            match (candidates.latency)(endpoint) {
+                Some(micros) => micros * (pending + 1.0),
+                None => UNKNOWN_LATENCY_MICROS * pending,
+            }
+        })
+    }
+
+    fn wants_latency(&self) -> bool {
+        true
+    }
+}
+
+impl Balance for LeastConn {
+    fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
+        let first = sample(candidates, None, candidates.random)?;
+        let available = &candidates.set.available;
+        let mut best = (available[first], load(candidates, first));
+        let rest = (first + 1..available.len()).chain(0..first).take(SAMPLE_SIZE_MAX - 1);
+        for entry in rest {
+            if best.1 == 0.0 {
+                break;
+            }
+            let load = load(candidates, entry);
+            if load < best.1 && !candidates.tried.contains(&available[entry]) {
+                best = (available[entry], load);
+            }
+        }
+        Some(best.0)
+    }
+}
+
+impl Balance for Random {
+    fn pick(&self, candidates: &Candidates<'_>) -> Option<u32> {
+        sample(candidates, None, candidates.random).map(|entry| candidates.set.available[entry])
+    }
+}
+
+/// Returns the number of requests in progress per weight.
+fn load(candidates: &Candidates<'_>, entry: usize) -> f64 {
+    let pending = (candidates.pending)(candidates.set.available[entry] as usize);
+    f64::from(pending) / weight(candidates, entry)
+}
+
+fn weight(candidates: &Candidates<'_>, entry: usize) -> f64 {
+    #[expect(clippy::cast_precision_loss, reason = "one weight is far below 2^52")]
+    let weight = candidates.set.weighted_index.span(entry).1 as f64;
+    weight
+}
+
+/// Draws two endpoints by weight and takes the one with the lower cost per weight, or the first one on a tie.
+fn best_of_two(candidates: &Candidates<'_>, cost: impl Fn(usize) -> f64) -> Option<u32> {
+    let available = &candidates.set.available;
+    let first = sample(candidates, None, candidates.random)?;
+    let Some(second) = sample(candidates, Some(first), mix(candidates.random)) else {
+        return Some(available[first]);
+    };
+    // The costs are multiplied crosswise, which saves a division.
+    let [first_cost, second_cost] = [first, second].map(|entry| cost(available[entry] as usize));
+    let is_better = second_cost * weight(candidates, first) < first_cost * weight(candidates, second);
+    Some(available[if is_better { second } else { first }])
+}

@@ -1,0 +1,225 @@
+//! Limits on the requests and sessions in progress, for an app and for each address, and the queues of those that wait.
+//!
+//! Everything is counted per node, over all workers and generations of the app. If a limit of a few were divided among
+//! the workers, it would depend on which worker a client happens to reach. So there is one atomic count per limit,
+//! changed once when a request begins and once when it ends; only requests that have to wait take a lock. An app
+//! without such limits has none of this.
+
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    future::poll_fn,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    task::{Context, Poll, Waker},
+};
+
+use crate::{accept::address::Address, config::Limits};
+
+/// The requests and sessions that one app has in progress, over all its generations.
+#[derive(Default)]
+pub(crate) struct ConcurrencyLimits {
+    /// HTTP requests in progress.
+    pub(crate) requests: Arc<Semaphore>,
+    /// All requests and sessions that wait, for whatever reason.
+    pending: Arc<Semaphore>,
+    pools: Mutex<BTreeMap<String, Weak<PoolLimits>>>,
+}
+
+/// The requests and sessions in progress at each address of a pool. The addresses share one queue, because each waiting
+/// request takes the first address that has room.
+#[derive(Default)]
+pub(crate) struct PoolLimits {
+    pub(crate) queue: Arc<WaitQueue>,
+    addresses: Mutex<HashMap<Address, Weak<Semaphore>>>,
+}
+
+/// A count that has a limit.
+#[derive(Default)]
+pub(crate) struct Semaphore {
+    in_use: AtomicUsize,
+    pub(crate) queue: Arc<WaitQueue>,
+}
+
+/// One berth of a [`Semaphore`]. Dropping it frees the berth and wakes the first one in the queue.
+pub(crate) struct Permit(Arc<Semaphore>);
+
+/// A queue for room, the longest wait first. Only the first one may take what becomes free.
+#[derive(Default)]
+pub(crate) struct WaitQueue {
+    /// Length of the queue, to be read without the lock.
+    length: AtomicUsize,
+    state: Mutex<WaitQueueState>,
+}
+
+#[derive(Default)]
+struct WaitQueueState {
+    last_id: u64,
+    /// Waiting requests by number, in ascending order.
+    waiters: VecDeque<(u64, Waker)>,
+}
+
+/// The position of one request or session in a queue. Dropping it leaves the queue.
+struct Waiter {
+    queue: Arc<WaitQueue>,
+    id: u64,
+}
+
+impl ConcurrencyLimits {
+    /// Whether `limits` contain any limit of this kind.
+    pub(crate) fn is_configured(limits: &Limits) -> bool {
+        limits.max_in_flight > 0 || limits.target_soft > 0 || limits.target_hard > 0
+    }
+
+    pub(crate) fn pool(&self, name: &str) -> Arc<PoolLimits> {
+        let mut pools = lock(&self.pools);
+        if let Some(existing) = pools.get(name).and_then(Weak::upgrade) {
+            return existing;
+        }
+        pools.retain(|_, pool| pool.strong_count() > 0);
+        let created = Arc::default();
+        pools.insert(name.to_owned(), Arc::downgrade(&created));
+        created
+    }
+
+    /// Takes a berth among those that may wait; `None` if `max` wait already.
+    pub(crate) fn try_acquire_pending(&self, max: usize) -> Option<Permit> {
+        self.pending.try_acquire(max)
+    }
+}
+
+impl PoolLimits {
+    pub(crate) fn semaphore(&self, address: &Address) -> Arc<Semaphore> {
+        let mut addresses = lock(&self.addresses);
+        if let Some(existing) = addresses.get(address).and_then(Weak::upgrade) {
+            return existing;
+        }
+        addresses.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let created = Arc::new(Semaphore { in_use: AtomicUsize::new(0), queue: Arc::clone(&self.queue) });
+        addresses.insert(address.clone(), Arc::downgrade(&created));
+        created
+    }
+}
+
+impl Semaphore {
+    /// Takes a berth; `None` if `max` are taken. 0 = no limit.
+    ///
+    /// The count never exceeds `max`, not even for a moment: a request that found it too high because of another one's
+    /// failed attempt would wait for somebody to leave who was never there.
+    pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
+        let increment = |in_use: usize| (max == 0 || in_use < max).then_some(in_use + 1);
+        self.in_use.fetch_update(SeqCst, SeqCst, increment).ok()?;
+        Some(Permit(Arc::clone(self)))
+    }
+
+    pub(crate) fn in_use(&self) -> usize {
+        self.in_use.load(SeqCst)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.in_use.fetch_sub(1, SeqCst);
+        self.0.queue.wake_first();
+    }
+}
+
+impl WaitQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.length.load(SeqCst) == 0
+    }
+
+    /// Wakes the first one in the queue, because there may be room. A request that joins after this check sees the room
+    /// itself.
+    fn wake_first(&self) {
+        if !self.is_empty()
+            && let Some((_, first)) = lock(&self.state).waiters.front()
+        {
+            first.wake_by_ref();
+        }
+    }
+
+    fn enqueue(self: &Arc<Self>) -> Waiter {
+        let mut state = lock(&self.state);
+        state.last_id += 1;
+        let id = state.last_id;
+        state.waiters.push_back((id, Waker::noop().clone()));
+        self.length.store(state.waiters.len(), SeqCst);
+        Waiter { queue: Arc::clone(self), id }
+    }
+}
+
+impl Waiter {
+    /// Whether this is the first one in the queue. If not, its task is woken when that may have changed.
+    fn is_first(&self, cx: &Context<'_>) -> bool {
+        let mut state = lock(&self.queue.state);
+        let position = state.waiters.binary_search_by_key(&self.id, |(id, _)| *id);
+        let position = position.expect("a seat is in its line until it is dropped");
+        state.waiters[position].1.clone_from(cx.waker());
+        position == 0
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        let mut state = lock(&self.queue.state);
+        let position = state.waiters.binary_search_by_key(&self.id, |(id, _)| *id);
+        if let Ok(position) = position {
+            state.waiters.remove(position);
+            self.queue.length.store(state.waiters.len(), SeqCst);
+            // There may be room for more than one.
+            if let (0, Some((_, first))) = (position, state.waiters.front()) {
+                first.wake_by_ref();
+            }
+        }
+    }
+}
+
+/// Waits at the end of `line` until `attempt` returns something. It is called only once everybody ahead is gone, and
+/// again whenever somebody leaves. Ends early with the result of `give_up`, if that comes first.
+pub(crate) async fn wait<T, E>(
+    queue: &Arc<WaitQueue>,
+    mut attempt: impl FnMut() -> Option<T>,
+    mut poll_cancel: impl FnMut(&mut Context<'_>) -> Poll<E>,
+) -> Result<T, E> {
+    let waiter = queue.enqueue();
+    poll_fn(|cx| {
+        if waiter.is_first(cx)
+            && let Some(got) = attempt()
+        {
+            return Poll::Ready(Ok(got));
+        }
+        poll_cancel(cx).map(Err)
+    })
+    .await
+}
+
+/// Finds an endpoint for a request that the chosen one has no room for: the one with the fewest requests in progress,
+/// if below `max`. On a tie, the first one from `start` on is taken, so that equal keys still get the same endpoint.
+/// Pure.
+pub(crate) fn pick_spillover(
+    available: &[u32],
+    in_use: impl Fn(u32) -> usize,
+    max: usize,
+    tried: &[u32],
+    start: u64,
+) -> Option<u32> {
+    let (before, from) = available.split_at(crate::upstream::scale_to(start, available.len()));
+    let mut best = None;
+    for &endpoint in from.iter().chain(before) {
+        let in_use = in_use(endpoint);
+        let is_free = (max == 0 || in_use < max) && !tried.contains(&endpoint);
+        if is_free && best.is_none_or(|(least, _)| in_use < least) {
+            best = Some((in_use, endpoint));
+        }
+    }
+    best.map(|(_, endpoint)| endpoint)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,558 @@
+//! One worker's view of an endpoint: the number of requests in progress there, and its idle connections.
+//!
+//! The view is kept by address and settings and not by generation, so that counts and warm connections survive a shift.
+//! Nothing here is shared between workers.
+
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    collections::HashMap,
+    rc::Rc,
+    sync::Arc,
+    task::{Context, Waker},
+    time::Duration,
+};
+
+use crate::{
+    accept::address::Address,
+    config::{CheckKind, PoolConfig, TcpKeepalive, UpstreamProtocol},
+    http::{h2::client::ClientConn, upstream_conn::UpstreamConn},
+    metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
+    tcp::stream::Stream,
+    tls::upstream::UpstreamTransport,
+    upstream::{concurrency_limit::Permit, ewma::Latency},
+    worker::{Worker, clock::millis},
+};
+
+mod multiplexed;
+
+pub(crate) use multiplexed::{MultiplexedPool, PendingConnect};
+
+/// The endpoints of one app. There may be several with the same address while settings change.
+#[derive(Default)]
+pub(crate) struct LocalEndpoints(HashMap<Address, Vec<Rc<LocalEndpoint>>>);
+
+/// Number of sweeps for which an endpoint is kept that no generation uses. A shift releases the old generation before
+/// it takes up the new one, and connections should outlive that.
+const UNUSED_SWEEPS_MAX: u32 = 10;
+
+impl LocalEndpoints {
+    pub(crate) fn find(&self, address: &Address, settings: &EndpointSettings) -> Option<Rc<LocalEndpoint>> {
+        self.0.get(address)?.iter().find(|existing| existing.settings == *settings).cloned()
+    }
+
+    pub(crate) fn add(&mut self, endpoint: &Rc<LocalEndpoint>) {
+        self.0.entry(endpoint.address.clone()).or_default().push(Rc::clone(endpoint));
+    }
+
+    /// Closes connections that have been idle for too long, and forgets endpoints that nothing uses.
+    pub(crate) fn sweep(&mut self, now: u64) {
+        self.0.retain(|_, endpoints| {
+            endpoints.retain(|endpoint| {
+                endpoint.sweep(now);
+                let unused =
+                    if Rc::strong_count(endpoint) > 1 { 0 } else { endpoint.unused_sweeps.get() + 1 };
+                endpoint.unused_sweeps.set(unused);
+                unused < UNUSED_SWEEPS_MAX
+            });
+            !endpoints.is_empty()
+        });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// How long before their idle timeout connections that are opened in advance are replaced, in milliseconds: two rounds
+/// of upkeep, or a quarter of the timeout if that is shorter.
+const RENEWAL_MILLIS: u64 = 1_000;
+/// How long no connections are opened in advance after one has failed, in milliseconds. Requests still try the
+/// endpoint.
+const PRECONNECT_BACKOFF_MILLIS: u64 = 2_000;
+/// How long an endpoint that did not understand one version of HTTP is asked in the other one, in milliseconds.
+const PROTOCOL_FALLBACK_MILLIS: u64 = 60_000;
+
+/// The settings by which two endpoints with the same address differ.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EndpointSettings {
+    pub(crate) max_idle: usize,
+    /// Number of idle connections to open in advance; 0 = none.
+    pub(crate) preconnect: usize,
+    pub(crate) idle_timeout: Duration,
+    pub(crate) keepalive: TcpKeepalive,
+    pub(crate) transport: Option<Arc<UpstreamTransport>>,
+    /// Version of HTTP as configured.
+    pub(crate) protocol: UpstreamProtocol,
+    /// Whether health checks are gRPC calls, which means that the endpoint speaks HTTP/2.
+    pub(crate) is_grpc: bool,
+}
+
+impl EndpointSettings {
+    pub(crate) fn new(config: &PoolConfig, transport: Option<&Arc<UpstreamTransport>>) -> EndpointSettings {
+        EndpointSettings {
+            transport: transport.cloned(),
+            max_idle: config.max_idle,
+            preconnect: config.warm.min(config.max_idle),
+            idle_timeout: config.idle_timeout,
+            keepalive: config.tcp_keepalive.clone(),
+            protocol: config.protocol,
+            is_grpc: matches!(config.check.kind, CheckKind::Grpc { .. }),
+        }
+    }
+
+    fn uses_tls(&self) -> bool {
+        self.transport.as_ref().is_some_and(|transport| transport.is_secure())
+    }
+
+    /// Returns the version of HTTP for a request that needs `wanted`. The configured version comes first, then what is
+    /// negotiated inside TLS (`Auto`). Without TLS nothing is negotiated, and only gRPC cannot do without HTTP/2.
+    /// Protocol upgrades exist only in HTTP/1.1, which can be asked for inside TLS.
+    fn protocol(&self, wanted: UpstreamProtocol) -> UpstreamProtocol {
+        match (self.protocol, wanted) {
+            (UpstreamProtocol::Auto, UpstreamProtocol::Http1) => UpstreamProtocol::Http1,
+            (UpstreamProtocol::Http2, UpstreamProtocol::Http1) if self.uses_tls() => UpstreamProtocol::Http1,
+            (UpstreamProtocol::Auto, _) if self.uses_tls() => UpstreamProtocol::Auto,
+            (UpstreamProtocol::Auto, UpstreamProtocol::Http2) => UpstreamProtocol::Http2,
+            (UpstreamProtocol::Auto, UpstreamProtocol::Auto) => UpstreamProtocol::Http1,
+            (configured @ (UpstreamProtocol::Http1 | UpstreamProtocol::Http2), _) => configured,
+        }
+    }
+
+    /// Returns the version of HTTP for connections that are opened in advance.
+    fn preconnect_protocol(&self) -> UpstreamProtocol {
+        self.protocol(if self.is_grpc { UpstreamProtocol::Http2 } else { UpstreamProtocol::Auto })
+    }
+}
+
+/// One worker's view of an endpoint.
+pub(crate) struct LocalEndpoint {
+    pub(crate) address: Address,
+    pub(crate) settings: EndpointSettings,
+    pub(crate) app_metrics: Rc<AppMetrics>,
+    target_metrics: Rc<TargetMetrics>,
+    /// What became of requests, once an app wants to know it.
+    request_metrics: OnceCell<Rc<TargetDetailMetrics>>,
+    pending: Cell<u32>,
+    /// Expected response time, while a strategy needs it.
+    latency: Cell<Latency>,
+    /// Number of sweeps in a row that found this endpoint unused.
+    unused_sweeps: Cell<u32>,
+    /// Idle connections. The last one in is the first one out, so that few connections stay busy and the rest can time
+    /// out.
+    idle: RefCell<Vec<IdleConn>>,
+    /// Smallest number of idle connections since the last sweep: so many were not needed.
+    min_idle_since_sweep: Cell<usize>,
+    /// The target as the user wrote it.
+    pub(crate) target: Arc<str>,
+    pub(crate) multiplexed: MultiplexedPool,
+    /// Whether the latest connection that could have been shared uses HTTP/2.
+    is_http2: Cell<bool>,
+    /// Time until which gRPC uses HTTP/1.1, because the endpoint did not understand HTTP/2.
+    force_h1_until: Cell<u64>,
+    /// Time until which changes of protocol go in HTTP/2 as well, because the endpoint knows nothing else.
+    force_h2_until: Cell<u64>,
+    /// Time until which requests use HTTP/1.1 if they can, because the endpoint has sent HTTP_1_1_REQUIRED.
+    http1_required_until: Cell<u64>,
+    /// Time until which another address of the same host is preferred, because it was faster.
+    slow_until: Cell<u64>,
+    /// Number of connections that are being opened in advance.
+    pending_preconnects: Cell<usize>,
+    /// Time until which no connections are opened in advance, because the last one failed.
+    preconnect_backoff_until: Cell<u64>,
+}
+
+struct IdleConn {
+    conn: UpstreamConn,
+    since: u64,
+}
+
+impl LocalEndpoint {
+    pub(crate) fn new(
+        address: Address,
+        settings: EndpointSettings,
+        app_metrics: Rc<AppMetrics>,
+        target_metrics: Rc<TargetMetrics>,
+        target: Arc<str>,
+    ) -> LocalEndpoint {
+        LocalEndpoint {
+            address,
+            settings,
+            app_metrics,
+            target_metrics,
+            request_metrics: OnceCell::new(),
+            pending: Cell::new(0),
+            latency: Cell::default(),
+            unused_sweeps: Cell::new(0),
+            idle: RefCell::default(),
+            min_idle_since_sweep: Cell::new(0),
+            target,
+            multiplexed: MultiplexedPool::default(),
+            is_http2: Cell::new(false),
+            force_h1_until: Cell::new(0),
+            force_h2_until: Cell::new(0),
+            http1_required_until: Cell::new(0),
+            slow_until: Cell::new(0),
+            pending_preconnects: Cell::new(0),
+            preconnect_backoff_until: Cell::new(0),
+        }
+    }
+
+    /// Returns the keepalive settings for its sockets; `None` = off, or there is no network in between.
+    pub(crate) fn keepalive(&self) -> Option<socket2::TcpKeepalive> {
+        match self.address {
+            Address::Inet(_) => self.settings.keepalive.to_socket2(),
+            Address::Unix(_) => None,
+        }
+    }
+
+    pub(crate) fn request_metrics(&self, worker: &Worker, app: &Arc<str>) -> &TargetDetailMetrics {
+        self.request_metrics.get_or_init(|| worker.registry.add(TargetDetailMetrics::new(app, &self.target)))
+    }
+
+    pub(crate) fn pending(&self) -> u32 {
+        self.pending.get()
+    }
+
+    /// Whether another address of the same host was recently reached sooner.
+    pub(crate) fn is_slow(&self, now: u64) -> bool {
+        now < self.slow_until.get()
+    }
+
+    pub(crate) fn mark_slow_until(&self, until: u64) {
+        self.slow_until.set(until);
+    }
+
+    /// Returns the expected response time in microseconds.
+    pub(crate) fn latency(&self, now: u64) -> Option<f64> {
+        self.latency.get().expected_micros(now)
+    }
+
+    pub(crate) fn observe(&self, now: u64, elapsed: Duration, is_failure: bool) {
+        let mut latency = self.latency.get();
+        latency.observe(now, elapsed.as_secs_f64() * 1e6, is_failure);
+        self.latency.set(latency);
+    }
+
+    /// Returns the version of HTTP for a request that needs `wanted`; `Auto` = whatever the connection has negotiated.
+    pub(crate) fn protocol(&self, wanted: UpstreamProtocol, now: u64) -> UpstreamProtocol {
+        if wanted == UpstreamProtocol::Http1 && self.is_h2_forced(now) {
+            return UpstreamProtocol::Http2;
+        }
+        match self.settings.protocol(wanted) {
+            UpstreamProtocol::Http2 if now < self.force_h1_until.get() => UpstreamProtocol::Http1,
+            UpstreamProtocol::Auto if self.alpn_protocol(wanted, now) == UpstreamProtocol::Http1 => {
+                UpstreamProtocol::Http1
+            }
+            protocol => protocol,
+        }
+    }
+
+    /// Returns the version to negotiate in TLS for a request that needs `wanted`.
+    pub(crate) fn alpn_protocol(&self, wanted: UpstreamProtocol, now: u64) -> UpstreamProtocol {
+        let has_choice = wanted == UpstreamProtocol::Auto && self.settings.protocol == UpstreamProtocol::Auto;
+        let is_required = now < self.http1_required_until.get() && !self.is_h2_forced(now);
+        if has_choice && is_required { UpstreamProtocol::Http1 } else { wanted }
+    }
+
+    /// Records that the endpoint has rejected a request with HTTP_1_1_REQUIRED. The next requests start in HTTP/1.1,
+    /// because one with a large body cannot be sent twice.
+    pub(crate) fn mark_http1_required(&self, now: u64) {
+        self.http1_required_until.set(now + PROTOCOL_FALLBACK_MILLIS);
+    }
+
+    /// Whether the endpoint has refused HTTP/1.1 inside TLS a moment ago.
+    pub(crate) fn is_h2_forced(&self, now: u64) -> bool {
+        now < self.force_h2_until.get()
+    }
+
+    /// Notes that the endpoint refuses HTTP/1.1 inside TLS. False: no other version may be used.
+    pub(crate) fn try_force_h2(&self, now: u64) -> bool {
+        let has_choice = self.settings.protocol != UpstreamProtocol::Http1;
+        if has_choice {
+            self.force_h2_until.set(now + PROTOCOL_FALLBACK_MILLIS);
+        }
+        has_choice
+    }
+
+    /// Takes a connection that was still open a moment ago. Closed ones are dropped.
+    pub(crate) fn checkout(&self, cx: &mut Context<'_>, protocol: UpstreamProtocol) -> Option<UpstreamConn> {
+        if protocol != UpstreamProtocol::Http1
+            && let Some(conn) = self.multiplexed.checkout()
+        {
+            return Some(UpstreamConn::http2(conn));
+        }
+        if protocol == UpstreamProtocol::Http2 {
+            return None;
+        }
+        loop {
+            let IdleConn { mut conn, since: _ } = {
+                let mut idle = self.idle.borrow_mut();
+                let taken = idle.pop();
+                self.min_idle_since_sweep.set(self.min_idle_since_sweep.get().min(idle.len()));
+                taken?
+            };
+            if conn.is_open(cx) {
+                return Some(conn);
+            }
+        }
+    }
+
+    /// Returns how many connections to open in advance.
+    pub(crate) fn preconnects_needed(&self, now: u64) -> usize {
+        let EndpointSettings { preconnect, idle_timeout, .. } = self.settings;
+        // A shared connection carries all requests, so no further one is needed.
+        if preconnect == 0 || now < self.preconnect_backoff_until.get() || !self.multiplexed.is_empty() {
+            return 0;
+        }
+        let timeout = millis(idle_timeout);
+        let renewal = RENEWAL_MILLIS.min(timeout / 4);
+        let is_fresh = |idle: &&IdleConn| timeout == 0 || now.saturating_sub(idle.since) + renewal < timeout;
+        let idle = self.idle.borrow().iter().filter(is_fresh).count();
+        // The first connection shows whether connections to this endpoint can be shared.
+        let wanted =
+            if idle == 0 && self.preconnect_protocol() != UpstreamProtocol::Http1 { 1 } else { preconnect };
+        wanted.saturating_sub(idle + self.pending_preconnects.get())
+    }
+
+    /// Records that a connection is being opened in advance.
+    pub(crate) fn begin_preconnect(&self) {
+        self.pending_preconnects.set(self.pending_preconnects.get() + 1);
+    }
+
+    /// Records that a connection was opened in advance, or that this has failed.
+    pub(crate) fn finish_preconnect(&self, is_open: bool, now: u64) {
+        self.pending_preconnects.set(self.pending_preconnects.get() - 1);
+        self.preconnect_backoff_until.set(if is_open { 0 } else { now + PRECONNECT_BACKOFF_MILLIS });
+    }
+
+    /// Returns the version of HTTP for connections that are opened in advance.
+    pub(crate) fn preconnect_protocol(&self) -> UpstreamProtocol {
+        self.settings.preconnect_protocol()
+    }
+
+    /// Marks a new connection as one that other requests can wait for, if it is expected to be shared.
+    pub(crate) fn begin_h2_connect(self: &Rc<Self>, protocol: UpstreamProtocol) -> Option<PendingConnect> {
+        let is_multiplexed =
+            protocol == UpstreamProtocol::Http2 || protocol == UpstreamProtocol::Auto && self.is_http2.get();
+        is_multiplexed.then(|| PendingConnect::new(self))
+    }
+
+    /// Whether requests on a new connection use HTTP/2.
+    pub(crate) fn detect_http2(&self, stream: &Stream, protocol: UpstreamProtocol) -> bool {
+        let uses_http2 = protocol == UpstreamProtocol::Http2 || stream.is_http2();
+        if protocol != UpstreamProtocol::Http1 {
+            self.is_http2.set(uses_http2);
+        }
+        uses_http2
+    }
+
+    /// Shares a connection with other requests, and begins one request on it. `None`: HTTP/2 was a guess, and the
+    /// endpoint has answered in HTTP/1.
+    pub(crate) async fn add_multiplexed(
+        &self,
+        mut client_conn: ClientConn,
+        now: u64,
+    ) -> Option<UpstreamConn> {
+        if !self.confirm_http2(&client_conn, now).await {
+            return None;
+        }
+        let conn = client_conn.new_stream();
+        self.multiplexed.add(client_conn);
+        Some(UpstreamConn::http2(conn))
+    }
+
+    /// Returns false if HTTP/2 on this new connection was a guess, and the endpoint has responded in HTTP/1.
+    pub(crate) async fn confirm_http2(&self, client_conn: &ClientConn, now: u64) -> bool {
+        let EndpointSettings { protocol, is_grpc, .. } = self.settings;
+        let is_guess = protocol == UpstreamProtocol::Auto && !is_grpc && !self.settings.uses_tls();
+        let is_wrong = is_guess && self.multiplexed.is_empty() && client_conn.peer_is_http1().await;
+        if is_wrong {
+            self.force_h1_until.set(now + PROTOCOL_FALLBACK_MILLIS);
+        }
+        !is_wrong
+    }
+
+    /// Whether a connection to `other` is as good as one to this endpoint: same address, same TLS settings.
+    pub(crate) fn is_same_peer(&self, other: &LocalEndpoint) -> bool {
+        self.address == other.address && self.settings.transport == other.settings.transport
+    }
+
+    /// Keeps an idle connection, even beyond `max_idle` until the next sweep. Connections that come and go with the
+    /// load of a moment are needed again in the next, and there are never more than there were requests at once.
+    pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
+        if self.settings.max_idle > 0 && !conn.is_http2() {
+            self.idle.borrow_mut().push(IdleConn { conn, since: now });
+        }
+    }
+
+    /// Closes connections that are old or closed at the other end, and those that were beyond `max_idle` all the time
+    /// since the last sweep, the oldest first.
+    fn sweep(&self, now: u64) {
+        let timeout = millis(self.settings.idle_timeout);
+        let mut cx = Context::from_waker(Waker::noop());
+        self.multiplexed.sweep(now, timeout, usize::from(self.settings.preconnect > 0));
+        let mut idle = self.idle.borrow_mut();
+        let unneeded = self.min_idle_since_sweep.get().saturating_sub(self.settings.max_idle).min(idle.len());
+        idle.drain(..unneeded);
+        idle.retain_mut(|idle| {
+            let is_old = timeout != 0 && now.saturating_sub(idle.since) >= timeout;
+            !is_old && idle.conn.is_open(&mut cx)
+        });
+        self.min_idle_since_sweep.set(idle.len());
+    }
+}
+
+/// One request or session in progress at an endpoint, with its berth there if berths are counted.
+pub(crate) struct InFlight(
+    pub(crate) Rc<LocalEndpoint>,
+    #[expect(dead_code, reason = "it is given back when this is dropped")] Option<Permit>,
+);
+
+impl InFlight {
+    pub(crate) fn new(endpoint: &Rc<LocalEndpoint>, permit: Option<Permit>) -> InFlight {
+        endpoint.pending.set(endpoint.pending.get() + 1);
+        endpoint.target_metrics.load.inc();
+        InFlight(Rc::clone(endpoint), permit)
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.pending.set(self.0.pending.get() - 1);
+        self.0.target_metrics.load.dec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{net::Ipv4Addr, sync::Arc};
+
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::{config::UpstreamTls, metrics::Registry};
+
+    #[tokio::test]
+    async fn preconnects_account_for_idle_pending_and_expiring_connections() {
+        let (registry, app) = (Registry::default(), Arc::from("app"));
+        let app_metrics = registry.add(AppMetrics::new(&app, metrics::Counter::noop()));
+        let target_metrics = registry.add(TargetMetrics::new(&app, &Arc::from("a")));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let idle_timeout = Duration::from_secs(30);
+        let pool = PoolConfig { warm: 3, idle_timeout, ..PoolConfig::default() };
+        let endpoint = LocalEndpoint::new(
+            address.into(),
+            EndpointSettings::new(&pool, None),
+            Rc::clone(&app_metrics),
+            target_metrics,
+            "a:1".into(),
+        );
+        assert_eq!(endpoint.preconnects_needed(0), 3);
+        endpoint.begin_preconnect();
+        assert_eq!(endpoint.preconnects_needed(0), 2, "one is on its way");
+        endpoint.finish_preconnect(false, 0);
+        assert_eq!(endpoint.preconnects_needed(PRECONNECT_BACKOFF_MILLIS - 1), 0, "it failed");
+        assert_eq!(endpoint.preconnects_needed(PRECONNECT_BACKOFF_MILLIS), 3);
+        let mut peers = Vec::new();
+        for at in [5_000, 6_000, 7_000, 8_000] {
+            endpoint.checkin(
+                UpstreamConn::new(TcpStream::connect(address).await.unwrap().into(), &app_metrics),
+                at,
+            );
+            peers.push(listener.accept().await.unwrap());
+        }
+        assert_eq!(endpoint.preconnects_needed(9_000), 0);
+        assert_eq!(endpoint.preconnects_needed(5_000 + 29_000), 0, "one is too many");
+        assert_eq!(endpoint.preconnects_needed(7_000 + 29_000), 2, "before they are closed");
+        endpoint.sweep(7_000 + 29_000);
+        assert_eq!(endpoint.idle.borrow().len(), 2, "and the old ones are, when it is time");
+    }
+
+    #[test]
+    fn only_one_preconnect_is_pending_if_connections_may_be_multiplexed() {
+        let (registry, app) = (Registry::default(), Arc::from("app"));
+        let app_metrics = registry.add(AppMetrics::new(&app, metrics::Counter::noop()));
+        let target_metrics = registry.add(TargetMetrics::new(&app, &Arc::from("a")));
+        let pool = PoolConfig { warm: 3, protocol: UpstreamProtocol::Http2, ..PoolConfig::default() };
+        let transport = UpstreamTransport::compile(&pool, true).unwrap();
+        let address = Address::Inet((Ipv4Addr::LOCALHOST, 1).into());
+        let endpoint = LocalEndpoint::new(
+            address,
+            EndpointSettings::new(&pool, transport.as_ref()),
+            app_metrics,
+            target_metrics,
+            "a:1".into(),
+        );
+        assert_eq!(endpoint.preconnects_needed(0), 1);
+        endpoint.begin_preconnect();
+        assert_eq!(endpoint.preconnects_needed(0), 0, "it is on its way");
+    }
+
+    #[test]
+    fn the_http_version_follows_the_config_then_alpn_then_the_request() {
+        use UpstreamProtocol::{Auto, Http1, Http2};
+        let root = ca_file();
+        for (configured, is_secure, [any, upgrade, grpc]) in [
+            (Auto, false, [Http1, Http1, Http2]),
+            (Auto, true, [Auto, Http1, Auto]),
+            (Http1, false, [Http1, Http1, Http1]),
+            (Http1, true, [Http1, Http1, Http1]),
+            (Http2, false, [Http2, Http2, Http2]),
+            (Http2, true, [Http2, Http1, Http2]),
+        ] {
+            let tls = UpstreamTls { server_name: None, ca: root.path().to_owned(), identity: None };
+            let pool =
+                PoolConfig { protocol: configured, tls: is_secure.then_some(tls), ..PoolConfig::default() };
+            let settings =
+                EndpointSettings::new(&pool, UpstreamTransport::compile(&pool, true).unwrap().as_ref());
+            let got = [Auto, Http1, Http2].map(|wanted| settings.protocol(wanted));
+            assert_eq!(got, [any, upgrade, grpc], "{configured:?}, secure: {is_secure}");
+        }
+    }
+
+    /// Writes the certificate of an authority to a file.
+    fn ca_file() -> tempfile::NamedTempFile {
+        let generated = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), generated.cert.pem()).unwrap();
+        file
+    }
+
+    #[tokio::test]
+    async fn connections_above_max_idle_are_kept_while_used_and_closed_when_unused() {
+        let (registry, app) = (Registry::default(), Arc::from("app"));
+        let app_metrics = registry.add(AppMetrics::new(&app, metrics::Counter::noop()));
+        let target_metrics = registry.add(TargetMetrics::new(&app, &Arc::from("a")));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let settings = EndpointSettings::new(&PoolConfig { max_idle: 2, ..PoolConfig::default() }, None);
+        let endpoint = LocalEndpoint::new(
+            address.into(),
+            settings,
+            Rc::clone(&app_metrics),
+            target_metrics,
+            "a:1".into(),
+        );
+        let mut peers = Vec::new();
+        for _ in 0..5 {
+            endpoint.checkin(
+                UpstreamConn::new(TcpStream::connect(address).await.unwrap().into(), &app_metrics),
+                0,
+            );
+            peers.push(listener.accept().await.unwrap());
+        }
+        let idle = || endpoint.idle.borrow().len();
+        let mut cx = Context::from_waker(Waker::noop());
+        endpoint.sweep(0);
+        for _ in 0..3 {
+            let busy: Vec<UpstreamConn> =
+                (0..4).map(|_| endpoint.checkout(&mut cx, UpstreamProtocol::Http1).unwrap()).collect();
+            busy.into_iter().for_each(|conn| endpoint.checkin(conn, 0));
+            endpoint.sweep(0);
+            assert_eq!(idle(), 5, "four of them were needed");
+        }
+        endpoint.sweep(0);
+        assert_eq!(idle(), 2, "nobody needed any");
+    }
+}

@@ -1,0 +1,180 @@
+//! Counts of what sessions and requests meet at one endpoint, over all workers of the node.
+//!
+//! Workers only write here, each in a cell of its own, and read a shared number when something fails. The keeper adds
+//! the cells up and decides. Picking an endpoint reads none of it, unless a circuit is half open.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+};
+
+use tokio::sync::Notify;
+
+use crate::{config::PoolConfig, upstream::connect::Outcome};
+
+/// Counts of one endpoint. It exists only if the settings of the pool need it.
+#[derive(Debug)]
+pub(crate) struct EndpointStats {
+    /// Number of failures in a row that alerts the keeper; 0 = off.
+    failures_max: u32,
+    consecutive_failures: AtomicU32,
+    /// One cell per worker; empty without a circuit breaker.
+    counts: Box<[WorkerCounts]>,
+    /// Number of requests that may still try a half-open circuit.
+    trial_permits: AtomicU32,
+    /// Wakes the keeper.
+    notify: Arc<Notify>,
+}
+
+/// Each worker has a cache line of its own, so that workers do not slow each other down.
+#[repr(align(128))]
+#[derive(Debug, Default)]
+struct WorkerCounts {
+    total: AtomicU64,
+    errors: AtomicU64,
+}
+
+impl EndpointStats {
+    /// Makes the counts; `None` if the settings of the pool need none.
+    pub(super) fn for_pool(
+        pool: &PoolConfig,
+        workers: usize,
+        notify: &Arc<Notify>,
+    ) -> Option<Arc<EndpointStats>> {
+        let failures_max = pool.outlier.consecutive_failures;
+        let counts = if pool.breaker.is_some() { workers } else { 0 };
+        (failures_max > 0 || counts > 0).then(|| {
+            Arc::new(EndpointStats {
+                failures_max,
+                consecutive_failures: AtomicU32::new(0),
+                counts: (0..counts).map(|_| WorkerCounts::default()).collect(),
+                trial_permits: AtomicU32::new(0),
+                notify: Arc::clone(notify),
+            })
+        })
+    }
+
+    /// Records an outcome. `is_trial` means that the circuit was half open, so that the keeper waits for this.
+    pub(crate) fn report(&self, worker: usize, outcome: Outcome, is_trial: bool) {
+        if let Some(counts) = self.counts.get(worker) {
+            // Adds one by a load and a store, not by an atomic addition: this worker is the only writer.
+            let add = |count: &AtomicU64| count.store(count.load(Relaxed).wrapping_add(1), Relaxed);
+            add(&counts.total);
+            if outcome != Outcome::Success {
+                add(&counts.errors);
+            }
+        }
+        match outcome {
+            Outcome::Success | Outcome::Error if self.consecutive_failures.load(Relaxed) != 0 => {
+                self.consecutive_failures.store(0, Relaxed);
+            }
+            Outcome::Success | Outcome::Error => {}
+            Outcome::Failed if self.failures_max > 0 => {
+                // The keeper is woken again after the same number of further failures, in case no endpoint could be
+                // ejected the first time.
+                if (self.consecutive_failures.fetch_add(1, Relaxed) + 1).is_multiple_of(self.failures_max) {
+                    self.notify.notify_one();
+                }
+            }
+            Outcome::Failed => {}
+        }
+        if is_trial {
+            self.notify.notify_one();
+        }
+    }
+
+    pub(super) fn has_reached_failure_limit(&self) -> bool {
+        self.failures_max > 0 && self.consecutive_failures.load(Relaxed) >= self.failures_max
+    }
+
+    pub(super) fn reset_failures(&self) {
+        self.consecutive_failures.store(0, Relaxed);
+    }
+
+    /// Returns the number of sessions and requests so far, and how many of them failed.
+    pub(super) fn totals(&self) -> (u64, u64) {
+        let sum = |counter: fn(&WorkerCounts) -> &AtomicU64| {
+            self.counts.iter().fold(0_u64, |sum, counts| sum.wrapping_add(counter(counts).load(Relaxed)))
+        };
+        (sum(|counts| &counts.total), sum(|counts| &counts.errors))
+    }
+
+    /// Lets this many requests through a half-open circuit.
+    pub(super) fn allow_trials(&self, trials: u32) {
+        self.trial_permits.store(trials, Relaxed);
+    }
+
+    /// Takes the permission to try a half-open circuit, if one is left.
+    pub(crate) fn try_acquire_trial(&self) -> bool {
+        self.trial_permits.fetch_update(Relaxed, Relaxed, |trials| trials.checked_sub(1)).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::BreakerConfig;
+
+    fn stats(change: impl FnOnce(&mut PoolConfig)) -> (Arc<EndpointStats>, Arc<Notify>) {
+        let mut pool = PoolConfig::default();
+        change(&mut pool);
+        let notify = Arc::default();
+        (EndpointStats::for_pool(&pool, 2, &notify).unwrap(), notify)
+    }
+
+    fn is_notified(notify: &Notify) -> bool {
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        std::pin::pin!(notify.notified()).poll(&mut context).is_ready()
+    }
+
+    #[test]
+    fn consecutive_failures_across_workers_notify_the_pool_task() {
+        let (record, notify) = stats(|pool| pool.outlier.consecutive_failures = 3);
+        for (worker, outcome, expect_notified) in [
+            (0, Outcome::Failed, false),
+            (1, Outcome::Failed, false),
+            (0, Outcome::Success, false),
+            (0, Outcome::Failed, false),
+            (1, Outcome::Failed, false),
+            // An endpoint that answers with an error is alive, and no outlier.
+            (1, Outcome::Error, false),
+            (0, Outcome::Failed, false),
+            (1, Outcome::Failed, false),
+            (0, Outcome::Failed, true),
+            (0, Outcome::Failed, false),
+            (0, Outcome::Failed, false),
+            (0, Outcome::Failed, true),
+        ] {
+            record.report(worker, outcome, false);
+            assert_eq!(is_notified(&notify), expect_notified, "{outcome:?}");
+        }
+        assert!(record.has_reached_failure_limit());
+        record.reset_failures();
+        assert!(!record.has_reached_failure_limit());
+    }
+
+    #[test]
+    fn a_breaker_counts_over_all_workers() {
+        let (record, notify) = stats(|pool| pool.breaker = Some(BreakerConfig::default()));
+        for (worker, outcome) in [(0, Outcome::Success), (1, Outcome::Error), (1, Outcome::Failed)] {
+            record.report(worker, outcome, false);
+        }
+        assert_eq!(record.totals(), (3, 2));
+        assert!(!is_notified(&notify));
+        record.report(0, Outcome::Success, true);
+        assert!(is_notified(&notify), "a trial is what the keeper waits for");
+        record.allow_trials(2);
+        assert_eq!([0; 3].map(|_| record.try_acquire_trial()), [true, true, false]);
+    }
+
+    #[test]
+    fn a_pool_without_outlier_detection_or_breaker_has_no_stats() {
+        let mut pool = PoolConfig::default();
+        assert!(
+            EndpointStats::for_pool(&pool, 2, &Arc::default()).is_some(),
+            "outliers are watched unless switched off"
+        );
+        pool.outlier.consecutive_failures = 0;
+        assert!(EndpointStats::for_pool(&pool, 2, &Arc::default()).is_none());
+    }
+}

@@ -1,0 +1,468 @@
+//! A single health check of one endpoint.
+//!
+//! A check knows nothing of earlier ones; `health` decides what a series of results means.
+
+use std::{
+    error::Error,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::{Request, header};
+use http_body_util::Empty;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, UdpSocket},
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use crate::{
+    accept::{
+        address::Address,
+        proxy_protocol::{self, ProxyVersion, Tlvs},
+    },
+    config::CheckKind,
+    socket::self_connect::reject_self_connect,
+    tls::{error, upstream::UpstreamTransport},
+    upstream::{connect::dial_unix, grpc_health::grpc_health},
+};
+
+const USER_AGENT: &str = "flotilla-check";
+/// How long a host may take to say that nothing listens at a UDP port: more than a round trip to the next data centre.
+const PORT_UNREACHABLE_WAIT: Duration = Duration::from_millis(250);
+/// How much of the answer of a UDP target is looked at, in bytes.
+const UDP_RESPONSE_BYTES_MAX: usize = 4_096;
+
+/// The endpoint to check, and how.
+#[derive(Clone, Debug)]
+pub(super) struct Probe {
+    pub(super) kind: CheckKind,
+    pub(super) address: Address,
+    /// Host of the target as the user wrote it, for the `Host` field of a check that names none.
+    pub(super) host: Arc<str>,
+    /// Longest time for the whole check: connecting, asking and the answer.
+    pub(super) timeout: Duration,
+    /// PROXY header that the endpoint expects at the beginning of every connection.
+    pub(super) send_proxy: Option<ProxyVersion>,
+    pub(super) transport: Option<Arc<UpstreamTransport>>,
+}
+
+/// Runs a check. The error says in a few words of plain English why the endpoint cannot serve.
+pub(super) async fn run(probe: &Probe) -> Result<(), String> {
+    match tokio::time::timeout(probe.timeout, run_without_timeout(probe)).await {
+        Ok(result) => result,
+        Err(_) => Err(format!("timed out after {:?}", probe.timeout)),
+    }
+}
+
+async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
+    if probe.kind == CheckKind::None {
+        return Ok(());
+    }
+    if let CheckKind::Udp { send, expect } = &probe.kind {
+        let address = probe.address.inet().ok_or("a socket file is not reached by UDP")?;
+        return check_udp(address, send.as_bytes(), expect.as_bytes(), probe.timeout).await;
+    }
+    let stream = match &probe.address {
+        Address::Inet(address) => TcpStream::connect(address)
+            .await
+            .inspect(|stream| crate::Mark::Proxied.set(stream))
+            .and_then(|stream| reject_self_connect(&stream, *address).map(|()| stream)),
+        Address::Unix(path) => dial_unix(path).await,
+    };
+    let stream = stream.map_err(|err| describe_io_error(&err))?;
+    // Checks go on for as long as the endpoint exists. A reset at the end leaves no TIME_WAIT on either side, where an
+    // orderly close would leave thousands. Nothing is lost: data still under way was only for the check.
+    stream.set_zero_linger().map_err(|err| describe_io_error(&err))?;
+    if let Some(version) = probe.send_proxy {
+        let header = proxy_protocol::write(version, None, &Tlvs::default());
+        // The header is a few bytes in an empty send buffer.
+        stream.writable().await.map_err(|err| describe_io_error(&err))?;
+        stream.try_write(&header).map_err(|err| describe_io_error(&err))?;
+    }
+    match &probe.kind {
+        CheckKind::None | CheckKind::Udp { .. } => Ok(()),
+        // An endpoint whose certificate is refused accepts connections, but can serve nothing.
+        CheckKind::Tcp => match tls_params(probe)? {
+            None => Ok(()),
+            Some(tls) => tls_handshake(tls, stream).await.map(drop),
+        },
+        CheckKind::Http { path, host, expect } => {
+            let host = host.clone().unwrap_or_else(|| authority(probe));
+            let status = match tls_params(probe)? {
+                None => fetch_status(stream, path, &host).await?,
+                Some(tls) => fetch_status(tls_handshake(tls, stream).await?, path, &host).await?,
+            };
+            let is_expected = expect.iter().any(|&(low, high)| (low..=high).contains(&status));
+            if is_expected { Ok(()) } else { Err(format!("status {status}")) }
+        }
+        CheckKind::Grpc { service } => {
+            let authority = authority(probe);
+            match tls_params(probe)? {
+                None => grpc_health(stream, &authority, service).await,
+                Some(tls) => grpc_health(tls_handshake(tls, stream).await?, &authority, service).await,
+            }
+        }
+    }
+}
+
+/// Sends a datagram, and waits for an answer that contains `expect`. If that is empty, silence is good as well: only a
+/// host that says that nothing listens at the port fails.
+async fn check_udp(
+    address: SocketAddr,
+    send: &[u8],
+    expect: &[u8],
+    check_timeout: Duration,
+) -> Result<(), String> {
+    let any: IpAddr = match address {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let round_trip = async {
+        let socket = UdpSocket::bind((any, 0)).await?;
+        socket.connect(address).await?;
+        reject_self_connect(&socket, address)?;
+        socket.send(send).await?;
+        let mut response = vec![0; UDP_RESPONSE_BYTES_MAX];
+        loop {
+            let length = match socket.recv(&mut response).await {
+                Ok(length) => length,
+                // "Fragmentation needed" is about the path, and not about the target.
+                Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => continue,
+                Err(error) => return Err(error),
+            };
+            if expect.is_empty() || memchr::memmem::find(&response[..length], expect).is_some() {
+                return io::Result::Ok(());
+            }
+        }
+    };
+    if !expect.is_empty() {
+        return round_trip.await.map_err(|err| describe_io_error(&err));
+    }
+    match tokio::time::timeout(PORT_UNREACHABLE_WAIT.min(check_timeout / 2), round_trip).await {
+        Ok(response) => response.map_err(|err| describe_io_error(&err)),
+        Err(_elapsed) => Ok(()),
+    }
+}
+
+type TlsParams = (Arc<rustls::ClientConfig>, rustls::pki_types::ServerName<'static>);
+
+fn tls_params(probe: &Probe) -> Result<Option<TlsParams>, String> {
+    let Some(transport) = &probe.transport else { return Ok(None) };
+    transport.tls(&authority(probe))
+}
+
+async fn tls_handshake((config, name): TlsParams, stream: TcpStream) -> Result<TlsStream<TcpStream>, String> {
+    TlsConnector::from(config)
+        .connect(name, stream)
+        .await
+        .map_err(|err| format!("TLS: {}", error::describe(&err)))
+}
+
+/// Sends a GET request and returns the status. The body is not read, because the result must not depend on its length.
+async fn fetch_status<S>(stream: S, path: &str, host: &str) -> Result<u16, String>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let request = Request::get(path)
+        .header(header::HOST, host)
+        .header(header::USER_AGENT, USER_AGENT)
+        .header(header::ACCEPT, "*/*")
+        .header(header::CONNECTION, "close")
+        .body(Empty::<Bytes>::new())
+        .map_err(|err| format!("cannot ask for `{path}` on `{host}`: {err}"))?;
+    // Only the status counts, and a response that traffic accepts must not fail the check.
+    let mut client = http1::Builder::new();
+    client.max_headers(crate::http::head::response::HEADERS_MAX).ignore_invalid_headers_in_responses(true);
+    let (mut sender, connection) =
+        client.handshake(TokioIo::new(stream)).await.map_err(|err| describe_http_error(&err))?;
+    let mut response = pin!(sender.send_request(request));
+    // The connection makes progress only while it is polled. It may end in the same poll that delivers the response,
+    // which can then still be picked up.
+    let response = tokio::select! {
+        response = &mut response => response,
+        _ended = connection => response.await,
+    };
+    response.map(|response| response.status().as_u16()).map_err(|err| describe_http_error(&err))
+}
+
+/// Returns the host with its port, which is left out if it is the default port of the scheme (RFC 9110 §7.2). A socket
+/// file has no port.
+fn authority(Probe { address, host, .. }: &Probe) -> String {
+    match address.inet().map(|address| address.port()) {
+        None | Some(80) => host.to_string(),
+        Some(port) => format!("{host}:{port}"),
+    }
+}
+
+fn describe_http_error(err: &hyper::Error) -> String {
+    if err.is_parse() {
+        return "the answer is not HTTP/1.1".to_owned();
+    }
+    if err.is_incomplete_message() || err.is_canceled() {
+        return "closed without an answer".to_owned();
+    }
+    match err.source().and_then(|source| source.downcast_ref::<io::Error>()) {
+        Some(err) => describe_io_error(err),
+        None => err.to_string(),
+    }
+}
+
+/// Shortens an error, such as "Connection refused (os error 111)" to "connection refused".
+fn describe_io_error(err: &io::Error) -> String {
+    match err.raw_os_error() {
+        // This error comes from a socket file.
+        Some(_) if err.kind() == io::ErrorKind::NotFound => "no such file".to_owned(),
+        // The standard library calls every kind without a name "uncategorized error".
+        Some(_) if !err.kind().to_string().starts_with("uncategorized") => err.kind().to_string(),
+        _ => err.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+        task::JoinSet,
+    };
+
+    use super::*;
+
+    fn http(path: &str, expect: &[(u16, u16)]) -> CheckKind {
+        CheckKind::Http { path: path.to_owned(), host: None, expect: expect.to_vec() }
+    }
+
+    fn probe(address: SocketAddr, kind: CheckKind) -> Probe {
+        Probe {
+            kind,
+            address: address.into(),
+            host: "web".into(),
+            timeout: Duration::from_secs(2),
+            send_proxy: None,
+            transport: None,
+        }
+    }
+
+    /// Checks a server that reads a request head, sends `answer`, and closes. Returns the result of the check and what
+    /// the server has read.
+    async fn check(kind: CheckKind, response: &'static str) -> (Result<(), String>, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut origin = JoinSet::new();
+        origin.spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") && stream.read_buf(&mut head).await.unwrap_or(0) > 0 {}
+            stream.write_all(response.as_bytes()).await.unwrap();
+            String::from_utf8(head).unwrap()
+        });
+        let result = run(&probe(address, kind)).await;
+        let head = origin.join_next().await.unwrap().unwrap();
+        (result, head.replace(&address.port().to_string(), "PORT"))
+    }
+
+    #[tokio::test]
+    async fn an_open_port_passes_a_tcp_check() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        assert_eq!(run(&probe(listener.local_addr().unwrap(), CheckKind::Tcp)).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_udp_check_fails_on_a_closed_port_and_on_an_unexpected_response() {
+        let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = server.local_addr().unwrap();
+        let mut echo = JoinSet::new();
+        echo.spawn(async move {
+            let mut datagram = [0; 64];
+            while let Ok((length, from)) = server.recv_from(&mut datagram).await {
+                if length > 0 {
+                    server.send_to(&datagram[..length], from).await.unwrap();
+                }
+            }
+        });
+        let check = |send: &str, expect: &str| {
+            let kind = CheckKind::Udp { send: send.to_owned(), expect: expect.to_owned() };
+            let probe = Probe { timeout: Duration::from_millis(300), ..probe(address, kind) };
+            async move { run(&probe).await }
+        };
+        assert_eq!(check("", "").await, Ok(()), "silence");
+        assert_eq!(check("ping", "").await, Ok(()));
+        assert_eq!(check("ping", "in").await, Ok(()));
+        assert_eq!(check("ping", "pong").await, Err("timed out after 300ms".to_owned()));
+        echo.shutdown().await;
+        assert_eq!(check("", "").await, Err("connection refused".to_owned()));
+        assert_eq!(check("ping", "ping").await, Err("connection refused".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_tcp_check_ends_with_a_reset_and_so_without_time_wait() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        run(&probe(listener.local_addr().unwrap(), CheckKind::Tcp)).await.unwrap();
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let err = stream.read(&mut [0]).await.unwrap_err();
+        assert_eq!(err.kind(), io::ErrorKind::ConnectionReset);
+    }
+
+    #[tokio::test]
+    async fn a_closed_port_is_refused() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        drop(listener);
+        for kind in [CheckKind::Tcp, http("/", &[(200, 399)])] {
+            assert_eq!(run(&probe(address, kind)).await, Err("connection refused".to_owned()));
+        }
+    }
+
+    #[tokio::test]
+    async fn an_http_check_sends_the_standard_headers_and_checks_the_status() {
+        let ok = "HTTP/1.1 204 No Content\r\n\r\n";
+        let (result, head) = check(http("/healthz?full", &[(200, 399)]), ok).await;
+        assert_eq!(result, Ok(()));
+        assert_eq!(
+            head,
+            "GET /healthz?full HTTP/1.1\r\nhost: web:PORT\r\nuser-agent: flotilla-check\r\naccept: */*\r\n\
+             connection: close\r\n\r\n"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_configured_host_is_sent_in_the_host_header() {
+        let host = Some("internal.example".to_owned());
+        let kind = CheckKind::Http { path: "/".to_owned(), host, expect: vec![(200, 200)] };
+        let (result, head) = check(kind, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+        assert_eq!(result, Ok(()));
+        assert!(head.contains("host: internal.example\r\n"), "{head}");
+    }
+
+    #[tokio::test]
+    async fn ranges_of_statuses_are_inclusive() {
+        let ranges = [(200, 204), (418, 418)];
+        for (status, passes) in
+            [("200 x", true), ("204 x", true), ("205 x", false), ("418 x", true), ("500 x", false)]
+        {
+            let response: &'static str = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").leak();
+            let (result, _) = check(http("/", &ranges), response).await;
+            let expected = if passes { Ok(()) } else { Err(format!("status {}", &status[..3])) };
+            assert_eq!(result, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_missing_or_invalid_response_gives_a_specific_error() {
+        for (response, expected) in [
+            ("", "closed without an answer"),
+            ("HTTP/1.1 200 OK\r\nContent-Le", "closed without an answer"),
+            ("SSH-2.0-OpenSSH_9.2\r\n", "the answer is not HTTP/1.1"),
+        ] {
+            assert_eq!(
+                check(http("/", &[(200, 399)]), response).await.0,
+                Err(expected.to_owned()),
+                "{response}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn an_unfinished_body_does_not_delay_the_result() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut origin = JoinSet::new();
+        origin.spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\nx").await.unwrap();
+            // The server waits until the client closes.
+            while stream.read(&mut [0; 64]).await.is_ok_and(|count| count > 0) {}
+        });
+        assert_eq!(run(&probe(address, http("/", &[(200, 399)]))).await, Ok(()));
+        origin.join_next().await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_unresponsive_server_times_out() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut probe = probe(listener.local_addr().unwrap(), http("/", &[(200, 399)]));
+        probe.timeout = Duration::from_millis(50);
+        assert_eq!(run(&probe).await, Err("timed out after 50ms".to_owned()));
+    }
+
+    /// Behaviour of a test server after it got the beginning of an HTTP/2 connection.
+    #[derive(Clone, Copy, Debug)]
+    enum ServerBehavior {
+        CloseBeforeRead,
+        CloseAfterRead,
+        /// Sends these bytes and then nothing more.
+        Write(&'static [u8]),
+        WriteAndClose(&'static [u8]),
+    }
+
+    const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+    /// A GOAWAY frame without an error, before any stream.
+    const GOAWAY: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
+    /// The head of a response on stream 1: a status, with more to come.
+    const HEADERS: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\x04\0\0\0\x01\x88";
+
+    async fn run_server(listener: TcpListener, behavior: ServerBehavior) {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        if matches!(behavior, ServerBehavior::CloseBeforeRead) {
+            return;
+        }
+        // The check may have ended by then, and reset the connection.
+        let mut read = [0; 1024];
+        let _preface = stream.read(&mut read).await;
+        let (bytes, closes) = match behavior {
+            ServerBehavior::CloseBeforeRead | ServerBehavior::CloseAfterRead => (&[][..], true),
+            ServerBehavior::Write(bytes) => (bytes, false),
+            ServerBehavior::WriteAndClose(bytes) => (bytes, true),
+        };
+        let _written = stream.write_all(bytes).await;
+        while !closes && stream.read(&mut read).await.is_ok_and(|count| count > 0) {}
+    }
+
+    #[tokio::test]
+    async fn a_grpc_check_fails_in_time_against_any_misbehaving_server() {
+        const CLOSED: &str = "closed without an answer";
+        const TIMED_OUT: &str = "timed out after 300ms";
+        const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+        for (behavior, expected) in [
+            (ServerBehavior::CloseBeforeRead, CLOSED),
+            (ServerBehavior::CloseAfterRead, CLOSED),
+            (ServerBehavior::Write(b""), TIMED_OUT),
+            (ServerBehavior::Write(SETTINGS), TIMED_OUT),
+            // These frames come too early, or have no end.
+            (ServerBehavior::Write(HEADERS), ""),
+            (ServerBehavior::WriteAndClose(SETTINGS), CLOSED),
+            (ServerBehavior::WriteAndClose(HEADERS), ""),
+            (ServerBehavior::Write(GOAWAY), "the answer is not gRPC"),
+            (ServerBehavior::WriteAndClose(GOAWAY), "the answer is not gRPC"),
+            (ServerBehavior::Write(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "the answer is not gRPC"),
+            (ServerBehavior::WriteAndClose(b"SSH-2.0-OpenSSH_9.2\r\n"), "the answer is not gRPC"),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let kind = CheckKind::Grpc { service: String::new() };
+            let mut probe = probe(listener.local_addr().unwrap(), kind);
+            // If the server says something, the check must not wait for its timeout.
+            probe.timeout =
+                if ["", TIMED_OUT].contains(&expected) { SHORT_TIMEOUT } else { Duration::from_secs(20) };
+            let mut server = JoinSet::new();
+            server.spawn(run_server(listener, behavior));
+            let result = tokio::time::timeout(Duration::from_secs(10), run(&probe)).await;
+            let error = result.expect("a verdict in time").expect_err("it did not say that it serves");
+            assert!(error.starts_with(expected), "{behavior:?}: {error}");
+            server.join_next().await.unwrap().unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn an_invalid_path_is_an_error_and_not_a_panic() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let result = run(&probe(listener.local_addr().unwrap(), http("/a b", &[]))).await;
+        assert!(result.unwrap_err().starts_with("cannot ask for `/a b`"));
+    }
+}

@@ -1,0 +1,312 @@
+//! Asks name servers: a question goes over UDP, or over TCP if the answer is too long, and to the next server if one
+//! has nothing to say, as in resolv.conf(5).
+//!
+//! [`classify_response`] and [`merge_responses`], which are pure, decide what an answer means. The wire format is that of the hickory crate.
+
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use hickory_proto::{
+    op::{Edns, Message, Query, ResponseCode},
+    rr::{Name, RData, RecordType},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpStream, UdpSocket},
+    sync::Semaphore,
+    time::{Instant, sleep_until},
+};
+
+use super::resolv_conf::ResolvConf;
+
+/// How long to wait for the other address family once one has been answered. RFC 8305 §3 suggests 50 ms, for a person
+/// who waits. So a server that never answers for one of the two delays nobody much, and one that is only slow is asked
+/// again soon.
+const RESOLUTION_DELAY: Duration = Duration::from_millis(250);
+/// How long to wait for the other address family after "no such name", which some servers say for one family without
+/// meaning it (RFC 4074 §4.2).
+const NXDOMAIN_DELAY: Duration = Duration::from_secs(1);
+/// Largest number of aliases to follow when a server names only the alias and not its records.
+const CNAME_CHAIN_MAX: usize = 8;
+/// Size of a datagram that passes everywhere, in bytes (RFC 9715 §3.2).
+const EDNS_PAYLOAD_BYTES: u16 = 1232;
+/// Permits for the questions of the process at the same time, each of which has a socket. Further ones wait here,
+/// before their timeout starts to count.
+static QUERY_PERMITS: Semaphore = Semaphore::const_new(1_024);
+
+/// The answer of a server to one question.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum DnsResponse {
+    /// Records of the requested kind, with the shortest time to live of all that led to them, in seconds.
+    Records(Vec<RData>, u32),
+    /// An alias for another name whose records are missing, with its time to live in seconds.
+    Cname(Name, u32),
+    /// The name exists, but has no records of this kind.
+    NoRecords,
+    NxDomain,
+    /// The server cannot or will not answer.
+    Failed(String),
+    /// The server was not reached.
+    Unreachable(String),
+}
+
+/// The combined answer to the questions about one name.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Records {
+    pub(super) all: Vec<RData>,
+    pub(super) ttl: u32,
+    /// Kinds that were asked for and were not answered (yet).
+    pub(super) missing: Vec<RecordType>,
+}
+
+/// The reason why a name has no addresses. Later variants may go away sooner.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(super) enum LookupError {
+    #[error("no such name")]
+    NxDomain,
+    #[error("the name has no addresses")]
+    NoRecords,
+    #[error("{0}")]
+    Failed(String),
+    /// No name server has answered.
+    #[error("{0}")]
+    NoResponse(String),
+}
+
+/// Asks one server after the other until one can answer. `order` is the order of the servers; a silent one moves to its
+/// end, so that a search through several domains waits for it only once.
+pub(super) async fn query_servers(
+    servers: &ResolvConf,
+    order: &mut Vec<SocketAddr>,
+    name: &Name,
+    record_types: &[RecordType],
+) -> Result<Records, LookupError> {
+    let mut server_error = None;
+    let mut no_response = LookupError::NoResponse("no name server".to_owned());
+    let mut round = order.clone();
+    for _ in 0..servers.attempts {
+        for server in std::mem::take(&mut round) {
+            let with_server = |reason: String| format!("name server {}: {reason}", server.ip());
+            match merge_responses(record_types.len(), query_server(servers, server, name, record_types).await)
+            {
+                // The server would give the same answer again.
+                Err(LookupError::Failed(reason)) => {
+                    server_error = Some(LookupError::Failed(with_server(reason)))
+                }
+                Err(LookupError::NoResponse(reason)) => {
+                    no_response = LookupError::NoResponse(with_server(reason));
+                    round.push(server);
+                    order.retain(|other| *other != server);
+                    order.push(server);
+                }
+                result @ (Ok(_) | Err(LookupError::NxDomain | LookupError::NoRecords)) => return result,
+            }
+        }
+    }
+    Err(server_error.unwrap_or(no_response))
+}
+
+/// Asks one server all questions at once, each from a port of its own. Returns the answers that arrive in time.
+async fn query_server(
+    servers: &ResolvConf,
+    server: SocketAddr,
+    name: &Name,
+    record_types: &[RecordType],
+) -> Vec<(RecordType, Option<DnsResponse>)> {
+    let sockets = u32::try_from(record_types.len()).unwrap_or(u32::MAX);
+    let _permit = QUERY_PERMITS.acquire_many(sockets).await.expect("nobody closes it");
+    let mut responses: Vec<(RecordType, Option<DnsResponse>)> =
+        record_types.iter().map(|record_type| (*record_type, None)).collect();
+    let send_query =
+        async |at: usize| (at, query_following_cnames(servers, server, name.clone(), record_types[at]).await);
+    let mut pending: FuturesUnordered<_> = (0..record_types.len()).map(send_query).collect();
+    let mut until = Instant::now() + servers.timeout;
+    loop {
+        // Both arms are cancel-safe: a set that keeps what is unfinished, and a timer.
+        let response = tokio::select! {
+            response = pending.next() => response,
+            () = sleep_until(until) => None,
+        };
+        let Some((at, response)) = response else { return responses };
+        let grace = match response {
+            DnsResponse::Records(..) => RESOLUTION_DELAY,
+            DnsResponse::NxDomain => NXDOMAIN_DELAY,
+            DnsResponse::Cname(..)
+            | DnsResponse::NoRecords
+            | DnsResponse::Failed(_)
+            | DnsResponse::Unreachable(_) => servers.timeout,
+        };
+        until = until.min(Instant::now() + grace);
+        responses[at].1 = Some(response);
+    }
+}
+
+/// Combines the answers of one server to all questions. They count as soon as the server knows anything about the name,
+/// so the addresses of the two families never come from different servers, which may have different data.
+fn merge_responses(
+    query_count: usize,
+    responses: Vec<(RecordType, Option<DnsResponse>)>,
+) -> Result<Records, LookupError> {
+    let (mut all, mut ttl, mut missing) = (Vec::new(), u32::MAX, Vec::new());
+    let (mut is_nxdomain, mut empty_count, mut failure, mut no_response) =
+        (false, 0, None, "no answer".to_owned());
+    for (record_type, response) in responses {
+        match response {
+            Some(DnsResponse::Records(records, records_ttl)) => {
+                all.extend(records);
+                ttl = ttl.min(records_ttl);
+            }
+            Some(DnsResponse::NoRecords | DnsResponse::Cname(..)) => empty_count += 1,
+            Some(DnsResponse::NxDomain) => is_nxdomain = true,
+            Some(DnsResponse::Failed(reason)) => {
+                missing.push(record_type);
+                failure = Some(reason);
+            }
+            Some(DnsResponse::Unreachable(reason)) => {
+                missing.push(record_type);
+                no_response = reason;
+            }
+            None => missing.push(record_type),
+        }
+    }
+    match failure {
+        _ if !all.is_empty() => Ok(Records { all, ttl, missing }),
+        _ if is_nxdomain => Err(LookupError::NxDomain),
+        _ if empty_count == query_count => Err(LookupError::NoRecords),
+        Some(reason) => Err(LookupError::Failed(reason)),
+        None => Err(LookupError::NoResponse(no_response)),
+    }
+}
+
+/// Asks one question, and follows aliases whose records the server leaves out.
+async fn query_following_cnames(
+    servers: &ResolvConf,
+    server: SocketAddr,
+    mut name: Name,
+    record_type: RecordType,
+) -> DnsResponse {
+    let mut min_ttl = u32::MAX;
+    for _ in 0..CNAME_CHAIN_MAX {
+        let response = match exchange(servers, server, &name, record_type).await {
+            Ok(message) => classify_response(&message, record_type),
+            Err(error) => DnsResponse::Unreachable(error.to_string()),
+        };
+        match response {
+            DnsResponse::Cname(canonical_name, ttl) => (name, min_ttl) = (canonical_name, min_ttl.min(ttl)),
+            DnsResponse::Records(records, ttl) => return DnsResponse::Records(records, min_ttl.min(ttl)),
+            DnsResponse::NoRecords
+            | DnsResponse::NxDomain
+            | DnsResponse::Failed(_)
+            | DnsResponse::Unreachable(_) => return response,
+        }
+    }
+    DnsResponse::Failed("aliases without end".to_owned())
+}
+
+/// Reads the records of this kind from a message.
+fn classify_response(message: &Message, record_type: RecordType) -> DnsResponse {
+    match message.response_code {
+        ResponseCode::NoError => {}
+        ResponseCode::NXDomain => return DnsResponse::NxDomain,
+        code => return DnsResponse::Failed(format!("it says {code}")),
+    }
+    let (mut records, mut ttl, mut alias) = (Vec::new(), u32::MAX, None);
+    for record in &message.answers {
+        if let RData::CNAME(canonical_name) = &record.data {
+            alias = Some(canonical_name.0.clone());
+        } else if record.record_type() != record_type {
+            continue;
+        } else if !records.contains(&record.data) {
+            records.push(record.data.clone());
+        }
+        // The time to live of each record on the way counts (RFC 1034 §3.6).
+        ttl = ttl.min(record.ttl);
+    }
+    // With a SOA record, the server says that there is nothing more (RFC 2308 §2.2).
+    let is_final = message.authorities.iter().any(|record| record.record_type() == RecordType::SOA);
+    match alias {
+        _ if !records.is_empty() => DnsResponse::Records(records, ttl),
+        Some(_) if is_final => DnsResponse::NoRecords,
+        Some(name) => DnsResponse::Cname(name, ttl),
+        // The server does not know the answer and does not ask other servers.
+        None if !is_final && !message.authoritative && !message.recursion_available => {
+            DnsResponse::Failed("it looks up nothing for others".to_owned())
+        }
+        None => DnsResponse::NoRecords,
+    }
+}
+
+/// Sends one question and returns its answer.
+async fn exchange(
+    servers: &ResolvConf,
+    server: SocketAddr,
+    name: &Name,
+    record_type: RecordType,
+) -> io::Result<Message> {
+    let mut message = Message::query();
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(name.clone(), record_type));
+    if servers.use_edns {
+        let mut edns = Edns::new();
+        edns.set_max_payload(EDNS_PAYLOAD_BYTES);
+        message.set_edns(edns);
+    }
+    if !servers.use_tcp {
+        let response = exchange_udp(server, &message).await?;
+        if response.response_code == ResponseCode::FormErr && message.edns.take().is_some() {
+            // An old server takes the EDNS record for a format error (RFC 6891 §7).
+            return exchange_udp(server, &message).await;
+        }
+        if !response.truncation {
+            return Ok(response);
+        }
+    }
+    exchange_tcp(server, &message).await
+}
+
+async fn exchange_udp(server: SocketAddr, query: &Message) -> io::Result<Message> {
+    let local_addr: SocketAddr = match server {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    };
+    let socket = UdpSocket::bind(local_addr).await?;
+    // From here on, packets from other senders are dropped, and a closed port is reported as an error.
+    socket.connect(server).await?;
+    socket.send(&query.to_vec().map_err(io::Error::other)?).await?;
+    let mut packet = vec![0; 4 * usize::from(EDNS_PAYLOAD_BYTES)];
+    loop {
+        let length = socket.recv(&mut packet).await?;
+        // A packet that does not match the question may be an attacker's guess.
+        if let Ok(response) = Message::from_vec(&packet[..length])
+            && is_response_to(query, &response)
+        {
+            return Ok(response);
+        }
+    }
+}
+
+async fn exchange_tcp(server: SocketAddr, query: &Message) -> io::Result<Message> {
+    let mut stream = TcpStream::connect(server).await?;
+    let query_bytes = query.to_vec().map_err(io::Error::other)?;
+    let length = u16::try_from(query_bytes.len()).map_err(io::Error::other)?;
+    // Length and question are sent in one piece (RFC 7766 §8).
+    stream.write_all(&[&length.to_be_bytes(), &query_bytes[..]].concat()).await?;
+    let mut bytes = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut bytes).await?;
+    let response = Message::from_vec(&bytes).map_err(io::Error::other)?;
+    if is_response_to(query, &response) {
+        Ok(response)
+    } else {
+        Err(io::Error::other("it answers something else"))
+    }
+}
+
+fn is_response_to(query: &Message, response: &Message) -> bool {
+    // Some servers leave the question out when they refuse it.
+    let is_bare_error = response.queries.is_empty() && response.response_code != ResponseCode::NoError;
+    response.id == query.id && (is_bare_error || response.queries == query.queries)
+}

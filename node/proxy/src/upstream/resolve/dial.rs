@@ -1,0 +1,136 @@
+//! Connections by name for the control side, which fetches things like keys. The name is resolved like that of a
+//! target, and the first address that accepts is used.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    time::sleep,
+};
+
+use super::{Query, QueryKind, Resolver};
+use crate::{config::ResolveConfig, group::Membership, upstream::Resolution};
+
+/// How long to wait for one address before the next one is tried as well (RFC 8305 §5, Connection Attempt Delay).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+
+/// Connects to a host, given as a name or an address. Names are resolved like those of targets, with `/etc/hosts` and
+/// `/etc/resolv.conf`, and an address family that does not answer delays the other one only for a moment. Must be
+/// called inside a tokio runtime. The caller must limit the time.
+pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+    connect_from(None, host, port).await
+}
+
+/// Like [`connect`], with this address of the machine as the source where it can be: a machine that has several may
+/// be known to the other side by one of them.
+pub async fn connect_from(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
+    connect_any(source, resolve_host(host).await?, port).await
+}
+
+/// Like [`connect`], for an app: only addresses in the networks of its group are used.
+pub(crate) async fn connect_within(membership: &Membership, host: &str, port: u16) -> io::Result<TcpStream> {
+    let (allowed, denied): (Vec<_>, Vec<_>) =
+        resolve_host(host).await?.into_iter().partition(|ip| membership.may_connect_to(*ip));
+    if let ([], [ip, ..]) = (&allowed[..], &denied[..]) {
+        let message = format!("{ip} is outside the target networks that are granted to the app");
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+    }
+    connect_any(None, allowed, port).await
+}
+
+async fn connect_any(source: Option<IpAddr>, addresses: Vec<IpAddr>, port: u16) -> io::Result<TcpStream> {
+    let addresses = interleave_families(addresses);
+    let attempt = async |(number, ip): (u32, IpAddr)| {
+        if number > 0 {
+            sleep(ATTEMPT_DELAY * number).await;
+        }
+        let to = SocketAddr::new(ip, port);
+        match source
+            .filter(|source| source.is_ipv4() == ip.is_ipv4() && source.is_loopback() == ip.is_loopback())
+        {
+            Some(source) => bind_socket(source)?.connect(to).await,
+            None => TcpStream::connect(to).await,
+        }
+    };
+    let mut attempts: FuturesUnordered<_> = (0..).zip(addresses).map(attempt).collect();
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
+    while let Some(connected) = attempts.next().await {
+        match connected {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
+    let socket = if source.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.bind(SocketAddr::new(source, 0))?;
+    Ok(socket)
+}
+
+async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
+    if let Ok(ip) = host.parse() {
+        return Ok(vec![ip]);
+    }
+    let resolver = Resolver::shared();
+    let mut name = resolver.watch(Query::new(host, QueryKind::Host, &ResolveConfig::default()));
+    let state = name.wait_for(|state| state.resolution != Resolution::Pending).await;
+    let state = state.expect("the resolver, which is held here, feeds the name while it is listened to");
+    match &state.resolution {
+        Resolution::Failed(reason) => {
+            Err(io::Error::new(io::ErrorKind::NotFound, format!("{host}: {reason}")))
+        }
+        Resolution::Pending | Resolution::Resolved => {
+            Ok(state.addresses.iter().map(|resolved| resolved.ip).collect())
+        }
+    }
+}
+
+/// Orders addresses by turns of the two families, beginning with IPv6 (RFC 8305 §4).
+fn interleave_families(addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+    let of_family = |is_v6: bool| addresses.iter().copied().filter(move |ip| ip.is_ipv6() == is_v6);
+    let mut interleaved: Vec<(usize, bool, IpAddr)> = Vec::with_capacity(addresses.len());
+    for is_v4 in [false, true] {
+        interleaved.extend(of_family(!is_v4).enumerate().map(|(position, ip)| (position, is_v4, ip)));
+    }
+    interleaved.sort_by_key(|(position, is_v4, _)| (*position, *is_v4));
+    interleaved.into_iter().map(|(_, _, ip)| ip).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn address_families_are_interleaved() {
+        let ips = |text: &str| -> Vec<IpAddr> { text.split(' ').map(|ip| ip.parse().unwrap()).collect() };
+        assert_eq!(
+            interleave_families(ips("1.1.1.1 2.2.2.2 3.3.3.3 ::1 ::2")),
+            ips("::1 1.1.1.1 ::2 2.2.2.2 3.3.3.3")
+        );
+        assert!(interleave_families(Vec::new()).is_empty());
+    }
+
+    #[tokio::test]
+    async fn connect_accepts_a_host_name_or_an_ip_address() {
+        for (host, ip) in [
+            ("localhost", IpAddr::from(Ipv4Addr::LOCALHOST)),
+            ("127.0.0.1", Ipv4Addr::LOCALHOST.into()),
+            ("::1", Ipv6Addr::LOCALHOST.into()),
+        ] {
+            let listener = TcpListener::bind((ip, 0)).await.unwrap();
+            let port = listener.local_addr().unwrap().port();
+            assert_eq!(connect(host, port).await.unwrap().peer_addr().unwrap().ip(), ip, "{host}");
+        }
+    }
+}

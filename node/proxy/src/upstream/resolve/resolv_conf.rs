@@ -1,0 +1,316 @@
+//! Parses `/etc/hosts` and `/etc/resolv.conf` as the C library of Linux does (hosts(5), resolv.conf(5)), so that a name
+//! means the same here as to every other program of the machine. Pure; [`super::files`] reads the files.
+
+use std::{
+    collections::HashMap,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6},
+    time::Duration,
+};
+
+use crate::config::Family;
+
+/// Largest number of name servers that are asked (`MAXNS` of resolv.h).
+const SERVERS_MAX: usize = 3;
+/// Port of name servers.
+const DNS_PORT: u16 = 53;
+
+/// The names that the machine knows itself, and the name servers for all others.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SystemConfig {
+    pub(super) hosts: Hosts,
+    pub(super) servers: ResolvConf,
+}
+
+/// Names and their addresses, in the order of the lines.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Hosts(HashMap<String, Vec<IpAddr>>);
+
+impl Hosts {
+    pub(super) fn parse(text: &str) -> Hosts {
+        let mut hosts: HashMap<String, Vec<IpAddr>> = HashMap::new();
+        for line in text.trim_start_matches('\u{feff}').lines() {
+            let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
+            // Lines that do not begin with an address are skipped.
+            let Some(Ok(ip)) = words.next().map(str::parse::<IpAddr>) else { continue };
+            for name in words {
+                let addresses = hosts.entry(name.to_ascii_lowercase()).or_default();
+                if !addresses.contains(&ip) {
+                    addresses.push(ip);
+                }
+            }
+        }
+        Hosts(hosts)
+    }
+
+    /// Returns the addresses of all lines with this name, in upper or lower case. For IPv4, `::1` counts as 127.0.0.1.
+    pub(super) fn find(&self, name: &str, family: Family) -> Vec<IpAddr> {
+        let of_family = |ip: &IpAddr| match (family, ip.to_canonical()) {
+            (Family::V4, IpAddr::V6(Ipv6Addr::LOCALHOST)) => Some(Ipv4Addr::LOCALHOST.into()),
+            (Family::V4, IpAddr::V6(_)) | (Family::V6, IpAddr::V4(_)) => None,
+            (Family::Any | Family::V4 | Family::V6, ip) => Some(ip),
+        };
+        let mut found = Vec::new();
+        let all = self.0.get(&name.to_ascii_lowercase());
+        for ip in all.into_iter().flatten().filter_map(of_family) {
+            if !found.contains(&ip) {
+                found.push(ip);
+            }
+        }
+        found
+    }
+}
+
+/// The name servers, and how they are asked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ResolvConf {
+    /// The name servers in the order in which they are asked; never empty.
+    pub(super) addresses: Vec<SocketAddr>,
+    /// Domains in which a short name is searched.
+    search: Vec<String>,
+    /// Number of dots from which on a name is tried as it is before it is searched.
+    ndots: usize,
+    /// How long one server may take to answer.
+    pub(super) timeout: Duration,
+    /// Number of times that a silent server is asked.
+    pub(super) attempts: u32,
+    /// Whether the servers take turns at being asked first.
+    pub(super) rotate: bool,
+    pub(super) use_edns: bool,
+    /// Whether questions go over TCP only.
+    pub(super) use_tcp: bool,
+    /// Whether no IPv6 addresses are asked for.
+    pub(super) no_aaaa: bool,
+    /// Whether a name without a dot is only searched and never tried as it is.
+    no_tld_query: bool,
+}
+
+/// The settings without a file: the name server is this machine.
+impl Default for ResolvConf {
+    fn default() -> ResolvConf {
+        ResolvConf {
+            addresses: vec![SocketAddr::new(Ipv4Addr::LOCALHOST.into(), DNS_PORT)],
+            search: Vec::new(),
+            ndots: 1,
+            timeout: Duration::from_secs(5),
+            attempts: 2,
+            rotate: false,
+            use_edns: false,
+            use_tcp: false,
+            no_aaaa: false,
+            no_tld_query: false,
+        }
+    }
+}
+
+/// Settings of the process and the machine that complement `/etc/resolv.conf`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ResolverEnv {
+    /// The variable `LOCALDOMAIN`, which replaces `search`.
+    pub(super) local_domain: Option<String>,
+    /// The variable `RES_OPTIONS`, which is applied after `options`.
+    pub(super) options: Option<String>,
+    /// The host name. The part after its first dot is searched if there is no other domain.
+    pub(super) host_name: String,
+}
+
+impl ResolvConf {
+    pub(super) fn with_server(address: SocketAddr) -> ResolvConf {
+        ResolvConf { addresses: vec![address], ..ResolvConf::default() }
+    }
+
+    pub(super) fn parse(text: &str, env: &ResolverEnv) -> ResolvConf {
+        let mut servers = ResolvConf::default();
+        let mut addresses = Vec::new();
+        let domains = |words: &str| -> Vec<String> { words.split_whitespace().map(str::to_owned).collect() };
+        let mut search = None;
+        for line in text.trim_start_matches('\u{feff}').lines() {
+            // A keyword is at the beginning of its line; comments have none.
+            let Some((keyword, rest)) = line.split_once([' ', '\t']) else { continue };
+            match keyword {
+                "nameserver" => addresses.extend(rest.split_whitespace().next().and_then(parse_nameserver)),
+                "search" => search = Some(domains(rest)),
+                "domain" => search = Some(domains(rest).into_iter().take(1).collect()),
+                "options" => servers.apply_options(rest),
+                _ => {}
+            }
+        }
+        if !addresses.is_empty() {
+            addresses.truncate(SERVERS_MAX);
+            servers.addresses = addresses;
+        }
+        let hostname_domain = || env.host_name.trim().split_once('.').map(|(_, domain)| domains(domain));
+        servers.search =
+            env.local_domain.as_deref().map(domains).or(search).or_else(hostname_domain).unwrap_or_default();
+        servers.apply_options(env.options.as_deref().unwrap_or_default());
+        servers
+    }
+
+    /// Applies options. Unknown ones, and those about other things, are ignored.
+    fn apply_options(&mut self, options: &str) {
+        for option in options.split_whitespace() {
+            let (name, number) = option.split_once(':').unwrap_or((option, ""));
+            let number = |max: u32| number.parse::<u32>().unwrap_or(0).min(max);
+            match name {
+                "ndots" => self.ndots = number(15) as usize,
+                "timeout" => self.timeout = Duration::from_secs(number(30).max(1).into()),
+                "attempts" => self.attempts = number(5).max(1),
+                "rotate" => self.rotate = true,
+                "edns0" => self.use_edns = true,
+                "use-vc" => self.use_tcp = true,
+                "no-aaaa" => self.no_aaaa = true,
+                "no-tld-query" => self.no_tld_query = true,
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the fully qualified names to ask for, one after the other until there is an answer.
+    pub(super) fn candidates(&self, name: &str) -> Vec<String> {
+        if let Some(absolute) = name.strip_suffix('.') {
+            return vec![absolute.to_owned()];
+        }
+        let dots = name.matches('.').count();
+        let searched = self.search.iter().map(|domain| match domain.trim_matches('.') {
+            "" => name.to_owned(),
+            domain => format!("{name}.{domain}"),
+        });
+        let as_is = (dots > 0 || !self.no_tld_query).then(|| name.to_owned());
+        let mut all: Vec<String> = if dots >= self.ndots {
+            as_is.into_iter().chain(searched).collect()
+        } else {
+            searched.chain(as_is).collect()
+        };
+        let mut seen = Vec::new();
+        all.retain(|name| {
+            !seen.contains(name) && {
+                seen.push(name.clone());
+                true
+            }
+        });
+        all
+    }
+}
+
+/// Parses the address of a name server; an IPv6 address may name its link, as in `fe80::1%eth0`.
+fn parse_nameserver(text: &str) -> Option<SocketAddr> {
+    let Some((address, interface)) = text.split_once('%') else {
+        return Some(SocketAddr::new(text.parse().ok()?, DNS_PORT));
+    };
+    let read_ifindex = || std::fs::read_to_string(format!("/sys/class/net/{interface}/ifindex")).ok();
+    let scope = interface.parse().ok().or_else(|| read_ifindex()?.trim().parse().ok())?;
+    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, scope).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_of_the_hosts_file_has_the_addresses_of_all_its_lines() {
+        let hosts = Hosts::parse(
+            "\u{feff}127.0.0.1 localhost\r\n::1\tlocalhost six  # behind this nothing counts: no\n\n\
+             127.0.0.2 db Db.Test alias\n  127.0.0.3 DB\nfd00::3 db\n127.0.0.2 db db\n::ffff:10.0.0.9 mapped\n\
+             127.1 short\nno address\n127.0.0.4 dotted.\n#127.0.0.5 db\n",
+        );
+        for (name, all, v4, v6) in [
+            ("db", "127.0.0.2 127.0.0.3 fd00::3", "127.0.0.2 127.0.0.3", "fd00::3"),
+            ("DB.test", "127.0.0.2", "127.0.0.2", ""),
+            ("alias", "127.0.0.2", "127.0.0.2", ""),
+            ("localhost", "127.0.0.1 ::1", "127.0.0.1", "::1"),
+            ("six", "::1", "127.0.0.1", "::1"),
+            ("mapped", "10.0.0.9", "10.0.0.9", ""),
+            ("dotted.", "127.0.0.4", "127.0.0.4", ""),
+            ("dotted", "", "", ""),
+            ("db.", "", "", ""),
+            ("short", "", "", ""),
+            ("address", "", "", ""),
+            ("no", "", "", ""),
+        ] {
+            for (family, want) in [(Family::Any, all), (Family::V4, v4), (Family::V6, v6)] {
+                let want: Vec<IpAddr> = want.split_whitespace().map(|ip| ip.parse().unwrap()).collect();
+                assert_eq!(hosts.find(name, family), want, "{name}, {family:?}");
+            }
+        }
+    }
+
+    #[track_caller]
+    fn check(text: &str, want: &ResolvConf) {
+        assert_eq!(&ResolvConf::parse(text, &ResolverEnv::default()), want, "{text:?}");
+    }
+
+    #[test]
+    fn resolv_conf_sets_servers_search_domains_and_options() {
+        let at = |text: &str| -> Vec<SocketAddr> { text.split(' ').map(|at| at.parse().unwrap()).collect() };
+        let search = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
+        let none = ResolvConf::default();
+        check("", &none);
+        check("# nameserver 10.0.0.1\n;nameserver 10.0.0.2\n nameserver 10.0.0.3\nnameserver x\n", &none);
+        check(
+            "nameserver 10.0.0.1 # the first\r\nnameserver\t10.0.0.2\nnameserver fd00::3\nnameserver 10.0.0.4\n",
+            &ResolvConf { addresses: at("10.0.0.1:53 10.0.0.2:53 [fd00::3]:53"), ..none.clone() },
+        );
+        check("nameserver fe80::1%7", &ResolvConf { addresses: at("[fe80::1%7]:53"), ..none.clone() });
+        check("search a.test b.test", &ResolvConf { search: search("a.test b.test"), ..none.clone() });
+        check(
+            "search a.test\ndomain b.test c.test",
+            &ResolvConf { search: search("b.test"), ..none.clone() },
+        );
+        check(
+            "options ndots:5 timeout:2 attempts:3 rotate edns0 use-vc no-aaaa no-tld-query trust-ad future:7",
+            &ResolvConf {
+                ndots: 5,
+                timeout: Duration::from_secs(2),
+                attempts: 3,
+                rotate: true,
+                use_edns: true,
+                use_tcp: true,
+                no_aaaa: true,
+                no_tld_query: true,
+                ..none.clone()
+            },
+        );
+        check(
+            "options ndots:99 timeout:99 attempts:99\n",
+            &ResolvConf { ndots: 15, timeout: Duration::from_secs(30), attempts: 5, ..none.clone() },
+        );
+        check(
+            "options ndots:x timeout:0 attempts:0",
+            &ResolvConf { ndots: 0, timeout: Duration::from_secs(1), attempts: 1, ..none },
+        );
+    }
+
+    #[test]
+    fn the_environment_replaces_the_search_list_and_adds_options() {
+        let parse = |text: &str, local_domain: Option<&str>, host_name: &str| {
+            let options = Some("ndots:2".to_owned());
+            let host_name = host_name.to_owned();
+            let env = ResolverEnv { local_domain: local_domain.map(str::to_owned), options, host_name };
+            let ResolvConf { search, ndots, .. } = ResolvConf::parse(text, &env);
+            format!("{} {ndots}", search.join(","))
+        };
+        assert_eq!(parse("search a\noptions ndots:3", None, "n1.b.test\n"), "a 2");
+        assert_eq!(parse("", None, "n1.b.test\n"), "b.test 2");
+        assert_eq!(parse("", None, "n1\n"), " 2");
+        assert_eq!(parse("search a", Some("c d"), "n1.b.test"), "c,d 2");
+    }
+
+    #[test]
+    fn short_names_are_searched_first_and_long_ones_last() {
+        for (options, name, want) in [
+            ("", "db", "db.a.test db.b db"),
+            ("", "db.c", "db.c db.c.a.test db.c.b"),
+            ("", "db.", "db"),
+            ("", "db.c.", "db.c"),
+            ("ndots:2", "db.c", "db.c.a.test db.c.b db.c"),
+            ("ndots:0", "db", "db db.a.test db.b"),
+            ("no-tld-query", "db", "db.a.test db.b"),
+            ("no-tld-query", "db.c", "db.c db.c.a.test db.c.b"),
+        ] {
+            let text = format!("search a.test b. \noptions {options}");
+            let servers = ResolvConf::parse(&text, &ResolverEnv::default());
+            assert_eq!(servers.candidates(name).join(" "), want, "{name} with {options}");
+        }
+        let root = ResolvConf::parse("search . a\n", &ResolverEnv::default());
+        assert_eq!(root.candidates("db").join(" "), "db db.a");
+    }
+}

@@ -1,0 +1,145 @@
+//! Reads the files that a configuration names, from the disk or from a [`files::MemoryDirectory`], and notices when they
+//! change.
+
+use std::{
+    fmt, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
+    time::SystemTime,
+};
+
+use crate::{
+    certificate::store,
+    files::{self, Entry, disk},
+    secret::Secret,
+};
+
+/// Largest file that is read, in bytes. A certificate chain has a few kilobytes; a bundle of authorities or ten
+/// thousand passwords have less than a megabyte.
+const BYTES_MAX: u64 = 4 << 20;
+
+/// The properties that tell one state of a file from another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FileStamp {
+    path: PathBuf,
+    state: StampKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum StampKind {
+    /// Device, inode, length, and time of change in nanoseconds; `None` if the file does not exist.
+    Disk(Option<(u64, u64, u64, u128)>),
+    Memory(Entry),
+    /// The version of a certificate in a store.
+    Stored(u64),
+}
+
+impl FileStamp {
+    pub(crate) fn from_store(entry: &store::Entry) -> FileStamp {
+        FileStamp { path: entry.name.clone().into(), state: StampKind::Stored(entry.version) }
+    }
+
+    pub(crate) fn from_path(path: PathBuf) -> FileStamp {
+        if let Some(entry) = files::entry(&path) {
+            return FileStamp { path, state: StampKind::Memory(entry) };
+        }
+        let state = disk::metadata(&path).ok().map(|metadata| {
+            let since_epoch = |time: SystemTime| {
+                time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos())
+            };
+            let changed = metadata.modified().map_or(0, since_epoch);
+            (metadata.dev(), metadata.ino(), metadata.len(), changed)
+        });
+        FileStamp { path, state: StampKind::Disk(state) }
+    }
+}
+
+/// The state of files when they were last checked. It is first taken before the files are read, so that the next check
+/// finds a change in between.
+pub(crate) struct ChangeDetector(Mutex<Vec<FileStamp>>);
+
+impl ChangeDetector {
+    pub(crate) fn new(stamps: Vec<FileStamp>) -> ChangeDetector {
+        ChangeDetector(Mutex::new(stamps))
+    }
+
+    /// Whether the files have changed since the last call. The new state is remembered before anybody knows whether the
+    /// content is good, so that a bad file is reported only once.
+    pub(crate) fn detect_change(&self, current: Vec<FileStamp>) -> bool {
+        let mut previous = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_changed = *previous != current;
+        *previous = current;
+        has_changed
+    }
+}
+
+/// Formats a path for a message. If somebody wrote the content of a file where its path belongs, it is not shown.
+pub(crate) struct DisplayPath<'a>(pub(crate) &'a Path);
+
+impl fmt::Display for DisplayPath<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = self.0.as_os_str().as_encoded_bytes();
+        let is_path = !bytes.contains(&b'\n') && memchr::memmem::find(bytes, b"-----BEGIN").is_none();
+        if is_path { write!(f, "{}", self.0.display()) } else { f.write_str("[what is no path]") }
+    }
+}
+
+/// Reads a file as [`strip_bom`] text. The error names the file.
+pub(crate) fn read(path: &Path) -> Result<Secret<Vec<u8>>, String> {
+    read_raw(path)
+        .map(|bytes| Secret::new(strip_bom(bytes)))
+        .map_err(|error| format!("{}: {error}", DisplayPath(path)))
+}
+
+/// Reads a file byte for byte.
+pub(crate) fn read_raw(path: &Path) -> io::Result<Vec<u8>> {
+    if files::entry(path).is_some() {
+        return files::content(path).ok_or_else(|| io::ErrorKind::NotFound.into());
+    }
+    disk::read(path, BYTES_MAX)
+}
+
+pub(crate) fn exists(path: &Path) -> bool {
+    files::entry(path).map_or_else(|| exists_on_disk(path, |_| true), |entry| entry != Entry::Missing)
+}
+
+pub(crate) fn is_file(path: &Path) -> bool {
+    files::entry(path).map_or_else(
+        || exists_on_disk(path, std::fs::Metadata::is_file),
+        |entry| matches!(entry, Entry::File { .. }),
+    )
+}
+
+/// A path that does not respond counts as present, so that reading it fails and its certificates are not silently dropped.
+fn exists_on_disk(path: &Path, predicate: fn(&std::fs::Metadata) -> bool) -> bool {
+    disk::metadata(path)
+        .map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |found| predicate(&found))
+}
+
+/// The paths of the entries of a directory, in no particular order.
+pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match files::list(directory) {
+        Some(paths) => Ok(paths),
+        None => disk::list(directory),
+    }
+}
+
+/// Converts text with a byte-order mark, which some editors write, to UTF-8 without one. Other text is returned
+/// unchanged.
+pub(crate) fn strip_bom(mut bytes: Vec<u8>) -> Vec<u8> {
+    let from_utf16 = |unit: fn([u8; 2]) -> u16| {
+        let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+        let chars = char::decode_utf16(units).map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER));
+        chars.collect::<String>().into_bytes()
+    };
+    match bytes[..] {
+        [0xef, 0xbb, 0xbf, ..] => {
+            bytes.drain(..3);
+            bytes
+        }
+        [0xff, 0xfe, ..] => from_utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => from_utf16(u16::from_be_bytes),
+        _ => bytes,
+    }
+}

@@ -1,0 +1,105 @@
+//! A list of things that a worker looks after regularly, and of which there may be ten thousands. It goes through them
+//! in parts, so that a round keeps no request waiting.
+
+use std::cell::RefCell;
+
+use tokio::task::yield_now;
+
+/// Number of items in one part, which takes some microseconds.
+const BATCH_SIZE: usize = 32;
+
+pub(crate) struct SweepList<T>(RefCell<Vec<T>>);
+
+impl<T> Default for SweepList<T> {
+    fn default() -> Self {
+        Self(RefCell::default())
+    }
+}
+
+impl<T> SweepList<T> {
+    pub(crate) fn push(&self, item: T) {
+        self.0.borrow_mut().push(item);
+    }
+
+    /// Goes through all items and drops those for which `keep` returns false. Other tasks get their turn in between.
+    pub(crate) async fn sweep(&self, mut keep: impl FnMut(&T) -> bool) {
+        let mut cursor = 0;
+        while self.sweep_batch(&mut cursor, &mut keep) {
+            yield_now().await;
+        }
+    }
+
+    /// Goes through all items at once, and drops those for which `keep` returns false.
+    pub(crate) fn sweep_now(&self, mut keep: impl FnMut(&T) -> bool) {
+        let mut cursor = 0;
+        while self.sweep_batch(&mut cursor, &mut keep) {}
+    }
+
+    /// Goes through one part of the items. Returns false if there are no more.
+    fn sweep_batch(&self, cursor: &mut usize, keep: &mut impl FnMut(&T) -> bool) -> bool {
+        let mut items = self.0.borrow_mut();
+        for _ in 0..BATCH_SIZE {
+            let Some(item) = items.get(*cursor) else { return false };
+            if keep(item) {
+                *cursor += 1;
+            } else {
+                drop(items.swap_remove(*cursor));
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, rc::Rc};
+
+    use tokio::task::LocalSet;
+
+    use super::*;
+
+    #[test]
+    fn a_sweep_visits_each_item_once_and_removes_the_rejected_ones() {
+        for count in [0, 1, BATCH_SIZE - 1, BATCH_SIZE, BATCH_SIZE + 1, 10 * BATCH_SIZE + 3] {
+            let list = SweepList::default();
+            (0..count).for_each(|item| list.push(item));
+            let mut visits = vec![0; count];
+            list.sweep_now(|item| {
+                visits[*item] += 1;
+                item % 3 > 0
+            });
+            assert!(visits.iter().all(|times| *times == 1), "{visits:?}");
+            let mut left = Vec::new();
+            list.sweep_now(|item| {
+                left.push(*item);
+                true
+            });
+            left.sort_unstable();
+            assert_eq!(left, (0..count).filter(|item| item % 3 > 0).collect::<Vec<_>>());
+        }
+    }
+
+    #[tokio::test]
+    async fn other_tasks_run_during_a_sweep() {
+        let list = SweepList::default();
+        (0..10 * BATCH_SIZE).for_each(|item| list.push(item));
+        let (polls, is_done) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
+        let tasks = LocalSet::new();
+        tasks.spawn_local({
+            let (polls, is_done) = (Rc::clone(&polls), Rc::clone(&is_done));
+            async move {
+                while !is_done.get() {
+                    polls.set(polls.get() + 1);
+                    yield_now().await;
+                }
+            }
+        });
+        tasks
+            .run_until(async {
+                list.sweep(|_| true).await;
+                is_done.set(true);
+            })
+            .await;
+        assert!(polls.get() >= 9, "{} turns", polls.get());
+    }
+}

@@ -1,0 +1,67 @@
+//! Shortens the time for which a traffic thread runs at once when other threads want its processor.
+//!
+//! The scheduler gives every thread its share, and a thread that runs for a shorter time at once gets its turn sooner
+//! (EEVDF; since Linux 6.12 a thread can choose its slice with `sched_setattr(2)`). Traffic needs little time at once,
+//! and clients wait for it; decisions about thousands of apps run for milliseconds.
+
+use std::{io, mem, time::Duration};
+
+/// Time slice of a traffic thread: a tenth of the default.
+const TIME_SLICE: Duration = Duration::from_micros(300);
+
+/// Shortens the slice of the calling thread, and changes nothing else about it. Older kernels accept the call and
+/// ignore it.
+#[cfg(target_os = "linux")]
+pub(crate) fn shorten() {
+    // Threads of other scheduling classes have an order of their own, which somebody has chosen.
+    let default_policy =
+        get_attributes().ok().filter(|current| i32::try_from(current.sched_policy) == Ok(libc::SCHED_OTHER));
+    let Some(current) = default_policy else { return };
+    let nanos = u64::try_from(TIME_SLICE.as_nanos()).unwrap_or_default();
+    if let Err(error) = set_attributes(&libc::sched_attr { sched_runtime: nanos, ..current }) {
+        tracing::debug!(%error, "a traffic thread keeps the slice that it has");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn shorten() {}
+
+#[cfg(target_os = "linux")]
+fn get_attributes() -> io::Result<libc::sched_attr> {
+    let size = mem::size_of::<libc::sched_attr>();
+    // SAFETY: every field is a number, for which zero is a valid value.
+    #[expect(unsafe_code, reason = "a structure of C")]
+    let mut current: libc::sched_attr = unsafe { mem::zeroed() };
+    // SAFETY: the kernel writes at most `size` bytes, which is the size of `now`.
+    #[expect(unsafe_code, reason = "a system call without a binding")]
+    let result = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut current, size, 0) };
+    if result == 0 { Ok(current) } else { Err(io::Error::last_os_error()) }
+}
+
+#[cfg(target_os = "linux")]
+fn set_attributes(wanted: &libc::sched_attr) -> io::Result<()> {
+    // SAFETY: the kernel only reads, and only as many bytes as the structure says it has.
+    #[expect(unsafe_code, reason = "a system call without a binding")]
+    let result = unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const *wanted, 0) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_time_slice_of_the_thread_changes() {
+        std::thread::spawn(|| {
+            let before = get_attributes().unwrap();
+            shorten();
+            let current = get_attributes().unwrap();
+            assert_eq!(current.sched_policy, before.sched_policy);
+            assert_eq!(current.sched_nice, before.sched_nice);
+            // An older kernel returns 0.
+            assert!([0, 300_000].contains(&current.sched_runtime), "{} ns", current.sched_runtime);
+        })
+        .join()
+        .unwrap();
+    }
+}

@@ -1,0 +1,371 @@
+//! Behind a load balancer: who the client is, how two generations share the traffic, and what a proxy does on the way.
+
+use std::{net::SocketAddr, time::Duration};
+
+use flotilla_proxy::{
+    AppConfig, Proxy,
+    config::{HashOn, Protocol, ProxyProtocol, RateConfig, RateKey, TlsConfig},
+};
+
+use crate::{support::*, tls_support::*};
+
+/// Answers each request with its head as it arrived.
+async fn head_echo_origin() -> Origin {
+    Origin::new(|mut stream| {
+        Box::pin(async move {
+            while let Ok(received) = read_head(&mut stream).await {
+                let reply =
+                    format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{received}", received.len());
+                send(&mut stream, reply).await;
+            }
+        })
+    })
+    .await
+}
+
+fn trust_loopback(mut app: AppConfig) -> AppConfig {
+    app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+    app
+}
+
+/// The answer to a GET with these further fields.
+async fn get_with_headers(stream: &mut tokio::net::TcpStream, headers: &str) -> (u16, String) {
+    send(stream, format!("GET / HTTP/1.1\r\nhost: web.test\r\n{headers}\r\n")).await;
+    let (head, body) = read_response(stream).await;
+    (status(&head), body)
+}
+
+#[tokio::test]
+async fn forwarding_headers_are_accepted_only_from_trusted_proxies() {
+    let origin = head_echo_origin().await;
+    let proxy = proxy();
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    serve(&proxy, &app).await;
+    let sent = "x-forwarded-for: 203.0.113.9\r\nx-forwarded-proto: https\r\n";
+    let mut client = connect(listen).await;
+    let (_, received) = get_with_headers(&mut client, sent).await;
+    assert_eq!(
+        (header_value(&received, "x-forwarded-for"), header_value(&received, "x-forwarded-proto")),
+        (Some("127.0.0.1"), Some("http"))
+    );
+    // The same connection, once its sender is trusted.
+    let app = trust_loopback(AppConfig { generation: 2, ..app });
+    serve(&proxy, &app).await;
+    for (sent, from, scheme) in [
+        (sent, "203.0.113.9, 127.0.0.1", "https"),
+        ("x-forwarded-for: 203.0.113.10\r\n", "203.0.113.10, 127.0.0.1", "http"),
+        ("forwarded: for=203.0.113.11;proto=https\r\n", "203.0.113.11, 127.0.0.1", "https"),
+        ("", "127.0.0.1", "http"),
+    ] {
+        let (_, received) = get_with_headers(&mut client, sent).await;
+        assert_eq!(
+            (header_value(&received, "x-forwarded-for"), header_value(&received, "x-forwarded-proto")),
+            (Some(from), Some(scheme))
+        );
+    }
+    // The same holds in HTTP/2.
+    let (mut requests, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
+    let exchange = async {
+        let request =
+            http::Request::get("http://web.test/").header("x-forwarded-for", "203.0.113.9").body(());
+        let (response, _) = requests.send_request(request.unwrap(), true).unwrap();
+        let mut body = response.await.unwrap().into_body();
+        let mut received = Vec::new();
+        while let Some(data) = body.data().await {
+            received.extend_from_slice(&data.unwrap());
+        }
+        String::from_utf8(received).unwrap()
+    };
+    let received = tokio::select! {
+        received = exchange => received,
+        ended = connection => panic!("{ended:?}"),
+    };
+    assert_eq!(header_value(&received, "x-forwarded-for"), Some("203.0.113.9, 127.0.0.1"));
+}
+
+#[tokio::test]
+async fn allow_lists_and_limits_apply_to_the_client_address_from_a_trusted_proxy() {
+    let origin = Origin::http("ok").await;
+    let proxy = proxy_with(|config| config.max_connections_per_source = 2);
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    let mut app = trust_loopback(app);
+    app.access.allow = vec!["203.0.113.0/24".parse().unwrap()];
+    app.limits.max_connections_per_source = 1;
+    let key = RateKey::ClientIp;
+    app.limits.rate =
+        Some(RateConfig { key, per_second: 1, burst: 2, max_keys: 100, ..RateConfig::default() });
+    serve(&proxy, &app).await;
+    let mut connections = Vec::new();
+    for _ in 0..5 {
+        connections.push(connect(listen).await);
+    }
+    let forwarded_for = |client: &str| format!("x-forwarded-for: {client}\r\n");
+    for (connection, (client, want)) in connections.iter_mut().zip([
+        ("203.0.113.1", 200),
+        ("203.0.113.1", 200),
+        ("203.0.113.1", 429),
+        ("203.0.113.2", 200),
+        ("198.51.100.1", 403),
+    ]) {
+        assert_eq!(get_with_headers(connection, &forwarded_for(client)).await.0, want, "{client}");
+    }
+    eventually("one was refused before there was a request, at most", || {
+        proxy.status()[0].tally.requests == 5
+    })
+    .await;
+    assert_eq!(proxy.status()[0].tally.rejected, 0);
+}
+
+#[tokio::test]
+async fn hashing_uses_the_forwarded_client_address_and_never_that_of_the_balancer() {
+    let origins = [Origin::http("a").await, Origin::http("b").await, Origin::http("c").await];
+    let proxy = proxy();
+    let (app, listen) = app(Protocol::Http, &origins.each_ref().map(|origin| origin.address));
+    let mut app = trust_loopback(app);
+    let balance = &mut app.pools.get_mut("default").unwrap().balance;
+    (balance.strategy, balance.hash_on) = ("maglev".to_owned(), HashOn::ClientIp);
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    for (headers, is_sticky) in [("x-forwarded-for: 203.0.113.9\r\n", true), ("", false)] {
+        let mut bodies = std::collections::BTreeSet::new();
+        for _ in 0..40 {
+            bodies.insert(get_with_headers(&mut client, headers).await.1);
+        }
+        assert_eq!(bodies.len() == 1, is_sticky, "{headers:?}: {bodies:?}");
+    }
+}
+
+/// An app with two generations that share the traffic. One answers `old`, the other `new`, and the new one has so many
+/// percent.
+async fn serve_with_split(
+    protocol: Protocol,
+    percent: u8,
+    change: fn(AppConfig) -> AppConfig,
+) -> (Proxy, SocketAddr, [Origin; 2]) {
+    let origins = [Origin::http("old").await, Origin::http("new").await];
+    let proxy = proxy();
+    let (app, listen) = app(protocol, &[origins[0].address]);
+    let app = change(app);
+    serve(&proxy, &app).await;
+    let mut next = AppConfig { generation: 2, ..app };
+    next.pools.insert("default".to_owned(), pool(&[origins[1].address]));
+    proxy.prepare(next).await.unwrap();
+    proxy.share("web", 2, percent, 1).unwrap();
+    (proxy, listen, origins)
+}
+
+#[tokio::test]
+async fn traffic_is_split_by_percentage_even_if_it_all_comes_from_one_address() {
+    for (name, protocol, per_connection) in [
+        ("sessions", Protocol::Tcp, 1),
+        ("connections with a request each", Protocol::Http, 1),
+        ("one connection of a proxy that reuses it", Protocol::Http, 300),
+    ] {
+        let (_proxy, listen, _origins) = serve_with_split(protocol, 50, |app| app).await;
+        let mut new = 0;
+        for _ in 0..300 / per_connection {
+            let mut client = connect(listen).await;
+            for _ in 0..per_connection {
+                new += usize::from(get(&mut client, "/").await.1 == "new");
+            }
+        }
+        assert!((80..220).contains(&new), "{name}: the newer one had {new} of 300 at 50 %");
+    }
+}
+
+#[tokio::test]
+async fn a_forwarded_client_sticks_to_one_generation_and_moves_only_to_the_newer_one() {
+    let (proxy, listen, _origins) = serve_with_split(Protocol::Http, 10, trust_loopback).await;
+    let mut balancer = connect(listen).await;
+    let mut before = [false; 40];
+    for percent in [10, 50, 90] {
+        proxy.share("web", 2, percent, 1).unwrap();
+        for (client, was_new) in before.iter_mut().enumerate() {
+            let headers = format!("x-forwarded-for: 203.0.113.{client}\r\n");
+            let is_new = get_with_headers(&mut balancer, &headers).await.1 == "new";
+            assert!(is_new || !*was_new, "{client} moved back at {percent} %");
+            for _ in 0..3 {
+                assert_eq!(
+                    get_with_headers(&mut balancer, &headers).await.1 == "new",
+                    is_new,
+                    "{client} has two sides"
+                );
+            }
+            *was_new = is_new;
+        }
+    }
+    assert!(before.iter().filter(|is_new| **is_new).count() > 25);
+}
+
+#[tokio::test]
+async fn the_per_source_limit_applies_only_under_load_and_never_to_a_balancer() {
+    let origin = Origin::echo().await;
+    let proxy = proxy_with(|config| {
+        (config.max_connections, config.max_connections_per_source, config.source_bound_from) = (20, 2, 10);
+    });
+    let (app, listen) = app(Protocol::Tcp, &[origin.address]);
+    serve(&proxy, &app).await;
+    let mut open = Vec::new();
+    for _ in 0..10 {
+        let mut client = connect(listen).await;
+        send(&mut client, "x").await;
+        receive(&mut client, 1).await;
+        open.push(client);
+    }
+    assert_reset_at(listen).await;
+    eventually("it is counted", || proxy.status()[0].tally.rejected == 1).await;
+    proxy.set_balancer_addresses([LOCALHOST]);
+    for _ in 0..10 {
+        let mut client = connect(listen).await;
+        send(&mut client, "x").await;
+        receive(&mut client, 1).await;
+        open.push(client);
+    }
+    assert_reset_at(listen).await;
+    assert_eq!(proxy.status()[0].tally.rejected, 1, "the node is full, whatever an app serves");
+}
+
+#[tokio::test]
+async fn rejected_connections_are_counted_but_tcp_health_checks_are_not() {
+    let origin = Origin::http("ok").await;
+    let proxy = proxy();
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    let rejected = || proxy.status().last().unwrap().tally.rejected;
+    // A balancer sends a header that nobody expects.
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\nGET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    assert!(read_to_end(&mut client).await.unwrap().starts_with(b"HTTP/1.1 400 "));
+    assert_eq!(rejected(), 1);
+    // The header is required and does not come.
+    app = trust_loopback(AppConfig { generation: 2, ..app });
+    app.ports[0].proxy_protocol = ProxyProtocol::Require;
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    assert_reset(&mut client).await;
+    assert_eq!(rejected(), 1);
+    // A check that connects and goes.
+    drop(connect(listen).await);
+    let mut checked = connect(listen).await;
+    send(&mut checked, "PROXY UNKNOWN\r\nGET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    assert_eq!(status(&read_head(&mut checked).await.unwrap()), 200);
+    assert_eq!(rejected(), 1);
+    // A client is turned away because its address is denied.
+    app = AppConfig { generation: 3, ..app };
+    app.ports[0].proxy_protocol = ProxyProtocol::Off;
+    app.ports[0].trusted_proxies.clear();
+    app.access.deny = vec!["127.0.0.0/8".parse().unwrap()];
+    serve(&proxy, &app).await;
+    assert_reset_at(listen).await;
+    assert_eq!(rejected(), 1);
+}
+
+#[tokio::test]
+async fn a_balancer_reports_tls_termination_in_its_proxy_header() {
+    let origin = head_echo_origin().await;
+    let proxy = proxy();
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    let mut app = trust_loopback(app);
+    app.ports[0].proxy_protocol = ProxyProtocol::Require;
+    serve(&proxy, &app).await;
+    for (flags, scheme) in [(1, "https"), (0, "http")] {
+        let header = [
+            &b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x14"[..],
+            &[192, 0, 2, 7, 192, 0, 2, 1, 0x9c, 0x40, 0x01, 0xbb],
+            &[0x20, 0, 5, flags, 0, 0, 0, 0],
+        ];
+        let mut balancer = connect(listen).await;
+        send(&mut balancer, header.concat()).await;
+        let (_, received) = get_with_headers(&mut balancer, "").await;
+        assert_eq!(header_value(&received, "x-forwarded-proto"), Some(scheme));
+        assert_eq!(
+            (header_value(&received, "x-forwarded-for"), header_value(&received, "x-forwarded-port")),
+            (Some("192.0.2.7"), Some("443"))
+        );
+    }
+}
+
+#[tokio::test]
+async fn https_terminated_by_a_trusted_proxy_causes_no_redirect_loop() {
+    let origin = Origin::http("ok").await;
+    let proxy = proxy();
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    let mut app = trust_loopback(app);
+    app.ports[0].redirect_https = Some(443);
+    serve(&proxy, &app).await;
+    let mut balancer = connect(listen).await;
+    send(&mut balancer, "GET /a HTTP/1.1\r\nhost: inside\r\nx-forwarded-host: web.test\r\n\r\n").await;
+    let (head, _) = read_response(&mut balancer).await;
+    assert_eq!((status(&head), header_value(&head, "location")), (308, Some("https://web.test/a")));
+    assert_eq!(get_with_headers(&mut balancer, "x-forwarded-proto: https\r\n").await, (200, "ok".to_owned()));
+}
+
+#[tokio::test]
+async fn a_health_check_without_a_host_header_is_forwarded_with_the_target_as_host() {
+    let origin = head_echo_origin().await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let mut check = connect(listen).await;
+    send(&mut check, "OPTIONS / HTTP/1.0\r\n\r\n").await;
+    let (_, received) = read_response(&mut check).await;
+    assert!(received.starts_with("OPTIONS / HTTP/1.1\r\n"), "{received}");
+    assert_eq!(header_value(&received, "host"), Some(&*origin.address.to_string()));
+    assert_eq!(header_value(&received, "x-forwarded-host"), None);
+}
+
+#[tokio::test]
+async fn max_forwards_is_decremented_and_stops_options_and_trace_at_zero() {
+    let origin = head_echo_origin().await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let mut client = connect(listen).await;
+    for (method, forwards, arrives) in
+        [("OPTIONS", 1, Some("0")), ("OPTIONS", 0, None), ("TRACE", 0, None), ("GET", 0, Some("0"))]
+    {
+        send(&mut client, format!("{method} / HTTP/1.1\r\nhost: a\r\nmax-forwards: {forwards}\r\n\r\n"))
+            .await;
+        let (head, received) = read_response(&mut client).await;
+        assert_eq!(status(&head), 200);
+        let has_arrived = received.contains("X-Forwarded-For");
+        assert_eq!(
+            header_value(&received, "max-forwards").filter(|_| has_arrived),
+            arrives,
+            "{method} {forwards}: {received}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn plain_http_on_an_https_port_gets_a_readable_error_response() {
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
+    let origin = Origin::http("ok").await;
+    let proxy = proxy();
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    app.ports[0].tls = Some(TlsConfig { ..ca.tls(&["web"]) });
+    app.timeouts.tls_handshake = Duration::from_secs(5);
+    serve(&proxy, &app).await;
+    for request in [
+        "GET / HTTP/1.1\r\nhost: web.test\r\n\r\n".to_owned(),
+        format!("POST / HTTP/1.1\r\n\r\n{}", "x".repeat(100_000)),
+    ] {
+        let mut client = connect(listen).await;
+        send(&mut client, request).await;
+        let reply = String::from_utf8(read_to_end(&mut client).await.unwrap()).unwrap();
+        assert!(reply.starts_with("HTTP/1.1 400 ") && reply.contains("https://"), "{reply}");
+        assert_eq!(
+            header_value(&reply, "content-length").unwrap(),
+            reply.split_once("\r\n\r\n").unwrap().1.len().to_string()
+        );
+    }
+    // Bytes that are no TLS handshake are answered with an alert of TLS.
+    let mut other = connect(listen).await;
+    send(&mut other, "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\n").await;
+    assert_eq!(receive(&mut other, 1).await, [21]);
+    let mut stream = tls(&ca.client().connector(), listen, "web.test").await.unwrap();
+    tokio::io::AsyncWriteExt::write_all(&mut stream, b"GET / HTTP/1.1\r\nhost: web.test\r\n\r\n")
+        .await
+        .unwrap();
+    let mut reply = [0; 15];
+    tokio::io::AsyncReadExt::read_exact(&mut stream, &mut reply).await.unwrap();
+    assert_eq!(&reply, b"HTTP/1.1 200 OK");
+}

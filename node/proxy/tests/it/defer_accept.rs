@@ -1,0 +1,56 @@
+//! A port whose clients ask once has the kernel wait for their requests. Clients that are silent lose nothing by that.
+
+use std::{net::SocketAddr, process::Command};
+
+use flotilla_proxy::{AppConfig, Proxy, config::Protocol};
+use tokio::net::TcpStream;
+
+use crate::support::*;
+
+async fn serve_with_deferred_accept(origin: &Origin) -> (Proxy, AppConfig, SocketAddr) {
+    let proxy = proxy_with(|config| config.workers = 1);
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    serve(&proxy, &app).await;
+    assert!(!is_deferred(&connect(listen).await));
+    for _ in 0..1010 {
+        let mut client = connect(listen).await;
+        send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+        assert!(read_to_end(&mut client).await.unwrap().ends_with(b"hello"));
+    }
+    (proxy, app, listen)
+}
+
+/// Whether the server's end of a connection is still in its handshake.
+fn is_deferred(client: &TcpStream) -> bool {
+    let filter = format!("src {} dst {}", client.peer_addr().unwrap(), client.local_addr().unwrap());
+    !Command::new("ss").args(["-Htn", "state", "syn-recv", &filter]).output().unwrap().stdout.is_empty()
+}
+
+#[tokio::test]
+async fn an_idle_client_is_served_although_its_port_closes_while_its_accept_is_deferred() {
+    let Some(_) = program("ss") else { return };
+    let origin = Origin::http("hello").await;
+    let (proxy, _, listen) = serve_with_deferred_accept(&origin).await;
+    let mut silent = connect(listen).await;
+    assert!(is_deferred(&silent));
+    let late_request = async move {
+        eventually("the kernel lets go of the client", || !is_deferred(&silent)).await;
+        get(&mut silent, "/").await
+    };
+    let (reply, ()) = tokio::join!(late_request, proxy.shutdown(TIMEOUT));
+    assert_eq!(reply, (200, "hello".to_owned()));
+}
+
+#[tokio::test]
+async fn a_server_first_protocol_is_not_deferred_on_a_port_that_was_http() {
+    let Some(_) = program("ss") else { return };
+    let (origin, greeter) = (Origin::http("hello").await, Origin::greeter("220").await);
+    let (proxy, mut app, listen) = serve_with_deferred_accept(&origin).await;
+    app.generation += 1;
+    app.ports[0].protocol = Protocol::Tcp;
+    app.pools.insert("default".to_owned(), pool(&[greeter.address]));
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    assert!(!is_deferred(&client));
+    assert_eq!(receive(&mut client, 3).await, b"220");
+}

@@ -1,0 +1,391 @@
+//! One side ends before the other: clients that have asked and only listen, and origins that break off.
+
+use std::{io, io::Read, time::Duration};
+
+use flotilla_proxy::{
+    AppConfig, Proxy,
+    config::{
+        CompressionConfig,
+        Protocol::{self, Http, Tcp},
+        TlsConfig,
+    },
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    bulk::{assert_same, random_bytes},
+    support::*,
+    tls_support::*,
+};
+
+const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
+/// How long to wait until the proxy has seen an end, because it does not report that.
+const SETTLE_TIME: Duration = Duration::from_millis(50);
+
+async fn start_proxy_with(
+    protocol: Protocol,
+    origin: &Origin,
+    change: impl FnOnce(&mut AppConfig),
+) -> (Proxy, std::net::SocketAddr) {
+    let proxy = proxy();
+    let (mut config, listen) = app(protocol, &[origin.address]);
+    change(&mut config);
+    serve(&proxy, &config).await;
+    (proxy, listen)
+}
+
+/// Reads everything up to the end, and returns how the connection ended.
+async fn read_all<R: AsyncRead + Unpin>(from: &mut R) -> (Vec<u8>, io::Result<usize>) {
+    let mut bytes = Vec::new();
+    let end = timeout(TIMEOUT * 3, from.read_to_end(&mut bytes)).await.expect("an end in time");
+    (bytes, end)
+}
+
+fn body_of(response: &[u8]) -> &[u8] {
+    let head = response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("a head");
+    &response[head + 4..]
+}
+
+/// An origin that takes its time before each answer, and in the middle of a large one.
+async fn slow_origin(body: Vec<u8>) -> Origin {
+    Origin::new(move |mut stream| {
+        let body = body.clone();
+        Box::pin(async move {
+            while let Ok(head) = read_head(&mut stream).await {
+                let length =
+                    header_value(&head, "content-length").map_or(0, |length| length.parse().unwrap());
+                receive(&mut stream, length).await;
+                sleep(SETTLE_TIME * 2).await;
+                let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
+                send(&mut stream, head).await;
+                let (one, other) = body.split_at(body.len() / 2);
+                send(&mut stream, one).await;
+                sleep(SETTLE_TIME).await;
+                send(&mut stream, other).await;
+            }
+        })
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_client_that_half_closes_gets_every_response() {
+    let large = random_bytes(4 << 20, 21);
+    for (request, body, responses) in [
+        (GET.to_owned(), b"ok".to_vec(), 1),
+        ("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nhello".to_owned(), b"ok".to_vec(), 1),
+        (GET.repeat(3), b"ok".to_vec(), 3),
+        ("GET / HTTP/1.0\r\n\r\n".to_owned(), b"ok".to_vec(), 1),
+        // Large enough to be moved inside the kernel.
+        (GET.to_owned(), large, 1),
+    ] {
+        let origin = slow_origin(body.clone()).await;
+        let (proxy, listen) = serve_targets(Http, &[origin.address]).await;
+        for is_late in [false, true] {
+            let mut client = connect(listen).await;
+            send(&mut client, &request).await;
+            let mut first = Vec::new();
+            if is_late {
+                // In the middle of the download.
+                first = receive(&mut client, 20).await;
+            }
+            client.shutdown().await.unwrap();
+            let (rest, end) = read_all(&mut client).await;
+            end.unwrap();
+            let got = [first, rest].concat();
+            let heads = got.windows(9).filter(|bytes| bytes == b"HTTP/1.1 ").count();
+            assert_eq!(heads, responses, "{request:?}");
+            assert_same(&got[got.len() - body.len()..], &body, &request);
+        }
+        eventually("nothing is left", || proxy.connections() == 0 && proxy.status()[0].pins == 0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_tls_client_may_half_close_with_and_without_close_notify() {
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
+    let body = random_bytes(1 << 20, 22);
+    let origin = slow_origin(body.clone()).await;
+    for protocol in [Http, Tcp] {
+        let config: TlsConfig = ca.tls(&["web"]);
+        let (_proxy, listen) =
+            start_proxy_with(protocol, &origin, |app| app.ports[0].tls = Some(config)).await;
+        for sends_close_notify in [true, false] {
+            let mut client = tls(&ca.client().connector(), listen, "web.test").await.unwrap();
+            client.write_all(GET.as_bytes()).await.unwrap();
+            client.flush().await.unwrap();
+            if sends_close_notify {
+                client.shutdown().await.unwrap();
+            } else {
+                client.get_mut().0.shutdown().await.unwrap();
+            }
+            let (got, end) = read_all(&mut client).await;
+            end.unwrap();
+            assert_same(body_of(&got), &body, &format!("{protocol:?}, with a word: {sends_close_notify}"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_reset_after_a_half_close_cancels_the_request() {
+    for has_response in [false, true] {
+        let (ended, mut receiver) = tokio::sync::mpsc::channel(1);
+        let origin = Origin::new(move |mut stream| {
+            let ended = ended.clone();
+            Box::pin(async move {
+                read_head(&mut stream).await.unwrap();
+                if has_response {
+                    send(&mut stream, "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n")
+                        .await;
+                }
+                hold(stream).await;
+                ended.send(()).await.unwrap();
+            })
+        })
+        .await;
+        let (proxy, listen) = serve_targets(Http, &[origin.address]).await;
+        let mut client = connect(listen).await;
+        send(&mut client, GET).await;
+        if has_response {
+            read_head(&mut client).await.unwrap();
+        }
+        client.shutdown().await.unwrap();
+        eventually("the request is at the origin", || origin.accepted() == 1).await;
+        sleep(SETTLE_TIME).await;
+        assert_eq!(proxy.status()[0].pins, 1, "it waits for its response");
+        reset(client);
+        timeout(TIMEOUT, receiver.recv()).await.expect("the origin hears of it").unwrap();
+        eventually("nothing is pinned", || proxy.status()[0].pins == 0 && proxy.connections() == 0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_stops_its_upload_gets_the_whole_error_response() {
+    let rejection = "HTTP/1.1 413 Content Too Large\r\ncontent-length: 8\r\n\r\ntoo ";
+    let origin = Origin::new(move |mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, rejection).await;
+            // The origin sees that no more comes, and sends the rest of its answer.
+            wait_for_eof(&mut stream).await;
+            send(&mut stream, "much").await;
+        })
+    })
+    .await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 100\r\n\r\nsome").await;
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 413);
+    client.shutdown().await.unwrap();
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"too much");
+}
+
+async fn wait_for_eof(stream: &mut TcpStream) {
+    let _some = read_to_end(stream).await.unwrap();
+}
+
+/// How a body is wrapped when the client gets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BodyEncoding {
+    Identity,
+    Chunked,
+    GzipChunked,
+}
+
+/// Number of bytes that reach the other side before a reset of their sender can destroy them: one window.
+const WINDOW_BYTES: usize = 60_000;
+
+#[tokio::test]
+async fn data_that_an_origin_sent_before_aborting_arrives_before_the_error() {
+    for (after, bytes) in [(AfterResponse::Close, 1_000_000), (AfterResponse::Reset, WINDOW_BYTES)] {
+        let (body, text) = (random_bytes(bytes, 23), b"all work and no play ".repeat(bytes / 21));
+        let length = "HTTP/1.1 200 OK\r\ncontent-length: 2000000\r\n\r\n".as_bytes();
+        let chunk = |body: &[u8], size: usize| {
+            let head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\ncontent-type: text/plain\r\n\r\n";
+            [format!("{head}{size:x}\r\n").as_bytes(), body].concat()
+        };
+        let http10 = "GET / HTTP/1.0\r\n\r\n";
+        let gzip = "GET / HTTP/1.1\r\nhost: a\r\naccept-encoding: gzip\r\n\r\n";
+        for (response, want, request, encoding) in [
+            ([length, &body].concat(), &body, GET, BodyEncoding::Identity),
+            // Nothing but the head.
+            (length.to_vec(), &Vec::new(), GET, BodyEncoding::Identity),
+            (chunk(&body, body.len()), &body, GET, BodyEncoding::Chunked),
+            // In the middle of a chunk.
+            (chunk(&body, 2_000_000), &body, GET, BodyEncoding::Chunked),
+            // For this client only the end of the connection says that this is all.
+            (chunk(&body, body.len()), &body, http10, BodyEncoding::Identity),
+            (chunk(&text, text.len()), &text, gzip, BodyEncoding::GzipChunked),
+        ] {
+            let origin = Origin::respond_once(response, after).await;
+            let (_proxy, listen) =
+                start_proxy_with(Http, &origin, |app| app.compression = Some(CompressionConfig::default()))
+                    .await;
+            let mut client = connect(listen).await;
+            send(&mut client, request).await;
+            // It reads a little late, when all is over at the origin.
+            sleep(SETTLE_TIME * 2).await;
+            let (got, end) = read_all(&mut client).await;
+            assert!(end.is_err(), "a reset, and not a clean end: {encoding:?}");
+            let mut got = body_of(&got).to_vec();
+            if encoding != BodyEncoding::Identity {
+                got = decode_chunked(&got);
+            }
+            if encoding == BodyEncoding::GzipChunked {
+                let mut plain = Vec::new();
+                let end = flate2::read::GzDecoder::new(&got[..]).read_to_end(&mut plain);
+                assert!(end.is_err(), "what was read is not all");
+                got = plain;
+            }
+            assert_same(&got, want, &format!("{encoding:?} {request:?}"));
+        }
+    }
+}
+
+/// The content of a chunked body, which may be incomplete.
+fn decode_chunked(mut bytes: &[u8]) -> Vec<u8> {
+    let mut body = Vec::new();
+    while let Some(end) = bytes.windows(2).position(|line| line == b"\r\n") {
+        let size = usize::from_str_radix(std::str::from_utf8(&bytes[..end]).unwrap(), 16).unwrap();
+        assert_ne!(size, 0, "the last chunk of a response that broke off");
+        body.extend_from_slice(&bytes[end + 2..end + 2 + size]);
+        bytes = &bytes[end + 2 + size + 2..];
+    }
+    body
+}
+
+#[tokio::test]
+async fn a_reset_by_the_origin_reaches_the_client_after_the_data() {
+    let sent = random_bytes(WINDOW_BYTES, 24);
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
+    for is_secure in [false, true] {
+        for sends_extra in [false, true] {
+            let bytes = sent.clone();
+            let origin = Origin::new(move |mut stream| {
+                let bytes = bytes.clone();
+                Box::pin(async move {
+                    receive(&mut stream, 2).await;
+                    send(&mut stream, bytes).await;
+                    reset(stream);
+                })
+            })
+            .await;
+            let config = is_secure.then(|| ca.tls(&["web"]));
+            let (proxy, listen) = start_proxy_with(Tcp, &origin, |app| app.ports[0].tls = config).await;
+            let (got, end) = if is_secure {
+                let mut client = tls(&ca.client().connector(), listen, "web.test").await.unwrap();
+                client.write_all(b"go").await.unwrap();
+                sleep(SETTLE_TIME * 2).await;
+                read_all(&mut client).await
+            } else {
+                let mut client = connect(listen).await;
+                // The origin does not take all of it.
+                send(&mut client, if sends_extra { "go on" } else { "go" }).await;
+                sleep(SETTLE_TIME * 2).await;
+                read_all(&mut client).await
+            };
+            assert_same(&got, &sent, "all of it");
+            assert!(end.is_err(), "a reset, and not a clean end");
+            eventually("it counts against the generation", || proxy.status()[0].tally.resets == 1).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn data_that_a_client_sent_before_its_reset_reaches_the_origin() {
+    let (got, mut receiver) = tokio::sync::mpsc::channel(1);
+    let origin = Origin::new(move |mut stream| {
+        let got = got.clone();
+        Box::pin(async move {
+            sleep(SETTLE_TIME * 4).await;
+            got.send(read_all(&mut stream).await).await.unwrap();
+        })
+    })
+    .await;
+    let (_proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
+    let sent = random_bytes(WINDOW_BYTES, 25);
+    let mut client = connect(listen).await;
+    send(&mut client, &sent).await;
+    sleep(SETTLE_TIME * 2).await;
+    reset(client);
+    let (got, end) = timeout(TIMEOUT, receiver.recv()).await.expect("an end in time").unwrap();
+    assert_same(&got, &sent, "all of it");
+    assert!(end.is_err(), "a reset, and not a clean end");
+}
+
+#[tokio::test]
+async fn an_idle_stream_outlives_the_keep_alive_timeout_but_not_the_stream_idle_timeout() {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\ndata: 1\n\n").await;
+            sleep(Duration::from_millis(700)).await;
+            send(&mut stream, "data: 2\n\n").await;
+            hold(stream).await;
+        })
+    })
+    .await;
+    let (_proxy, listen) = start_proxy_with(Http, &origin, |app| {
+        app.timeouts.idle = Duration::from_millis(200);
+        app.timeouts.request_body = Duration::from_millis(200);
+        app.timeouts.stream_idle = Duration::from_millis(1_500);
+    })
+    .await;
+    // The one that still uploads has a response under way as well.
+    for request in [GET, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nsome"] {
+        let mut client = connect(listen).await;
+        send(&mut client, request).await;
+        let (got, end) = read_all(&mut client).await;
+        assert_eq!(decode_chunked(body_of(&got)), b"data: 1\n\ndata: 2\n\n", "{request:?}");
+        assert!(end.is_err(), "cut, and not complete");
+    }
+}
+
+#[tokio::test]
+async fn a_forwarding_loop_fails_with_508() {
+    // Through one proxy that leads to itself, and through two that lead to each other.
+    let (one, other) = (proxy(), proxy());
+    let (mut alone, listen) = app(Protocol::Http, &[free_addr()]);
+    alone.pools = [("default".into(), pool(&[listen]))].into();
+    serve(&one, &alone).await;
+    let (mut there, first) = app(Protocol::Http, &[free_addr()]);
+    let (back, second) = app(Protocol::Http, &[first]);
+    there.app = "there".into();
+    there.pools = [("default".into(), pool(&[second]))].into();
+    serve(&one, &there).await;
+    serve(&other, &back).await;
+    for listen in [listen, first, second] {
+        let (status, body) = get(&mut connect(listen).await, "/").await;
+        assert!(status == 508 && body.contains("goes in circles"), "{status} {body}");
+    }
+}
+
+#[tokio::test]
+async fn the_last_response_arrives_although_the_client_sent_extra_bytes() {
+    let (sender, mut origins) = tokio::sync::mpsc::channel(1);
+    let origin = Origin::new(move |mut stream| {
+        let sender = sender.clone();
+        Box::pin(async move {
+            if read_head(&mut stream).await.is_ok() {
+                sender.send(stream).await.unwrap();
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
+    let mut client = connect(listen).await;
+    client.set_nodelay(true).unwrap();
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+    let mut upstream = origins.recv().await.unwrap();
+    // Old clients send this behind a request (RFC 9112 §2.2), and the proxy has not read it when it closes.
+    send(&mut client, "\r\n").await;
+    send(&mut upstream, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nlast").await;
+    let (response, end) = read_all(&mut client).await;
+    assert_eq!((body_of(&response), end.ok()), (&b"last"[..], Some(response.len())));
+}

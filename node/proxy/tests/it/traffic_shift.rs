@@ -1,0 +1,557 @@
+//! Ports and generations: what a shift changes, and what it leaves alone.
+
+use std::{
+    io::ErrorKind,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use flotilla_proxy::{
+    AppConfig, Phase, PortState, PrepareError, Proxy,
+    config::{
+        PortConfig,
+        Protocol::{self, Http, Tcp},
+    },
+};
+use tokio::{net::TcpStream, task::JoinSet, time::Instant};
+
+use crate::support::*;
+
+/// The same app with other targets.
+fn next_generation(app: &AppConfig, targets: &[SocketAddr]) -> AppConfig {
+    let mut next = app.clone();
+    next.generation += 1;
+    next.pools.insert("default".into(), pool(targets));
+    next
+}
+
+fn phases(proxy: &Proxy) -> Vec<(u64, Phase)> {
+    proxy.status().iter().map(|status| (status.generation, status.phase)).collect()
+}
+
+async fn is_refused(address: SocketAddr) -> bool {
+    matches!(TcpStream::connect(address).await, Err(error) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
+#[tokio::test]
+async fn an_open_connection_uses_the_new_generation_after_a_shift_and_the_old_one_after_a_rollback() {
+    let (one, two) = (Origin::http("one").await, Origin::http("two").await);
+    let proxy = proxy();
+    let (first, listen) = app(Http, &[one.address]);
+    let second = next_generation(&first, &[two.address]);
+    serve(&proxy, &first).await;
+    let mut client = connect(listen).await;
+    assert_eq!(get(&mut client, "/").await.1, "one");
+    proxy.prepare(second.clone()).await.unwrap();
+    assert_eq!(get(&mut client, "/").await.1, "one");
+    proxy.serve("web", 2).unwrap();
+    assert_eq!(get(&mut client, "/").await.1, "two");
+    assert_eq!(phases(&proxy), [(1, Phase::Prepared), (2, Phase::Serving)]);
+    proxy.serve("web", 1).unwrap();
+    assert_eq!(get(&mut client, "/").await.1, "one");
+    proxy.remove("web", 2, None).unwrap();
+    assert_eq!(phases(&proxy), [(1, Phase::Serving)]);
+}
+
+/// Connects as a client with an address of its own: every address of 127.0.0.0/8 is this machine.
+async fn connect_as(client: u8, listen: SocketAddr) -> TcpStream {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(SocketAddr::from(([127, 0, 1, client], 0))).unwrap();
+    socket.connect(listen).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_split_between_two_generations_only_moves_clients_to_the_newer_one() {
+    let (one, two) = (Origin::http("one").await, Origin::http("two").await);
+    let proxy = proxy();
+    let (first, listen) = app(Http, &[one.address]);
+    let second = next_generation(&first, &[two.address]);
+    serve(&proxy, &first).await;
+    let mut clients = Vec::new();
+    for client in 0..=255 {
+        clients.push(connect_as(client, listen).await);
+    }
+    proxy.prepare(second.clone()).await.unwrap();
+    let shares = |proxy: &Proxy| -> Vec<u8> { proxy.status().iter().map(|status| status.percent).collect() };
+    let mut before = vec![false; clients.len()];
+    for percent in [10, 50, 90] {
+        proxy.share("web", 2, percent, 1).unwrap();
+        assert_eq!(shares(&proxy), [100 - percent, percent]);
+        assert_eq!(phases(&proxy), [(1, Phase::Serving), (2, Phase::Serving)]);
+        // Connections that were there before the shift take part in it.
+        let mut moved = Vec::new();
+        for (client, stream) in clients.iter_mut().enumerate() {
+            let is_new = get(stream, "/").await.1 == "two";
+            assert!(is_new || !before[client], "client {client} moved back at {percent} %");
+            moved.push(is_new);
+            let mut again = connect_as(u8::try_from(client).unwrap(), listen).await;
+            assert_eq!(get(&mut again, "/").await.1 == "two", is_new, "client {client} is on both sides");
+        }
+        let share = moved.iter().filter(|is_new| **is_new).count() * 100 / clients.len();
+        assert!(share.abs_diff(percent.into()) < 10, "{share} % instead of {percent} %");
+        before = moved;
+    }
+    // The newer generation goes, and the other one has all clients at once.
+    proxy.drain("web", 2).unwrap();
+    assert_eq!(shares(&proxy), [100, 0]);
+    for stream in &mut clients {
+        assert_eq!(get(stream, "/").await.1, "one");
+    }
+    proxy.share("web", 2, 1, 1).unwrap();
+    proxy.serve("web", 2).unwrap();
+    assert_eq!(
+        (shares(&proxy), phases(&proxy)),
+        (vec![0, 100], vec![(1, Phase::Prepared), (2, Phase::Serving)])
+    );
+    for stream in &mut clients {
+        assert_eq!(get(stream, "/").await.1, "two");
+    }
+    assert!(proxy.share("web", 3, 1, 2).is_err(), "there is no such generation");
+}
+
+#[tokio::test]
+async fn a_port_of_only_one_generation_is_not_split() {
+    let (one, two) = (Origin::http("one").await, Origin::http("two").await);
+    let proxy = proxy();
+    let (first, old_listen) = app(Http, &[one.address]);
+    let (other, new_listen) = app(Http, &[two.address]);
+    let second = AppConfig { generation: 2, ..other };
+    serve(&proxy, &first).await;
+    proxy.prepare(second).await.unwrap();
+    proxy.share("web", 2, 50, 1).unwrap();
+    for client in 0..20 {
+        assert_eq!(get(&mut connect_as(client, old_listen).await, "/").await.1, "one");
+        assert_eq!(get(&mut connect_as(client, new_listen).await, "/").await.1, "two");
+    }
+}
+
+#[tokio::test]
+async fn stats_are_kept_per_generation() {
+    let bad = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+    let (one, two) = (Origin::http("one").await, Origin::respond_once(bad, AfterResponse::Close).await);
+    let proxy = proxy();
+    let (first, listen) = app(Http, &[one.address]);
+    serve(&proxy, &first).await;
+    proxy.prepare(next_generation(&first, &[two.address])).await.unwrap();
+    proxy.share("web", 2, 50, 1).unwrap();
+    let mut failed = 0;
+    for client in 0..100 {
+        failed += u64::from(get(&mut connect_as(client, listen).await, "/").await.0 == 500);
+    }
+    assert!((20..80).contains(&failed), "{failed} of 100");
+    eventually("all requests are counted", || {
+        let status = proxy.status();
+        status[0].tally.requests + status[1].tally.requests == 100
+    })
+    .await;
+    let status = proxy.status();
+    assert_eq!((status[0].tally.requests, status[0].tally.errors), (100 - failed, 0));
+    assert_eq!((status[1].tally.requests, status[1].tally.errors), (failed, failed));
+    assert_eq!(status[1].tally.latency.iter().sum::<u64>(), failed);
+}
+
+#[tokio::test]
+async fn two_hundred_shifts_lose_no_connection() {
+    for protocol in [Tcp, Http] {
+        let response = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\nok";
+        let (one, two) = (
+            Origin::respond_once(response, AfterResponse::Close).await,
+            Origin::respond_once(response, AfterResponse::Close).await,
+        );
+        let proxy = proxy();
+        let (mut current, listen) = app(protocol, &[one.address]);
+        serve(&proxy, &current).await;
+        let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let mut clients = JoinSet::new();
+        for _ in 0..8 {
+            let (stop, done) = (Arc::clone(&stop), Arc::clone(&done));
+            clients.spawn(async move {
+                while !stop.load(SeqCst) {
+                    let mut client = connect(listen).await;
+                    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+                    let response = read_to_end(&mut client).await.expect("no reset");
+                    assert!(response.ends_with(b"\r\n\r\nok"), "{}", String::from_utf8_lossy(&response));
+                    done.fetch_add(1, SeqCst);
+                }
+            });
+        }
+        for shift in 0..200 {
+            let before = done.load(SeqCst);
+            current = next_generation(&current, &[if shift % 2 == 0 { two.address } else { one.address }]);
+            serve(&proxy, &current).await;
+            proxy.remove("web", current.generation - 1, None).unwrap();
+            eventually("connections go on", || done.load(SeqCst) > before + 2).await;
+        }
+        stop.store(true, SeqCst);
+        while let Some(client) = clients.join_next().await {
+            client.expect("no client saw a failure");
+        }
+        assert!(one.accepted() > 100 && two.accepted() > 100, "both generations were used");
+        assert_eq!(phases(&proxy), [(201, Phase::Serving)]);
+    }
+}
+
+#[tokio::test]
+async fn an_unused_port_accepts_until_the_close_horizon_and_then_refuses() {
+    let origin = Origin::greeter("hi").await;
+    let proxy = proxy_with(|config| config.close_horizon = Some(Duration::from_millis(800)));
+    let (app, listen) = app(Tcp, &[origin.address]);
+    serve(&proxy, &app).await;
+    let start = Instant::now();
+    proxy.drain("web", 1).unwrap();
+    while start.elapsed() < Duration::from_millis(600) {
+        assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"hi");
+        assert!(matches!(proxy.status()[0].ports[0].state, PortState::Closing { .. }));
+    }
+    eventually("the port is closed", || proxy.status()[0].ports.is_empty()).await;
+    assert!(start.elapsed() >= Duration::from_millis(800));
+    assert!(is_refused(listen).await);
+    assert_eq!(phases(&proxy), [(1, Phase::Draining)]);
+}
+
+#[tokio::test]
+async fn a_port_that_is_reused_within_the_close_horizon_is_never_closed() {
+    let origin = Origin::greeter("hi").await;
+    let proxy = proxy();
+    let (first, listen) = app(Tcp, &[origin.address]);
+    serve(&proxy, &first).await;
+    proxy.remove("web", 1, None).unwrap();
+    let second = next_generation(&first, &[origin.address]);
+    serve(&proxy, &second).await;
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_millis(600) {
+        assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"hi");
+    }
+    assert_eq!(proxy.status()[0].ports[0].state, PortState::Listening);
+    assert_eq!(phases(&proxy), [(2, Phase::Serving)]);
+}
+
+#[tokio::test]
+async fn a_generation_that_is_served_again_before_its_ports_close_is_not_interrupted() {
+    let origin = Origin::echo().await;
+    let proxy = proxy_with(|config| config.close_horizon = Some(Duration::from_secs(3600)));
+    let (first, listen) = app(Tcp, &[origin.address]);
+    serve(&proxy, &first).await;
+    let mut session = open_session(Tcp, listen).await;
+    for abort_after in [None, Some(Duration::from_secs(3600))] {
+        proxy.drain("web", 1).unwrap();
+        abort_after.into_iter().for_each(|after| proxy.remove("web", 1, Some(after)).unwrap());
+        assert!(matches!(proxy.status()[0].ports[0].state, PortState::Closing { .. }));
+        serve(&proxy, &first).await;
+        let status = proxy.status();
+        assert_eq!((status[0].ports[0].state, status[0].pins), (PortState::Listening, 1));
+        assert_eq!(phases(&proxy), [(1, Phase::Serving)]);
+        drop(open_session(Tcp, listen).await);
+        eventually("the other session has ended", || proxy.status()[0].pins == 1).await;
+    }
+    send(&mut session, "x").await;
+    assert_eq!(receive(&mut session, 1).await, b"x");
+}
+
+#[tokio::test]
+async fn a_shift_closes_only_the_ports_its_generation_does_not_have() {
+    let origin = Origin::greeter("hi").await;
+    let proxy = proxy();
+    let (mut first, keep_alive) = app(Tcp, &[origin.address]);
+    let (dropped, added) = (free_addr(), free_addr());
+    first.ports.push(PortConfig::new(dropped, Tcp));
+    serve(&proxy, &first).await;
+    let mut second = next_generation(&first, &[origin.address]);
+    second.ports[1] = PortConfig::new(added, Tcp);
+    proxy.prepare(second).await.unwrap();
+    assert!(is_refused(added).await, "bound, and not yet listening");
+    proxy.serve("web", 2).unwrap();
+    for address in [keep_alive, dropped, added] {
+        assert_eq!(read_to_end(&mut connect(address).await).await.unwrap(), b"hi", "{address}");
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_refused(dropped).await {
+        assert!(Instant::now() < deadline, "the dropped port never closed");
+    }
+    assert_eq!(read_to_end(&mut connect(keep_alive).await).await.unwrap(), b"hi");
+    // Taking the first one back brings its port back.
+    proxy.serve("web", 1).unwrap();
+    assert_eq!(read_to_end(&mut connect(dropped).await).await.unwrap(), b"hi");
+}
+
+#[tokio::test]
+async fn a_port_in_use_fails_prepare_and_the_other_ports_are_released() {
+    let proxy = proxy();
+    let (mut config, listen) = app(Tcp, &[free_addr()]);
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    config.ports.push(PortConfig::new(other.local_addr().unwrap(), Tcp));
+    match proxy.prepare(config).await {
+        Err(error @ PrepareError::Bind { .. }) => {
+            assert!(error.to_string().contains("is in use by"), "{error}")
+        }
+        other => panic!("{other:?}"),
+    }
+    assert!(proxy.status().is_empty());
+    std::net::TcpListener::bind(listen).expect("the other port is free again");
+}
+
+#[tokio::test]
+async fn an_invalid_config_is_rejected_before_any_port_is_bound() {
+    type Change = fn(&mut AppConfig);
+    for (change, want) in [
+        ((|app| app.ports.push(app.ports[0].clone())) as Change, "named twice"),
+        (|app| app.ports[0].port = 0, "not a port"),
+        (|app| app.pools.get_mut("default").unwrap().balance.strategy = "dice".into(), "`dice`"),
+        (|app| app.pools.clear(), "needs the pool"),
+    ] {
+        let proxy = proxy();
+        let (mut config, _) = app(Tcp, &[free_addr()]);
+        change(&mut config);
+        let error = proxy.prepare(config).await.unwrap_err();
+        assert!(matches!(error, PrepareError::Invalid(_)), "{error:?}");
+        assert!(error.to_string().contains(want), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn prepare_is_idempotent_and_rejects_a_different_config_for_the_same_generation() {
+    let proxy = proxy();
+    let (config, _) = app(Tcp, &[free_addr()]);
+    proxy.prepare(config.clone()).await.unwrap();
+    proxy.prepare(config.clone()).await.unwrap();
+    assert_eq!(proxy.status().len(), 1);
+    let mut other = config;
+    other.limits.max_connections = 7;
+    assert!(matches!(proxy.prepare(other).await, Err(PrepareError::Invalid(_))));
+    assert!(proxy.serve("web", 9).is_err() && proxy.drain("other", 1).is_err());
+}
+
+#[tokio::test]
+async fn a_dead_listener_is_restarted_without_affecting_sessions() {
+    flotilla_panics::allow("asked to fail");
+    let origin = Origin::echo().await;
+    let proxy = proxy_with(|config| config.workers = 1);
+    let (config, listen) = app(Tcp, &[origin.address]);
+    serve(&proxy, &config).await;
+    let mut session = connect(listen).await;
+    send(&mut session, "a").await;
+    receive(&mut session, 1).await;
+    proxy.fail_listener(LOCALHOST, listen.port(), 0);
+    eventually("it was noticed", || proxy.listener_restarts() == 1).await;
+    send(&mut session, "b").await;
+    assert_eq!(receive(&mut session, 1).await, b"b");
+    let mut fresh = connect(listen).await;
+    send(&mut fresh, "c").await;
+    assert_eq!(receive(&mut fresh, 1).await, b"c");
+}
+
+#[tokio::test]
+async fn the_ipv6_wildcard_address_listens_on_both_families() {
+    let origin = Origin::greeter("hi").await;
+    let proxy = proxy();
+    let (mut config, listen) = app(Tcp, &[origin.address]);
+    config.ports[0].address = "::".parse().unwrap();
+    serve(&proxy, &config).await;
+    let mut addresses = vec![listen];
+    if std::net::TcpListener::bind("[::1]:0").is_ok() {
+        addresses.push(SocketAddr::new("::1".parse().unwrap(), listen.port()));
+    }
+    for address in addresses {
+        assert_eq!(read_to_end(&mut connect(address).await).await.unwrap(), b"hi", "{address}");
+    }
+}
+
+#[tokio::test]
+async fn sessions_survive_every_shift_and_are_pinned_until_they_end() {
+    let origin = Origin::echo().await;
+    let upgrade = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: chat\r\n\r\n";
+    let websocket = Origin::new(move |mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, upgrade).await;
+            let (mut read, mut write) = stream.split();
+            let _ended = tokio::io::copy(&mut read, &mut write).await;
+        })
+    })
+    .await;
+    for (protocol, origin) in [(Tcp, &origin), (Http, &websocket)] {
+        let proxy = proxy();
+        let (mut current, listen) = app(protocol, &[origin.address]);
+        serve(&proxy, &current).await;
+        let mut session = open_session(protocol, listen).await;
+        for _ in 0..20 {
+            current = next_generation(&current, &[free_addr()]);
+            serve(&proxy, &current).await;
+            send(&mut session, "still").await;
+            assert_eq!(receive(&mut session, 5).await, b"still");
+        }
+        let pins = |generation| {
+            proxy.status().iter().find(|status| status.generation == generation).map(|status| status.pins)
+        };
+        eventually("only the session is pinned", || pins(1) == Some(1) && pins(21) == Some(0)).await;
+        proxy.remove("web", 1, None).unwrap();
+        assert_eq!(pins(1), None);
+        send(&mut session, "still").await;
+        assert_eq!(receive(&mut session, 5).await, b"still");
+    }
+}
+
+async fn open_session(protocol: Protocol, listen: SocketAddr) -> TcpStream {
+    let mut session = connect(listen).await;
+    if protocol == Http {
+        send(&mut session, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: chat\r\n\r\n").await;
+        let head = read_head(&mut session).await.unwrap();
+        assert_eq!((status(&head), header_value(&head, "upgrade")), (101, Some("chat")), "{head}");
+    }
+    send(&mut session, "hello").await;
+    assert_eq!(receive(&mut session, 5).await, b"hello");
+    session
+}
+
+#[tokio::test]
+async fn a_session_of_a_removed_generation_is_aborted_at_the_deadline() {
+    let origin = Origin::echo().await;
+    let proxy = proxy();
+    let (first, listen) = app(Tcp, &[origin.address]);
+    serve(&proxy, &first).await;
+    let mut old = open_session(Tcp, listen).await;
+    let second = next_generation(&first, &[origin.address]);
+    serve(&proxy, &second).await;
+    let mut new = open_session(Tcp, listen).await;
+    proxy.remove("web", 1, Some(Duration::from_millis(200))).unwrap();
+    assert_reset(&mut old).await;
+    send(&mut new, "x").await;
+    assert_eq!(receive(&mut new, 1).await, b"x");
+}
+
+#[tokio::test]
+async fn warm_connections_survive_a_shift_that_keeps_their_endpoint() {
+    let origin = Origin::http("hello").await;
+    let proxy = proxy_with(|config| config.workers = 1);
+    let (mut current, listen) = app(Http, &[origin.address]);
+    serve(&proxy, &current).await;
+    for _ in 0..10 {
+        assert_eq!(get(&mut connect(listen).await, "/").await.0, 200);
+        current = next_generation(&current, &[origin.address]);
+        current.timeouts.request += Duration::from_secs(60);
+        serve(&proxy, &current).await;
+    }
+    assert_eq!(origin.accepted(), 1);
+}
+
+#[tokio::test]
+async fn a_closing_port_responds_with_connection_close() {
+    let origin = Origin::http("hello").await;
+    let proxy = proxy();
+    let (config, listen) = app(Http, &[origin.address]);
+    serve(&proxy, &config).await;
+    let mut client = connect(listen).await;
+    assert_eq!(get(&mut client, "/").await.0, 200);
+    proxy.drain("web", 1).unwrap();
+    eventually("the port is closed", || proxy.status()[0].ports.is_empty()).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let (head, body) = read_response(&mut client).await;
+    assert_eq!((header_value(&head, "connection"), body.as_str()), (Some("close"), "hello"));
+    assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
+}
+
+#[tokio::test]
+async fn a_shutdown_completes_in_flight_requests_and_aborts_remaining_sessions() {
+    let (release, released) = tokio::sync::watch::channel(false);
+    let origin = Origin::new(move |mut stream| {
+        let mut released = released.clone();
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            released.wait_for(|open| *open).await.unwrap();
+            send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await;
+            hold(stream).await;
+        })
+    })
+    .await;
+    let echo = Origin::echo().await;
+    let proxy = proxy();
+    let (web, listen) = app(Http, &[origin.address]);
+    let (mut raw, raw_listen) = app(Tcp, &[echo.address]);
+    raw.app = "raw".into();
+    serve(&proxy, &web).await;
+    serve(&proxy, &raw).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let mut session = open_session(Tcp, raw_listen).await;
+    eventually("the request is at the origin", || origin.accepted() == 1).await;
+    let mut stopping = JoinSet::new();
+    // These 3 s are longer than a client that a closing port turned away waits before it tries again.
+    stopping.spawn(proxy.clone().shutdown(Duration::from_secs(3)));
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_refused(listen).await {
+        assert!(Instant::now() < deadline, "the port never closed");
+    }
+    release.send(true).unwrap();
+    let (head, body) = read_response(&mut client).await;
+    assert_eq!((header_value(&head, "connection"), body.as_str()), (Some("close"), "ok"));
+    assert_reset(&mut session).await;
+    stopping.join_next().await.unwrap().unwrap();
+    assert_eq!(proxy.connections(), 0);
+}
+
+#[tokio::test]
+async fn a_port_moves_from_the_wildcard_address_to_a_specific_one_and_back() {
+    let origin = Origin::http("one").await;
+    let proxy = proxy();
+    let (mut app, mut listen) = app(Http, &[origin.address]);
+    let wildcard = "0.0.0.0".parse().unwrap();
+    listen.set_port(free_addr_at(wildcard).port());
+    let other_addr = SocketAddr::from(([127, 0, 0, 2], listen.port()));
+    (app.ports[0].address, app.ports[0].port) = (wildcard, listen.port());
+    serve(&proxy, &app).await;
+    let mut keep_alive = connect(other_addr).await;
+    assert_eq!(get(&mut keep_alive, "/").await.1, "one");
+    for (generation, address) in [(2, listen.ip()), (3, wildcard)] {
+        app.generation = generation;
+        app.ports[0].address = address;
+        proxy.prepare(app.clone()).await.unwrap();
+        proxy.serve("web", generation).unwrap();
+        proxy.remove("web", generation - 1, None).unwrap();
+        // At every moment one generation answers.
+        let is_gone = || !proxy.status().iter().any(|status| status.generation == generation - 1);
+        while !is_gone() {
+            assert_eq!(get(&mut connect(listen).await, "/").await.1, "one");
+        }
+        assert_eq!(get(&mut connect(listen).await, "/").await.1, "one");
+        assert_eq!(is_refused(other_addr).await, generation == 2);
+    }
+}
+
+#[tokio::test]
+async fn a_change_of_socket_options_closes_nothing() {
+    let origin = Origin::http("one").await;
+    let proxy = proxy();
+    let (mut app, listen) = app(Http, &[origin.address]);
+    serve(&proxy, &app).await;
+    let mut keep_alive = connect(listen).await;
+    assert_eq!(get(&mut keep_alive, "/").await.1, "one");
+    app.generation = 2;
+    app.ports[0].socket.backlog = 1;
+    app.ports[0].socket.user_timeout = Duration::from_secs(5);
+    app.ports[0].socket.send_buffer = 16 * 1024;
+    serve(&proxy, &app).await;
+    assert_eq!(get(&mut keep_alive, "/").await.1, "one");
+    assert_eq!(get(&mut connect(listen).await, "/").await.1, "one");
+}
+
+#[tokio::test]
+async fn an_app_added_during_shutdown_does_not_delay_it() {
+    let origin = Origin::echo().await;
+    let (proxy, listen) = serve_targets(Tcp, &[origin.address]).await;
+    let mut session = connect(listen).await;
+    send(&mut session, "one").await;
+    assert_eq!(receive(&mut session, 3).await, b"one");
+    let mut shutdown = JoinSet::new();
+    shutdown.spawn(proxy.clone().shutdown(100 * TIMEOUT));
+    while !is_refused(listen).await {}
+    let (mut late, late_listen) = app(Tcp, &[origin.address]);
+    late.app = "late".into();
+    serve(&proxy, &late).await;
+    drop(session);
+    tokio::time::timeout(TIMEOUT, shutdown.join_all()).await.expect("the last session has ended");
+    assert!(is_refused(late_listen).await);
+}
