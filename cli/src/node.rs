@@ -21,7 +21,7 @@ use std::{
 use clap::Subcommand;
 pub(crate) use flotilla_node::extend;
 use flotilla_node::{
-    Checked, Finding,
+    CheckReport, Finding,
     config::{ConfigFile, LogFormat},
 };
 pub use flotilla_node::{Extensions, proxy};
@@ -121,7 +121,7 @@ pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
     match verb {
         Verb::Run(args) => run_node(*args),
         Verb::Check(args) => {
-            let Checked { summary, problems, notes } = flotilla_node::check(&args.file);
+            let CheckReport { summary, problems, notes } = flotilla_node::check(&args.file);
             check::tell(&args, &check::Found { summary, problems, notes }, shell)
         }
         Verb::List(args) => shell.block_on(list::run(args, shell)),
@@ -133,7 +133,7 @@ pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
         Verb::Remove(args) => shell.block_on(remove::run(args, shell)),
         Verb::Upgrade(args) => upgrade::run(&args, shell),
         Verb::Keep => {
-            flotilla_node::keep()?;
+            flotilla_node::supervise()?;
             Ok(Exit::Done)
         }
     }
@@ -144,7 +144,7 @@ pub(crate) fn check_first(args: &crate::check::Args, shell: &Shell) -> Result<Ex
     let mut sections = Vec::new();
     let mut file = ConfigFile::default();
     if let Some(path) = &args.file {
-        let Checked { summary, problems, notes: _ } = flotilla_node::check(path);
+        let CheckReport { summary, problems, notes: _ } = flotilla_node::check(path);
         let mut checks: Vec<Check> = problems
             .iter()
             .map(|problem| Check::problem("W0730", problem, "flotilla node check -f FILE"))
@@ -160,7 +160,7 @@ pub(crate) fn check_first(args: &crate::check::Args, shell: &Shell) -> Result<Ex
         }
     }
     let free_min = file.limits.free_space_min_bytes.unwrap_or(FREE_BYTES_MIN);
-    let found = flotilla_node::judge(&flotilla_node::Facts::read(&file.data_dir(), free_min));
+    let found = flotilla_node::check_host(&flotilla_node::HostInfo::read(&file.data_dir(), free_min));
     let mut checks: Vec<Check> = found
         .iter()
         .map(|Finding { is_problem, code, message, help }| match is_problem {

@@ -148,7 +148,7 @@ async fn serve(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     let mut proxy = Standalone::start(args.config(), args.certificates.clone(), args.logs.clone())?;
     // A set, because apps may share a port.
     let ports: BTreeSet<u16> = apps.iter().flat_map(|app| &app.listen).map(|listen| listen.port).collect();
-    proxy.bring(modules);
+    proxy.set_modules(modules);
     proxy.apply(apps.clone()).await.map_err(|err| Failure::new(Exit::Failed, err.to_string()))?;
     log_warnings(&apps);
     info!(?ports, "serving");
@@ -178,7 +178,7 @@ async fn serve(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         if apps == applied {
             continue;
         }
-        proxy.bring(modules);
+        proxy.set_modules(modules);
         match proxy.apply(apps.clone()).await {
             Ok(changes) => {
                 info!(changed = ?changes.changed, removed = ?changes.removed, "files applied");

@@ -18,21 +18,21 @@ use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::{balancer::standing::Standing, http, metrics::Exporter, node::Shared};
+use crate::{balancer::app_health::AppHealth, http, metrics::Exporter, node::NodeContext};
 
 mod listener;
 
 pub(crate) use listener::AdminListener;
 
 #[derive(Clone)]
-struct Admin {
-    shared: Shared,
+struct AdminState {
+    shared: NodeContext,
     exporter: Exporter,
 }
 
 pub(crate) async fn serve(
     listener: TcpListener,
-    shared: Shared,
+    shared: NodeContext,
     exporter: Exporter,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -42,9 +42,9 @@ pub(crate) async fn serve(
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
-        .with_state(Admin { shared, exporter })
+        .with_state(AdminState { shared, exporter })
         .merge(api)
-        .into_make_service_with_connect_info::<http::Ends>();
+        .into_make_service_with_connect_info::<http::ConnectionAddrs>();
     axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned()).await?;
     Ok(())
 }
@@ -60,50 +60,53 @@ pub(crate) struct ReadyQuery {
     pub(crate) verbose: Option<String>,
 }
 
-async fn readyz(AxumState(admin): AxumState<Admin>, Query(query): Query<ReadyQuery>) -> (StatusCode, String) {
+async fn readyz(
+    AxumState(admin): AxumState<AdminState>,
+    Query(query): Query<ReadyQuery>,
+) -> (StatusCode, String) {
     let (is_ready, text) = readiness(&admin.shared, &query);
     (if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text)
 }
 
 /// Whether the node, or one app on it, is to be sent traffic; with the reason, for people.
-pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
+pub(crate) fn readiness(shared: &NodeContext, query: &ReadyQuery) -> (bool, String) {
     let replica = shared.replica.borrow().clone();
     let Some(serving) = shared.serving.borrow().clone() else {
-        return match shared.returns.load(Ordering::Relaxed) {
+        return match shared.was_member.load(Ordering::Relaxed) {
             true => not_ready("the node is starting"),
             false => not_ready("the node belongs to no cluster"),
         };
     };
-    if !serving.has_begun() {
+    if !serving.has_started() {
         return not_ready("the node is starting, and not all of its apps are there");
     }
     let drain_is_ok = query.draining.as_deref() == Some("ok");
-    let standings = match &replica {
-        Some(replica) => replica.standings.borrow().clone(),
-        None => Arc::new(shared.standings_of(&serving)),
+    let app_health = match &replica {
+        Some(replica) => replica.app_health.borrow().clone(),
+        None => Arc::new(shared.app_health(&serving)),
     };
     let unserved = serving.running.borrow().unserved.clone();
     if let Some(app) = &query.app {
         let name = AppName::parse(app).ok();
-        if let Some(why) = name.as_ref().and_then(|name| unserved.get(name)) {
-            return not_ready(&format!("app `{app}` does not serve here: {why}"));
+        if let Some(reason) = name.as_ref().and_then(|name| unserved.get(name)) {
+            return not_ready(&format!("app `{app}` does not serve here: {reason}"));
         }
-        let standing = name.and_then(|name| standings.get(&name).copied());
-        return match standing {
-            Some(Standing::Ready) => ready(),
-            Some(Standing::Challenge) => {
+        let health = name.and_then(|name| app_health.get(&name).copied());
+        return match health {
+            Some(AppHealth::Ready) => ready(),
+            Some(AppHealth::Challenge) => {
                 (true, format!("ready for ACME challenges: app `{app}` waits for a certificate\n"))
             }
-            Some(Standing::Drain) if drain_is_ok => ready(),
-            Some(Standing::Drain) => not_ready(&format!("app `{app}` drains here")),
-            Some(Standing::Down) => not_ready(&format!("app `{app}` has no available target")),
+            Some(AppHealth::Drain) if drain_is_ok => ready(),
+            Some(AppHealth::Drain) => not_ready(&format!("app `{app}` drains here")),
+            Some(AppHealth::Down) => not_ready(&format!("app `{app}` has no available target")),
             None => not_ready(&format!("app `{app}` does not serve here")),
         };
     }
-    let LastKnownGood { identity, fleet } = serving.asked.borrow().clone();
+    let LastKnownGood { identity, fleet } = serving.desired.borrow().clone();
     let drain = fleet.members.get(&identity.node).and_then(|member| member.drain);
     let (is_ready, mut text) = match (unserved.get_min(), drain) {
-        (Some((app, why)), _) => not_ready(&format!("app `{app}` does not serve here: {why}")),
+        (Some((app, reason)), _) => not_ready(&format!("app `{app}` does not serve here: {reason}")),
         _ if drain_is_ok => ready(),
         _ if shared.stopping.is_cancelled() => not_ready("the node is stopping"),
         // Balancers take this answer for "send nothing new"; the ports of the apps stay open.
@@ -112,24 +115,24 @@ pub(crate) fn readiness(shared: &Shared, query: &ReadyQuery) -> (bool, String) {
     };
     if query.verbose.is_some() {
         if let Some(replica) = &replica {
-            text += &format!("cluster: {}\n", replica.lead().describe(&replica.fleet()));
+            text += &format!("cluster: {}\n", replica.leader_status().describe(&replica.fleet()));
         }
-        let trouble =
-            replica.map_or_else(|| "the store is being opened".to_owned(), |replica| replica.disk().trouble);
-        if !trouble.is_empty() {
-            text += &format!("disk: {trouble}\n");
+        let disk_error =
+            replica.map_or_else(|| "the store is being opened".to_owned(), |replica| replica.disk().problem);
+        if !disk_error.is_empty() {
+            text += &format!("disk: {disk_error}\n");
         }
-        for (app, why) in &unserved {
-            text += &format!("app {app}: does not serve: {why}\n");
+        for (app, reason) in &unserved {
+            text += &format!("app {app}: does not serve: {reason}\n");
         }
-        for (app, standing) in standings.iter().filter(|(app, _)| !unserved.contains_key(*app)) {
-            let word = match standing {
-                Standing::Ready => "ready",
-                Standing::Challenge => "waits for a certificate",
-                Standing::Drain => "drains",
-                Standing::Down => "has no available target",
+        for (app, health) in app_health.iter().filter(|(app, _)| !unserved.contains_key(*app)) {
+            let summary = match health {
+                AppHealth::Ready => "ready",
+                AppHealth::Challenge => "waits for a certificate",
+                AppHealth::Drain => "drains",
+                AppHealth::Down => "has no available target",
             };
-            text += &format!("app {app}: {word}\n");
+            text += &format!("app {app}: {summary}\n");
         }
     }
     (is_ready, text)
@@ -139,11 +142,11 @@ fn ready() -> (bool, String) {
     (true, "ready\n".to_owned())
 }
 
-fn not_ready(why: &str) -> (bool, String) {
-    (false, format!("not ready: {why}\n"))
+fn not_ready(reason: &str) -> (bool, String) {
+    (false, format!("not ready: {reason}\n"))
 }
 
-async fn metrics(AxumState(admin): AxumState<Admin>) -> impl IntoResponse {
+async fn metrics(AxumState(admin): AxumState<AdminState>) -> impl IntoResponse {
     let text = admin.exporter.render(&admin.shared);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }

@@ -18,70 +18,70 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use self::translate::Here;
+use self::translate::NodeSettings;
 use crate::{
     agent::{
-        plan::{Action, Assigned, Compiled},
+        plan::{Action, Assignments, CompiledDigests},
         probe::Probes,
-        records::{Known, Records, Refused, of_app},
         startup::SharedPorts,
+        state::{GenerationRecords, GenerationRejection, RuntimeInfo, app_range},
     },
     certificates,
     config::Config,
-    faults::{self, Moment},
+    failpoints::{self, Failpoint},
     metrics,
-    modules::Unpacked,
     rollout::observed::{GenerationReport, Generations, Readiness},
-    teams, trust,
+    security, teams,
+    wasm_modules::ModuleCache,
 };
 
-mod leaving;
+mod acme_challenges;
+mod crash_journal;
+mod drain;
 pub(crate) mod plan;
 mod probe;
-mod proofs;
-mod records;
 mod report;
 mod startup;
+mod state;
 pub(crate) mod translate;
-mod trial;
 
+pub(crate) use crash_journal::CrashJournal;
 pub(crate) use probe::ProbeSettings;
 pub(crate) use report::report;
-pub(crate) use trial::Trials;
 
 /// How long a rejected generation waits before it is tried again: a port that was taken may be free by then.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often all that is served is compared with what was decided. Of thousands of apps, one is looked at after the
 /// other.
-const AUDIT: Duration = Duration::from_secs(5);
-/// Number of apps that an audit looks at in a row; then come events only, for `AUDIT_PACE`. Ten thousand apps in one
+const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of apps that an audit looks at in a row; then come events only, for `DRIFT_CHECK_PACE`. Ten thousand apps in one
 /// go would hold up events for tenths of a second, and traffic for milliseconds where a processor has to do both.
-const AUDITED_AT_ONCE: usize = 32;
-const AUDIT_PACE: Duration = Duration::from_millis(100);
+const DRIFT_CHECK_BATCH_SIZE: usize = 32;
+const DRIFT_CHECK_PACE: Duration = Duration::from_millis(100);
 /// Number of apps that are acted on before a report: of a thousand apps that change together the leader hears as they
 /// go.
-const APPS_AT_ONCE: usize = 64;
+const RECONCILE_BATCH_SIZE: usize = 64;
 /// How long a traffic thread may stand still while a generation is on trial. Then the process ends, and the next one
 /// starts with the generation before. Without a trial there is nobody to blame and nothing won.
 const STALL_MAX: Duration = Duration::from_secs(5);
 /// How long compiling one generation may take. It takes milliseconds; one that takes longer would hold up all others.
-const COMPILE_MAX: Duration = Duration::from_secs(5);
+const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for an app with filters: a second for each megabyte of a module, and as long as a filter takes to start.
-const COMPILE_FILTERS_MAX: Duration = Duration::from_secs(60);
+const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long apps are left alone that ran here before the node was this member and that the fleet does not ask for: a
 /// node that has just joined a cluster is given its apps one after the other, and may serve them already.
-const INHERITED_FOR: Duration = Duration::from_secs(60);
+const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Shortest time between two looks at trials that end one after the other: each walks all records and syncs the disk.
-const SURVIVALS_APART: Duration = Duration::from_millis(100);
+const BAKE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// A traffic thread that has not moved for this long may turn out to stand still.
-const STALL_SEEN: Duration = Duration::from_secs(2);
+const STALL_SUSPECTED: Duration = Duration::from_secs(2);
 
-pub(crate) type Key = (AppName, GenerationId);
+pub(crate) type GenerationKey = (AppName, GenerationId);
 
 /// What this node reports, and up to which log index it has acted: a report that claimed more would let the
 /// coordinator take "not there yet" for "gone already".
 #[derive(Clone, Default)]
-pub(crate) struct Running {
+pub(crate) struct RunningState {
     /// 0 until the agent has acted on all that it was asked first.
     pub(crate) applied: u64,
     /// All generations that run here or were asked for.
@@ -90,86 +90,87 @@ pub(crate) struct Running {
     pub(crate) unserved: OrdMap<AppName, String>,
 }
 
-impl Running {
+impl RunningState {
     pub(crate) fn generations(&self) -> &Generations {
         &self.generations
     }
 
     /// Generations that serve here and have nothing to complain of.
-    pub(crate) fn serves_well(&self) -> impl Iterator<Item = &Key> {
-        let well = |said: &GenerationReport| said.readiness == Readiness::Serving && said.detail.is_empty();
-        self.generations.iter().filter(move |(_, said)| well(said)).map(|(key, _)| key)
+    pub(crate) fn healthy_generations(&self) -> impl Iterator<Item = &GenerationKey> {
+        let is_healthy =
+            |report: &GenerationReport| report.readiness == Readiness::Serving && report.detail.is_empty();
+        self.generations.iter().filter(move |(_, report)| is_healthy(report)).map(|(key, _)| key)
     }
 }
 
 pub(crate) struct Agent {
     me: NodeId,
     /// What this node shall serve, and under which identity.
-    asked: watch::Receiver<LastKnownGood>,
+    desired_state: watch::Receiver<LastKnownGood>,
     /// The fleet that the agent is acting on, or acted on last.
-    acted_on: Arc<Fleet>,
+    applied_fleet: Arc<Fleet>,
     /// Apps to look at next time, whether or not something has changed about them since.
-    due: BTreeSet<AppName>,
+    dirty: BTreeSet<AppName>,
     /// Changed apps that the agent has not looked at yet.
-    left: BTreeSet<AppName>,
+    pending: BTreeSet<AppName>,
     /// Shared ports that stay closed until the agent has acted on all the apps that it started with.
-    starting: SharedPorts,
+    deferred_ports: SharedPorts,
     /// Apps that run here although some of their hosts have no certificate yet.
-    lack_certificates: BTreeSet<AppName>,
+    missing_certificates: BTreeSet<AppName>,
     /// Apps that the current audit has not looked at yet.
-    to_audit: BTreeSet<AppName>,
+    drift_check_queue: BTreeSet<AppName>,
     proxy: Proxy,
-    here: Here,
-    records: Records,
-    trials: Trials,
+    node_settings: NodeSettings,
+    records: GenerationRecords,
+    crash_journal: CrashJournal,
     /// When trials are looked at next; `None`: no generation bakes.
-    next_baked: Option<Instant>,
+    next_bake_end: Option<Instant>,
     started: Instant,
     probes: Probes,
     /// Apps that ran here before the node was this member, and that the fleet has not asked for yet.
     inherited: BTreeSet<AppName>,
     inherited_at: Instant,
     /// What certificate authorities are shown.
-    proofs: proofs::Proofs,
+    acme_challenges: acme_challenges::ChallengeResponder,
     /// The code of the filters that run here.
-    modules: Unpacked,
+    modules: ModuleCache,
     /// The last step that was taken for a drain of the node.
-    leaving: leaving::Leaving,
-    running: watch::Sender<Running>,
+    drain_mode: drain::DrainMode,
+    running: watch::Sender<RunningState>,
 }
 
 impl Agent {
     pub(crate) fn new(
-        asked: watch::Receiver<LastKnownGood>,
+        desired_state: watch::Receiver<LastKnownGood>,
         proxy: Proxy,
-        here: Here,
+        node_settings: NodeSettings,
         probes: ProbeSettings,
-        trials: Trials,
-    ) -> (Self, watch::Receiver<Running>) {
-        let (running, reports) = watch::channel(Running::default());
-        let me = asked.borrow().identity.node;
+        crash_journal: CrashJournal,
+    ) -> (Self, watch::Receiver<RunningState>) {
+        let (running, reports) = watch::channel(RunningState::default());
+        let me = desired_state.borrow().identity.node;
         (
             Self {
                 me,
-                asked,
-                acted_on: Arc::default(),
-                due: BTreeSet::new(),
-                left: BTreeSet::new(),
-                starting: SharedPorts::default(),
-                lack_certificates: BTreeSet::new(),
-                to_audit: BTreeSet::new(),
+                desired_state,
+                applied_fleet: Arc::default(),
+                dirty: BTreeSet::new(),
+                pending: BTreeSet::new(),
+                deferred_ports: SharedPorts::default(),
+                missing_certificates: BTreeSet::new(),
+                drift_check_queue: BTreeSet::new(),
                 probes: Probes::new(proxy.clone(), probes),
                 inherited: BTreeSet::new(),
                 inherited_at: Instant::now(),
                 proxy,
-                here,
-                records: Records::default(),
-                trials,
-                next_baked: None,
+                node_settings,
+                records: GenerationRecords::default(),
+                crash_journal,
+                next_bake_end: None,
                 started: Instant::now(),
-                proofs: proofs::Proofs::default(),
-                modules: Unpacked::default(),
-                leaving: leaving::Leaving::default(),
+                acme_challenges: acme_challenges::ChallengeResponder::default(),
+                modules: ModuleCache::default(),
+                drain_mode: drain::DrainMode::default(),
                 running,
             },
             reports,
@@ -177,98 +178,99 @@ impl Agent {
     }
 
     /// The agent of the node that `config` describes.
-    pub(crate) fn of_node(
-        asked: watch::Receiver<LastKnownGood>,
+    pub(crate) fn from_config(
+        desired_state: watch::Receiver<LastKnownGood>,
         proxy: Proxy,
         config: &Config,
-        trials: Trials,
-    ) -> (Self, watch::Receiver<Running>) {
+        crash_journal: CrashJournal,
+    ) -> (Self, watch::Receiver<RunningState>) {
         let probes = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };
-        Self::new(asked, proxy, config.here(), probes, trials)
+        Self::new(desired_state, proxy, config.node_settings(), probes, crash_journal)
     }
 
     /// Acts on what the fleet decides until the node closes its ports: a port opened later would keep it from ending.
     pub(crate) async fn run(mut self, closing: CancellationToken) -> anyhow::Result<()> {
         // Cancel-safe: the proxy finishes what it was told, and nothing follows from it any more.
         tokio::select! {
-            ended = self.act_on_all() => return ended,
+            ended = self.reconcile_loop() => return ended,
             () = closing.cancelled() => {}
         }
         // The last report stays. Secrets are still updated, so that a revocation ends connections that are draining.
         loop {
-            let fleet = self.asked.borrow_and_update().fleet.clone();
-            trust::open_secrets(&fleet);
-            if self.asked.changed().await.is_err() {
+            let fleet = self.desired_state.borrow_and_update().fleet.clone();
+            security::decrypt_secrets(&fleet);
+            if self.desired_state.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
     }
 
-    async fn act_on_all(&mut self) -> anyhow::Result<()> {
+    async fn reconcile_loop(&mut self) -> anyhow::Result<()> {
         let mut proxy = self.proxy.changes();
         let mut probes = self.probes.changed();
-        let mut retry = tokio::time::interval(RETRY);
-        let mut audit = tokio::time::interval(AUDIT);
-        let mut pace = tokio::time::interval(AUDIT_PACE);
-        for ticks in [&mut audit, &mut pace] {
+        let mut retry = tokio::time::interval(RETRY_INTERVAL);
+        let mut drift_check = tokio::time::interval(DRIFT_CHECK_INTERVAL);
+        let mut pace = tokio::time::interval(DRIFT_CHECK_PACE);
+        for ticks in [&mut drift_check, &mut pace] {
             ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         }
-        let mut audited = BTreeSet::new();
-        self.recognise().await;
+        let mut drift_batch = BTreeSet::new();
+        self.recover_digests().await;
         loop {
             // Many changes at once are handled in parts, and nothing else before they are done.
-            if self.left.is_empty() {
+            if self.pending.is_empty() {
                 probes.borrow_and_update();
-                let LastKnownGood { identity, fleet } = self.asked.borrow_and_update().clone();
-                trust::open_secrets(&fleet);
+                let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
+                security::decrypt_secrets(&fleet);
                 let is_first = self.running.borrow().applied == 0;
                 if is_first {
                     self.defer_shared_ports(&fleet, identity.node);
                 }
-                if is_first || fleet.teams != self.acted_on.teams {
+                if is_first || fleet.teams != self.applied_fleet.teams {
                     self.proxy.set_groups(teams::groups(&fleet));
                 }
-                self.proofs.follow(&fleet, identity.node, &self.proxy, &self.here).await;
-                self.left = self.touched(&fleet, proxy.take());
-                let before = std::mem::replace(&mut self.acted_on, fleet);
-                if self.me != identity.node || self.acted_on.cluster.id != before.cluster.id {
+                self.acme_challenges.update(&fleet, identity.node, &self.proxy, &self.node_settings).await;
+                self.pending = self.changed_apps(&fleet, proxy.take());
+                let previous = std::mem::replace(&mut self.applied_fleet, fleet);
+                if self.me != identity.node || self.applied_fleet.cluster.id != previous.cluster.id {
                     self.become_member(identity.node);
                 }
             }
-            let fleet = self.acted_on.clone();
+            let fleet = self.applied_fleet.clone();
             let mut apps: BTreeSet<AppName> =
-                std::iter::from_fn(|| self.left.pop_first()).take(APPS_AT_ONCE).collect();
+                std::iter::from_fn(|| self.pending.pop_first()).take(RECONCILE_BATCH_SIZE).collect();
             self.reconcile(&fleet, &apps).await;
-            self.starting.release(&self.left);
-            self.proxy.defer_listening(self.starting.waiting());
-            apps.append(&mut self.audit_some(&fleet, std::mem::take(&mut audited), &apps).await);
-            let wanted = leaving::leaving(fleet.members.get(&self.me).map(AsRef::as_ref));
-            leaving::follow(&self.proxy, wanted, &mut self.leaving);
+            self.deferred_ports.release(&self.pending);
+            self.proxy.defer_listening(self.deferred_ports.waiting());
+            apps.append(&mut self.check_drift_batch(&fleet, std::mem::take(&mut drift_batch), &apps).await);
+            let wanted = drain::desired_mode(fleet.members.get(&self.me).map(AsRef::as_ref));
+            drain::apply(&self.proxy, wanted, &mut self.drain_mode);
             self.publish(&fleet, &apps);
             // Cancel-safe: watch channels and intervals remember.
             tokio::select! {
-                changed = self.asked.changed() => changed?,
+                changed = self.desired_state.changed() => changed?,
                 () = proxy.changed() => {}
                 changed = probes.changed() => changed?,
                 _ = retry.tick() => {
-                    self.forgive();
-                    self.due.extend(self.closing());
-                    self.end_a_stall();
+                    self.clear_transient_rejections();
+                    self.dirty.extend(self.draining_apps());
+                    self.abort_if_stalled();
                 }
-                () = until(self.next_baked) => self.survive(),
-                _ = audit.tick() => self.audit().await,
-                _ = pace.tick(), if !self.to_audit.is_empty() => {
-                    audited = std::iter::from_fn(|| self.to_audit.pop_first()).take(AUDITED_AT_ONCE).collect();
+                () = sleep_until_or_forever(self.next_bake_end) => self.finish_bakes(),
+                _ = drift_check.tick() => self.check_drift().await,
+                _ = pace.tick(), if !self.drift_check_queue.is_empty() => {
+                    drift_batch = std::iter::from_fn(|| self.drift_check_queue.pop_first()).take(DRIFT_CHECK_BATCH_SIZE).collect();
                 }
-                () = tokio::task::yield_now(), if self.is_at_work() => {}
+                () = tokio::task::yield_now(), if self.has_pending_work() => {}
             }
         }
     }
 
     fn defer_shared_ports(&mut self, fleet: &Fleet, me: NodeId) {
         let assigned = fleet.assignments.get(&me).into_iter().flatten();
-        self.starting = SharedPorts::new(assigned.map(|((app, _), assignment)| (app, &*assignment.ports)));
-        self.proxy.defer_listening(self.starting.waiting());
+        self.deferred_ports =
+            SharedPorts::new(assigned.map(|((app, _), assignment)| (app, &*assignment.ports)));
+        self.proxy.defer_listening(self.deferred_ports.waiting());
     }
 
     /// A new member may run apps already, and is asked for them one after the other.
@@ -277,88 +279,94 @@ impl Agent {
         self.inherited = self.proxy.apps().iter().filter_map(|app| AppName::parse(app).ok()).collect();
         self.inherited_at = Instant::now();
         // A node that rejoins has all its assignments already. Any other app is one of a lost history.
-        if self.acted_on.recovery.has_rejoined(me) {
-            let is_lost = |app: &AppName| self.acted_on.assignments_of(me, app).next().is_none();
+        if self.applied_fleet.recovery.has_rejoined(me) {
+            let is_lost = |app: &AppName| self.applied_fleet.assignments_of(me, app).next().is_none();
             for app in self.inherited.clone().into_iter().filter(is_lost) {
                 self.proxy.evict(app.as_str());
                 self.inherited.remove(&app);
             }
         }
-        self.left.extend(self.all());
+        self.pending.extend(self.all_apps());
     }
 
     /// Finds out what the generations were compiled from that an earlier agent has left on the proxy: only that agent
     /// knew.
-    async fn recognise(&mut self) {
-        let fleet = self.asked.borrow().fleet.clone();
+    async fn recover_digests(&mut self) {
+        let fleet = self.desired_state.borrow().fleet.clone();
         for key in self.proxy.status().iter().filter_map(plan::key) {
-            let (generation, asked) = (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1));
-            let (Some(generation), Some(asked)) = (generation, asked) else { continue };
-            let Ok(code) = self.modules.of(&fleet, &generation.spec).await else { continue };
-            let config = translate::translate(&generation.spec, key.1, &asked.ports, &code, &self.here);
+            let (generation, assigned) =
+                (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1));
+            let (Some(generation), Some(assigned)) = (generation, assigned) else { continue };
+            let Ok(code) = self.modules.load(&fleet, &generation.spec).await else { continue };
+            let config =
+                translate::translate(&generation.spec, key.1, &assigned.ports, &code, &self.node_settings);
             if let Ok(Ok(compiled)) = self.compile(config, generation.spec.clone()).await {
-                let digests = Compiled { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
-                self.records.of(key).known.compiled = Some(digests);
+                let digests =
+                    CompiledDigests { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
+                self.records.get_or_default(key).runtime.compiled = Some(digests);
             }
         }
     }
 
     /// Has what could not be prepared tried again.
-    fn forgive(&mut self) {
-        for ((app, _), record) in self.records.all() {
-            if record.refused.take_if(|refused| !refused.lasts).is_some() {
-                self.due.insert(app.clone());
+    fn clear_transient_rejections(&mut self) {
+        for ((app, _), record) in self.records.iter_mut() {
+            if record.rejection.take_if(|rejection| !rejection.is_permanent).is_some() {
+                self.dirty.insert(app.clone());
             }
         }
     }
 
     /// Apps about which something has changed since the last look, or may have.
-    fn touched(&mut self, fleet: &Fleet, of_proxy: BTreeSet<Arc<str>>) -> BTreeSet<AppName> {
-        let mut apps = std::mem::take(&mut self.due);
-        apps.extend(fleet.apps_changed_since(&self.acted_on));
-        apps.extend(of_proxy.iter().filter_map(|app| AppName::parse(app).ok()));
+    fn changed_apps(&mut self, fleet: &Fleet, changed_in_proxy: BTreeSet<Arc<str>>) -> BTreeSet<AppName> {
+        let mut apps = std::mem::take(&mut self.dirty);
+        apps.extend(fleet.apps_changed_since(&self.applied_fleet));
+        apps.extend(changed_in_proxy.iter().filter_map(|app| AppName::parse(app).ok()));
         apps.extend(self.probes.take_changed());
-        let before = &self.acted_on;
-        let is_same = fleet.certificates.ptr_eq(&before.certificates) && fleet.orders.ptr_eq(&before.orders);
+        let previous = &self.applied_fleet;
+        let is_same =
+            fleet.certificates.ptr_eq(&previous.certificates) && fleet.orders.ptr_eq(&previous.orders);
         if !is_same {
-            let waiting = self.records.all().filter(|(_, record)| record.waiting.is_some());
+            let waiting = self.records.iter_mut().filter(|(_, record)| record.waiting.is_some());
             apps.extend(waiting.map(|((app, _), _)| app.clone()));
-            apps.extend(self.lack_certificates.iter().cloned());
+            apps.extend(self.missing_certificates.iter().cloned());
         }
         // Suspects are tried again by and by.
-        apps.extend(self.trials.suspects().map(|((app, _), _)| app.clone()));
+        apps.extend(self.crash_journal.crashed_generations().map(|((app, _), _)| app.clone()));
         apps
     }
 
-    fn is_at_work(&self) -> bool {
-        !(self.left.is_empty() && self.due.is_empty())
+    fn has_pending_work(&self) -> bool {
+        !(self.pending.is_empty() && self.dirty.is_empty())
     }
 
     /// Apps whose sessions are coming to an end. They are looked at regularly, because no event says when a session
     /// ends.
-    fn closing(&self) -> Vec<AppName> {
+    fn draining_apps(&self) -> Vec<AppName> {
         let running = self.running.borrow();
-        let closing = running.generations.iter().filter(|(_, said)| said.readiness == Readiness::Draining);
-        closing.map(|((app, _), _)| app.clone()).collect()
+        let draining =
+            running.generations.iter().filter(|(_, report)| report.readiness == Readiness::Draining);
+        draining.map(|((app, _), _)| app.clone()).collect()
     }
 
     /// All apps that this node is asked for or runs.
-    fn all(&self) -> BTreeSet<AppName> {
-        let asked = self.acted_on.assignments.get(&self.me).into_iter().flat_map(|asked| asked.keys());
-        let said = self.running.borrow().generations.clone();
-        let runs = self.proxy.apps();
-        let runs = runs.iter().filter_map(|app| AppName::parse(app).ok());
-        asked.chain(said.keys()).map(|(app, _)| app.clone()).chain(runs).collect()
+    fn all_apps(&self) -> BTreeSet<AppName> {
+        let assigned =
+            self.applied_fleet.assignments.get(&self.me).into_iter().flat_map(|assigned| assigned.keys());
+        let reported = self.running.borrow().generations.clone();
+        let on_proxy = self.proxy.apps();
+        let on_proxy = on_proxy.iter().filter_map(|app| AppName::parse(app).ok());
+        assigned.chain(reported.keys()).map(|(app, _)| app.clone()).chain(on_proxy).collect()
     }
 
     /// Looks at part of the apps of an audit. Apps about which nothing has changed have nothing to be done.
-    async fn audit_some(
+    async fn check_drift_batch(
         &mut self,
         fleet: &Fleet,
         mut apps: BTreeSet<AppName>,
-        touched: &BTreeSet<AppName>,
+        reconciled: &BTreeSet<AppName>,
     ) -> BTreeSet<AppName> {
-        apps.retain(|app| !touched.contains(app) && !self.left.contains(app));
+        apps.retain(|app| !reconciled.contains(app) && !self.pending.contains(app));
         let actions = self.reconcile(fleet, &apps).await;
         if actions > 0 {
             warn!(actions, "the audit found what no event had led to");
@@ -370,69 +378,71 @@ impl Agent {
     /// number of actions.
     async fn reconcile(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> usize {
         let mut acted = 0;
-        self.weigh(fleet, apps);
-        self.refuse_suspects(fleet);
+        self.apply_target_weights(fleet, apps);
+        self.reject_crashed_generations(fleet);
         // The plan does not see a generation that took the node down, so the generation before serves on.
-        let may_try = |key: &Key| self.records.refused(key).is_none_or(|refused| !refused.lasts);
-        let mut desired: Assigned =
+        let may_try =
+            |key: &GenerationKey| self.records.rejection(key).is_none_or(|rejection| !rejection.is_permanent);
+        let mut desired: Assignments =
             self.desired(fleet, apps).into_iter().filter(|(key, _)| may_try(key)).collect();
         self.wait_for_certificates(fleet, apps, &mut desired);
-        self.adopt(fleet, &desired, apps).await;
-        let index = |key: &Key| desired.get(key).map_or(0, |asked| asked.index);
+        self.adopt_inherited(fleet, &desired, apps).await;
+        let index = |key: &GenerationKey| desired.get(key).map_or(0, |assignment| assignment.index);
         self.records.update(apps, |key, record| {
-            record.refused.take_if(|refused| !refused.lasts && refused.index != index(key));
+            record.rejection.take_if(|rejection| !rejection.is_permanent && rejection.index != index(key));
         });
         loop {
             let status = self.status(apps);
             let actions: Vec<_> = plan::plan(
                 &desired,
                 &plan::running(&status),
-                |key| self.records.refused(key).is_some(),
-                |key| plan::drain_of(fleet, key),
+                |key| self.records.rejection(key).is_some(),
+                |key| plan::drain_timeout(fleet, key),
             )
             .into_iter()
-            .filter(|action| self.records.refused(action.key()).is_none())
+            .filter(|action| self.records.rejection(action.key()).is_none())
             .filter(|action| !self.inherited.contains(&action.key().0))
             .collect();
             if actions.is_empty() {
                 return acted;
             }
             acted += actions.len();
-            let fresh = actions.iter().filter_map(|action| match action {
+            let to_prepare = actions.iter().filter_map(|action| match action {
                 Action::Prepare { key } => Some(key),
                 Action::Serve { .. }
                 | Action::Share { .. }
                 | Action::Drain { .. }
                 | Action::Remove { .. } => None,
             });
-            if let Err(error) = self.trials.begin(fresh) {
+            if let Err(error) = self.crash_journal.record_activating(to_prepare) {
                 warn!(%error, "a generation is tried without a note of it");
             }
             for action in actions {
                 let key = action.key().clone();
                 // A generation that could not be prepared cannot serve either, and the first reason is the one to
                 // tell.
-                if self.records.refused(&key).is_some() {
+                if self.records.rejection(&key).is_some() {
                     continue;
                 }
                 debug!(?action, "act");
                 let is_shift = matches!(action, Action::Serve { .. } | Action::Share { .. });
-                let acted = self.act(fleet, action).await;
+                let acted = self.execute(fleet, action).await;
                 if is_shift || acted.is_err() {
-                    metrics::config_applied(acted.is_ok());
+                    metrics::record_config_apply(acted.is_ok());
                 }
-                if let Err(refused) = acted {
-                    let why = &refused.why;
-                    warn!(app = %key.0, generation = %key.1, error = %why, "generation rejected");
+                if let Err(rejection) = acted {
+                    let reason = &rejection.reason;
+                    warn!(app = %key.0, generation = %key.1, error = %reason, "generation rejected");
                     let index = index(&key);
-                    self.records.of(key).refused = Some(Refused { index, ..refused });
+                    self.records.get_or_default(key).rejection =
+                        Some(GenerationRejection { index, ..rejection });
                 }
             }
         }
     }
 
     /// Tells the proxy what people have decided about targets, before a generation can send anything to one.
-    fn weigh(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
+    fn apply_target_weights(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         for app in apps {
             let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
             let weights =
@@ -442,9 +452,9 @@ impl Agent {
     }
 
     /// Leaves out what cannot be prepared before a certificate comes. The generation before serves on.
-    fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assigned) {
+    fn wait_for_certificates(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>, desired: &mut Assignments) {
         self.records.update(apps, |_, record| record.waiting = None);
-        let missing = |key: &Key| certificates::waits_for(fleet, self.me, key);
+        let missing = |key: &GenerationKey| certificates::blocking_host(fleet, self.me, key);
         let waits: Vec<_> = desired.keys().filter_map(|key| Some((key.clone(), missing(key)?))).collect();
         if waits.is_empty() {
             return;
@@ -452,30 +462,31 @@ impl Agent {
         let running = plan::running(&self.status(apps));
         for (key, (host, origin)) in waits.into_iter().filter(|(key, _)| !running.contains_key(key)) {
             desired.remove(&key);
-            let why = certificates::why_missing(fleet, &host, origin);
-            self.records.of(key).waiting = Some(format!("no certificate for {host} yet: {why}"));
+            let reason = certificates::missing_reason(fleet, &host, origin);
+            self.records.get_or_default(key).waiting =
+                Some(format!("no certificate for {host} yet: {reason}"));
         }
     }
 
     /// Keeps apps that ran before this agent did and are asked for as they are. Preparing them again only finds out
     /// what they are.
-    async fn adopt(&mut self, fleet: &Fleet, desired: &Assigned, apps: &BTreeSet<AppName>) {
-        if self.inherited_at.elapsed() > INHERITED_FOR {
+    async fn adopt_inherited(&mut self, fleet: &Fleet, desired: &Assignments, apps: &BTreeSet<AppName>) {
+        if self.inherited_at.elapsed() > INHERITED_GRACE_PERIOD {
             self.inherited.clear();
         }
-        let is_asked_for = |app: &AppName| desired.keys().any(|(of, _)| of == app);
+        let is_assigned = |app: &AppName| desired.keys().any(|(of, _)| of == app);
         let found: Vec<AppName> =
-            self.inherited.iter().filter(|app| apps.contains(*app) && is_asked_for(app)).cloned().collect();
+            self.inherited.iter().filter(|app| apps.contains(*app) && is_assigned(app)).cloned().collect();
         for app in found {
             self.inherited.remove(&app);
             for key in plan::running(&self.status(&[app].into())).into_keys() {
                 if desired.contains_key(&key)
-                    && let Err(refused) = self.prepare(fleet, key.clone()).await
+                    && let Err(rejection) = self.prepare(fleet, key.clone()).await
                 {
-                    warn!(app = %key.0, generation = %key.1, error = refused.why, "what runs here is something else");
-                    let cut_after = Some(plan::drain_of(fleet, &key));
-                    if refused.lasts {
-                        self.records.of(key.clone()).refused = Some(refused);
+                    warn!(app = %key.0, generation = %key.1, error = rejection.reason, "what runs here is something else");
+                    let cut_after = Some(plan::drain_timeout(fleet, &key));
+                    if rejection.is_permanent {
+                        self.records.get_or_default(key.clone()).rejection = Some(rejection);
                     }
                     // The generation comes back as the fleet means it, once this one has gone.
                     self.proxy.evict(key.0.as_str());
@@ -486,29 +497,30 @@ impl Agent {
     }
 
     /// What this node is asked to do with the generations of these apps.
-    fn desired(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> Assigned {
-        let of_app = |app| {
-            let of_app = fleet.assignments_of(self.me, app);
-            of_app.map(move |(generation, asked)| ((AppName::clone(app), generation), asked.clone()))
+    fn desired(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) -> Assignments {
+        let assignments = |app| {
+            let assignments = fleet.assignments_of(self.me, app);
+            assignments
+                .map(move |(generation, assignment)| ((AppName::clone(app), generation), assignment.clone()))
         };
-        apps.iter().flat_map(of_app).collect()
+        apps.iter().flat_map(assignments).collect()
     }
 
     fn status(&self, apps: &BTreeSet<AppName>) -> Vec<GenerationStatus> {
         self.proxy.status_of(apps.iter().map(AppName::as_str))
     }
 
-    async fn act(&mut self, fleet: &Fleet, action: Action) -> Result<(), Refused> {
+    async fn execute(&mut self, fleet: &Fleet, action: Action) -> Result<(), GenerationRejection> {
         match action {
             Action::Prepare { key } => self.prepare(fleet, key).await,
             Action::Serve { key: (app, generation) } => {
                 info!(%app, %generation, "serve");
-                self.put_to_the_test(fleet, &(app.clone(), generation));
+                self.start_bake(fleet, &(app.clone(), generation));
                 self.proxy.serve(app.as_str(), generation.0).map_err(|err| err.to_string().into())
             }
             Action::Share { key: (app, generation), percent, rest } => {
                 info!(%app, %generation, percent, %rest, "share");
-                self.put_to_the_test(fleet, &(app.clone(), generation));
+                self.start_bake(fleet, &(app.clone(), generation));
                 self.proxy
                     .share(app.as_str(), generation.0, percent, rest.0)
                     .map_err(|err| err.to_string().into())
@@ -534,22 +546,23 @@ impl Agent {
         }
     }
 
-    async fn prepare(&mut self, fleet: &Fleet, key: Key) -> Result<(), Refused> {
+    async fn prepare(&mut self, fleet: &Fleet, key: GenerationKey) -> Result<(), GenerationRejection> {
         let (Some(generation), Some(assignment)) =
             (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1))
         else {
             return Err("the fleet does not know the generation".to_owned().into());
         };
-        let code = self.modules.of(fleet, &generation.spec).await?;
-        let config = translate::translate(&generation.spec, key.1, &assignment.ports, &code, &self.here);
+        let code = self.modules.load(fleet, &generation.spec).await?;
+        let config =
+            translate::translate(&generation.spec, key.1, &assignment.ports, &code, &self.node_settings);
         let compiled = match self.compile(config, generation.spec.clone()).await {
             Ok(compiled) => compiled?,
             // Compiling the generation again would end the same way.
-            Err(why) => return Err(Refused { lasts: true, ..why.into() }),
+            Err(reason) => return Err(GenerationRejection { is_permanent: true, ..reason.into() }),
         };
-        let digests = Compiled { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
+        let digests = CompiledDigests { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
         self.proxy.prepare_compiled(compiled).await?;
-        self.records.of(key).known.compiled = Some(digests);
+        self.records.get_or_default(key).runtime.compiled = Some(digests);
         Ok(())
     }
 
@@ -560,73 +573,76 @@ impl Agent {
         config: AppConfig,
         spec: Arc<AppSpec>,
     ) -> Result<Result<flotilla_proxy::Compiled, String>, String> {
-        let (proxy, trust) = (self.proxy.clone(), self.acted_on.trust.clone());
-        let longest = if spec.filter.is_empty() { COMPILE_MAX } else { COMPILE_FILTERS_MAX };
+        let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
+        let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
         let compiling = tokio::task::spawn_blocking(move || {
-            faults::at(Moment::Compile, &spec.labels, &|| {});
-            trust.iter().try_for_each(|trust| trust::check_app_keys(trust, &config))?;
+            failpoints::trigger(Failpoint::Compile, &spec.labels, &|| {});
+            trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
             proxy.compile(config).map_err(|err| err.to_string())
         });
-        match tokio::time::timeout(longest, compiling).await {
+        match tokio::time::timeout(time_limit, compiling).await {
             Ok(Ok(compiled)) => Ok(compiled),
-            Ok(Err(panic)) => Err(format!("compiling it panicked: {}", panic_text(panic))),
-            Err(_) => Err(format!("compiling it took longer than {}", humantime::format_duration(longest))),
+            Ok(Err(panic)) => Err(format!("compiling it panicked: {}", panic_message(panic))),
+            Err(_) => {
+                Err(format!("compiling it took longer than {}", humantime::format_duration(time_limit)))
+            }
         }
     }
 
     /// Refuses generations that took the node down, until their rollout says otherwise.
-    fn refuse_suspects(&mut self, fleet: &Fleet) {
-        let up = self.started.elapsed();
-        let mut freed = Vec::new();
-        for (key, crashes) in self.trials.suspects() {
+    fn reject_crashed_generations(&mut self, fleet: &Fleet) {
+        let uptime = self.started.elapsed();
+        let mut retryable = Vec::new();
+        for (key, crashes) in self.crash_journal.crashed_generations() {
             let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
-            match trial::refusal(crashes, rollout, up) {
-                Some(why) => {
-                    self.records.of(key.clone()).refused = Some(Refused { lasts: true, ..why.into() })
+            match crash_journal::rejection_reason(crashes, rollout, uptime) {
+                Some(reason) => {
+                    self.records.get_or_default(key.clone()).rejection =
+                        Some(GenerationRejection { is_permanent: true, ..reason.into() })
                 }
-                None => freed.push(key.clone()),
+                None => retryable.push(key.clone()),
             }
         }
-        for key in freed {
-            if self.records.of(key.clone()).refused.take().is_some() {
+        for key in retryable {
+            if self.records.get_or_default(key.clone()).rejection.take().is_some() {
                 info!(app = %key.0, generation = %key.1, "tried again after a crash");
             }
         }
     }
 
     /// Puts a generation that serves on trial: it has survived when it has served for as long as it bakes.
-    fn put_to_the_test(&mut self, fleet: &Fleet, key: &Key) {
+    fn start_bake(&mut self, fleet: &Fleet, key: &GenerationKey) {
         let Some(generation) = fleet.generations.get(key) else { return };
-        faults::at(Moment::Serve, &generation.spec.labels, &|| {
+        failpoints::trigger(Failpoint::Serve, &generation.spec.labels, &|| {
             self.proxy.stall_worker(0, Duration::from_secs(3600));
         });
-        if self.trials.is_on_trial(key) {
-            let baked = Instant::now() + generation.spec.rollout.min_healthy;
-            self.records.of(key.clone()).known.baked = Some(baked);
-            self.next_baked = Some(self.next_baked.map_or(baked, |next| next.min(baked)));
+        if self.crash_journal.is_activating(key) {
+            let bake_end = Instant::now() + generation.spec.rollout.min_healthy;
+            self.records.get_or_default(key.clone()).runtime.bake_end = Some(bake_end);
+            self.next_bake_end = Some(self.next_bake_end.map_or(bake_end, |next| next.min(bake_end)));
         }
     }
 
-    fn survive(&mut self) {
+    fn finish_bakes(&mut self) {
         let now = Instant::now();
         // No trial is passed while a thread stands still.
-        if self.proxy.stalled_for() >= STALL_SEEN {
-            self.next_baked = Some(now + RETRY);
+        if self.proxy.stalled_for() >= STALL_SUSPECTED {
+            self.next_bake_end = Some(now + RETRY_INTERVAL);
             return;
         }
         let baked = self
             .records
-            .all()
-            .filter_map(|(key, record)| record.known.baked.take_if(|at| *at <= now).map(|_| key));
-        if let Err(error) = self.trials.survived(baked) {
+            .iter_mut()
+            .filter_map(|(key, record)| record.runtime.bake_end.take_if(|at| *at <= now).map(|_| key));
+        if let Err(error) = self.crash_journal.record_survived(baked) {
             warn!(%error, "generations have survived without a note of it");
         }
-        self.next_baked = self.records.next_baked().map(|next| next.max(now + SURVIVALS_APART));
+        self.next_bake_end = self.records.next_bake_end().map(|next| next.max(now + BAKE_CHECK_INTERVAL_MIN));
     }
 
-    fn end_a_stall(&self) {
+    fn abort_if_stalled(&self) {
         let stalled = self.proxy.stalled_for();
-        if stalled >= STALL_MAX && self.trials.any_on_trial() {
+        if stalled >= STALL_MAX && self.crash_journal.any_activating() {
             error!(?stalled, "a traffic thread stands still since a generation is on trial: starting anew");
             // Waiting for anything would be no use here: the thread that stands still would be part of it.
             std::process::abort();
@@ -634,15 +650,15 @@ impl Agent {
     }
 
     /// Compares what runs with what was decided, a part of the apps at a time. It should never find anything.
-    async fn audit(&mut self) {
-        if self.to_audit.is_empty() {
-            self.to_audit = self.all();
+    async fn check_drift(&mut self) {
+        if self.drift_check_queue.is_empty() {
+            self.drift_check_queue = self.all_apps();
         }
         for drift in self.proxy.audit().await {
             warn!(app = %drift.app, generation = drift.generation, %drift, "drift repaired");
-            metrics::drift_repaired(&drift.app);
+            metrics::record_drift_repair(&drift.app);
             if let Ok(app) = AppName::parse(&drift.app) {
-                self.records.of((app, GenerationId(drift.generation))).known.repairs += 1;
+                self.records.get_or_default((app, GenerationId(drift.generation))).runtime.repairs += 1;
             }
         }
     }
@@ -650,66 +666,69 @@ impl Agent {
     /// Publishes what this node reports about these apps.
     fn publish(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         let status = self.status(apps);
-        let running: BTreeMap<Key, &GenerationStatus> =
+        let running: BTreeMap<GenerationKey, &GenerationStatus> =
             status.iter().filter_map(|status| Some((plan::key(status)?, status))).collect();
         let assigned = self.desired(fleet, apps);
-        let desired = |key: &Key| assigned.get(key).map(|asked| asked.desired);
+        let desired = |key: &GenerationKey| assigned.get(key).map(|assignment| assignment.desired);
         self.records.update(apps, |key, record| {
             if !running.contains_key(key) {
-                record.known = Known::default();
+                record.runtime = RuntimeInfo::default();
             }
-            record.refused.take_if(|_| desired(key).is_none());
+            record.rejection.take_if(|_| desired(key).is_none());
         });
         // At a start the fleet may be older than what was tried last: a generation is named by its place in the log.
-        self.trials.keep(apps, |key| desired(key).is_some() || key.1.0 > fleet.index);
+        self.crash_journal.retain_assigned(apps, |key| desired(key).is_some() || key.1.0 > fleet.index);
         let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
-        let spec = |key: &Key| fleet.generations.get(key).map(|generation| &*generation.spec);
-        self.probes.keep(apps, plan::probes(&assigned, &phases, spec));
-        let warning =
-            |key: &'_ Key| certificates::warning(fleet, spec(key)?).map(|warning| (key.clone(), warning));
-        let warnings: BTreeMap<Key, String> = running.keys().filter_map(warning).collect();
-        self.lack_certificates.retain(|app| !apps.contains(app));
-        self.lack_certificates.extend(warnings.keys().map(|(app, _)| app.clone()));
-        let said = |key: &Key| {
-            let (record, refused) = (self.records.get(key), self.records.refused(key));
-            let known = record.map(|record| record.known).unwrap_or_default();
+        let spec = |key: &GenerationKey| fleet.generations.get(key).map(|generation| &*generation.spec);
+        self.probes.reconcile(apps, plan::probes(&assigned, &phases, spec));
+        let warning = |key: &'_ GenerationKey| {
+            certificates::missing_certificates_warning(fleet, spec(key)?)
+                .map(|warning| (key.clone(), warning))
+        };
+        let warnings: BTreeMap<GenerationKey, String> = running.keys().filter_map(warning).collect();
+        self.missing_certificates.retain(|app| !apps.contains(app));
+        self.missing_certificates.extend(warnings.keys().map(|(app, _)| app.clone()));
+        let build_report = |key: &GenerationKey| {
+            let (record, rejection) = (self.records.get(key), self.records.rejection(key));
+            let known = record.map(|record| record.runtime).unwrap_or_default();
             let mut report = plan::report(
                 fleet.generations.get(key)?,
                 desired(key),
                 running.get(key).copied(),
-                plan::Known {
-                    rejected: refused.map(|refused| refused.why.as_str()),
+                plan::ReportInputs {
+                    rejected: rejection.map(|rejection| rejection.reason.as_str()),
                     compiled: known.compiled,
-                    probes: self.probes.of(key),
+                    probes: self.probes.reports_for(key),
                     repairs: known.repairs,
                     app: fleet.apps.get(&key.0).map(AsRef::as_ref),
                 },
             );
-            if let Some(why) = record.and_then(|record| record.waiting.as_ref()) {
-                report.detail.clone_from(why);
+            if let Some(reason) = record.and_then(|record| record.waiting.as_ref()) {
+                report.detail.clone_from(reason);
             }
             report.warnings.extend(warnings.get(key).cloned());
-            report.taken_ports = refused.map_or(Vec::new(), |refused| refused.taken_ports.clone());
+            report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
             Some(report)
         };
-        let before = self.running.borrow().clone();
-        let mut generations = before.generations.clone();
-        let there: BTreeSet<&Key> = assigned.keys().chain(running.keys()).collect();
-        let known = apps.iter().flat_map(|app| before.generations.range(of_app(app))).map(|(key, _)| key);
-        for key in known.filter(|key| !there.contains(key)) {
+        let previous = self.running.borrow().clone();
+        let mut generations = previous.generations.clone();
+        let current: BTreeSet<&GenerationKey> = assigned.keys().chain(running.keys()).collect();
+        let known =
+            apps.iter().flat_map(|app| previous.generations.range(app_range(app))).map(|(key, _)| key);
+        for key in known.filter(|key| !current.contains(key)) {
             generations.remove(key);
         }
-        for &key in &there {
-            match said(key).map(Arc::new) {
+        for &key in &current {
+            match build_report(key).map(Arc::new) {
                 Some(report) if generations.get(key) == Some(&report) => {}
                 Some(report) => drop(generations.insert(key.clone(), report)),
                 None => drop(generations.remove(key)),
             }
         }
-        let mut unserved = before.unserved.clone();
+        let mut unserved = previous.unserved.clone();
         for app in apps {
             let was_unserved = unserved.contains_key(app);
-            let running = running.range(of_app(app)).map(|(_, status)| *status);
+            let running = running.range(app_range(app)).map(|(_, status)| *status);
             match plan::unserved(&assigned, app, running, was_unserved) {
                 Some(generation) => {
                     let report = generations.get(&(app.clone(), generation));
@@ -721,22 +740,23 @@ impl Agent {
             }
         }
         // While some apps are left, the agent has not acted on everything that this fleet asks.
-        let applied = if self.left.is_empty() { fleet.index } else { before.applied };
-        if before.applied != applied || before.generations != generations || before.unserved != unserved {
-            self.running.send_replace(Running { applied, generations, unserved });
+        let applied = if self.pending.is_empty() { fleet.index } else { previous.applied };
+        if previous.applied != applied || previous.generations != generations || previous.unserved != unserved
+        {
+            self.running.send_replace(RunningState { applied, generations, unserved });
         }
     }
 }
 
 /// Waits until `at`; `None`: for ever.
-async fn until(at: Option<Instant>) {
+async fn sleep_until_or_forever(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,
     }
 }
 
-fn panic_text(panic: tokio::task::JoinError) -> String {
+fn panic_message(panic: tokio::task::JoinError) -> String {
     let Ok(payload) = panic.try_into_panic() else { return "it was given up".to_owned() };
     let text = payload.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("without a word").to_owned()

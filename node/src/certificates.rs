@@ -10,28 +10,28 @@ use flotilla_raft_store::{
 use flotilla_spec::{Acme, AppSpec};
 use tonic::{Code, Status};
 
-use crate::{clock, server::error::status, teams::Visibility, trust};
+use crate::{clock, security, server::error::status, teams::Visibility};
 
 mod acme;
 pub(crate) mod challenge;
+mod desired;
 mod import;
 mod internal;
 mod manager;
 mod plan;
 mod usage;
-mod wanted;
 
+pub(crate) use desired::{
+    blocking_host, client_identity, first_missing, host_of_name, hosts_of, kind_of, last_progress_at,
+    missing_reason, origin_of, request_of, requested_by,
+};
 pub(crate) use manager::run;
 use usage::Catalog;
-pub(crate) use wanted::{
-    host_of_name, hosts_of, identity, kind_of, missing, origin_of, request_of, requested_by, since,
-    waits_for, why_missing,
-};
 
 /// Most hosts that a warning about missing certificates names.
-const HOSTS_NAMED: usize = 5;
+const HOSTS_LISTED_MAX: usize = 5;
 /// A chain with its key has a few KiB.
-const BYTES_MAX: usize = 256 << 10;
+const PEM_BYTES_MAX: usize = 256 << 10;
 /// The name of its file has one letter and an ending more, and a file system takes 255 bytes.
 const NAME_BYTES_MAX: usize = 250;
 
@@ -43,7 +43,7 @@ pub(crate) struct Import {
 }
 
 /// An order that has failed, and is being retried.
-pub(crate) struct Failing<'a> {
+pub(crate) struct FailingOrder<'a> {
     pub(crate) host: &'a str,
     pub(crate) problem: &'a str,
     pub(crate) is_renewal: bool,
@@ -65,23 +65,26 @@ pub(crate) fn import<T>(
     authorize: impl FnOnce(&str, &[String]) -> Result<T, Status>,
 ) -> Result<(Import, T), Status> {
     let v1::ImportCertificateRequest { name, chain, key, .. } = request;
-    let name = stored_name(&name);
+    let name = canonical_name(&name);
     check_name(&name)?;
-    if chain.len().max(key.len()) > BYTES_MAX {
-        return Err(invalid(&format!("a certificate with its chain has at most {BYTES_MAX} bytes")));
+    if chain.len().max(key.len()) > PEM_BYTES_MAX {
+        return Err(invalid_argument(&format!(
+            "a certificate with its chain has at most {PEM_BYTES_MAX} bytes"
+        )));
     }
     let key = if key.is_empty() { chain.clone() } else { key };
-    let checked = certificate::check(chain, key).map_err(|why| invalid(&why))?;
-    trust::check_certificate(&checked.chain, checked.key.as_bytes()).map_err(|why| invalid(&why))?;
+    let checked = certificate::check(chain, key).map_err(|reason| invalid_argument(&reason))?;
+    security::check_certificate(&checked.chain, checked.key.as_bytes())
+        .map_err(|reason| invalid_argument(&reason))?;
     let entry = Entry::new(&name, Kind::Imported, &checked.chain, &[]);
-    let entry = entry.ok_or_else(|| invalid("failed to parse the certificate"))?;
+    let entry = entry.ok_or_else(|| invalid_argument("failed to parse the certificate"))?;
     let authorized = authorize(&name, &entry.facts.hosts)?;
-    let mut warnings = import::check(fleet, entry, now()).map_err(|why| invalid(&why))?;
+    let mut warnings = import::check(fleet, entry, now()).map_err(|reason| invalid_argument(&reason))?;
     let owner = fleet.teams.team_of(&Object::Certificate(name.clone()));
     warnings.extend(
         owner.map(|team| format!("certificate {name} belongs to team {team}, whose members can replace it")),
     );
-    let key = trust::seal(fleet, checked.key.as_bytes(), "certificates")?;
+    let key = security::seal(fleet, checked.key.as_bytes(), "certificates")?;
     let certificate =
         Certificate { chain: checked.chain, key, origin: Origin::Imported, since: Timestamp::default() };
     let change = Change::Certificate(fleet.put_certificate(name.clone(), certificate));
@@ -89,7 +92,7 @@ pub(crate) fn import<T>(
 }
 
 /// Returns a name as certificates are stored under it: an IPv6 address in its canonical form, without brackets.
-fn stored_name(name: &str) -> String {
+fn canonical_name(name: &str) -> String {
     let bare = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name);
     bare.parse::<Ipv6Addr>().map_or_else(|_| name.to_owned(), |address| address.to_canonical().to_string())
 }
@@ -99,9 +102,13 @@ fn check_name(name: &str) -> Result<(), Status> {
         return Ok(());
     }
     let host = name.strip_prefix("*.").unwrap_or(name);
-    let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if host.is_empty() || name.len() > NAME_BYTES_MAX || host.starts_with('.') || !host.bytes().all(is_fit) {
-        return Err(invalid(
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if host.is_empty()
+        || name.len() > NAME_BYTES_MAX
+        || host.starts_with('.')
+        || !host.bytes().all(is_allowed)
+    {
+        return Err(invalid_argument(
             "the name of a certificate has letters, digits, `-`, `_` and `.`, begins with none of the last, and may have \
              `*.` in front; or it is an IPv6 address",
         ));
@@ -111,10 +118,11 @@ fn check_name(name: &str) -> Result<(), Status> {
 
 /// The change that removes a certificate, unless apps use it.
 pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, Status> {
-    let name = &stored_name(name);
-    fleet.certificates.get(name).ok_or_else(|| unknown(name))?;
+    let name = &canonical_name(name);
+    fleet.certificates.get(name).ok_or_else(|| not_found(name))?;
     let catalog = Catalog::new(fleet, now());
-    let apps: Vec<&str> = catalog.users(&catalog.hosts()).remove(name).into_iter().flatten().collect();
+    let apps: Vec<&str> =
+        catalog.apps_by_certificate(&catalog.hosts()).remove(name).into_iter().flatten().collect();
     if !apps.is_empty() && !force {
         return Err(status(
             Code::FailedPrecondition,
@@ -127,7 +135,7 @@ pub(crate) fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, S
 }
 
 /// PEM of the fleet's own authority.
-pub(crate) fn root(fleet: &Fleet) -> Result<String, Status> {
+pub(crate) fn root_certificate(fleet: &Fleet) -> Result<String, Status> {
     let root = fleet.root.as_ref().map(|root| root.certificate.clone());
     root.ok_or_else(|| {
         status(
@@ -141,31 +149,32 @@ pub(crate) fn root(fleet: &Fleet) -> Result<String, Status> {
 
 /// The change that orders a new certificate in place of one that is good.
 pub(crate) fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
-    let name = &stored_name(name);
-    let is_wanted = wanted::of_fleet(fleet).iter().any(|(host, _)| host == name);
-    match fleet.certificates.get(name).map(|known| known.origin) {
+    let name = &canonical_name(name);
+    let is_desired = desired::for_fleet(fleet).iter().any(|(host, _)| host == name);
+    match fleet.certificates.get(name).map(|existing| existing.origin) {
         Some(Origin::Imported) => Err(status(
             Code::FailedPrecondition,
             &format!("certificate {name} was imported, so the fleet cannot renew it"),
             "E0613",
             "bring the next one with `flotilla cert import`, or have the fleet order one with `flotilla cert remove --force`",
         )),
-        _ if is_wanted => {
-            let ask = OrderChange::Ask { host: name.to_owned() };
-            Ok(Change::Certificate(CertificateChange::Order(ask)))
+        _ if is_desired => {
+            let renewal = OrderChange::Ask { host: name.to_owned() };
+            Ok(Change::Certificate(CertificateChange::Order(renewal)))
         }
-        Some(Origin::Ordered | Origin::Internal) | None => Err(unknown(name)),
+        Some(Origin::Ordered | Origin::Internal) | None => Err(not_found(name)),
     }
 }
 
 /// The change that names the authority. `settings`: what `[acme]` says, as JSON.
-pub(crate) fn name_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Status> {
-    let settings: Acme = serde_json::from_slice(settings).map_err(|error| invalid(&error.to_string()))?;
-    if let Some((field, why, _)) = settings.find_error() {
-        return Err(invalid(&format!("acme.{field}: {why}")));
+pub(crate) fn set_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Status> {
+    let settings: Acme =
+        serde_json::from_slice(settings).map_err(|error| invalid_argument(&error.to_string()))?;
+    if let Some((field, reason, _)) = settings.find_error() {
+        return Err(invalid_argument(&format!("acme.{field}: {reason}")));
     }
     // Nothing is sealed yet, but an account will be.
-    trust::seal(fleet, &[], "certificates")?;
+    security::seal(fleet, &[], "certificates")?;
     let is_other_ca =
         fleet.issuer.as_ref().is_some_and(|before| before.settings.directory != settings.directory);
     let change = match is_other_ca && fleet.supported_schema_version() >= SchemaVersion::V0_3 {
@@ -177,10 +186,10 @@ pub(crate) fn name_issuer(fleet: &Fleet, settings: &[u8]) -> Result<Change, Stat
 
 /// Checks `content` for the secret `name`, in each role in which the ACME settings use it. The error names the role.
 pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Result<(), String> {
-    let is_named = |file: &str| file.strip_prefix(trust::PREFIX) == Some(name);
+    let is_named = |file: &str| file.strip_prefix(security::PREFIX) == Some(name);
     if is_named(&settings.ca) {
         certificate::client(Some(content.to_vec()))
-            .map_err(|why| format!("as the CA of the directory: {why}"))?;
+            .map_err(|reason| format!("as the CA of the directory: {reason}"))?;
     }
     if settings.external_account.as_ref().is_some_and(|account| is_named(&account.key)) {
         acme::mac_key(content).ok_or("as the key of the external account: it is not base64url")?;
@@ -190,11 +199,11 @@ pub(crate) fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Resul
 
 /// Refuses an app that needs a certificate which nobody can order.
 pub(crate) fn check_app(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
-    if missing(fleet, spec).is_none() {
+    if first_missing(fleet, spec).is_none() {
         return Ok(());
     }
-    trust::seal(fleet, &[], "certificates")?;
-    let to_order = wanted::without_certificate(fleet, spec).find(|(_, origin)| *origin == Origin::Ordered);
+    security::seal(fleet, &[], "certificates")?;
+    let to_order = desired::without_certificate(fleet, spec).find(|(_, origin)| *origin == Origin::Ordered);
     match (&fleet.issuer, to_order) {
         (None, Some((host, _))) => Err(status(
             Code::FailedPrecondition,
@@ -207,23 +216,27 @@ pub(crate) fn check_app(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
 }
 
 /// Says which hosts of an app have no certificate yet; `None` if all have one.
-pub(crate) fn warning(fleet: &Fleet, spec: &AppSpec) -> Option<String> {
-    let hosts: Vec<_> = wanted::without_certificate(fleet, spec).collect();
+pub(crate) fn missing_certificates_warning(fleet: &Fleet, spec: &AppSpec) -> Option<String> {
+    let hosts: Vec<_> = desired::without_certificate(fleet, spec).collect();
     let (first, origin) = hosts.first()?;
-    let named: Vec<&str> = hosts.iter().take(HOSTS_NAMED).map(|(host, _)| host.as_str()).collect();
-    let more = if hosts.len() > HOSTS_NAMED {
-        format!(" and {} more", hosts.len() - HOSTS_NAMED)
+    let listed: Vec<&str> = hosts.iter().take(HOSTS_LISTED_MAX).map(|(host, _)| host.as_str()).collect();
+    let more = if hosts.len() > HOSTS_LISTED_MAX {
+        format!(" and {} more", hosts.len() - HOSTS_LISTED_MAX)
     } else {
         String::new()
     };
-    Some(format!("no certificate yet for {}{more}: {}", named.join(", "), why_missing(fleet, first, *origin)))
+    Some(format!(
+        "no certificate yet for {}{more}: {}",
+        listed.join(", "),
+        missing_reason(fleet, first, *origin)
+    ))
 }
 
-pub(crate) fn failing(fleet: &Fleet) -> impl Iterator<Item = Failing<'_>> {
-    fleet.orders.iter().filter(|(_, order)| !order.problem.is_empty()).map(|(host, order)| Failing {
+pub(crate) fn failing_orders(fleet: &Fleet) -> impl Iterator<Item = FailingOrder<'_>> {
+    fleet.orders.iter().filter(|(_, order)| !order.problem.is_empty()).map(|(host, order)| FailingOrder {
         host,
         problem: &order.problem,
-        is_renewal: fleet.certificates.get(host).is_some_and(|known| known.origin == Origin::Ordered),
+        is_renewal: fleet.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Ordered),
     })
 }
 
@@ -236,7 +249,7 @@ pub(crate) fn list(
     let mut reply = list_all(fleet, request)?;
     visibility.filter_certificates(fleet, &mut reply);
     if !request.name.is_empty() && reply.certificates.is_empty() {
-        Err(unknown(&request.name))
+        Err(not_found(&request.name))
     } else {
         Ok(reply)
     }
@@ -247,50 +260,51 @@ fn list_all(
     request: &v1::ListCertificatesRequest,
 ) -> Result<v1::ListCertificatesReply, Status> {
     let v1::ListCertificatesRequest { name, app } = request;
-    let name = &stored_name(name);
+    let name = &canonical_name(name);
     let catalog = Catalog::new(fleet, now());
     let hosts = catalog.hosts();
-    let users = catalog.users(&hosts);
+    let users = catalog.apps_by_certificate(&hosts);
     let describe = |name: &String| v1::Certificate {
         apps: users.get(name).into_iter().flatten().map(|app| (*app).to_owned()).collect(),
         ..to_pb(fleet, name, catalog.store.get(name).as_deref())
     };
     if !name.is_empty() {
-        let chain = fleet.certificates.get(name).map(|known| known.chain.clone());
+        let chain = fleet.certificates.get(name).map(|existing| existing.chain.clone());
         let chain = chain
             .or_else(|| fleet.orders.contains_key(name).then(String::new))
-            .ok_or_else(|| unknown(name))?;
+            .ok_or_else(|| not_found(name))?;
         let certificates = vec![v1::Certificate { chain, ..describe(name) }];
         return Ok(v1::ListCertificatesReply { certificates, hosts: Vec::new() });
     }
     let names: BTreeSet<&String> = fleet.certificates.keys().chain(fleet.orders.keys()).collect();
-    let hosts =
-        hosts.iter().filter(|served| app.is_empty() || served.app == app).map(|served| v1::HostCertificate {
-            app: served.app.to_owned(),
-            host: served.host.clone(),
-            certificate: served.ranked.first().map(|(_, entry)| entry.name.clone()).unwrap_or_default(),
-            reason: catalog.reason(served),
-            has_problem: served.has_problem(),
-        });
+    let hosts = hosts.iter().filter(|selection| app.is_empty() || selection.app == app).map(|selection| {
+        v1::HostCertificate {
+            app: selection.app.to_owned(),
+            host: selection.host.clone(),
+            certificate: selection.ranked.first().map(|(_, entry)| entry.name.clone()).unwrap_or_default(),
+            reason: catalog.reason(selection),
+            has_problem: selection.has_problem(),
+        }
+    });
     let certificates = names.into_iter().filter(|_| app.is_empty()).map(describe).collect();
     Ok(v1::ListCertificatesReply { certificates, hosts: hosts.collect() })
 }
 
 /// `entry` is `None` for a certificate that is on its way.
 fn to_pb(fleet: &Fleet, name: &str, entry: Option<&Entry>) -> v1::Certificate {
-    let facts = entry.map(|entry| entry.facts.clone());
-    let facts = facts.unwrap_or_else(|| certificate::CertificateInfo {
+    let info = entry.map(|entry| entry.facts.clone());
+    let info = info.unwrap_or_else(|| certificate::CertificateInfo {
         hosts: vec![name.to_owned()],
         ..Default::default()
     });
     v1::Certificate {
         name: name.to_owned(),
-        issuer: facts.issuer,
-        serial: facts.serial,
-        not_before_ms: timestamp(facts.not_before).0,
-        not_after_ms: timestamp(facts.not_after).0,
-        hosts: facts.hosts,
-        origin: match fleet.certificates.get(name).map(|known| known.origin) {
+        issuer: info.issuer,
+        serial: info.serial,
+        not_before_ms: timestamp(info.not_before).0,
+        not_after_ms: timestamp(info.not_after).0,
+        hosts: info.hosts,
+        origin: match fleet.certificates.get(name).map(|existing| existing.origin) {
             Some(Origin::Imported) => "imported",
             Some(Origin::Internal) => "internal",
             Some(Origin::Ordered) | None => "ordered",
@@ -302,13 +316,13 @@ fn to_pb(fleet: &Fleet, name: &str, entry: Option<&Entry>) -> v1::Certificate {
     }
 }
 
-fn unknown(name: &str) -> Status {
+fn not_found(name: &str) -> Status {
     let help = "`flotilla cert list` shows those of the fleet; files on nodes are not among them";
     status(Code::NotFound, &format!("there is no certificate {name}"), "E0613", help)
 }
 
-fn invalid(why: &str) -> Status {
-    status(Code::InvalidArgument, why, "E0613", "see `flotilla cert import --help`")
+fn invalid_argument(reason: &str) -> Status {
+    status(Code::InvalidArgument, reason, "E0613", "see `flotilla cert import --help`")
 }
 
 #[cfg(test)]
@@ -316,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_may_be_named_after_an_ipv6_address_in_any_spelling() {
+    fn a_certificate_may_be_named_after_an_ipv6_address_in_any_notation() {
         for (name, stored, is_valid) in [
             ("[2001:DB8:0::1]", "2001:db8::1", true),
             ("::1", "::1", true),
@@ -325,7 +339,7 @@ mod tests {
             ("*.::1", "*.::1", false),
             ("shop:443", "shop:443", false),
         ] {
-            assert_eq!((stored_name(name).as_str(), check_name(stored).is_ok()), (stored, is_valid));
+            assert_eq!((canonical_name(name).as_str(), check_name(stored).is_ok()), (stored, is_valid));
         }
     }
 }

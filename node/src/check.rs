@@ -17,10 +17,10 @@ use nix::unistd::{AccessFlags, access};
 use crate::config::{Config, ConfigFile, Problems};
 
 /// Most mistakes that are reported. A file with more is something else than a node file.
-const MISTAKES_MAX: usize = 50;
+const PARSE_ERRORS_MAX: usize = 50;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckReport {
     /// The main settings in a line; empty if the file cannot be read.
     pub summary: String,
     /// Mistakes that keep the node from running, or from running as it is meant to.
@@ -29,15 +29,15 @@ pub struct Checked {
     pub notes: Vec<String>,
 }
 
-pub fn check(path: &Path) -> Checked {
-    let mut checked = Checked::default();
-    let Some(file) = parse(path, &mut checked.problems) else { return checked };
+pub fn check(path: &Path) -> CheckReport {
+    let mut report = CheckReport::default();
+    let Some(file) = parse(path, &mut report.problems) else { return report };
     let has_nginx = file.nginx.is_some();
     let has_certificates = file.certificates.directory.is_some();
     let mut problems = Problems::default();
-    let config = file.settle(&mut problems);
-    checked.problems.append(&mut problems.0);
-    checked.summary = format!(
+    let config = file.resolve_with_fallbacks(&mut problems);
+    report.problems.append(&mut problems.0);
+    report.summary = format!(
         "{} in {}/{}: cluster on {}, admin on {}, data in {}",
         config.name,
         config.region,
@@ -46,24 +46,24 @@ pub fn check(path: &Path) -> Checked {
         config.admin_listen,
         config.data_dir.display()
     );
-    let runs = data_dir(&config, &mut checked);
-    addresses(&config, runs, &mut checked.problems);
-    let mut folders = Vec::new();
-    folders.extend(has_certificates.then_some(("[certificates] directory", &config.certificates)));
-    folders.extend(config.probe_commands.as_ref().map(|commands| ("[probes] commands", commands)));
-    for (setting, folder) in folders {
-        if !folder.is_dir() {
-            checked.problems.push(format!("{setting} = {folder:?}: there is no such folder"));
+    let is_running = check_data_dir(&config, &mut report);
+    check_addresses(&config, is_running, &mut report.problems);
+    let mut dirs = Vec::new();
+    dirs.extend(has_certificates.then_some(("[certificates] directory", &config.certificates)));
+    dirs.extend(config.probe_commands.as_ref().map(|commands| ("[probes] commands", commands)));
+    for (setting, dir) in dirs {
+        if !dir.is_dir() {
+            report.problems.push(format!("{setting} = {dir:?}: there is no such folder"));
         }
     }
     if let Some(nginx) = config.nginx.filter(|_| has_nginx) {
         for (setting, file) in [("program", &nginx.program), ("config", &nginx.config)] {
             if !file.is_file() {
-                checked.problems.push(format!("[nginx] {setting} = {file:?}: there is no such file"));
+                report.problems.push(format!("[nginx] {setting} = {file:?}: there is no such file"));
             }
         }
     }
-    checked
+    report
 }
 
 /// Parses the file. Each mistake is reported and blanked out, so that the next one is found too. `None` if the file
@@ -85,7 +85,7 @@ fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
         }
     };
     let is_toml = toml::from_str::<toml::Table>(&text).map(drop);
-    for _ in 0..MISTAKES_MAX {
+    for _ in 0..PARSE_ERRORS_MAX {
         let error = match is_toml.clone().and_then(|()| toml::from_str::<ConfigFile>(&text)) {
             Ok(file) => return Some(file),
             Err(error) => error,
@@ -95,7 +95,7 @@ fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
         let line = before.matches('\n').count() + 1;
         let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
         problems.push(format!("{name}:{line}:{column}: {}", error.message().trim_end()));
-        if is_toml.is_err() || !blank(&mut text, &span) {
+        if is_toml.is_err() || !blank_out_lines(&mut text, &span) {
             return None;
         }
     }
@@ -104,7 +104,7 @@ fn parse(path: &Path, problems: &mut Vec<String>) -> Option<ConfigFile> {
 
 /// Blanks out the lines of a mistake and leaves all others where they are. Returns false if there was nothing to
 /// blank out.
-fn blank(text: &mut String, span: &Range<usize>) -> bool {
+fn blank_out_lines(text: &mut String, span: &Range<usize>) -> bool {
     let begin = text.get(..span.start).and_then(|before| before.rfind('\n')).map_or(0, |at| at + 1);
     let end = text.get(span.end..).and_then(|after| after.find('\n')).map_or(text.len(), |at| span.end + at);
     let Some(lines) = text.get(begin..end).filter(|lines| !lines.trim().is_empty()) else { return false };
@@ -114,70 +114,71 @@ fn blank(text: &mut String, span: &Range<usize>) -> bool {
 }
 
 /// Checks the data directory. Returns whether a node runs with it.
-fn data_dir(config: &Config, checked: &mut Checked) -> bool {
+fn check_data_dir(config: &Config, report: &mut CheckReport) -> bool {
     let dir = &config.data_dir;
     // The node makes the directory when it starts, so the nearest folder that exists counts.
-    let there = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    let may = AccessFlags::W_OK | AccessFlags::X_OK;
-    if !there.is_dir() {
-        checked.problems.push(format!("data_dir = {dir:?}: {} is no folder", there.display()));
-    } else if access(there, may).is_err() {
-        checked
+    let nearest = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    let permissions = AccessFlags::W_OK | AccessFlags::X_OK;
+    if !nearest.is_dir() {
+        report.problems.push(format!("data_dir = {dir:?}: {} is no folder", nearest.display()));
+    } else if access(nearest, permissions).is_err() {
+        report
             .problems
-            .push(format!("data_dir = {dir:?}: who runs this may not write to {}", there.display()));
-    } else if let Some(free) = free_bytes(there).filter(|free| *free < config.free_space_min_bytes) {
+            .push(format!("data_dir = {dir:?}: who runs this may not write to {}", nearest.display()));
+    } else if let Some(free) = free_bytes(nearest).filter(|free| *free < config.free_space_min_bytes) {
         let needed = config.free_space_min_bytes;
-        let what = format!("{free} bytes are free, and changes are refused below {needed}");
-        checked.problems.push(format!("data_dir = {dir:?}: {what} ([limits] free_space_min_bytes)"));
+        let detail = format!("{free} bytes are free, and changes are refused below {needed}");
+        report.problems.push(format!("data_dir = {dir:?}: {detail} ([limits] free_space_min_bytes)"));
     }
     match Store::read_identity(dir) {
         // That has been said.
-        Err(_) if !there.is_dir() => {}
+        Err(_) if !nearest.is_dir() => {}
         Ok(Some(identity)) => {
             let (node, cluster) = (&identity.node_name, &identity.cluster_name);
-            checked.notes.push(format!("{} is that of node {node} in cluster {cluster}", dir.display()));
+            report.notes.push(format!("{} is that of node {node} in cluster {cluster}", dir.display()));
         }
         Ok(None) => {}
-        Err(err) => checked.problems.push(format!("data_dir = {dir:?}: {err}")),
+        Err(err) => report.problems.push(format!("data_dir = {dir:?}: {err}")),
     }
-    let runs = Store::is_open(dir);
-    if runs {
-        checked.notes.push("a node runs with this data directory, so its ports were not tried".to_owned());
+    let is_running = Store::is_open(dir);
+    if is_running {
+        report.notes.push("a node runs with this data directory, so its ports were not tried".to_owned());
     }
-    runs
+    is_running
 }
 
-fn addresses(config: &Config, runs: bool, problems: &mut Vec<String>) {
+fn check_addresses(config: &Config, is_running: bool, problems: &mut Vec<String>) {
     let (cluster, admin) = (config.cluster_listen, config.admin_listen);
-    let meet = cluster.ip() == admin.ip() || cluster.ip().is_unspecified() || admin.ip().is_unspecified();
-    if cluster.port() == admin.port() && meet {
+    let ips_overlap =
+        cluster.ip() == admin.ip() || cluster.ip().is_unspecified() || admin.ip().is_unspecified();
+    if cluster.port() == admin.port() && ips_overlap {
         problems.push(format!("[cluster] listen and [admin] listen both want port {}", cluster.port()));
     }
     for (setting, address) in [("[cluster] listen", cluster), ("[admin] listen", admin)] {
         // A free port at the same address tells whether the machine has that address.
-        let wanted = if runs { SocketAddr::new(address.ip(), 0) } else { address };
-        if let Err(err) = TcpListener::bind(wanted) {
-            problems.push(format!("{setting} = \"{address}\": {}", cannot_listen(&err, address)));
+        let bind_address = if is_running { SocketAddr::new(address.ip(), 0) } else { address };
+        if let Err(err) = TcpListener::bind(bind_address) {
+            problems.push(format!("{setting} = \"{address}\": {}", describe_bind_error(&err, address)));
         }
     }
     if let Some(traffic) = config.traffic_address
         && let Err(err) = TcpListener::bind((traffic, 0))
     {
-        let why = cannot_listen(&err, SocketAddr::new(traffic, 0));
-        problems.push(format!("[traffic] address = \"{traffic}\": {why}"));
+        let reason = describe_bind_error(&err, SocketAddr::new(traffic, 0));
+        problems.push(format!("[traffic] address = \"{traffic}\": {reason}"));
     }
     for member in &config.join {
         if let Err(err) = member.to_socket_addrs() {
-            let why = match err.kind() {
+            let reason = match err.kind() {
                 io::ErrorKind::InvalidInput => "host:port is expected".to_owned(),
                 _ => format!("it does not resolve here: {err}"),
             };
-            problems.push(format!("[join] addresses: \"{member}\": {why}"));
+            problems.push(format!("[join] addresses: \"{member}\": {reason}"));
         }
     }
 }
 
-fn cannot_listen(err: &io::Error, address: SocketAddr) -> String {
+fn describe_bind_error(err: &io::Error, address: SocketAddr) -> String {
     match err.kind() {
         io::ErrorKind::AddrNotAvailable => format!("this machine has no address {}", address.ip()),
         io::ErrorKind::AddrInUse => format!("another program listens on port {}", address.port()),
@@ -197,28 +198,28 @@ fn free_bytes(dir: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn checked(text: &str) -> Checked {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.toml");
-        fs::write(&path, text.replace("HERE", folder.path().to_str().unwrap())).unwrap();
-        let mut checked = check(&path);
-        let here = format!("{}/", folder.path().display());
-        checked.problems.iter_mut().for_each(|problem| *problem = problem.replace(&here, ""));
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1, "nothing was made");
-        checked
+    fn check_text(text: &str) -> CheckReport {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.toml");
+        fs::write(&path, text.replace("HERE", dir.path().to_str().unwrap())).unwrap();
+        let mut report = check(&path);
+        let here = format!("{}/", dir.path().display());
+        report.problems.iter_mut().for_each(|problem| *problem = problem.replace(&here, ""));
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "nothing was made");
+        report
     }
 
     #[test]
-    fn a_file_that_fits_its_machine_has_no_problems() {
+    fn a_valid_config_has_no_problems() {
         let text = "name = \"n1\"\ndata_dir = \"HERE/data\"\n[cluster]\nlisten = \"127.0.0.1:0\"\n\
                     [admin]\nlisten = \"127.0.0.2:0\"\n[join]\naddresses = [\"127.0.0.1:7400\"]";
-        let Checked { summary, problems, notes } = checked(text);
+        let CheckReport { summary, problems, notes } = check_text(text);
         assert_eq!((problems, notes), (Vec::new(), Vec::new()));
         assert!(summary.starts_with("n1 in default/default: cluster on 127.0.0.1:0"), "{summary}");
     }
 
     #[test]
-    fn all_that_is_wrong_is_said_at_once_and_where() {
+    fn all_problems_are_reported_at_once_with_their_location() {
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         let taken = other.local_addr().unwrap().port();
         let text = format!(
@@ -226,7 +227,7 @@ mod tests {
              [cluster]\nlisten = \"127.0.0.1:{taken}\"\n[admin]\nlisten = \"192.0.2.1:7401\"\n\
              [join]\naddresses = [\"127.0.0.1:http\"]\n[probes]\ncommands = \"/nowhere\""
         );
-        let problems = checked(&text).problems;
+        let problems = check_text(&text).problems;
         let expected = [
             "node.toml:1:1: unknown field `nme`",
             "node.toml:3:10: invalid type: string \"much\"",
@@ -237,15 +238,18 @@ mod tests {
             "[join] addresses: \"127.0.0.1:http\": ",
             "[probes] commands = \"/nowhere\": there is no such folder",
         ];
-        for what in expected {
-            assert!(problems.iter().any(|problem| problem.contains(what)), "{what} is not in {problems:#?}");
+        for message in expected {
+            assert!(
+                problems.iter().any(|problem| problem.contains(message)),
+                "{message} is not in {problems:#?}"
+            );
         }
         assert_eq!(problems.len(), expected.len(), "{problems:#?}");
     }
 
     #[test]
-    fn what_is_no_toml_is_one_problem() {
-        let problems = checked("name = \n[cluster\n").problems;
+    fn invalid_toml_is_reported_as_one_problem() {
+        let problems = check_text("name = \n[cluster\n").problems;
         assert!(matches!(&problems[..], [one] if one.starts_with("node.toml:")), "{problems:?}");
     }
 }

@@ -12,7 +12,7 @@ use flotilla_raft_store::{Timestamp, WallClockOffset};
 use tokio::time::Instant;
 
 /// Largest difference between the clocks of two leaders that they do not correct.
-const DAY_TOLERANCE: Duration = Duration::from_secs(1);
+const WALL_CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The time of day on this machine, which may jump and be wrong. Durations are measured by `Replica::now`.
 #[allow(clippy::disallowed_methods, reason = "the one place that reads the wall clock")]
@@ -22,8 +22,8 @@ pub(crate) fn now() -> Timestamp {
 }
 
 /// Whether people would be told a wrong time of day with the offset `told`.
-pub(crate) fn is_off(told: WallClockOffset, right: WallClockOffset) -> bool {
-    u128::from(told.0.abs_diff(right.0)) > DAY_TOLERANCE.as_millis()
+pub(crate) fn needs_correction(current: WallClockOffset, actual: WallClockOffset) -> bool {
+    u128::from(current.0.abs_diff(actual.0)) > WALL_CLOCK_TOLERANCE.as_millis()
 }
 
 /// This node's view of the clock that the fleet shares: the newest time stamp of an applied log entry, plus what has
@@ -34,41 +34,41 @@ pub(crate) fn is_off(told: WallClockOffset, right: WallClockOffset) -> bool {
 /// as the clocks of the machines agree. It falls behind the time of day only while no node runs: a fleet that stood
 /// still for a week finds its drains and bakes as they were. [`WallClockOffset`] tells people the difference.
 pub(crate) struct FleetClock {
-    seen: Mutex<Option<Seen>>,
+    anchor: Mutex<Option<Anchor>>,
     wall: Box<dyn Fn() -> Timestamp + Send + Sync>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct Anchor {
     time: Timestamp,
     at: Instant,
 }
 
-impl Seen {
+impl Anchor {
     fn now(self) -> Timestamp {
-        let passed = u64::try_from(self.at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Timestamp(self.time.0.saturating_add(passed))
+        let elapsed_ms = u64::try_from(self.at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Timestamp(self.time.0.saturating_add(elapsed_ms))
     }
 }
 
 impl FleetClock {
     /// `wall`: the time of day.
     pub(crate) fn new(wall: impl Fn() -> Timestamp + Send + Sync + 'static) -> Self {
-        Self { seen: Mutex::default(), wall: Box::new(wall) }
+        Self { anchor: Mutex::default(), wall: Box::new(wall) }
     }
 
     /// Moves the clock on to `time`, the time of a fleet that has just been applied; zero before there is one.
-    pub(crate) fn follow(&self, time: Timestamp) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if time > seen.map_or(Timestamp(0), Seen::now) {
-            *seen = Some(Seen { time, at: Instant::now() });
+    pub(crate) fn advance_to(&self, time: Timestamp) {
+        let mut anchor = self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
+        if time > anchor.map_or(Timestamp(0), Anchor::now) {
+            *anchor = Some(Anchor { time, at: Instant::now() });
         }
     }
 
     /// Time on the fleet's clock; the time of day until there is a fleet.
     pub(crate) fn now(&self) -> Timestamp {
-        let seen = *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.map_or_else(&self.wall, Seen::now)
+        let anchor = *self.anchor.lock().unwrap_or_else(PoisonError::into_inner);
+        anchor.map_or_else(&self.wall, Anchor::now)
     }
 
     /// What makes the time of day of the fleet's clock.
@@ -82,29 +82,29 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_goes_on_where_the_last_one_was() {
+    async fn a_new_leader_continues_from_the_time_of_the_previous_one() {
         let (first, second) = (FleetClock::new(now), FleetClock::new(now));
-        let begun = first.now();
-        assert!(begun > Timestamp(1_700_000_000_000), "{begun:?} is no time of day");
+        let initial = first.now();
+        assert!(initial > Timestamp(1_700_000_000_000), "{initial:?} is no time of day");
         for clock in [&first, &second] {
-            clock.follow(Timestamp(1_000));
+            clock.advance_to(Timestamp(1_000));
         }
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!((first.now(), second.now()), (Timestamp(61_000), Timestamp(61_000)));
 
         // An entry that comes late moves nothing back.
-        second.follow(Timestamp(59_000));
+        second.advance_to(Timestamp(59_000));
         assert_eq!(second.now(), Timestamp(61_000));
         // An entry of a leader whose clock was ahead moves it on.
-        second.follow(Timestamp(70_000));
+        second.advance_to(Timestamp(70_000));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(second.now(), Timestamp(71_000));
     }
 
     #[test]
-    fn clocks_that_nearly_agree_are_left_alone() {
-        assert!(!is_off(WallClockOffset(500), WallClockOffset(-500)));
-        assert!(is_off(WallClockOffset(0), WallClockOffset(3_600_000)));
-        assert!(is_off(WallClockOffset(i64::MIN), WallClockOffset(i64::MAX)));
+    fn offsets_within_the_tolerance_are_not_corrected() {
+        assert!(!needs_correction(WallClockOffset(500), WallClockOffset(-500)));
+        assert!(needs_correction(WallClockOffset(0), WallClockOffset(3_600_000)));
+        assert!(needs_correction(WallClockOffset(i64::MIN), WallClockOffset(i64::MAX)));
     }
 }

@@ -16,13 +16,13 @@ use serde::Deserialize;
 
 use crate::balancer::nginx::NginxConfig;
 
-use crate::{agent::translate::Here, logging::log_filter, trust};
+use crate::{agent::translate::NodeSettings, logging::log_filter, security};
 
 mod metrics;
 mod otlp;
 mod regions;
 
-pub use crate::remote::{Remote, Roots};
+pub use crate::http_client::{Remote, Roots};
 pub use metrics::MetricsSection;
 pub use otlp::{OtlpConfig, OtlpProtocol, OtlpSection};
 pub use regions::{OtherRegion, RegionSection};
@@ -288,8 +288,8 @@ impl ConfigFile {
     /// Reads `node.toml`. Errors name the file, the line and the column.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let bytes = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
-        let text = decode_text(&bytes).map_err(|refused| {
-            let Diagnostic { line, column, message, help, .. } = refused;
+        let text = decode_text(&bytes).map_err(|diagnostic| {
+            let Diagnostic { line, column, message, help, .. } = diagnostic;
             let help = help.map(|help| format!("\n  help: {help}")).unwrap_or_default();
             anyhow::anyhow!("{}:{line}:{column}: {message}{help}", path.display())
         })?;
@@ -305,7 +305,7 @@ impl ConfigFile {
     /// problem per line.
     pub fn resolve(self) -> anyhow::Result<Config> {
         let mut problems = Problems::default();
-        let config = self.settle(&mut problems);
+        let config = self.resolve_with_fallbacks(&mut problems);
         match problems.0.is_empty() {
             true => Ok(config),
             false => Err(anyhow::Error::msg(problems.0.join("\n"))),
@@ -314,16 +314,16 @@ impl ConfigFile {
 
     /// Fills in the defaults and checks every rule. A setting that cannot work is noted in `problems`, and a value
     /// that could work takes its place.
-    pub(crate) fn settle(self, problems: &mut Problems) -> Config {
+    pub(crate) fn resolve_with_fallbacks(self, problems: &mut Problems) -> Config {
         let data_dir = self.data_dir();
         let (cluster_listen, cluster_advertise) = cluster_addresses(&self.cluster, problems);
         let admin_listen = listen_address(self.admin.listen.as_deref().unwrap_or("127.0.0.1:7401"))
             .context("read [admin] listen");
-        let admin_listen = problems.or(admin_listen, (Ipv4Addr::LOCALHOST, 7401).into());
+        let admin_listen = problems.value_or(admin_listen, (Ipv4Addr::LOCALHOST, 7401).into());
         let raft = timings(&self.raft, problems);
         let name = node_name(self.name, problems);
         let weight = self.weight.unwrap_or(100);
-        problems.unless((1..=10_000).contains(&weight), || {
+        problems.require((1..=10_000).contains(&weight), || {
             format!("weight = {weight}: a node's share is 1 to 10000 percent of a normal one")
         });
         let workers = match self.limits.workers.unwrap_or(0) {
@@ -337,13 +337,17 @@ impl ConfigFile {
             ProxyConfig::source_bound(max_connections, self.limits.max_connections_per_source);
         let traffic_advertise = match self.traffic.advertise.or(self.traffic.address) {
             Some(address) if !address.is_unspecified() => address.to_string(),
-            Some(_) | None => address_of(&cluster_advertise),
+            Some(_) | None => resolve_host(&cluster_advertise),
         };
 
         let port_pool = port_pool(self.ports.pool.as_deref().unwrap_or("20000-29999"));
-        let proxy_header_timeout =
-            early("proxy_header_timeout", self.limits.proxy_header_timeout, defaults.proxy_header_timeout);
-        let hello_timeout = early("hello_timeout", self.limits.hello_timeout, defaults.hello_timeout);
+        let proxy_header_timeout = handshake_timeout(
+            "proxy_header_timeout",
+            self.limits.proxy_header_timeout,
+            defaults.proxy_header_timeout,
+        );
+        let hello_timeout =
+            handshake_timeout("hello_timeout", self.limits.hello_timeout, defaults.hello_timeout);
         let log_level = log_filter(self.log.level.as_deref().unwrap_or_default())
             .map_err(anyhow::Error::msg)
             .context("read [log] level");
@@ -364,7 +368,7 @@ impl ConfigFile {
             admin_listen,
             admin_public: self.admin.public,
             admin_certificate: self.admin.certificate,
-            join: self.join.addresses.iter().map(|address| with_port(address)).collect(),
+            join: self.join.addresses.iter().map(|address| with_default_port(address)).collect(),
             join_token_file: self.join.token_file,
             traffic_address: self.traffic.address,
             traffic_advertise,
@@ -375,24 +379,24 @@ impl ConfigFile {
                 pid: nginx.pid.unwrap_or_else(|| PathBuf::from("/run/nginx.pid")),
             }),
             drain: self.traffic.drain.unwrap_or(Duration::from_secs(30)),
-            port_pool: problems.or(port_pool, (20_000, 29_999)),
+            port_pool: problems.value_or(port_pool, (20_000, 29_999)),
             reserved_ports: self.ports.reserved.unwrap_or_else(|| vec![22]),
             max_connections,
             max_connections_per_source,
             source_bound_from,
             memory_budget: self.limits.memory_budget_bytes,
-            proxy_header_timeout: problems.or(proxy_header_timeout, defaults.proxy_header_timeout),
-            hello_timeout: problems.or(hello_timeout, defaults.hello_timeout),
+            proxy_header_timeout: problems.value_or(proxy_header_timeout, defaults.proxy_header_timeout),
+            hello_timeout: problems.value_or(hello_timeout, defaults.hello_timeout),
             http2: http2(&self.limits, problems),
             workers,
             free_space_min_bytes: self.limits.free_space_min_bytes.unwrap_or(64 << 20),
             probe_commands: self.probes.commands,
             raft,
-            log_level: problems.or(log_level, "info".to_owned()),
+            log_level: problems.value_or(log_level, "info".to_owned()),
             log_format: self.log.format.unwrap_or_default(),
             series_max: self.metrics.series_max(),
-            otlp: problems.or(self.otlp.resolve(), None),
-            regions: problems.or(
+            otlp: problems.value_or(self.otlp.resolve(), None),
+            regions: problems.value_or(
                 self.regions.into_iter().map(|(name, region)| region.resolve(name)).collect(),
                 Vec::new(),
             ),
@@ -405,15 +409,15 @@ impl ConfigFile {
 pub(crate) struct Problems(pub(crate) Vec<String>);
 
 impl Problems {
-    fn or<T>(&mut self, found: anyhow::Result<T>, otherwise: T) -> T {
-        found.unwrap_or_else(|problem| {
+    fn value_or<T>(&mut self, result: anyhow::Result<T>, fallback: T) -> T {
+        result.unwrap_or_else(|problem| {
             self.0.push(format!("{problem:#}"));
-            otherwise
+            fallback
         })
     }
 
-    fn unless(&mut self, fact: bool, problem: impl FnOnce() -> String) {
-        if !fact {
+    fn require(&mut self, condition: bool, problem: impl FnOnce() -> String) {
+        if !condition {
             self.0.push(problem());
         }
     }
@@ -423,9 +427,9 @@ impl Problems {
 fn cluster_addresses(section: &ClusterSection, problems: &mut Problems) -> (SocketAddr, String) {
     let listen =
         listen_address(section.listen.as_deref().unwrap_or(":7400")).context("read [cluster] listen");
-    let listen = problems.or(listen, (Ipv4Addr::LOCALHOST, 7400).into());
+    let listen = problems.value_or(listen, (Ipv4Addr::LOCALHOST, 7400).into());
     let advertise = section.advertise.clone().unwrap_or_else(|| {
-        problems.unless(!listen.ip().is_unspecified(), || {
+        problems.require(!listen.ip().is_unspecified(), || {
             format!(
                 "[cluster] listens on every address ({listen}), so peers cannot know which one to dial: set [cluster] \
                  advertise = \"<address of this node>:{}\"",
@@ -437,7 +441,7 @@ fn cluster_addresses(section: &ClusterSection, problems: &mut Problems) -> (Sock
     let is_host_port = advertise
         .rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    problems.unless(is_host_port, || format!("[cluster] advertise = \"{advertise}\" is not host:port"));
+    problems.require(is_host_port, || format!("[cluster] advertise = \"{advertise}\" is not host:port"));
     (listen, advertise)
 }
 
@@ -448,7 +452,7 @@ fn timings(section: &RaftSection, problems: &mut Problems) -> Timings {
         election_max: section.election_max.unwrap_or(Timings::PRODUCTION.election_max),
         ..Timings::PRODUCTION
     };
-    problems.unless(raft.heartbeat * 2 <= raft.election_min && raft.election_min < raft.election_max, || {
+    problems.require(raft.heartbeat * 2 <= raft.election_min && raft.election_min < raft.election_max, || {
         format!(
             "[raft] needs 2 x heartbeat <= election_min < election_max, else one late heartbeat is an election \
              (heartbeat {:?}, election_min {:?}, election_max {:?})",
@@ -460,17 +464,17 @@ fn timings(section: &RaftSection, problems: &mut Problems) -> Timings {
 
 /// The name of the node: that in the file, or else the first part of the machine's.
 fn node_name(given: Option<String>, problems: &mut Problems) -> String {
-    let of_machine = || {
+    let from_hostname = || {
         nix::unistd::gethostname().map_or_else(
             |_| "node".to_owned(),
             |name| name.to_string_lossy().split('.').next().unwrap_or("node").to_owned(),
         )
     };
-    let name = given.unwrap_or_else(of_machine);
-    let is_name = !name.is_empty()
+    let name = given.unwrap_or_else(from_hostname);
+    let is_valid = !name.is_empty()
         && name.len() <= 63
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-    problems.unless(is_name, || {
+    problems.require(is_valid, || {
         format!("name = \"{name}\": a node's name has 1 to 63 letters, digits, `-`, `_` or `.`")
     });
     name
@@ -478,8 +482,12 @@ fn node_name(given: Option<String>, problems: &mut Problems) -> String {
 
 /// Checks a time limit for connections that nobody knows yet. It is never endless, or strangers could keep all
 /// places.
-fn early(name: &str, asked: Option<Duration>, default: Duration) -> anyhow::Result<Duration> {
-    let timeout = asked.unwrap_or(default);
+fn handshake_timeout(
+    name: &str,
+    configured: Option<Duration>,
+    default: Duration,
+) -> anyhow::Result<Duration> {
+    let timeout = configured.unwrap_or(default);
     ensure!(
         (Duration::from_millis(1)..=Duration::from_secs(60)).contains(&timeout),
         "[limits] {name} = \"{}\": 1ms to 60s",
@@ -490,16 +498,16 @@ fn early(name: &str, asked: Option<Duration>, default: Duration) -> anyhow::Resu
 
 fn http2(limits: &LimitsSection, problems: &mut Problems) -> Http2Limits {
     let default = Http2Limits::default();
-    let mut within = |name: &str, asked: Option<u32>, default: u32, (min, max): (u32, u32)| {
-        let number = asked.unwrap_or(default);
+    let mut within = |name: &str, configured: Option<u32>, default: u32, (min, max): (u32, u32)| {
+        let number = configured.unwrap_or(default);
         problems
-            .unless((min..=max).contains(&number), || format!("[limits] {name} = {number}: {min} to {max}"));
+            .require((min..=max).contains(&number), || format!("[limits] {name} = {number}: {min} to {max}"));
         number
     };
     // A window has 31 bits (RFC 9113 §6.5.2, §6.9.1). One smaller than the protocol's default would stop clients that
     // do not wait for our settings.
     let window = (65_535, (1 << 31) - 1);
-    let often = (10, 1_000_000);
+    let rate_range = (10, 1_000_000);
     let kib = |from: u32, to: u32| (from << 10, to << 10);
     Http2Limits {
         streams: within("h2_streams", limits.h2_streams, default.streams, (1, 10_000)),
@@ -527,42 +535,42 @@ fn http2(limits: &LimitsSection, problems: &mut Problems) -> Http2Limits {
             default.header_table_bytes,
             (0, 64 << 10),
         ),
-        resets: within("h2_resets", limits.h2_resets, default.resets, often),
-        pings: within("h2_pings", limits.h2_pings, default.pings, often),
-        settings: within("h2_settings", limits.h2_settings, default.settings, often),
+        resets: within("h2_resets", limits.h2_resets, default.resets, rate_range),
+        pings: within("h2_pings", limits.h2_pings, default.pings, rate_range),
+        settings: within("h2_settings", limits.h2_settings, default.settings, rate_range),
     }
 }
 
 impl Config {
     /// Ports that apps cannot have on this node: the reserved ones, and those on which the node itself listens where
     /// its apps do.
-    fn taken_ports(&self) -> Vec<u16> {
-        let meets_apps = |own: &&SocketAddr| {
+    fn unavailable_ports(&self) -> Vec<u16> {
+        let overlaps_traffic = |own: &&SocketAddr| {
             own.ip().is_unspecified() || self.traffic_address.is_none_or(|traffic| traffic == own.ip())
         };
         let own = [self.cluster_listen, self.admin_listen];
         let mut taken = self.reserved_ports.clone();
-        taken.extend(own.iter().filter(meets_apps).map(SocketAddr::port));
+        taken.extend(own.iter().filter(overlaps_traffic).map(SocketAddr::port));
         taken.sort_unstable();
         taken.dedup();
         taken
     }
 
-    pub(crate) fn store(&self) -> StoreOptions {
+    pub(crate) fn store_options(&self) -> StoreOptions {
         StoreOptions {
             free_space_min_bytes: self.free_space_min_bytes,
-            on_fsync: Some(FsyncObserver(Arc::new(crate::metrics::synced))),
+            on_fsync: Some(FsyncObserver(Arc::new(crate::metrics::record_fsync))),
             ..StoreOptions::default()
         }
     }
 
     /// Settings of this node that the specs of apps depend on.
-    pub(crate) fn here(&self) -> Here {
-        Here {
+    pub(crate) fn node_settings(&self) -> NodeSettings {
+        NodeSettings {
             traffic_address: self.traffic_address,
             certificates: self.certificates.clone(),
-            store: trust::certificate_store(),
-            secrets: trust::SECRETS.into(),
+            store: security::certificate_store(),
+            secrets: security::SECRETS_DIR.into(),
             logs: self.log_directory.clone(),
             node: self.name.as_str().into(),
         }
@@ -579,7 +587,7 @@ impl Config {
             traffic_address: self.traffic_advertise.clone(),
             labels: self.labels.clone(),
             port_pool: self.port_pool,
-            reserved_ports: self.taken_ports(),
+            reserved_ports: self.unavailable_ports(),
             availability: Availability::Active,
             drain: None,
             weight: self.weight,
@@ -589,7 +597,7 @@ impl Config {
 }
 
 /// The IP address of a host, or the host itself if it cannot be resolved now.
-fn address_of(host_port: &str) -> String {
+fn resolve_host(host_port: &str) -> String {
     let address = host_port.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
     match address {
         Some(address) => address.ip().to_string(),
@@ -598,7 +606,7 @@ fn address_of(host_port: &str) -> String {
 }
 
 /// The address of another node, with the port that nodes have if nobody wrote one.
-fn with_port(address: &str) -> String {
+fn with_default_port(address: &str) -> String {
     if let Ok(ip) = address.trim_matches(['[', ']']).parse::<IpAddr>() {
         return SocketAddr::new(ip, CLUSTER_PORT).to_string();
     }
@@ -634,8 +642,8 @@ mod duration {
     };
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-        struct Reader;
-        impl Visitor<'_> for Reader {
+        struct DurationVisitor;
+        impl Visitor<'_> for DurationVisitor {
             type Value = Option<Duration>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a duration such as \"500ms\" or \"1m30s\"")
@@ -650,7 +658,7 @@ mod duration {
                 self.visit_str(&number.to_string())
             }
         }
-        from.deserialize_any(Reader)
+        from.deserialize_any(DurationVisitor)
     }
 }
 
@@ -666,8 +674,8 @@ mod bytes {
     pub(super) fn deserialize<'de, D: Deserializer<'de>, N: TryFrom<u64>>(
         from: D,
     ) -> Result<Option<N>, D::Error> {
-        struct Reader<N>(PhantomData<N>);
-        impl<N: TryFrom<u64>> Visitor<'_> for Reader<N> {
+        struct SizeVisitor<N>(PhantomData<N>);
+        impl<N: TryFrom<u64>> Visitor<'_> for SizeVisitor<N> {
             type Value = Option<N>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a number of bytes, or a size such as \"64MiB\"")
@@ -685,7 +693,7 @@ mod bytes {
                     .map_err(|_| E::custom(format!("{bytes} bytes are too many here")))
             }
         }
-        from.deserialize_any(Reader(PhantomData))
+        from.deserialize_any(SizeVisitor(PhantomData))
     }
 }
 
@@ -698,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn members_to_join_have_the_usual_port_unless_they_name_one() {
+    fn join_addresses_without_a_port_get_the_default_port() {
         let text = "[cluster]\nlisten = \"127.0.0.1:7400\"\n[join]\n\
             addresses = [\"10.0.0.2\", \"n3\", \"::1\", \"[::1]\", \"n4:7500\", \"[::1]:7500\"]";
         let expected = ["10.0.0.2:7400", "n3:7400", "[::1]:7400", "[::1]:7400", "n4:7500", "[::1]:7500"];
@@ -706,7 +714,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_of_a_connection_can_be_said() {
+    fn each_connection_limit_can_be_configured() {
         let text = "[cluster]\nlisten = \"127.0.0.1:7400\"\n[limits]\nproxy_header_timeout = \"1s\"\n\
             hello_timeout = \"2s\"\nh2_streams = 3\nh2_stream_window_bytes = 70000\n\
             h2_connection_window_bytes = 80000\nh2_header_list_bytes = 9000\nh2_header_table_bytes = 0\n\
@@ -730,7 +738,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_says_little_gets_the_documented_defaults() {
+    fn a_minimal_file_gets_the_documented_defaults() {
         let config = resolve("name = \"n1\"\n[cluster]\nlisten = \"127.0.0.1:7400\"").unwrap();
         assert_eq!(config.cluster_advertise, "127.0.0.1:7400");
         assert_eq!(config.admin_listen, "127.0.0.1:7401".parse().unwrap());
@@ -742,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_numbers_or_sizes_and_a_warning_is_a_level() {
+    fn sizes_accept_numbers_or_units_and_warning_is_an_alias_for_warn() {
         let text = "[cluster]\nlisten = \"127.0.0.1:7400\"\n[log]\nlevel = \"warning\"\n[limits]\n";
         let config =
             resolve(&format!("{text}memory_budget_bytes = \"1GiB\"\nfree_space_min_bytes = 1048576"))
@@ -752,7 +760,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_be_saved_as_windows_does() {
+    fn a_file_may_have_a_bom_crlf_or_utf16_encoding() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
         let text = "\u{feff}name = \"n1\"\r\n[cluster]\r\nlisten = \"127.0.0.1:7400\"\r\n";
@@ -767,7 +775,7 @@ mod tests {
     }
 
     #[test]
-    fn apps_cannot_have_the_ports_on_which_the_node_itself_listens() {
+    fn apps_cannot_use_the_ports_on_which_the_node_itself_listens() {
         let file = |traffic: &str| {
             format!(
                 "name = \"n1\"\n[cluster]\nlisten = \"127.0.0.9:7400\"\n[admin]\nlisten = \"127.0.0.1:7401\"\n{traffic}"
@@ -783,8 +791,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_work_is_refused_with_the_reason() {
-        for (text, why) in [
+    fn an_invalid_file_is_rejected_with_the_reason() {
+        for (text, reason) in [
             ("name = \"n1\"", "peers cannot know which one to dial"),
             ("nme = \"n1\"", "unknown field `nme`"),
             ("[raft]\nheartbeat = \"1x\"", "is not a duration"),
@@ -813,7 +821,7 @@ mod tests {
             ),
         ] {
             let error = format!("{:#}", resolve(text).expect_err(text));
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 }

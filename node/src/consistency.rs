@@ -20,7 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::{announce, elections, node::Enter, replica::Replica, server::error::Refusal};
+use crate::{elections, member_update, node::MembershipRequest, replica::Replica, server::error::ApiError};
 
 mod alarms;
 mod decide;
@@ -57,7 +57,7 @@ struct State {
     digest: Option<v1::StateDigest>,
     next_digest: Option<Instant>,
     /// Whether this replica has had a leader at one of its checks.
-    was_led: bool,
+    had_leader: bool,
     /// The last decision; `None` before the first check.
     decision: Option<Decision>,
 }
@@ -84,7 +84,7 @@ impl Consistency {
     }
 
     /// Refuses the changes of users while another cluster with the same origin accepts them.
-    pub(crate) fn check_writable(&self, change: &Change) -> Result<(), Refusal> {
+    pub(crate) fn check_writable(&self, change: &Change) -> Result<(), ApiError> {
         let is_internal = change.joining_member().is_some()
             || matches!(
                 change,
@@ -94,12 +94,12 @@ impl Consistency {
                     | Change::SetAvailability { .. }
             );
         match &self.state().decision {
-            Some(decision) if decision.is_read_only && !is_internal => Err(Refusal::ReadOnly),
+            Some(decision) if decision.is_read_only && !is_internal => Err(ApiError::ReadOnly),
             Some(_) | None => Ok(()),
         }
     }
 
-    fn note_difference(&self, node: NodeId, difference: Difference) {
+    fn record_difference(&self, node: NodeId, difference: Difference) {
         let mut state = self.state();
         if state.differences.get(&node) >= Some(&difference) {
             return;
@@ -112,11 +112,11 @@ impl Consistency {
     /// Records what follows from a decision, and returns its action.
     fn record(&self, decision: Decision) -> Action {
         let mut state = self.state();
-        let known = state.decision.take().map(|before| before.alarms).unwrap_or_default();
-        for alarm in decision.alarms.iter().filter(|alarm| !known.contains(alarm)) {
+        let previous_alarms = state.decision.take().map(|before| before.alarms).unwrap_or_default();
+        for alarm in decision.alarms.iter().filter(|alarm| !previous_alarms.contains(alarm)) {
             error!(alarm, "alarm raised");
         }
-        if decision.alarms.is_empty() && !known.is_empty() {
+        if decision.alarms.is_empty() && !previous_alarms.is_empty() {
             info!("alarms of this node are resolved");
         }
         if decision.is_stale {
@@ -143,7 +143,7 @@ pub(crate) async fn check_at_start(replica: &Replica, transport: &impl Transport
 /// Checks regularly, and returns the first action that ends this replica's membership.
 pub(crate) async fn watch(replica: &Replica, transport: &impl Transport) -> Action {
     loop {
-        let is_urgent = elections::votes(replica, replica.me()) || replica.consistency.is_stale();
+        let is_urgent = elections::is_voter(replica, replica.me()) || replica.consistency.is_stale();
         let heartbeats = if is_urgent { VOTER_INTERVAL_HEARTBEATS } else { LEARNER_INTERVAL_HEARTBEATS };
         tokio::time::sleep(replica.heartbeat).await;
         let woken = replica.consistency.wake.notified();
@@ -162,9 +162,9 @@ pub(crate) async fn run(
     replica: Arc<Replica>,
     seeds: Vec<String>,
     removed: CancellationToken,
-    requests: mpsc::Sender<Enter>,
+    requests: mpsc::Sender<MembershipRequest>,
 ) -> anyhow::Result<()> {
-    let transport = poll::Grpc { replica: &replica, seeds: &seeds };
+    let transport = poll::GrpcTransport { replica: &replica, seeds: &seeds };
     let mut fleet = replica.fleet.clone();
     let has_left = async { fleet.wait_for(|_| replica.has_left(replica.me())).await.map(drop) };
     // Whichever is not ready is dropped, and the membership ends.
@@ -174,10 +174,14 @@ pub(crate) async fn run(
     };
     match action {
         Action::Rejoin(destination) => {
-            requests.send(Enter::Rejoin { destination }).await.ok().context("the node stopped")?;
+            requests
+                .send(MembershipRequest::Rejoin { destination })
+                .await
+                .ok()
+                .context("the node stopped")?;
         }
         Action::Removed => removed.cancel(),
-        Action::Duplicate => bail!(announce::double(&replica)),
+        Action::Duplicate => bail!(member_update::duplicate_identity_error(&replica)),
         Action::None | Action::Resume { .. } | Action::StepDown { .. } => {}
     }
     std::future::pending().await
@@ -185,10 +189,10 @@ pub(crate) async fn run(
 
 /// One check. A store is set aside only after a second poll, in which the leader has confirmed its quorum.
 async fn check(replica: &Replica, transport: &impl Transport, phase: poll::Phase) -> Action {
-    let view = poll::view(replica, transport, phase, poll::Leadership::Assumed).await;
+    let view = poll::collect_view(replica, transport, phase, poll::Leadership::Assumed).await;
     let mut action = replica.consistency.record(decide::decide(&view));
     if matches!(action, Action::Rejoin(_)) {
-        let view = poll::view(replica, transport, phase, poll::Leadership::Confirmed).await;
+        let view = poll::collect_view(replica, transport, phase, poll::Leadership::Confirmed).await;
         action = replica.consistency.record(decide::decide(&view));
     }
     if let Action::Resume { floor, term } = action {
@@ -209,7 +213,7 @@ async fn refresh_digest(replica: &Replica) {
         state.digest.as_ref().is_none_or(|digest| digest.index != fleet.index)
             && state.next_digest.is_none_or(|next| next <= started)
     };
-    if !is_due || replica.without_store.is_some() {
+    if !is_due || replica.store_error.is_some() {
         return;
     }
     let digest_of =

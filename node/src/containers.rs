@@ -14,82 +14,85 @@ use flotilla_proxy::{Endpoints, Source};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
+mod endpoints;
 mod engine;
-mod judge;
 
-use engine::{Engine, Events};
-use judge::{Inspected, Query, endpoint};
+use endpoints::{ContainerDetails, Query, endpoint};
+use engine::{Engine, EventStream};
 
 /// How long the engine's word is believed if it tells of no change.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause before an engine is asked again that does not answer.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait for further changes after one: containers come and go together.
-const GATHERED: Duration = Duration::from_millis(100);
+const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Where Docker and Podman listen unless they are told otherwise.
-const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
+const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/podman.sock"];
 
 /// The source `docker` of every node.
-pub(crate) struct Containers;
+pub(crate) struct DockerSource;
 
-impl Source for Containers {
+impl Source for DockerSource {
     fn follow(&self, query: &str, endpoints: Endpoints) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         match Query::parse(query) {
-            Ok(query) => Box::pin(follow(query, endpoints)),
-            Err(why) => {
-                endpoints.set_error(why);
+            Ok(query) => Box::pin(watch_containers(query, endpoints)),
+            Err(error) => {
+                endpoints.set_error(error);
                 Box::pin(ready(()))
             }
         }
     }
 }
 
-async fn follow(query: Query, endpoints: Endpoints) {
+async fn watch_containers(query: Query, endpoints: Endpoints) {
     loop {
-        let engine = Engine::at(socket());
+        let engine = Engine::new(socket_path());
         // Before the first look, so that no change after it is missed.
         let mut events = engine.events(&query.filter()).await.ok();
         loop {
-            match find(&engine, &query).await {
+            match discover(&engine, &query).await {
                 Ok(found) => endpoints.set(found),
-                Err(why) => endpoints.set_error(why),
+                Err(error) => endpoints.set_error(error),
             }
-            let Some(open) = &mut events else { break };
-            if !changes(open).await {
+            let Some(stream) = &mut events else { break };
+            if !wait_for_change(stream).await {
                 break;
             }
-            sleep(GATHERED).await;
+            sleep(DEBOUNCE).await;
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Waits until something may have changed. Returns false if the engine tells of no changes any more.
-async fn changes(events: &mut Events) -> bool {
+async fn wait_for_change(events: &mut EventStream) -> bool {
     tokio::select! {
-        is_open = events.next() => is_open,
-        () = sleep(LOOK) => true,
+        is_open = events.wait_for_event() => is_open,
+        () = sleep(POLL_INTERVAL) => true,
     }
 }
 
 /// The socket that `DOCKER_HOST` names, as for other programs, or the first one that is there.
-fn socket() -> PathBuf {
-    let named = env::var("DOCKER_HOST").ok();
-    let named = named.as_deref().and_then(|host| host.strip_prefix("unix://")).map(PathBuf::from);
-    let known = || SOCKETS.iter().map(PathBuf::from).find(|socket| socket.exists());
-    named.or_else(known).unwrap_or_else(|| SOCKETS[0].into())
+fn socket_path() -> PathBuf {
+    let configured = env::var("DOCKER_HOST").ok();
+    let configured = configured.as_deref().and_then(|host| host.strip_prefix("unix://")).map(PathBuf::from);
+    let first_default = || DEFAULT_SOCKETS.iter().map(PathBuf::from).find(|socket| socket.exists());
+    configured.or_else(first_default).unwrap_or_else(|| DEFAULT_SOCKETS[0].into())
 }
 
 /// Returns the endpoints of the containers that are well.
-async fn find(engine: &Engine, query: &Query) -> Result<Vec<SocketAddr>, String> {
+async fn discover(engine: &Engine, query: &Query) -> Result<Vec<SocketAddr>, String> {
     let listed = engine.list(&query.filter()).await?;
     let inspected = try_join_all(listed.iter().map(|id| engine.inspect(id))).await?;
     // One that has gone since has no answer.
-    let judged: Vec<_> =
-        inspected.iter().flatten().map(|one: &Inspected| endpoint(one, query.port)).collect();
-    let found: Vec<SocketAddr> = judged.iter().flatten().copied().flatten().collect();
-    match judged.into_iter().find_map(Result::err) {
-        Some(why) if found.is_empty() => Err(why),
+    let results: Vec<_> = inspected
+        .iter()
+        .flatten()
+        .map(|container: &ContainerDetails| endpoint(container, query.port))
+        .collect();
+    let found: Vec<SocketAddr> = results.iter().flatten().copied().flatten().collect();
+    match results.into_iter().find_map(Result::err) {
+        Some(error) if found.is_empty() => Err(error),
         Some(_) | None => Ok(found),
     }
 }

@@ -1,7 +1,9 @@
 //! The only place where the API's protobuf meets our own types.
 
 mod app;
+mod app_status;
 mod balancer;
+mod diagnostics;
 mod event;
 mod log;
 mod member;
@@ -9,14 +11,13 @@ mod plan;
 mod raft;
 mod report;
 mod rollout;
-mod standing;
 mod status;
-mod survey;
 mod target;
 mod team;
 
 pub(crate) use app::*;
 pub(crate) use balancer::*;
+pub(crate) use diagnostics::*;
 pub(crate) use event::*;
 pub(crate) use log::*;
 pub(crate) use member::*;
@@ -25,17 +26,16 @@ pub(crate) use raft::*;
 pub(crate) use report::*;
 pub(crate) use rollout::*;
 pub(crate) use status::*;
-pub(crate) use survey::*;
 pub(crate) use target::*;
 pub(crate) use team::*;
 
 /// A message that lacks a part it must have, or carries one that makes no sense.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed message: {0}")]
-pub(crate) struct Malformed(pub(crate) String);
+pub(crate) struct MalformedMessage(pub(crate) String);
 
-pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, Malformed> {
-    field.ok_or_else(|| Malformed(format!("{name} is missing")))
+pub(super) fn required<T>(field: Option<T>, name: &'static str) -> Result<T, MalformedMessage> {
+    field.ok_or_else(|| MalformedMessage(format!("{name} is missing")))
 }
 
 fn count(count: usize) -> u32 {

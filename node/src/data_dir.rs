@@ -10,11 +10,11 @@ const PROBE_FILE: &str = "writable";
 /// Makes the data directory if it is missing, and checks that files can be written there.
 pub(crate) fn prepare(dir: &Path) -> anyhow::Result<()> {
     let probe = dir.join(PROBE_FILE);
-    let made =
+    let result =
         fs::create_dir_all(dir).and_then(|()| fs::write(&probe, "")).and_then(|()| fs::remove_file(&probe));
-    made.with_context(|| match fs::metadata(dir).map_err(|err| err.kind()) {
-        Err(io::ErrorKind::NotFound) => format!("make {}", named(dir)),
-        Ok(_) | Err(_) => format!("write to {}", named(dir)),
+    result.with_context(|| match fs::metadata(dir).map_err(|err| err.kind()) {
+        Err(io::ErrorKind::NotFound) => format!("make {}", describe(dir)),
+        Ok(_) | Err(_) => format!("write to {}", describe(dir)),
     })
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn replace_file(dir: &Path, name: &str, contents: &[u8]) -> io::Resul
 }
 
 /// Name of the data directory for error messages, with the ways to choose another.
-pub(crate) fn named(dir: &Path) -> String {
+pub(crate) fn describe(dir: &Path) -> String {
     let dir = dir.display();
     format!(
         "the data directory {dir} (`data_dir` in node.toml, --data-dir or FLOTILLA_DATA_DIR name another)"
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_cannot_be_one_is_named_with_its_setting() {
+    fn the_error_for_an_unusable_directory_includes_its_path_and_setting() {
         let home = tempfile::tempdir().unwrap();
         let new = home.path().join("new/deep");
         prepare(&new).unwrap();
@@ -50,9 +50,9 @@ mod tests {
         fs::write(&file, "mine").unwrap();
         for dir in [file.clone(), file.join("below")] {
             let error = format!("{:#}", prepare(&dir).unwrap_err());
-            let says = |what: &str| assert!(error.contains(what), "{error}");
-            says(&dir.display().to_string());
-            says("`data_dir` in node.toml");
+            let assert_contains = |what: &str| assert!(error.contains(what), "{error}");
+            assert_contains(&dir.display().to_string());
+            assert_contains("`data_dir` in node.toml");
         }
         assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
     }

@@ -13,42 +13,42 @@ use tracing::{info, warn};
 
 use crate::replica::Replica;
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a node says of its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Disk {
+pub(crate) struct DiskStatus {
     /// What is wrong with the disk, in words for people; empty = nothing.
-    pub(crate) trouble: String,
+    pub(crate) problem: String,
     /// Whether the node takes no changes because of its disk. It goes on serving what it has.
-    pub(crate) is_stuck: bool,
+    pub(crate) is_unwritable: bool,
     /// Whether the disk is nearly full or has failed, so that the node should not lead.
-    pub(crate) is_short: bool,
+    pub(crate) is_degraded: bool,
 }
 
-impl Disk {
+impl DiskStatus {
     /// Describes the disk of an open store.
-    pub(crate) fn of(store: &StoreStatus) -> Self {
+    pub(crate) fn from_store(store: &StoreStatus) -> Self {
         let free = || store.free_bytes().map_or("nobody knows how much".to_owned(), megabytes);
         let dir = store.dir().display();
         if !store.has_space_for(0) {
-            let trouble = format!(
+            let problem = format!(
                 "the disk of {dir} is full ({} free): the node serves on, and takes no changes",
                 free()
             );
-            return Self { trouble, is_stuck: true, is_short: true };
+            return Self { problem, is_unwritable: true, is_degraded: true };
         }
         if !store.has_free_space() {
-            let trouble = format!("the disk of {dir} is nearly full ({} free)", free());
-            return Self { trouble, is_stuck: false, is_short: true };
+            let problem = format!("the disk of {dir} is nearly full ({} free)", free());
+            return Self { problem, is_unwritable: false, is_degraded: true };
         }
         Self::default()
     }
 
     /// Describes the disk of a store that is not open.
-    pub(crate) fn failed(why: &str) -> Self {
-        let trouble = format!("the store is closed, the node serves on, and takes no changes: {why}");
-        Self { trouble, is_stuck: true, is_short: true }
+    pub(crate) fn failed(reason: &str) -> Self {
+        let problem = format!("the store is closed, the node serves on, and takes no changes: {reason}");
+        Self { problem, is_unwritable: true, is_degraded: true }
     }
 }
 
@@ -58,16 +58,16 @@ fn megabytes(bytes: u64) -> String {
 
 /// Says once in the log what is wrong, and once that it is over.
 pub(crate) async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
-    let mut look = tokio::time::interval(LOOK);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut before = Disk::default();
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut before = DiskStatus::default();
     loop {
-        look.tick().await;
+        ticker.tick().await;
         let now = replica.disk();
-        match (before.is_short, now.is_short) {
+        match (before.is_degraded, now.is_degraded) {
             (true, false) => info!("the disk has room again"),
-            _ if (before.is_short, before.is_stuck) != (now.is_short, now.is_stuck) => {
-                warn!(trouble = now.trouble, "disk");
+            _ if (before.is_degraded, before.is_unwritable) != (now.is_degraded, now.is_unwritable) => {
+                warn!(trouble = now.problem, "disk");
             }
             _ => {}
         }
@@ -82,13 +82,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_without_room_is_named_and_one_with_room_is_not() {
+    fn a_problem_is_reported_only_when_free_space_is_low() {
         let dir = tempfile::tempdir().unwrap();
-        let check = |free_space_min_bytes, is_short, is_stuck| {
+        let check = |free_space_min_bytes, is_degraded, is_unwritable| {
             let options = StoreOptions { free_space_min_bytes, ..StoreOptions::default() };
-            let disk = Disk::of(&StoreStatus::absent(dir.path(), &options));
-            assert_eq!((disk.is_short, disk.is_stuck), (is_short, is_stuck), "{disk:?}");
-            assert_eq!(disk.trouble.contains(&dir.path().display().to_string()), is_short, "{disk:?}");
+            let disk = DiskStatus::from_store(&StoreStatus::absent(dir.path(), &options));
+            assert_eq!((disk.is_degraded, disk.is_unwritable), (is_degraded, is_unwritable), "{disk:?}");
+            assert_eq!(disk.problem.contains(&dir.path().display().to_string()), is_degraded, "{disk:?}");
         };
         check(0, false, false);
         check(u64::MAX, true, false);

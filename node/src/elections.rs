@@ -38,122 +38,130 @@ use tracing::{debug, info, warn};
 use crate::{convert, replica::Replica};
 
 /// How many times per heartbeat a voter checks whether it still hears the leader.
-const LOOKS_PER_HEARTBEAT: u32 = 5;
+const TICKS_PER_HEARTBEAT: u32 = 5;
 /// Elections in a row after which the wait for the next one grows no more.
-const LOST_MAX: u32 = 5;
+const BACKOFF_EXPONENT_MAX: u32 = 5;
 /// How long a voter may take to answer, at least.
-const ANSWER_MIN: Duration = Duration::from_millis(300);
+const PRE_VOTE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// How long the successor may take to get the last entries, and then to be elected.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
-const LEADER_LOOK: Duration = Duration::from_millis(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// When this node last heard of a leader, and whether it gives its own office away.
-pub(crate) struct Office {
+pub(crate) struct LeadershipState {
     timings: Timings,
-    begun: Instant,
+    started: Instant,
     /// When this node last heard a leader; `None` = not since it started.
-    heard: Mutex<Option<Instant>>,
+    last_leader_contact: Mutex<Option<Instant>>,
     /// The candidate that this node voted for last, which may be itself, and when.
-    voted: Mutex<Option<(NodeId, Instant)>>,
+    last_vote: Mutex<Option<(NodeId, Instant)>>,
     /// Locked while leadership is handed over. Nothing is proposed meanwhile: the successor must have the whole log.
-    moving: tokio::sync::Mutex<()>,
+    transfer_lock: tokio::sync::Mutex<()>,
 }
 
-impl Office {
+impl LeadershipState {
     pub(crate) fn new(timings: Timings) -> Self {
         Self {
             timings,
-            begun: Instant::now(),
-            heard: Mutex::default(),
-            voted: Mutex::default(),
-            moving: tokio::sync::Mutex::default(),
+            started: Instant::now(),
+            last_leader_contact: Mutex::default(),
+            last_vote: Mutex::default(),
+            transfer_lock: tokio::sync::Mutex::default(),
         }
     }
 
-    fn silent_for(&self) -> Option<Duration> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).map(|heard| heard.elapsed())
+    fn since_leader_contact(&self) -> Option<Duration> {
+        self.last_leader_contact
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .map(|contact| contact.elapsed())
     }
 
-    fn voted_for(&self, candidate: NodeId) {
-        *self.voted.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, Instant::now()));
+    fn record_vote(&self, candidate: NodeId) {
+        *self.last_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, Instant::now()));
     }
 
     /// Whether this node has just voted for another node than `candidate`, which may be about to win.
-    fn waits_for_another(&self, candidate: NodeId) -> bool {
-        let voted = self.voted.lock().unwrap_or_else(PoisonError::into_inner);
-        voted.is_some_and(|(other, at)| other != candidate && at.elapsed() < self.timings.election_min / 2)
+    fn recently_voted_for_other(&self, candidate: NodeId) -> bool {
+        let last_vote = self.last_vote.lock().unwrap_or_else(PoisonError::into_inner);
+        last_vote
+            .is_some_and(|(other, at)| other != candidate && at.elapsed() < self.timings.election_min / 2)
     }
 
     /// Waits while leadership is handed over.
-    pub(crate) async fn until_settled(&self) {
-        drop(self.moving.lock().await);
+    pub(crate) async fn wait_for_transfer(&self) {
+        drop(self.transfer_lock.lock().await);
     }
 
     /// Whether this node has heard a leader recently enough to name it to others. After a longer silence a new leader
     /// would have been elected.
-    pub(crate) fn hears(&self) -> bool {
-        self.silent_for().is_some_and(|silent| silent < 2 * self.timings.election_max)
+    pub(crate) fn has_recent_leader_contact(&self) -> bool {
+        self.since_leader_contact().is_some_and(|idle| idle < 2 * self.timings.election_max)
     }
 
     /// Whether this node still waits for a leader that is silent, but may only be busy.
-    fn is_patient(&self) -> bool {
-        self.silent_for().is_some_and(|silent| silent < self.timings.election_max)
+    fn is_in_grace_period(&self) -> bool {
+        self.since_leader_contact().is_some_and(|idle| idle < self.timings.election_max)
     }
 
     /// How long the leader may be silent before this node would vote for another. This is less than `election_min`,
     /// because the voters last heard the leader only roughly at the same time.
-    fn silence_max(&self) -> Duration {
+    fn leader_timeout(&self) -> Duration {
         self.timings.election_min.saturating_sub(self.timings.heartbeat / 2)
     }
 }
 
 impl Replica {
     /// Returns once this node knows a leader and where it is, or has been up for long enough to have heard of one.
-    pub(crate) async fn until_it_may_know_its_leader(&self) {
-        let is_new = || self.office.begun.elapsed() < self.office.timings.election_max;
-        let knows = || self.leader().is_some_and(|leader| self.fleet().members.contains_key(&leader));
-        while self.without_store.is_none() && is_new() && !knows() {
-            tokio::time::sleep(LEADER_LOOK).await;
+    pub(crate) async fn wait_for_leader(&self) {
+        let is_starting = || self.leadership.started.elapsed() < self.leadership.timings.election_max;
+        let knows_leader = || self.leader().is_some_and(|leader| self.fleet().members.contains_key(&leader));
+        while self.store_error.is_none() && is_starting() && !knows_leader() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Notes that a message has come from a leader, unless this node knows a newer vote. The message itself may still
     /// be refused.
-    pub(crate) fn heard(&self, leader: &Vote) {
+    pub(crate) fn record_leader_contact(&self, leader: &Vote) {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
-            *self.office.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *self.leadership.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(Instant::now());
         }
     }
 
     /// Whether this node leads and a majority has answered it within `election_max`, which others wait in any case.
-    pub(crate) fn leads_a_majority(&self) -> bool {
+    pub(crate) fn leads_with_quorum(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let silent = metrics.millis_since_quorum_ack.map(Duration::from_millis);
+        let idle = metrics.millis_since_quorum_ack.map(Duration::from_millis);
         metrics.state == ServerState::Leader
-            && silent.is_some_and(|silent| silent < self.office.timings.election_max)
+            && idle.is_some_and(|idle| idle < self.leadership.timings.election_max)
     }
 
     /// Whether there is a leader that this node hears, or is.
-    fn has_leader(&self) -> bool {
-        let led = self.leader().is_some_and(|leader| leader != self.me());
-        let hears = self.office.silent_for().is_some_and(|silent| silent < self.office.silence_max());
-        (led && hears) || self.leads_a_majority()
+    fn has_active_leader(&self) -> bool {
+        let is_follower = self.leader().is_some_and(|leader| leader != self.me());
+        let has_contact = self
+            .leadership
+            .since_leader_contact()
+            .is_some_and(|idle| idle < self.leadership.leader_timeout());
+        (is_follower && has_contact) || self.leads_with_quorum()
     }
 
     /// Whether this node would vote for `candidate`, whose log ends at `last`.
     fn would_vote(&self, candidate: NodeId, last: Option<LogId>) -> bool {
-        !self.has_leader()
-            && !self.office.waits_for_another(candidate)
+        !self.has_active_leader()
+            && !self.leadership.recently_voted_for_other(candidate)
             && self.consistency.may_vote_for(candidate, last)
             && last >= self.log_end.as_ref().and_then(LogEnd::last)
     }
 
     /// The answer to a canvass of a member.
-    pub(crate) fn canvassed(&self, candidate: NodeId, last: Option<LogId>) -> v1::CanvassReply {
+    pub(crate) fn handle_pre_vote(&self, candidate: NodeId, last: Option<LogId>) -> v1::CanvassReply {
         let would_vote =
-            self.without_store.is_none() && !self.has_left(candidate) && self.would_vote(candidate, last);
-        v1::CanvassReply { would_vote, leads: self.leads_a_majority() }
+            self.store_error.is_none() && !self.has_left(candidate) && self.would_vote(candidate, last);
+        v1::CanvassReply { would_vote, leads: self.leads_with_quorum() }
     }
 
     /// Whether `node` has left the fleet. Its candidacy must not disturb the nodes that stayed.
@@ -167,26 +175,26 @@ impl Replica {
         &self,
         candidate: NodeId,
         request: VoteRequest<NodeId>,
-        handed_over: u64,
+        transfer_term: u64,
     ) -> Result<VoteResponse<NodeId>, RaftError<NodeId>> {
         if !self.consistency.may_vote_for(candidate, request.last_log_id) {
             let vote = self.raft.metrics().borrow().vote;
             return Ok(VoteResponse { vote, vote_granted: false, last_log_id: None });
         }
-        self.end_lease(&request.vote, handed_over).await;
-        let answer = self.raft.vote(request).await?;
-        if answer.vote_granted {
-            self.office.voted_for(candidate);
+        self.end_lease(&request.vote, transfer_term).await;
+        let response = self.raft.vote(request).await?;
+        if response.vote_granted {
+            self.leadership.record_vote(candidate);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Ends the lease of a leader that is silent or hands over, so that openraft does not refuse the candidate because
     /// of it. `handed_over` is the term whose leader wants the candidate elected; 0 = none.
-    async fn end_lease(&self, candidate: &Vote, handed_over: u64) {
+    async fn end_lease(&self, candidate: &Vote, transfer_term: u64) {
         let mine = self.raft.metrics().borrow().vote;
         let (term, new) = (mine.leader_id.term, candidate.leader_id.term);
-        if !mine.committed || new <= term || (self.has_leader() && handed_over != term) {
+        if !mine.committed || new <= term || (self.has_active_leader() && transfer_term != term) {
             return;
         }
         self.enter_term(new).await;
@@ -196,10 +204,10 @@ impl Replica {
     pub(crate) async fn enter_term(&self, term: u64) {
         let current = self.raft.metrics().borrow().vote.leader_id.term;
         // The request follows no entry, so openraft takes its vote and leaves the log alone.
-        let nowhere = LogId::new(CommittedLeaderId::new(current, convert::ANY_NODE), u64::MAX - 1);
+        let nonexistent = LogId::new(CommittedLeaderId::new(current, convert::ANY_NODE), u64::MAX - 1);
         let request = AppendEntriesRequest {
             vote: Vote::new(term, convert::ANY_NODE),
-            prev_log_id: Some(nowhere),
+            prev_log_id: Some(nonexistent),
             entries: Vec::new(),
             leader_commit: None,
         };
@@ -213,108 +221,114 @@ impl Replica {
 /// with the end of this node's log, and returns `None` if no process takes the connection.
 pub(crate) async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
     replica: Arc<Replica>,
-    ask: impl Fn(NodeId, Option<LogId>) -> F,
+    send: impl Fn(NodeId, Option<LogId>) -> F,
 ) -> anyhow::Result<()> {
-    let Timings { heartbeat, election_min, election_max, .. } = replica.office.timings;
-    let mut look = tokio::time::interval(heartbeat / LOOKS_PER_HEARTBEAT);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let with_a_leader = election_min + up_to(heartbeat);
+    let Timings { heartbeat, election_min, election_max, .. } = replica.leadership.timings;
+    let mut ticker = tokio::time::interval(heartbeat / TICKS_PER_HEARTBEAT);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let base_timeout = election_min + jitter(heartbeat);
     // The node that led before everybody stopped is the likeliest to win now.
-    let mut patience = if replica.has_led { Duration::ZERO } else { with_a_leader };
+    let mut election_timeout = if replica.was_leader { Duration::ZERO } else { base_timeout };
     let mut since = Instant::now();
-    let mut lost = 0;
+    let mut attempts = 0;
     loop {
-        look.tick().await;
+        ticker.tick().await;
         let (state, voters) = {
             let metrics = replica.raft.metrics();
             let metrics = metrics.borrow();
             (metrics.state, metrics.membership_config.membership().get_joint_config().clone())
         };
-        let votes = voters.iter().any(|voters| voters.contains(&replica.me()));
-        if state == ServerState::Leader || !votes {
-            (since, patience, lost) = (Instant::now(), with_a_leader, 0);
+        let can_vote = voters.iter().any(|voters| voters.contains(&replica.me()));
+        if state == ServerState::Leader || !can_vote {
+            (since, election_timeout, attempts) = (Instant::now(), base_timeout, 0);
             continue;
         }
         let waited = since.elapsed();
-        if let Some(silent) = replica.office.silent_for().filter(|silent| *silent < waited) {
+        if let Some(idle) = replica.leadership.since_leader_contact().filter(|idle| *idle < waited) {
             // There has been a leader since.
-            (since, patience, lost) = (Instant::now() - silent, with_a_leader, 0);
+            (since, election_timeout, attempts) = (Instant::now() - idle, base_timeout, 0);
             continue;
         }
-        if waited < patience {
+        if waited < election_timeout {
             continue;
         }
         // Two that ask at the same time do not do so again.
-        patience = heartbeat / 2 + up_to(heartbeat);
-        if canvass(&replica, &voters, &ask).await {
+        election_timeout = heartbeat / 2 + jitter(heartbeat);
+        if pre_vote(&replica, &voters, &send).await {
             info!("no leader is heard, and a majority would vote for this node");
-            replica.office.voted_for(replica.me());
+            replica.leadership.record_vote(replica.me());
             replica.raft.trigger().elect().await.context("ask for votes")?;
             // On a busy machine it takes a while until the votes are in.
-            patience += (election_min / 2 * 2_u32.pow(lost)).min(election_max);
-            lost = (lost + 1).min(LOST_MAX);
+            election_timeout += (election_min / 2 * 2_u32.pow(attempts)).min(election_max);
+            attempts = (attempts + 1).min(BACKOFF_EXPONENT_MAX);
         }
         since = Instant::now();
     }
 }
 
-fn up_to(most: Duration) -> Duration {
-    most.mul_f64(rand::random())
+fn jitter(max: Duration) -> Duration {
+    max.mul_f64(rand::random())
 }
 
 /// Whether a majority would vote for this node, of the voters before a change of them as well as after it.
-async fn canvass<F: Future<Output = Option<v1::CanvassReply>>>(
+async fn pre_vote<F: Future<Output = Option<v1::CanvassReply>>>(
     replica: &Replica,
     voters: &[BTreeSet<NodeId>],
-    ask: impl Fn(NodeId, Option<LogId>) -> F,
+    send: impl Fn(NodeId, Option<LogId>) -> F,
 ) -> bool {
     let (me, last) = (replica.me(), replica.log_end.as_ref().and_then(LogEnd::last));
     if !replica.consistency.may_vote_for(me, last) {
         return false;
     }
-    let ask =
-        async |node| match tokio::time::timeout(replica.heartbeat.max(ANSWER_MIN), ask(node, last)).await {
-            Ok(Some(reply)) => Answer::Says(reply),
-            Ok(None) => Answer::Gone,
-            Err(_) => Answer::Silent,
-        };
+    let send = async |node| match tokio::time::timeout(
+        replica.heartbeat.max(PRE_VOTE_TIMEOUT_MIN),
+        send(node, last),
+    )
+    .await
+    {
+        Ok(Some(reply)) => PreVoteResult::Reply(reply),
+        Ok(None) => PreVoteResult::Unreachable,
+        Err(_) => PreVoteResult::TimedOut,
+    };
     let others: BTreeSet<NodeId> = voters.iter().flatten().copied().filter(|node| *node != me).collect();
-    let mut answers: FuturesUnordered<_> =
-        others.into_iter().map(async |node| (node, ask(node).await)).collect();
-    let mut yes = BTreeSet::from([me]);
+    let mut responses: FuturesUnordered<_> =
+        others.into_iter().map(async |node| (node, send(node).await)).collect();
+    let mut granted = BTreeSet::from([me]);
     // One that is only slow, as on a busy machine, says so itself.
     let mut leader = replica.leader().filter(|leader| *leader != me);
     loop {
-        if leader.is_none() && has_majorities(voters, &yes) {
+        if leader.is_none() && has_joint_quorum(voters, &granted) {
             return true;
         }
-        let Some((node, answer)) = answers.next().await else { return false };
-        match answer {
-            Answer::Says(v1::CanvassReply { leads: true, .. }) => return false,
-            Answer::Says(v1::CanvassReply { would_vote: true, .. }) => drop(yes.insert(node)),
+        let Some((node, response)) = responses.next().await else { return false };
+        match response {
+            PreVoteResult::Reply(v1::CanvassReply { leads: true, .. }) => return false,
+            PreVoteResult::Reply(v1::CanvassReply { would_vote: true, .. }) => drop(granted.insert(node)),
             // A leader that is there and has no time gets some more.
-            Answer::Silent if leader == Some(node) && replica.office.is_patient() => return false,
-            Answer::Says(_) | Answer::Silent | Answer::Gone => {}
+            PreVoteResult::TimedOut if leader == Some(node) && replica.leadership.is_in_grace_period() => {
+                return false;
+            }
+            PreVoteResult::Reply(_) | PreVoteResult::TimedOut | PreVoteResult::Unreachable => {}
         }
         leader = leader.filter(|leader| *leader != node);
     }
 }
 
-fn has_majorities(voters: &[BTreeSet<NodeId>], yes: &BTreeSet<NodeId>) -> bool {
-    !voters.is_empty() && voters.iter().all(|voters| voters.intersection(yes).count() * 2 > voters.len())
+fn has_joint_quorum(voters: &[BTreeSet<NodeId>], granted: &BTreeSet<NodeId>) -> bool {
+    !voters.is_empty() && voters.iter().all(|voters| voters.intersection(granted).count() * 2 > voters.len())
 }
 
 /// What became of a question to another voter.
-enum Answer {
-    Says(v1::CanvassReply),
+enum PreVoteResult {
+    Reply(v1::CanvassReply),
     /// The voter did not answer in time.
-    Silent,
+    TimedOut,
     /// No process takes the connection.
-    Gone,
+    Unreachable,
 }
 
 /// Canvasses `node` over the network, for [`run`]; `None` = the call failed.
-pub(crate) async fn ask(
+pub(crate) async fn send_pre_vote(
     replica: Arc<Replica>,
     node: NodeId,
     last: Option<LogId>,
@@ -335,28 +349,28 @@ pub(crate) async fn ask(
 }
 
 /// Hands leadership to the voter `to` once that has the whole log. Returns when `to` leads.
-pub(crate) async fn hand_over(replica: &Replica, to: NodeId) -> anyhow::Result<()> {
-    let _moving = replica.office.moving.lock().await;
-    let term = replica.leads().context("this node does not lead")?;
+pub(crate) async fn transfer_leadership(replica: &Replica, to: NodeId) -> anyhow::Result<()> {
+    let _guard = replica.leadership.transfer_lock.lock().await;
+    let term = replica.leader_term().context("this node does not lead")?;
     let fleet = replica.fleet();
-    if let Some(old) = fleet.members.get(&to).filter(|member| !takes_over(member)) {
+    if let Some(old) = fleet.members.get(&to).filter(|member| !supports_transfer(member)) {
         bail!("{} runs {}, which cannot be asked to lead: upgrade it first", old.name, old.binary_version);
     }
-    let moved = tokio::time::timeout(HAND_OVER_TIMEOUT, move_office(replica, term, to)).await;
-    moved.with_context(|| format!("node {to} did not take over within {HAND_OVER_TIMEOUT:?}"))??;
+    let result = tokio::time::timeout(TRANSFER_TIMEOUT, run_transfer(replica, term, to)).await;
+    result.with_context(|| format!("node {to} did not take over within {TRANSFER_TIMEOUT:?}"))??;
     info!(%to, "leadership handed over");
     Ok(())
 }
 
-async fn move_office(replica: &Replica, term: u64, to: NodeId) -> anyhow::Result<()> {
-    let has_all = || {
+async fn run_transfer(replica: &Replica, term: u64, to: NodeId) -> anyhow::Result<()> {
+    let is_caught_up = || {
         let metrics = replica.raft.metrics();
         let metrics = metrics.borrow();
         let matched = metrics.replication.as_ref().and_then(|all| all.get(&to).copied().flatten());
         matched.map(|matched| matched.index) >= metrics.last_log_index
     };
-    while !has_all() {
-        tokio::time::sleep(LEADER_LOOK).await;
+    while !is_caught_up() {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut client = replica.peers.client(to)?;
     client.take_over(v1::TakeOverRequest { envelope: replica.peers.envelope(to), term }).await?;
@@ -365,17 +379,17 @@ async fn move_office(replica: &Replica, term: u64, to: NodeId) -> anyhow::Result
     Ok(())
 }
 
-pub(crate) fn votes(replica: &Replica, node: NodeId) -> bool {
+pub(crate) fn is_voter(replica: &Replica, node: NodeId) -> bool {
     replica.raft.metrics().borrow().membership_config.membership().voter_ids().any(|voter| voter == node)
 }
 
 /// Whether `member` can be asked to take leadership over; nodes of version 0.1 cannot.
-fn takes_over(member: &Member) -> bool {
+fn supports_transfer(member: &Member) -> bool {
     SchemaVersion::of(&member.binary_version) >= SchemaVersion::V0_2
 }
 
 /// The voter that should lead in place of this node; `None`: there is none that could.
-pub(crate) fn successor(replica: &Replica) -> Option<NodeId> {
+pub(crate) fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     let metrics = replica.raft.metrics();
     let metrics = metrics.borrow();
     let voters = metrics.membership_config.membership().voter_ids();
@@ -386,24 +400,29 @@ pub(crate) fn successor(replica: &Replica) -> Option<NodeId> {
     let fleet = replica.fleet();
     let may_lead = |node: &NodeId| {
         *node != replica.me()
-            && fleet.members.get(node).is_some_and(|member| takes_over(member))
-            && replica.reports.follows(*node)
-            && replica.reports.of(*node).is_some_and(|(_, report)| !report.stopping && !report.disk.is_short)
+            && fleet.members.get(node).is_some_and(|member| supports_transfer(member))
+            && replica.reports.is_healthy(*node)
+            && replica
+                .reports
+                .last_report(*node)
+                .is_some_and(|(_, report)| !report.stopping && !report.disk.is_degraded)
     };
     voters.filter(may_lead).max_by_key(|node| (matched(node), std::cmp::Reverse(*node)))
 }
 
 /// A leader that has no vote any more, or no room on its disk for changes, lets another one lead if there is a fit one.
-pub(crate) async fn leave_to_the_fit(replica: Arc<Replica>) -> anyhow::Result<()> {
-    let mut look = tokio::time::interval(replica.heartbeat);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+pub(crate) async fn transfer_when_ineligible(replica: Arc<Replica>) -> anyhow::Result<()> {
+    let mut ticker = tokio::time::interval(replica.heartbeat);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        look.tick().await;
-        if replica.leads().is_none() || (replica.store.has_free_space() && votes(&replica, replica.me())) {
+        ticker.tick().await;
+        if replica.leader_term().is_none()
+            || (replica.store.has_free_space() && is_voter(&replica, replica.me()))
+        {
             continue;
         }
-        let Some(to) = successor(&replica) else { continue };
-        if let Err(err) = hand_over(&replica, to).await {
+        let Some(to) = pick_transferee(&replica) else { continue };
+        if let Err(err) = transfer_leadership(&replica, to).await {
             warn!(%to, error = format!("{err:#}"), "leadership not handed over");
         }
     }
@@ -414,11 +433,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_of_voters_needs_both_majorities() {
+    fn a_joint_configuration_needs_both_majorities() {
         let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        let check = |voters: &[&[u64]], yes: &[u64], expected| {
+        let check = |voters: &[&[u64]], granted: &[u64], expected| {
             let voters: Vec<_> = voters.iter().map(|ids| set(ids)).collect();
-            assert_eq!(has_majorities(&voters, &set(yes)), expected, "{voters:?} {yes:?}");
+            assert_eq!(has_joint_quorum(&voters, &set(granted)), expected, "{voters:?} {granted:?}");
         };
         check(&[&[1, 2, 3]], &[1], false);
         check(&[&[1, 2, 3]], &[1, 3], true);

@@ -8,28 +8,28 @@ use std::{
 use flotilla_proxy::{Extensions, Strategies};
 use flotilla_spec::{AppSpec, Policy, Target};
 
-use crate::containers::Containers;
+use crate::containers::DockerSource;
 
 /// The source that every node has.
 const DOCKER: &str = "docker";
 
-static OWN: OnceLock<Extensions> = OnceLock::new();
+static REGISTERED: OnceLock<Extensions> = OnceLock::new();
 
-/// The names of the extensions of this process, in the words of [`needs`].
-static NAMES: LazyLock<Arc<BTreeSet<String>>> = LazyLock::new(|| Arc::new(names_of(&own())));
+/// The names of the extensions of this process, in the words of [`required_by`].
+static NAMES: LazyLock<Arc<BTreeSet<String>>> = LazyLock::new(|| Arc::new(names_of(&registered())));
 
 /// Gives all nodes of this process code that specs can name. To be called before the first of them starts; only the first
 /// call has an effect.
 pub fn extend(extensions: Extensions) {
-    drop(OWN.set(extensions));
+    drop(REGISTERED.set(extensions));
 }
 
-pub(crate) fn own() -> Extensions {
-    let mut own = OWN.get().cloned().unwrap_or_default();
-    if !own.sources.names().any(|name| name == DOCKER) {
-        own.sources.register(DOCKER, Containers);
+pub(crate) fn registered() -> Extensions {
+    let mut extensions = REGISTERED.get().cloned().unwrap_or_default();
+    if !extensions.sources.names().any(|name| name == DOCKER) {
+        extensions.sources.register(DOCKER, DockerSource);
     }
-    own
+    extensions
 }
 
 pub(crate) fn names() -> Arc<BTreeSet<String>> {
@@ -38,8 +38,8 @@ pub(crate) fn names() -> Arc<BTreeSet<String>> {
 
 fn names_of(extensions: &Extensions) -> BTreeSet<String> {
     let Extensions { strategies, layers, signers, sources } = extensions;
-    let everyone_has = Strategies::default();
-    let built_in: BTreeSet<&str> = everyone_has.names().collect();
+    let defaults = Strategies::default();
+    let built_in: BTreeSet<&str> = defaults.names().collect();
     let strategies = strategies.names().filter(|name| !built_in.contains(name)).map(strategy);
     let layers = layers.names().map(layer);
     let sources = sources.names().filter(|name| *name != DOCKER).map(source);
@@ -63,8 +63,8 @@ fn source(name: &str) -> String {
 }
 
 /// What a node must have to serve an app, beside what every node has. PURE.
-pub(crate) fn needs(spec: &AppSpec) -> Vec<String> {
-    let own = match &spec.balance.policy {
+pub(crate) fn required_by(spec: &AppSpec) -> Vec<String> {
+    let custom_strategy = match &spec.balance.policy {
         Policy::Custom(name) => Some(strategy(name)),
         Policy::P2c
         | Policy::PeakEwma
@@ -80,7 +80,12 @@ pub(crate) fn needs(spec: &AppSpec) -> Vec<String> {
     let mut sources: Vec<String> =
         targets.filter_map(Target::source).filter(|name| *name != DOCKER).map(source).collect();
     sources.dedup();
-    own.into_iter().chain(layers).chain(spec.access.signer.as_deref().map(signer)).chain(sources).collect()
+    custom_strategy
+        .into_iter()
+        .chain(layers)
+        .chain(spec.access.signer.as_deref().map(signer))
+        .chain(sources)
+        .collect()
 }
 
 #[cfg(test)]
@@ -92,16 +97,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_has_what_its_specs_need_by_the_same_name() {
+    fn required_and_registered_extensions_use_the_same_names() {
         let text = "[[app]]\nname = \"web\"\nlisten = [\"http:80\"]\ntargets = [\"custom:consul:web\", \"docker:app=web\"]\nlayers = [\"tag\"]\n\
                     [app.balance]\npolicy = \"custom:first\"\n[app.access]\nsigner = \"hmac\"";
-        let needs = needs(&parse(text, Format::Toml).unwrap().remove(0));
+        let required = required_by(&parse(text, Format::Toml).unwrap().remove(0));
         let all = ["balance strategy `first`", "layer `tag`", "signer `hmac`", "source of targets `consul`"];
-        assert_eq!(needs, all);
+        assert_eq!(required, all);
         let mut layers = Layers::default();
         layers.register("tag", layer_fn(|next: Next| next));
         let extensions = Extensions { layers, ..Extensions::default() };
-        assert_eq!(names_of(&extensions), [needs[1].clone()].into());
+        assert_eq!(names_of(&extensions), [required[1].clone()].into());
         assert_eq!(names_of(&Extensions::default()), BTreeSet::new());
     }
 }

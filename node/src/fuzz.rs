@@ -6,12 +6,12 @@ use flotilla_raft_store::codec::raft::decode_snapshot_meta;
 use prost::Message;
 
 pub use crate::rollout::plan::simulation::rollout_plan;
-use crate::{convert, trust};
+use crate::{convert, security};
 
 /// Reads the same bytes as the message of each call that has something in it to be judged. They are read or refused.
 pub fn cluster_messages(data: &[u8]) {
-    fn read<M: Message + Default, T>(data: &[u8], judge: impl Fn(M) -> T) {
-        drop(M::decode(data).map(judge));
+    fn read<M: Message + Default, T>(data: &[u8], validate: impl Fn(M) -> T) {
+        drop(M::decode(data).map(validate));
     }
     read(data, |message: v1::AdmitRequest| convert::member(message.member));
     read(data, |message: v1::AnnounceRequest| convert::member(message.member));
@@ -23,9 +23,9 @@ pub fn cluster_messages(data: &[u8]) {
     read(data, |message: v1::SnapshotHead| decode_snapshot_meta(&message.meta).is_ok());
     read(data, |message: v1::BalanceRequest| convert::services(message.services));
     read(data, convert::outcome);
-    read(data, |message: v1::EnrolRequest| trust::is_key(&message.public_key));
-    read(data, |message: v1::PutUserRequest| trust::put_user(message.user.unwrap_or_default()).is_ok());
-    trust::read_caller(data);
+    read(data, |message: v1::EnrolRequest| security::is_public_key(&message.public_key));
+    read(data, |message: v1::PutUserRequest| security::put_user(message.user.unwrap_or_default()).is_ok());
+    security::fuzz_caller_header(data);
     drop(std::str::from_utf8(data).map(str::parse::<Token>));
 }
 
@@ -38,12 +38,12 @@ mod tests {
     use super::replay::replay;
 
     #[test]
-    fn rollouts_hold_in_any_order_of_events() {
+    fn rollout_invariants_hold_in_any_order_of_events() {
         replay("rollout_plan", 20, super::rollout_plan);
     }
 
     #[test]
-    fn whatever_is_said_on_the_cluster_port_is_read_or_refused() {
+    fn any_message_on_the_cluster_port_is_parsed_or_rejected() {
         replay("cluster_messages", 3_000, super::cluster_messages);
     }
 }

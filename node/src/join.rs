@@ -16,11 +16,11 @@ use tracing::{info, warn};
 use crate::{
     config::Config,
     convert,
-    node::{Enter, Shared},
+    node::{MembershipRequest, NodeContext},
     peer,
     rejoin::Rejoin,
-    server::error::Refusal,
-    trust,
+    security,
+    server::error::ApiError,
 };
 
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,36 +32,36 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 const REQUEST_FILE: &str = "join-request";
 
 /// Joins the configured cluster, however long it takes for it to be there.
-pub(crate) async fn until_joined(shared: Shared, stop: CancellationToken) -> anyhow::Result<()> {
+pub(crate) async fn until_joined(shared: NodeContext, stop: CancellationToken) -> anyhow::Result<()> {
     let mut replica = shared.replica.clone();
-    let mut pause = RETRY;
-    let mut said = String::new();
+    let mut backoff = RETRY;
+    let mut last_error = String::new();
     info!(members = ?shared.config.join, "waiting for a cluster: these are asked until one lets this node in");
     while replica.borrow_and_update().is_none() {
-        let (reply, answer) = oneshot::channel();
-        let request = Enter::Join { addresses: shared.config.join.clone(), reply };
+        let (reply, response) = oneshot::channel();
+        let request = MembershipRequest::Join { addresses: shared.config.join.clone(), reply };
         let attempt = async {
             shared.requests.send(request).await.ok()?;
-            answer.await.ok()
+            response.await.ok()
         };
         // Cancel-safe: a request that was sent is served whether or not the answer is read.
-        let answer = tokio::select! {
+        let response = tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            answer = attempt => answer.context("the node stopped")?,
+            response = attempt => response.context("the node stopped")?,
         };
-        match answer {
+        match response {
             Ok(identity) => info!(cluster = %identity.cluster, node = %identity.node, "joined"),
             // The same answer for an hour is one line.
-            Err(refusal) if refusal.to_string() == said => {}
-            Err(refusal) => {
-                warn!(error = %refusal, "not admitted yet");
-                said = refusal.to_string();
+            Err(error) if error.to_string() == last_error => {}
+            Err(error) => {
+                warn!(error = %error, "not admitted yet");
+                last_error = error.to_string();
             }
         }
         // Cancel-safe: sleeping and waiting lose nothing.
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(pause) => pause = (pause * 2).min(RETRY_MAX),
+            () = tokio::time::sleep(backoff) => backoff = (backoff * 2).min(RETRY_MAX),
             changed = replica.changed() => changed?,
         }
     }
@@ -69,30 +69,33 @@ pub(crate) async fn until_joined(shared: Shared, stop: CancellationToken) -> any
 }
 
 /// Asks each address in turn. The error names what every one of them said.
-pub(crate) async fn admit(config: &Arc<Config>, addresses: &[String]) -> Result<Identity, Refusal> {
-    let failed = |err: anyhow::Error| Refusal::JoinFailed(format!("{err:#}"));
+pub(crate) async fn request_admission(
+    config: &Arc<Config>,
+    addresses: &[String],
+) -> Result<Identity, ApiError> {
+    let failed = |err: anyhow::Error| ApiError::JoinFailed(format!("{err:#}"));
     let rejoin = Rejoin::read(&config.data_dir).map_err(failed)?;
     let rejoining = rejoin.map(|rejoin| rejoin.to_pb(&config.data_dir)).transpose().map_err(failed)?;
     // A node that rejoins is known by its certificate, and the token that it first came with is used up.
-    let token = match rejoining.is_some() && trust::identity().is_some() {
+    let token = match rejoining.is_some() && security::identity().is_some() {
         true => None,
-        false => trust::join_token(config).map_err(failed)?,
+        false => security::join_token(config).map_err(failed)?,
     };
     let request = v1::AdmitRequest {
         member: Some(convert::member_to_pb(&config.member())),
         request: Some(v1::RequestId {
-            client: request_id(&config.data_dir).map_err(|err| Refusal::JoinFailed(format!("{err:#}")))?,
+            client: request_id(&config.data_dir).map_err(|err| ApiError::JoinFailed(format!("{err:#}")))?,
             sequence: 1,
         }),
-        key: Some(trust::request(config).map_err(failed)?),
+        key: Some(security::public_keys(config).map_err(failed)?),
         secret: token.as_ref().map(Token::secret).unwrap_or_default(),
         rejoining,
     };
-    let mut answers = Vec::new();
+    let mut errors = Vec::new();
     for address in addresses {
-        match ask(address, token.as_ref(), request.clone()).await {
+        match send_admit(address, token.as_ref(), request.clone()).await {
             Ok(reply) => {
-                trust::enter(config, &reply).map_err(failed)?;
+                security::install_join_certificate(config, &reply).map_err(failed)?;
                 return Ok(Identity {
                     cluster: ClusterId(reply.cluster_id),
                     cluster_name: reply.cluster_name,
@@ -102,23 +105,23 @@ pub(crate) async fn admit(config: &Arc<Config>, addresses: &[String]) -> Result<
             }
             Err(status) => {
                 // The fleet remembers this answer under the id of the request, and would repeat it when the name is free.
-                if is_decided(&status) {
-                    forget_request(&config.data_dir)
-                        .map_err(|err| Refusal::JoinFailed(format!("{err:#}")))?;
+                if is_final_rejection(&status) {
+                    remove_request_id(&config.data_dir)
+                        .map_err(|err| ApiError::JoinFailed(format!("{err:#}")))?;
                 }
-                answers.push(format!("{address}: {}", status.message()));
+                errors.push(format!("{address}: {}", status.message()));
             }
         }
     }
-    Err(Refusal::JoinFailed(if answers.is_empty() {
+    Err(ApiError::JoinFailed(if errors.is_empty() {
         "no address given".to_owned()
     } else {
-        answers.join("; ")
+        errors.join("; ")
     }))
 }
 
 /// Whether the fleet itself has refused the node, so that it is no member whatever became of earlier attempts.
-fn is_decided(status: &Status) -> bool {
+fn is_final_rejection(status: &Status) -> bool {
     let is_untrusted = || status.metadata().get("flotilla-code").is_some_and(|code| code == "E0607");
     match status.code() {
         Code::AlreadyExists | Code::Aborted => true,
@@ -128,7 +131,7 @@ fn is_decided(status: &Status) -> bool {
 }
 
 /// A token is told to the cluster that it is of, and to nobody else.
-async fn ask(
+async fn send_admit(
     address: &str,
     token: Option<&Token>,
     request: v1::AdmitRequest,
@@ -136,7 +139,7 @@ async fn ask(
     let channel = match token {
         Some(token) => {
             let tls = token.client_config().map_err(|err| Status::internal(err.to_string()))?;
-            peer::channel_over(address, Some(Arc::new(tls)))
+            peer::channel_with_tls(address, Some(Arc::new(tls)))
         }
         None => peer::channel(address),
     };
@@ -147,7 +150,7 @@ async fn ask(
             "the join token pins a CA that this node does not have: it is for another cluster, or was ended by a CA \
              rotation; `flotilla cluster token create` prints a new token",
         )),
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer in 10 s")),
     }
 }
@@ -162,7 +165,7 @@ fn is_unknown_ca(status: &Status) -> bool {
 }
 
 /// The next admission is a new one, and not the answer to an earlier one.
-pub(crate) fn forget_request(data_dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn remove_request_id(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join(REQUEST_FILE);
     match std::fs::remove_file(&path) {
         Err(err) if err.kind() != std::io::ErrorKind::NotFound => {

@@ -16,17 +16,17 @@ mod node;
 mod standalone;
 
 // The way into a cluster, and back into it.
-mod announce;
-mod doubles;
+mod bootstrap;
+mod duplicate_identity;
 mod join;
-mod lots;
+mod member_update;
 mod rejoin;
-mod trust;
+mod security;
 
 // The Raft member.
 mod consistency;
 mod elections;
-mod lead;
+mod leader_status;
 mod membership;
 mod peer;
 mod replica;
@@ -40,44 +40,48 @@ mod teams;
 
 // What every node does about it.
 mod agent;
+mod balancer_addresses;
 mod containers;
-mod fronts;
+mod last_known_good;
 mod load;
-mod modules;
-mod serving;
+mod wasm_modules;
 
 // What people and programs ask.
 mod admin;
 mod convert;
+mod diagnostics;
 mod http;
 mod server;
-mod survey;
 
 // What a node tells of itself.
 mod logging;
 mod metrics;
 mod otlp;
-mod traffic;
+mod traffic_history;
 
 // The machine below all that.
+mod allocator;
 mod clock;
 mod data_dir;
-mod descriptors;
 mod disk;
-mod memory;
-mod remote;
+mod fd_limit;
+mod http_client;
 mod sockets;
 
 // For tests.
 #[doc(hidden)]
-pub mod faults;
+pub mod failpoints;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 #[doc(hidden)]
 pub mod simulated;
 
-pub use check::{Checked, check};
+pub use check::{CheckReport, check};
+pub use diagnostics::{
+    Finding,
+    preflight::{HostInfo, check_host},
+};
 pub use extensions::extend;
 /// What layers, signers and balance strategies are made with.
 pub use flotilla_proxy as proxy;
@@ -87,10 +91,6 @@ pub use flotilla_proxy::ProxyConfig;
 pub use logging::log_filter;
 pub use node::{
     run, take_over,
-    upgrade::{door::upgrade, keep::keep},
+    upgrade::{control_socket::upgrade, supervisor::supervise},
 };
 pub use standalone::{Applied, ApplyError, Standalone};
-pub use survey::{
-    Finding,
-    machine::{Facts, judge},
-};

@@ -13,7 +13,7 @@ use crate::config::{Config, LogFormat};
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 /// Programs and libraries whose log lines may be asked for by name alone.
-const SOURCES: [&str; 11] =
+const KNOWN_TARGETS: [&str; 11] =
     ["flotilla", "cel", "h2", "hickory", "hyper", "openraft", "rustls", "sled", "tokio", "tonic", "tower"];
 
 /// Checks a log filter and returns it in the logger's own form. It is a level, or levels by the source of the lines
@@ -24,23 +24,23 @@ const SOURCES: [&str; 11] =
 /// # Errors
 ///
 /// Names the word that is no level, and lists the levels.
-pub fn log_filter(typed: &str) -> Result<String, String> {
-    let parts = typed.split(',').map(str::trim).filter(|part| !part.is_empty());
+pub fn log_filter(input: &str) -> Result<String, String> {
+    let parts = input.split(',').map(str::trim).filter(|part| !part.is_empty());
     // Spans and their fields have commas of their own.
-    let filter = match typed.contains(['[', '{']) {
-        true => typed.to_owned(),
+    let filter = match input.contains(['[', '{']) {
+        true => input.to_owned(),
         false => parts.map(directive).collect::<Result<Vec<_>, _>>()?.join(","),
     };
     let filter = if filter.is_empty() { "info".to_owned() } else { filter };
     match EnvFilter::try_new(&filter) {
         Ok(_) => Ok(filter),
-        Err(error) => Err(format!("`{typed}` is not a log filter: {error}")),
+        Err(error) => Err(format!("`{input}` is not a log filter: {error}")),
     }
 }
 
 fn directive(part: &str) -> Result<String, String> {
-    let (source, word) = match part.rsplit_once('=') {
-        Some((source, word)) => (Some(source.trim()), word.trim()),
+    let (target, word) = match part.rsplit_once('=') {
+        Some((target, word)) => (Some(target.trim()), word.trim()),
         None => (None, part),
     };
     let level = match word.to_ascii_lowercase().as_str() {
@@ -48,10 +48,12 @@ fn directive(part: &str) -> Result<String, String> {
         "0" | "1" | "2" | "3" | "4" | "5" => Some(word.to_owned()),
         level => LEVELS.contains(&level).then(|| level.to_owned()),
     };
-    match (source, level) {
+    match (target, level) {
         (None, Some(level)) => Ok(level),
-        (Some(source), Some(level)) => Ok(format!("{source}={level}")),
-        (None, None) if word.contains("::") || SOURCES.iter().any(|source| word.starts_with(source)) => {
+        (Some(target), Some(level)) => Ok(format!("{target}={level}")),
+        (None, None)
+            if word.contains("::") || KNOWN_TARGETS.iter().any(|target| word.starts_with(target)) =>
+        {
             Ok(word.to_owned())
         }
         (_, None) => Err(format!(
@@ -65,8 +67,8 @@ fn directive(part: &str) -> Result<String, String> {
 /// are for people who work on Raft: they are long, and call it an error when a new member is not there yet. The node
 /// says itself what becomes of its cluster, and why it stops when Raft does.
 fn without_raft(filter: &str) -> String {
-    let wants_details = |part: &str| matches!(part.trim(), "debug" | "trace" | "4" | "5");
-    match filter.contains("openraft") || filter.split(',').any(wants_details) {
+    let is_verbose = |part: &str| matches!(part.trim(), "debug" | "trace" | "4" | "5");
+    match filter.contains("openraft") || filter.split(',').any(is_verbose) {
         true => filter.to_owned(),
         false => format!("{filter},openraft=off"),
     }
@@ -76,17 +78,17 @@ fn without_raft(filter: &str) -> String {
 const RECENT_BYTES_MAX: usize = 1 << 20;
 
 /// The latest lines of the log of this process.
-static RECENT: Mutex<Recent> = Mutex::new(Recent { lines: VecDeque::new(), bytes: 0 });
+static RECENT: Mutex<RecentLines> = Mutex::new(RecentLines { lines: VecDeque::new(), bytes: 0 });
 
-struct Recent {
+struct RecentLines {
     lines: VecDeque<Box<[u8]>>,
     bytes: usize,
 }
 
 /// Keeps what is written to it as one line.
-struct Keeper;
+struct RecentLinesWriter;
 
-impl io::Write for Keeper {
+impl io::Write for RecentLinesWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
         recent.bytes += line.len();
@@ -112,7 +114,8 @@ pub(crate) fn recent() -> String {
 
 pub(crate) fn init(config: &Config) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(without_raft(&config.log_level))?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr.and(|| Keeper));
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr.and(|| RecentLinesWriter));
     // A failed write would be reported with `eprintln!`, which panics if the standard error is a file on a full disk.
     let builder = builder.log_internal_errors(false);
     match config.log_format {
@@ -127,7 +130,7 @@ mod tests {
     use super::{log_filter, without_raft};
 
     #[test]
-    fn raft_is_heard_only_by_those_who_ask() {
+    fn openraft_logs_are_off_unless_requested() {
         for filter in ["info", "warn", "off", "flotilla_node=debug,info", "info,[session{app=web}]=debug"] {
             assert_eq!(without_raft(filter), format!("{filter},openraft=off"));
         }
@@ -139,8 +142,8 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_one_of_a_few_words() {
-        for (typed, filter) in [
+    fn only_known_log_levels_are_accepted() {
+        for (input, filter) in [
             ("info", "info"),
             (" WARN ", "warn"),
             ("warning", "warn"),
@@ -150,15 +153,15 @@ mod tests {
             ("flotilla_proxy", "flotilla_proxy"),
             ("info,[session{app=web}]=debug", "info,[session{app=web}]=debug"),
         ] {
-            assert_eq!(log_filter(typed).as_deref(), Ok(filter), "{typed}");
+            assert_eq!(log_filter(input).as_deref(), Ok(filter), "{input}");
         }
-        for (typed, word) in
+        for (input, word) in
             [("verbose", "verbose"), ("info,loud", "loud"), ("flotilla_node=all", "all"), ("wran", "wran")]
         {
-            let error = log_filter(typed).unwrap_err();
-            let why =
+            let error = log_filter(input).unwrap_err();
+            let expected =
                 format!("`{word}` is not a log level: write one of off, error, warn, info, debug, trace");
-            assert!(error.starts_with(&why), "{error}");
+            assert!(error.starts_with(&expected), "{error}");
         }
     }
 }

@@ -24,7 +24,7 @@ const CAUGHT_UP_ENTRIES: u64 = 100;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node that is silent is looked at again, though nothing happens.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MembershipChange {
@@ -34,62 +34,65 @@ pub(crate) enum MembershipChange {
     },
     SetVoters(BTreeSet<NodeId>),
     /// Takes a node out of the fleet whose drain is over and that has no vote. The node still hears of it.
-    Dismiss(NodeId),
+    MarkLeft(NodeId),
     /// Stops replicating to a node that has left and is silent.
-    Forget(NodeId),
+    RemoveLearner(NodeId),
 }
 
 /// What the decision needs to know of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(crate) struct VoterCandidate {
     pub(crate) zone: String,
     pub(crate) address: String,
     /// Whether the member reports to the leader.
     pub(crate) live: bool,
     /// Whether the member is live and has nearly all of the leader's log.
-    pub(crate) fit: bool,
+    pub(crate) promotable: bool,
     /// Whether the member has been down for so long that its vote goes to another.
     pub(crate) lost: bool,
     /// Whether the member's drain is over and it shall leave the cluster.
-    pub(crate) leaves: bool,
+    pub(crate) leaving: bool,
     /// Whether people want the member to vote.
-    pub(crate) ballot: VoterPreference,
+    pub(crate) preference: VoterPreference,
 }
 
 /// Raft's own view of the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Current {
+pub(crate) struct RaftMembership {
     pub(crate) leader: NodeId,
     pub(crate) voters: BTreeSet<NodeId>,
     pub(crate) learners: BTreeSet<NodeId>,
     /// Members of Raft that have left the fleet and do not report any more.
-    pub(crate) gone: BTreeSet<NodeId>,
+    pub(crate) departed: BTreeSet<NodeId>,
     /// A change of voters was begun and not finished.
     pub(crate) joint: bool,
 }
 
 /// The next change, if any. Same inputs, same answer; `None` once the membership is as it should be.
-pub(crate) fn plan(candidates: &BTreeMap<NodeId, Candidate>, current: &Current) -> Option<MembershipChange> {
+pub(crate) fn plan(
+    candidates: &BTreeMap<NodeId, VoterCandidate>,
+    current: &RaftMembership,
+) -> Option<MembershipChange> {
     let known = |node: &NodeId| current.voters.contains(node) || current.learners.contains(node);
-    let missing = candidates.iter().find(|(node, candidate)| !known(node) && !candidate.leaves);
+    let missing = candidates.iter().find(|(node, candidate)| !known(node) && !candidate.leaving);
     if let Some((&node, candidate)) = missing {
         return Some(MembershipChange::AddLearner { node, address: candidate.address.clone() });
     }
-    let wanted = voters(candidates, current);
+    let desired = desired_voters(candidates, current);
     // Before the cluster is initialised the fleet has no members, and Raft has one.
-    if !wanted.is_empty() && (wanted != current.voters || current.joint) {
-        return Some(MembershipChange::SetVoters(wanted));
+    if !desired.is_empty() && (desired != current.voters || current.joint) {
+        return Some(MembershipChange::SetVoters(desired));
     }
-    let dismissed =
-        candidates.iter().find(|(node, candidate)| candidate.leaves && !current.voters.contains(node));
-    if let Some((&node, _)) = dismissed {
-        return Some(MembershipChange::Dismiss(node));
+    let leaving =
+        candidates.iter().find(|(node, candidate)| candidate.leaving && !current.voters.contains(node));
+    if let Some((&node, _)) = leaving {
+        return Some(MembershipChange::MarkLeft(node));
     }
     current
         .learners
         .iter()
-        .find(|node| current.gone.contains(node))
-        .map(|node| MembershipChange::Forget(*node))
+        .find(|node| current.departed.contains(node))
+        .map(|node| MembershipChange::RemoveLearner(*node))
 }
 
 /// The voters there should be: an odd number, at most five, over as many zones as possible. Those who
@@ -98,59 +101,69 @@ pub(crate) fn plan(candidates: &BTreeMap<NodeId, Candidate>, current: &Current) 
 ///
 /// Every change of voters is a joint one (Raft §6): until it is done both majorities must agree, so the
 /// new vote counts before the old one is gone. A set of which no majority is alive is never asked for.
-fn voters(candidates: &BTreeMap<NodeId, Candidate>, current: &Current) -> BTreeSet<NodeId> {
-    let before: BTreeSet<NodeId> =
+fn desired_voters(
+    candidates: &BTreeMap<NodeId, VoterCandidate>,
+    current: &RaftMembership,
+) -> BTreeSet<NodeId> {
+    let existing: BTreeSet<NodeId> =
         current.voters.iter().copied().filter(|node| candidates.contains_key(node)).collect();
-    let mut fit: BTreeSet<NodeId> = candidates
+    let mut promotable: BTreeSet<NodeId> = candidates
         .iter()
-        .filter(|(node, candidate)| candidate.fit && !gives_up(candidate) && !before.contains(node))
+        .filter(|(node, candidate)| {
+            candidate.promotable && !must_be_demoted(candidate) && !existing.contains(node)
+        })
         .map(|(&node, _)| node)
         .collect();
-    let mut chosen = before.clone();
+    let mut chosen = existing.clone();
     // One at a time: what becomes of it is seen before the next.
-    let leaving = before.iter().filter(|node| gives_up(&candidates[node]));
-    let lost = before.iter().filter(|node| candidates[node].lost);
-    if let Some(gives_up) = leaving.copied().min_by_key(|node| (*node == current.leader, *node)) {
-        chosen.remove(&gives_up);
-    } else if let Some(lost) = lost.copied().next().filter(|_| !fit.is_empty()) {
+    let leaving = existing.iter().filter(|node| must_be_demoted(&candidates[node]));
+    let lost = existing.iter().filter(|node| candidates[node].lost);
+    if let Some(demoted) = leaving.copied().min_by_key(|node| (*node == current.leader, *node)) {
+        chosen.remove(&demoted);
+    } else if let Some(lost) = lost.copied().next().filter(|_| !promotable.is_empty()) {
         chosen.remove(&lost);
-    } else if target(chosen.len(), fit.len()) == chosen.len()
-        && fit.iter().any(|node| candidates[node].ballot == VoterPreference::Preferred)
+    } else if target_voter_count(chosen.len(), promotable.len()) == chosen.len()
+        && promotable.iter().any(|node| candidates[node].preference == VoterPreference::Preferred)
     {
-        let is_open =
-            |node: &&NodeId| **node != current.leader && candidates[*node].ballot == VoterPreference::Open;
-        let makes_room = before.iter().copied().filter(|node| is_open(&node));
-        let crowd = |node: &NodeId| in_zone(&before, candidates, &candidates[node].zone);
-        if let Some(makes_room) = makes_room.max_by_key(|node| (crowd(node), *node)) {
-            chosen.remove(&makes_room);
+        let is_replaceable = |node: &&NodeId| {
+            **node != current.leader && candidates[*node].preference == VoterPreference::Open
+        };
+        let replaced = existing.iter().copied().filter(|node| is_replaceable(&node));
+        let zone_size = |node: &NodeId| count_in_zone(&existing, candidates, &candidates[node].zone);
+        if let Some(replaced) = replaced.max_by_key(|node| (zone_size(node), *node)) {
+            chosen.remove(&replaced);
         }
     }
-    let target = target(chosen.len(), fit.len());
+    let target = target_voter_count(chosen.len(), promotable.len());
     while chosen.len() < target {
         let rank = |node: &NodeId| {
-            let Candidate { ballot, zone, .. } = &candidates[node];
-            (*ballot != VoterPreference::Preferred, in_zone(&chosen, candidates, zone), *node)
+            let VoterCandidate { preference, zone, .. } = &candidates[node];
+            (*preference != VoterPreference::Preferred, count_in_zone(&chosen, candidates, zone), *node)
         };
-        let Some(next) = fit.iter().copied().min_by_key(rank) else { break };
-        fit.remove(&next);
+        let Some(next) = promotable.iter().copied().min_by_key(rank) else { break };
+        promotable.remove(&next);
         chosen.insert(next);
     }
     let live = chosen.iter().filter(|node| candidates[*node].live).count();
-    if live > chosen.len() / 2 { chosen } else { before }
+    if live > chosen.len() / 2 { chosen } else { existing }
 }
 
 /// How many voters there should be, with `voters` that stay and `fit` that could be added. An even number tolerates no
 /// more failures than the odd one below it.
-fn target(voters: usize, fit: usize) -> usize {
+fn target_voter_count(voters: usize, promotable: usize) -> usize {
     let odd = |count: usize| if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
-    odd((voters + fit).min(VOTERS_MAX)).max(voters.min(VOTERS_MAX))
+    odd((voters + promotable).min(VOTERS_MAX)).max(voters.min(VOTERS_MAX))
 }
 
-fn gives_up(candidate: &Candidate) -> bool {
-    candidate.leaves || candidate.ballot == VoterPreference::Never
+fn must_be_demoted(candidate: &VoterCandidate) -> bool {
+    candidate.leaving || candidate.preference == VoterPreference::Never
 }
 
-fn in_zone(voters: &BTreeSet<NodeId>, candidates: &BTreeMap<NodeId, Candidate>, zone: &str) -> usize {
+fn count_in_zone(
+    voters: &BTreeSet<NodeId>,
+    candidates: &BTreeMap<NodeId, VoterCandidate>,
+    zone: &str,
+) -> usize {
     voters.iter().filter(|node| candidates[*node].zone == zone).count()
 }
 
@@ -159,24 +172,24 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut metrics = replica.raft.metrics();
     let mut observed = replica.reports.changes();
-    let mut look = tokio::time::interval(LOOK);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut leads_since = None;
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut leader_since = None;
     loop {
         let change = {
             let metrics = metrics.borrow_and_update().clone();
             let fleet = fleet.borrow_and_update().clone();
             if metrics.state == ServerState::Leader {
-                let leads_for = leads_since.get_or_insert_with(Instant::now).elapsed();
-                let candidates = candidates(&fleet, &metrics, &replica, leads_for);
-                plan(&candidates, &current(&fleet, &metrics, &replica.reports))
+                let leader_for = leader_since.get_or_insert_with(Instant::now).elapsed();
+                let candidates = candidates(&fleet, &metrics, &replica, leader_for);
+                plan(&candidates, &raft_membership(&fleet, &metrics, &replica.reports))
             } else {
-                leads_since = None;
+                leader_since = None;
                 None
             }
         };
         if let Some(change) = change {
-            match tokio::time::timeout(CHANGE_TIMEOUT, act(&replica, &change)).await {
+            match tokio::time::timeout(CHANGE_TIMEOUT, apply_change(&replica, &change)).await {
                 Ok(Ok(())) => info!(?change, "membership changed"),
                 Ok(Err(err)) => {
                     warn!(error = %err, ?change, "membership change refused");
@@ -193,12 +206,12 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
             changed = fleet.changed() => changed?,
             changed = metrics.changed() => changed?,
             changed = observed.changed() => changed?,
-            _ = look.tick() => {}
+            _ = ticker.tick() => {}
         }
     }
 }
 
-async fn act(replica: &Replica, change: &MembershipChange) -> anyhow::Result<()> {
+async fn apply_change(replica: &Replica, change: &MembershipChange) -> anyhow::Result<()> {
     let raft: &Raft<TypeConfig> = &replica.raft;
     match change {
         MembershipChange::AddLearner { node, address } => {
@@ -207,28 +220,32 @@ async fn act(replica: &Replica, change: &MembershipChange) -> anyhow::Result<()>
         MembershipChange::SetVoters(voters) => {
             raft.change_membership(voters.clone(), true).await?;
         }
-        MembershipChange::Dismiss(node) => {
+        MembershipChange::MarkLeft(node) => {
             let change = Change::SetAvailability { node: *node, availability: Availability::Left };
-            let answer = replica.propose(None, change).await;
-            answer??;
+            let result = replica.propose(None, change).await;
+            result??;
         }
-        MembershipChange::Forget(node) => {
+        MembershipChange::RemoveLearner(node) => {
             raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([*node])), false).await?;
         }
     }
     Ok(())
 }
 
-fn current(fleet: &Fleet, metrics: &RaftMetrics<NodeId, BasicNode>, reports: &Reports) -> Current {
+fn raft_membership(
+    fleet: &Fleet,
+    metrics: &RaftMetrics<NodeId, BasicNode>,
+    reports: &Reports,
+) -> RaftMembership {
     let membership = metrics.membership_config.membership();
     let has_left = |node: &NodeId| {
         fleet.members.get(node).is_some_and(|member| member.availability == Availability::Left)
     };
     let learners: BTreeSet<NodeId> = membership.learner_ids().collect();
-    Current {
+    RaftMembership {
         leader: metrics.id,
         voters: membership.voter_ids().collect(),
-        gone: learners.iter().copied().filter(|node| has_left(node) && !reports.is_live(*node)).collect(),
+        departed: learners.iter().copied().filter(|node| has_left(node) && !reports.is_live(*node)).collect(),
         learners,
         joint: membership.get_joint_config().len() > 1,
     }
@@ -238,8 +255,8 @@ fn candidates(
     fleet: &Fleet,
     metrics: &RaftMetrics<NodeId, BasicNode>,
     replica: &Replica,
-    leads_for: Duration,
-) -> BTreeMap<NodeId, Candidate> {
+    leader_for: Duration,
+) -> BTreeMap<NodeId, VoterCandidate> {
     let last = metrics.last_log_index.unwrap_or(0);
     let matched = |node: &NodeId| {
         let replication = metrics.replication.as_ref()?;
@@ -251,16 +268,16 @@ fn candidates(
         .filter(|(_, member)| member.availability != Availability::Left)
         .map(|(&node, member)| {
             let caught_up = matched(&node).is_some_and(|index| index + CAUGHT_UP_ENTRIES >= last);
-            let live = node == metrics.id || replica.reports.follows(node);
-            let silent = replica.reports.silent_for(node).unwrap_or(leads_for).min(leads_for);
-            let candidate = Candidate {
+            let live = node == metrics.id || replica.reports.is_healthy(node);
+            let since_report = replica.reports.since_last_report(node).unwrap_or(leader_for).min(leader_for);
+            let candidate = VoterCandidate {
                 zone: member.zone.clone(),
                 address: member.cluster_address.clone(),
                 live,
-                fit: node == metrics.id || (caught_up && live),
-                lost: !live && silent >= replica.lost_after,
-                leaves: member.drain.is_some_and(|drain| drain.leaves && drain.phase.is_over()),
-                ballot: fleet.ballots.get(&node).copied().unwrap_or_default(),
+                promotable: node == metrics.id || (caught_up && live),
+                lost: !live && since_report >= replica.lost_after,
+                leaving: member.drain.is_some_and(|drain| drain.leaves && drain.phase.is_over()),
+                preference: fleet.ballots.get(&node).copied().unwrap_or_default(),
             };
             (node, candidate)
         })
@@ -280,16 +297,23 @@ mod tests {
     ) {
         let candidates = members
             .iter()
-            .map(|&(id, zone, fit)| {
+            .map(|&(id, zone, promotable)| {
                 let address = format!("n{id}:7400");
                 (
                     NodeId(id),
-                    Candidate { zone: zone.to_owned(), address, live: true, fit, ..Candidate::default() },
+                    VoterCandidate {
+                        zone: zone.to_owned(),
+                        address,
+                        live: true,
+                        promotable,
+                        ..VoterCandidate::default()
+                    },
                 )
             })
             .collect();
         let ids = |ids: &[u64]| ids.iter().map(|&id| NodeId(id)).collect();
-        let current = Current { voters: ids(voters), learners: ids(learners), ..Current::default() };
+        let current =
+            RaftMembership { voters: ids(voters), learners: ids(learners), ..RaftMembership::default() };
         assert_eq!(
             plan(&candidates, &current),
             expected,
@@ -297,7 +321,7 @@ mod tests {
         );
     }
 
-    fn set(ids: &[u64]) -> Option<MembershipChange> {
+    fn set_voters(ids: &[u64]) -> Option<MembershipChange> {
         Some(MembershipChange::SetVoters(ids.iter().map(|&id| NodeId(id)).collect()))
     }
 
@@ -313,25 +337,25 @@ mod tests {
     }
 
     #[test]
-    fn promotion_goes_in_odd_numbers_up_to_five() {
+    fn the_voter_count_grows_in_odd_numbers_up_to_five() {
         check(&[(1, "a", true)], &[1], &[], None);
         check(&[(1, "a", true), (2, "b", true)], &[1], &[2], None);
-        check(&[(1, "a", true), (2, "b", true), (3, "c", true)], &[1], &[2, 3], set(&[1, 2, 3]));
+        check(&[(1, "a", true), (2, "b", true), (3, "c", true)], &[1], &[2, 3], set_voters(&[1, 2, 3]));
         check(&[(1, "a", true), (2, "b", true), (3, "c", true), (4, "d", true)], &[1, 2, 3], &[4], None);
         let seven: Vec<_> = (1..=7).map(|id| (id, "a", true)).collect();
-        check(&seven, &[1, 2, 3], &[4, 5, 6, 7], set(&[1, 2, 3, 4, 5]));
+        check(&seven, &[1, 2, 3], &[4, 5, 6, 7], set_voters(&[1, 2, 3, 4, 5]));
         check(&seven, &[1, 2, 3, 4, 5], &[6, 7], None);
     }
 
     #[test]
-    fn a_learner_that_lags_or_is_silent_waits() {
+    fn a_lagging_or_unreachable_learner_is_not_promoted() {
         check(&[(1, "a", true), (2, "b", true), (3, "c", false)], &[1], &[2, 3], None);
     }
 
     #[test]
-    fn votes_spread_over_zones() {
+    fn voters_are_spread_over_zones() {
         let members = [(1, "a", true), (2, "a", true), (3, "b", true), (4, "c", true)];
-        check(&members, &[1], &[2, 3, 4], set(&[1, 3, 4]));
+        check(&members, &[1], &[2, 3, 4], set_voters(&[1, 3, 4]));
     }
 
     #[test]
@@ -340,28 +364,30 @@ mod tests {
     }
 
     #[test]
-    fn a_change_left_half_done_is_finished() {
-        let candidates = [(NodeId(1), Candidate { live: true, fit: true, ..Candidate::default() })].into();
-        let current = Current { voters: [NodeId(1)].into(), joint: true, ..Current::default() };
-        assert_eq!(plan(&candidates, &current), set(&[1]));
+    fn a_leftover_joint_configuration_is_finished() {
+        let candidates =
+            [(NodeId(1), VoterCandidate { live: true, promotable: true, ..VoterCandidate::default() })]
+                .into();
+        let current = RaftMembership { voters: [NodeId(1)].into(), joint: true, ..RaftMembership::default() };
+        assert_eq!(plan(&candidates, &current), set_voters(&[1]));
     }
 
     /// Members as `id zone` with `down`, `lost`, `slow`, `leaves`, `promoted` or `demoted`; the first voter leads. What happens,
     /// applied until nothing is left to do.
-    fn story(members: &[&str], voters: &[u64]) -> Vec<String> {
+    fn simulate(members: &[&str], voters: &[u64]) -> Vec<String> {
         let mut candidates = BTreeMap::new();
         for line in members {
             let words: Vec<&str> = line.split(' ').collect();
             let has = |word: &str| words.contains(&word);
             let live = !has("down") && !has("lost");
-            let candidate = Candidate {
+            let candidate = VoterCandidate {
                 zone: words[1].to_owned(),
                 address: String::new(),
                 live,
-                fit: live && !has("slow"),
+                promotable: live && !has("slow"),
                 lost: has("lost"),
-                leaves: has("leaves"),
-                ballot: match (has("promoted"), has("demoted")) {
+                leaving: has("leaves"),
+                preference: match (has("promoted"), has("demoted")) {
                     (true, _) => VoterPreference::Preferred,
                     (_, true) => VoterPreference::Never,
                     (false, false) => VoterPreference::Open,
@@ -372,13 +398,13 @@ mod tests {
         let voters: BTreeSet<NodeId> = voters.iter().copied().map(NodeId).collect();
         let learners = candidates.keys().copied().filter(|node| !voters.contains(node)).collect();
         let leader = *voters.first().unwrap();
-        let mut current = Current { leader, voters, learners, ..Current::default() };
-        let mut told = Vec::new();
+        let mut current = RaftMembership { leader, voters, learners, ..RaftMembership::default() };
+        let mut steps = Vec::new();
         while let Some(change) = plan(&candidates, &current) {
-            assert!(told.len() < 9, "it goes in circles: {told:?}");
+            assert!(steps.len() < 9, "it goes in circles: {steps:?}");
             match change {
                 MembershipChange::AddLearner { node, .. } => {
-                    told.push(format!("learn {node}"));
+                    steps.push(format!("learn {node}"));
                     current.learners.insert(node);
                 }
                 MembershipChange::SetVoters(voters) => {
@@ -386,71 +412,71 @@ mod tests {
                         of.iter().filter(|node| candidates[*node].live).count() > of.len() / 2
                     };
                     assert!(quorum(&current.voters) && quorum(&voters), "{voters:?} cannot be agreed on");
-                    told.push(format!("voters {:?}", voters.iter().map(|node| node.0).collect::<Vec<_>>()));
+                    steps.push(format!("voters {:?}", voters.iter().map(|node| node.0).collect::<Vec<_>>()));
                     current.learners.extend(current.voters.difference(&voters));
                     current.learners.retain(|node| !voters.contains(node));
                     // The leader that gave up its vote is followed by another.
                     current.leader = *voters.first().unwrap();
                     current.voters = voters;
                 }
-                MembershipChange::Dismiss(node) => {
-                    told.push(format!("dismiss {node}"));
+                MembershipChange::MarkLeft(node) => {
+                    steps.push(format!("dismiss {node}"));
                     candidates.remove(&node);
-                    current.gone.insert(node);
+                    current.departed.insert(node);
                 }
-                MembershipChange::Forget(node) => {
-                    told.push(format!("forget {node}"));
+                MembershipChange::RemoveLearner(node) => {
+                    steps.push(format!("forget {node}"));
                     current.learners.remove(&node);
                 }
             }
         }
-        told
+        steps
     }
 
     #[test]
-    fn the_vote_of_a_lost_node_goes_to_a_learner_that_is_ready() {
+    fn a_lost_voter_is_replaced_by_a_caught_up_learner() {
         let none: [&str; 0] = [];
-        assert_eq!(story(&["1 a", "2 b", "3 c lost", "4 d"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c lost", "4 d"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
         // Not before the grace is over, not to one that lags, and not when there is no other.
-        assert_eq!(story(&["1 a", "2 b", "3 c down", "4 d"], &[1, 2, 3]), none);
-        assert_eq!(story(&["1 a", "2 b", "3 c lost", "4 d slow"], &[1, 2, 3]), none);
-        assert_eq!(story(&["1 a", "2 b", "3 c lost"], &[1, 2, 3]), none);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c down", "4 d"], &[1, 2, 3]), none);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c lost", "4 d slow"], &[1, 2, 3]), none);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c lost"], &[1, 2, 3]), none);
         // Two of five, one after the other.
         let five = ["1 a", "2 b", "3 c", "4 d lost", "5 e lost", "6 f", "7 g"];
-        assert_eq!(story(&five, &[1, 2, 3, 4, 5]), ["voters [1, 2, 3, 5, 6]", "voters [1, 2, 3, 6, 7]"]);
+        assert_eq!(simulate(&five, &[1, 2, 3, 4, 5]), ["voters [1, 2, 3, 5, 6]", "voters [1, 2, 3, 6, 7]"]);
     }
 
     #[test]
-    fn a_node_that_leaves_gives_up_its_vote_first_and_the_leader_is_last() {
+    fn a_leaving_node_is_demoted_before_removal_and_the_leader_goes_last() {
         let all = ["voters [1, 2]", "dismiss 3", "forget 3"];
-        assert_eq!(story(&["1 a", "2 b", "3 c leaves"], &[1, 2, 3]), all);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c leaves"], &[1, 2, 3]), all);
         let replaced = ["voters [1, 2, 4]", "dismiss 3", "forget 3"];
-        assert_eq!(story(&["1 a", "2 b", "3 c leaves", "4 d"], &[1, 2, 3]), replaced);
-        assert_eq!(story(&["1 a", "2 b", "3 c", "4 d leaves"], &[1, 2, 3]), ["dismiss 4", "forget 4"]);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c leaves", "4 d"], &[1, 2, 3]), replaced);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c", "4 d leaves"], &[1, 2, 3]), ["dismiss 4", "forget 4"]);
         let leader = ["voters [1, 3]", "voters [3]", "dismiss 1", "dismiss 2", "forget 1", "forget 2"];
-        assert_eq!(story(&["1 a leaves", "2 b leaves", "3 c"], &[1, 2, 3]), leader);
+        assert_eq!(simulate(&["1 a leaves", "2 b leaves", "3 c"], &[1, 2, 3]), leader);
     }
 
     #[test]
-    fn people_decide_about_votes_where_they_want_to() {
+    fn operator_preferences_override_the_choice_of_voters() {
         let none: [&str; 0] = [];
-        assert_eq!(story(&["1 a", "2 b", "3 c demoted", "4 d"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
-        assert_eq!(story(&["1 a", "2 b", "3 c demoted"], &[1, 2, 3]), ["voters [1, 2]"]);
-        assert_eq!(story(&["1 a demoted"], &[1]), none);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c demoted", "4 d"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c demoted"], &[1, 2, 3]), ["voters [1, 2]"]);
+        assert_eq!(simulate(&["1 a demoted"], &[1]), none);
         // The one that makes room is neither the leader nor promoted itself, and shares its zone if possible.
-        assert_eq!(story(&["1 a", "2 b", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
-        assert_eq!(story(&["1 a", "2 a", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 3, 4]"]);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
+        assert_eq!(simulate(&["1 a", "2 a", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 3, 4]"]);
         let all = ["1 a", "2 b promoted", "3 c promoted", "4 d promoted"];
-        assert_eq!(story(&all, &[1, 2, 3]), none);
-        assert_eq!(story(&["1 a", "2 b", "3 c", "4 d promoted slow"], &[1, 2, 3]), none);
+        assert_eq!(simulate(&all, &[1, 2, 3]), none);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c", "4 d promoted slow"], &[1, 2, 3]), none);
     }
 
     #[test]
-    fn nobody_leaves_a_quorum_that_would_be_lost_without_it() {
+    fn a_voter_is_not_removed_if_that_would_lose_the_quorum() {
         let none: [&str; 0] = [];
-        assert_eq!(story(&["1 a", "2 b leaves", "3 c down"], &[1, 2, 3]), none);
+        assert_eq!(simulate(&["1 a", "2 b leaves", "3 c down"], &[1, 2, 3]), none);
         // The dead one may go.
         let dead = ["voters [1, 2]", "dismiss 3", "forget 3"];
-        assert_eq!(story(&["1 a", "2 b", "3 c down leaves"], &[1, 2, 3]), dead);
+        assert_eq!(simulate(&["1 a", "2 b", "3 c down leaves"], &[1, 2, 3]), dead);
     }
 }

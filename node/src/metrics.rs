@@ -10,17 +10,17 @@ use flotilla_spec::Replicas;
 use metrics::{counter, gauge, histogram};
 use tonic::Code;
 
-use crate::{balancer::status::Health, certificates, node::Shared, replica::Replica};
+use crate::{balancer::status::Health, certificates, node::NodeContext, replica::Replica};
 
 mod families;
-mod gone;
+mod gc;
 mod process;
+mod registry;
 mod rollouts;
-mod series;
 
-pub(crate) use rollouts::{Ending, Shown};
-use series::Series;
-pub(crate) use series::samples::{Sample, Samples, Value};
+use registry::Registry;
+pub(crate) use registry::samples::{Sample, Samples, Value};
+pub(crate) use rollouts::{RolloutOutcome, TrackedRollouts};
 
 /// Bounds of latency histograms in seconds, from half a millisecond, which a healthy proxy takes, to the longest wait
 /// worth telling apart.
@@ -31,19 +31,19 @@ const LATENCY_BUCKETS: [f64; 14] =
 const REPLICAS_WANTED: &str = "flotilla_app_replicas_wanted";
 
 /// Gauge of those who read the requests of this node.
-const READERS: &str = "flotilla_tap_sessions_active";
+const TAP_SESSIONS: &str = "flotilla_tap_sessions_active";
 
 #[derive(Clone)]
-pub(crate) struct Exporter(Series);
+pub(crate) struct Exporter(Registry);
 
 /// A counter or a gauge as it is now.
 #[derive(Clone, Debug)]
-pub(crate) struct Reading {
+pub(crate) struct MetricReading {
     pub(crate) key: metrics::Key,
     pub(crate) value: f64,
 }
 
-impl Reading {
+impl MetricReading {
     pub(crate) fn label(&self, name: &str) -> Option<&str> {
         self.key.labels().find(|label| label.key() == name).map(metrics::Label::value)
     }
@@ -57,24 +57,24 @@ impl Reading {
 
 impl Exporter {
     /// All counters and gauges with these names.
-    pub(crate) fn read(&self, names: &[&str]) -> Vec<Reading> {
+    pub(crate) fn read(&self, names: &[&str]) -> Vec<MetricReading> {
         self.0.read(names)
     }
 
     /// All metrics as they are now, in the text format of Prometheus.
-    pub(crate) fn render(&self, shared: &Shared) -> String {
-        self.look(shared);
+    pub(crate) fn render(&self, shared: &NodeContext) -> String {
+        self.refresh(shared);
         self.0.render()
     }
 
     /// All metrics as they are now.
-    pub(crate) fn samples(&self, shared: &Shared) -> Samples {
-        self.look(shared);
+    pub(crate) fn samples(&self, shared: &NodeContext) -> Samples {
+        self.refresh(shared);
         self.0.samples()
     }
 
     /// Sets what is not counted when it happens, and forgets what is gone.
-    fn look(&self, shared: &Shared) {
+    fn refresh(&self, shared: &NodeContext) {
         process::observe(&self.0, &shared.proxy);
         let certificates = shared.proxy.certificates();
         for entry in &certificates {
@@ -84,16 +84,16 @@ impl Exporter {
         let replica = shared.replica.borrow().clone();
         if let Some(replica) = replica {
             observe(&replica);
-            let (fleet, leads) = (replica.fleet(), replica.leads().is_some());
+            let (fleet, is_leader) = (replica.fleet(), replica.leader_term().is_some());
             let is_served =
                 |label: &metrics::Label| label.key() != "certificate" || served.contains(label.value());
-            self.0.forget("", |key| gone::is_there(&fleet, leads, key) && key.labels().all(is_served));
+            self.0.remove_stale("", |key| gc::is_live(&fleet, is_leader, key) && key.labels().all(is_served));
         }
     }
 
     /// Removes series of things that are gone, as long as the node runs.
-    pub(crate) async fn upkeep(self, shared: Shared) -> anyhow::Result<()> {
-        gone::forget(&self, &shared).await;
+    pub(crate) async fn run_gc(self, shared: NodeContext) -> anyhow::Result<()> {
+        gc::run(&self, &shared).await;
         Ok(())
     }
 }
@@ -107,12 +107,12 @@ pub(crate) fn install(series_max: usize) -> anyhow::Result<Exporter> {
             _ => &LATENCY_BUCKETS,
         }
     };
-    let series = Series::new(bounds, series_max);
-    metrics::set_global_recorder(series.clone()).context("install the metrics recorder")?;
+    let registry = Registry::new(bounds, series_max);
+    metrics::set_global_recorder(registry.clone()).context("install the metrics recorder")?;
     families::all().flat_map(|(_, families)| *families).for_each(Family::describe);
     let commit = option_env!("FLOTILLA_COMMIT").unwrap_or_default();
     gauge!("flotilla_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit).set(1.0);
-    Ok(Exporter(series))
+    Ok(Exporter(registry))
 }
 
 /// Sets the gauges; called when the metrics are read.
@@ -121,11 +121,11 @@ fn observe(replica: &Replica) {
     let flag = |set: bool| if set { 1.0 } else { 0.0 };
     let metrics = replica.raft.metrics().borrow().clone();
     let membership = metrics.membership_config.membership();
-    let lead = replica.lead();
-    gauge!("flotilla_raft_has_leader").set(flag(lead.leader.is_some()));
-    gauge!("flotilla_raft_leader_unchanged_seconds").set(lead.since.elapsed().as_secs_f64());
+    let leader_status = replica.leader_status();
+    gauge!("flotilla_raft_has_leader").set(flag(leader_status.leader.is_some()));
+    gauge!("flotilla_raft_leader_unchanged_seconds").set(leader_status.since.elapsed().as_secs_f64());
     gauge!("flotilla_cluster_alarms").set(replica.alarms().len() as f64);
-    gauge!("flotilla_raft_is_leader").set(flag(lead.leader == Some(replica.me())));
+    gauge!("flotilla_raft_is_leader").set(flag(leader_status.leader == Some(replica.me())));
     gauge!("flotilla_raft_voter").set(flag(membership.voter_ids().any(|node| node == metrics.id)));
     gauge!("flotilla_raft_voters").set(membership.voter_ids().count() as f64);
     gauge!("flotilla_raft_term").set(metrics.current_term as f64);
@@ -140,41 +140,41 @@ fn observe(replica: &Replica) {
         }
     }
     gauge!("flotilla_store_free_bytes").set(replica.store.free_bytes().unwrap_or(0) as f64);
-    gauge!("flotilla_store_takes_changes").set(flag(!replica.disk().is_stuck));
+    gauge!("flotilla_store_takes_changes").set(flag(!replica.disk().is_unwritable));
     gauge!("flotilla_store_size_bytes").set(replica.store.size_bytes().unwrap_or(0) as f64);
     let fleet = replica.fleet();
-    for name in fleet.balancers.keys().filter(|_| replica.leads().is_some()) {
-        let status = replica.board.of(name).unwrap_or_default();
+    for name in fleet.balancers.keys().filter(|_| replica.leader_term().is_some()) {
+        let status = replica.balancer_statuses.get(name).unwrap_or_default();
         gauge!("flotilla_balancer_in_sync", "balancer" => name.clone())
             .set(flag(status.health == Health::InSync));
-        if let Some(observed) = status.observed {
+        if let Some(observed) = status.observed_at {
             let seconds = crate::clock::now().0 as f64 / 1_000.0 - observed.elapsed().as_secs_f64();
             gauge!("flotilla_balancer_observed_timestamp_seconds", "balancer" => name.clone()).set(seconds);
         }
     }
     observe_fleet(&fleet, replica.me());
-    let ahead = replica.day_offset().0.saturating_sub(fleet.cluster.day_offset.0);
-    gauge!("flotilla_clock_skew_seconds").set(ahead as f64 / 1_000.0);
+    let skew = replica.day_offset().0.saturating_sub(fleet.cluster.day_offset.0);
+    gauge!("flotilla_clock_skew_seconds").set(skew as f64 / 1_000.0);
     gauge!("flotilla_apps").set(fleet.apps.len() as f64);
     let (renewals, first): (Vec<_>, Vec<_>) =
-        certificates::failing(&fleet).partition(|order| order.is_renewal);
+        certificates::failing_orders(&fleet).partition(|order| order.is_renewal);
     gauge!("flotilla_acme_orders_failing", "kind" => "renewal").set(renewals.len() as f64);
     gauge!("flotilla_acme_orders_failing", "kind" => "first").set(first.len() as f64);
-    rollouts::observe(&fleet, &replica.rollouts_shown);
+    rollouts::observe(&fleet, &replica.tracked_rollouts);
 }
 
 /// Records how long a balancer took to follow: from the moment the leader found a change to the moment the balancer
 /// was seen to have it.
-pub(crate) fn balancer_followed(balancer: &str, made: Option<tokio::time::Instant>) {
-    if let Some(made) = made {
+pub(crate) fn record_balancer_delay(balancer: &str, detected: Option<tokio::time::Instant>) {
+    if let Some(detected) = detected {
         histogram!("flotilla_balancer_delay_seconds", "balancer" => balancer.to_owned())
-            .record(made.elapsed());
+            .record(detected.elapsed());
     }
 }
 
 /// Counts changes that were sent to a balancer. `result` is `ok`, `error` or `fenced`. The names of balancers come
 /// from operators and are limited in number.
-pub(crate) fn balancer_pushed(balancer: &str, changes: u64, result: &'static str) {
+pub(crate) fn record_balancer_push(balancer: &str, changes: u64, result: &'static str) {
     counter!("flotilla_balancer_pushes_total", "balancer" => balancer.to_owned(), "result" => result)
         .increment(changes);
 }
@@ -185,8 +185,12 @@ fn observe_fleet(fleet: &Fleet, me: NodeId) {
     let phases =
         [DrainPhase::LameDuck, DrainPhase::Quiet, DrainPhase::Draining, DrainPhase::Empty, DrainPhase::Cut];
     for phase in phases {
-        let is = drain.is_some_and(|drain| drain.phase == phase);
-        gauge!("flotilla_node_drain_phase", "phase" => phase.to_string()).set(if is { 1.0 } else { 0.0 });
+        let is_current = drain.is_some_and(|drain| drain.phase == phase);
+        gauge!("flotilla_node_drain_phase", "phase" => phase.to_string()).set(if is_current {
+            1.0
+        } else {
+            0.0
+        });
     }
     let mut nodes_short = 0;
     for (name, app) in &fleet.apps {
@@ -202,30 +206,30 @@ fn observe_fleet(fleet: &Fleet, me: NodeId) {
 }
 
 /// Records how long the disk took to keep what it was given.
-pub(crate) fn synced(took: Duration) {
-    histogram!("flotilla_raft_fsync_duration_seconds").record(took.as_secs_f64());
+pub(crate) fn record_fsync(elapsed: Duration) {
+    histogram!("flotilla_raft_fsync_duration_seconds").record(elapsed.as_secs_f64());
 }
 
 /// Counts a change that this leader has proposed: `applied`, `refused` by the fleet, or `failed`.
-pub(crate) fn proposed(result: &'static str, took: Duration) {
+pub(crate) fn record_proposal(result: &'static str, elapsed: Duration) {
     counter!("flotilla_raft_proposals_total", "result" => result).increment(1);
     if result != "failed" {
-        histogram!("flotilla_raft_commit_duration_seconds").record(took.as_secs_f64());
+        histogram!("flotilla_raft_commit_duration_seconds").record(elapsed.as_secs_f64());
     }
 }
 
 /// Records how long another member took to answer a message of the log, with what its disk had to do.
-pub(crate) fn peer_answered(peer: NodeId, took: Duration) {
-    gauge!("flotilla_raft_peer_rtt_seconds", "peer" => peer.to_string()).set(took.as_secs_f64());
+pub(crate) fn record_peer_rtt(peer: NodeId, elapsed: Duration) {
+    gauge!("flotilla_raft_peer_rtt_seconds", "peer" => peer.to_string()).set(elapsed.as_secs_f64());
 }
 
 /// Counts a snapshot of the fleet: `made` here, or `received`.
-pub(crate) fn snapshot(kind: &'static str) {
+pub(crate) fn record_snapshot(kind: &'static str) {
     counter!("flotilla_raft_snapshots_total", "kind" => kind).increment(1);
 }
 
 /// Records that this node serves what the fleet has decided about an app, or could not.
-pub(crate) fn config_applied(is_ok: bool) {
+pub(crate) fn record_config_apply(is_ok: bool) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; times stay far below 2^53")]
     match is_ok {
         true => gauge!("flotilla_config_last_apply_success_timestamp_seconds")
@@ -235,38 +239,38 @@ pub(crate) fn config_applied(is_ok: bool) {
 }
 
 /// Counts a failed attempt to get a certificate from ACME: the `first` of a host, or a `renewal`.
-pub(crate) fn acme_order_failed(kind: &'static str) {
+pub(crate) fn record_acme_order_failure(kind: &'static str) {
     counter!("flotilla_acme_order_failures_total", "kind" => kind).increment(1);
 }
 
 /// Counts a call of the API, but not what members say to each other.
-pub(crate) fn called(method: Method, code: Code) {
+pub(crate) fn record_admin_request(method: Method, code: Code) {
     let method = method.path().rsplit('/').next().unwrap_or_default();
     counter!("flotilla_admin_requests_total", "method" => method, "code" => format!("{code:?}")).increment(1);
 }
 
 /// A reader of the requests of this node, counted until this value is dropped.
-pub(crate) struct Reader(());
+pub(crate) struct TapSessionGuard(());
 
-impl Reader {
+impl TapSessionGuard {
     pub(crate) fn new() -> Self {
-        gauge!(READERS).increment(1.0);
+        gauge!(TAP_SESSIONS).increment(1.0);
         Self(())
     }
 }
 
-impl Drop for Reader {
+impl Drop for TapSessionGuard {
     fn drop(&mut self) {
-        gauge!(READERS).decrement(1.0);
+        gauge!(TAP_SESSIONS).decrement(1.0);
     }
 }
 
-pub(crate) fn leader_changed() {
+pub(crate) fn record_leader_change() {
     counter!("flotilla_raft_leader_changes_total").increment(1);
 }
 
 /// Counts an answer to a probe. The names of probes come from the spec, so their number is bounded.
-pub(crate) fn probed(app: &str, probe: &str, passed: bool) {
+pub(crate) fn record_probe(app: &str, probe: &str, passed: bool) {
     let labels = [("app", app.to_owned()), ("probe", probe.to_owned())];
     let result = if passed { "pass" } else { "fail" };
     counter!("flotilla_probes_total", "app" => app.to_owned(), "probe" => probe.to_owned(), "result" => result)
@@ -274,6 +278,6 @@ pub(crate) fn probed(app: &str, probe: &str, passed: bool) {
     gauge!("flotilla_probe_passing", &labels).set(if passed { 1.0 } else { 0.0 });
 }
 
-pub(crate) fn drift_repaired(app: &str) {
+pub(crate) fn record_drift_repair(app: &str) {
     counter!("flotilla_drift_repairs_total", "app" => app.to_owned()).increment(1);
 }

@@ -1,7 +1,7 @@
 //! Sends traces and metrics to a receiver of OTLP, the protocol of OpenTelemetry.
 //!
 //! Requests know nothing of it: traced ones come in batches, behind them, and those for which there is no room are lost
-//! and counted. So are those that the receiver does not take within [`PATIENCE`] and some further attempts. Metrics
+//! and counted. So are those that the receiver does not take within [`EXPORT_TIMEOUT`] and some further attempts. Metrics
 //! are totals, so the next report makes up for one that was lost.
 
 use std::time::Duration;
@@ -12,23 +12,23 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{config::OtlpConfig, metrics::Exporter, node::Shared};
+use crate::{config::OtlpConfig, metrics::Exporter, node::NodeContext};
 
+mod client;
+mod common;
 mod metric;
-mod send;
 mod span;
-mod value;
 
-use send::{Failure, Message, Receiver, Refused};
+use client::{CollectorClient, ExportError, OtlpRequest, PartialSuccess};
 
 /// How long the receiver may take for one message.
-const PATIENCE: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long it may take once the node stops.
-const LAST_PATIENCE: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses before a message is sent again.
-const PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
+const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// How long traces are collected for one message.
-const COLLECT: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Number of traced requests from which on a message is full: with their spans some 2 MiB, and receivers take 4.
 const REQUESTS_MAX: usize = 1_000;
 /// Bounds of the number of metrics in a message, for the same reason.
@@ -37,40 +37,40 @@ const POINTS_MAX: usize = 4_000;
 /// Sends what there is until the node has stopped, and then what is left.
 pub(crate) async fn run(
     config: OtlpConfig,
-    shared: Shared,
+    shared: NodeContext,
     exporter: Exporter,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let resource = value::resource(&shared.config);
-    let every = config.metrics_every;
-    let post = Post { receiver: Receiver::new(config), stop };
+    let resource = common::resource(&shared.config);
+    let period = config.metrics_every;
+    let otlp = OtlpExporter { collector: CollectorClient::new(config), stop };
     let metrics = async {
-        if every.is_zero() {
+        if period.is_zero() {
             return;
         }
-        let mut interval = interval(every);
+        let mut interval = interval(period);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut told = Told::default();
+        let mut failure_logged = FailureLogged::default();
         // Cancel-safe: a tick is not lost, and there is nothing to lose.
-        while post.stop.run_until_cancelled(interval.tick()).await.is_some() {
+        while otlp.stop.run_until_cancelled(interval.tick()).await.is_some() {
             let requests = metric::requests(&resource, &exporter.samples(&shared), POINTS_MAX);
             for request in requests {
-                told.tell("metrics", post.send(&Message::Metrics(request)).await);
+                failure_logged.record("metrics", otlp.send(&OtlpRequest::Metrics(request)).await);
             }
         }
     };
     let traces = async {
         let mut traces = shared.proxy.traces();
-        let mut told = Told::default();
+        let mut failure_logged = FailureLogged::default();
         loop {
             // Cancel-safe: a batch that was not returned is still there.
-            let first = match post.stop.run_until_cancelled(traces.next()).await {
+            let first = match otlp.stop.run_until_cancelled(traces.next()).await {
                 Some(first) => first,
                 // All requests have ended by now.
                 None => traces.take(),
             };
             let Some(first) = first else { return };
-            post.stop.run_until_cancelled(sleep(COLLECT)).await;
+            otlp.stop.run_until_cancelled(sleep(BATCH_DELAY)).await;
             let mut requests = first.traces().count();
             let mut batches = vec![first];
             while requests < REQUESTS_MAX
@@ -79,12 +79,15 @@ pub(crate) async fn run(
                 requests += next.traces().count();
                 batches.push(next);
             }
-            let spans =
-                batches.iter().flat_map(|batch| Batch::traces(batch)).flat_map(|trace| span::of(&trace));
-            let sent = post.send(&Message::Traces(span::request(&resource, spans.collect()))).await;
+            let spans = batches
+                .iter()
+                .flat_map(|batch| Batch::traces(batch))
+                .flat_map(|trace| span::from_trace(&trace));
+            let sent = otlp.send(&OtlpRequest::Traces(span::request(&resource, spans.collect()))).await;
             let requests = requests as u64;
             // One request has several spans, of which some may be taken.
-            let lost = told.tell("traces", sent).map_or(requests, |refused| refused.min(requests));
+            let lost =
+                failure_logged.record("traces", sent).map_or(requests, |refused| refused.min(requests));
             counter!("flotilla_traces_total").increment(requests - lost);
             if lost > 0 {
                 counter!("flotilla_traces_lost_total", "reason" => "receiver").increment(lost);
@@ -93,40 +96,40 @@ pub(crate) async fn run(
     };
     tokio::join!(metrics, traces);
     // Whoever takes the traces over does not end this node.
-    post.stop.cancelled().await;
+    otlp.stop.cancelled().await;
     Ok(())
 }
 
-struct Post {
-    receiver: Receiver,
+struct OtlpExporter {
+    collector: CollectorClient,
     stop: CancellationToken,
 }
 
-impl Post {
+impl OtlpExporter {
     /// Sends a message, and sends it again if the receiver may take it later.
-    async fn send(&self, message: &Message) -> Result<Refused, String> {
-        let mut pauses = PAUSES.into_iter();
+    async fn send(&self, message: &OtlpRequest) -> Result<PartialSuccess, String> {
+        let mut delays = RETRY_DELAYS.into_iter();
         loop {
-            let begun = Instant::now();
-            let late = async {
+            let started = Instant::now();
+            let shutdown = async {
                 // A node that stops waits no longer than it must.
                 self.stop.cancelled().await;
-                sleep(LAST_PATIENCE).await;
+                sleep(SHUTDOWN_TIMEOUT).await;
             };
             // Cancel-safe: what was sent in vain is sent again, or lost.
             let sent = tokio::select! {
-                sent = timeout(PATIENCE, self.receiver.send(message)) => sent,
-                () = late => return Err("the node stops".to_owned()),
+                sent = timeout(EXPORT_TIMEOUT, self.collector.send(message)) => sent,
+                () = shutdown => return Err("the node stops".to_owned()),
             };
-            let why = match sent {
+            let error = match sent {
                 Ok(Ok(refused)) => return Ok(refused),
-                Ok(Err(Failure::Never(why))) => return Err(why),
-                Ok(Err(Failure::Later(why))) => why,
-                Err(_late) => format!("no answer within {:?}", begun.elapsed()),
+                Ok(Err(ExportError::Permanent(error))) => return Err(error),
+                Ok(Err(ExportError::Retryable(error))) => error,
+                Err(_elapsed) => format!("no answer within {:?}", started.elapsed()),
             };
-            let Some(pause) = pauses.next() else { return Err(why) };
-            if self.stop.run_until_cancelled(sleep(pause)).await.is_none() {
-                return Err(why);
+            let Some(delay) = delays.next() else { return Err(error) };
+            if self.stop.run_until_cancelled(sleep(delay)).await.is_none() {
+                return Err(error);
             }
         }
     }
@@ -134,17 +137,19 @@ impl Post {
 
 /// Whether it was said that the receiver does not take messages.
 #[derive(Default)]
-struct Told(bool);
+struct FailureLogged(bool);
 
-impl Told {
+impl FailureLogged {
     /// Says when that changes. Returns how many spans or series were refused; `None`: all of them.
-    fn tell(&mut self, what: &'static str, sent: Result<Refused, String>) -> Option<u64> {
+    fn record(&mut self, what: &'static str, sent: Result<PartialSuccess, String>) -> Option<u64> {
         let result = if sent.is_ok() { "ok" } else { "failed" };
         counter!("flotilla_otlp_messages_total", "kind" => what, "result" => result).increment(1);
         let (refused, error) = match sent {
-            Ok(Refused { parts: 0, .. }) => (Some(0), None),
-            Ok(Refused { parts, why }) => (Some(parts), Some(format!("{parts} parts were refused: {why}"))),
-            Err(why) => (None, Some(why)),
+            Ok(PartialSuccess { rejected: 0, .. }) => (Some(0), None),
+            Ok(PartialSuccess { rejected, error_message }) => {
+                (Some(rejected), Some(format!("{rejected} parts were refused: {error_message}")))
+            }
+            Err(error_message) => (None, Some(error_message)),
         };
         match (&error, self.0) {
             (None, true) => info!(what, "the receiver of OTLP takes them again"),

@@ -25,14 +25,14 @@ use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
-    consistency::log_check::Acknowledged,
-    trust::{self, Calling, Way},
+    consistency::log_check::AckedIndexes,
+    security::{self, ClientTls, TlsMode},
 };
 
-pub(crate) mod lane;
+pub(crate) mod channel;
 pub(crate) mod network;
 
-use lane::Lane;
+use channel::PeerChannel;
 
 /// Largest message between nodes. That is the first report to a leader, which names every target of every app. Log
 /// entries stay below the 4 MiB that version 0.1 takes.
@@ -46,19 +46,19 @@ pub(crate) struct Peers {
     pub(crate) cluster: ClusterId,
     pub(crate) me: NodeId,
     fleet: watch::Receiver<Arc<Fleet>>,
-    state: Mutex<Book>,
+    state: Mutex<AddressBook>,
     /// The term whose leader has asked this node to take its place; 0 = none.
-    pub(crate) handed_over: AtomicU64,
-    pub(crate) acknowledged: Acknowledged,
+    pub(crate) transfer_term: AtomicU64,
+    pub(crate) acknowledged: AckedIndexes,
 }
 
 #[derive(Default)]
-struct Book {
+struct AddressBook {
     /// Addresses that members announced and the fleet does not know yet.
     announced: BTreeMap<NodeId, String>,
     /// The channels to each node, with the address and the way that they were made for. They are made anew when these
     /// change, as when the cluster is closed.
-    channels: BTreeMap<(NodeId, Lane), (String, Way, Channel)>,
+    channels: BTreeMap<(NodeId, PeerChannel), (String, TlsMode, Channel)>,
 }
 
 impl Peers {
@@ -68,51 +68,63 @@ impl Peers {
             me,
             fleet,
             state: Mutex::default(),
-            handed_over: AtomicU64::default(),
-            acknowledged: Acknowledged::default(),
+            transfer_term: AtomicU64::default(),
+            acknowledged: AckedIndexes::default(),
         })
     }
 
     /// `node` says that it lives at `address` now. Used at once, before the fleet has agreed:
     /// otherwise a cluster in which every address changed could never elect a leader again.
-    pub(crate) fn announced(&self, node: NodeId, address: String) {
+    pub(crate) fn set_announced_address(&self, node: NodeId, address: String) {
         let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         book.announced.insert(node, address);
     }
 
     /// A channel to `node`, which connects when it is first used and again whenever it has to.
-    pub(crate) fn channel(&self, node: NodeId, lane: Lane) -> Result<Channel, NoAddress> {
-        self.channel_or(node, lane, None)
+    pub(crate) fn channel(&self, node: NodeId, kind: PeerChannel) -> Result<Channel, NoAddress> {
+        self.channel_or(node, kind, None)
     }
 
     /// `otherwise` is the address of a node that the book does not have.
-    fn channel_or(&self, node: NodeId, lane: Lane, otherwise: Option<&str>) -> Result<Channel, NoAddress> {
-        let agreed = self.fleet.borrow().members.get(&node).map(|member| member.cluster_address.clone());
+    fn channel_or(
+        &self,
+        node: NodeId,
+        kind: PeerChannel,
+        fallback: Option<&str>,
+    ) -> Result<Channel, NoAddress> {
+        let committed = self.fleet.borrow().members.get(&node).map(|member| member.cluster_address.clone());
         let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if agreed.is_some() && book.announced.get(&node) == agreed.as_ref() {
+        if committed.is_some() && book.announced.get(&node) == committed.as_ref() {
             book.announced.remove(&node);
         }
-        let address = book.announced.get(&node).cloned().or(agreed).or_else(|| otherwise.map(str::to_owned));
+        let address =
+            book.announced.get(&node).cloned().or(committed).or_else(|| fallback.map(str::to_owned));
         let address = address.ok_or(NoAddress { node })?;
-        let way = trust::calling().way();
-        match book.channels.get(&(node, lane)) {
-            Some((known, known_way, channel)) if *known == address && *known_way == way => {
+        let mode = security::client_tls().mode();
+        match book.channels.get(&(node, kind)) {
+            Some((cached_address, cached_mode, channel))
+                if *cached_address == address && *cached_mode == mode =>
+            {
                 Ok(channel.clone())
             }
             Some(_) | None => {
                 let channel = channel(&address).map_err(|_| NoAddress { node })?;
-                book.channels.insert((node, lane), (address, way, channel.clone()));
+                book.channels.insert((node, kind), (address, mode, channel.clone()));
                 Ok(channel)
             }
         }
     }
 
     pub(crate) fn client(&self, node: NodeId) -> Result<PeerClient<Channel>, NoAddress> {
-        self.client_on(node, Lane::Members)
+        self.client_on(node, PeerChannel::Control)
     }
 
-    pub(crate) fn client_on(&self, node: NodeId, lane: Lane) -> Result<PeerClient<Channel>, NoAddress> {
-        Ok(peer_client(self.channel(node, lane)?))
+    pub(crate) fn client_on(
+        &self,
+        node: NodeId,
+        kind: PeerChannel,
+    ) -> Result<PeerClient<Channel>, NoAddress> {
+        Ok(peer_client(self.channel(node, kind)?))
     }
 
     pub(crate) fn envelope(&self, to: NodeId) -> Option<v1::Envelope> {
@@ -127,23 +139,23 @@ pub(crate) struct NoAddress {
 }
 
 /// The address that this node is known by, if it listens on one alone.
-static SOURCE: OnceLock<IpAddr> = OnceLock::new();
+static SOURCE_IP: OnceLock<IpAddr> = OnceLock::new();
 
 /// Makes connections to members come from the address that this node listens on: a closed cluster knows those whom it
 /// has invited by their addresses.
-pub(crate) fn come_from(listen: IpAddr) {
+pub(crate) fn set_source_ip(listen: IpAddr) {
     if !listen.is_unspecified() {
-        SOURCE.get_or_init(|| listen);
+        SOURCE_IP.get_or_init(|| listen);
     }
 }
 
 /// Fails only when `address` is not `host:port`.
 pub(crate) fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
-    channel_over(address, None)
+    channel_with_tls(address, None)
 }
 
 /// `tls`: whom to believe that it is a member; `None`: as this node knows its own cluster.
-pub(crate) fn channel_over(
+pub(crate) fn channel_with_tls(
     address: &str,
     tls: Option<Arc<ClientConfig>>,
 ) -> Result<Channel, tonic::transport::Error> {
@@ -157,32 +169,32 @@ pub(crate) fn channel_over(
 
 /// Connects to a node, whose name is looked up like those of targets. In a closed cluster the connection uses TLS, and
 /// only members are accepted.
-async fn connect(to: Uri, tls: Option<Arc<ClientConfig>>) -> io::Result<TokioIo<Connected>> {
-    let stream = reach(&to).await?;
+async fn connect(to: Uri, tls: Option<Arc<ClientConfig>>) -> io::Result<TokioIo<MaybeTlsStream>> {
+    let stream = connect_tcp(&to).await?;
     // Looked up each time: a node that is let into a closed cluster goes on over TLS.
-    let Calling { tls, or_clear } = match tls {
-        Some(tls) => Calling { tls: Some(tls), or_clear: false },
-        None => trust::calling(),
+    let ClientTls { tls, plaintext_fallback } = match tls {
+        Some(tls) => ClientTls { tls: Some(tls), plaintext_fallback: false },
+        None => security::client_tls(),
     };
-    let Some(tls) = tls else { return Ok(TokioIo::new(Connected::Left(stream))) };
+    let Some(tls) = tls else { return Ok(TokioIo::new(MaybeTlsStream::Left(stream))) };
     let name = ServerName::try_from(NODE_NAME).expect("it is a name");
     match TlsConnector::from(tls).connect(name, stream).await {
-        Ok(stream) => Ok(TokioIo::new(Connected::Right(Box::new(stream)))),
-        Err(_) if or_clear => Ok(TokioIo::new(Connected::Left(reach(&to).await?))),
+        Ok(stream) => Ok(TokioIo::new(MaybeTlsStream::Right(Box::new(stream)))),
+        Err(_) if plaintext_fallback => Ok(TokioIo::new(MaybeTlsStream::Left(connect_tcp(&to).await?))),
         Err(err) => Err(err),
     }
 }
 
-async fn reach(to: &Uri) -> io::Result<TcpStream> {
+async fn connect_tcp(to: &Uri) -> io::Result<TcpStream> {
     let host = to.host().unwrap_or_default().trim_matches(['[', ']']);
-    let source = SOURCE.get().copied();
+    let source = SOURCE_IP.get().copied();
     let stream = flotilla_proxy::upstream::connect_from(source, host, to.port_u16().unwrap_or(80)).await?;
     stream.set_nodelay(true)?;
     flotilla_proxy::Mark::Peer.set(&stream);
     Ok(stream)
 }
 
-type Connected = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 fn peer_client(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel)

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::{
     convert, data_dir, join,
-    node::{Enter, Shared},
+    node::{MembershipRequest, NodeContext},
     peer,
 };
 
@@ -26,7 +26,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A member that is down must not delay the others for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two attempts; doubles up to the second one.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
 /// A rejoin that has begun and is not finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ impl Rejoin {
     }
 
     /// The cluster that the node was in until now.
-    pub(crate) fn comes_from(&self) -> &str {
+    pub(crate) fn former_cluster(&self) -> &str {
         self.former.as_ref().unwrap_or(&self.cluster)
     }
 
@@ -87,7 +87,7 @@ impl Rejoin {
     /// process ended between creating the new store and finishing the rejoin.
     pub(crate) fn set_store_aside(&self, data_dir: &Path) -> anyhow::Result<Option<Identity>> {
         let is_old =
-            |identity: &Identity| identity.cluster.0 == self.comes_from() && identity.node.0 == self.node;
+            |identity: &Identity| identity.cluster.0 == self.former_cluster() && identity.node.0 == self.node;
         match Store::read_identity(data_dir) {
             Ok(Some(identity)) if !is_old(&identity) => return finish(data_dir).map(|()| Some(identity)),
             Ok(Some(_)) | Err(OpenError::Lost { .. }) => {
@@ -97,7 +97,7 @@ impl Rejoin {
             Ok(None) => {}
             Err(err) => return Err(err).context("failed to read the identity of the old store"),
         }
-        join::forget_request(data_dir).map(|()| None)
+        join::remove_request_id(data_dir).map(|()| None)
     }
 
     /// What the leader needs to know of this rejoin.
@@ -134,20 +134,20 @@ pub(crate) fn replaced_id(
 }
 
 /// Joins under a new id, however long it takes.
-pub(crate) async fn until_back(
-    shared: Shared,
+pub(crate) async fn until_rejoined(
+    shared: NodeContext,
     rejoin: Rejoin,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut pause = PAUSE.0;
+    let mut backoff = BACKOFF.0;
     let mut last_error = String::new();
     loop {
         // Cancel-safe: a request that was sent is served whether or not the answer is read.
-        let answer = tokio::select! {
+        let response = tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            answer = attempt(&shared, &rejoin) => answer?,
+            response = attempt(&shared, &rejoin) => response?,
         };
-        match answer {
+        match response {
             Ok(identity) => {
                 info!(cluster = %identity.cluster, node = %identity.node, before = rejoin.node, "back as a new member");
                 return finish(&shared.config.data_dir);
@@ -161,7 +161,7 @@ pub(crate) async fn until_back(
         // Cancel-safe: sleeping loses nothing.
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(pause) => pause = (pause * 2).min(PAUSE.1),
+            () = tokio::time::sleep(backoff) => backoff = (backoff * 2).min(BACKOFF.1),
         }
     }
 }
@@ -171,20 +171,20 @@ fn finish(data_dir: &Path) -> anyhow::Result<()> {
     std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))
 }
 
-async fn attempt(shared: &Shared, rejoin: &Rejoin) -> anyhow::Result<Result<Identity, String>> {
+async fn attempt(shared: &NodeContext, rejoin: &Rejoin) -> anyhow::Result<Result<Identity, String>> {
     let (address, status) = match find_cluster(rejoin, &shared.config.join).await {
         Ok(found) => found,
-        Err(why) => return Ok(Err(why)),
+        Err(error) => return Ok(Err(error)),
     };
     if status.nodes.iter().any(|node| SchemaVersion::of(&node.version) < SchemaVersion::V0_3)
         && let Some(old) = status.nodes.into_iter().find(|node| node.id == rejoin.node)
     {
         return Ok(Err(remove_old_member(&address, old).await));
     }
-    let (reply, answer) = oneshot::channel();
-    let request = Enter::Join { addresses: vec![address], reply };
+    let (reply, response) = oneshot::channel();
+    let request = MembershipRequest::Join { addresses: vec![address], reply };
     shared.requests.send(request).await.ok().context("the node stopped")?;
-    Ok(answer.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
+    Ok(response.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
 /// Finds a member of the cluster to join. That cluster may have been recovered meanwhile, or have given way to the one
@@ -193,20 +193,22 @@ async fn find_cluster(rejoin: &Rejoin, seeds: &[String]) -> Result<(String, v1::
     let more = seeds.iter().filter(|seed| !rejoin.addresses.contains(seed));
     let addresses: Vec<&String> = rejoin.addresses.iter().chain(more).collect();
     let statuses = join_all(addresses.iter().map(|address| status_with_leader(address))).await;
-    let (mut successor, mut former, mut errors) = (None, None, Vec::new());
+    let (mut recovered, mut former, mut errors) = (None, None, Vec::new());
     for (address, status) in addresses.into_iter().zip(statuses) {
         match status {
             Ok(status) if status.id == rejoin.cluster => return Ok((address.clone(), status)),
             // The side that the node gives up may itself be a successor of the one to join.
-            Ok(status) if status.id == rejoin.comes_from() => former = Some((address.clone(), status)),
-            Ok(status) if is_successor(address, rejoin).await => successor = Some((address.clone(), status)),
+            Ok(status) if status.id == rejoin.former_cluster() => former = Some((address.clone(), status)),
+            Ok(status) if is_recovered_cluster(address, rejoin).await => {
+                recovered = Some((address.clone(), status))
+            }
             Ok(status) => {
                 errors.push(format!("{address}: it belongs to cluster {} ({})", status.name, status.id))
             }
-            Err(why) => errors.push(format!("{address}: {why}")),
+            Err(error) => errors.push(format!("{address}: {error}")),
         }
     }
-    successor.or(former).ok_or_else(|| errors.join("; "))
+    recovered.or(former).ok_or_else(|| errors.join("; "))
 }
 
 async fn status_with_leader(address: &str) -> Result<v1::ClusterStatusReply, String> {
@@ -218,7 +220,7 @@ async fn status_with_leader(address: &str) -> Result<v1::ClusterStatusReply, Str
 }
 
 /// Whether the node at `address` belongs to a cluster that was recovered from the one to join.
-async fn is_successor(address: &str, rejoin: &Rejoin) -> bool {
+async fn is_recovered_cluster(address: &str, rejoin: &Rejoin) -> bool {
     let Ok(channel) = peer::channel(address) else { return false };
     let envelope =
         v1::Envelope { cluster_id: rejoin.cluster.clone(), from: rejoin.node, to: convert::ANY_NODE.0 };
@@ -267,7 +269,7 @@ mod tests {
     use super::*;
     use crate::{
         consistency::Destination,
-        rollout::plan::testing::{Log, member},
+        rollout::plan::testing::{TestLog, member},
     };
 
     fn identity(node: u64) -> Identity {
@@ -285,12 +287,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_rejoin_continues_wherever_the_process_ended() {
+    async fn a_rejoin_resumes_after_a_crash_at_any_step() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         assert_eq!(Rejoin::read(dir).unwrap(), None);
         create(dir, 3).await;
-        let destination = Destination { has_diverged: true, ..Destination::own(&identity(3), Vec::new()) };
+        let destination =
+            Destination { has_diverged: true, ..Destination::own_cluster(&identity(3), Vec::new()) };
         let rejoin = Rejoin::begin(dir, &identity(3), destination).unwrap();
         assert_eq!(Rejoin::read(dir).unwrap().as_ref(), Some(&rejoin));
         for _ in 0..2 {
@@ -306,7 +309,7 @@ mod tests {
     fn a_node_replaces_only_its_own_id() {
         let current =
             |name: &str| flotilla_raft_store::Member { binary_version: "0.3.0".to_owned(), ..member(name) };
-        let mut log = Log::new();
+        let mut log = TestLog::new();
         log.apply(Change::UpdateMember { node: NodeId(1), member: current("n1") }).unwrap();
         log.apply(Change::AddMember { member: current("n2") }).unwrap();
         let n2 = NodeId(log.fleet.index);

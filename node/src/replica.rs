@@ -19,7 +19,8 @@ use tracing::{info, warn};
 
 use crate::{
     balancer::{
-        checks::Agents, desired::Services, envoy::Hub, local::Local, standing::Standings, status::Board,
+        app_health::AppHealthMap, checks::AgentCheckClients, desired::Services, envoy::XdsSubscribers,
+        status::BalancerStatuses, sync::LocalSyncer,
     },
     clock::{self, FleetClock},
     config::Config,
@@ -27,25 +28,25 @@ use crate::{
         Consistency,
         progress::{self, Progress},
     },
-    disk::Disk,
-    doubles::Doubles,
-    elections::Office,
-    lead::Lead,
+    disk::DiskStatus,
+    duplicate_identity::DuplicateDetector,
+    elections::LeadershipState,
+    leader_status::LeaderStatus,
     metrics,
     peer::{Peers, network::Network},
     reports::Reports,
     rollout::{
-        observed::{self, Drained, ObservedBalancer},
-        plan::Waiting,
+        observed::{self, BalancerDrainStatus, ObservedBalancer},
+        plan::WaitStatus,
     },
-    server::error::Refusal,
-    trust,
+    security,
+    server::error::ApiError,
 };
 
 /// How often the log is asked whether it wants a snapshot.
-const SNAPSHOT_LOOK: Duration = Duration::from_secs(1);
+const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A voter that was silent for so long is not counted on for a decision.
-const QUORUM_SILENCE_HEARTBEATS: u32 = 10;
+const QUORUM_TIMEOUT_HEARTBEATS: u32 = 10;
 /// How long the store may take to write out what it has.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -63,47 +64,47 @@ pub(crate) struct Replica {
     /// Random per start of the process.
     pub(crate) incarnation: u64,
     /// The processes that report to this leader, by the identity that each one claims.
-    pub(crate) doubles: Doubles,
+    pub(crate) duplicates: DuplicateDetector,
     /// How far the voters were seen to be, to tell them when they start again.
     pub(crate) progress: Progress,
     /// What comparing this replica with the others has found.
     pub(crate) consistency: Consistency,
     /// When the leader last took a report of this node. A learner goes on naming one that is gone.
-    heard: Mutex<Option<Instant>>,
+    last_report_ack: Mutex<Option<Instant>>,
     /// The last answer to whether this node is led.
-    pub(crate) lead: Mutex<Lead>,
+    pub(crate) leader_status: Mutex<LeaderStatus>,
     /// Whether this node led when its store was last written.
-    pub(crate) has_led: bool,
+    pub(crate) was_leader: bool,
     /// `None` without a store.
     pub(crate) log_end: Option<LogEnd>,
-    pub(crate) office: Office,
+    pub(crate) leadership: LeadershipState,
     /// Why the coordinator does nothing now; empty on a node that does not lead.
-    pub(crate) waiting: watch::Sender<Arc<Vec<Waiting>>>,
+    pub(crate) waiting: watch::Sender<Arc<Vec<WaitStatus>>>,
     /// What nodes that give their traffic up wait for; empty on a node that does not lead.
     pub(crate) drains: watch::Sender<Arc<BTreeMap<NodeId, Vec<String>>>>,
     /// The balancers outside as this leader sees them; empty on a node that does not lead.
     pub(crate) balancers: watch::Sender<Arc<Vec<ObservedBalancer>>>,
     /// The same for people.
-    pub(crate) board: Board,
+    pub(crate) balancer_statuses: BalancerStatuses,
     /// Where balancers shall send what, on a node that leads and is asked for it.
     pub(crate) services: watch::Sender<Arc<Services>>,
     /// Rounds with balancers that this node reaches.
-    pub(crate) local: Local,
+    pub(crate) local_syncer: LocalSyncer,
     /// xDS streams that this leader answers.
-    pub(crate) envoys: Hub,
+    pub(crate) xds_subscribers: XdsSubscribers,
     /// How apps are on this node, for balancers that ask.
-    pub(crate) standings: watch::Sender<Arc<Standings>>,
+    pub(crate) app_health: watch::Sender<Arc<AppHealthMap>>,
     /// The agents that ask.
-    pub(crate) agents: Agents,
+    pub(crate) agent_check_clients: AgentCheckClients,
     /// What this node's metrics show of rollouts.
-    pub(crate) rollouts_shown: metrics::Shown,
+    pub(crate) tracked_rollouts: metrics::TrackedRollouts,
     /// This node stops, and the leader has seen that no balancer sends it anything new.
-    pub(crate) let_go: watch::Sender<bool>,
+    pub(crate) drained_by_balancers: watch::Sender<bool>,
     pub(crate) store: StoreStatus,
     /// What a closed cluster begins with, on the node that makes it.
-    pub(crate) founding: Option<Trust>,
+    pub(crate) bootstrap_trust: Option<Trust>,
     /// Why the store is not open. Then this node serves on, reports, and takes no part in Raft.
-    pub(crate) without_store: Option<String>,
+    pub(crate) store_error: Option<String>,
     /// What this node would like the fleet to know of it.
     pub(crate) member: Member,
     pub(crate) heartbeat: Duration,
@@ -118,10 +119,11 @@ impl Replica {
         opened: OpenedStore,
         config: &Config,
     ) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
-        let OpenedStore { identity, log, state_machine, fleet, status, reached: _, has_led } = opened;
+        let OpenedStore { identity, log, state_machine, fleet, status, reached: _, has_led: was_leader } =
+            opened;
         let peers = Peers::new(identity.cluster.clone(), identity.node, fleet.clone());
         let network = Network { peers: peers.clone(), retry: config.raft.heartbeat / 4 };
-        let (log_end, founding) = (Some(log.end()), trust::founding(config)?);
+        let (log_end, bootstrap_trust) = (Some(log.end()), security::read_bootstrap_trust(config)?);
         let raft = Raft::new(identity.node, raft_config(config)?, network, log, state_machine)
             .await
             .context("start Raft")?;
@@ -133,18 +135,18 @@ impl Replica {
             raft.initialize(std::collections::BTreeMap::from([(FIRST_NODE, first)])).await?;
         }
         info!(cluster = %identity.cluster, node = %identity.node, name = %identity.node_name, "member started");
-        let of_store = OfStore {
+        let parts = StoreParts {
             identity,
             fleet,
             peers,
             status,
-            has_led,
+            was_leader,
             log_end,
             clock: FleetClock::new(clock::now),
-            founding,
-            without_store: None,
+            bootstrap_trust,
+            store_error: None,
         };
-        let (replica, proposer) = Self::new(raft, of_store, config);
+        let (replica, proposer) = Self::new(raft, parts, config);
         progress::load(&replica, &config.data_dir);
         Ok((replica, proposer))
     }
@@ -152,7 +154,7 @@ impl Replica {
     /// Starts a replica for a node whose store cannot be opened: everything but Raft works on what it served last.
     pub(crate) async fn without_store(
         served: LastKnownGood,
-        why: String,
+        reason: String,
         config: &Config,
     ) -> anyhow::Result<(Arc<Self>, ProposerTask)> {
         let LastKnownGood { identity, fleet } = served;
@@ -162,30 +164,39 @@ impl Replica {
         let raft =
             Raft::new(identity.node, raft_config(config)?, network, NullLogStore::default(), state_machine)
                 .await?;
-        let status = StoreStatus::absent(&config.data_dir, &config.store());
-        let without_store = Some(why);
-        let of_store = OfStore {
+        let status = StoreStatus::absent(&config.data_dir, &config.store_options());
+        let store_error = Some(reason);
+        let parts = StoreParts {
             identity,
             fleet,
             peers,
             status,
-            has_led: false,
+            was_leader: false,
             log_end: None,
             clock: FleetClock::new(clock::now),
-            founding: None,
-            without_store,
+            bootstrap_trust: None,
+            store_error,
         };
-        Ok(Self::new(raft, of_store, config))
+        Ok(Self::new(raft, parts, config))
     }
 
     /// Over a Raft that runs.
     pub(crate) fn new(
         raft: Raft<TypeConfig>,
-        of_store: OfStore,
+        parts: StoreParts,
         config: &Config,
     ) -> (Arc<Self>, ProposerTask) {
-        let OfStore { identity, fleet, peers, status, has_led, log_end, clock, founding, without_store } =
-            of_store;
+        let StoreParts {
+            identity,
+            fleet,
+            peers,
+            status,
+            was_leader,
+            log_end,
+            clock,
+            bootstrap_trust,
+            store_error,
+        } = parts;
         let (proposer, proposer_task) = Proposer::new(raft.clone(), ProposeOptions::default());
         let replica = Arc::new(Self {
             proposer,
@@ -195,28 +206,28 @@ impl Replica {
             peers,
             reports: Reports::new(config.raft.heartbeat),
             incarnation: rand::random(),
-            doubles: Doubles::new(config.raft.heartbeat * 6),
+            duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
             progress: Progress::default(),
             consistency: Consistency::default(),
-            heard: Mutex::default(),
-            lead: Mutex::new(Lead::begin(None)),
-            has_led,
+            last_report_ack: Mutex::default(),
+            leader_status: Mutex::new(LeaderStatus::new(None)),
+            was_leader,
             log_end,
-            office: Office::new(config.raft),
+            leadership: LeadershipState::new(config.raft),
             waiting: watch::Sender::default(),
             drains: watch::Sender::default(),
             balancers: watch::Sender::default(),
-            board: Board::default(),
+            balancer_statuses: BalancerStatuses::default(),
             services: watch::Sender::default(),
-            local: Local::new(config.nginx.clone()),
-            envoys: Hub::default(),
-            standings: watch::Sender::default(),
-            agents: Agents::default(),
-            rollouts_shown: metrics::Shown::default(),
-            let_go: watch::Sender::default(),
+            local_syncer: LocalSyncer::new(config.nginx.clone()),
+            xds_subscribers: XdsSubscribers::default(),
+            app_health: watch::Sender::default(),
+            agent_check_clients: AgentCheckClients::default(),
+            tracked_rollouts: metrics::TrackedRollouts::default(),
+            drained_by_balancers: watch::Sender::default(),
             store: status,
-            founding,
-            without_store,
+            bootstrap_trust,
+            store_error,
             member: config.member(),
             heartbeat: config.raft.heartbeat,
             lost_after: config.lost_after,
@@ -236,18 +247,18 @@ impl Replica {
 
     /// Whether no balancer sends `node`, which is stopping, new sessions of what it serves. Only a leader knows, and no
     /// balancer that cannot be seen is counted.
-    pub(crate) fn is_let_go(&self, node: NodeId) -> bool {
-        let balancers = self.board.observed(&self.fleet());
-        let is_let_go = |app: &AppName| match observed::drained(&balancers, node, app) {
-            Drained::NoneConfigured | Drained::Yes => true,
-            Drained::Unknown | Drained::No => false,
+    pub(crate) fn is_drained_by_balancers(&self, node: NodeId) -> bool {
+        let balancers = self.balancer_statuses.observed(&self.fleet());
+        let is_drained = |app: &AppName| match observed::drain_status(&balancers, node, app) {
+            BalancerDrainStatus::NoneConfigured | BalancerDrainStatus::Confirmed => true,
+            BalancerDrainStatus::Unknown | BalancerDrainStatus::StillRouting => false,
         };
-        self.leads().is_some() && self.reports.serving(node).iter().all(is_let_go)
+        self.leader_term().is_some() && self.reports.serving(node).iter().all(is_drained)
     }
 
     /// How the disk under the store does.
-    pub(crate) fn disk(&self) -> Disk {
-        self.without_store.as_deref().map_or_else(|| Disk::of(&self.store), Disk::failed)
+    pub(crate) fn disk(&self) -> DiskStatus {
+        self.store_error.as_deref().map_or_else(|| DiskStatus::from_store(&self.store), DiskStatus::failed)
     }
 
     pub(crate) fn me(&self) -> NodeId {
@@ -260,37 +271,39 @@ impl Replica {
 
     /// The current time on the fleet's clock, with which every duration is measured.
     pub(crate) fn now(&self) -> Timestamp {
-        self.clock.follow(self.fleet.borrow().time);
+        self.clock.advance_to(self.fleet.borrow().time);
         self.clock.now()
     }
 
     /// What makes the time of day of the fleet's clock, by the clock of this machine.
     pub(crate) fn day_offset(&self) -> WallClockOffset {
-        self.clock.follow(self.fleet.borrow().time);
+        self.clock.advance_to(self.fleet.borrow().time);
         self.clock.day_offset()
     }
 
     /// The leader that this node hears, or is. openraft goes on naming one that is gone until there is another.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let metrics = self.raft.metrics();
-        let (leader, leads) = {
+        let (leader, is_leader) = {
             let metrics = metrics.borrow();
             (metrics.current_leader, metrics.state == ServerState::Leader)
         };
-        leader.filter(|leader| if *leader == self.me() { leads } else { self.office.hears() })
+        leader.filter(|leader| {
+            if *leader == self.me() { is_leader } else { self.leadership.has_recent_leader_contact() }
+        })
     }
 
-    pub(crate) fn hears_leader(&self) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    pub(crate) fn record_report_ack(&self) {
+        *self.last_report_ack.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
     /// There is a leader, and it answers.
-    pub(crate) fn is_led(&self) -> bool {
-        let silence = self.heartbeat * QUORUM_SILENCE_HEARTBEATS;
-        let heard = *self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn has_live_leader(&self) -> bool {
+        let timeout = self.heartbeat * QUORUM_TIMEOUT_HEARTBEATS;
+        let last_ack = *self.last_report_ack.lock().unwrap_or_else(PoisonError::into_inner);
         match self.leader() {
             Some(leader) if leader == self.me() => self.has_quorum(),
-            Some(_) => heard.is_some_and(|heard| heard.elapsed() <= silence),
+            Some(_) => last_ack.is_some_and(|last_ack| last_ack.elapsed() <= timeout),
             None => false,
         }
     }
@@ -305,31 +318,32 @@ impl Replica {
         let voters = self.raft.metrics().borrow().membership_config.clone();
         let voters: Vec<NodeId> = voters.membership().voter_ids().collect();
         // One that a new leader has not heard of yet may be there. A busy one may miss a few heartbeats.
-        let silence = self.heartbeat * QUORUM_SILENCE_HEARTBEATS;
-        let is_silent = |node: &&NodeId| {
-            let silent = self.reports.silent_for(**node).is_some_and(|silent| silent > silence);
-            **node != self.me() && (silent || self.reports.is_stuck(**node))
+        let timeout = self.heartbeat * QUORUM_TIMEOUT_HEARTBEATS;
+        let is_unavailable = |node: &&NodeId| {
+            let timed_out =
+                self.reports.since_last_report(**node).is_some_and(|timed_out| timed_out > timeout);
+            **node != self.me() && (timed_out || self.reports.is_disk_unwritable(**node))
         };
-        voters.iter().filter(is_silent).count() * 2 < voters.len()
+        voters.iter().filter(is_unavailable).count() * 2 < voters.len()
     }
 
     /// The term this node leads, if it does.
-    pub(crate) fn leads(&self) -> Option<u64> {
-        leads(&self.raft.metrics().borrow())
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        leader_term(&self.raft.metrics().borrow())
     }
 }
 
 /// What a replica gets from its store, or in place of it.
-pub(crate) struct OfStore {
+pub(crate) struct StoreParts {
     pub(crate) identity: Identity,
     pub(crate) fleet: watch::Receiver<Arc<Fleet>>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) status: StoreStatus,
-    pub(crate) has_led: bool,
+    pub(crate) was_leader: bool,
     pub(crate) log_end: Option<LogEnd>,
     pub(crate) clock: FleetClock,
-    pub(crate) founding: Option<Trust>,
-    pub(crate) without_store: Option<String>,
+    pub(crate) bootstrap_trust: Option<Trust>,
+    pub(crate) store_error: Option<String>,
 }
 
 fn raft_config(config: &Config) -> anyhow::Result<Arc<openraft::Config>> {
@@ -340,7 +354,7 @@ fn raft_config(config: &Config) -> anyhow::Result<Arc<openraft::Config>> {
     Ok(Arc::new(config.validate().context("check the Raft timings")?))
 }
 
-pub(crate) fn leads(metrics: &RaftMetrics<NodeId, BasicNode>) -> Option<u64> {
+pub(crate) fn leader_term(metrics: &RaftMetrics<NodeId, BasicNode>) -> Option<u64> {
     (metrics.state == ServerState::Leader).then_some(metrics.current_term)
 }
 
@@ -353,40 +367,40 @@ impl Replica {
         &self,
         request: Option<RequestId>,
         change: Change,
-    ) -> Result<ApplyResult, Refusal> {
+    ) -> Result<ApplyResult, ApiError> {
         if !self.store.has_free_space() {
-            return Err(Refusal::DiskFull { free_bytes: self.store.free_bytes().unwrap_or(0) });
+            return Err(ApiError::DiskFull { free_bytes: self.store.free_bytes().unwrap_or(0) });
         }
-        self.office.until_settled().await;
+        self.leadership.wait_for_transfer().await;
         let (fleet, time) = (self.fleet(), self.now());
         fleet.check_supported(&change)?;
         self.consistency.check_writable(&change)?;
-        let superseded = metrics::Ending::superseded(&fleet, &change, time);
-        let begun = Instant::now();
-        let answer = self.proposer.propose(Command { request, time, change }).await;
-        let result = match &answer {
+        let superseded = metrics::RolloutOutcome::superseded(&fleet, &change, time);
+        let started = Instant::now();
+        let outcome = self.proposer.propose(Command { request, time, change }).await;
+        let result = match &outcome {
             Ok(Ok(_)) => "applied",
             Ok(Err(_)) => "refused",
             Err(_) => "failed",
         };
-        metrics::proposed(result, begun.elapsed());
-        if let Ok(Ok(_)) = answer {
+        metrics::record_proposal(result, started.elapsed());
+        if let Ok(Ok(_)) = outcome {
             // An answer comes when its entry is applied here.
-            superseded.into_iter().for_each(|superseded| superseded.count_in(&self.fleet()));
+            superseded.into_iter().for_each(|superseded| superseded.record_if_superseded(&self.fleet()));
         }
-        Ok(answer?)
+        Ok(outcome?)
     }
 }
 
 /// Keeps an eye on the store and on Raft. A store that failed once does not come back: it is closed and opened anew. A
 /// core that died for another reason ends the process.
-pub(crate) async fn watch_over(replica: Arc<Replica>) -> anyhow::Result<()> {
+pub(crate) async fn monitor(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut metrics = replica.raft.metrics();
     let mut poisoned = replica.store.poisoned();
-    let mut look = tokio::time::interval(SNAPSHOT_LOOK);
+    let mut ticker = tokio::time::interval(SNAPSHOT_CHECK_INTERVAL);
     loop {
-        if let Some(why) = &*poisoned.borrow_and_update() {
-            bail!("the store failed: {why}");
+        if let Some(reason) = &*poisoned.borrow_and_update() {
+            bail!("the store failed: {reason}");
         }
         if let Err(fatal) = &metrics.borrow_and_update().running_state {
             bail!("Raft stopped: {fatal}");
@@ -395,10 +409,10 @@ pub(crate) async fn watch_over(replica: Arc<Replica>) -> anyhow::Result<()> {
         tokio::select! {
             changed = metrics.changed() => changed?,
             changed = poisoned.changed() => changed?,
-            _ = look.tick() => {
+            _ = ticker.tick() => {
                 if replica.store.wants_snapshot() {
                     match replica.raft.trigger().snapshot().await {
-                        Ok(()) => crate::metrics::snapshot("made"),
+                        Ok(()) => crate::metrics::record_snapshot("made"),
                         Err(err) => warn!(error = %err, "snapshot not taken"),
                     }
                 }

@@ -15,13 +15,15 @@ use imbl::ordmap::DiffItem;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    disk::Disk,
-    rollout::observed::{Before, GenerationReport, Generations, NodeLoad, Observed, ObservedNode, Readiness},
+    disk::DiskStatus,
+    rollout::observed::{
+        Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
+    },
 };
 
-mod notes;
+mod events;
 
-use notes::Notes;
+use events::EventDetector;
 
 /// Heartbeats a node may miss before it counts as down.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
@@ -38,61 +40,61 @@ pub(crate) struct Report {
     pub(crate) store_bytes: u64,
     pub(crate) load: Arc<NodeLoad>,
     pub(crate) stopping: bool,
-    pub(crate) disk: Disk,
-    pub(crate) told_drain: BTreeSet<AppName>,
+    pub(crate) disk: DiskStatus,
+    pub(crate) confirmed_drains: BTreeSet<AppName>,
     /// What specs can name there and not everywhere, see [`crate::extensions`].
     pub(crate) extensions: Arc<BTreeSet<String>>,
-    pub(crate) tallies: BTreeMap<(AppName, GenerationId), GenerationStats>,
-    pub(crate) before: BTreeMap<(AppName, GenerationId), Before>,
-    pub(crate) generations: Told,
+    pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
+    pub(crate) baselines: BTreeMap<(AppName, GenerationId), Baseline>,
+    pub(crate) generations: GenerationReports,
 }
 
 /// What a report says about the generations on its node.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Told {
+pub(crate) enum GenerationReports {
     /// Nothing differs from the report before.
-    Same,
+    Unchanged,
     /// The differences from the report with this `sequence`.
-    Since {
+    Delta {
         sequence: u64,
         changed: Generations,
-        gone: Vec<(AppName, GenerationId)>,
+        removed: Vec<(AppName, GenerationId)>,
     },
-    Whole(Generations),
+    Full(Generations),
 }
 
-impl Told {
+impl GenerationReports {
     /// The difference between two reports. `sequence` is that of the report that had `before`.
-    pub(crate) fn since(sequence: u64, before: &Generations, now: &Generations) -> Self {
-        let (mut changed, mut gone) = (Generations::new(), Vec::new());
-        for difference in before.diff(now) {
+    pub(crate) fn diff(sequence: u64, previous: &Generations, current: &Generations) -> Self {
+        let (mut changed, mut removed) = (Generations::new(), Vec::new());
+        for difference in previous.diff(current) {
             match difference {
-                DiffItem::Add(key, said) | DiffItem::Update { new: (key, said), .. } => {
-                    changed.insert(key.clone(), said.clone());
+                DiffItem::Add(key, reported) | DiffItem::Update { new: (key, reported), .. } => {
+                    changed.insert(key.clone(), reported.clone());
                 }
-                DiffItem::Remove(key, _) => gone.push(key.clone()),
+                DiffItem::Remove(key, _) => removed.push(key.clone()),
             }
         }
-        if changed.is_empty() && gone.is_empty() {
-            return Self::Same;
+        if changed.is_empty() && removed.is_empty() {
+            return Self::Unchanged;
         }
-        Self::Since { sequence, changed, gone }
+        Self::Delta { sequence, changed, removed }
     }
 }
 
 pub(crate) struct Reports {
     /// How long a node may be silent before it counts as down.
-    silence_max: Duration,
-    latest: Mutex<BTreeMap<NodeId, Heard>>,
-    notes: Mutex<Notes>,
+    report_timeout: Duration,
+    latest: Mutex<BTreeMap<NodeId, ReceivedReport>>,
+    events: Mutex<EventDetector>,
     /// Since when this node has led; `None` if it does not.
-    leads_since: Mutex<Option<Instant>>,
+    leader_since: Mutex<Option<Instant>>,
     changed: watch::Sender<()>,
 }
 
-struct Heard {
+struct ReceivedReport {
     at: Instant,
-    /// Since when the node has reported without a gap longer than `silence_max`.
+    /// Since when the node has reported without a gap longer than `report_timeout`.
     live_since: Instant,
     /// The last report, whose generations are kept apart.
     report: Report,
@@ -102,10 +104,10 @@ struct Heard {
 impl Reports {
     pub(crate) fn new(heartbeat: Duration) -> Self {
         Self {
-            silence_max: heartbeat * MISSED_HEARTBEATS_MAX,
+            report_timeout: heartbeat * MISSED_HEARTBEATS_MAX,
             latest: Mutex::default(),
-            notes: Mutex::default(),
-            leads_since: Mutex::default(),
+            events: Mutex::default(),
+            leader_since: Mutex::default(),
             changed: watch::Sender::new(()),
         }
     }
@@ -114,27 +116,27 @@ impl Reports {
     /// node must then send a whole one.
     pub(crate) fn insert(&self, node: NodeId, mut report: Report, now: Instant) -> bool {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = latest.get(&node).filter(|known| known.report.incarnation == report.incarnation);
-        if known.is_some_and(|known| known.report.sequence >= report.sequence) {
+        let previous = latest.get(&node).filter(|previous| previous.report.incarnation == report.incarnation);
+        if previous.is_some_and(|previous| previous.report.sequence >= report.sequence) {
             return true;
         }
-        let without_gap = known.filter(|known| now.duration_since(known.at) <= self.silence_max);
-        let same = known.is_some_and(|known| {
-            known.report.stopping == report.stopping
-                && known.report.told_drain == report.told_drain
-                && known.report.disk == report.disk
+        let still_live = previous.filter(|previous| now.duration_since(previous.at) <= self.report_timeout);
+        let same = previous.is_some_and(|previous| {
+            previous.report.stopping == report.stopping
+                && previous.report.confirmed_drains == report.confirmed_drains
+                && previous.report.disk == report.disk
         });
-        let told = std::mem::replace(&mut report.generations, Told::Same);
-        let news = without_gap.is_none() || told != Told::Same || !same;
-        let live_since = without_gap.map_or(now, |known| known.live_since);
-        let Some(generations) = generations(known, told) else { return false };
-        if let Some(known) = known {
-            let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
-            notes.compare(node, &known.generations, &generations, now);
+        let update = std::mem::replace(&mut report.generations, GenerationReports::Unchanged);
+        let has_changed = still_live.is_none() || update != GenerationReports::Unchanged || !same;
+        let live_since = still_live.map_or(now, |previous| previous.live_since);
+        let Some(generations) = apply_update(previous, update) else { return false };
+        if let Some(previous) = previous {
+            let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+            events.compare(node, &previous.generations, &generations, now);
         }
-        latest.insert(node, Heard { at: now, live_since, report, generations });
+        latest.insert(node, ReceivedReport { at: now, live_since, report, generations });
         drop(latest);
-        if news {
+        if has_changed {
             self.changed.send_replace(());
         }
         true
@@ -146,110 +148,113 @@ impl Reports {
     }
 
     /// Takes the notes for the log of events about what happened on the nodes since the last call.
-    pub(crate) fn take_notes(&self) -> Vec<Transition> {
-        std::mem::take(&mut self.notes.lock().unwrap_or_else(PoisonError::into_inner).taken)
+    pub(crate) fn take_events(&self) -> Vec<Transition> {
+        std::mem::take(&mut self.events.lock().unwrap_or_else(PoisonError::into_inner).pending)
     }
 
     pub(crate) fn is_live(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.get(&node).is_some_and(|heard| heard.at.elapsed() <= self.silence_max)
+        latest.get(&node).is_some_and(|received| received.at.elapsed() <= self.report_timeout)
     }
 
     /// Whether the last report of `node` said that its disk takes no changes.
-    pub(crate) fn is_stuck(&self, node: NodeId) -> bool {
+    pub(crate) fn is_disk_unwritable(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.get(&node).is_some_and(|heard| heard.report.disk.is_stuck)
+        latest.get(&node).is_some_and(|received| received.report.disk.is_unwritable)
     }
 
     /// Whether `node` is live and its disk takes changes.
-    pub(crate) fn follows(&self, node: NodeId) -> bool {
+    pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let follows = |heard: &Heard| heard.at.elapsed() <= self.silence_max && !heard.report.disk.is_stuck;
-        latest.get(&node).is_some_and(follows)
+        let is_healthy = |received: &ReceivedReport| {
+            received.at.elapsed() <= self.report_timeout && !received.report.disk.is_unwritable
+        };
+        latest.get(&node).is_some_and(is_healthy)
     }
 
     /// Time since the last report of a node; `None` if there was none.
-    pub(crate) fn silent_for(&self, node: NodeId) -> Option<Duration> {
+    pub(crate) fn since_last_report(&self, node: NodeId) -> Option<Duration> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         Some(latest.get(&node)?.at.elapsed())
     }
 
     /// The last report of a node, with its age but without its generations.
-    pub(crate) fn of(&self, node: NodeId) -> Option<(Duration, Report)> {
+    pub(crate) fn last_report(&self, node: NodeId) -> Option<(Duration, Report)> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let heard = latest.get(&node)?;
+        let received = latest.get(&node)?;
         let report = Report {
-            generations: Told::Same,
-            load: heard.report.load.clone(),
-            disk: heard.report.disk.clone(),
-            told_drain: BTreeSet::new(),
-            extensions: heard.report.extensions.clone(),
-            tallies: BTreeMap::new(),
-            before: BTreeMap::new(),
-            ..heard.report
+            generations: GenerationReports::Unchanged,
+            load: received.report.load.clone(),
+            disk: received.report.disk.clone(),
+            confirmed_drains: BTreeSet::new(),
+            extensions: received.report.extensions.clone(),
+            stats: BTreeMap::new(),
+            baselines: BTreeMap::new(),
+            ..received.report
         };
-        Some((heard.at.elapsed(), report))
+        Some((received.at.elapsed(), report))
     }
 
     /// Last report of a node about one generation.
     pub(crate) fn generation(&self, node: NodeId, key: &(AppName, GenerationId)) -> Option<GenerationReport> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.get(&node)?.generations.get(key).map(|said| GenerationReport::clone(said))
+        latest.get(&node)?.generations.get(key).map(|reported| GenerationReport::clone(reported))
     }
 
     /// Apps that a node serves, by its last report.
     pub(crate) fn serving(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let said = latest.get(&node).map(|heard| &heard.generations);
-        let serving = said.into_iter().flatten().filter(|(_, said)| said.readiness == Readiness::Serving);
+        let reported = latest.get(&node).map(|received| &received.generations);
+        let serving =
+            reported.into_iter().flatten().filter(|(_, reported)| reported.readiness == Readiness::Serving);
         serving.map(|((app, _), _)| app.clone()).collect()
     }
 
     /// Apps that drain on a node and whose drain was told to every agent check that asks there.
-    pub(crate) fn told_drain(&self, node: NodeId) -> BTreeSet<AppName> {
+    pub(crate) fn confirmed_drains(&self, node: NodeId) -> BTreeSet<AppName> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let live = latest.get(&node).filter(|heard| heard.at.elapsed() <= self.silence_max);
-        live.map(|heard| heard.report.told_drain.clone()).unwrap_or_default()
+        let live = latest.get(&node).filter(|received| received.at.elapsed() <= self.report_timeout);
+        live.map(|received| received.report.confirmed_drains.clone()).unwrap_or_default()
     }
 
     /// Whether a leader may call silent nodes down: after this time it has heard from all that live.
-    pub(crate) fn may_blame(&self, leader_for: Duration) -> bool {
-        leader_for >= self.silence_max
+    pub(crate) fn grace_period_elapsed(&self, leader_for: Duration) -> bool {
+        leader_for >= self.report_timeout
     }
 
     /// Sets since when this node has led; `None` if it does not.
-    pub(crate) fn lead(&self, since: Option<Instant>) {
-        *self.leads_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+    pub(crate) fn set_leader_since(&self, since: Option<Instant>) {
+        *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
     /// What a leader has heard from the nodes. `None` if this node does not lead, because then nobody reports to it.
-    pub(crate) fn heard(&self) -> Option<Observed> {
-        let since = *self.leads_since.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn observed_if_leader(&self) -> Option<ObservedState> {
+        let since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
         since.map(|since| self.observed(since.elapsed()))
     }
 
     /// The reports as plain data, for the plan.
-    pub(crate) fn observed(&self, leader_for: Duration) -> Observed {
+    pub(crate) fn observed(&self, leader_for: Duration) -> ObservedState {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let reports = latest.iter().map(|(&node, heard)| {
+        let reports = latest.iter().map(|(&node, received)| {
             let observed = ObservedNode {
-                age: heard.at.elapsed(),
-                live_for: heard.live_since.elapsed(),
-                applied: heard.report.applied,
-                connections: heard.report.connections,
-                load: heard.report.load.clone(),
-                tallies: heard.report.tallies.clone(),
-                before: heard.report.before.clone(),
-                generations: heard.generations.clone(),
-                stopping: heard.report.stopping,
-                disk: heard.report.disk.clone(),
+                age: received.at.elapsed(),
+                live_for: received.live_since.elapsed(),
+                applied_index: received.report.applied,
+                connections: received.report.connections,
+                load: received.report.load.clone(),
+                stats: received.report.stats.clone(),
+                baselines: received.report.baselines.clone(),
+                generations: received.generations.clone(),
+                stopping: received.report.stopping,
+                disk: received.report.disk.clone(),
             };
             (node, observed)
         });
-        Observed {
+        ObservedState {
             reports: reports.collect(),
             leader_for,
-            silence_max: self.silence_max,
+            report_timeout: self.report_timeout,
             lost_after: None,
             windows: BTreeMap::new(),
             balancers: Arc::default(),
@@ -258,14 +263,14 @@ impl Reports {
 }
 
 /// The generations of a node after a report. `None` if the report builds on one that is not known here.
-fn generations(known: Option<&Heard>, told: Told) -> Option<Generations> {
-    match told {
-        Told::Whole(generations) => Some(generations),
-        Told::Same => known.map(|known| known.generations.clone()),
-        Told::Since { sequence, changed, gone } => {
-            let known = known.filter(|known| known.report.sequence == sequence)?;
-            let mut generations = known.generations.clone();
-            for key in gone {
+fn apply_update(previous: Option<&ReceivedReport>, update: GenerationReports) -> Option<Generations> {
+    match update {
+        GenerationReports::Full(generations) => Some(generations),
+        GenerationReports::Unchanged => previous.map(|previous| previous.generations.clone()),
+        GenerationReports::Delta { sequence, changed, removed } => {
+            let previous = previous.filter(|previous| previous.report.sequence == sequence)?;
+            let mut generations = previous.generations.clone();
+            for key in removed {
                 generations.remove(&key);
             }
             generations.extend(changed);
@@ -286,15 +291,15 @@ mod tests {
     }
 
     /// Generations with the number of their pins.
-    fn said<const N: usize>(pins: [(u64, u64); N]) -> Generations {
-        let said = pins.map(|(generation, pins)| {
+    fn with_pins<const N: usize>(in_use: [(u64, u64); N]) -> Generations {
+        let entries = in_use.map(|(generation, in_use)| {
             let report = GenerationReport {
                 readiness: Readiness::Serving,
                 percent: 100,
                 detail: String::new(),
                 warnings: Vec::new(),
                 digest: [0; 32],
-                pins,
+                in_use,
                 targets: Vec::new(),
                 taken_ports: Vec::new(),
                 probes: Vec::new(),
@@ -302,12 +307,12 @@ mod tests {
             };
             (key(generation), Arc::new(report))
         });
-        said.into_iter().collect()
+        entries.into_iter().collect()
     }
 
-    fn report(incarnation: u64, sequence: u64, generations: Told) -> Report {
+    fn report(incarnation: u64, sequence: u64, generations: GenerationReports) -> Report {
         let load = Arc::default();
-        let tallies = BTreeMap::new();
+        let stats = BTreeMap::new();
         Report {
             sequence,
             incarnation,
@@ -316,48 +321,59 @@ mod tests {
             store_bytes: 0,
             load,
             stopping: false,
-            disk: Disk::default(),
-            told_drain: BTreeSet::new(),
+            disk: DiskStatus::default(),
+            confirmed_drains: BTreeSet::new(),
             extensions: Arc::default(),
-            tallies,
-            before: BTreeMap::new(),
+            stats,
+            baselines: BTreeMap::new(),
             generations,
         }
     }
 
     fn pins(reports: &Reports) -> Option<u64> {
-        reports.generation(NODE, &key(7)).map(|report| report.pins)
+        reports.generation(NODE, &key(7)).map(|report| report.in_use)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_short_report_keeps_what_the_whole_one_said() {
+    async fn an_unchanged_report_keeps_the_generations_of_the_full_one() {
         let reports = Reports::new(HEARTBEAT);
-        assert!(!reports.insert(NODE, report(1, 1, Told::Same), Instant::now()), "nothing is known yet");
-        assert!(reports.insert(NODE, report(1, 2, Told::Whole(said([(7, 5)]))), Instant::now()));
-        assert!(reports.insert(NODE, report(1, 3, Told::Same), Instant::now()));
+        assert!(
+            !reports.insert(NODE, report(1, 1, GenerationReports::Unchanged), Instant::now()),
+            "nothing is known yet"
+        );
+        assert!(reports.insert(
+            NODE,
+            report(1, 2, GenerationReports::Full(with_pins([(7, 5)]))),
+            Instant::now()
+        ));
+        assert!(reports.insert(NODE, report(1, 3, GenerationReports::Unchanged), Instant::now()));
         assert_eq!(pins(&reports), Some(5));
-        assert!(!reports.insert(NODE, report(2, 1, Told::Same), Instant::now()), "a new process starts anew");
+        assert!(
+            !reports.insert(NODE, report(2, 1, GenerationReports::Unchanged), Instant::now()),
+            "a new process starts anew"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_differs_is_enough_for_who_knows_the_report_before() {
+    async fn a_delta_applies_only_on_top_of_its_base_report() {
         let reports = Reports::new(HEARTBEAT);
-        let (first, second, third) = (said([(6, 1), (7, 5)]), said([(7, 6), (8, 2)]), said([(8, 2)]));
-        let since = Told::since;
-        assert_eq!(since(1, &first, &said([(6, 1), (7, 5)])), Told::Same);
+        let (first, second, third) =
+            (with_pins([(6, 1), (7, 5)]), with_pins([(7, 6), (8, 2)]), with_pins([(8, 2)]));
+        let diff = GenerationReports::diff;
+        assert_eq!(diff(1, &first, &with_pins([(6, 1), (7, 5)])), GenerationReports::Unchanged);
         let of_node = || reports.observed(Duration::ZERO).reports[&NODE].generations.clone();
-        assert!(!reports.insert(NODE, report(1, 1, since(9, &first, &second)), Instant::now()));
-        assert!(reports.insert(NODE, report(1, 2, Told::Whole(first.clone())), Instant::now()));
-        assert!(reports.insert(NODE, report(1, 3, since(2, &first, &second)), Instant::now()));
+        assert!(!reports.insert(NODE, report(1, 1, diff(9, &first, &second)), Instant::now()));
+        assert!(reports.insert(NODE, report(1, 2, GenerationReports::Full(first.clone())), Instant::now()));
+        assert!(reports.insert(NODE, report(1, 3, diff(2, &first, &second)), Instant::now()));
         assert_eq!(of_node(), second);
         // The report in between was lost on its way, so this one cannot be understood.
-        assert!(!reports.insert(NODE, report(1, 5, since(4, &second, &third)), Instant::now()));
+        assert!(!reports.insert(NODE, report(1, 5, diff(4, &second, &third)), Instant::now()));
         assert_eq!(of_node(), second);
-        assert!(reports.insert(NODE, report(1, 6, Told::Same), Instant::now()));
-        assert!(reports.insert(NODE, report(1, 7, since(6, &second, &third)), Instant::now()));
+        assert!(reports.insert(NODE, report(1, 6, GenerationReports::Unchanged), Instant::now()));
+        assert!(reports.insert(NODE, report(1, 7, diff(6, &second, &third)), Instant::now()));
         assert_eq!(of_node(), third);
         assert!(
-            !reports.insert(NODE, report(2, 1, since(7, &third, &first)), Instant::now()),
+            !reports.insert(NODE, report(2, 1, diff(7, &third, &first)), Instant::now()),
             "a new process"
         );
     }
@@ -365,21 +381,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_report_that_arrives_late_is_dropped() {
         let reports = Reports::new(HEARTBEAT);
-        assert!(reports.insert(NODE, report(1, 2, Told::Whole(said([(7, 5)]))), Instant::now()));
-        assert!(reports.insert(NODE, report(1, 1, Told::Whole(said([(7, 9)]))), Instant::now()));
+        assert!(reports.insert(
+            NODE,
+            report(1, 2, GenerationReports::Full(with_pins([(7, 5)]))),
+            Instant::now()
+        ));
+        assert!(reports.insert(
+            NODE,
+            report(1, 1, GenerationReports::Full(with_pins([(7, 9)]))),
+            Instant::now()
+        ));
         assert_eq!(pins(&reports), Some(5));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_node_is_down_and_its_return_is_news() {
+    async fn a_node_that_stops_reporting_is_down_and_its_return_is_a_change() {
         let reports = Reports::new(HEARTBEAT);
-        reports.insert(NODE, report(1, 1, Told::Whole(said([(7, 5)]))), Instant::now());
+        reports.insert(NODE, report(1, 1, GenerationReports::Full(with_pins([(7, 5)]))), Instant::now());
         let mut changes = reports.changes();
-        reports.insert(NODE, report(1, 2, Told::Same), Instant::now());
+        reports.insert(NODE, report(1, 2, GenerationReports::Unchanged), Instant::now());
         assert!(!changes.has_changed().unwrap(), "still the same is no news");
         tokio::time::advance(HEARTBEAT * 4).await;
         assert!(!reports.is_live(NODE));
-        reports.insert(NODE, report(1, 3, Told::Same), Instant::now());
+        reports.insert(NODE, report(1, 3, GenerationReports::Unchanged), Instant::now());
         assert!(changes.has_changed().unwrap());
         changes.borrow_and_update();
         assert_eq!(reports.observed(Duration::ZERO).reports[&NODE].live_for, Duration::ZERO);

@@ -15,42 +15,42 @@ use crate::{
     replica::{self, FIRST_NODE, Replica},
 };
 
-mod attention;
 mod autoscale;
 pub(crate) mod change;
+mod dirty_set;
+mod liveness;
 pub(crate) mod observed;
 pub(crate) mod pace;
 pub(crate) mod placement;
 pub(crate) mod plan;
-mod presence;
 mod window;
 
-use attention::Attention;
-use observed::Observed;
+use dirty_set::DirtySet;
+use observed::ObservedState;
 use plan::Plan;
-use window::Windows;
+use window::BakeWindows;
 
 /// How often the plan is made anew without an event, because bakes, deadlines and silences pass without one.
 const TICK: Duration = Duration::from_millis(100);
 /// Pause after a proposal that got no answer. The fleet is read again before anything is proposed again.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Most commands in one round; the next round goes on. The proposer has no room for any number of them.
 const COMMANDS_MAX: usize = 512;
 /// How long commands that only tidy up wait for others like them: entries that nobody waits for would stand in the
 /// way of those that somebody does wait for.
-const TIDY_AFTER: Duration = Duration::from_millis(100);
+const CLEANUP_DELAY: Duration = Duration::from_millis(100);
 /// Number of ticks in which all apps are looked at, a part in each: ten thousand at once would hold up changed apps,
 /// and traffic. This look should find nothing; it is for what nobody thought of.
-const WALK_TICKS: usize = 100;
+const RESYNC_TICKS: usize = 100;
 /// Time between two samples of the load of apps that scale by themselves.
-const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two looks at whether apps should move: a move takes a second or two.
-const BALANCE_EVERY: Duration = Duration::from_secs(5);
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Most apps for which the look at moves runs right here: that is over sooner than a thread begins.
-const BALANCED_HERE_MAX: usize = 32;
+const INLINE_REBALANCE_APPS_MAX: usize = 32;
 /// Shortest time between two corrections of the time of day: a clock that jumps to and fro must not fill the log.
-const DATE_EVERY: Duration = Duration::from_secs(10);
+const CLOCK_CORRECTION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the coordinator. Every node does; it acts while the node leads.
 pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
@@ -60,34 +60,34 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut metrics = replica.raft.metrics();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut leading: Option<Leading> = None;
+    let mut coordinator: Option<Coordinator> = None;
     let mut last_leader = None;
     loop {
         let (term, leader) = {
             let metrics = metrics.borrow_and_update();
-            (replica::leads(&metrics), metrics.current_leader)
+            (replica::leader_term(&metrics), metrics.current_leader)
         };
         if leader.is_some() && leader != last_leader {
-            metrics::leader_changed();
+            metrics::record_leader_change();
             last_leader = leader;
         }
         reports.borrow_and_update();
         balancers.borrow_and_update();
-        replica.clock.follow(fleet.borrow_and_update().time);
-        leading = match (term, leading) {
+        replica.clock.advance_to(fleet.borrow_and_update().time);
+        coordinator = match (term, coordinator) {
             (None, _) => {
                 replica.waiting.send_if_modified(|waiting| !std::mem::take(waiting).is_empty());
                 replica.drains.send_if_modified(|drains| !std::mem::take(drains).is_empty());
                 None
             }
-            (Some(term), Some(leading)) if leading.term == term => Some(leading),
-            (Some(term), _) => Some(Leading::new(term)),
+            (Some(term), Some(coordinator)) if coordinator.term == term => Some(coordinator),
+            (Some(term), _) => Some(Coordinator::new(term)),
         };
-        replica.reports.lead(leading.as_ref().map(|leading| leading.since));
-        if let Some(leading) = &mut leading
-            && !leading.advance(&replica).await
+        replica.reports.set_leader_since(coordinator.as_ref().map(|coordinator| coordinator.since));
+        if let Some(coordinator) = &mut coordinator
+            && !coordinator.run_round(&replica).await
         {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         // Cancel-safe: watch channels and intervals remember.
         tokio::select! {
@@ -96,74 +96,74 @@ pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
             changed = fleet.changed() => changed?,
             changed = reports.changed() => changed?,
             changed = balancers.changed() => changed?,
-            changed = metrics.changed(), if leading.is_none() => changed?,
-            _ = tick.tick(), if leading.is_some() => {}
+            changed = metrics.changed(), if coordinator.is_none() => changed?,
+            _ = tick.tick(), if coordinator.is_some() => {}
         }
     }
 }
 
 /// What the coordinator remembers while this node leads.
-struct Leading {
+struct Coordinator {
     term: u64,
     since: Instant,
     /// When the fleet was last told the time of day.
-    dated: Instant,
+    clock_corrected_at: Instant,
     /// When the last look at whether apps should move began.
-    balanced: Instant,
+    rebalanced_at: Instant,
     /// A look at whether apps should move, on a thread of its own: at ten thousand apps it takes a while, and nobody
     /// waits for it.
-    balancing: Option<JoinHandle<(Balanced, Vec<Transition>)>>,
+    rebalance_task: Option<JoinHandle<(RebalanceInputs, Vec<Transition>)>>,
     /// The state of the fleet in which the last look found nothing to move, so that it need not be looked at again.
-    even: Option<Balanced>,
-    sampled: Instant,
-    demands: autoscale::Demands,
-    windows: Windows,
-    attention: Attention,
+    last_balanced: Option<RebalanceInputs>,
+    sampled_at: Instant,
+    demands: autoscale::DemandHistory,
+    windows: BakeWindows,
+    dirty_set: DirtySet,
     /// Since when commands that only tidy up have been held back; `None` = none are.
-    untidy: Option<Instant>,
+    cleanup_deferred_since: Option<Instant>,
     /// When a part of all apps was last looked at.
-    walked: Instant,
+    resynced_at: Instant,
     /// Log index at which this leader took control of the rollouts; `None` if it has not yet.
     in_control_since: Option<u64>,
 }
 
 /// Everything that decides whether apps should move.
 #[derive(PartialEq)]
-struct Balanced {
+struct RebalanceInputs {
     /// Log index of the fleet.
     index: u64,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
 }
 
-impl Leading {
+impl Coordinator {
     fn new(term: u64) -> Self {
         let now = Instant::now();
-        let (demands, windows) = (autoscale::Demands::default(), Windows::default());
+        let (demands, windows) = (autoscale::DemandHistory::default(), BakeWindows::default());
         Self {
             term,
             since: now,
-            dated: now,
-            balanced: now,
-            balancing: None,
-            even: None,
-            sampled: now,
+            clock_corrected_at: now,
+            rebalanced_at: now,
+            rebalance_task: None,
+            last_balanced: None,
+            sampled_at: now,
             demands,
             windows,
-            attention: Attention::default(),
-            walked: now,
-            untidy: None,
+            dirty_set: DirtySet::default(),
+            resynced_at: now,
+            cleanup_deferred_since: None,
             in_control_since: None,
         }
     }
 }
 
-impl Leading {
+impl Coordinator {
     /// Makes one round. Returns false if a proposal got no answer, so that its effect is unknown.
-    async fn advance(&mut self, replica: &Replica) -> bool {
+    async fn run_round(&mut self, replica: &Replica) -> bool {
         let fleet = replica.fleet();
         if fleet.cluster.id.0.is_empty() {
-            return replica.me() != FIRST_NODE || self.propose(replica, [init(replica)]).await;
+            return replica.me() != FIRST_NODE || self.propose(replica, [init_cluster(replica)]).await;
         }
         if let Some(change) = self.take_control(replica, &fleet) {
             return self.propose(replica, [change]).await;
@@ -174,24 +174,24 @@ impl Leading {
         observed.lost_after = Some(replica.lost_after);
         let now = replica.now();
         let mut plan = self.plan(&fleet, &mut observed, now);
-        if self.sampled.elapsed() >= SAMPLE_EVERY {
-            self.sampled = Instant::now();
+        if self.sampled_at.elapsed() >= SAMPLE_INTERVAL {
+            self.sampled_at = Instant::now();
             self.demands.sample(&fleet, &observed, now);
             plan.commands.extend(autoscale::scale(&fleet, &observed, &self.demands, now));
         }
-        let quiet = plan.commands.is_empty() && observed.may_blame();
-        if quiet {
+        let is_idle = plan.commands.is_empty() && observed.grace_period_elapsed();
+        if is_idle {
             plan.commands = self.rebalance(&fleet, &observed).await;
         } else {
-            self.balancing = None;
+            self.rebalance_task = None;
         }
-        self.put_off(&mut plan.commands);
+        self.defer_cleanup(&mut plan.commands);
         plan.commands.truncate(COMMANDS_MAX);
         let drains = std::mem::take(&mut plan.drains);
-        replica.drains.send_if_modified(|shown| {
-            let changed = **shown != drains;
+        replica.drains.send_if_modified(|published| {
+            let changed = **published != drains;
             if changed {
-                *shown = Arc::new(drains);
+                *published = Arc::new(drains);
             }
             changed
         });
@@ -202,10 +202,10 @@ impl Leading {
             }
             changed
         });
-        let presences = presence::told(&fleet, &observed, since);
+        let liveness_changes = liveness::transitions(&fleet, &observed, since);
         let term = self.term;
-        let notes = replica.reports.take_notes();
-        let changes = plan.commands.into_iter().chain(presences).chain(notes).map(|transition| {
+        let events = replica.reports.take_events();
+        let changes = plan.commands.into_iter().chain(liveness_changes).chain(events).map(|transition| {
             log(&transition);
             Change::Coordinate { term, transition }
         });
@@ -217,82 +217,86 @@ impl Leading {
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
         // A member of an older version ignores the offset, so people are told the time on the fleet's clock
         // everywhere.
-        let all_know = fleet.supported_schema_version() >= SchemaVersion::V0_2;
-        let day_offset = if all_know { replica.day_offset() } else { WallClockOffset::default() };
+        let is_supported = fleet.supported_schema_version() >= SchemaVersion::V0_2;
+        let day_offset = if is_supported { replica.day_offset() } else { WallClockOffset::default() };
         if fleet.cluster.controller.term < self.term {
             info!(term = self.term, "takes control of the rollouts");
-        } else if !clock::is_off(fleet.cluster.day_offset, day_offset) || self.dated.elapsed() < DATE_EVERY {
+        } else if !clock::needs_correction(fleet.cluster.day_offset, day_offset)
+            || self.clock_corrected_at.elapsed() < CLOCK_CORRECTION_INTERVAL
+        {
             return None;
         }
-        self.dated = Instant::now();
+        self.clock_corrected_at = Instant::now();
         Some(Change::TakeControl { term: self.term, node: replica.me(), day_offset })
     }
 
-    fn plan(&mut self, fleet: &Arc<Fleet>, observed: &mut Observed, now: Timestamp) -> Plan {
-        let mut plan = match self.attention.look(fleet, observed) {
+    fn plan(&mut self, fleet: &Arc<Fleet>, observed: &mut ObservedState, now: Timestamp) -> Plan {
+        let mut plan = match self.dirty_set.dirty_apps(fleet, observed) {
             Some(mut names) => {
-                if self.walked.elapsed() >= TICK {
-                    self.walked = Instant::now();
-                    names.extend(self.attention.walk(fleet, fleet.apps.len().div_ceil(WALK_TICKS)));
+                if self.resynced_at.elapsed() >= TICK {
+                    self.resynced_at = Instant::now();
+                    names.extend(
+                        self.dirty_set.next_resync_batch(fleet, fleet.apps.len().div_ceil(RESYNC_TICKS)),
+                    );
                 }
-                observed.windows = self.windows.look(fleet, &names, &observed.reports, now);
+                observed.windows = self.windows.update(fleet, &names, &observed.reports, now);
                 plan::plan_apps(fleet, observed, now, &names)
             }
             None => {
-                observed.windows = self.windows.look(fleet, fleet.apps.keys(), &observed.reports, now);
+                observed.windows = self.windows.update(fleet, fleet.apps.keys(), &observed.reports, now);
                 plan::plan(fleet, observed, now)
             }
         };
         let active = std::mem::take(&mut plan.active);
-        self.attention.planned(active);
+        self.dirty_set.set_active(active);
         plan
     }
 
     /// Returns the moves that a look in an earlier round has found, and begins the next look when it is time. If the
     /// fleet has changed since, it refuses the moves.
-    async fn rebalance(&mut self, fleet: &Arc<Fleet>, observed: &Observed) -> Vec<Transition> {
-        if let Some(found) = self.balancing.take_if(|look| look.is_finished()) {
-            let Ok((balanced, moves)) = found.await else { return Vec::new() };
-            self.even = moves.is_empty().then_some(balanced);
+    async fn rebalance(&mut self, fleet: &Arc<Fleet>, observed: &ObservedState) -> Vec<Transition> {
+        if let Some(finished) = self.rebalance_task.take_if(|task| task.is_finished()) {
+            let Ok((inputs, moves)) = finished.await else { return Vec::new() };
+            self.last_balanced = moves.is_empty().then_some(inputs);
             return moves;
         }
-        if self.balancing.is_none() && self.balanced.elapsed() >= BALANCE_EVERY {
-            self.balanced = Instant::now();
+        if self.rebalance_task.is_none() && self.rebalanced_at.elapsed() >= REBALANCE_INTERVAL {
+            self.rebalanced_at = Instant::now();
             let (live, lost) = (observed.live_members(fleet), observed.lost_members(fleet));
-            let balanced = Balanced { index: fleet.index, live, lost };
-            if self.even.as_ref() == Some(&balanced) {
+            let inputs = RebalanceInputs { index: fleet.index, live, lost };
+            if self.last_balanced.as_ref() == Some(&inputs) {
                 return Vec::new();
             }
-            if fleet.apps.len() <= BALANCED_HERE_MAX {
-                let Balanced { live, lost, .. } = &balanced;
-                let moves = placement::rebalance(fleet, placement::Nodes { live, lost });
-                self.even = moves.is_empty().then_some(balanced);
+            if fleet.apps.len() <= INLINE_REBALANCE_APPS_MAX {
+                let RebalanceInputs { live, lost, .. } = &inputs;
+                let moves = placement::rebalance(fleet, placement::LivenessSets { live, lost });
+                self.last_balanced = moves.is_empty().then_some(inputs);
                 return moves;
             }
             let fleet = Arc::clone(fleet);
-            self.balancing = Some(tokio::task::spawn_blocking(move || {
-                let Balanced { live, lost, .. } = &balanced;
-                let moves = placement::rebalance(&fleet, placement::Nodes { live, lost });
-                (balanced, moves)
+            self.rebalance_task = Some(tokio::task::spawn_blocking(move || {
+                let RebalanceInputs { live, lost, .. } = &inputs;
+                let moves = placement::rebalance(&fleet, placement::LivenessSets { live, lost });
+                (inputs, moves)
             }));
         }
         Vec::new()
     }
 
     /// Leaves out commands that only tidy up until some time has passed. The next plan has them again.
-    fn put_off(&mut self, commands: &mut Vec<Transition>) {
+    fn defer_cleanup(&mut self, commands: &mut Vec<Transition>) {
         if commands.iter().all(is_urgent) {
-            self.untidy = None;
+            self.cleanup_deferred_since = None;
             return;
         }
-        match self.untidy {
-            Some(since) if since.elapsed() >= TIDY_AFTER => {
-                self.untidy = None;
+        match self.cleanup_deferred_since {
+            Some(since) if since.elapsed() >= CLEANUP_DELAY => {
+                self.cleanup_deferred_since = None;
                 commands.sort_by_key(|command| !is_urgent(command));
             }
             Some(_) => commands.retain(is_urgent),
             None => {
-                self.untidy = Some(Instant::now());
+                self.cleanup_deferred_since = Some(Instant::now());
                 commands.retain(is_urgent);
             }
         }
@@ -303,23 +307,23 @@ impl Leading {
     async fn propose(&self, replica: &Replica, changes: impl IntoIterator<Item = Change>) -> bool {
         let fleet = replica.fleet();
         let propose = |change| {
-            let ending = metrics::Ending::of(&fleet, &change, replica.now());
+            let ending = metrics::RolloutOutcome::from_change(&fleet, &change, replica.now());
             async move { (ending, replica.propose(None, change).await) }
         };
-        let mut answers: FuturesUnordered<_> = changes.into_iter().map(propose).collect();
-        let mut known = true;
-        while let Some((ending, answer)) = answers.next().await {
-            match answer {
-                Ok(Ok(_)) => ending.into_iter().for_each(metrics::Ending::count),
+        let mut responses: FuturesUnordered<_> = changes.into_iter().map(propose).collect();
+        let mut outcomes_known = true;
+        while let Some((ending, response)) = responses.next().await {
+            match response {
+                Ok(Ok(_)) => ending.into_iter().for_each(metrics::RolloutOutcome::record),
                 // The fleet has moved on between the look and the commit; the next look sees how.
                 Ok(Err(rejection)) => debug!(%rejection, "transition refused"),
-                Err(refusal) => {
-                    warn!(error = %refusal, "transition not proposed");
-                    known = false;
+                Err(error) => {
+                    warn!(error = %error, "transition not proposed");
+                    outcomes_known = false;
                 }
             }
         }
-        known
+        outcomes_known
     }
 }
 
@@ -343,11 +347,11 @@ fn is_urgent(transition: &Transition) -> bool {
     }
 }
 
-fn init(replica: &Replica) -> Change {
+fn init_cluster(replica: &Replica) -> Change {
     let id = replica.identity.cluster.clone();
     let name = replica.identity.cluster_name.clone();
     let member = replica.member.clone();
-    match replica.founding.clone() {
+    match replica.bootstrap_trust.clone() {
         Some(trust) => Change::FoundCluster { id, name, member, trust },
         None => Change::InitCluster { id, name, member },
     }

@@ -17,17 +17,18 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_reflection::server::Builder as Reflection;
 
 use crate::{
-    node::Shared,
+    node::NodeContext,
     peer::MESSAGE_BYTES_MAX,
-    trust::{self, Gate},
+    security::{self, AuthzLayer},
 };
 
 mod alarms;
 mod apply;
-mod asked;
+mod authorized;
 mod certificates;
 mod cluster;
 pub(crate) mod error;
+mod fan_out;
 mod fleet;
 mod forward;
 mod health;
@@ -38,7 +39,6 @@ mod nodes;
 mod peers;
 mod recover;
 mod restore;
-mod survey;
 mod targets;
 mod teams;
 mod traffic;
@@ -48,7 +48,7 @@ const STREAMS_MAX: u32 = 64;
 /// How long a client may have vanished without a FIN before the server notices.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Largest size of a message to the service that strangers may call, in bytes. A secret of the fleet is the largest.
-const STRANGER_BYTES_MAX: usize = 512 << 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 512 << 10;
 /// Largest size of a message that applies apps, in bytes: 10,000 apps do not fit into tonic's default of 4 MiB.
 pub(crate) const APPLY_BYTES_MAX: usize = 64 << 20;
 
@@ -59,13 +59,13 @@ pub(crate) fn incoming(listener: TcpListener) -> TcpIncoming {
 }
 
 /// What people and programs call, without the gate in front of it.
-pub(crate) fn for_people(shared: &Shared) -> Routes {
+pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
     let fleet = FleetServer::new(fleet::Service { shared: shared.clone() })
         .max_decoding_message_size(APPLY_BYTES_MAX)
         .max_encoding_message_size(APPLY_BYTES_MAX);
     // Strangers may speak to this one.
     let cluster = ClusterServer::new(cluster::Service { shared: shared.clone() })
-        .max_decoding_message_size(STRANGER_BYTES_MAX);
+        .max_decoding_message_size(UNAUTHENTICATED_BYTES_MAX);
     let certificates = CertificatesServer::new(certificates::Service { shared: shared.clone() });
     let teams = TeamsServer::new(teams::Service { shared: shared.clone() });
     Routes::new(fleet).add_service(cluster).add_service(certificates).add_service(teams)
@@ -85,31 +85,31 @@ fn reflection() -> Reflection<'static> {
 
 pub(crate) async fn serve(
     listener: TcpListener,
-    shared: Shared,
+    shared: NodeContext,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let peers = PeerServer::new(peers::Service { shared: shared.clone() })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let services = for_people(&shared)
+    let services = api_routes(&shared)
         .add_service(peers)
         .add_service(HealthServer::new(health::Service { shared: shared.clone() }))
         // Programs ask for one or the other.
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
-    let gate = Gate { shared };
+    let authz = AuthzLayer { shared };
     Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE))
         .max_concurrent_streams(STREAMS_MAX)
-        .layer(gate.clone())
+        .layer(authz.clone())
         .add_routes(services)
-        .serve_with_incoming_shutdown(trust::incoming(listener, gate), stop.cancelled_owned())
+        .serve_with_incoming_shutdown(security::incoming(listener, authz), stop.cancelled_owned())
         .await?;
     Ok(())
 }
 
 /// Does work that grows with the number of apps on a thread of its own. The control threads also carry heartbeats.
-async fn aside<T: Send + 'static>(
+async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(work).await.map_err(|panic| Status::internal(panic.to_string()))?

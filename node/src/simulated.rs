@@ -1,7 +1,7 @@
 //! A member of the fleet that stands on whatever it is given, for the simulation in `chaos-tests`.
 //!
 //! The coordinator, elections, the membership worker, the proposer and the agent's plan are those of every node. Raft comes
-//! with the storage and the network of the simulation, the wall clock is its own, and there is no proxy but `Hands`.
+//! with the storage and the network of the simulation, the wall clock is its own, and there is no proxy but `FakeProxy`.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -24,24 +24,24 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 use crate::{
     clock::FleetClock,
     config::{Config, ConfigFile},
-    consistency::{self, Action, log_check::Sent, poll},
-    disk::Disk,
+    consistency::{self, Action, log_check::SentAppend, poll},
+    disk::DiskStatus,
     elections, membership,
     peer::Peers,
-    replica::{OfStore, Replica},
-    reports::{Report, Told},
+    replica::{Replica, StoreParts},
+    reports::{GenerationReports, Report},
     rollout::{self, placement},
-    trust,
+    security,
 };
 
-pub(crate) mod hands;
-pub(crate) mod rest;
+pub(crate) mod convergence;
+pub(crate) mod fake_proxy;
 
-use hands::Hands;
+use fake_proxy::FakeProxy;
 
 pub struct Member {
     replica: Arc<Replica>,
-    hands: Mutex<Hands>,
+    proxy: Mutex<FakeProxy>,
     /// The number of the last report.
     sequence: AtomicU64,
     tasks: JoinSet<anyhow::Result<()>>,
@@ -79,7 +79,7 @@ where
 
     fn recall(
         &self,
-        target: &poll::Target,
+        target: &poll::PollTarget,
         request: RecallRequest,
     ) -> impl Future<Output = Option<RecallReply>> + Send {
         (self.recall)(target.address.clone(), request)
@@ -108,7 +108,7 @@ pub struct Store {
 }
 
 /// What a member tells its leader.
-pub struct Said(Report);
+pub struct NodeReport(Report);
 
 /// The settings of a node of that name, in that zone.
 fn config(name: &str, zone: &str) -> Config {
@@ -138,26 +138,26 @@ impl Member {
         let config = config(&identity.node_name, zone);
         let Store { fleet, log_end, progress } = store;
         let options = StoreOptions { free_space_min_bytes: 0, ..StoreOptions::default() };
-        let of_store = OfStore {
+        let store_parts = StoreParts {
             peers: Peers::new(identity.cluster.clone(), identity.node, fleet.clone()),
             identity,
             fleet,
             status: StoreStatus::absent(&std::env::temp_dir(), &options),
-            has_led: false,
+            was_leader: false,
             log_end: Some(log_end),
             clock: FleetClock::new(wall),
-            founding: None,
-            without_store: None,
+            bootstrap_trust: None,
+            store_error: None,
         };
-        let (replica, proposer) = Replica::new(raft, of_store, &config);
+        let (replica, proposer) = Replica::new(raft, store_parts, &config);
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             proposer.run().await;
             Ok(())
         });
-        replica.progress.remember(progress);
+        replica.progress.merge(progress);
         let verdict = watch::Sender::default();
-        Self { replica, hands: Mutex::default(), sequence: AtomicU64::new(0), tasks, verdict }
+        Self { replica, proxy: Mutex::default(), sequence: AtomicU64::new(0), tasks, verdict }
     }
 
     /// The check of a node that has opened its store.
@@ -172,7 +172,7 @@ impl Member {
     /// Starts the tasks of a member. `canvass` asks another one whether it would vote for a log with that end.
     pub fn run<C, F, R>(
         &mut self,
-        canvass: impl Fn(NodeId, Option<LogId>) -> C + Send + Sync + 'static,
+        pre_vote: impl Fn(NodeId, Option<LogId>) -> C + Send + Sync + 'static,
         poller: Poller<R>,
     ) where
         C: Future<Output = Option<CanvassReply>> + Send + 'static,
@@ -180,7 +180,7 @@ impl Member {
         R: Fn(String, RecallRequest) -> F + Send + Sync + 'static,
     {
         let (replica, verdict) = (self.replica.clone(), self.verdict.clone());
-        self.tasks.spawn(elections::run(replica.clone(), canvass));
+        self.tasks.spawn(elections::run(replica.clone(), pre_vote));
         self.tasks.spawn(rollout::run(replica.clone()));
         self.tasks.spawn(membership::run(replica.clone()));
         self.tasks.spawn(async move {
@@ -204,7 +204,7 @@ impl Member {
 
     /// The change that admits a node here.
     pub fn admit(&self, member: flotilla_raft_store::Member, rejoining: Option<Rejoining>) -> Change {
-        trust::open_admission(&self.fleet(), member, rejoining)
+        security::insecure_admission(&self.fleet(), member, rejoining)
     }
 
     pub fn fleet(&self) -> Arc<Fleet> {
@@ -216,8 +216,8 @@ impl Member {
     }
 
     /// The term that it leads.
-    pub fn leads(&self) -> Option<u64> {
-        self.replica.leads()
+    pub fn leader_term(&self) -> Option<u64> {
+        self.replica.leader_term()
     }
 
     /// `None`: nobody knows whether it happened.
@@ -228,8 +228,8 @@ impl Member {
     /// The change that `app apply` makes of a spec here.
     pub fn place(&self, spec: AppSpec) -> Change {
         let fleet = self.fleet();
-        let on = |node: &NodeId| fleet.assignments_of(*node, &spec.name).next().is_some();
-        let current = fleet.members.keys().copied().filter(on).collect();
+        let is_assigned = |node: &NodeId| fleet.assignments_of(*node, &spec.name).next().is_some();
+        let current = fleet.members.keys().copied().filter(is_assigned).collect();
         let live = fleet.members.keys().copied().filter(|node| self.replica.reports.is_live(*node)).collect();
         let placed = placement::place(&fleet, &spec, &current, &live);
         Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] }
@@ -237,43 +237,43 @@ impl Member {
 
     /// Does what the applied fleet asks of this node, and says to whom it tells it. `pins`: sessions that stay
     /// on what drains. `requests`: of clients, since the last time.
-    pub fn act(&self, pins: u64, requests: u64) -> Option<(NodeId, Said)> {
+    pub fn reconcile(&self, pins: u64, requests: u64) -> Option<(NodeId, NodeReport)> {
         let fleet = self.fleet();
-        let mut hands = self.hands.lock().unwrap_or_else(PoisonError::into_inner);
-        hands.act(&fleet, self.replica.me(), pins);
-        hands.serve_clients(requests);
+        let mut proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        proxy.reconcile(&fleet, self.replica.me(), pins);
+        proxy.serve_clients(requests);
         let report = Report {
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
             incarnation: self.replica.incarnation,
             applied: fleet.index,
-            connections: hands.sessions(),
+            connections: proxy.sessions(),
             store_bytes: 0,
             load: Arc::default(),
             stopping: false,
-            disk: Disk::default(),
-            told_drain: Default::default(),
+            disk: DiskStatus::default(),
+            confirmed_drains: Default::default(),
             extensions: Arc::default(),
-            tallies: hands.tallies.clone(),
-            before: Default::default(),
-            generations: Told::Whole(hands.reports(&fleet)),
+            stats: proxy.stats.clone(),
+            baselines: Default::default(),
+            generations: GenerationReports::Full(proxy.reports(&fleet)),
         };
-        Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, Said(report)))
+        Some((self.replica.leader().filter(|_| !self.replica.consistency.is_stale())?, NodeReport(report)))
     }
 
     /// Returns what the sender shall remember of the voters; `None` unless this member leads a quorum.
-    pub fn hear(&self, from: NodeId, said: Said) -> Option<Vec<Reached>> {
-        self.replica.reports.insert(from, said.0, Instant::now());
-        (self.leads().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
+    pub fn handle_report(&self, from: NodeId, report: NodeReport) -> Option<Vec<Reached>> {
+        self.replica.reports.insert(from, report.0, Instant::now());
+        (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
     }
 
     /// The leader has answered a report.
-    pub fn remember(&self, reached: Vec<Reached>) {
-        self.replica.hears_leader();
-        self.replica.progress.remember(reached);
+    pub fn handle_report_ack(&self, progress: Vec<Reached>) {
+        self.replica.record_report_ack();
+        self.replica.progress.merge(progress);
     }
 
     /// How far it has seen the log of a node.
-    pub fn remembers(&self, node: NodeId) -> u64 {
+    pub fn progress_of(&self, node: NodeId) -> u64 {
         self.replica.progress_of(node)
     }
 
@@ -284,14 +284,14 @@ impl Member {
 
     /// Whether clients of the app are served here.
     pub fn serves(&self, app: &AppName) -> bool {
-        let hands = self.hands.lock().unwrap_or_else(PoisonError::into_inner);
-        hands.well && hands.serves(app).is_some()
+        let proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        proxy.targets_healthy && proxy.serving_generation(app).is_some()
     }
 
     /// Whether its targets pass their checks, and whether it can have the ports that it is asked to bind.
-    pub fn afflict(&self, well: bool, rejects: bool) {
-        let mut hands = self.hands.lock().unwrap_or_else(PoisonError::into_inner);
-        (hands.well, hands.rejects) = (well, rejects);
+    pub fn set_faults(&self, targets_healthy: bool, bind_fails: bool) {
+        let mut proxy = self.proxy.lock().unwrap_or_else(PoisonError::into_inner);
+        (proxy.targets_healthy, proxy.bind_fails) = (targets_healthy, bind_fails);
     }
 }
 
@@ -303,7 +303,7 @@ impl Member {
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Option<AppendEntriesResponse<NodeId>> {
         self.replica.check_append(&request).ok()?;
-        self.replica.heard(&request.vote);
+        self.replica.record_leader_contact(&request.vote);
         self.replica.raft.append_entries(request).await.ok()
     }
 
@@ -314,11 +314,11 @@ impl Member {
         request: &AppendEntriesRequest<TypeConfig>,
         response: &AppendEntriesResponse<NodeId>,
     ) -> bool {
-        self.replica.peers.acknowledged.check(follower, Sent::of(request), response).is_ok()
+        self.replica.peers.acknowledged.check(follower, SentAppend::from_request(request), response).is_ok()
     }
 
     pub async fn recall(&self, request: RecallRequest) -> Option<RecallReply> {
-        self.replica.answer_recall(request).await
+        self.replica.handle_recall(request).await
     }
 
     /// `None`: it has left, and is told so.
@@ -333,23 +333,23 @@ impl Member {
         }
     }
 
-    pub fn canvassed(&self, candidate: NodeId, last: Option<LogId>) -> CanvassReply {
-        self.replica.canvassed(candidate, last)
+    pub fn handle_pre_vote(&self, candidate: NodeId, last: Option<LogId>) -> CanvassReply {
+        self.replica.handle_pre_vote(candidate, last)
     }
 
     pub async fn install_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Option<SnapshotResponse<NodeId>> {
         self.replica.check_snapshot(&vote, snapshot.meta.last_log_id).ok()?;
-        self.replica.heard(&vote);
+        self.replica.record_leader_contact(&vote);
         self.replica.raft.install_full_snapshot(vote, snapshot).await.ok()
     }
 }
 
 /// What is not yet as it should be once all trouble is over, as the first of them has applied the fleet.
-pub fn unrest(members: &[Arc<Member>]) -> Option<String> {
+pub fn convergence_error(members: &[Arc<Member>]) -> Option<String> {
     let fleet = members.first()?.fleet();
-    let hands: Vec<_> = members
+    let proxies: Vec<_> = members
         .iter()
-        .map(|member| (member.replica.me(), member.hands.lock().unwrap_or_else(PoisonError::into_inner)))
+        .map(|member| (member.replica.me(), member.proxy.lock().unwrap_or_else(PoisonError::into_inner)))
         .collect();
-    rest::unrest(&fleet, hands.iter().map(|(node, hands)| (*node, &**hands)))
+    convergence::convergence_error(&fleet, proxies.iter().map(|(node, proxies)| (*node, &**proxies)))
 }

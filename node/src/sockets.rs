@@ -29,23 +29,23 @@ fn sockets() -> MutexGuard<'static, Sockets> {
 }
 
 /// An open port that would be passed on. It closes when both this value and its listener are dropped.
-pub(crate) struct Open(SocketAddr);
+pub(crate) struct SocketGuard(SocketAddr);
 
-impl Open {
+impl SocketGuard {
     /// Holds the port open while `serving` runs.
-    pub(crate) async fn during<T>(self, serving: impl Future<Output = T>) -> T {
+    pub(crate) async fn hold_during<T>(self, serving: impl Future<Output = T>) -> T {
         serving.await
     }
 }
 
-impl Drop for Open {
+impl Drop for SocketGuard {
     fn drop(&mut self) {
         sockets().open.remove(&self.0);
     }
 }
 
 /// Listens on an address, with the inherited socket if there is one.
-pub(crate) async fn listen(address: SocketAddr) -> io::Result<(TcpListener, Open)> {
+pub(crate) async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
     let inherited = sockets().inherited.remove(&address);
     let listener = match inherited {
         Some(socket) => {
@@ -57,11 +57,11 @@ pub(crate) async fn listen(address: SocketAddr) -> io::Result<(TcpListener, Open
     };
     let duplicate = listener.as_fd().try_clone_to_owned()?;
     sockets().open.insert(address, duplicate);
-    Ok((listener, Open(address)))
+    Ok((listener, SocketGuard(address)))
 }
 
 /// Duplicates of all open sockets, for the process that takes over.
-pub(crate) fn pass_on() -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
+pub(crate) fn duplicate_all() -> io::Result<Vec<(SocketAddr, OwnedFd)>> {
     let sockets = sockets();
     sockets.open.iter().map(|(address, socket)| Ok((*address, socket.try_clone()?))).collect()
 }
@@ -72,9 +72,9 @@ pub(crate) fn inherit(from: Vec<(SocketAddr, OwnedFd)>) {
 }
 
 /// Closes the inherited sockets that nobody has asked for.
-pub(crate) fn disinherit() {
-    let unwanted = std::mem::take(&mut sockets().inherited);
-    drop(unwanted);
+pub(crate) fn close_inherited() {
+    let unclaimed = std::mem::take(&mut sockets().inherited);
+    drop(unclaimed);
 }
 
 #[cfg(test)]
@@ -84,18 +84,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_connects_while_nobody_accepts_is_served_by_the_next_one() {
+    async fn a_connection_made_during_the_handoff_is_accepted_on_the_inherited_socket() {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = free.local_addr().unwrap();
         drop(free);
-        let (listener, open) = listen(address).await.unwrap();
-        let passed: Vec<_> = pass_on().unwrap().into_iter().filter(|(at, _)| *at == address).collect();
-        drop((listener, open));
+        let (listener, guard) = listen(address).await.unwrap();
+        let passed: Vec<_> = duplicate_all().unwrap().into_iter().filter(|(at, _)| *at == address).collect();
+        drop((listener, guard));
         let _client = TcpStream::connect(address).await.unwrap();
         inherit(passed);
-        let (listener, open) = listen(address).await.unwrap();
+        let (listener, guard) = listen(address).await.unwrap();
         listener.accept().await.unwrap();
-        drop((listener, open));
+        drop((listener, guard));
         TcpStream::connect(address).await.unwrap_err();
     }
 }

@@ -14,24 +14,24 @@ use flotilla_raft_store::GenerationId;
 use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules, Protocol};
 
 use crate::{
-    agent::translate::{self, Here},
-    descriptors, extensions, memory,
-    modules::Code,
+    agent::translate::{self, NodeSettings},
+    allocator, extensions, fd_limit,
+    wasm_modules::FilterModules,
 };
 
 /// How long a change waits for the first check of its targets. A target without an answer delays the others no
 /// longer.
-const FIRST_CHECKS: Duration = Duration::from_secs(1);
+const INITIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the targets are looked at during that wait.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A proxy without a cluster, and the apps that it serves.
 pub struct Standalone {
     proxy: Proxy,
-    here: Here,
+    settings: NodeSettings,
     serving: BTreeMap<AppName, (GenerationId, AppSpec)>,
-    last: GenerationId,
-    modules: Code,
+    last_generation: GenerationId,
+    modules: FilterModules,
 }
 
 /// What one [`Standalone::apply`] did.
@@ -56,14 +56,16 @@ impl Standalone {
     /// Starts a proxy that serves nothing yet. `certificates` and `logs` are the directories of the
     /// certificates and access logs that specs name. The process's limit of open files is raised as far as it may be.
     pub fn start(config: ProxyConfig, certificates: PathBuf, logs: PathBuf) -> anyhow::Result<Self> {
-        descriptors::raise_limit();
-        let proxy =
-            Proxy::start_with(ProxyConfig { give_back: memory::give_back, ..config }, extensions::own())?;
+        fd_limit::raise_nofile();
+        let proxy = Proxy::start_with(
+            ProxyConfig { give_back: allocator::release_memory, ..config },
+            extensions::registered(),
+        )?;
         // `check_shared_ports` compares the settings that the apps end up with.
         proxy.allow_mixed_port_settings();
         // There is no fleet that could have any.
         let secrets = certificates.clone();
-        let here = Here {
+        let settings = NodeSettings {
             traffic_address: None,
             certificates,
             store: Default::default(),
@@ -71,11 +73,17 @@ impl Standalone {
             logs,
             node: "".into(),
         };
-        Ok(Self { proxy, here, serving: BTreeMap::new(), last: GenerationId(0), modules: Code::new() })
+        Ok(Self {
+            proxy,
+            settings,
+            serving: BTreeMap::new(),
+            last_generation: GenerationId(0),
+            modules: FilterModules::new(),
+        })
     }
 
     /// Brings the modules of filters for the next [`Self::apply`], in place of those that were brought before.
-    pub fn bring(&mut self, modules: Modules) {
+    pub fn set_modules(&mut self, modules: Modules) {
         let read = |(digest, module)| (digest, FilterModule::new(Bytes::from_owner::<Arc<[u8]>>(module)));
         self.modules = modules.into_iter().map(read).collect();
     }
@@ -93,18 +101,19 @@ impl Standalone {
             .filter(|app| self.serving.get(&app.name).is_none_or(|(_, old)| old != *app))
             .cloned()
             .collect();
-        let gone = self.serving.keys().filter(|name| !apps.iter().any(|app| app.name == **name)).cloned();
-        let mut applied = Applied { changed: Vec::new(), removed: gone.collect() };
+        let removed = self.serving.keys().filter(|name| !apps.iter().any(|app| app.name == **name)).cloned();
+        let mut applied = Applied { changed: Vec::new(), removed: removed.collect() };
         let prepared = self.prepare_all(changed, &applied.removed).await?;
         // An app whose targets are not known yet could only answer with 503.
-        let _late = tokio::time::timeout(FIRST_CHECKS, self.know_targets(&prepared)).await;
+        let _timed_out =
+            tokio::time::timeout(INITIAL_CHECK_TIMEOUT, self.wait_for_initial_checks(&prepared)).await;
         // A new port accepts once all of its apps serve.
         let ports = prepared.iter().flat_map(|(_, _, app)| &app.listen).map(|listen| listen.port);
         self.proxy.defer_listening(ports.collect());
         for (name, generation, app) in prepared.into_iter().rev() {
             self.proxy.serve(name.as_str(), generation.0).expect("it was prepared above");
             if let Some((old, _)) = self.serving.insert(name.clone(), (generation, app)) {
-                self.forget(&name, old, None);
+                self.remove_generation(&name, old, None);
             }
             applied.changed.push(name);
         }
@@ -112,7 +121,7 @@ impl Standalone {
         applied.changed.sort_unstable();
         for name in &applied.removed {
             if let Some((generation, app)) = self.serving.remove(name) {
-                self.forget(name, generation, Some(app.rollout.drain));
+                self.remove_generation(name, generation, Some(app.rollout.drain));
             }
         }
         Ok(applied)
@@ -123,18 +132,18 @@ impl Standalone {
         self.proxy.shutdown(drain).await;
     }
 
-    async fn know_targets(&self, prepared: &[(AppName, GenerationId, AppSpec)]) {
+    async fn wait_for_initial_checks(&self, prepared: &[(AppName, GenerationId, AppSpec)]) {
         for (name, generation, _) in prepared {
-            let are_known = || {
+            let all_checked = || {
                 let status = self.proxy.status_of([name.as_str()]);
                 let mut targets = status
                     .iter()
                     .filter(|status| status.generation == generation.0)
                     .flat_map(|status| &status.targets);
-                targets.all(is_known)
+                targets.all(has_check_result)
             };
-            while !are_known() {
-                tokio::time::sleep(LOOK).await;
+            while !all_checked() {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -144,45 +153,45 @@ impl Standalone {
     async fn prepare_all(
         &mut self,
         apps: Vec<AppSpec>,
-        gone: &[AppName],
+        removed: &[AppName],
     ) -> Result<Vec<(AppName, GenerationId, AppSpec)>, ApplyError> {
-        let (mut prepared, mut left, mut is_let_go) = (Vec::new(), apps, gone.is_empty());
-        let refused = loop {
-            let (mut waiting, mut refused) = (Vec::new(), None);
-            let before = left.len();
-            for app in left {
-                self.last = GenerationId(self.last.0 + 1);
-                match self.prepare(&app, self.last).await {
-                    Ok(()) => prepared.push((app.name.clone(), self.last, app)),
+        let (mut prepared, mut remaining, mut removed_are_drained) = (Vec::new(), apps, removed.is_empty());
+        let error = loop {
+            let (mut waiting, mut error) = (Vec::new(), None);
+            let before = remaining.len();
+            for app in remaining {
+                self.last_generation = GenerationId(self.last_generation.0 + 1);
+                match self.prepare(&app, self.last_generation).await {
+                    Ok(()) => prepared.push((app.name.clone(), self.last_generation, app)),
                     Err(err) => {
-                        refused.get_or_insert(err);
+                        error.get_or_insert(err);
                         waiting.push(app);
                     }
                 }
             }
-            match refused {
+            match error {
                 None => return Ok(prepared),
                 Some(ApplyError::Prepare { source: PrepareError::Taken(_), .. })
                     if waiting.len() < before => {}
-                Some(ApplyError::Prepare { source: PrepareError::Taken(_), .. }) if !is_let_go => {
-                    is_let_go = true;
-                    for name in gone {
+                Some(ApplyError::Prepare { source: PrepareError::Taken(_), .. }) if !removed_are_drained => {
+                    removed_are_drained = true;
+                    for name in removed {
                         let (generation, _) = self.serving[name];
                         self.proxy.drain(name.as_str(), generation.0).expect("it serves");
                     }
                 }
                 Some(err) => break err,
             }
-            left = waiting;
+            remaining = waiting;
         };
         for (name, generation, _) in &prepared {
-            self.forget(name, *generation, None);
+            self.remove_generation(name, *generation, None);
         }
-        for name in gone {
+        for name in removed {
             let (generation, _) = self.serving[name];
             self.proxy.serve(name.as_str(), generation.0).expect("it has served until now");
         }
-        Err(refused)
+        Err(error)
     }
 
     async fn prepare(&self, app: &AppSpec, generation: GenerationId) -> Result<(), ApplyError> {
@@ -194,14 +203,14 @@ impl Standalone {
         if let Some(module) = modules.find(|module| !self.modules.contains_key(module)) {
             return Err(ApplyError::NoModule { app: app.name.clone(), module });
         }
-        let config = translate::translate(app, generation, &ports, &self.modules, &self.here);
+        let config = translate::translate(app, generation, &ports, &self.modules, &self.settings);
         self.proxy
             .prepare(config)
             .await
             .map_err(|source| ApplyError::Prepare { app: app.name.clone(), source })
     }
 
-    fn forget(&self, name: &AppName, generation: GenerationId, cut_after: Option<Duration>) {
+    fn remove_generation(&self, name: &AppName, generation: GenerationId, cut_after: Option<Duration>) {
         // A generation that could not be prepared is missing here, which is what is wanted.
         let _absent = self.proxy.remove(name.as_str(), generation.0, cut_after);
     }
@@ -214,9 +223,12 @@ fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
         for listen in app.listen.iter().filter(|listen| listen.port != 0) {
             let key = (listen.address, listen.port, listen.protocol == Protocol::Udp);
             let (first, settings) = *ports.entry(key).or_insert((&app.name, listen));
-            if let Some(why) = flotilla_spec::settings_mismatch(settings, listen) {
-                let why = format!("port {} belongs to app `{first}`: {why}", listen.port);
-                return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Taken(why) });
+            if let Some(reason) = flotilla_spec::settings_mismatch(settings, listen) {
+                let reason = format!("port {} belongs to app `{first}`: {reason}", listen.port);
+                return Err(ApplyError::Prepare {
+                    app: app.name.clone(),
+                    source: PrepareError::Taken(reason),
+                });
             }
         }
     }
@@ -224,7 +236,7 @@ fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
 }
 
 /// Whether it is known if the target can be used.
-fn is_known(target: &TargetStatus) -> bool {
+fn has_check_result(target: &TargetStatus) -> bool {
     let mut endpoints = target.endpoints.iter();
     target.resolution != Resolution::Pending && endpoints.all(|endpoint| endpoint.available.is_some())
 }

@@ -1,4 +1,4 @@
-//! Authorizes what a change refers to, and limits what a caller sees. The role table (`trust/roles.rs`) has already decided
+//! Authorizes what a change refers to, and limits what a caller sees. The role table (`security/roles.rs`) has already decided
 //! that the caller may make the call at all. PURE.
 //!
 //! Two sets of rules apply to the resources of a spec. `grants` compares them with what a team was granted. `conflicts`
@@ -64,10 +64,10 @@ fn granted_hosts(team: &Team) -> impl Iterator<Item = &str> {
 
 /// Whether the fleet has a certificate for one of the hosts.
 fn has_certificate_for(fleet: &Fleet, hosts: &[String]) -> bool {
-    let imports = fleet.certificates.values().filter(|known| known.origin == Origin::Imported);
+    let imports = fleet.certificates.values().filter(|certificate| certificate.origin == Origin::Imported);
     let by_name = hosts.iter().filter_map(|host| fleet.certificate_for(host));
-    let mut facts = by_name.chain(imports).filter_map(|known| CertificateInfo::of(&known.chain));
-    facts.any(|facts| hosts.iter().any(|host| facts.covers(host.trim_matches(['[', ']']))))
+    let mut info = by_name.chain(imports).filter_map(|certificate| CertificateInfo::of(&certificate.chain));
+    info.any(|info| hosts.iter().any(|host| info.covers(host.trim_matches(['[', ']']))))
 }
 
 fn has_port(team: &Team, port: u16) -> bool {

@@ -2,19 +2,19 @@
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
-use flotilla_node::faults::Moment;
+use flotilla_node::failpoints::Failpoint;
 use nix::sys::{prctl::set_pdeathsig, signal::Signal};
 
 /// Misbehaves as the label `fault` of a spec asks for. No other program knows these faults.
-fn misbehave(moment: Moment, labels: &BTreeMap<String, String>, stall: &dyn Fn()) {
+fn misbehave(moment: Failpoint, labels: &BTreeMap<String, String>, stall: &dyn Fn()) {
     match (moment, labels.get("fault").map(String::as_str)) {
-        (Moment::TakeOver, _) if std::env::var_os("FLOTILLA_FAILS_TO_TAKE_OVER").is_some() => {
+        (Failpoint::TakeOver, _) if std::env::var_os("FLOTILLA_FAILS_TO_TAKE_OVER").is_some() => {
             std::process::abort()
         }
-        (Moment::Serve, Some("abort")) => std::process::abort(),
-        (Moment::Serve, Some("stall")) => stall(),
-        (Moment::Compile, Some("panic")) => panic!("asked to"),
-        (Moment::Compile, Some("slow")) => sleep_for_ever(),
+        (Failpoint::Serve, Some("abort")) => std::process::abort(),
+        (Failpoint::Serve, Some("stall")) => stall(),
+        (Failpoint::Compile, Some("panic")) => panic!("asked to"),
+        (Failpoint::Compile, Some("slow")) => sleep_for_ever(),
         _ => {}
     }
 }
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
         if std::env::args().all(|argument| argument != "--take-over") {
             set_pdeathsig(Signal::SIGKILL).expect("Linux tells us");
         }
-        flotilla_node::faults::install(misbehave);
+        flotilla_node::failpoints::install(misbehave);
     }
     flotilla_cli::main()
 }

@@ -215,7 +215,7 @@ impl Disaster {
             if members.len() == self.machines.len()
                 && digests.len() == 1
                 && members.iter().all(is_settled)
-                && members.iter().any(|member| member.leads().is_some())
+                && members.iter().any(|member| member.leader_term().is_some())
             {
                 return true;
             }
@@ -247,7 +247,8 @@ impl Disaster {
 
     /// Applies a new app at any leader. Returns it with the id of the cluster that has acknowledged it.
     async fn write(&mut self) -> Option<(AppName, ClusterId)> {
-        let leaders: Vec<_> = self.members().into_iter().filter(|member| member.leads().is_some()).collect();
+        let leaders: Vec<_> =
+            self.members().into_iter().filter(|member| member.leader_term().is_some()).collect();
         let leader = leaders.get(self.below(leaders.len().max(1)))?.clone();
         let number = self.sequence + 1;
         let json =
@@ -321,11 +322,13 @@ impl Disaster {
         let (host, former) = (self.machines[which].host, self.machines[which].cluster.clone());
         let reached = self.machines.iter().filter(|other| self.ground.network.passes(host, other.host));
         let leaders: Vec<_> =
-            reached.filter_map(Machine::member).filter(|member| member.leads().is_some()).collect();
+            reached.filter_map(Machine::member).filter(|member| member.leader_term().is_some()).collect();
         let is_wanted =
             |fleet: &Fleet| fleet.cluster.id == wanted || fleet.cluster.formerly.contains(&wanted);
-        let of_wanted =
-            leaders.iter().filter(|leader| is_wanted(&leader.fleet())).max_by_key(|leader| leader.leads());
+        let of_wanted = leaders
+            .iter()
+            .filter(|leader| is_wanted(&leader.fleet()))
+            .max_by_key(|leader| leader.leader_term());
         let leader = of_wanted.or_else(|| leaders.iter().find(|leader| leader.identity().cluster == former));
         if let Some(leader) = leader.map(|leader| Arc::clone(leader)) {
             self.join(which, leader, Some(rejoining)).await;

@@ -75,15 +75,15 @@ impl Ground {
         for machine in machines {
             let Some(member) = machine.member() else { continue };
             machine.disk.change(|kept| kept.progress = member.progress());
-            let Some((leader, said)) = member.act(random.below(3), random.below(400)) else { continue };
+            let Some((leader, said)) = member.reconcile(random.below(3), random.below(400)) else { continue };
             let is_leader = |other: &&Machine| other.node == leader && other.cluster == machine.cluster;
             let Some(other) = machines.iter().find(is_leader) else { continue };
             let passes = |from, to| from == to || network.passes(from, to);
             if let Some(there) = other.member().filter(|_| passes(machine.host, other.host))
-                && let Some(reached) = there.hear(machine.node, said)
+                && let Some(reached) = there.handle_report(machine.node, said)
                 && passes(other.host, machine.host)
             {
-                member.remember(reached);
+                member.handle_report_ack(reached);
             }
         }
     }

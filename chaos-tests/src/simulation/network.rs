@@ -119,7 +119,7 @@ impl Wire {
     pub async fn canvass(self, target: NodeId, last: Option<LogId>) -> Option<CanvassReply> {
         let (me, host) = (self.identity.node, self.host_of(target)?);
         self.member()?;
-        self.call(host, CALL_TIMEOUT, async |member| member.canvassed(me, last)).await.ok()
+        self.call(host, CALL_TIMEOUT, async |member| member.handle_pre_vote(me, last)).await.ok()
     }
 
     /// Polls the node at `address`, whichever id and cluster it has.

@@ -18,7 +18,11 @@ pub(super) type Running = Arc<Mutex<Vec<Arc<Member>>>>;
 
 fn leader(running: &Running) -> Option<Arc<Member>> {
     let running = running.lock().unwrap_or_else(PoisonError::into_inner);
-    running.iter().filter(|member| member.leads().is_some()).max_by_key(|member| member.leads()).cloned()
+    running
+        .iter()
+        .filter(|member| member.leader_term().is_some())
+        .max_by_key(|member| member.leader_term())
+        .cloned()
 }
 
 /// Returns the fleet's answer, or `None` when there was none for a while.

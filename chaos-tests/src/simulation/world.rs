@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_node::simulated::{Member, Verdict, profile, unrest};
+use flotilla_node::simulated::{Member, Verdict, convergence_error, profile};
 use flotilla_raft_store::{Availability, Change, NodeId, Reply, RequestId};
 use flotilla_spec::AppName;
 use tokio::{task::JoinSet, time::Instant};
@@ -156,7 +156,7 @@ impl World {
             21..24 => {
                 let (well, rejects) = (random.chance(60), random.chance(20));
                 if let Some(member) = self.machines[which].member() {
-                    member.afflict(well, rejects);
+                    member.set_faults(well, rejects);
                 }
             }
             24..26 => {
@@ -191,7 +191,7 @@ impl World {
             return;
         }
         self.machines[which].crash(&self.ground).await;
-        let known = others.iter().map(|other| other.remembers(node)).max().unwrap_or(0);
+        let known = others.iter().map(|other| other.progress_of(node)).max().unwrap_or(0);
         let (reached, name) = (backup.reached(), self.machines[which].name.clone());
         self.ground.history.tell(&format!("{name} is put back to {reached}, it was at {known}"));
         if known <= reached {
@@ -265,7 +265,7 @@ impl World {
 
     fn check(&mut self) {
         let members = self.members();
-        for (member, term) in members.iter().filter_map(|member| Some((member, member.leads()?))) {
+        for (member, term) in members.iter().filter_map(|member| Some((member, member.leader_term()?))) {
             self.ground.history.leads(term, member.me());
         }
         for member in &members {
@@ -302,7 +302,7 @@ impl World {
         self.troubled = Instant::now();
         for which in 0..self.machines.len() {
             self.bring_back(which).await;
-            self.machines[which].member().unwrap().afflict(true, false);
+            self.machines[which].member().unwrap().set_faults(true, false);
         }
         self.publish();
     }
@@ -313,12 +313,12 @@ impl World {
             self.pass(Duration::from_secs(1)).await;
             self.replace_gone().await;
             let mut members = self.members();
-            members.sort_by_key(|member| member.leads().is_none());
-            let leads = members.first().is_some_and(|member| member.leads().is_some());
+            members.sort_by_key(|member| member.leader_term().is_none());
+            let leads = members.first().is_some_and(|member| member.leader_term().is_some());
             let fleets: Vec<_> = members.iter().map(|member| (member.me(), member.fleet())).collect();
             let digests: BTreeSet<_> = fleets.iter().map(|(_, fleet)| fleet.digest()).collect();
             let indexes = || fleets.iter().map(|(node, fleet)| (node.0, fleet.index)).collect::<Vec<_>>();
-            let why = match unrest(&members) {
+            let why = match convergence_error(&members) {
                 _ if !leads => Some("nobody leads".to_owned()),
                 Some(why) => Some(why),
                 None => (digests.len() > 1).then(|| format!("the fleets differ, at {:?}", indexes())),

@@ -33,7 +33,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 use tracing::warn;
 
-use crate::{node::Shared, trust};
+use crate::{node::NodeContext, security};
 
 /// The content type of a TLS handshake record (RFC 8446 §5.1). No HTTP request starts with it.
 const HANDSHAKE: u8 = 22;
@@ -55,13 +55,13 @@ pub(crate) struct AdminStream {
 
 /// Looks a certificate of the fleet up for each handshake, so that an import or a renewal takes effect at once.
 struct FleetCertificate {
-    shared: Shared,
+    shared: NodeContext,
     name: String,
     is_missing: AtomicBool,
 }
 
 impl AdminListener {
-    pub(super) fn new(listener: TcpListener, shared: &Shared) -> Result<Self, rustls::Error> {
+    pub(super) fn new(listener: TcpListener, shared: &NodeContext) -> Result<Self, rustls::Error> {
         let tls = shared.config.admin_certificate.clone().map(|name| {
             let resolver = FleetCertificate { shared: shared.clone(), name, is_missing: false.into() };
             let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -83,7 +83,7 @@ impl Listener for AdminListener {
         let (stream, remote) = Listener::accept(&mut self.listener).await;
         let local = stream.local_addr().unwrap_or(remote);
         let stream = match self.tls.clone() {
-            Some(tls) => TryMaybeDone::Future(detect(stream, tls).boxed()),
+            Some(tls) => TryMaybeDone::Future(detect_tls(stream, tls).boxed()),
             None => TryMaybeDone::Done(Either::Left(stream)),
         };
         (AdminStream { local, stream }, remote)
@@ -94,7 +94,7 @@ impl Listener for AdminListener {
     }
 }
 
-async fn detect(stream: TcpStream, tls: TlsAcceptor) -> io::Result<Stream> {
+async fn detect_tls(stream: TcpStream, tls: TlsAcceptor) -> io::Result<Stream> {
     let mut first = [0];
     stream.peek(&mut first).await?;
     if first[0] != HANDSHAKE {
@@ -115,8 +115,8 @@ impl ResolvesServerCert for FleetCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         // Whoever has the key can read the tokens of admins, and any team can import under a name that is free.
         let object = Object::Certificate(self.name.clone());
-        let is_of_team = self.shared.fleet().is_some_and(|fleet| fleet.teams.owner(&object).is_some());
-        let entry = trust::certificate_store().get(&self.name).filter(|_| !is_of_team);
+        let is_team_owned = self.shared.fleet().is_some_and(|fleet| fleet.teams.owner(&object).is_some());
+        let entry = security::certificate_store().get(&self.name).filter(|_| !is_team_owned);
         let key = entry.and_then(|entry| entry.key().cloned());
         let was_missing = self.is_missing.swap(key.is_none(), Ordering::Relaxed);
         if key.is_none() && !was_missing {

@@ -12,40 +12,40 @@ use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, Generatio
 use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
-use super::{Key, records::of_app};
+use super::{GenerationKey, state::app_range};
 use crate::rollout::observed::{
     GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
 };
 
-pub(crate) type Assigned = OrdMap<Key, Arc<Assignment>>;
+pub(crate) type Assignments = OrdMap<GenerationKey, Arc<Assignment>>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Prepare {
-        key: Key,
+        key: GenerationKey,
     },
     /// Gives all of the app's traffic to this generation, whichever has it now.
     Serve {
-        key: Key,
+        key: GenerationKey,
     },
     /// Gives `percent` of the app's clients to this generation and the others to the generation `rest`.
     Share {
-        key: Key,
+        key: GenerationKey,
         percent: u8,
         rest: GenerationId,
     },
     Drain {
-        key: Key,
+        key: GenerationKey,
     },
     /// Removes a generation. `cut_after` is how long its sessions may go on; `None` means as long as they like.
     Remove {
-        key: Key,
+        key: GenerationKey,
         cut_after: Option<Duration>,
     },
 }
 
 impl Action {
-    pub(crate) fn key(&self) -> &Key {
+    pub(crate) fn key(&self) -> &GenerationKey {
         match self {
             Self::Prepare { key }
             | Self::Serve { key }
@@ -57,14 +57,14 @@ impl Action {
 }
 
 /// The key of a running generation. `None` if its name is none that a fleet gives: such a generation is not ours.
-pub(crate) fn key(status: &GenerationStatus) -> Option<Key> {
+pub(crate) fn key(status: &GenerationStatus) -> Option<GenerationKey> {
     Some((AppName::parse(&status.app).ok()?, GenerationId(status.generation)))
 }
 
 /// Phase of a generation on the proxy, and its share of the app's clients in percent.
-pub(crate) type Stand = (Phase, u8);
+pub(crate) type GenerationPhase = (Phase, u8);
 
-pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<Key, Stand> {
+pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<GenerationKey, GenerationPhase> {
     status.iter().filter_map(|status| Some((key(status)?, (status.phase, status.percent)))).collect()
 }
 
@@ -72,10 +72,10 @@ pub(crate) fn running(status: &[GenerationStatus]) -> BTreeMap<Key, Stand> {
 /// draining, draining before removing: at every step something serves that served before. A generation that `cannot`
 /// run here leaves the traffic to the next one that is asked to serve.
 pub(crate) fn plan(
-    assigned: &Assigned,
-    running: &BTreeMap<Key, Stand>,
-    cannot: impl Fn(&Key) -> bool,
-    drain: impl Fn(&Key) -> Duration,
+    assigned: &Assignments,
+    running: &BTreeMap<GenerationKey, GenerationPhase>,
+    is_rejected: impl Fn(&GenerationKey) -> bool,
+    drain: impl Fn(&GenerationKey) -> Duration,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
     for (key, assignment) in assigned {
@@ -84,13 +84,13 @@ pub(crate) fn plan(
             // Such a generation was given back and is wanted again.
             Some((Phase::Draining | Phase::Removing, _)) | None => false,
         };
-        if asks_to_run(assignment.desired) && !runs {
+        if should_run(assignment.desired) && !runs {
             actions.push(Action::Prepare { key: key.clone() });
         }
     }
     for key in assigned.keys() {
         let of = |generation| (key.0.clone(), generation);
-        let traffic = traffic(assigned, &key.0, |generation| !cannot(&of(generation)));
+        let traffic = traffic(assigned, &key.0, |generation| !is_rejected(&of(generation)));
         let Some(Traffic { newest, percent, rest }) = traffic.filter(|traffic| traffic.newest == key.1)
         else {
             continue;
@@ -133,12 +133,13 @@ pub(crate) fn plan(
 /// An app that is only being prepared is not expected to serve yet, unless it `was_unserved`: the leader may start its
 /// assignment over, and that opens no port.
 pub(crate) fn unserved<'a>(
-    assigned: &Assigned,
+    assigned: &Assignments,
     app: &AppName,
     running: impl Iterator<Item = &'a GenerationStatus>,
     was_unserved: bool,
 ) -> Option<GenerationId> {
-    let newest = |desired| assigned.range(of_app(app)).rfind(|(_, assignment)| assignment.desired == desired);
+    let newest =
+        |desired| assigned.range(app_range(app)).rfind(|(_, assignment)| assignment.desired == desired);
     let ((_, generation), assignment) =
         newest(Desired::Serve).or_else(|| newest(Desired::Prepare).filter(|_| was_unserved))?;
     let serving = running.filter(|status| status.phase == Phase::Serving);
@@ -146,7 +147,7 @@ pub(crate) fn unserved<'a>(
     assignment.ports.iter().any(|port| !open.contains(port)).then_some(*generation)
 }
 
-fn asks_to_run(desired: Desired) -> bool {
+fn should_run(desired: Desired) -> bool {
     match desired {
         Desired::Prepare | Desired::Serve => true,
         Desired::Drain | Desired::Remove => false,
@@ -155,10 +156,10 @@ fn asks_to_run(desired: Desired) -> bool {
 
 /// What the agent itself knows about a generation, besides what the proxy says.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known<'a> {
+pub(crate) struct ReportInputs<'a> {
     /// Why the proxy refused the generation; `None` if it did not.
     pub(crate) rejected: Option<&'a str>,
-    pub(crate) compiled: Option<Compiled>,
+    pub(crate) compiled: Option<CompiledDigests>,
     pub(crate) probes: Vec<ProbeReport>,
     pub(crate) repairs: u64,
     pub(crate) app: Option<&'a App>,
@@ -166,7 +167,7 @@ pub(crate) struct Known<'a> {
 
 /// Digests of a compiled generation: of its source and of the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Compiled {
+pub(crate) struct CompiledDigests {
     /// Digest of the spec.
     pub(crate) spec: [u8; 32],
     /// Digest that the proxy reports as long as it serves exactly the result.
@@ -179,9 +180,9 @@ pub(crate) fn report(
     generation: &Generation,
     desired: Option<Desired>,
     status: Option<&GenerationStatus>,
-    known: Known<'_>,
+    inputs: ReportInputs<'_>,
 ) -> GenerationReport {
-    let Known { rejected, compiled, probes, repairs, app } = known;
+    let ReportInputs { rejected, compiled, probes, repairs, app } = inputs;
     let digest = match (compiled, status) {
         (Some(compiled), Some(status)) if status.digest != compiled.proxy => status.digest,
         (Some(compiled), _) => compiled.spec,
@@ -193,14 +194,14 @@ pub(crate) fn report(
         detail: detail.to_owned(),
         warnings: Vec::new(),
         digest,
-        pins: 0,
+        in_use: 0,
         targets: Vec::new(),
         taken_ports: Vec::new(),
         probes: Vec::new(),
         repairs,
     };
-    if let Some(why) = rejected {
-        return empty(Readiness::Rejected, why);
+    if let Some(reason) = rejected {
+        return empty(Readiness::Rejected, reason);
     }
     let Some(status) = status else {
         return match desired {
@@ -211,54 +212,54 @@ pub(crate) fn report(
     // What people have taken out is not missed.
     let is_drained = |target: &&TargetStatus| app.is_some_and(|app| app.is_drained(&target.target));
     let wanted: Vec<&TargetStatus> = status.targets.iter().filter(|target| !is_drained(target)).collect();
-    let (missing, warnings) = missing(&wanted, generation.spec.rollout.min_healthy_targets);
-    let unready = if missing.is_empty() { unready(&probes, status.phase) } else { missing };
+    let (missing, warnings) = evaluate_targets(&wanted, generation.spec.rollout.min_healthy_targets);
+    let unready = if missing.is_empty() { describe_blocking_probes(&probes, status.phase) } else { missing };
     let (readiness, detail) = match status.phase {
         Phase::Prepared if unready.is_empty() => (Readiness::Ready, unready),
         Phase::Prepared => (Readiness::Preparing, unready),
         Phase::Serving => (Readiness::Serving, unready),
         Phase::Draining => (Readiness::Draining, String::new()),
-        Phase::Removing => (Readiness::Draining, closing(status)),
+        Phase::Removing => (Readiness::Draining, describe_closing_ports(status)),
     };
     let targets = status.targets.iter().map(target_report).collect();
-    GenerationReport { warnings, pins: status.pins, targets, probes, ..empty(readiness, &detail) }
+    GenerationReport { warnings, in_use: status.pins, targets, probes, ..empty(readiness, &detail) }
 }
 
 /// Names the probes that keep a generation from being ready, or, once it serves, those that have failed.
-fn unready(probes: &[ProbeReport], phase: Phase) -> String {
-    let stands_in_the_way = |probe: &&ProbeReport| match (probe.kind, probe.state) {
+fn describe_blocking_probes(probes: &[ProbeReport], phase: Phase) -> String {
+    let is_blocking = |probe: &&ProbeReport| match (probe.kind, probe.state) {
         (_, ProbeState::Passing) => false,
         (_, ProbeState::Failing) => true,
         (ProbeKind::Readiness, ProbeState::Pending) => phase == Phase::Prepared,
         (ProbeKind::Liveness, ProbeState::Pending) => false,
     };
-    let told: Vec<String> = probes.iter().filter(stands_in_the_way).map(ToString::to_string).collect();
-    told.join("; ")
+    let descriptions: Vec<String> = probes.iter().filter(is_blocking).map(ToString::to_string).collect();
+    descriptions.join("; ")
 }
 
 /// The probes to ask, by their place in the spec: those of generations that are being made ready or take traffic. A
 /// generation that stays warm behind another is not asked, and the coordinator does not wait for it either.
 pub(crate) fn probes<'a>(
-    assigned: &Assigned,
-    running: &BTreeMap<Key, Phase>,
-    spec: impl Fn(&Key) -> Option<&'a AppSpec>,
-) -> BTreeMap<(Key, usize), &'a Probe> {
+    assigned: &Assignments,
+    running: &BTreeMap<GenerationKey, Phase>,
+    spec: impl Fn(&GenerationKey) -> Option<&'a AppSpec>,
+) -> BTreeMap<(GenerationKey, usize), &'a Probe> {
     let mut wanted = BTreeMap::new();
     for (key, phase) in running {
-        let asked = assigned.get(key).is_some_and(|assignment| asks_to_run(assignment.desired));
-        let Some(spec) = spec(key).filter(|spec| asked && !spec.probe.is_empty()) else { continue };
-        let shared = traffic(assigned, &key.0, |_| true);
-        if shared.is_some_and(|shared| key.1 < shared.newest && Some(key.1) != shared.rest) {
+        let is_wanted = assigned.get(key).is_some_and(|assignment| should_run(assignment.desired));
+        let Some(spec) = spec(key).filter(|spec| is_wanted && !spec.probe.is_empty()) else { continue };
+        let split = traffic(assigned, &key.0, |_| true);
+        if split.is_some_and(|split| key.1 < split.newest && Some(key.1) != split.rest) {
             continue;
         }
         for (index, probe) in spec.probe.iter().enumerate() {
-            let now = match (probe.kind, phase) {
+            let is_active = match (probe.kind, phase) {
                 (_, Phase::Draining | Phase::Removing) => false,
                 (flotilla_spec::ProbeKind::Readiness, Phase::Prepared | Phase::Serving) => true,
                 (flotilla_spec::ProbeKind::Liveness, Phase::Prepared) => false,
                 (flotilla_spec::ProbeKind::Liveness, Phase::Serving) => true,
             };
-            if now {
+            if is_active {
                 wanted.insert((key.clone(), index), probe);
             }
         }
@@ -267,7 +268,7 @@ pub(crate) fn probes<'a>(
 }
 
 /// Returns why too few targets are healthy, empty if enough are; and what is wrong with the others.
-fn missing(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
+fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
     let mut healthy = 0;
     let mut undecided = Vec::new();
     let mut warnings = Vec::new();
@@ -277,18 +278,18 @@ fn missing(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
         let error = target.endpoints.iter().find_map(|endpoint| endpoint.last_error.as_deref());
         match &target.resolution {
             flotilla_proxy::Resolution::Pending => undecided.push(format!("resolving {}", target.target)),
-            flotilla_proxy::Resolution::Failed(why) => {
+            flotilla_proxy::Resolution::Failed(reason) => {
                 // An earlier answer may still be in use.
                 healthy += u32::from(available);
-                warnings.push(format!("target {} does not resolve: {why}", target.target));
+                warnings.push(format!("target {} does not resolve: {reason}", target.target));
             }
             flotilla_proxy::Resolution::Resolved if available => healthy += 1,
             flotilla_proxy::Resolution::Resolved if unchecked => {
                 undecided.push(format!("checking {}", target.target));
             }
             flotilla_proxy::Resolution::Resolved => {
-                let why = error.unwrap_or("it has no address");
-                warnings.push(format!("target {} fails its check: {why}", target.target));
+                let reason = error.unwrap_or("it has no address");
+                warnings.push(format!("target {} fails its check: {reason}", target.target));
             }
         }
     }
@@ -303,7 +304,7 @@ fn missing(targets: &[&TargetStatus], needed: u32) -> (String, Vec<String>) {
     (format!("{healthy} of {needed} targets are healthy: {}", reasons.join("; ")), warnings)
 }
 
-fn closing(status: &GenerationStatus) -> String {
+fn describe_closing_ports(status: &GenerationStatus) -> String {
     let ports = status.ports.iter().filter_map(|port| match port.state {
         PortState::Closing { left } => Some(format!("port {} closes in {} s", port.port, left.as_secs())),
         PortState::Bound | PortState::Listening => None,
@@ -313,10 +314,10 @@ fn closing(status: &GenerationStatus) -> String {
 
 fn target_report(target: &TargetStatus) -> TargetReport {
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    let (resolution, why) = match &target.resolution {
+    let (resolution, reason) = match &target.resolution {
         flotilla_proxy::Resolution::Pending => (Resolution::Pending, None),
         flotilla_proxy::Resolution::Resolved => (Resolution::Resolved, None),
-        flotilla_proxy::Resolution::Failed(why) => (Resolution::Failed, Some(why.as_str())),
+        flotilla_proxy::Resolution::Failed(reason) => (Resolution::Failed, Some(reason.as_str())),
     };
     let error = target.endpoints.iter().find_map(|endpoint| endpoint.last_error.as_deref());
     TargetReport {
@@ -325,12 +326,12 @@ fn target_report(target: &TargetStatus) -> TargetReport {
         endpoints: count(target.endpoints.len()),
         available: count(target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)).count()),
         ejected: count(target.endpoints.iter().filter(|endpoint| endpoint.ejected).count()),
-        detail: why.or(error).unwrap_or_default().to_owned(),
+        detail: reason.or(error).unwrap_or_default().to_owned(),
     }
 }
 
 /// How long sessions of a generation may go on after its app has left the node.
-pub(crate) fn drain_of(fleet: &Fleet, key: &Key) -> Duration {
+pub(crate) fn drain_timeout(fleet: &Fleet, key: &GenerationKey) -> Duration {
     fleet.generations.get(key).map_or(Duration::ZERO, |generation| generation.spec.rollout.drain)
 }
 
@@ -340,7 +341,7 @@ mod tests {
 
     use super::*;
 
-    fn key(app: &str, generation: u64) -> Key {
+    fn key(app: &str, generation: u64) -> GenerationKey {
         (AppName::parse(app).unwrap(), GenerationId(generation))
     }
 
@@ -373,7 +374,7 @@ mod tests {
                     Assignment { desired, percent: 100, ports: vec![port], index: 1, since: Timestamp(0) };
                 (key("web", generation), Arc::new(assignment))
             };
-            let assigned: Assigned = (1..).zip(assigned).map(assignment).collect();
+            let assigned: Assignments = (1..).zip(assigned).map(assignment).collect();
             let running: Vec<_> = running.iter().map(status).collect();
             let found = unserved(&assigned, &key("web", 0).0, running.iter(), was_unserved);
             assert_eq!(found, expected.map(GenerationId), "{assigned:?} {running:?}");
@@ -392,7 +393,7 @@ mod tests {
 
     /// Both lists have generations of the app `web`; `expected` is the plan as text.
     fn check(assigned: &[(u64, Desired)], running: &[(u64, Phase)], expected: &[&str]) {
-        let assigned: Assigned = assigned
+        let assigned: Assignments = assigned
             .iter()
             .map(|&(generation, desired)| {
                 let assignment =
@@ -400,9 +401,9 @@ mod tests {
                 (key("web", generation), Arc::new(assignment))
             })
             .collect();
-        let stand = |phase| (phase, if phase == Phase::Serving { 100 } else { 0 });
-        let mut running: BTreeMap<Key, Stand> =
-            running.iter().map(|&(generation, phase)| (key("web", generation), stand(phase))).collect();
+        let with_share = |phase| (phase, if phase == Phase::Serving { 100 } else { 0 });
+        let mut running: BTreeMap<GenerationKey, GenerationPhase> =
+            running.iter().map(|&(generation, phase)| (key("web", generation), with_share(phase))).collect();
         let text = |actions: &[Action]| -> Vec<String> {
             let text = |action: &Action| match action {
                 Action::Prepare { key } => format!("prepare {}", key.1),
@@ -416,30 +417,30 @@ mod tests {
             };
             actions.iter().map(text).collect()
         };
-        let drain = |_: &Key| Duration::from_secs(30);
-        let mut told = Vec::new();
+        let drain = |_: &GenerationKey| Duration::from_secs(30);
+        let mut executed = Vec::new();
         loop {
             let actions = plan(&assigned, &running, |_| false, drain);
             if actions.is_empty() {
                 break;
             }
-            told.extend(text(&actions));
-            carry_out(actions, &mut running);
-            assert!(told.len() < 9, "a plan applied is a plan done: {told:?}");
+            executed.extend(text(&actions));
+            apply_actions(actions, &mut running);
+            assert!(executed.len() < 9, "a plan applied is a plan done: {executed:?}");
         }
-        assert_eq!(told, expected, "assigned {assigned:?}");
+        assert_eq!(executed, expected, "assigned {assigned:?}");
     }
 
-    fn carry_out(actions: Vec<Action>, running: &mut BTreeMap<Key, Stand>) {
+    fn apply_actions(actions: Vec<Action>, running: &mut BTreeMap<GenerationKey, GenerationPhase>) {
         for action in actions {
             match action {
                 Action::Prepare { key } => drop(running.insert(key, (Phase::Prepared, 0))),
                 Action::Serve { key } => {
-                    rest_of(&key.0, running);
+                    demote_serving(&key.0, running);
                     running.insert(key, (Phase::Serving, 100));
                 }
                 Action::Share { key, percent, rest } => {
-                    rest_of(&key.0, running);
+                    demote_serving(&key.0, running);
                     running.insert((key.0.clone(), rest), (Phase::Serving, 100 - percent));
                     running.insert(key, (Phase::Serving, percent));
                 }
@@ -450,25 +451,25 @@ mod tests {
     }
 
     /// The generation that served stays warm.
-    fn rest_of(app: &AppName, running: &mut BTreeMap<Key, Stand>) {
-        for (_, stand) in
-            running.iter_mut().filter(|(other, stand)| other.0 == *app && stand.0 == Phase::Serving)
+    fn demote_serving(app: &AppName, running: &mut BTreeMap<GenerationKey, GenerationPhase>) {
+        for (_, current) in
+            running.iter_mut().filter(|(other, current)| other.0 == *app && current.0 == Phase::Serving)
         {
-            *stand = (Phase::Prepared, 0);
+            *current = (Phase::Prepared, 0);
         }
     }
 
     #[test]
-    fn a_share_is_taken_and_given_back_and_what_cannot_run_leaves_its_traffic_to_the_other() {
-        let asked = |generation, percent| {
+    fn traffic_is_split_as_assigned_and_a_rejected_generation_leaves_its_share_to_the_other() {
+        let assign = |generation, percent| {
             let (index, since) = (0, Timestamp(0));
             let assignment = Assignment { desired: Desired::Serve, percent, ports: vec![80], index, since };
             (key("web", generation), Arc::new(assignment))
         };
-        let assigned: Assigned = [asked(7, 100), asked(8, 10)].into_iter().collect();
+        let assigned: Assignments = [assign(7, 100), assign(8, 10)].into_iter().collect();
         let both = |seven, eight| BTreeMap::from([(key("web", 7), seven), (key("web", 8), eight)]);
-        let plan = |running: &BTreeMap<Key, Stand>, cannot: u64| {
-            plan(&assigned, running, |key| key.1 == GenerationId(cannot), |_| Duration::ZERO)
+        let plan = |running: &BTreeMap<GenerationKey, GenerationPhase>, rejected: u64| {
+            plan(&assigned, running, |key| key.1 == GenerationId(rejected), |_| Duration::ZERO)
         };
         let share = Action::Share { key: key("web", 8), percent: 10, rest: GenerationId(7) };
         let before = both((Phase::Serving, 100), (Phase::Prepared, 0));
@@ -481,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn the_plan_follows_what_is_asked() {
+    fn the_plan_follows_the_assignments() {
         use Desired::{Drain, Prepare, Remove, Serve};
         use Phase::{Draining, Prepared, Removing, Serving};
         // A first apply, step by step.
@@ -518,14 +519,14 @@ mod tests {
 
     /// The proxy refused to prepare 8: the rest of that plan fails, and 7 must have been left alone.
     #[test]
-    fn what_serves_is_not_let_go_before_its_successor_serves() {
-        let asked = |generation, desired| {
+    fn a_serving_generation_is_kept_until_its_successor_serves() {
+        let assign = |generation, desired| {
             let assignment =
                 Assignment { desired, percent: 100, ports: vec![80], index: 0, since: Timestamp(0) };
             (key("web", generation), Arc::new(assignment))
         };
         for old in [Desired::Drain, Desired::Remove] {
-            let assigned: Assigned = [asked(7, old), asked(8, Desired::Serve)].into_iter().collect();
+            let assigned: Assignments = [assign(7, old), assign(8, Desired::Serve)].into_iter().collect();
             let running = BTreeMap::from([(key("web", 7), (Phase::Serving, 100))]);
             let actions = plan(&assigned, &running, |_| false, |_| Duration::ZERO);
             let key = key("web", 8);
@@ -580,7 +581,7 @@ mod tests {
             (vec![up()], 3, "", 0),
             (vec![down()], 0, "", 1),
         ] {
-            let (missing, warnings) = missing(&targets.iter().collect::<Vec<_>>(), needed);
+            let (missing, warnings) = evaluate_targets(&targets.iter().collect::<Vec<_>>(), needed);
             assert_eq!(
                 (missing.as_str(), warnings.len()),
                 (expected, warned),

@@ -20,16 +20,16 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::Key;
+use super::GenerationKey;
 use crate::{
     metrics,
     rollout::observed::{ProbeKind, ProbeReport, ProbeState},
 };
 
-mod ask;
+mod run;
 
 /// Most probes that are asked at the same time; the others wait for their turn.
-const ASKED_AT_ONCE_MAX: usize = 64;
+const CONCURRENT_PROBES_MAX: usize = 64;
 
 /// Settings for probes from the node's own configuration, and the node's name.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +41,7 @@ pub(crate) struct ProbeSettings {
 
 /// The recent answers to one probe, and what they mean.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Series {
+struct ProbeHistory {
     rise: u32,
     fall: u32,
     passes: u32,
@@ -50,14 +50,14 @@ struct Series {
     detail: String,
 }
 
-impl Series {
+impl ProbeHistory {
     fn new(probe: &spec::Probe) -> Self {
         let (rise, fall) = (probe.rise, probe.fall);
         Self { rise, fall, passes: 0, failures: 0, state: ProbeState::Pending, detail: String::new() }
     }
 
-    fn add(&mut self, answer: Result<(), String>) {
-        match answer {
+    fn record(&mut self, result: Result<(), String>) {
+        match result {
             Ok(()) => {
                 (self.passes, self.failures) = (self.passes.saturating_add(1), 0);
                 if self.passes >= self.rise {
@@ -68,12 +68,12 @@ impl Series {
                     self.detail.clear();
                 }
             }
-            Err(why) => {
+            Err(reason) => {
                 (self.passes, self.failures) = (0, self.failures.saturating_add(1));
                 if self.failures >= self.fall {
                     self.state = ProbeState::Failing;
                 }
-                self.detail = why;
+                self.detail = reason;
             }
         }
     }
@@ -83,16 +83,16 @@ impl Series {
 pub(super) struct Probes {
     proxy: Proxy,
     settings: Arc<ProbeSettings>,
-    asking: BTreeMap<(Key, usize), DropGuard>,
+    running: BTreeMap<(GenerationKey, usize), DropGuard>,
     tasks: JoinSet<()>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     results: Arc<Mutex<Results>>,
     changed: watch::Sender<()>,
 }
 
 #[derive(Default)]
 struct Results {
-    of_probe: BTreeMap<(Key, usize), ProbeReport>,
+    reports: BTreeMap<(GenerationKey, usize), ProbeReport>,
     changed: BTreeSet<AppName>,
 }
 
@@ -101,9 +101,9 @@ impl Probes {
         Self {
             proxy,
             settings: Arc::new(settings),
-            asking: BTreeMap::new(),
+            running: BTreeMap::new(),
             tasks: JoinSet::new(),
-            turns: Arc::new(Semaphore::new(ASKED_AT_ONCE_MAX)),
+            permits: Arc::new(Semaphore::new(CONCURRENT_PROBES_MAX)),
             results: Arc::default(),
             changed: watch::Sender::new(()),
         }
@@ -120,101 +120,105 @@ impl Probes {
     }
 
     /// Asks exactly the `wanted` probes of these apps from now on. A probe that is already asked goes on as it is.
-    pub(super) fn keep(&mut self, apps: &BTreeSet<AppName>, wanted: BTreeMap<(Key, usize), &spec::Probe>) {
+    pub(super) fn reconcile(
+        &mut self,
+        apps: &BTreeSet<AppName>,
+        wanted: BTreeMap<(GenerationKey, usize), &spec::Probe>,
+    ) {
         while self.tasks.try_join_next().is_some() {}
-        let is_over = |at: &(Key, usize)| apps.contains(&at.0.0) && !wanted.contains_key(at);
-        self.asking.retain(|at, _| !is_over(at));
-        self.results().of_probe.retain(|at, _| !is_over(at));
-        for (at, probe) in wanted {
-            if !self.asking.contains_key(&at) {
-                self.start(at, probe.clone());
+        let is_obsolete = |id: &(GenerationKey, usize)| apps.contains(&id.0.0) && !wanted.contains_key(id);
+        self.running.retain(|id, _| !is_obsolete(id));
+        self.results().reports.retain(|id, _| !is_obsolete(id));
+        for (id, probe) in wanted {
+            if !self.running.contains_key(&id) {
+                self.start(id, probe.clone());
             }
         }
     }
 
     /// The reports on a generation's probes, in the order of the spec.
-    pub(super) fn of(&self, key: &Key) -> Vec<ProbeReport> {
+    pub(super) fn reports_for(&self, key: &GenerationKey) -> Vec<ProbeReport> {
         let range = (key.clone(), 0)..=(key.clone(), usize::MAX);
-        self.results().of_probe.range(range).map(|(_, report)| report.clone()).collect()
+        self.results().reports.range(range).map(|(_, report)| report.clone()).collect()
     }
 
     fn results(&self) -> std::sync::MutexGuard<'_, Results> {
         self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start(&mut self, at: (Key, usize), probe: spec::Probe) {
-        let first = report(&probe, &Series::new(&probe));
-        self.results().of_probe.insert(at.clone(), first);
+    fn start(&mut self, id: (GenerationKey, usize), probe: spec::Probe) {
+        let first = report(&probe, &ProbeHistory::new(&probe));
+        self.results().reports.insert(id.clone(), first);
         let stop = CancellationToken::new();
-        let (results, changed, turns) = (self.results.clone(), self.changed.clone(), self.turns.clone());
+        let (results, changed, permits) = (self.results.clone(), self.changed.clone(), self.permits.clone());
         let (proxy, settings, stopped) = (self.proxy.clone(), self.settings.clone(), stop.clone());
-        self.asking.insert(at.clone(), stop.drop_guard());
+        self.running.insert(id.clone(), stop.drop_guard());
         self.tasks.spawn(async move {
             let publish = |report: ProbeReport| {
                 let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
                 // The probe is not wanted any more once its entry is gone.
-                let Some(known) = results.of_probe.get_mut(&at) else { return };
-                if *known != report {
-                    *known = report;
-                    results.changed.insert(at.0.0.clone());
+                let Some(current) = results.reports.get_mut(&id) else { return };
+                if *current != report {
+                    *current = report;
+                    results.changed.insert(id.0.0.clone());
                     drop(results);
                     changed.send_replace(());
                 }
             };
-            let asked = ask_for_ever(&proxy, &settings, &at.0, &probe, &turns, publish);
-            stopped.run_until_cancelled(asked).await;
+            let probing = probe_loop(&proxy, &settings, &id.0, &probe, &permits, publish);
+            stopped.run_until_cancelled(probing).await;
         });
     }
 }
 
-async fn ask_for_ever(
+async fn probe_loop(
     proxy: &Proxy,
     settings: &ProbeSettings,
-    key: &Key,
+    key: &GenerationKey,
     probe: &spec::Probe,
-    turns: &Semaphore,
+    permits: &Semaphore,
     publish: impl Fn(ProbeReport),
 ) {
-    let mut series = Series::new(probe);
-    let mut door = None;
+    let mut history = ProbeHistory::new(probe);
+    let mut listener = None;
     loop {
-        let answer = {
-            let _turn = turns.acquire().await;
-            match open(proxy, key, probe, &mut door) {
-                Ok(door) => ask::ask(probe, door.address(), key, settings).await,
-                Err(why) => Err(why),
+        let result = {
+            let _permit = permits.acquire().await;
+            match ensure_listener(proxy, key, probe, &mut listener) {
+                Ok(listener) => run::run_probe(probe, listener.address(), key, settings).await,
+                Err(reason) => Err(reason),
             }
         };
-        metrics::probed(key.0.as_str(), &probe.name, answer.is_ok());
-        series.add(answer);
-        publish(report(probe, &series));
+        metrics::record_probe(key.0.as_str(), &probe.name, result.is_ok());
+        history.record(result);
+        publish(report(probe, &history));
         tokio::time::sleep(jittered(probe.interval)).await;
     }
 }
 
-fn open<'a>(
+fn ensure_listener<'a>(
     proxy: &Proxy,
-    key: &Key,
+    key: &GenerationKey,
     probe: &spec::Probe,
-    door: &'a mut Option<ProbeListener>,
+    listener: &'a mut Option<ProbeListener>,
 ) -> Result<&'a ProbeListener, String> {
-    if door.is_none() {
+    if listener.is_none() {
         let protocol = (probe.ask == spec::ProbeType::Http).then_some(Protocol::Http);
         let opened = proxy.open_probe_listener(key.0.as_str(), key.1.0, probe.port, protocol);
-        *door = Some(opened.map_err(|err| err.to_string())?);
+        *listener = Some(opened.map_err(|err| err.to_string())?);
     }
-    door.as_ref().ok_or_else(|| "there is no door".to_owned())
+    listener.as_ref().ok_or_else(|| "there is no door".to_owned())
 }
 
-fn report(probe: &spec::Probe, series: &Series) -> ProbeReport {
+fn report(probe: &spec::Probe, history: &ProbeHistory) -> ProbeReport {
     ProbeReport {
         name: probe.name.clone(),
         kind: match probe.kind {
             spec::ProbeKind::Readiness => ProbeKind::Readiness,
             spec::ProbeKind::Liveness => ProbeKind::Liveness,
         },
-        state: series.state,
-        detail: series.detail.clone(),
+        state: history.state,
+        detail: history.detail.clone(),
     }
 }
 
@@ -228,25 +232,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_series_rises_and_falls_as_the_spec_says() {
+    fn the_state_follows_the_rise_and_fall_thresholds() {
         let probe = spec::Probe { rise: 2, fall: 3, ..spec::Probe::default() };
-        let mut series = Series::new(&probe);
-        let mut told = String::new();
-        for answer in "+-++--+---+++".chars() {
-            series.add(if answer == '+' { Ok(()) } else { Err("no".to_owned()) });
-            told.push(match series.state {
+        let mut history = ProbeHistory::new(&probe);
+        let mut states = String::new();
+        for result in "+-++--+---+++".chars() {
+            history.record(if result == '+' { Ok(()) } else { Err("no".to_owned()) });
+            states.push(match history.state {
                 ProbeState::Pending => '?',
                 ProbeState::Passing => '+',
                 ProbeState::Failing => '-',
             });
             assert_eq!(
-                series.detail.is_empty(),
-                answer == '+'
-                    && series.state != ProbeState::Failing
-                    && (series.state == ProbeState::Passing || told.len() == 1),
-                "{told}: {series:?}"
+                history.detail.is_empty(),
+                result == '+'
+                    && history.state != ProbeState::Failing
+                    && (history.state == ProbeState::Passing || states.len() == 1),
+                "{states}: {history:?}"
             );
         }
-        assert_eq!(told, "???++++++--++");
+        assert_eq!(states, "???++++++--++");
     }
 }

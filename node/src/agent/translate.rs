@@ -14,7 +14,7 @@ use flotilla_proxy::{
 use flotilla_raft_store::GenerationId;
 use flotilla_spec as spec;
 
-use crate::{certificates, modules::Code, trust::PREFIX};
+use crate::{certificates, security::PREFIX, wasm_modules::FilterModules};
 
 mod access;
 mod log;
@@ -25,7 +25,7 @@ const DEFAULT_POOL: &str = "default";
 
 /// Settings that differ from node to node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Here {
+pub(crate) struct NodeSettings {
     /// Address for listeners that are meant for every address; `None` leaves them there.
     pub(crate) traffic_address: Option<IpAddr>,
     /// Directory of the certificates that specs refer to by name, unless the fleet has one of that name.
@@ -46,15 +46,15 @@ pub(crate) fn translate(
     app: &spec::AppSpec,
     generation: GenerationId,
     ports: &[u16],
-    code: &Code,
-    here: &Here,
+    code: &FilterModules,
+    settings: &NodeSettings,
 ) -> proxy::AppConfig {
     let mut pools: BTreeMap<String, proxy::PoolConfig> =
-        app.pool.iter().map(|(name, named)| (name.clone(), pool(app, &named.targets, here))).collect();
+        app.pool.iter().map(|(name, named)| (name.clone(), pool(app, &named.targets, settings))).collect();
     if !app.targets.is_empty() {
-        pools.insert(DEFAULT_POOL.to_owned(), pool(app, &app.targets, here));
+        pools.insert(DEFAULT_POOL.to_owned(), pool(app, &app.targets, settings));
     }
-    pools.extend(access::pools(app, here));
+    pools.extend(access::pools(app, settings));
     proxy::AppConfig {
         app: Arc::from(app.name.as_str()),
         generation: generation.0,
@@ -62,15 +62,15 @@ pub(crate) fn translate(
             .listen
             .iter()
             .zip(ports)
-            .flat_map(|(listen, &real)| {
-                let port = port(listen, real, https_port(app, ports), here);
+            .flat_map(|(listen, &bound_port)| {
+                let port = port(listen, bound_port, https_port(app, ports), settings);
                 let http3 = listen.tls.as_ref().is_some_and(|tls| tls.http3).then(|| port.http3());
                 [Some(port), http3]
             })
             .flatten()
             .collect(),
         pools,
-        routes: route::routes(app, here),
+        routes: route::routes(app, settings),
         timeouts: timeouts(&app.timeouts),
         retry: retry(&app.retry),
         limits: proxy::Limits {
@@ -98,14 +98,14 @@ pub(crate) fn translate(
         }),
         error_pages: app.error_page.iter().map(error_page).collect(),
         filters: app.filter.iter().map(|filter| self::filter(filter, code)).collect(),
-        log: app.log.as_ref().map(|log| log::translate(log, here)),
+        log: app.log.as_ref().map(|log| log::translate(log, settings)),
         trace: app.trace.as_ref().map(|trace| proxy::TraceConfig { sample: trace.sample }),
         metrics: match app.metrics.detail {
             spec::MetricsDetail::App => proxy::MetricsDetail::App,
             spec::MetricsDetail::Route => proxy::MetricsDetail::Route,
             spec::MetricsDetail::Target => proxy::MetricsDetail::Target,
         },
-        access: access::access(&app.access, here),
+        access: access::access(&app.access, settings),
     }
 }
 
@@ -119,7 +119,7 @@ fn error_page(page: &spec::ErrorPage) -> proxy::ErrorPageConfig {
 }
 
 /// A module that is missing becomes an empty one, which the proxy refuses: an app never runs without its filters.
-fn filter(filter: &spec::Filter, code: &Code) -> proxy::FilterConfig {
+fn filter(filter: &spec::Filter, code: &FilterModules) -> proxy::FilterConfig {
     let module = filter.module().and_then(|digest| code.get(&digest)).cloned();
     proxy::FilterConfig {
         name: filter.name.as_str().into(),
@@ -148,11 +148,16 @@ fn coding(coding: spec::ContentCoding) -> proxy::ContentCoding {
 /// The port where the app serves HTTPS; `None` if it does not.
 fn https_port(app: &spec::AppSpec, ports: &[u16]) -> Option<u16> {
     let is_https = |listen: &spec::Listen| listen.protocol == spec::Protocol::Http && listen.tls.is_some();
-    app.listen.iter().zip(ports).find(|(listen, _)| is_https(listen)).map(|(_, &real)| real)
+    app.listen.iter().zip(ports).find(|(listen, _)| is_https(listen)).map(|(_, &bound_port)| bound_port)
 }
 
-pub(super) fn port(listen: &spec::Listen, real: u16, https: Option<u16>, here: &Here) -> proxy::PortConfig {
-    let address = match here.traffic_address {
+pub(super) fn port(
+    listen: &spec::Listen,
+    bound_port: u16,
+    https: Option<u16>,
+    settings: &NodeSettings,
+) -> proxy::PortConfig {
+    let address = match settings.traffic_address {
         Some(address) if listen.address.is_unspecified() => address,
         Some(_) | None => listen.address,
     };
@@ -163,7 +168,7 @@ pub(super) fn port(listen: &spec::Listen, real: u16, https: Option<u16>, here: &
     };
     proxy::PortConfig {
         max_connections: size(listen.max_connections.into()),
-        tls: listen.tls.as_ref().map(|tls| self::tls(tls, listen, here)),
+        tls: listen.tls.as_ref().map(|tls| self::tls(tls, listen, settings)),
         proxy_protocol: match listen.proxy_protocol {
             spec::ProxyMode::Off => proxy::ProxyProtocol::Off,
             spec::ProxyMode::Accept => proxy::ProxyProtocol::Accept,
@@ -179,7 +184,7 @@ pub(super) fn port(listen: &spec::Listen, real: u16, https: Option<u16>, here: &
             spec::RedirectHttps::On => Some(https.unwrap_or(443)),
             spec::RedirectHttps::Port(port) => Some(port),
         },
-        ..proxy::PortConfig::new(SocketAddr::new(address, real), protocol)
+        ..proxy::PortConfig::new(SocketAddr::new(address, bound_port), protocol)
     }
 }
 
@@ -201,67 +206,68 @@ fn keepalive(keepalive: &spec::TcpKeepalive) -> proxy::TcpKeepalive {
     proxy::TcpKeepalive { idle, interval, count }
 }
 
-fn tls(tls: &spec::Tls, listen: &spec::Listen, here: &Here) -> proxy::TlsConfig {
+fn tls(tls: &spec::Tls, listen: &spec::Listen, settings: &NodeSettings) -> proxy::TlsConfig {
     let protocol = listen.protocol;
-    let certificates = tls.certificate.iter().map(|certificate| source(certificate, here));
+    let certificates = tls.certificate.iter().map(|certificate| source(certificate, settings));
     let mut certificates: Vec<_> = certificates.collect();
     if certificates.is_empty() {
         let request = certificates::origin_of(listen).map_or(Request::Any, certificates::request_of);
         let hosts = certificates::hosts_of(listen).collect();
-        certificates.push(proxy::CertificateSource::ByHost { store: here.store.clone(), request, hosts });
+        certificates.push(proxy::CertificateSource::ByHost { store: settings.store.clone(), request, hosts });
         certificates.extend(
-            (request == Request::Any).then(|| proxy::CertificateSource::Directory(here.certificates.clone())),
+            (request == Request::Any)
+                .then(|| proxy::CertificateSource::Directory(settings.certificates.clone())),
         );
     }
     // The default protocols are those of HTTP, but a TCP service speaks whatever it speaks.
-    let is_unasked = protocol == spec::Protocol::Tcp && tls.alpn == spec::Tls::default().alpn;
+    let skips_alpn = protocol == spec::Protocol::Tcp && tls.alpn == spec::Tls::default().alpn;
     proxy::TlsConfig {
         certificates,
         min_version: match tls.min_version {
             spec::TlsVersion::V12 => proxy::TlsVersion::V12,
             spec::TlsVersion::V13 => proxy::TlsVersion::V13,
         },
-        alpn: if is_unasked { Vec::new() } else { tls.alpn.clone() },
-        client_ca: tls.client_ca.as_ref().map(|name| file(name, here)),
+        alpn: if skips_alpn { Vec::new() } else { tls.alpn.clone() },
+        client_ca: tls.client_ca.as_ref().map(|name| file(name, settings)),
         client_auth: match tls.client_auth {
             spec::ClientAuth::Require => proxy::ClientAuth::Required,
             spec::ClientAuth::Optional => proxy::ClientAuth::Optional,
         },
-        client_crl: tls.client_crl.as_ref().map(|name| file(name, here)),
+        client_crl: tls.client_crl.as_ref().map(|name| file(name, settings)),
     }
 }
 
-fn source(certificate: &spec::Certificate, here: &Here) -> proxy::CertificateSource {
+fn source(certificate: &spec::Certificate, settings: &NodeSettings) -> proxy::CertificateSource {
     match certificate {
         // The chain and its key.
         spec::Certificate::Named(name) if name.starts_with(PREFIX) => {
-            proxy::CertificateSource::Files { chain: file(name, here), key: file(name, here) }
+            proxy::CertificateSource::Files { chain: file(name, settings), key: file(name, settings) }
         }
         spec::Certificate::Named(name) => proxy::CertificateSource::FirstOf(vec![
-            proxy::CertificateSource::Stored { store: here.store.clone(), name: name.clone() },
-            proxy::CertificateSource::Named { directory: here.certificates.clone(), name: name.clone() },
+            proxy::CertificateSource::Stored { store: settings.store.clone(), name: name.clone() },
+            proxy::CertificateSource::Named { directory: settings.certificates.clone(), name: name.clone() },
         ]),
         spec::Certificate::Files(spec::CertificateFiles { cert, key }) => {
-            proxy::CertificateSource::Files { chain: path(cert, here), key: path(key, here) }
+            proxy::CertificateSource::Files { chain: path(cert, settings), key: path(key, settings) }
         }
     }
 }
 
 /// Path of a certificate, which a spec gives as a path or as a name in the node's directory.
-fn file(name: &str, here: &Here) -> PathBuf {
+fn file(name: &str, settings: &NodeSettings) -> PathBuf {
     if name.contains('/') || name.starts_with(PREFIX) {
-        path(name, here)
+        path(name, settings)
     } else {
-        here.certificates.join(format!("{name}.pem"))
+        settings.certificates.join(format!("{name}.pem"))
     }
 }
 
 /// A path, or a secret of the fleet.
-fn path(name: &str, here: &Here) -> PathBuf {
-    name.strip_prefix(PREFIX).map_or_else(|| name.into(), |secret| here.secrets.join(secret))
+fn path(name: &str, settings: &NodeSettings) -> PathBuf {
+    name.strip_prefix(PREFIX).map_or_else(|| name.into(), |secret| settings.secrets.join(secret))
 }
 
-fn pool(app: &spec::AppSpec, targets: &[spec::Target], here: &Here) -> proxy::PoolConfig {
+fn pool(app: &spec::AppSpec, targets: &[spec::Target], settings: &NodeSettings) -> proxy::PoolConfig {
     proxy::PoolConfig {
         targets: targets.iter().map(target).collect(),
         resolve: resolve(&app.resolve),
@@ -284,13 +290,13 @@ fn pool(app: &spec::AppSpec, targets: &[spec::Target], here: &Here) -> proxy::Po
             spec::UpstreamProtocol::Http2 => proxy::UpstreamProtocol::Http2,
         },
         tls: app.upstream.tls.as_ref().and_then(|tls| {
-            let shown = tls.internal.then(|| proxy::CertificateSource::ByHost {
-                store: here.store.clone(),
+            let internal_identity = tls.internal.then(|| proxy::CertificateSource::ByHost {
+                store: settings.store.clone(),
                 request: Request::Internal,
-                hosts: [certificates::identity(&app.name)].into(),
+                hosts: [certificates::client_identity(&app.name)].into(),
             });
-            let tls = upstream_tls(tls, here)?;
-            Some(proxy::UpstreamTls { identity: tls.identity.or(shown), ..tls })
+            let tls = upstream_tls(tls, settings)?;
+            Some(proxy::UpstreamTls { identity: tls.identity.or(internal_identity), ..tls })
         }),
         accepts_any_certificate: accepts_any(app.upstream.tls.as_ref()),
         closes_sessions: app.check.close_sessions,
@@ -301,11 +307,11 @@ fn accepts_any(tls: Option<&spec::UpstreamTls>) -> bool {
     tls.is_some_and(|tls| tls.insecure_accept_any_certificate)
 }
 
-fn upstream_tls(tls: &spec::UpstreamTls, here: &Here) -> Option<proxy::UpstreamTls> {
+fn upstream_tls(tls: &spec::UpstreamTls, settings: &NodeSettings) -> Option<proxy::UpstreamTls> {
     tls.enabled.then(|| proxy::UpstreamTls {
         server_name: tls.server_name.clone(),
-        ca: tls.ca.as_deref().map(|ca| file(ca, here)).unwrap_or_default(),
-        identity: tls.certificate.as_ref().map(|certificate| source(certificate, here)),
+        ca: tls.ca.as_deref().map(|ca| file(ca, settings)).unwrap_or_default(),
+        identity: tls.certificate.as_ref().map(|certificate| source(certificate, settings)),
     })
 }
 
@@ -361,7 +367,7 @@ fn rate(rate: &spec::Rate) -> proxy::RateConfig {
 
 fn retry(retry: &spec::Retry) -> proxy::RetryConfig {
     let spec::Retry { attempts, on, per_try_timeout, backoff, budget, methods, hedge } = retry;
-    let trouble = |on: &spec::RetryOn| match *on {
+    let condition = |on: &spec::RetryOn| match *on {
         spec::RetryOn::Connect => proxy::RetryOn::Connect,
         spec::RetryOn::RefusedStream => proxy::RetryOn::RefusedStream,
         spec::RetryOn::Reset => proxy::RetryOn::Reset,
@@ -372,7 +378,7 @@ fn retry(retry: &spec::Retry) -> proxy::RetryConfig {
     };
     proxy::RetryConfig {
         attempts: *attempts,
-        on: on.iter().map(trouble).collect(),
+        on: on.iter().map(condition).collect(),
         per_try_timeout: *per_try_timeout,
         backoff: (backoff.base, backoff.max),
         budget_percent: *budget,

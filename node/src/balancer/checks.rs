@@ -24,15 +24,15 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::{
+    app_health::{AppHealth, AppHealthMap, awaiting_challenges, evaluate_app_health},
     envoy,
-    standing::{Standing, Standings, awaiting_challenges, standings},
 };
 use crate::{config::Config, replica::Replica, sockets};
 
 /// How long to wait before trying again to open a port.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often all apps are looked at, and not only those of which something has changed.
-const LOOK_AT_ALL_EVERY: Duration = Duration::from_secs(5);
+const FULL_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Most checks at once on one port; more wait. HAProxy makes one per server and thread at a time.
 const CHECKS_MAX: usize = 256;
 /// How long one check may take, from connecting to the answer.
@@ -40,11 +40,11 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest name that an agent check may send, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 /// How long nothing more may have come before a name without an end of line counts as whole.
-const NAME_PAUSE: Duration = Duration::from_millis(50);
+const NAME_IDLE_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long to wait after an answer for the other end to close first.
 const LINGER: Duration = Duration::from_millis(500);
 /// How long after its last check a balancer is expected to ask again.
-const ASKS_AGAIN: Duration = Duration::from_secs(10);
+const SOURCE_TTL: Duration = Duration::from_secs(10);
 /// Most sources of agent checks that are remembered per app; the rest count as one.
 const SOURCES_MAX: usize = 64;
 
@@ -56,57 +56,57 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut running = proxy.changes();
-    let mut retry = tokio::time::interval(RETRY);
+    let mut retry = tokio::time::interval(RETRY_INTERVAL);
     retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut before = Arc::<Fleet>::default();
-    let mut looked_at_all = Instant::now();
+    let mut previous = Arc::<Fleet>::default();
+    let mut last_full_refresh = Instant::now();
     let mut ports = Ports::default();
     let mut stopped = false;
     let mut awaiting = BTreeSet::new();
     loop {
-        let now = fleet.borrow_and_update().clone();
-        let mut apps = now.apps_changed_since(&before);
+        let current = fleet.borrow_and_update().clone();
+        let mut apps = current.apps_changed_since(&previous);
         apps.extend(running.take().iter().filter_map(|app| AppName::parse(app).ok()));
         // Their ports belong to no app, so no change of their own says when these open or close.
         apps.append(&mut awaiting);
-        let all = stopping.is_cancelled()
-            || now.members != before.members
-            || looked_at_all.elapsed() >= LOOK_AT_ALL_EVERY;
-        let mut standings = if all {
-            looked_at_all = Instant::now();
-            standings(&now, replica.me(), &proxy.status(), stopping.is_cancelled())
+        let is_full_refresh = stopping.is_cancelled()
+            || current.members != previous.members
+            || last_full_refresh.elapsed() >= FULL_REFRESH_INTERVAL;
+        let mut app_health = if is_full_refresh {
+            last_full_refresh = Instant::now();
+            evaluate_app_health(&current, replica.me(), &proxy.status(), stopping.is_cancelled())
         } else {
             let status = proxy.status_of(apps.iter().map(AppName::as_str));
-            let fresh = standings(&now, replica.me(), &status, false);
-            let mut standings = Standings::clone(&replica.standings.borrow());
+            let fresh = evaluate_app_health(&current, replica.me(), &status, false);
+            let mut app_health = AppHealthMap::clone(&replica.app_health.borrow());
             for app in apps {
                 match fresh.get(&app) {
-                    Some(standing) => drop(standings.insert(app, *standing)),
-                    None => drop(standings.remove(&app)),
+                    Some(health) => drop(app_health.insert(app, *health)),
+                    None => drop(app_health.remove(&app)),
                 }
             }
-            standings
+            app_health
         };
         if stopping.is_cancelled() {
             // The ports of a stopping node close one by one; what served still drains until the process ends.
-            for app in replica.standings.borrow().keys() {
-                standings.entry(app.clone()).or_insert(Standing::Drain);
+            for app in replica.app_health.borrow().keys() {
+                app_health.entry(app.clone()).or_insert(AppHealth::Drain);
             }
         } else {
-            awaiting = awaiting_challenges(&now, replica.me(), |port| proxy.is_listening(port));
+            awaiting = awaiting_challenges(&current, replica.me(), |port| proxy.is_listening(port));
             for app in &awaiting {
-                standings.entry(app.clone()).or_insert(Standing::Challenge);
+                app_health.entry(app.clone()).or_insert(AppHealth::Challenge);
             }
         }
-        replica.standings.send_if_modified(|before| {
-            let changed = **before != standings;
+        replica.app_health.send_if_modified(|previous| {
+            let changed = **previous != app_health;
             if changed {
-                *before = Arc::new(standings);
+                *previous = Arc::new(app_health);
             }
             changed
         });
-        ports.open(&replica, &config, &now.balancers);
-        before = now;
+        ports.open(&replica, &config, &current.balancers);
+        previous = current;
         // Cancel-safe: watch channels and intervals remember.
         tokio::select! {
             changed = fleet.changed() => changed?,
@@ -158,15 +158,15 @@ fn traffic_address(traffic: Option<IpAddr>, port: u16) -> SocketAddr {
 
 async fn serve(replica: Arc<Replica>, name: String, settings: Arc<Balancer>, address: SocketAddr) {
     let result = match &settings.kind {
-        BalancerKind::AgentCheck { .. } => answer_agents(&replica, &settings, address).await,
+        BalancerKind::AgentCheck { .. } => serve_agent_checks(&replica, &settings, address).await,
         BalancerKind::TcpCheck { closes_on_drain, .. } => match settings.apps.first() {
-            Some(app) => open_while_green(&replica, app, *closes_on_drain, address).await,
+            Some(app) => listen_while_healthy(&replica, app, *closes_on_drain, address).await,
             None => return,
         },
         BalancerKind::Envoy { .. } => match sockets::listen(address).await {
             Ok((listener, is_open)) => {
                 let serving = envoy::serve::run(listener, replica, name.clone());
-                is_open.during(serving).await.map_err(std::io::Error::other)
+                is_open.hold_during(serving).await.map_err(std::io::Error::other)
             }
             Err(err) => Err(err),
         },
@@ -178,16 +178,17 @@ async fn serve(replica: Arc<Replica>, name: String, settings: Arc<Balancer>, add
 }
 
 /// Keeps a check port open while the app serves, and closed otherwise, so that a client is refused at once.
-async fn open_while_green(
+async fn listen_while_healthy(
     replica: &Replica,
     app: &AppName,
     closes_on_drain: bool,
     address: SocketAddr,
 ) -> std::io::Result<()> {
-    let mut standings = replica.standings.subscribe();
+    let mut app_health = replica.app_health.subscribe();
     loop {
-        let green = |standings: &Arc<Standings>| is_green(standings.get(app).copied(), closes_on_drain);
-        if standings.wait_for(green).await.is_err() {
+        let is_healthy =
+            |app_health: &Arc<AppHealthMap>| should_listen(app_health.get(app).copied(), closes_on_drain);
+        if app_health.wait_for(is_healthy).await.is_err() {
             return Ok(());
         }
         let (listener, _is_open) = sockets::listen(address).await?;
@@ -196,9 +197,9 @@ async fn open_while_green(
             // Cancel-safe: a connection that is not taken now is taken at the next turn, or refused.
             tokio::select! {
                 accepted = listener.accept() => drop(accepted?),
-                changed = standings.changed() => if changed.is_err() { return Ok(()) },
+                changed = app_health.changed() => if changed.is_err() { return Ok(()) },
             }
-            if !green(&standings.borrow_and_update()) {
+            if !is_healthy(&app_health.borrow_and_update()) {
                 break;
             }
         }
@@ -206,15 +207,15 @@ async fn open_while_green(
     }
 }
 
-fn is_green(standing: Option<Standing>, closes_on_drain: bool) -> bool {
-    match standing {
-        Some(Standing::Ready | Standing::Challenge) => true,
-        Some(Standing::Drain) => !closes_on_drain,
-        Some(Standing::Down) | None => false,
+fn should_listen(health: Option<AppHealth>, closes_on_drain: bool) -> bool {
+    match health {
+        Some(AppHealth::Ready | AppHealth::Challenge) => true,
+        Some(AppHealth::Drain) => !closes_on_drain,
+        Some(AppHealth::Down) | None => false,
     }
 }
 
-async fn answer_agents(
+async fn serve_agent_checks(
     replica: &Arc<Replica>,
     settings: &Arc<Balancer>,
     address: SocketAddr,
@@ -230,14 +231,16 @@ async fn answer_agents(
         checks.spawn(async move {
             let _permit = permit;
             // A balancer repeats a check that breaks off.
-            let _gone =
-                tokio::time::timeout(CHECK_TIMEOUT, answer_agent(&replica, &settings, stream, peer.ip()))
-                    .await;
+            let _gone = tokio::time::timeout(
+                CHECK_TIMEOUT,
+                handle_agent_check(&replica, &settings, stream, peer.ip()),
+            )
+            .await;
         });
     }
 }
 
-async fn answer_agent(
+async fn handle_agent_check(
     replica: &Replica,
     settings: &Balancer,
     mut stream: TcpStream,
@@ -250,19 +253,18 @@ async fn answer_agent(
             app.filter(|app| settings.apps.is_empty() || settings.apps.contains(app))
         }
     };
-    let standing = app.as_ref().and_then(|app| replica.standings.borrow().get(app).copied());
-    let answer = match app {
-        Some(_) => answer(standing, weight(replica)),
+    let health = app.as_ref().and_then(|app| replica.app_health.borrow().get(app).copied());
+    let response = match app {
+        Some(_) => agent_check_response(health, weight(replica)),
         None => NO_SUCH_APP.to_owned(),
     };
-    stream.write_all(answer.as_bytes()).await?;
+    stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
     if let Some(app) = app {
-        replica.agents.note(&app, source, standing, Instant::now());
+        replica.agent_check_clients.record(&app, source, health, Instant::now());
     }
     // If the connection were closed with something unread, it would be reset, and the answer lost on its way.
-    let _broken_off =
-        tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+    let _ignored = tokio::time::timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
     Ok(())
 }
 
@@ -272,8 +274,8 @@ async fn read_line(stream: &mut TcpStream) -> std::io::Result<String> {
     let mut line = [0; NAME_BYTES_MAX];
     let mut length = 0;
     while length < line.len() && !line[..length].contains(&b'\n') {
-        let patience = if length == 0 { CHECK_TIMEOUT } else { NAME_PAUSE };
-        match tokio::time::timeout(patience, stream.read(&mut line[length..])).await {
+        let read_timeout = if length == 0 { CHECK_TIMEOUT } else { NAME_IDLE_TIMEOUT };
+        match tokio::time::timeout(read_timeout, stream.read(&mut line[length..])).await {
             Ok(Ok(0)) | Err(_) => break,
             Ok(read) => length += read?,
         }
@@ -287,11 +289,11 @@ const NO_SUCH_APP: &str = "down #no such app\n";
 
 /// Answer to an agent check. `ready` takes back an earlier `drain` or `maint`, `up` an earlier `down`. A word ends at
 /// a blank or a comma and nowhere else, so there is one before the `#` of a reason (configuration.txt, agent-check).
-fn answer(standing: Option<Standing>, weight: u32) -> String {
-    match standing {
-        Some(Standing::Ready | Standing::Challenge) => format!("ready up {weight}%\n"),
-        Some(Standing::Drain) => "up drain\n".to_owned(),
-        Some(Standing::Down) => "ready down #no target answers\n".to_owned(),
+fn agent_check_response(health: Option<AppHealth>, weight: u32) -> String {
+    match health {
+        Some(AppHealth::Ready | AppHealth::Challenge) => format!("ready up {weight}%\n"),
+        Some(AppHealth::Drain) => "up drain\n".to_owned(),
+        Some(AppHealth::Down) => "ready down #no target answers\n".to_owned(),
         None => "maint\n".to_owned(),
     }
 }
@@ -301,52 +303,53 @@ fn weight(replica: &Replica) -> u32 {
 }
 
 /// When each source last asked about an app, and what it was told.
-type Sources = BTreeMap<IpAddr, (Instant, Option<Standing>)>;
+type Sources = BTreeMap<IpAddr, (Instant, Option<AppHealth>)>;
 
 /// The balancers that ask how apps are doing here, and what they were told last.
 #[derive(Default)]
-pub(crate) struct Agents {
-    asked: Mutex<BTreeMap<AppName, Sources>>,
+pub(crate) struct AgentCheckClients {
+    by_app: Mutex<BTreeMap<AppName, Sources>>,
     changed: watch::Sender<()>,
 }
 
-impl Agents {
-    fn note(&self, app: &AppName, source: IpAddr, told: Option<Standing>, now: Instant) {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        let sources = asked.entry(app.clone()).or_default();
-        sources.retain(|_, (at, _)| now.duration_since(*at) <= ASKS_AGAIN);
+impl AgentCheckClients {
+    fn record(&self, app: &AppName, source: IpAddr, reported: Option<AppHealth>, now: Instant) {
+        let mut by_app = self.by_app.lock().unwrap_or_else(PoisonError::into_inner);
+        let sources = by_app.entry(app.clone()).or_default();
+        sources.retain(|_, (at, _)| now.duration_since(*at) <= SOURCE_TTL);
         let source = match sources.len() < SOURCES_MAX || sources.contains_key(&source) {
             true => source,
             false => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let news = sources.insert(source, (now, told)).map(|(_, before)| before) != Some(told);
-        drop(asked);
-        if news {
+        let has_changed =
+            sources.insert(source, (now, reported)).map(|(_, previous)| previous) != Some(reported);
+        drop(by_app);
+        if has_changed {
             self.changed.send_replace(());
         }
     }
 
     /// Apps that drain here and whose drain was told to every balancer that asks about them.
-    pub(crate) fn told_drain(&self, standings: &Standings, now: Instant) -> BTreeSet<AppName> {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        if asked.is_empty() {
+    pub(crate) fn confirmed_drains(&self, app_health: &AppHealthMap, now: Instant) -> BTreeSet<AppName> {
+        let by_app = self.by_app.lock().unwrap_or_else(PoisonError::into_inner);
+        if by_app.is_empty() {
             return BTreeSet::new();
         }
-        let is_told = |app: &AppName| {
-            let Some(sources) = asked.get(app) else { return false };
-            let mut present =
-                sources.values().filter(|(at, _)| now.duration_since(*at) <= ASKS_AGAIN).peekable();
-            present.peek().is_some() && present.all(|(_, told)| *told != Some(Standing::Ready))
+        let is_confirmed = |app: &AppName| {
+            let Some(sources) = by_app.get(app) else { return false };
+            let mut active =
+                sources.values().filter(|(at, _)| now.duration_since(*at) <= SOURCE_TTL).peekable();
+            active.peek().is_some() && active.all(|(_, reported)| *reported != Some(AppHealth::Ready))
         };
-        let drains = standings.iter().filter(|(_, standing)| **standing == Standing::Drain);
-        drains.map(|(app, _)| app).filter(|app| is_told(app)).cloned().collect()
+        let drains = app_health.iter().filter(|(_, health)| **health == AppHealth::Drain);
+        drains.map(|(app, _)| app).filter(|app| is_confirmed(app)).cloned().collect()
     }
 
     /// Addresses of the balancers that have asked lately.
     pub(crate) fn sources(&self, now: Instant) -> BTreeSet<IpAddr> {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        let present = asked.values().flatten().filter(|(_, (at, _))| now.duration_since(*at) <= ASKS_AGAIN);
-        present.map(|(source, _)| *source).filter(|source| !source.is_unspecified()).collect()
+        let by_app = self.by_app.lock().unwrap_or_else(PoisonError::into_inner);
+        let active = by_app.values().flatten().filter(|(_, (at, _))| now.duration_since(*at) <= SOURCE_TTL);
+        active.map(|(source, _)| *source).filter(|source| !source.is_unspecified()).collect()
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
@@ -356,21 +359,22 @@ impl Agents {
 
 /// Nodes to which agent checks may still make balancers send clients of each app: all but those where everyone who
 /// asks was told not to.
-pub(super) fn sends<'a>(
+pub(super) fn routed_pairs<'a>(
     services: impl Iterator<Item = &'a super::desired::Service>,
-    told: impl Fn(NodeId) -> BTreeSet<AppName>,
+    confirmed_drains: impl Fn(NodeId) -> BTreeSet<AppName>,
 ) -> BTreeSet<(NodeId, AppName)> {
-    let mut of_node: BTreeMap<NodeId, BTreeSet<AppName>> = BTreeMap::new();
-    let mut sends = BTreeSet::new();
+    let mut by_node: BTreeMap<NodeId, BTreeSet<AppName>> = BTreeMap::new();
+    let mut routed = BTreeSet::new();
     for service in services {
         for endpoint in &service.endpoints {
-            let told = of_node.entry(endpoint.node).or_insert_with(|| told(endpoint.node));
-            if !told.contains(&service.app) {
-                sends.insert((endpoint.node, service.app.clone()));
+            let confirmed_drains =
+                by_node.entry(endpoint.node).or_insert_with(|| confirmed_drains(endpoint.node));
+            if !confirmed_drains.contains(&service.app) {
+                routed.insert((endpoint.node, service.app.clone()));
             }
         }
     }
-    sends
+    routed
 }
 
 #[cfg(test)]
@@ -378,68 +382,68 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agents_are_answered_in_haproxys_words() {
-        for (standing, expected) in [
-            (Some(Standing::Ready), "ready up 75%\n"),
-            (Some(Standing::Challenge), "ready up 75%\n"),
-            (Some(Standing::Drain), "up drain\n"),
-            (Some(Standing::Down), "ready down #no target answers\n"),
+    fn agent_check_responses_use_haproxy_keywords() {
+        for (health, expected) in [
+            (Some(AppHealth::Ready), "ready up 75%\n"),
+            (Some(AppHealth::Challenge), "ready up 75%\n"),
+            (Some(AppHealth::Drain), "up drain\n"),
+            (Some(AppHealth::Down), "ready down #no target answers\n"),
             (None, "maint\n"),
         ] {
-            assert_eq!(answer(standing, 75), expected);
-            assert_are_haproxys_words(expected);
+            assert_eq!(agent_check_response(health, 75), expected);
+            assert_valid_agent_response(expected);
         }
-        assert_are_haproxys_words(NO_SUCH_APP);
+        assert_valid_agent_response(NO_SUCH_APP);
     }
 
     /// Checks an answer as HAProxy reads it in `tcpcheck_agent_expect_recv`.
-    fn assert_are_haproxys_words(answer: &str) {
-        let line = answer.strip_suffix('\n').expect("a line without its end is ignored");
+    fn assert_valid_agent_response(response: &str) {
+        let line = response.strip_suffix('\n').expect("a line without its end is ignored");
         for word in line.split([' ', '\t', ',']).take_while(|word| !word.starts_with('#')) {
             let is_share = word.strip_suffix('%').is_some_and(|share| share.parse::<u8>().is_ok());
             assert!(
                 is_share || ["up", "down", "ready", "drain", "maint"].contains(&word),
-                "{word:?} in {answer:?}"
+                "{word:?} in {response:?}"
             );
         }
     }
 
     #[test]
     fn a_check_port_is_open_while_the_app_serves_and_on_drain_as_configured() {
-        for (standing, lenient, strict) in [
-            (Some(Standing::Ready), true, true),
-            (Some(Standing::Challenge), true, true),
-            (Some(Standing::Drain), true, false),
-            (Some(Standing::Down), false, false),
+        for (health, lenient, strict) in [
+            (Some(AppHealth::Ready), true, true),
+            (Some(AppHealth::Challenge), true, true),
+            (Some(AppHealth::Drain), true, false),
+            (Some(AppHealth::Down), false, false),
             (None, false, false),
         ] {
             assert_eq!(
-                (is_green(standing, false), is_green(standing, true)),
+                (should_listen(health, false), should_listen(health, true)),
                 (lenient, strict),
-                "{standing:?}"
+                "{health:?}"
             );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_is_confirmed_when_everybody_who_asks_was_told() {
+    async fn a_drain_is_confirmed_when_every_polling_balancer_has_received_it() {
         let web = AppName::parse("web").unwrap();
-        let agents = Agents::default();
-        let drains = Standings::unit(web.clone(), Standing::Drain);
-        let told = || agents.told_drain(&drains, Instant::now()).contains(&web);
+        let agents = AgentCheckClients::default();
+        let drains = AppHealthMap::unit(web.clone(), AppHealth::Drain);
+        let is_confirmed = || agents.confirmed_drains(&drains, Instant::now()).contains(&web);
         let [first, second] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        assert!(!told(), "nobody asks: it is not known");
-        agents.note(&web, first, Some(Standing::Ready), Instant::now());
-        agents.note(&web, second, Some(Standing::Ready), Instant::now());
-        agents.note(&web, first, Some(Standing::Drain), Instant::now());
-        assert!(!told(), "the second has not asked since");
-        agents.note(&web, second, Some(Standing::Drain), Instant::now());
-        assert!(told());
-        agents.note(&web, second, Some(Standing::Ready), Instant::now());
-        assert!(!told());
-        tokio::time::advance(ASKS_AGAIN / 2).await;
-        agents.note(&web, first, Some(Standing::Drain), Instant::now());
-        tokio::time::advance(ASKS_AGAIN / 2 + Duration::from_secs(1)).await;
-        assert!(told(), "the second is gone");
+        assert!(!is_confirmed(), "nobody asks: it is not known");
+        agents.record(&web, first, Some(AppHealth::Ready), Instant::now());
+        agents.record(&web, second, Some(AppHealth::Ready), Instant::now());
+        agents.record(&web, first, Some(AppHealth::Drain), Instant::now());
+        assert!(!is_confirmed(), "the second has not asked since");
+        agents.record(&web, second, Some(AppHealth::Drain), Instant::now());
+        assert!(is_confirmed());
+        agents.record(&web, second, Some(AppHealth::Ready), Instant::now());
+        assert!(!is_confirmed());
+        tokio::time::advance(SOURCE_TTL / 2).await;
+        agents.record(&web, first, Some(AppHealth::Drain), Instant::now());
+        tokio::time::advance(SOURCE_TTL / 2 + Duration::from_secs(1)).await;
+        assert!(is_confirmed(), "the second is gone");
     }
 }

@@ -15,7 +15,7 @@ use flotilla_spec::{AppName, Listen, Protocol, ProxyMode};
 
 use crate::{
     certificates::challenge,
-    rollout::observed::{Observed, ObservedNode, Readiness},
+    rollout::observed::{ObservedNode, ObservedState, Readiness},
 };
 
 /// Largest weight of an endpoint, which is HAProxy's limit.
@@ -31,7 +31,7 @@ pub(crate) struct Services {
     /// Reasons why some nodes cannot be told to a balancer.
     pub(crate) problems: Vec<String>,
     /// When the leader found that the services had changed, to measure how long balancers take to follow.
-    pub(crate) made: Option<tokio::time::Instant>,
+    pub(crate) changed_at: Option<tokio::time::Instant>,
 }
 
 /// One entry of an app's `listen`, with the nodes that serve it.
@@ -56,13 +56,13 @@ pub(crate) struct Endpoint {
     pub(crate) address: SocketAddr,
     /// Weight from 1 to 256; a normal node has 100, so that a share in percent is a whole number.
     pub(crate) weight: u32,
-    pub(crate) state: State,
+    pub(crate) state: EndpointState,
     pub(crate) generation: GenerationId,
 }
 
 /// Whether a balancer should send clients to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum State {
+pub(crate) enum EndpointState {
     /// The endpoint takes new sessions.
     Ready,
     /// The endpoint keeps its sessions and takes no new ones.
@@ -79,7 +79,7 @@ impl Service {
     }
 
     /// Whether a balancer should send PROXY headers, which name the client.
-    pub(crate) fn takes_proxy_headers(&self) -> bool {
+    pub(crate) fn accepts_proxy_protocol(&self) -> bool {
         match self.proxy_protocol {
             ProxyMode::Accept | ProxyMode::Require => true,
             ProxyMode::Off => false,
@@ -89,19 +89,19 @@ impl Service {
 
 impl Services {
     /// The services that a balancer is told about which is there for `apps` only; all if that is empty.
-    pub(crate) fn of_apps(&self, apps: &BTreeSet<AppName>) -> Vec<Service> {
-        let told = |service: &&Service| apps.is_empty() || apps.contains(&service.app);
-        self.services.iter().filter(told).cloned().collect()
+    pub(crate) fn for_apps(&self, apps: &BTreeSet<AppName>) -> Vec<Service> {
+        let is_included = |service: &&Service| apps.is_empty() || apps.contains(&service.app);
+        self.services.iter().filter(is_included).cloned().collect()
     }
 }
 
-pub(crate) fn desired(fleet: &Fleet, observed: &Observed) -> Services {
+pub(crate) fn desired(fleet: &Fleet, observed: &ObservedState) -> Services {
     let mut wanted = Services { index: fleet.index, ..Services::default() };
-    let nodes: Vec<Node<'_>> = present(fleet, &mut wanted.problems);
+    let nodes: Vec<Node<'_>> = current_members(fleet, &mut wanted.problems);
     let mut for_challenges = challenge_endpoints(fleet, observed, &nodes);
     for (name, app) in &fleet.apps {
-        let on_nodes: Vec<OnNode<'_>> =
-            nodes.iter().filter_map(|node| on_node(fleet, observed, node, name)).collect();
+        let on_nodes: Vec<AppOnNode<'_>> =
+            nodes.iter().filter_map(|node| app_on_node(fleet, observed, node, name)).collect();
         let spec = fleet.current_spec(app);
         let entries = spec.listen.len();
         for (entry, listen) in spec.listen.iter().enumerate() {
@@ -111,13 +111,13 @@ pub(crate) fn desired(fleet: &Fleet, observed: &Observed) -> Services {
                 endpoints = for_challenges.remove(&(name, entry)).unwrap_or_default();
             }
             let modes = on_nodes.iter().filter_map(|on_node| on_node.listen(fleet, name, entry));
-            never_none(&mut endpoints);
+            fail_open(&mut endpoints);
             wanted.services.push(Service {
                 name: service_name(name, entry, listen, entries),
                 app: name.clone(),
                 port: listen.port,
                 protocol: listen.protocol,
-                proxy_protocol: taken_by_all(modes.map(|(listen, _)| listen.proxy_protocol))
+                proxy_protocol: common_proxy_mode(modes.map(|(listen, _)| listen.proxy_protocol))
                     .unwrap_or(listen.proxy_protocol),
                 endpoints,
             });
@@ -130,7 +130,7 @@ pub(crate) fn desired(fleet: &Fleet, observed: &Observed) -> Services {
 /// Endpoints that answer ACME challenges for apps which wait for a certificate, by app and entry of `listen`.
 fn challenge_endpoints<'a>(
     fleet: &'a Fleet,
-    observed: &Observed,
+    observed: &ObservedState,
     nodes: &[Node<'_>],
 ) -> BTreeMap<(&'a AppName, usize), Vec<Endpoint>> {
     let mut endpoints: BTreeMap<_, Vec<Endpoint>> = BTreeMap::new();
@@ -138,10 +138,10 @@ fn challenge_endpoints<'a>(
         for waiting in challenge::waiting_listeners(fleet, node.id) {
             let state = match observed.live(node.id) {
                 // A node opens its challenge ports before it reports that it has acted on an assignment.
-                Some(report) if !report.stopping && report.applied >= waiting.assignment.index => {
-                    State::Ready
+                Some(report) if !report.stopping && report.applied_index >= waiting.assignment.index => {
+                    EndpointState::Ready
                 }
-                None if !observed.may_blame() => State::Unknown,
+                None if !observed.grace_period_elapsed() => EndpointState::Unknown,
                 Some(_) | None => continue,
             };
             let endpoint = node.endpoint(waiting.listen, waiting.listen.port, state, waiting.generation);
@@ -173,7 +173,13 @@ struct Node<'a> {
 }
 
 impl Node<'_> {
-    fn endpoint(&self, listen: &Listen, port: u16, state: State, generation: GenerationId) -> Endpoint {
+    fn endpoint(
+        &self,
+        listen: &Listen,
+        port: u16,
+        state: EndpointState,
+        generation: GenerationId,
+    ) -> Endpoint {
         let address = if listen.address.is_unspecified() { self.address } else { listen.address };
         Endpoint {
             node: self.id,
@@ -186,7 +192,7 @@ impl Node<'_> {
     }
 }
 
-fn present<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node<'a>> {
+fn current_members<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node<'a>> {
     let mut nodes = Vec::new();
     for (&id, member) in &fleet.members {
         if member.availability == Availability::Left {
@@ -205,53 +211,55 @@ fn present<'a>(fleet: &'a Fleet, problems: &mut Vec<String>) -> Vec<Node<'a>> {
 }
 
 /// An app on a node, with everything that all of its services share there.
-struct OnNode<'a> {
+struct AppOnNode<'a> {
     node: &'a Node<'a>,
     /// The generation whose ports take the traffic.
     generation: GenerationId,
     assignment: &'a Assignment,
-    state: State,
+    state: EndpointState,
 }
 
 /// How an app is on a node; `None` if it is not there, or has not begun to serve there.
-fn on_node<'a>(
+fn app_on_node<'a>(
     fleet: &'a Fleet,
-    observed: &Observed,
+    observed: &ObservedState,
     node: &'a Node<'a>,
     app: &AppName,
-) -> Option<OnNode<'a>> {
-    let newest_asked = |wanted: &dyn Fn(Desired) -> bool| {
-        fleet.assignments_of(node.id, app).rev().find(|(_, asked)| wanted(asked.desired))
+) -> Option<AppOnNode<'a>> {
+    let newest_assignment = |wanted: &dyn Fn(Desired) -> bool| {
+        fleet.assignments_of(node.id, app).rev().find(|(_, assigned)| wanted(assigned.desired))
     };
-    let serves = newest_asked(&|desired| desired == Desired::Serve);
-    let leaves = newest_asked(&|desired| matches!(desired, Desired::Drain | Desired::Remove));
+    let serves = newest_assignment(&|desired| desired == Desired::Serve);
+    let leaves = newest_assignment(&|desired| matches!(desired, Desired::Drain | Desired::Remove));
     // What it serves it serves, whether or not it takes changes.
-    let report = observed.heard(node.id);
+    let report = observed.recent_report(node.id);
     let (generation, assignment, state) = match (serves, report) {
         (Some((generation, assignment)), None) => {
-            let state = if observed.may_blame() { State::Down } else { State::Unknown };
+            let state =
+                if observed.grace_period_elapsed() { EndpointState::Down } else { EndpointState::Unknown };
             (generation, assignment, state)
         }
         (Some(_), Some(report)) => {
-            let asked: Vec<_> = fleet.assignments_of(node.id, app).collect();
-            let serving = |(generation, asked): &(GenerationId, _)| {
-                let asked: &&std::sync::Arc<Assignment> = asked;
-                asked.desired != Desired::Prepare && says_serving(report, app, *generation)
+            let assigned: Vec<_> = fleet.assignments_of(node.id, app).collect();
+            let serving = |(generation, assigned): &(GenerationId, _)| {
+                let assigned: &&std::sync::Arc<Assignment> = assigned;
+                assigned.desired != Desired::Prepare && reports_serving(report, app, *generation)
             };
             // A generation that takes only a share does not have its ports to itself yet.
-            let whole = |asked: &(GenerationId, _)| {
-                let (_, assignment): &(_, &std::sync::Arc<Assignment>) = asked;
-                serving(asked) && assignment.percent == 100
+            let has_full_share = |assigned: &(GenerationId, _)| {
+                let (_, assignment): &(_, &std::sync::Arc<Assignment>) = assigned;
+                serving(assigned) && assignment.percent == 100
             };
-            let newest = asked.iter().rev();
-            let found = newest.clone().copied().find(whole).or_else(|| newest.copied().find(serving));
+            let newest = assigned.iter().rev();
+            let found =
+                newest.clone().copied().find(has_full_share).or_else(|| newest.copied().find(serving));
             match (found, serves) {
                 (Some((generation, assignment)), _) => {
-                    (generation, assignment, of_report(report, app, generation))
+                    (generation, assignment, state_from_report(report, app, generation))
                 }
                 // A stopping node is closing its ports already.
                 (None, Some((generation, assignment))) if report.stopping => {
-                    (generation, assignment, State::Drain)
+                    (generation, assignment, EndpointState::Drain)
                 }
                 (None, _) => return None,
             }
@@ -259,46 +267,49 @@ fn on_node<'a>(
         // The node gives the app back, or the app was deleted: the endpoint stays until the node has let go of it.
         (None, _) => {
             let (generation, assignment) = leaves?;
-            (generation, assignment, State::Drain)
+            (generation, assignment, EndpointState::Drain)
         }
     };
     let leaving = match node.member.availability {
         Availability::Active | Availability::Cordoned => report.is_some_and(|report| report.stopping),
         Availability::Draining | Availability::Left => true,
     };
-    let state = if leaving && state == State::Ready { State::Drain } else { state };
-    Some(OnNode { node, generation, assignment, state })
+    let state = if leaving && state == EndpointState::Ready { EndpointState::Drain } else { state };
+    Some(AppOnNode { node, generation, assignment, state })
 }
 
-fn says_serving(report: &ObservedNode, app: &AppName, generation: GenerationId) -> bool {
-    let said = report.generations.get(&(app.clone(), generation));
-    said.is_some_and(|said| said.readiness == Readiness::Serving)
+fn reports_serving(report: &ObservedNode, app: &AppName, generation: GenerationId) -> bool {
+    let generation_report = report.generations.get(&(app.clone(), generation));
+    generation_report.is_some_and(|generation_report| generation_report.readiness == Readiness::Serving)
 }
 
-fn of_report(report: &ObservedNode, app: &AppName, generation: GenerationId) -> State {
-    let said = report.generations.get(&(app.clone(), generation));
-    match said.is_some_and(|said| said.has_no_target()) {
-        true => State::Down,
-        false => State::Ready,
+fn state_from_report(report: &ObservedNode, app: &AppName, generation: GenerationId) -> EndpointState {
+    let generation_report = report.generations.get(&(app.clone(), generation));
+    match generation_report.is_some_and(|generation_report| generation_report.has_no_target()) {
+        true => EndpointState::Down,
+        false => EndpointState::Ready,
     }
 }
 
 /// Makes endpoints that are silent or without targets ready if no others are left: a balancer without servers helps
 /// nobody, and its own checks find out which of them are really gone.
-fn never_none(endpoints: &mut [Endpoint]) {
-    if endpoints.iter().any(|endpoint| matches!(endpoint.state, State::Ready | State::Unknown)) {
+fn fail_open(endpoints: &mut [Endpoint]) {
+    if endpoints
+        .iter()
+        .any(|endpoint| matches!(endpoint.state, EndpointState::Ready | EndpointState::Unknown))
+    {
         return;
     }
     for endpoint in endpoints {
-        if endpoint.state == State::Down {
-            endpoint.state = State::Ready;
+        if endpoint.state == EndpointState::Down {
+            endpoint.state = EndpointState::Ready;
         }
     }
 }
 
 /// How all nodes together treat a PROXY header. A node that knows none takes it for the client's first bytes, so none
 /// is sent before all nodes know it.
-fn taken_by_all(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode> {
+fn common_proxy_mode(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode> {
     modes.reduce(|one, other| match (one, other) {
         (ProxyMode::Off, _) | (_, ProxyMode::Off) => ProxyMode::Off,
         (ProxyMode::Accept, _) | (_, ProxyMode::Accept) => ProxyMode::Accept,
@@ -306,7 +317,7 @@ fn taken_by_all(modes: impl Iterator<Item = ProxyMode>) -> Option<ProxyMode> {
     })
 }
 
-impl OnNode<'_> {
+impl AppOnNode<'_> {
     /// The `listen` entry with this number and its port on the node. `entry` counts in the app's newest spec; an
     /// older generation may not have it.
     fn listen<'a>(&self, fleet: &'a Fleet, app: &AppName, entry: usize) -> Option<(&'a Listen, u16)> {

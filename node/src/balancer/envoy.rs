@@ -14,8 +14,8 @@ use flotilla_raft_store::{Balancer, BalancerKind, NodeId};
 use tokio::sync::watch;
 
 use super::{
-    desired::{Service, State},
-    status::{Client, Health, Outcome, Seen, Server},
+    desired::{EndpointState, Service},
+    status::{Client, Health, ObservedState, Server, SyncOutcome},
 };
 
 mod admin;
@@ -28,18 +28,18 @@ pub(crate) struct Subscriber {
     pub(crate) balancer: String,
     pub(crate) client: Client,
     /// The last acknowledged version of each service that the stream subscribes to; `None` if there is none yet.
-    pub(crate) has: BTreeMap<String, Option<Arc<Service>>>,
+    pub(crate) acked: BTreeMap<String, Option<Arc<Service>>>,
 }
 
 /// All streams that this leader answers.
 #[derive(Default)]
-pub(crate) struct Hub {
+pub(crate) struct XdsSubscribers {
     streams: Mutex<(u64, BTreeMap<u64, Subscriber>)>,
     changed: watch::Sender<()>,
 }
 
-impl Hub {
-    fn enter(&self, subscriber: Subscriber) -> u64 {
+impl XdsSubscribers {
+    fn register(&self, subscriber: Subscriber) -> u64 {
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         streams.0 += 1;
         let id = streams.0;
@@ -58,12 +58,12 @@ impl Hub {
         self.changed.send_replace(());
     }
 
-    fn leave(&self, id: u64) {
+    fn unregister(&self, id: u64) {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner).1.remove(&id);
         self.changed.send_replace(());
     }
 
-    pub(super) fn of(&self, balancer: &str) -> Vec<Subscriber> {
+    pub(super) fn for_balancer(&self, balancer: &str) -> Vec<Subscriber> {
         let streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         streams.1.values().filter(|subscriber| subscriber.balancer == balancer).cloned().collect()
     }
@@ -74,33 +74,38 @@ impl Hub {
 }
 
 /// What the Envoys of a balancer were seen to have.
-pub(super) struct Look {
+pub(super) struct Observation {
     pub(super) health: Option<Health>,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: SyncOutcome,
     pub(super) clients: Vec<Client>,
 }
 
-pub(super) async fn look(settings: &Balancer, subscribers: &[Subscriber], services: &[Service]) -> Look {
-    let mut outcome = Outcome { servers: servers(subscribers, services), ..Outcome::default() };
+pub(super) async fn observe(
+    settings: &Balancer,
+    subscribers: &[Subscriber],
+    services: &[Service],
+) -> Observation {
+    let mut outcome = SyncOutcome { servers: servers(subscribers, services), ..SyncOutcome::default() };
     for Subscriber { client, .. } in subscribers {
         if !client.error.is_empty() {
             outcome.problems.push(format!("{} refused what it was sent: {}", client.id, client.error));
         }
     }
     let known: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
-    let asked: BTreeSet<&String> = subscribers.iter().flat_map(|subscriber| subscriber.has.keys()).collect();
-    for name in asked.into_iter().filter(|name| !known.contains(name.as_str())) {
+    let subscribed: BTreeSet<&String> =
+        subscribers.iter().flat_map(|subscriber| subscriber.acked.keys()).collect();
+    for name in subscribed.into_iter().filter(|name| !known.contains(name.as_str())) {
         outcome.problems.push(format!("an Envoy asks for service `{name}`, which there is not"));
     }
     if let BalancerKind::Envoy { admin, .. } = &settings.kind {
         for address in admin {
-            match admin::clusters(address).await {
-                Ok(clusters) => admin::overrule(&mut outcome.servers, &clusters),
-                Err(why) => outcome.problems.push(format!("{address}: {why}")),
+            match admin::fetch_clusters(address).await {
+                Ok(clusters) => admin::apply_actual_state(&mut outcome.servers, &clusters),
+                Err(reason) => outcome.problems.push(format!("{address}: {reason}")),
             }
         }
     }
-    Look {
+    Observation {
         health: subscribers.is_empty().then_some(Health::Waiting),
         clients: subscribers.iter().map(|subscriber| subscriber.client.clone()).collect(),
         outcome,
@@ -111,31 +116,32 @@ pub(super) async fn look(settings: &Balancer, subscribers: &[Subscriber], servic
 fn servers(subscribers: &[Subscriber], services: &[Service]) -> Vec<Server> {
     let mut servers = Vec::new();
     for service in services {
-        let has: Vec<&Option<Arc<Service>>> =
-            subscribers.iter().filter_map(|subscriber| subscriber.has.get(&service.name)).collect();
-        if has.is_empty() {
+        let acked: Vec<&Option<Arc<Service>>> =
+            subscribers.iter().filter_map(|subscriber| subscriber.acked.get(&service.name)).collect();
+        if acked.is_empty() {
             continue;
         }
         for endpoint in &service.endpoints {
-            let seen = has.iter().map(|has| match has {
-                None => Seen::Unknown,
-                Some(has) => state_of(has, endpoint.node),
+            let observed = acked.iter().map(|acked| match acked {
+                None => ObservedState::Unknown,
+                Some(acked) => state_of(acked, endpoint.node),
             });
-            let wanted = Server::new(service, endpoint, Seen::Ready);
-            let mut all: Vec<Server> = seen.map(|seen| Server { seen, ..wanted.clone() }).collect();
-            all.sort_by_key(Server::is_as_wanted);
+            let wanted = Server::new(service, endpoint, ObservedState::Ready);
+            let mut all: Vec<Server> =
+                observed.map(|observed| Server { observed, ..wanted.clone() }).collect();
+            all.sort_by_key(Server::is_in_sync);
             servers.extend(all.into_iter().next());
         }
     }
     servers
 }
 
-fn state_of(service: &Service, node: NodeId) -> Seen {
+fn state_of(service: &Service, node: NodeId) -> ObservedState {
     match service.endpoints.iter().find(|endpoint| endpoint.node == node).map(|endpoint| endpoint.state) {
-        Some(State::Ready) => Seen::Ready,
-        Some(State::Drain) => Seen::Drain,
-        Some(State::Down) => Seen::Maint,
-        Some(State::Unknown) => Seen::Unknown,
-        None => Seen::Absent,
+        Some(EndpointState::Ready) => ObservedState::Ready,
+        Some(EndpointState::Drain) => ObservedState::Drain,
+        Some(EndpointState::Down) => ObservedState::Maint,
+        Some(EndpointState::Unknown) => ObservedState::Unknown,
+        None => ObservedState::Absent,
     }
 }

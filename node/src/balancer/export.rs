@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use flotilla_spec::ProxyMode;
 use serde_json::{Value, json};
 
-use super::desired::{Endpoint, Service, State};
+use super::desired::{Endpoint, EndpointState, Service};
 use crate::convert::protocol_to_text;
 
 mod prometheus;
@@ -26,14 +26,14 @@ pub(crate) struct Export {
 }
 
 /// Notes about services whose apps do not see the client's address, for formats that have no comments.
-pub(crate) fn without_client_address(services: &[Service]) -> Vec<String> {
-    let hidden = services.iter().filter(|service| !service.takes_proxy_headers());
-    hidden.map(|service| hides(service).join(" ")).collect()
+pub(crate) fn client_address_notes(services: &[Service]) -> Vec<String> {
+    let hidden = services.iter().filter(|service| !service.accepts_proxy_protocol());
+    hidden.map(|service| client_address_note(service).join(" ")).collect()
 }
 
 /// Says that an app does not see its clients' addresses, and how to change that. No connection is lost on the way,
 /// because `accept`, which takes connections with and without a header, comes first.
-fn hides(service: &Service) -> Vec<String> {
+fn client_address_note(service: &Service) -> Vec<String> {
     if service.is_udp() {
         return vec![format!("`{}` is UDP: it sees the balancer's address, not the client's.", service.name)];
     }
@@ -49,9 +49,9 @@ fn hides(service: &Service) -> Vec<String> {
 }
 
 /// Writes the same note as a comment.
-fn comment(service: &Service, indent: &str, text: &mut String) {
-    if !service.takes_proxy_headers() {
-        for line in hides(service) {
+fn write_client_address_comment(service: &Service, indent: &str, text: &mut String) {
+    if !service.accepts_proxy_protocol() {
+        for line in client_address_note(service) {
             let _infallible = writeln!(text, "{indent}# {line}");
         }
     }
@@ -96,20 +96,20 @@ defaults
             text,
             "\nbackend {name}\n    balance leastconn\n    default-server check inter 1s fall 2 rise 2\n"
         );
-        comment(service, "    ", &mut text);
+        write_client_address_comment(service, "    ", &mut text);
         // Servers are named as the fleet names them when it adds them itself.
         let [suffix, header] =
-            if service.takes_proxy_headers() { [".proxy", " send-proxy-v2"] } else { ["", ""] };
+            if service.accepts_proxy_protocol() { [".proxy", " send-proxy-v2"] } else { ["", ""] };
         for endpoint in endpoints {
             let Endpoint { node_name, address, weight, state, .. } = endpoint;
             // A server with weight 0 keeps its sessions and gets no new ones.
-            let how = match state {
-                State::Ready | State::Unknown => format!("weight {weight}"),
-                State::Drain => "weight 0".to_owned(),
-                State::Down => format!("weight {weight} disabled"),
+            let server_options = match state {
+                EndpointState::Ready | EndpointState::Unknown => format!("weight {weight}"),
+                EndpointState::Drain => "weight 0".to_owned(),
+                EndpointState::Down => format!("weight {weight} disabled"),
             };
             let _infallible =
-                writeln!(text, "    server flotilla-{node_name}{suffix} {address} {how}{header}");
+                writeln!(text, "    server flotilla-{node_name}{suffix} {address} {server_options}{header}");
         }
     }
     text
@@ -136,7 +136,7 @@ stream {
     }
     for service in services {
         let Service { name, port, endpoints, .. } = service;
-        match (service.takes_proxy_headers(), servers_only) {
+        match (service.accepts_proxy_protocol(), servers_only) {
             (true, true) => {
                 let _infallible = writeln!(
                     text,
@@ -144,7 +144,7 @@ stream {
                 );
             }
             (true, false) => {}
-            (false, _) => comment(service, indent, &mut text),
+            (false, _) => write_client_address_comment(service, indent, &mut text),
         }
         let _infallible = write!(text, "{indent}upstream {name} {{\n{indent}    least_conn;\n");
         // An upstream without servers is an error, so this one has a server that is down and refuses every client.
@@ -153,8 +153,8 @@ stream {
         }
         for Endpoint { address, weight, state, .. } in endpoints {
             let down = match state {
-                State::Ready | State::Unknown => "",
-                State::Drain | State::Down => " down",
+                EndpointState::Ready | EndpointState::Unknown => "",
+                EndpointState::Drain | EndpointState::Down => " down",
             };
             let _infallible = writeln!(
                 text,
@@ -174,7 +174,7 @@ stream {
 "
             );
         } else if !servers_only && *port != 0 {
-            let header = if service.takes_proxy_headers() { "        proxy_protocol on;\n" } else { "" };
+            let header = if service.accepts_proxy_protocol() { "        proxy_protocol on;\n" } else { "" };
             let _infallible = write!(
                 text,
                 "    server {{
@@ -219,8 +219,9 @@ pub(crate) fn envoy(services: &[Service], servers_only: bool) -> String {
 }
 
 fn udp_listener(service: &Service) -> Value {
-    let of = |kind: &str| format!("type.googleapis.com/envoy.extensions.filters.udp.udp_proxy.v3.{kind}");
-    let route = json!({ "@type": of("Route"), "cluster": service.name });
+    let type_url =
+        |kind: &str| format!("type.googleapis.com/envoy.extensions.filters.udp.udp_proxy.v3.{kind}");
+    let route = json!({ "@type": type_url("Route"), "cluster": service.name });
     json!({
         "name": service.name,
         "address": { "socket_address": {
@@ -229,7 +230,7 @@ fn udp_listener(service: &Service) -> Value {
         "listener_filters": [{
             "name": "envoy.filters.udp_listener.udp_proxy",
             "typed_config": {
-                "@type": of("UdpProxyConfig"),
+                "@type": type_url("UdpProxyConfig"),
                 "stat_prefix": service.name,
                 "matcher": { "on_no_match": { "action": { "name": "route", "typed_config": route } } },
                 "idle_timeout": "60s",
@@ -270,7 +271,7 @@ fn cluster(service: &Service) -> Value {
         "common_lb_config": { "healthy_panic_threshold": { "value": 0.0 } },
         "load_assignment": load_assignment(service),
     });
-    if service.takes_proxy_headers() {
+    if service.accepts_proxy_protocol() {
         cluster["transport_socket"] = json!({
             "name": "envoy.transport_sockets.upstream_proxy_protocol",
             "typed_config": {
@@ -294,9 +295,9 @@ fn load_assignment(service: &Service) -> Value {
         .iter()
         .map(|endpoint| {
             let status = match endpoint.state {
-                State::Ready | State::Unknown => "HEALTHY",
-                State::Drain => "DRAINING",
-                State::Down => "UNHEALTHY",
+                EndpointState::Ready | EndpointState::Unknown => "HEALTHY",
+                EndpointState::Drain => "DRAINING",
+                EndpointState::Down => "UNHEALTHY",
             };
             json!({
                 "endpoint": { "address": { "socket_address": {
@@ -312,7 +313,7 @@ fn load_assignment(service: &Service) -> Value {
     json!({ "cluster_name": service.name, "endpoints": groups })
 }
 
-pub(crate) fn document(services: &[Service], index: u64) -> String {
+pub(crate) fn service_list(services: &[Service], index: u64) -> String {
     let services: Vec<Value> = services
         .iter()
         .map(|service| {
@@ -326,10 +327,10 @@ pub(crate) fn document(services: &[Service], index: u64) -> String {
                         "port": endpoint.address.port(),
                         "weight": endpoint.weight,
                         "state": match endpoint.state {
-                            State::Ready => "ready",
-                            State::Drain => "drain",
-                            State::Down => "down",
-                            State::Unknown => "unknown",
+                            EndpointState::Ready => "ready",
+                            EndpointState::Drain => "drain",
+                            EndpointState::Down => "down",
+                            EndpointState::Unknown => "unknown",
                         },
                         "generation": endpoint.generation.0,
                     })
@@ -380,15 +381,19 @@ mod tests {
             port: 8080,
             protocol: Protocol::Tcp,
             proxy_protocol: ProxyMode::Off,
-            endpoints: vec![endpoint(1, State::Ready), endpoint(2, State::Drain), endpoint(3, State::Down)],
+            endpoints: vec![
+                endpoint(1, EndpointState::Ready),
+                endpoint(2, EndpointState::Drain),
+                endpoint(3, EndpointState::Down),
+            ],
         }
     }
 
     #[test]
-    fn every_format_says_which_node_takes_what() {
-        let takes_headers = Service { proxy_protocol: ProxyMode::Require, ..service() };
+    fn every_format_includes_the_state_of_each_endpoint() {
+        let with_proxy_protocol = Service { proxy_protocol: ProxyMode::Require, ..service() };
         assert_eq!(
-            haproxy(std::slice::from_ref(&takes_headers), true),
+            haproxy(std::slice::from_ref(&with_proxy_protocol), true),
             "
 backend web
     balance leastconn
@@ -399,7 +404,7 @@ backend web
 "
         );
         assert_eq!(
-            nginx(std::slice::from_ref(&takes_headers), true),
+            nginx(std::slice::from_ref(&with_proxy_protocol), true),
             "# `web` takes PROXY headers: `proxy_protocol on;` in the server with `proxy_pass web;`.
 upstream web {
     least_conn;
@@ -409,14 +414,14 @@ upstream web {
 }
 "
         );
-        let envoy: Value = serde_json::from_str(&envoy(&[takes_headers], true)).unwrap();
+        let envoy: Value = serde_json::from_str(&envoy(&[with_proxy_protocol], true)).unwrap();
         let hosts = &envoy["resources"][0]["endpoints"][0]["lb_endpoints"];
         let statuses: Vec<&Value> = (0..3).map(|host| &hosts[host]["health_status"]).collect();
         assert_eq!(statuses, ["HEALTHY", "DRAINING", "UNHEALTHY"]);
     }
 
     #[test]
-    fn udp_is_for_those_who_balance_it() {
+    fn udp_services_are_exported_only_for_nginx_and_envoy() {
         let dns = Service { name: "dns".to_owned(), protocol: Protocol::Udp, port: 53, ..service() };
         let services = [dns, service()];
         let text = haproxy(&services, false);
@@ -428,11 +433,11 @@ upstream web {
     }
 
     #[test]
-    fn a_header_is_sent_where_it_is_taken_and_else_it_is_said_how_to_switch_it_on() {
-        let takes = |mode| Service { proxy_protocol: mode, ..service() };
+    fn proxy_headers_are_sent_if_accepted_and_otherwise_a_note_explains_how_to_enable_them() {
+        let with_mode = |mode| Service { proxy_protocol: mode, ..service() };
         for (mode, sends) in [(ProxyMode::Off, false), (ProxyMode::Accept, true), (ProxyMode::Require, true)]
         {
-            let services = [takes(mode)];
+            let services = [with_mode(mode)];
             let whole = [haproxy(&services, false), nginx(&services, false), envoy(&services, false)];
             for (text, header) in
                 whole.iter().zip([" send-proxy-v2\n", "proxy_protocol on;", "upstream_proxy_protocol"])
@@ -443,7 +448,7 @@ upstream web {
                 let advice = text.contains("# To pass the client's: `proxy_protocol = \"accept\"`");
                 assert_eq!(advice, !sends, "{mode:?}: {text}");
             }
-            assert_eq!(without_client_address(&services).is_empty(), sends);
+            assert_eq!(client_address_notes(&services).is_empty(), sends);
             // Nodes that drain or are down get nothing, however many they are.
             assert!(whole[2].contains("healthy_panic_threshold"));
         }

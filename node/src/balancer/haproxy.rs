@@ -13,29 +13,29 @@ use flotilla_raft_store::Haproxy;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::{desired::Service, status::Outcome};
+use super::{desired::Service, status::SyncOutcome};
 
+mod errors;
 mod plan;
-mod refusals;
 mod runtime;
 mod table;
 
-use plan::{Weights, plan};
-use refusals::Refusal;
+use errors::CommandError;
+use plan::{WeightSource, plan};
 
 /// How long to remember that a backend refuses weights: a reload may give it another algorithm.
-const LEARNED_FOR: Duration = Duration::from_secs(60);
+const STATIC_BACKEND_TTL: Duration = Duration::from_secs(60);
 
 /// Backends that refuse weights (`balance source`, `static-rr`), and when they did. HAProxy has no other way to tell:
 /// `hash-type consistent` makes the same algorithm a dynamic one.
 #[derive(Debug, Default)]
-pub(crate) struct Learned(BTreeMap<String, Instant>);
+pub(crate) struct StaticBackends(BTreeMap<String, Instant>);
 
-impl Learned {
-    fn weights(&self, backend: &str) -> Weights {
+impl StaticBackends {
+    fn weights(&self, backend: &str) -> WeightSource {
         match self.0.contains_key(backend) {
-            true => Weights::OfTheFile,
-            false => Weights::OfTheFleet,
+            true => WeightSource::ConfigFile,
+            false => WeightSource::Fleet,
         }
     }
 }
@@ -43,43 +43,47 @@ impl Learned {
 /// Makes one round: brings HAProxy to the state that `services` ask for, and returns what it was seen to have.
 pub(crate) async fn reconcile(
     settings: &Haproxy,
-    learned: &mut Learned,
+    static_backends: &mut StaticBackends,
     services: &[Service],
-) -> Result<Outcome, String> {
-    learned.0.retain(|_, since| since.elapsed() < LEARNED_FOR);
-    let before = read(settings).await?;
-    let first = plan(settings, services, &before, |backend| learned.weights(backend));
+) -> Result<SyncOutcome, String> {
+    static_backends.0.retain(|_, since| since.elapsed() < STATIC_BACKEND_TTL);
+    let before = read_servers(settings).await?;
+    let first = plan(settings, services, &before, |backend| static_backends.weights(backend));
     if first.commands.is_empty() && first.deletions.is_empty() {
-        return Ok(Outcome { changes: 0, problems: Vec::new(), servers: first.servers });
+        return Ok(SyncOutcome { changes: 0, problems: Vec::new(), servers: first.servers });
     }
-    let mut refused = tell(settings, &first.commands).await?;
-    let fixed: Vec<Refusal> = refused.extract_if(.., |refusal| refusal.is_of_static_weight()).collect();
-    learned.0.extend(fixed.iter().map(|refusal| (refusal.backend().to_owned(), Instant::now())));
+    let mut failures = send_commands(settings, &first.commands).await?;
+    let static_weight_errors: Vec<CommandError> =
+        failures.extract_if(.., |failure| failure.is_static_weight_error()).collect();
+    static_backends
+        .0
+        .extend(static_weight_errors.iter().map(|failure| (failure.backend().to_owned(), Instant::now())));
     // HAProxy refuses to delete a server that still has sessions. The server stays in maintenance, and the next round
     // tries again.
     for deletion in &first.deletions {
-        let answer = runtime::exchange(&settings.address, deletion).await?;
-        debug!(command = deletion, answer = answer.trim(), "delete server");
+        let response = runtime::exchange(&settings.address, deletion).await?;
+        debug!(command = deletion, answer = response.trim(), "delete server");
     }
-    let after = read(settings).await?;
-    let second = plan(settings, services, &after, |backend| learned.weights(backend));
-    let mut problems = refusals::problems(&refused);
-    let unexplained = second.commands.into_iter().filter(|command| refusals::is_silent_on(&refused, command));
+    let after = read_servers(settings).await?;
+    let second = plan(settings, services, &after, |backend| static_backends.weights(backend));
+    let mut problems = errors::problems(&failures);
+    let unexplained =
+        second.commands.into_iter().filter(|command| errors::is_unexplained(&failures, command));
     problems.extend(unexplained.map(|command| format!("had no effect: {command}")));
-    let changes = (first.commands.len() - fixed.len() + first.deletions.len()) as u64;
-    Ok(Outcome { changes, problems, servers: second.servers })
+    let changes = (first.commands.len() - static_weight_errors.len() + first.deletions.len()) as u64;
+    Ok(SyncOutcome { changes, problems, servers: second.servers })
 }
 
-async fn read(settings: &Haproxy) -> Result<table::Backends, String> {
-    let answer = runtime::exchange(&settings.address, "show servers state").await?;
-    table::parse(&answer).map_err(|why| format!("{}: show servers state: {why}", settings.address))
+async fn read_servers(settings: &Haproxy) -> Result<table::Backends, String> {
+    let response = runtime::exchange(&settings.address, "show servers state").await?;
+    table::parse(&response).map_err(|reason| format!("{}: show servers state: {reason}", settings.address))
 }
 
-async fn tell(settings: &Haproxy, commands: &[String]) -> Result<Vec<Refusal>, String> {
-    let mut refused = Vec::new();
+async fn send_commands(settings: &Haproxy, commands: &[String]) -> Result<Vec<CommandError>, String> {
+    let mut failures = Vec::new();
     for line in runtime::lines(commands) {
-        let answers = runtime::exchange(&settings.address, &line.join(";")).await?;
-        refused.extend(refusals::read(line, &answers));
+        let responses = runtime::exchange(&settings.address, &line.join(";")).await?;
+        failures.extend(errors::parse(line, &responses));
     }
-    Ok(refused)
+    Ok(failures)
 }

@@ -20,18 +20,19 @@ use nix::{
 use tokio::{fs, process::Command, time::Instant};
 
 use super::{
-    desired::{Service, State},
+    desired::{EndpointState, Service},
     export,
-    status::{Outcome, Seen, Server},
+    status::{ObservedState, Server, SyncOutcome},
 };
 
 /// Where to read which rights a node needs that does not run as root.
-const RIGHTS: &str = "see deploy/load-balancer/nginx-beside-node.conf for the rights that the node needs";
+const PERMISSIONS_HINT: &str =
+    "see deploy/load-balancer/nginx-beside-node.conf for the rights that the node needs";
 /// How long `nginx -t` may take, which resolves names.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long new workers may take to come after the signal.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// `[nginx]` of node.toml: an nginx on the node's machine. What a node may run and write is not decided over the
 /// network.
@@ -48,26 +49,32 @@ pub struct NginxConfig {
 
 /// The configuration that the running workers were loaded with.
 #[derive(Debug, Default)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedConfig {
     text: String,
     workers: BTreeSet<i32>,
 }
 
 pub(crate) async fn reconcile(
     config: &NginxConfig,
-    loaded: &mut Option<Loaded>,
+    loaded: &mut Option<LoadedConfig>,
     services: &[Service],
-) -> Result<Outcome, String> {
-    if services.iter().flat_map(|service| &service.endpoints).any(|endpoint| endpoint.state == State::Unknown)
+) -> Result<SyncOutcome, String> {
+    if services
+        .iter()
+        .flat_map(|service| &service.endpoints)
+        .any(|endpoint| endpoint.state == EndpointState::Unknown)
     {
         // A new leader has not heard from all nodes, and a file can only be written as a whole.
-        return Ok(Outcome { servers: servers(services, |_| Seen::Unknown), ..Outcome::default() });
+        return Ok(SyncOutcome {
+            servers: servers(services, |_| ObservedState::Unknown),
+            ..SyncOutcome::default()
+        });
     }
     let text = format!("# Written by flotilla; changes are overwritten.\n{}", export::nginx(services, true));
     let master = read_pid(&config.pid).await?;
     if let Err(err) = fs::metadata(format!("/proc/{master}")).await {
         return Err(format!(
-            "nginx ({master}, by {}) does not run, or this node may not see it: {err}; {RIGHTS}",
+            "nginx ({master}, by {}) does not run, or this node may not see it: {err}; {PERMISSIONS_HINT}",
             config.pid.display()
         ));
     }
@@ -78,45 +85,49 @@ pub(crate) async fn reconcile(
     let mut changes = 0;
     if on_disk != text || !is_loaded {
         *loaded = None;
-        write(&config.upstreams, &text).await.map_err(|err| said(&config.upstreams, &err))?;
-        if let Err(why) = test(config).await {
+        write_atomically(&config.upstreams, &text)
+            .await
+            .map_err(|err| path_error(&config.upstreams, &err))?;
+        if let Err(reason) = test_config(config).await {
             // The old file comes back, so that whoever reloads nginx next does not find one that it refuses.
-            write(&config.upstreams, &on_disk).await.map_err(|err| said(&config.upstreams, &err))?;
-            return Err(why);
+            write_atomically(&config.upstreams, &on_disk)
+                .await
+                .map_err(|err| path_error(&config.upstreams, &err))?;
+            return Err(reason);
         }
         kill(Pid::from_raw(master), Signal::SIGHUP).map_err(|err| match err {
-            Errno::EPERM => format!("signal nginx ({master}): {err}; {RIGHTS}"),
+            Errno::EPERM => format!("signal nginx ({master}): {err}; {PERMISSIONS_HINT}"),
             err => format!("signal nginx ({master}): {err}"),
         })?;
-        let workers = new_workers(master, &workers).await?;
-        *loaded = Some(Loaded { text, workers });
+        let workers = wait_for_new_workers(master, &workers).await?;
+        *loaded = Some(LoadedConfig { text, workers });
         changes = 1;
     }
-    let seen = |state| match state {
-        State::Ready => Seen::Ready,
-        State::Drain => Seen::Drain,
-        State::Down => Seen::Maint,
-        State::Unknown => Seen::Unknown,
+    let observed = |state| match state {
+        EndpointState::Ready => ObservedState::Ready,
+        EndpointState::Drain => ObservedState::Drain,
+        EndpointState::Down => ObservedState::Maint,
+        EndpointState::Unknown => ObservedState::Unknown,
     };
-    Ok(Outcome { changes, problems: Vec::new(), servers: servers(services, seen) })
+    Ok(SyncOutcome { changes, problems: Vec::new(), servers: servers(services, observed) })
 }
 
-fn servers(services: &[Service], seen: impl Fn(State) -> Seen) -> Vec<Server> {
+fn servers(services: &[Service], observed: impl Fn(EndpointState) -> ObservedState) -> Vec<Server> {
     let endpoints = |service: &Service| {
-        let server = |endpoint| Server::new(service, endpoint, seen(endpoint.state));
+        let server = |endpoint| Server::new(service, endpoint, observed(endpoint.state));
         service.endpoints.iter().map(server).collect::<Vec<_>>()
     };
     services.iter().flat_map(endpoints).collect()
 }
 
 async fn read_pid(path: &Path) -> Result<i32, String> {
-    let text = fs::read_to_string(path).await.map_err(|err| said(path, &err))?;
+    let text = fs::read_to_string(path).await.map_err(|err| path_error(path, &err))?;
     let pid = text.trim().parse().ok().filter(|pid| *pid > 1);
     pid.ok_or_else(|| format!("{}: \"{}\" is not a process id", path.display(), text.trim()))
 }
 
 /// Replaces a file as a whole, so that neither nginx nor a power cut ever leaves half of one.
-async fn write(path: &Path, text: &str) -> io::Result<()> {
+async fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
     let temporary = PathBuf::from(temporary);
@@ -125,48 +136,48 @@ async fn write(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(&temporary, path).await
 }
 
-async fn test(config: &NginxConfig) -> Result<(), String> {
+async fn test_config(config: &NginxConfig) -> Result<(), String> {
     let mut command = Command::new(&config.program);
     command.arg("-t").arg("-q").arg("-c").arg(&config.config).kill_on_drop(true);
     match tokio::time::timeout(TEST_TIMEOUT, command.output()).await {
         Ok(Ok(output)) if output.status.success() => Ok(()),
-        Ok(Ok(output)) => Err(refusal(&String::from_utf8_lossy(&output.stderr))),
-        Ok(Err(err)) => Err(said(&config.program, &err)),
+        Ok(Ok(output)) => Err(describe_test_failure(&String::from_utf8_lossy(&output.stderr))),
+        Ok(Err(err)) => Err(path_error(&config.program, &err)),
         Err(_) => Err(format!("nginx -t took longer than {TEST_TIMEOUT:?}")),
     }
 }
 
 /// The line that says why `nginx -t` refused; its other lines are warnings or say that it did. Time and process id
 /// are left out, because they would make the same reason a new one in each round.
-fn refusal(said: &str) -> String {
-    let of_level = |level: &&str| {
-        let line = said.lines().find_map(|line| line.split_once(level).map(|(_, line)| line))?;
+fn describe_test_failure(stderr: &str) -> String {
+    let find_by_level = |level: &&str| {
+        let line = stderr.lines().find_map(|line| line.split_once(level).map(|(_, line)| line))?;
         Some(format!("{level} {}", line.split_once(": ").map_or(line, |(_, line)| line)))
     };
-    let why = ["[emerg]", "[crit]", "[alert]", "[error]"].iter().find_map(of_level);
+    let reason = ["[emerg]", "[crit]", "[alert]", "[error]"].iter().find_map(find_by_level);
     let last =
-        || said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("it does not say why").to_owned();
-    let why = why.unwrap_or_else(last);
-    match why.contains("Permission denied") {
-        true => format!("nginx -t: {why}; {RIGHTS}"),
-        false => format!("nginx -t: {why}"),
+        || stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("it does not say why").to_owned();
+    let reason = reason.unwrap_or_else(last);
+    match reason.contains("Permission denied") {
+        true => format!("nginx -t: {reason}; {PERMISSIONS_HINT}"),
+        false => format!("nginx -t: {reason}"),
     }
 }
 
 /// Waits until all workers in `before` are shutting down and others have come.
-async fn new_workers(master: i32, before: &BTreeSet<i32>) -> Result<BTreeSet<i32>, String> {
+async fn wait_for_new_workers(master: i32, before: &BTreeSet<i32>) -> Result<BTreeSet<i32>, String> {
     let deadline = Instant::now() + RELOAD_TIMEOUT;
     loop {
-        let now = workers(master);
-        if !now.is_empty() && now.is_disjoint(before) {
-            return Ok(now);
+        let current = workers(master);
+        if !current.is_empty() && current.is_disjoint(before) {
+            return Ok(current);
         }
         if Instant::now() >= deadline {
             return Err(format!(
                 "nginx kept its old workers for {RELOAD_TIMEOUT:?} after a reload: its error log says why"
             ));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -182,7 +193,7 @@ fn workers(master: i32) -> BTreeSet<i32> {
     children.split_whitespace().filter_map(|pid| pid.parse().ok()).filter(accepts).collect()
 }
 
-fn said(path: &Path, err: &io::Error) -> String {
+fn path_error(path: &Path, err: &io::Error) -> String {
     format!("{}: {err}", path.display())
 }
 
@@ -191,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nginx_refuses_is_one_line_in_its_words() {
+    fn a_failed_config_test_is_reported_as_one_line_of_nginx_output() {
         let warning =
             "2026/12/17 21:18:51 [warn] 30096#30096: the \"user\" directive makes sense only as root\n";
         let end = "nginx: configuration file /etc/nginx/nginx.conf test failed\n";
@@ -203,13 +214,13 @@ mod tests {
             (
                 "2026/12/17 21:18:51 [emerg] 30096#30096: open() \"/run/nginx.pid\" failed (13: Permission denied)\n",
                 format!(
-                    "nginx -t: [emerg] open() \"/run/nginx.pid\" failed (13: Permission denied); {RIGHTS}"
+                    "nginx -t: [emerg] open() \"/run/nginx.pid\" failed (13: Permission denied); {PERMISSIONS_HINT}"
                 ),
             ),
             ("", "nginx -t: nginx: configuration file /etc/nginx/nginx.conf test failed".to_owned()),
         ] {
-            assert_eq!(refusal(&format!("{warning}{line}{end}")), expected);
+            assert_eq!(describe_test_failure(&format!("{warning}{line}{end}")), expected);
         }
-        assert_eq!(refusal(""), "nginx -t: it does not say why");
+        assert_eq!(describe_test_failure(""), "nginx -t: it does not say why");
     }
 }

@@ -11,7 +11,7 @@ use flotilla_raft_store::{Balancer, BalancerKind, Fleet, NodeId};
 use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 
-use super::desired::{Endpoint, Service, State};
+use super::desired::{Endpoint, EndpointState, Service};
 use crate::rollout::observed::ObservedBalancer;
 
 /// State of one balancer. Everything in it was seen by this leader, in this term.
@@ -21,12 +21,12 @@ pub(crate) struct Status {
     /// Why the balancer does not have what it should.
     pub(crate) problems: Vec<String>,
     pub(crate) pushes: u64,
-    pub(crate) pushed: Option<Instant>,
-    pub(crate) observed: Option<Instant>,
+    pub(crate) pushed_at: Option<Instant>,
+    pub(crate) observed_at: Option<Instant>,
     pub(crate) servers: Vec<Server>,
     pub(crate) clients: Vec<Client>,
     /// Nodes where it sends new sessions of each app, or may by now; `None` if that is not known.
-    pub(crate) sends: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
+    pub(crate) routed: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
 }
 
 /// Whether a balancer has what it should.
@@ -44,7 +44,7 @@ pub(crate) enum Health {
     /// No client of the balancer has connected yet.
     Waiting,
     /// The balancer asks the nodes by itself, and is not told anything.
-    Asks,
+    Polling,
 }
 
 /// What a balancer has for one endpoint.
@@ -55,12 +55,12 @@ pub(crate) struct Server {
     pub(crate) node: NodeId,
     pub(crate) node_name: String,
     pub(crate) address: SocketAddr,
-    pub(crate) wanted: State,
-    pub(crate) seen: Seen,
+    pub(crate) desired: EndpointState,
+    pub(crate) observed: ObservedState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum ObservedState {
     /// How a balancer treats a server.
     Ready,
     Drain,
@@ -76,7 +76,7 @@ pub(crate) enum Seen {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Client {
     pub(crate) id: String,
-    pub(crate) by: String,
+    pub(crate) connected_via: String,
     pub(crate) kind: String,
     pub(crate) sent: String,
     pub(crate) acknowledged: String,
@@ -85,7 +85,7 @@ pub(crate) struct Client {
 
 /// Result of one round with a balancer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Outcome {
+pub(crate) struct SyncOutcome {
     /// Number of changes that were made.
     pub(crate) changes: u64,
     pub(crate) problems: Vec<String>,
@@ -93,49 +93,49 @@ pub(crate) struct Outcome {
 }
 
 impl Server {
-    pub(crate) fn new(service: &Service, endpoint: &Endpoint, seen: Seen) -> Self {
+    pub(crate) fn new(service: &Service, endpoint: &Endpoint, observed: ObservedState) -> Self {
         Self {
             service: service.name.clone(),
             app: service.app.clone(),
             node: endpoint.node,
             node_name: endpoint.node_name.clone(),
             address: endpoint.address,
-            wanted: endpoint.state,
-            seen,
+            desired: endpoint.state,
+            observed,
         }
     }
 
     /// Whether new sessions go to the server, or will without anybody asking for it.
-    pub(crate) fn is_sent_to(&self) -> bool {
-        match self.seen {
-            Seen::Ready | Seen::Failing | Seen::Unknown => true,
-            Seen::Drain | Seen::Maint | Seen::Absent => false,
+    pub(crate) fn receives_traffic(&self) -> bool {
+        match self.observed {
+            ObservedState::Ready | ObservedState::Failing | ObservedState::Unknown => true,
+            ObservedState::Drain | ObservedState::Maint | ObservedState::Absent => false,
         }
     }
 
-    pub(crate) fn is_as_wanted(&self) -> bool {
-        match self.wanted {
-            State::Ready => matches!(self.seen, Seen::Ready | Seen::Failing),
-            State::Drain | State::Down => !self.is_sent_to(),
-            State::Unknown => true,
+    pub(crate) fn is_in_sync(&self) -> bool {
+        match self.desired {
+            EndpointState::Ready => matches!(self.observed, ObservedState::Ready | ObservedState::Failing),
+            EndpointState::Drain | EndpointState::Down => !self.receives_traffic(),
+            EndpointState::Unknown => true,
         }
     }
 }
 
 /// Nodes where any of these servers gets new sessions, with the app.
-pub(crate) fn sends(servers: &[Server]) -> BTreeSet<(NodeId, AppName)> {
-    let sent_to = servers.iter().filter(|server| server.is_sent_to());
-    sent_to.map(|server| (server.node, server.app.clone())).collect()
+pub(crate) fn routed_pairs(servers: &[Server]) -> BTreeSet<(NodeId, AppName)> {
+    let active = servers.iter().filter(|server| server.receives_traffic());
+    active.map(|server| (server.node, server.app.clone())).collect()
 }
 
 /// State of all balancers.
 #[derive(Default)]
-pub(crate) struct Board {
+pub(crate) struct BalancerStatuses {
     states: Mutex<BTreeMap<String, Status>>,
     changed: watch::Sender<()>,
 }
 
-impl Board {
+impl BalancerStatuses {
     pub(crate) fn update(&self, name: &str, change: impl FnOnce(&mut Status)) {
         let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
         change(states.entry(name.to_owned()).or_default());
@@ -154,7 +154,7 @@ impl Board {
         }
     }
 
-    pub(crate) fn of(&self, name: &str) -> Option<Status> {
+    pub(crate) fn get(&self, name: &str) -> Option<Status> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
     }
 
@@ -166,13 +166,14 @@ impl Board {
     pub(crate) fn observed(&self, fleet: &Fleet) -> Vec<ObservedBalancer> {
         let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
         // Nobody knows who connects to a check port, or what they make of it.
-        let can_be_seen =
+        let is_observable =
             |(_, balancer): &(_, &Arc<Balancer>)| !matches!(balancer.kind, BalancerKind::TcpCheck { .. });
-        let observed = fleet.balancers.iter().filter(can_be_seen).map(|(name, balancer)| ObservedBalancer {
-            name: name.clone(),
-            apps: balancer.apps.clone(),
-            sends: states.get(name).and_then(|status| status.sends.clone()),
-        });
+        let observed =
+            fleet.balancers.iter().filter(is_observable).map(|(name, balancer)| ObservedBalancer {
+                name: name.clone(),
+                apps: balancer.apps.clone(),
+                routes: states.get(name).and_then(|status| status.routed.clone()),
+            });
         observed.collect()
     }
 }

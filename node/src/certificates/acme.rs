@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc};
 use flotilla_raft_store::{CertificateChange, Change, Fleet, OrderChange};
 use tokio::sync::Mutex;
 
-use crate::{config::Config, replica::Replica, trust};
+use crate::{config::Config, replica::Replica, security};
 
 mod account;
 mod dns;
@@ -23,24 +23,24 @@ pub(super) use renewal_info::RenewalInfo;
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// What all orders of one leader share.
-pub(super) struct Client {
+pub(super) struct AcmeClient {
     pub(super) replica: Arc<Replica>,
     config: Arc<Config>,
-    account: Mutex<Option<account::Opened>>,
+    account: Mutex<Option<account::AccountSession>>,
 }
 
-impl Client {
+impl AcmeClient {
     pub(super) fn new(replica: Arc<Replica>, config: Arc<Config>) -> Self {
         Self { replica, config, account: Mutex::default() }
     }
 
     /// Reads a secret of the fleet, or a file of this node.
-    fn read(&self, fleet: &Fleet, name: &str) -> Result<Vec<u8>, Failure> {
-        if let Some(secret) = name.strip_prefix(trust::PREFIX) {
+    fn read_secret_or_file(&self, fleet: &Fleet, name: &str) -> Result<Vec<u8>, Failure> {
+        if let Some(secret) = name.strip_prefix(security::PREFIX) {
             let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(secret));
             let sealed =
                 sealed.ok_or_else(|| Failure::temporary(format!("there is no secret `{secret}`")))?;
-            return Ok(trust::unseal(fleet, sealed)?);
+            return Ok(security::unseal(fleet, sealed)?);
         }
         let path = match name.contains('/') {
             true => PathBuf::from(name),
@@ -59,6 +59,6 @@ pub(super) async fn propose(replica: &Replica, change: CertificateChange) -> any
     match replica.propose(None, Change::Certificate(change)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => anyhow::bail!("{rejection}"),
-        Err(refusal) => anyhow::bail!("{refusal}"),
+        Err(error) => anyhow::bail!("{error}"),
     }
 }

@@ -13,7 +13,7 @@ use std::{
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
 use flotilla_spec::{Acme, AppName, AppSpec, ChallengeKind, Listen, Protocol, ProxyMode};
 
-use super::wanted;
+use super::desired;
 
 /// How long a challenge port is open before validation is requested, so that health checks can mark the nodes up.
 /// HAProxy's defaults (`inter 2s rise 2`) take four seconds. Slower checks pass before the next order.
@@ -46,9 +46,10 @@ pub(crate) fn waiting_listeners(fleet: &Fleet, node: NodeId) -> Vec<WaitingListe
         }
         for (entry, listen) in record.spec.listen.iter().enumerate() {
             let settings = &issuer.settings;
-            let is_here =
-                |kind: &&ChallengeKind| port_of(settings, **kind).is_some_and(|port| is_on(listen, port));
-            if let Some(&kind) = settings.challenges.iter().find(is_here) {
+            let uses_this_port = |kind: &&ChallengeKind| {
+                port_of(settings, **kind).is_some_and(|port| listens_on_tcp_port(listen, port))
+            };
+            if let Some(&kind) = settings.challenges.iter().find(uses_this_port) {
                 listeners.push(WaitingListener { app, generation, assignment, entry, listen, kind });
             }
         }
@@ -67,12 +68,12 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
     let by_address: BTreeMap<_, _> =
         waiting.map(|waiting| (waiting.listen.address, waiting.listen)).collect();
     let mut pending = fleet.orders.values().filter_map(|order| order.open.as_ref()?.proof.as_ref());
-    let is_needed = !by_address.is_empty() || pending.any(|proof| proof.kind == kind);
-    if !is_needed || is_taken(fleet, node, port) {
+    let is_needed = !by_address.is_empty() || pending.any(|challenge| challenge.kind == kind);
+    if !is_needed || is_port_in_use(fleet, node, port) {
         return Vec::new();
     }
     if by_address.is_empty() {
-        return vec![without_app(fleet, port)];
+        return vec![default_listener(fleet, port)];
     }
     let settings = |listen: &Listen| Listen {
         port,
@@ -88,7 +89,7 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
 
 /// Settings of a challenge port that no app listens on. A balancer that sends PROXY headers to the HTTPS port of an app
 /// may send them here as well, so they are accepted from it, and not required.
-fn without_app(fleet: &Fleet, port: u16) -> Listen {
+fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     let behind_balancers =
         listeners(fleet).filter(|listen| uses_acme(listen) && listen.proxy_protocol != ProxyMode::Off);
     let trusted: BTreeSet<_> =
@@ -103,15 +104,15 @@ fn without_app(fleet: &Fleet, port: u16) -> Listen {
 }
 
 /// Whether an app has the TCP port on this node. One that waits for a certificate has no ports yet.
-fn is_taken(fleet: &Fleet, node: NodeId, port: u16) -> bool {
+fn is_port_in_use(fleet: &Fleet, node: NodeId, port: u16) -> bool {
     let mut assignments = fleet.assignments.get(&node).into_iter().flatten();
     assignments.any(|(key, assignment)| match assignment.desired {
         Desired::Prepare | Desired::Serve => {
             assignment.ports.contains(&port)
                 && fleet.generations.get(key).is_some_and(|generation| {
                     let mut ports = generation.spec.listen.iter().zip(&assignment.ports);
-                    ports.any(|(listen, real)| *real == port && listen.protocol != Protocol::Udp)
-                        && wanted::waits_for(fleet, node, key).is_none()
+                    ports.any(|(listen, assigned)| *assigned == port && listen.protocol != Protocol::Udp)
+                        && desired::blocking_host(fleet, node, key).is_none()
                 })
         }
         Desired::Drain | Desired::Remove => false,
@@ -122,9 +123,9 @@ fn is_taken(fleet: &Fleet, node: NodeId, port: u16) -> bool {
 /// so behind one a type comes last if no app listens on its port.
 pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind> {
     let mut kinds = settings.challenges.clone();
-    let names_balancer = |listen: &Listen| uses_acme(listen) && !listen.trusted_proxies.is_empty();
-    if !fleet.balancers.is_empty() || listeners(fleet).any(names_balancer) {
-        let is_forwarded = |port| listeners(fleet).any(|listen| is_on(listen, port));
+    let trusts_balancer = |listen: &Listen| uses_acme(listen) && !listen.trusted_proxies.is_empty();
+    if !fleet.balancers.is_empty() || listeners(fleet).any(trusts_balancer) {
+        let is_forwarded = |port| listeners(fleet).any(|listen| listens_on_tcp_port(listen, port));
         kinds.sort_by_cached_key(|kind| port_of(settings, *kind).is_some_and(|port| !is_forwarded(port)));
     }
     kinds
@@ -133,15 +134,15 @@ pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind
 /// Returns the apps that wait for the certificate of `host` and do not serve `port` yet. Balancers have to start
 /// forwarding that port to them before the CA can validate.
 pub(super) fn apps_to_route(fleet: &Fleet, host: &str, port: u16) -> Vec<AppName> {
-    if wanted::certificate(fleet, host, Origin::Ordered).is_some() {
+    if desired::certificate(fleet, host, Origin::Ordered).is_some() {
         return Vec::new();
     }
-    let has_port = |spec: &AppSpec| spec.listen.iter().any(|listen| is_on(listen, port));
+    let has_port = |spec: &AppSpec| spec.listen.iter().any(|listen| listens_on_tcp_port(listen, port));
     let waiting = fleet.apps.iter().filter(|(name, app)| {
         let serving = || fleet.generations.get(&((*name).clone(), app.serving?));
         !app.deleted
             && has_port(&app.spec)
-            && wanted::needs(&app.spec).any(|(needed, _)| needed == host)
+            && desired::required_hosts(&app.spec).any(|(needed, _)| needed == host)
             && !serving().is_some_and(|serving| has_port(&serving.spec))
     });
     waiting.map(|(name, _)| name.clone()).collect()
@@ -160,12 +161,12 @@ pub(super) fn is_routed(
     let Some(open_for) = assignments.map(|assignment| now.since(assignment.since)).max() else {
         return false;
     };
-    let mut driven = fleet.balancers.iter().filter(|(_, balancer)| {
-        crate::balancer::is_driven(&balancer.kind)
+    let mut managed = fleet.balancers.iter().filter(|(_, balancer)| {
+        crate::balancer::is_managed(&balancer.kind)
             && (balancer.apps.is_empty() || balancer.apps.contains(app))
     });
     open_for >= BALANCER_TIMEOUT
-        || open_for >= HEALTH_CHECK_DELAY && driven.all(|(name, _)| is_ready_at(name))
+        || open_for >= HEALTH_CHECK_DELAY && managed.all(|(name, _)| is_ready_at(name))
 }
 
 /// Returns the port of the nodes on which challenges of this type arrive; `None` if they do not come to the nodes.
@@ -179,9 +180,9 @@ pub(super) fn port_of(settings: &Acme, kind: ChallengeKind) -> Option<u16> {
 
 /// Whether the app lacks a certificate that the CA may validate by connecting. Wildcards are validated in the DNS.
 fn awaits_challenge(fleet: &Fleet, spec: &AppSpec) -> bool {
-    let mut hosts = wanted::without_certificate(fleet, spec);
+    let mut hosts = desired::without_certificate(fleet, spec);
     hosts.any(|(host, origin)| origin == Origin::Ordered && !host.starts_with("*."))
-        && wanted::missing(fleet, spec).is_some()
+        && desired::first_missing(fleet, spec).is_some()
 }
 
 fn listeners(fleet: &Fleet) -> impl Iterator<Item = &Listen> {
@@ -192,7 +193,7 @@ fn uses_acme(listen: &Listen) -> bool {
     listen.tls.as_ref().is_some_and(|tls| tls.acme)
 }
 
-fn is_on(listen: &Listen, port: u16) -> bool {
+fn listens_on_tcp_port(listen: &Listen, port: u16) -> bool {
     listen.port == port && listen.protocol != Protocol::Udp
 }
 

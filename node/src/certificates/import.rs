@@ -8,10 +8,10 @@ use flotilla_proxy::certificate::{
 };
 use flotilla_raft_store::Fleet;
 
-use super::{usage::Catalog, wanted};
+use super::{desired, usage::Catalog};
 
 /// Most hosts that a message names.
-const HOSTS_NAMED: usize = 3;
+const HOSTS_LISTED_MAX: usize = 3;
 
 /// Returns a warning for each way in which the import will not have the effect that one might expect. `now` is in seconds
 /// since 1970.
@@ -20,7 +20,7 @@ const HOSTS_NAMED: usize = 3;
 ///
 /// Says why the import would make clients fail, and what to do.
 pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>, String> {
-    let (name, facts, validity) = (entry.name.clone(), entry.facts.clone(), entry.validity(now));
+    let (name, info, validity) = (entry.name.clone(), entry.facts.clone(), entry.validity(now));
     if validity == Validity::Expired {
         return Err("the certificate has expired, and clients would refuse it on every node".to_owned());
     }
@@ -29,11 +29,11 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
     // Any other name is a label, which specs refer to. So is that of an import which never covered its name.
     let is_host = name.starts_with("*.")
         || name.parse::<IpAddr>().is_ok()
-        || before.iter().any(|served| served.host == name);
+        || before.iter().any(|selection| selection.host == name);
     let is_label =
         catalog.store.get(&name).is_some_and(|old| old.kind == Kind::Imported && !old.facts.covers(&name));
-    let mismatch = (!facts.covers(&name)).then(|| {
-        format!("the certificate is for {}, not for {name}: is it the right file?", list(&facts.hosts))
+    let mismatch = (!info.covers(&name)).then(|| {
+        format!("the certificate is for {}, not for {name}: is it the right file?", format_hosts(&info.hosts))
     });
     if let Some(mismatch) = mismatch.as_ref().filter(|_| is_host && !is_label) {
         return Err(mismatch.clone());
@@ -45,33 +45,34 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
         .iter()
         .zip(&after)
         .find(|(before, after)| before.usable().is_some() && after.usable().is_none());
-    if let Some((served, _)) = broken {
-        let why = match validity {
-            _ if !facts.covers(&served.host) => format!("is for {}", list(&facts.hosts)),
+    if let Some((selection, _)) = broken {
+        let reason = match validity {
+            _ if !info.covers(&selection.host) => format!("is for {}", format_hosts(&info.hosts)),
             Validity::NotYetValid => "is not valid yet".to_owned(),
             Validity::Valid | Validity::Expired => "is not for servers (extended key usage)".to_owned(),
         };
         return Err(format!(
-            "app {} would have no usable certificate for {}, because this one {why}: import it under another name, or \
+            "app {} would have no usable certificate for {}, because this one {reason}: import it under another name, or \
              change the app first",
-            served.app, served.host
+            selection.app, selection.host
         ));
     }
 
-    let managed = wanted::of_fleet(fleet);
+    let managed = desired::for_fleet(fleet);
     let is_named = |host: &str| host == name || wildcard_of(host).is_some_and(|wildcard| wildcard == name);
     let ignored =
-        managed.iter().map(|(host, _)| host).filter(|host| facts.hosts.contains(host) && !is_named(host));
+        managed.iter().map(|(host, _)| host).filter(|host| info.hosts.contains(host) && !is_named(host));
     let ignored: Vec<String> = ignored.cloned().collect();
     let warning = ignored.first().map(|host| {
         format!(
             "apps with `acme` or `internal` keep their own certificate for {}; to replace that, import this one as {host}",
-            list(&ignored)
+            format_hosts(&ignored)
         )
     });
-    let early = (validity == Validity::NotYetValid).then(|| "the certificate is not valid yet".to_owned());
+    let not_yet_valid =
+        (validity == Validity::NotYetValid).then(|| "the certificate is not valid yet".to_owned());
     let mismatch = mismatch.filter(|_| is_host || looks_like_host(&name));
-    Ok(warning.into_iter().chain(early).chain(mismatch).collect())
+    Ok(warning.into_iter().chain(not_yet_valid).chain(mismatch).collect())
 }
 
 /// Whether a name ends like a domain, unlike `shop` and `shop.2025`.
@@ -80,10 +81,10 @@ fn looks_like_host(name: &str) -> bool {
         .is_some_and(|(_, last)| last.len() > 1 && last.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
-fn list(hosts: &[String]) -> String {
-    match hosts.split_at_checked(HOSTS_NAMED) {
+fn format_hosts(hosts: &[String]) -> String {
+    match hosts.split_at_checked(HOSTS_LISTED_MAX) {
         _ if hosts.is_empty() => "no host".to_owned(),
-        Some((named, rest)) if !rest.is_empty() => format!("{} and {} more", named.join(", "), rest.len()),
+        Some((listed, rest)) if !rest.is_empty() => format!("{} and {} more", listed.join(", "), rest.len()),
         Some(_) | None => hosts.join(", "),
     }
 }
@@ -96,7 +97,7 @@ mod tests {
     use crate::certificates::usage::tests::{NOW, chain, fleet};
 
     #[test]
-    fn an_import_is_refused_if_it_does_not_fit_its_name_or_breaks_a_host() {
+    fn an_import_is_rejected_if_it_does_not_match_its_name_or_breaks_a_host() {
         let fleet = fleet();
         for (name, host, year, expected) in [
             ("new", "shop.example", 2025, "ok"),
@@ -139,7 +140,7 @@ mod tests {
             let result = match check(&fleet, entry, NOW) {
                 Ok(warnings) if warnings.is_empty() => "ok".to_owned(),
                 Ok(warnings) => format!("warning: {}", warnings.join("; ")),
-                Err(why) => format!("error: {why}"),
+                Err(reason) => format!("error: {reason}"),
             };
             assert!(
                 result == expected || expected != "ok" && result.contains(expected),

@@ -10,31 +10,31 @@ use rcgen::{
 };
 use tracing::info;
 
-use super::{acme::propose, plan::Signing};
-use crate::{clock, replica::Replica, trust};
+use super::{acme::propose, plan::SigningJob};
+use crate::{clock, replica::Replica, security};
 
 /// How far the start of a certificate's validity is dated back, because clocks differ.
-const BACKDATED: Duration = Duration::from_secs(24 * 3600);
+const BACKDATE: Duration = Duration::from_secs(24 * 3600);
 /// The same for the CA. Clients keep it, so it cannot be replaced if the clock was ahead when it was made.
-const ROOT_BACKDATED: Duration = Duration::from_secs(366 * 24 * 3600);
-const ROOT_LIFE: Duration = Duration::from_secs(3650 * 24 * 3600);
+const ROOT_BACKDATE: Duration = Duration::from_secs(366 * 24 * 3600);
+const ROOT_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 /// How long the certificate of an internal host is valid. Nobody notices a renewal, so a short life costs nothing.
-const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
+const LEAF_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Number of certificates in one log entry, which then has about 300 KiB.
-const BATCH: usize = 256;
+const BATCH_SIZE: usize = 256;
 /// Longest common name (RFC 5280 appendix A). Clients look at the alternative name anyway.
 const COMMON_NAME_BYTES_MAX: usize = 64;
 
 /// Signs certificates and stores them in the fleet. The first call creates the CA.
-pub(super) async fn sign(replica: &Replica, all: &[Signing]) -> anyhow::Result<()> {
+pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Result<()> {
     if replica.fleet().root.is_none() {
         propose(replica, CertificateChange::Found(create_root(&replica.fleet())?)).await?;
     }
-    for batch in all.chunks(BATCH) {
+    for batch in jobs.chunks(BATCH_SIZE) {
         let (fleet, batch) = (replica.fleet(), batch.to_vec());
-        let has_batches = fleet.supported_schema_version() >= SchemaVersion::V0_3;
+        let supports_batches = fleet.supported_schema_version() >= SchemaVersion::V0_3;
         let certificates = tokio::task::spawn_blocking(move || issue(&fleet, batch)).await??;
-        if has_batches {
+        if supports_batches {
             propose(replica, CertificateChange::PutAll { certificates }).await?;
             continue;
         }
@@ -42,28 +42,28 @@ pub(super) async fn sign(replica: &Replica, all: &[Signing]) -> anyhow::Result<(
             propose(replica, CertificateChange::Put { name, certificate }).await?;
         }
     }
-    info!(count = all.len(), first = all.first().map(|first| &first.host), "internal certificates signed");
+    info!(count = jobs.len(), first = jobs.first().map(|first| &first.host), "internal certificates signed");
     Ok(())
 }
 
 fn create_root(fleet: &Fleet) -> anyhow::Result<Root> {
     let key = KeyPair::generate()?;
     let mut params = ca_params(&format!("flotilla {}, for its apps", fleet.cluster.name));
-    set_validity(&mut params, ROOT_BACKDATED, ROOT_LIFE);
+    set_validity(&mut params, ROOT_BACKDATE, ROOT_LIFETIME);
     let certificate = params.self_signed(&key)?.pem();
-    Ok(Root { certificate, key: trust::seal_content(fleet, key.serialize_pem().as_bytes())? })
+    Ok(Root { certificate, key: security::seal_content(fleet, key.serialize_pem().as_bytes())? })
 }
 
-fn issue(fleet: &Fleet, batch: Vec<Signing>) -> anyhow::Result<Vec<(String, Certificate)>> {
+fn issue(fleet: &Fleet, batch: Vec<SigningJob>) -> anyhow::Result<Vec<(String, Certificate)>> {
     let root = fleet.root.as_ref().context("the internal CA is missing")?;
-    let data_key = trust::own_data_key(fleet)?;
+    let data_key = security::own_data_key(fleet)?;
     let signer = KeyPair::from_pem(&String::from_utf8(data_key.open(&root.key)?)?)?;
     let issuer = Issuer::new(ca_params(&common_name(root)?), signer);
-    let issue = |Signing { host, name }| {
+    let issue = |SigningJob { host, name }| {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::new([host.clone()])?;
         params.distinguished_name = match host.len() <= COMMON_NAME_BYTES_MAX {
-            true => named(&host),
+            true => distinguished_name(&host),
             false => DistinguishedName::new(),
         };
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -71,7 +71,7 @@ fn issue(fleet: &Fleet, batch: Vec<Signing>) -> anyhow::Result<Vec<(String, Cert
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // RFC 5280 §4.2.1.1. Strict verifiers, such as that of Python 3.13, insist on it.
         params.use_authority_key_identifier_extension = true;
-        set_validity(&mut params, BACKDATED, LIFE);
+        set_validity(&mut params, BACKDATE, LEAF_LIFETIME);
         let (chain, key) =
             (params.signed_by(&key, &issuer)?.pem(), data_key.seal(key.serialize_pem().as_bytes()));
         Ok((name, Certificate { chain, key, origin: Origin::Internal, since: Timestamp::default() }))
@@ -89,19 +89,19 @@ fn common_name(root: &Root) -> anyhow::Result<String> {
 
 fn ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name = named(name);
+    params.distinguished_name = distinguished_name(name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 
-fn named(name: &str) -> DistinguishedName {
+fn distinguished_name(name: &str) -> DistinguishedName {
     let mut distinguished = DistinguishedName::new();
     distinguished.push(DnType::CommonName, name);
     distinguished
 }
 
-fn set_validity(params: &mut CertificateParams, backdated: Duration, life: Duration) {
+fn set_validity(params: &mut CertificateParams, backdate: Duration, lifetime: Duration) {
     let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(clock::now().0 / 1000);
-    (params.not_before, params.not_after) = (now - backdated, now + life);
+    (params.not_before, params.not_after) = (now - backdate, now + lifetime);
 }

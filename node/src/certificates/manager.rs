@@ -17,11 +17,11 @@ use tokio::{
 use tracing::warn;
 
 use super::{
-    acme::{self, Client, RenewalInfo},
+    acme::{self, AcmeClient, RenewalInfo},
+    desired::{self, DesiredCertificates, INTERNAL_SUFFIX},
     internal,
-    plan::{Life, Now, Signing, Step, View, plan},
+    plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, plan},
     timestamp,
-    wanted::{self, INTERNAL_SUFFIX, Wanted},
 };
 use crate::{clock, config::Config, replica::Replica};
 
@@ -32,13 +32,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PLAN_PAUSE_FACTOR: u32 = 20;
 const SLOW_PLAN: Duration = Duration::from_millis(5);
 /// Most tasks that send requests to the CA at a time.
-const TASKS_MAX: usize = 24;
+const ACTIVE_TASKS_MAX: usize = 24;
 /// A task that is older waits for a validation, and makes way for others.
-const SLOW_TASK: Duration = Duration::from_secs(10);
+const SLOW_TASK_AGE: Duration = Duration::from_secs(10);
 /// Most tasks including the slow ones. Let's Encrypt allows 300 pending authorizations.
 const ALL_TASKS_MAX: usize = 250;
 /// Pause after a failure to update the contact, and the longest one that the CA may ask for.
-const CONTACT_RETRY: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
+const CONTACT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 /// Runs on every node, and acts while the node leads.
 pub(crate) async fn run(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::Result<()> {
@@ -51,23 +51,23 @@ pub(crate) async fn run(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::R
         tokio::select! {
             changed = fleet.changed() => changed?,
             _ = interval.tick() => {}
-            Some(ended) = next(&mut manager) => {
+            Some(result) = join_next_task(&mut manager) => {
                 if let Some(manager) = &mut manager {
-                    manager.finish(ended);
+                    manager.finish(result);
                 }
             }
         }
         let now = fleet.borrow_and_update().clone();
         // A leader that has taken control knows every order of the one before it.
-        let term = replica.leads().filter(|term| now.cluster.controller.term == *term);
+        let term = replica.leader_term().filter(|term| now.cluster.controller.term == *term);
         manager = match (term, manager) {
             (None, _) => None,
             (Some(term), Some(manager)) if manager.term == term => Some(manager),
-            (Some(term), _) => Some(Manager::new(term, Client::new(replica.clone(), config.clone()))),
+            (Some(term), _) => Some(Manager::new(term, AcmeClient::new(replica.clone(), config.clone()))),
         };
         let started = Instant::now();
         if let Some(manager) = &mut manager {
-            manager.act();
+            manager.reconcile();
         }
         if started.elapsed() >= SLOW_PLAN {
             sleep(started.elapsed() * PLAN_PAUSE_FACTOR).await;
@@ -75,25 +75,25 @@ pub(crate) async fn run(replica: Arc<Replica>, config: Arc<Config>) -> anyhow::R
     }
 }
 
-async fn next(manager: &mut Option<Manager>) -> Option<Result<Done, JoinError>> {
+async fn join_next_task(manager: &mut Option<Manager>) -> Option<Result<TaskResult, JoinError>> {
     manager.as_mut()?.tasks.join_next().await
 }
 
 /// What this node does as long as it leads. Dropping it stops the work where it stands; another leader continues.
 struct Manager {
     term: u64,
-    client: Arc<Client>,
-    tasks: JoinSet<Done>,
+    client: Arc<AcmeClient>,
+    tasks: JoinSet<TaskResult>,
     /// When each task has started.
-    busy: BTreeMap<Subject, Instant>,
+    running: BTreeMap<TaskKey, Instant>,
     /// How many more tasks the current plan may start.
     free_slots: usize,
     /// The apps that `wanted` was made from.
     apps: OrdMap<AppName, Arc<App>>,
-    wanted: Wanted,
+    desired: DesiredCertificates,
     /// The certificates that `lives` was made from.
     certificates: OrdMap<String, Arc<Certificate>>,
-    lives: BTreeMap<String, Life>,
+    validities: BTreeMap<String, CertificateValidity>,
     /// When the CA is next asked about the renewal of each certificate that it has issued.
     next_renewal_info: BTreeMap<String, Instant>,
     /// The issuer whose contact was last sent, and when that is repeated; `None`: it has succeeded.
@@ -102,7 +102,7 @@ struct Manager {
 
 /// What a task works on. There is one task for each at a time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
+enum TaskKey {
     Name(String),
     InternalCa,
     Contact,
@@ -113,69 +113,69 @@ enum Task {
     Forget(String),
     Remove(String),
     RequestRenewalInfo(String),
-    Sign(Vec<Signing>),
+    Sign(Vec<SigningJob>),
     UpdateContact,
 }
 
-struct Done {
-    subject: Subject,
-    outcome: Option<Outcome>,
+struct TaskResult {
+    key: TaskKey,
+    outcome: Option<TaskOutcome>,
 }
 
-enum Outcome {
+enum TaskOutcome {
     RenewalInfo(RenewalInfo),
     RetryContactAfter(Duration),
 }
 
 impl Manager {
-    fn new(term: u64, client: Client) -> Self {
+    fn new(term: u64, client: AcmeClient) -> Self {
         Self {
             term,
             client: Arc::new(client),
             tasks: JoinSet::new(),
-            busy: BTreeMap::new(),
+            running: BTreeMap::new(),
             free_slots: 0,
             apps: OrdMap::new(),
-            wanted: Wanted::new(),
+            desired: DesiredCertificates::new(),
             certificates: OrdMap::new(),
-            lives: BTreeMap::new(),
+            validities: BTreeMap::new(),
             next_renewal_info: BTreeMap::new(),
             contact: None,
         }
     }
 
-    fn finish(&mut self, ended: Result<Done, JoinError>) {
-        let Done { subject, outcome } = match ended {
+    fn finish(&mut self, result: Result<TaskResult, JoinError>) {
+        let TaskResult { key, outcome } = match result {
             Ok(done) => done,
             Err(error) if error.is_cancelled() => return,
             Err(error) => {
                 // Whose task it was is not known, so all are planned again.
                 warn!(%error, "a certificate task has failed");
                 self.tasks.abort_all();
-                self.busy.clear();
+                self.running.clear();
                 return;
             }
         };
-        match (outcome, &subject) {
-            (Some(Outcome::RenewalInfo(info)), Subject::Name(name)) => {
-                if let (Some(life), Some(next)) =
-                    (self.lives.get_mut(name), self.next_renewal_info.get_mut(name))
+        match (outcome, &key) {
+            (Some(TaskOutcome::RenewalInfo(info)), TaskKey::Name(name)) => {
+                if let (Some(validity), Some(next)) =
+                    (self.validities.get_mut(name), self.next_renewal_info.get_mut(name))
                 {
-                    life.window = info.window.or(life.window);
-                    *next = Instant::now() + info.ask_again_after;
+                    validity.renewal_window = info.window.or(validity.renewal_window);
+                    *next = Instant::now() + info.next_poll_after;
                 }
             }
-            (Some(Outcome::RetryContactAfter(pause)), _) => {
+            (Some(TaskOutcome::RetryContactAfter(pause)), _) => {
                 self.contact.iter_mut().for_each(|(_, retry)| *retry = Some(Instant::now() + pause));
             }
-            (Some(Outcome::RenewalInfo(_)) | None, _) => {}
+            (Some(TaskOutcome::RenewalInfo(_)) | None, _) => {}
         }
-        self.busy.remove(&subject);
+        self.running.remove(&key);
     }
 
-    fn act(&mut self) {
-        while let Some(ended) = self.tasks.try_join_next() {
-            self.finish(ended);
+    fn reconcile(&mut self) {
+        while let Some(result) = self.tasks.try_join_next() {
+            self.finish(result);
         }
         // Read after the tasks have ended, so that it has their changes.
         let fleet = &*self.client.replica.fleet();
@@ -183,15 +183,15 @@ impl Manager {
             return;
         }
         if !self.apps.ptr_eq(&fleet.apps) {
-            (self.apps, self.wanted) = (fleet.apps.clone(), wanted::of_fleet(fleet));
+            (self.apps, self.desired) = (fleet.apps.clone(), desired::for_fleet(fleet));
         }
-        self.read_lives(fleet);
-        self.free_slots = free_slots(self.busy.values().map(Instant::elapsed));
-        let now = Now { fleet: self.client.replica.now(), day: clock::now() };
-        let mut signings = Vec::new();
-        for step in plan(View { fleet, wanted: &self.wanted, lives: &self.lives, now }) {
+        self.refresh_validities(fleet);
+        self.free_slots = free_slots(self.running.values().map(Instant::elapsed));
+        let now = ClockReadings { fleet: self.client.replica.now(), wall: clock::now() };
+        let mut jobs = Vec::new();
+        for step in plan(PlanInputs { fleet, desired: &self.desired, validities: &self.validities, now }) {
             match step {
-                Step::Sign(signing) => signings.push(signing),
+                Step::Sign(job) => jobs.push(job),
                 // Without a CA nothing can be ordered; `why_missing` says so.
                 Step::Order(_) if fleet.issuer.is_none() => {}
                 Step::Order(host) => self.start(Task::Order(host)),
@@ -199,45 +199,45 @@ impl Manager {
                 Step::Remove(name) => self.start(Task::Remove(name)),
             }
         }
-        if !signings.is_empty() {
-            self.start(Task::Sign(signings));
+        if !jobs.is_empty() {
+            self.start(Task::Sign(jobs));
         }
         let Some(issuer) = &fleet.issuer else { return };
         let now = Instant::now();
         let is_sent = |(sent, retry): &(Arc<Issuer>, Option<Instant>)| {
             sent == issuer && retry.is_none_or(|at| now < at)
         };
-        if !self.contact.as_ref().is_some_and(is_sent) && !self.busy.contains_key(&Subject::Contact) {
+        if !self.contact.as_ref().is_some_and(is_sent) && !self.running.contains_key(&TaskKey::Contact) {
             self.contact = Some((issuer.clone(), None));
             self.start(Task::UpdateContact);
         }
-        let due = self.next_renewal_info.iter().filter(|(_, at)| **at <= now).take(TASKS_MAX);
+        let due = self.next_renewal_info.iter().filter(|(_, at)| **at <= now).take(ACTIVE_TASKS_MAX);
         let due: Vec<String> = due.map(|(name, _)| name.clone()).collect();
         due.into_iter().for_each(|name| self.start(Task::RequestRenewalInfo(name)));
     }
 
     /// Starts a task, unless there are as many as there may be. The next plan has it again.
     fn start(&mut self, task: Task) {
-        let subject = match &task {
+        let key = match &task {
             Task::Order(name) | Task::Forget(name) | Task::Remove(name) | Task::RequestRenewalInfo(name) => {
                 if self.free_slots == 0 {
                     return;
                 }
-                Subject::Name(name.clone())
+                TaskKey::Name(name.clone())
             }
-            Task::Sign(_) => Subject::InternalCa,
-            Task::UpdateContact => Subject::Contact,
+            Task::Sign(_) => TaskKey::InternalCa,
+            Task::UpdateContact => TaskKey::Contact,
         };
-        if let Entry::Vacant(entry) = self.busy.entry(subject.clone()) {
+        if let Entry::Vacant(entry) = self.running.entry(key.clone()) {
             entry.insert(Instant::now());
             self.free_slots = self.free_slots.saturating_sub(1);
             let client = self.client.clone();
-            self.tasks.spawn(async move { Done { subject, outcome: task.run(&client).await } });
+            self.tasks.spawn(async move { TaskResult { key, outcome: task.run(&client).await } });
         }
     }
 
     /// Reads the dates of the certificates that have changed.
-    fn read_lives(&mut self, fleet: &Fleet) {
+    fn refresh_validities(&mut self, fleet: &Fleet) {
         let before = std::mem::replace(&mut self.certificates, fleet.certificates.clone());
         for change in before.diff(&fleet.certificates) {
             let (name, old, new) = match change {
@@ -245,25 +245,26 @@ impl Manager {
                 DiffItem::Update { old: (_, old), new: (name, new) } => (name, Some(old), Some(new)),
                 DiffItem::Remove(name, old) => (name, Some(old), None),
             };
-            let old_life = self.lives.remove(name);
+            let old_validity = self.validities.remove(name);
             self.next_renewal_info.remove(name);
             let Some(new) = new else { continue };
-            let was_early = |(old, life): &(&Arc<Certificate>, Life)| {
-                old.origin == new.origin && new.since.0.saturating_sub(old.since.0) < life.length_ms() / 3
+            let was_early = |(old, validity): &(&Arc<Certificate>, CertificateValidity)| {
+                old.origin == new.origin
+                    && new.since.0.saturating_sub(old.since.0) < validity.lifetime_ms() / 3
             };
-            let facts = CertificateInfo::of(&new.chain).unwrap_or_default();
-            let life = Life {
-                from: timestamp(facts.not_before),
-                until: timestamp(facts.not_after),
-                covers_name: facts.covers(name.trim_end_matches(INTERNAL_SUFFIX)),
-                lacks_authority_key_id: facts.lacks_authority_key_id,
-                window: None,
+            let info = CertificateInfo::of(&new.chain).unwrap_or_default();
+            let validity = CertificateValidity {
+                not_before: timestamp(info.not_before),
+                not_after: timestamp(info.not_after),
+                covers_name: info.covers(name.trim_end_matches(INTERNAL_SUFFIX)),
+                lacks_authority_key_id: info.lacks_authority_key_id,
+                renewal_window: None,
                 early_renewals: old
-                    .zip(old_life)
+                    .zip(old_validity)
                     .filter(was_early)
-                    .map_or(0, |(_, life)| life.early_renewals + 1),
+                    .map_or(0, |(_, validity)| validity.early_renewals + 1),
             };
-            self.lives.insert(name.clone(), life);
+            self.validities.insert(name.clone(), validity);
             if new.origin == Origin::Ordered {
                 self.next_renewal_info.insert(name.clone(), Instant::now());
             }
@@ -274,12 +275,12 @@ impl Manager {
 /// How many more tasks may start, given the ages of those that run. PURE.
 fn free_slots(ages: impl ExactSizeIterator<Item = Duration>) -> usize {
     let all = ages.len();
-    let active = ages.filter(|age| *age < SLOW_TASK).count();
-    TASKS_MAX.saturating_sub(active).min(ALL_TASKS_MAX.saturating_sub(all))
+    let active = ages.filter(|age| *age < SLOW_TASK_AGE).count();
+    ACTIVE_TASKS_MAX.saturating_sub(active).min(ALL_TASKS_MAX.saturating_sub(all))
 }
 
 impl Task {
-    async fn run(self, client: &Client) -> Option<Outcome> {
+    async fn run(self, client: &AcmeClient) -> Option<TaskOutcome> {
         let replica = &client.replica;
         let result = match self {
             Self::Order(host) => {
@@ -287,16 +288,19 @@ impl Task {
                 Ok(())
             }
             Self::RequestRenewalInfo(name) => {
-                return Some(Outcome::RenewalInfo(Box::pin(client.renewal_info(&name)).await));
+                return Some(TaskOutcome::RenewalInfo(Box::pin(client.renewal_info(&name)).await));
             }
             Self::UpdateContact => {
                 let failure = Box::pin(client.update_contact()).await.err()?;
                 warn!(error = failure.message, "failed to update the contact of the ACME account");
-                return Some(Outcome::RetryContactAfter(
-                    failure.retry_after.unwrap_or_default().clamp(CONTACT_RETRY.0, CONTACT_RETRY.1),
+                return Some(TaskOutcome::RetryContactAfter(
+                    failure
+                        .retry_after
+                        .unwrap_or_default()
+                        .clamp(CONTACT_RETRY_BOUNDS.0, CONTACT_RETRY_BOUNDS.1),
                 ));
             }
-            Self::Sign(signings) => internal::sign(replica, &signings).await,
+            Self::Sign(jobs) => internal::sign(replica, &jobs).await,
             Self::Forget(host) => {
                 if let Some(open) = replica.fleet().orders.get(&host).and_then(|order| order.open.clone()) {
                     client.unset_record(&host, &open).await;
@@ -319,16 +323,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_validations_make_way_up_to_the_limit_of_all_tasks() {
+    fn slow_validations_free_their_slots_up_to_the_total_task_limit() {
         for (fresh, slow, free) in [
-            (0, 0, TASKS_MAX),
-            (TASKS_MAX, 0, 0),
-            (0, TASKS_MAX, TASKS_MAX),
-            (4, 100, TASKS_MAX - 4),
+            (0, 0, ACTIVE_TASKS_MAX),
+            (ACTIVE_TASKS_MAX, 0, 0),
+            (0, ACTIVE_TASKS_MAX, ACTIVE_TASKS_MAX),
+            (4, 100, ACTIVE_TASKS_MAX - 4),
             (1, ALL_TASKS_MAX - 3, 2),
             (2, ALL_TASKS_MAX, 0),
         ] {
-            let ages = [vec![SLOW_TASK / 2; fresh], vec![SLOW_TASK; slow]].concat();
+            let ages = [vec![SLOW_TASK_AGE / 2; fresh], vec![SLOW_TASK_AGE; slow]].concat();
             assert_eq!(free_slots(ages.into_iter()), free, "{fresh} fresh, {slow} slow");
         }
     }

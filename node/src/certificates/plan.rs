@@ -8,17 +8,17 @@ use flotilla_spec::ChallengeKind;
 
 use super::{
     acme::{Cause, Failure},
-    wanted::{self, INTERNAL_SUFFIX, Wanted},
+    desired::{self, DesiredCertificates, INTERNAL_SUFFIX},
 };
 
 const HOUR_MS: u64 = 3_600_000;
 /// The shortest time between the arrival of a certificate and its renewal, by the number of early renewals in a row.
 /// Let's Encrypt issues five certificates a week for a name.
-const RENEWAL_PAUSES_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
+const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS];
 /// A certificate that is not the host's own stops covering it in the last tenth of its life, but not before this is left.
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Pause after a failure that has cost no validation at the CA.
-const SHORT_PAUSE: Duration = Duration::from_secs(10);
+const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// An order that has had temporary failures for this long is given up for a new one.
 const STUCK_ORDER_MS: u64 = HOUR_MS;
 /// Longest `Retry-After` that is obeyed. Let's Encrypt's limits last a week.
@@ -26,31 +26,31 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// When a certificate is valid, and what else decides about its renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Life {
-    pub(super) from: Timestamp,
-    pub(super) until: Timestamp,
+pub(super) struct CertificateValidity {
+    pub(super) not_before: Timestamp,
+    pub(super) not_after: Timestamp,
     /// Whether the certificate is valid for the host that it is named after.
     pub(super) covers_name: bool,
     /// Whether it has no Authority Key Identifier, like the internal certificates of version 0.2.
     pub(super) lacks_authority_key_id: bool,
     /// When the CA would like to renew it; `None`: it has not said.
-    pub(super) window: Option<(Timestamp, Timestamp)>,
+    pub(super) renewal_window: Option<(Timestamp, Timestamp)>,
     /// How many certificates before this one, in a row, were replaced in the first third of their life.
     pub(super) early_renewals: usize,
 }
 
 /// The two clocks: one for pauses, one for certificates.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Now {
+pub(super) struct ClockReadings {
     pub(super) fleet: Timestamp,
-    pub(super) day: Timestamp,
+    pub(super) wall: Timestamp,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Order a certificate, or continue the order that is open.
     Order(String),
-    Sign(Signing),
+    Sign(SigningJob),
     /// Nobody needs what was ordered.
     Forget(String),
     /// Nobody needs the certificate.
@@ -59,7 +59,7 @@ pub(super) enum Step {
 
 /// A certificate that the internal CA is to sign.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Signing {
+pub(super) struct SigningJob {
     pub(super) host: String,
     /// The name to store it under.
     pub(super) name: String,
@@ -75,83 +75,86 @@ pub(super) struct Retry {
 
 /// Everything that the plan is made from.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a> {
+pub(super) struct PlanInputs<'a> {
     pub(super) fleet: &'a Fleet,
-    pub(super) wanted: &'a Wanted,
+    pub(super) desired: &'a DesiredCertificates,
     /// Of all certificates, by name.
-    pub(super) lives: &'a BTreeMap<String, Life>,
-    pub(super) now: Now,
+    pub(super) validities: &'a BTreeMap<String, CertificateValidity>,
+    pub(super) now: ClockReadings,
 }
 
 /// Returns what is to be done now, the most urgent first.
-pub(super) fn plan(view: View<'_>) -> Vec<Step> {
-    let View { fleet, wanted, lives, now } = view;
+pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
+    let PlanInputs { fleet, desired, validities, now } = inputs;
     let (mut due, mut unneeded) = (Vec::new(), Vec::new());
-    for (host, origin) in wanted {
-        let name = view.name_of(host, *origin);
-        let own = fleet.certificates.get(&name).filter(|known| known.origin == *origin);
-        let own = own.and_then(|known| Some((known.since, lives.get(&name)?)));
+    for (host, origin) in desired {
+        let name = inputs.storage_name(host, *origin);
+        let own = fleet.certificates.get(&name).filter(|existing| existing.origin == *origin);
+        let own = own.and_then(|existing| Some((existing.since, validities.get(&name)?)));
         // The order of a host with both kinds is that of ACME.
         let order = fleet
             .orders
             .get(host)
-            .filter(|_| *origin == Origin::Ordered || !view.wants(host, Origin::Ordered));
-        let is_asked_for = order.is_some_and(|order| order.is_asked_for);
+            .filter(|_| *origin == Origin::Ordered || !inputs.is_desired(host, Origin::Ordered));
+        let is_requested = order.is_some_and(|order| order.is_asked_for);
         // An internal certificate that is about to move to another name counts as well.
         let has_own =
-            own.is_some() || fleet.certificates.get(host).is_some_and(|known| known.origin == *origin);
-        if !is_asked_for && view.is_covered(host, *origin, has_own) {
+            own.is_some() || fleet.certificates.get(host).is_some_and(|existing| existing.origin == *origin);
+        if !is_requested && inputs.is_covered(host, *origin, has_own) {
             unneeded.extend(order.map(|_| host));
             continue;
         }
-        let is_due = is_asked_for || own.is_none_or(|(since, life)| is_due(host, *origin, since, life, now));
+        let is_due =
+            is_requested || own.is_none_or(|(since, validity)| is_due(host, *origin, since, validity, now));
         let step = match origin {
-            Origin::Internal => is_due.then(|| Step::Sign(Signing { host: host.clone(), name })),
+            Origin::Internal => is_due.then(|| Step::Sign(SigningJob { host: host.clone(), name })),
             Origin::Ordered | Origin::Imported => {
                 let is_open = order.is_some_and(|order| order.open.is_some());
                 let may_try =
-                    order.is_none_or(|order| order.not_before <= now.fleet) && !view.is_name_in_use(host);
+                    order.is_none_or(|order| order.not_before <= now.fleet) && !inputs.is_name_in_use(host);
                 ((is_due || is_open) && may_try).then(|| Step::Order(host.clone()))
             }
         };
         // Hosts without a certificate come first, those that have failed least before the others; then those that lose
         // theirs soonest.
-        due.extend(
-            step.map(|step| {
-                ((own.map(|(_, life)| life.until), order.map_or(0, |order| order.failures)), step)
-            }),
-        );
+        due.extend(step.map(|step| {
+            ((own.map(|(_, validity)| validity.not_after), order.map_or(0, |order| order.failures)), step)
+        }));
     }
     due.sort_by_key(|(urgency, _)| *urgency);
     let abandoned =
-        fleet.orders.iter().filter(|(host, order)| view.is_abandoned(host, order)).map(|(host, _)| host);
+        fleet.orders.iter().filter(|(host, order)| inputs.is_abandoned(host, order)).map(|(host, _)| host);
     let forgotten = abandoned.chain(unneeded).cloned().map(Step::Forget);
-    let removed = lives.iter().filter(|(name, life)| view.is_useless(name, life));
+    let removed = validities.iter().filter(|(name, validity)| inputs.is_unneeded(name, validity));
     let removed = removed.map(|(name, _)| Step::Remove(name.clone()));
     due.into_iter().map(|(_, step)| step).chain(forgotten).chain(removed).collect()
 }
 
-impl View<'_> {
-    fn wants(&self, host: &str, origin: Origin) -> bool {
-        self.wanted.contains(&(host.to_owned(), origin))
+impl PlanInputs<'_> {
+    fn is_desired(&self, host: &str, origin: Origin) -> bool {
+        self.desired.contains(&(host.to_owned(), origin))
     }
 
     /// The name of a host's own certificate. That is the host, unless an internal one has to make way for another kind.
-    fn name_of(&self, host: &str, origin: Origin) -> String {
-        let aside = format!("{host}{INTERNAL_SUFFIX}");
+    fn storage_name(&self, host: &str, origin: Origin) -> String {
+        let suffixed = format!("{host}{INTERNAL_SUFFIX}");
         let is_taken = || {
-            self.fleet.certificates.contains_key(&aside)
-                || self.fleet.certificates.get(host).is_some_and(|known| known.origin != Origin::Internal)
-                || self.wants(host, Origin::Ordered)
+            self.fleet.certificates.contains_key(&suffixed)
+                || self
+                    .fleet
+                    .certificates
+                    .get(host)
+                    .is_some_and(|existing| existing.origin != Origin::Internal)
+                || self.is_desired(host, Origin::Ordered)
         };
-        if origin == Origin::Internal && is_taken() { aside } else { host.to_owned() }
+        if origin == Origin::Internal && is_taken() { suffixed } else { host.to_owned() }
     }
 
     /// Whether a certificate from ACME would replace an internal one that an app still needs.
     fn is_name_in_use(&self, host: &str) -> bool {
-        self.fleet.certificates.get(host).is_some_and(|known| known.origin == Origin::Internal)
-            && self.wants(host, Origin::Internal)
-            && !self.fleet.certificates.contains_key(&self.name_of(host, Origin::Internal))
+        self.fleet.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Internal)
+            && self.is_desired(host, Origin::Internal)
+            && !self.fleet.certificates.contains_key(&self.storage_name(host, Origin::Internal))
     }
 
     /// Whether a host needs no certificate of its own, because an import or a wildcard serves it for a good while yet.
@@ -159,72 +162,83 @@ impl View<'_> {
     /// A wildcard counts only while the fleet renews it, and only for a host that has none of its own. So the wildcard of one
     /// app changes nothing for the hosts of another.
     fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
-        wanted::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
-            let of = name.trim_end_matches(INTERNAL_SUFFIX);
-            let counts =
-                certificate.origin == Origin::Imported || of != host && !has_own && self.wants(of, origin);
-            let lasts = |life: &Life| {
-                let handover = (life.length_ms() / 10).min(HANDOVER_MS_MAX);
-                life.covers_name
-                    && (life.from.0..life.until.0.saturating_sub(handover)).contains(&self.now.day.0)
+        desired::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
+            let covered_host = name.trim_end_matches(INTERNAL_SUFFIX);
+            let counts = certificate.origin == Origin::Imported
+                || covered_host != host && !has_own && self.is_desired(covered_host, origin);
+            let stays_valid = |validity: &CertificateValidity| {
+                let handover = (validity.lifetime_ms() / 10).min(HANDOVER_MS_MAX);
+                validity.covers_name
+                    && (validity.not_before.0..validity.not_after.0.saturating_sub(handover))
+                        .contains(&self.now.wall.0)
             };
-            fit == Fit::Requested && counts && self.lives.get(name).is_some_and(lasts)
+            fit == Fit::Requested && counts && self.validities.get(name).is_some_and(stays_valid)
         })
     }
 
     fn is_abandoned(&self, host: &str, order: &Order) -> bool {
-        if self.wants(host, Origin::Ordered) {
+        if self.is_desired(host, Origin::Ordered) {
             return false;
         }
-        if self.wants(host, Origin::Internal) {
+        if self.is_desired(host, Origin::Internal) {
             return !order.is_asked_for || order.open.is_some();
         }
         // A certificate of an earlier CA stays marked, for the app that needs it next.
         !(order.is_asked_for && order.open.is_none() && self.fleet.certificates.contains_key(host))
     }
 
-    fn is_useless(&self, name: &str, life: &Life) -> bool {
-        let origin = self.fleet.certificates.get(name).map_or(Origin::Imported, |known| known.origin);
+    fn is_unneeded(&self, name: &str, validity: &CertificateValidity) -> bool {
+        let origin = self.fleet.certificates.get(name).map_or(Origin::Imported, |existing| existing.origin);
         match name.strip_suffix(INTERNAL_SUFFIX) {
-            Some(host) => !self.wants(host, Origin::Internal),
-            None => origin != Origin::Imported && life.until < self.now.day && !self.wants(name, origin),
+            Some(host) => !self.is_desired(host, Origin::Internal),
+            None => {
+                origin != Origin::Imported
+                    && validity.not_after < self.now.wall
+                    && !self.is_desired(name, origin)
+            }
         }
     }
 }
 
-impl Life {
-    pub(super) fn length_ms(&self) -> u64 {
-        self.until.0.saturating_sub(self.from.0)
+impl CertificateValidity {
+    pub(super) fn lifetime_ms(&self) -> u64 {
+        self.not_after.0.saturating_sub(self.not_before.0)
     }
 
     /// The CA's window, unless it makes no sense (RFC 9773 §4.2) or would let the certificate expire.
     fn usable_window(&self) -> Option<(Timestamp, Timestamp)> {
-        self.window.filter(|(from, to)| from < to && *to <= self.until)
+        self.renewal_window.filter(|(from, to)| from < to && *to <= self.not_after)
     }
 }
 
 /// `since` is when the certificate arrived.
-fn is_due(host: &str, origin: Origin, since: Timestamp, life: &Life, now: Now) -> bool {
-    let is_time = renewal_time(host, life) <= now.day;
+fn is_due(
+    host: &str,
+    origin: Origin,
+    since: Timestamp,
+    validity: &CertificateValidity,
+    now: ClockReadings,
+) -> bool {
+    let is_time = renewal_time(host, validity) <= now.wall;
     if origin == Origin::Internal {
         // One that is not valid yet was signed while a clock was ahead.
-        return is_time || now.day < life.from || life.lacks_authority_key_id;
+        return is_time || now.wall < validity.not_before || validity.lacks_authority_key_id;
     }
     // Only the CA may ask for a renewal at once. Otherwise a clock is wrong, and the next certificate will be due as well.
-    let step = life.early_renewals + usize::from(life.usable_window().is_none());
-    let pause = RENEWAL_PAUSES_MS[step.min(RENEWAL_PAUSES_MS.len() - 1)].min(life.length_ms() / 4);
-    is_time && since.0.saturating_add(pause) <= now.fleet.0
+    let step = validity.early_renewals + usize::from(validity.usable_window().is_none());
+    let delay = RENEWAL_DELAYS_MS[step.min(RENEWAL_DELAYS_MS.len() - 1)].min(validity.lifetime_ms() / 4);
+    is_time && since.0.saturating_add(delay) <= now.fleet.0
 }
 
 /// When a certificate is to be renewed: in the window of its CA, or else before two thirds of its life. Each host has its
 /// own moment, so that certificates that came together are not renewed together.
-fn renewal_time(host: &str, life: &Life) -> Timestamp {
-    let (jitter, length) = (jitter(host), life.length_ms());
-    match life.usable_window() {
+fn renewal_time(host: &str, validity: &CertificateValidity) -> Timestamp {
+    let (jitter, length) = (jitter(host), validity.lifetime_ms());
+    match validity.usable_window() {
         Some((from, to)) => {
-            Timestamp((from.0 + (to.0 - from.0) / 1000 * jitter).min(life.until.0 - length / 6))
+            Timestamp((from.0 + (to.0 - from.0) / 1000 * jitter).min(validity.not_after.0 - length / 6))
         }
-        None => Timestamp(life.from.0 + length / 3 * 2 - length / 10 / 1000 * (jitter + 1)),
+        None => Timestamp(validity.not_before.0 + length / 3 * 2 - length / 10 / 1000 * (jitter + 1)),
     }
 }
 
@@ -243,9 +257,9 @@ pub(super) fn retry(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
         order.open.is_some() && order.first_failed_at.is_some_and(|at| at.0 + STUCK_ORDER_MS <= now.0);
     let (after, ends_order) = match failure.cause {
         Cause::Temporary if is_stuck => (backoff, true),
-        Cause::Temporary => (SHORT_PAUSE, false),
+        Cause::Temporary => (SHORT_RETRY_DELAY, false),
         Cause::RateLimited => (backoff, order.open.is_none()),
-        Cause::DnsCommand | Cause::AccountInvalid if order.failures == 0 => (SHORT_PAUSE, true),
+        Cause::DnsCommand | Cause::AccountInvalid if order.failures == 0 => (SHORT_RETRY_DELAY, true),
         Cause::DnsCommand | Cause::AccountInvalid | Cause::Rejected | Cause::Unauthorized => (backoff, true),
     };
     Retry { after: after.max(failure.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX)), ends_order }
@@ -273,15 +287,15 @@ pub(super) fn challenge_type(
     failures: u32,
 ) -> Option<ChallengeKind> {
     let (is_wildcard, is_address) = (host.starts_with("*."), host.parse::<IpAddr>().is_ok());
-    let fits = |kind: &&ChallengeKind| match kind {
+    let is_applicable = |kind: &&ChallengeKind| match kind {
         // RFC 8555 §7.1.3: a wildcard has no server to connect to.
         ChallengeKind::Http => !is_wildcard,
         // RFC 8738 §6 would need the reverse name of the address.
         ChallengeKind::Tls => !is_wildcard && !is_address,
         ChallengeKind::Dns => !is_address,
     };
-    let fitting: Vec<_> = available.iter().filter(fits).collect();
-    Some(*fitting[usize::try_from(failures).unwrap_or(0).checked_rem(fitting.len())?])
+    let applicable: Vec<_> = available.iter().filter(is_applicable).collect();
+    Some(*applicable[usize::try_from(failures).unwrap_or(0).checked_rem(applicable.len())?])
 }
 
 #[cfg(test)]

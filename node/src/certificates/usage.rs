@@ -10,8 +10,8 @@ use flotilla_raft_store::{Fleet, Origin};
 use flotilla_spec::{AppSpec, Certificate, Listen};
 use serde_json::Value;
 
-use super::wanted;
-use crate::trust::PREFIX;
+use super::desired;
+use crate::security::PREFIX;
 
 /// The certificates of a fleet, as nodes choose from them at one moment.
 pub(super) struct Catalog<'a> {
@@ -23,7 +23,7 @@ pub(super) struct Catalog<'a> {
 }
 
 /// What an app serves for one host.
-pub(super) struct Served<'a> {
+pub(super) struct HostSelection<'a> {
     pub(super) app: &'a str,
     pub(super) host: String,
     /// Who is to issue the certificate; [`Origin::Imported`] if not the fleet.
@@ -38,38 +38,41 @@ impl<'a> Catalog<'a> {
     pub(super) fn new(fleet: &'a Fleet, now: i64) -> Self {
         let store = Store::default();
         for (name, certificate) in &fleet.certificates {
-            let entry = Entry::new(name, wanted::kind_of(certificate.origin), &certificate.chain, &[]);
+            let entry = Entry::new(name, desired::kind_of(certificate.origin), &certificate.chain, &[]);
             entry.into_iter().for_each(|entry| store.insert(entry));
         }
         Self { fleet, store, now }
     }
 
     /// All hosts of all apps, as they serve and as they are to serve.
-    pub(super) fn hosts(&self) -> Vec<Served<'a>> {
-        let mut all: Vec<Served<'_>> = self.specs().flat_map(|spec| self.hosts_of(spec)).collect();
+    pub(super) fn hosts(&self) -> Vec<HostSelection<'a>> {
+        let mut all: Vec<HostSelection<'_>> = self.specs().flat_map(|spec| self.hosts_of(spec)).collect();
         all.sort_by(|one, other| one.key().cmp(&other.key()));
         all.dedup_by(|one, other| one.key() == other.key());
         all
     }
 
     /// The apps that use each certificate, by its name. `hosts` is the result of [`Self::hosts`].
-    pub(super) fn users(&self, hosts: &[Served<'a>]) -> BTreeMap<String, BTreeSet<&'a str>> {
+    pub(super) fn apps_by_certificate(
+        &self,
+        hosts: &[HostSelection<'a>],
+    ) -> BTreeMap<String, BTreeSet<&'a str>> {
         let mut users = BTreeMap::<_, BTreeSet<_>>::new();
         let mut add = |name: &str, app| users.entry(name.to_owned()).or_default().insert(app);
-        for served in hosts {
-            let best = served.ranked.first().map(|(rank, _)| *rank);
-            for (_, entry) in served.ranked.iter().filter(|(rank, _)| Some(*rank) == best) {
-                add(&entry.name, served.app);
+        for selection in hosts {
+            let best = selection.ranked.first().map(|(rank, _)| *rank);
+            for (_, entry) in selection.ranked.iter().filter(|(rank, _)| Some(*rank) == best) {
+                add(&entry.name, selection.app);
             }
-            if best.is_none() && served.origin == Origin::Ordered {
-                add(&served.host, served.app);
+            if best.is_none() && selection.origin == Origin::Ordered {
+                add(&selection.host, selection.app);
             }
         }
         for spec in self.specs() {
-            for name in serde_json::from_slice(&spec.to_json()).iter().flat_map(names) {
+            for name in serde_json::from_slice(&spec.to_json()).iter().flat_map(certificate_names) {
                 add(&name, spec.name.as_str());
             }
-            if spec.listen.iter().any(|listen| listen.hosts.is_empty() && takes_any(listen)) {
+            if spec.listen.iter().any(|listen| listen.hosts.is_empty() && accepts_any_certificate(listen)) {
                 for name in self.fleet.certificates.keys() {
                     add(name, spec.name.as_str());
                 }
@@ -79,32 +82,33 @@ impl<'a> Catalog<'a> {
     }
 
     /// Says why a host has the certificate that it has, or why it has none.
-    pub(super) fn reason(&self, served: &Served<'_>) -> String {
-        let waiting = || wanted::why_missing(self.fleet, &served.host, served.origin);
-        let Some((rank, _)) = served.ranked.first() else {
-            return match (served.origin, served.has_files) {
+    pub(super) fn reason(&self, selection: &HostSelection<'_>) -> String {
+        let waiting = || desired::missing_reason(self.fleet, &selection.host, selection.origin);
+        let Some((rank, _)) = selection.ranked.first() else {
+            return match (selection.origin, selection.has_files) {
                 (Origin::Ordered | Origin::Internal, _) => format!("waiting: {}", waiting()),
                 (Origin::Imported, true) => "left to the files and secrets on each node".to_owned(),
                 (Origin::Imported, false) => "none of the app's certificates covers the host".to_owned(),
             };
         };
-        let kind = match (rank.kind, served.origin) {
+        let kind = match (rank.kind, selection.origin) {
             (Kind::Imported, Origin::Imported) => "provided",
             (Kind::Imported, Origin::Ordered | Origin::Internal) => "imported for the name",
             (Kind::Acme, _) => "from ACME",
             (Kind::Internal, _) => "from the internal CA",
         };
-        let is_preferred_to = |validity| served.ranked.iter().any(|(other, _)| other.validity == validity);
+        let has_candidate_with =
+            |validity| selection.ranked.iter().any(|(other, _)| other.validity == validity);
         let remarks = [
             (rank.is_wildcard, "by a wildcard".to_owned()),
             (rank.validity == Validity::Expired, "expired, and there is no valid one".to_owned()),
             (rank.validity == Validity::NotYetValid, "not valid yet, and there is no valid one".to_owned()),
             (
-                rank.validity == Validity::Valid && is_preferred_to(Validity::Expired),
+                rank.validity == Validity::Valid && has_candidate_with(Validity::Expired),
                 "another one has expired".to_owned(),
             ),
             (
-                served.has_files && rank.kind != Kind::Imported,
+                selection.has_files && rank.kind != Kind::Imported,
                 "unless the node has a file for the host".to_owned(),
             ),
         ];
@@ -126,28 +130,29 @@ impl<'a> Catalog<'a> {
             .map(|spec| &**spec)
     }
 
-    fn hosts_of(&self, spec: &'a AppSpec) -> Vec<Served<'a>> {
+    fn hosts_of(&self, spec: &'a AppSpec) -> Vec<HostSelection<'a>> {
         let app = spec.name.as_str();
-        let by_request = |host: String, origin| Served {
+        let by_request = |host: String, origin| HostSelection {
             app,
-            ranked: self.store.select(&host, wanted::request_of(origin), self.now),
+            ranked: self.store.select(&host, desired::request_of(origin), self.now),
             host,
             origin,
             has_files: origin == Origin::Imported,
         };
-        let mut all: Vec<_> = wanted::needs(spec).map(|(host, origin)| by_request(host, origin)).collect();
-        for listen in spec.listen.iter().filter(|listen| wanted::origin_of(listen).is_none()) {
+        let mut all: Vec<_> =
+            desired::required_hosts(spec).map(|(host, origin)| by_request(host, origin)).collect();
+        for listen in spec.listen.iter().filter(|listen| desired::origin_of(listen).is_none()) {
             let Some(tls) = &listen.tls else { continue };
-            all.extend(wanted::hosts_of(listen).map(|host| match &tls.certificate[..] {
+            all.extend(desired::hosts_of(listen).map(|host| match &tls.certificate[..] {
                 [] => by_request(host, Origin::Imported),
-                listed => self.among(app, host, listed),
+                listed => self.select_from_listed(app, host, listed),
             }));
         }
         all
     }
 
     /// Chooses among the certificates that a listener names.
-    fn among(&self, app: &'a str, host: String, listed: &[Certificate]) -> Served<'a> {
+    fn select_from_listed(&self, app: &'a str, host: String, listed: &[Certificate]) -> HostSelection<'a> {
         let stored = |certificate: &Certificate| match certificate {
             Certificate::Named(name) if !name.starts_with(PREFIX) => self.store.get(name),
             Certificate::Named(_) | Certificate::Files(_) => None,
@@ -158,13 +163,13 @@ impl<'a> Catalog<'a> {
             .collect();
         ranked.sort_by_key(|(rank, _)| *rank);
         let has_files = listed.iter().any(|certificate| stored(certificate).is_none());
-        Served { app, host, origin: Origin::Imported, ranked, has_files }
+        HostSelection { app, host, origin: Origin::Imported, ranked, has_files }
     }
 }
 
-impl Served<'_> {
+impl HostSelection<'_> {
     pub(super) fn key(&self) -> (&str, &str, Request) {
-        (self.app, &self.host, wanted::request_of(self.origin))
+        (self.app, &self.host, desired::request_of(self.origin))
     }
 
     /// The certificate, if clients can be expected to accept it.
@@ -181,22 +186,22 @@ impl Served<'_> {
 }
 
 /// Whether a listener serves whichever certificates there are.
-fn takes_any(listen: &Listen) -> bool {
-    wanted::origin_of(listen).is_none() && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
+fn accepts_any_certificate(listen: &Listen) -> bool {
+    desired::origin_of(listen).is_none() && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
 }
 
 /// Certificates that a spec names, wherever it does.
-fn names(value: &Value) -> Vec<String> {
+fn certificate_names(value: &Value) -> Vec<String> {
     match value {
-        Value::Array(items) => items.iter().flat_map(names).collect(),
+        Value::Array(items) => items.iter().flat_map(certificate_names).collect(),
         Value::Object(fields) => {
             let text = |value: &Value| value.as_str().map(str::to_owned);
-            let of_field = |(field, value): (&String, &Value)| match (field.as_str(), value) {
+            let names_in_field = |(field, value): (&String, &Value)| match (field.as_str(), value) {
                 ("certificate", Value::String(name)) => vec![name.clone()],
                 ("certificate", Value::Array(items)) => items.iter().filter_map(text).collect(),
-                (_, value) => names(value),
+                (_, value) => certificate_names(value),
             };
-            fields.iter().flat_map(of_field).collect()
+            fields.iter().flat_map(names_in_field).collect()
         }
         Value::String(_) | Value::Null | Value::Bool(_) | Value::Number(_) => Vec::new(),
     }
@@ -210,7 +215,7 @@ pub(super) mod tests {
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
     use super::*;
-    use crate::certificates::wanted::tests::add;
+    use crate::certificates::desired::tests::add_app;
 
     /// The middle of 2025.
     pub(in crate::certificates) const NOW: i64 = 1_751_328_000;
@@ -232,7 +237,7 @@ pub(super) mod tests {
             ("previews", "'*.corp.example'", "internal = true"),
         ] {
             let listen = format!("{{ port = 443, protocol = 'http', hosts = [{hosts}], tls = {{ {tls} }} }}");
-            add(&mut fleet, &format!("[[app]]\nname = '{name}'\nlisten = [{listen}]\ntargets = ['a:1']"));
+            add_app(&mut fleet, &format!("[[app]]\nname = '{name}'\nlisten = [{listen}]\ntargets = ['a:1']"));
         }
         for (name, host, year, origin) in [
             ("expired", "shop.example", 2024, Origin::Imported),
@@ -253,10 +258,10 @@ pub(super) mod tests {
         let fleet = fleet();
         let catalog = Catalog::new(&fleet, NOW);
         let hosts = catalog.hosts();
-        let line = |served: &Served<'_>| {
-            let name = served.ranked.first().map_or("-", |(_, entry)| &entry.name);
-            let mark = if served.has_problem() { "!" } else { "" };
-            format!("{} {}: {name}{mark} {}", served.app, served.host, catalog.reason(served))
+        let line = |selection: &HostSelection<'_>| {
+            let name = selection.ranked.first().map_or("-", |(_, entry)| &entry.name);
+            let mark = if selection.has_problem() { "!" } else { "" };
+            format!("{} {}: {name}{mark} {}", selection.app, selection.host, catalog.reason(selection))
         };
         assert_eq!(
             hosts.iter().map(line).collect::<Vec<_>>(),
@@ -270,7 +275,7 @@ pub(super) mod tests {
                 "public b.corp.example: -! waiting: no CA is configured to order it from: write `[acme]` into a spec",
             ]
         );
-        let users = catalog.users(&hosts);
+        let users = catalog.apps_by_certificate(&hosts);
         for (name, apps) in [
             ("expired", &["all"][..]),
             ("new", &["all", "any", "named"]),

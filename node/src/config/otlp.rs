@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Remote, duration};
 
 /// How often metrics are sent, where nobody says another time: what collectors expect.
-const METRICS_EVERY: Duration = Duration::from_secs(60);
+const DEFAULT_METRICS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// `[otlp]`: a receiver of OTLP, the protocol of OpenTelemetry. It gets the traces of apps that trace, and the metrics.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -57,27 +57,27 @@ impl OtlpSection {
             return Ok(None);
         };
         let protocol = protocol.unwrap_or_default();
-        let usual_port = match protocol {
+        let default_port = match protocol {
             OtlpProtocol::Grpc => 4317,
             OtlpProtocol::Http => 4318,
         };
-        let receiver = Remote::parse(&endpoint, ca, Some(usual_port)).context("[otlp] endpoint")?;
+        let receiver = Remote::parse(&endpoint, ca, Some(default_port)).context("[otlp] endpoint")?;
         ensure!(
             protocol == OtlpProtocol::Http || receiver.path.is_empty(),
             "[otlp] endpoint = \"{endpoint}\": only protocol = \"http\" has a path"
         );
         let headers = headers.into_iter().map(|(name, value)| {
-            let wrong = || format!("[otlp] headers: `{name}` cannot be sent with this value");
-            let mut value = HeaderValue::from_str(&value).with_context(wrong)?;
+            let invalid_header = || format!("[otlp] headers: `{name}` cannot be sent with this value");
+            let mut value = HeaderValue::from_str(&value).with_context(invalid_header)?;
             // It may be a token, which nobody shall find in a log.
             value.set_sensitive(true);
-            anyhow::Ok((HeaderName::from_bytes(name.as_bytes()).with_context(wrong)?, value))
+            anyhow::Ok((HeaderName::from_bytes(name.as_bytes()).with_context(invalid_header)?, value))
         });
         Ok(Some(OtlpConfig {
             receiver,
             protocol,
             headers: headers.collect::<anyhow::Result<_>>()?,
-            metrics_every: metrics_every.unwrap_or(METRICS_EVERY),
+            metrics_every: metrics_every.unwrap_or(DEFAULT_METRICS_INTERVAL),
         }))
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_says_how_it_is_reached() {
+    fn an_endpoint_is_parsed_into_host_port_and_path() {
         for (text, host, port, path) in [
             ("endpoint = \"http://collector\"", "collector", 4317, ""),
             ("endpoint = \"http://collector:9/\"", "collector", 9, ""),
@@ -113,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_the_reason() {
-        for (text, why) in [
+    fn an_invalid_section_is_rejected_with_the_reason() {
+        for (text, reason) in [
             ("protocol = \"http\"", "[otlp] has no endpoint"),
             ("endpoint = \"collector:4317\"", "is not http://HOST:PORT"),
             ("endpoint = \"ftp://collector\"", "is not http://HOST:PORT"),
@@ -123,7 +123,7 @@ mod tests {
             ("endpoint = \"http://collector\"\nheaders = { \"a b\" = \"c\" }", "`a b` cannot be sent"),
         ] {
             let error = resolve(text).unwrap_err();
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 }

@@ -20,12 +20,12 @@ impl Replica {
         });
         let describe = |(node, difference): (&NodeId, &Difference)| {
             let (one, other) = (&self.member.name, &fleet.member(*node).ok()?.name);
-            let what = match difference {
+            let detail = match difference {
                 Difference::Digest => "have different state at the same log index",
                 Difference::History => "have committed different histories",
             };
             Some(format!(
-                "nodes {one} and {other} {what}; the one in the minority rejoins by itself. Without a majority, start \
+                "nodes {one} and {other} {detail}; the one in the minority rejoins by itself. Without a majority, start \
                  the voters that are down, or stop the wrong node and run `flotilla --addr NODE cluster recover` for \
                  the right one"
             ))

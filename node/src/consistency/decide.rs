@@ -14,51 +14,51 @@ use flotilla_raft_store::{ClusterId, Identity, NodeId, types::LogId};
 
 /// This node, and everything that answered its poll.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct View {
-    pub(crate) me: Local,
+pub(crate) struct ClusterView {
+    pub(crate) me: LocalNode,
     /// Members of the same cluster.
-    pub(crate) peers: Vec<Peer>,
+    pub(crate) peers: Vec<PeerState>,
     /// Members of other clusters that a recovery has split from this one.
-    pub(crate) rivals: Vec<Rival>,
+    pub(crate) related_nodes: Vec<RelatedNode>,
     /// Every address that was polled.
     pub(crate) addresses: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Local {
+pub(crate) struct LocalNode {
     pub(crate) id: NodeId,
     pub(crate) name: String,
-    pub(crate) cluster: ClusterName,
+    pub(crate) cluster: ClusterRef,
     /// `None` while the store cannot be opened.
-    pub(crate) log: Option<Log>,
+    pub(crate) log: Option<LogState>,
     pub(crate) participation: Participation,
     /// The leader with a quorum that this node follows, or is.
     pub(crate) leader: Option<NodeId>,
     /// Whether the cluster has no other member.
-    pub(crate) is_alone: bool,
+    pub(crate) is_only_member: bool,
     /// Whether the store has just been opened.
     pub(crate) is_starting: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClusterName {
+pub(crate) struct ClusterRef {
     pub(crate) id: ClusterId,
     pub(crate) name: String,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Log {
+pub(crate) struct LogState {
     pub(crate) last: Option<LogId>,
     pub(crate) term: u64,
     pub(crate) voters: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Peer {
+pub(crate) struct PeerState {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     /// `None` if the peer has no store, or runs a version that does not report it.
-    pub(crate) log: Option<Log>,
+    pub(crate) log: Option<LogState>,
     pub(crate) last_index: u64,
     pub(crate) leader: Option<NodeId>,
     pub(crate) is_leader: bool,
@@ -66,10 +66,10 @@ pub(crate) struct Peer {
     pub(crate) can_vote: bool,
     pub(crate) is_stale: bool,
     /// Highest committed log index that the peer knows this node to have stored.
-    pub(crate) remembered: u64,
-    pub(crate) membership: Membership,
+    pub(crate) high_water_mark: u64,
+    pub(crate) membership: MembershipStatus,
     /// Whether another process has just reported to the peer under this node's identity.
-    pub(crate) hears_duplicate: bool,
+    pub(crate) reports_duplicate: bool,
     pub(crate) difference: Option<Difference>,
     /// See [`Decision::keeps_history`].
     pub(crate) keeps_history: bool,
@@ -77,9 +77,9 @@ pub(crate) struct Peer {
 
 /// A node of another cluster with the same origin.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rival {
-    pub(crate) kinship: Kinship,
-    pub(crate) cluster: ClusterName,
+pub(crate) struct RelatedNode {
+    pub(crate) relation: ClusterRelation,
+    pub(crate) cluster: ClusterRef,
     pub(crate) node: String,
     pub(crate) is_leader: bool,
     pub(crate) is_read_only: bool,
@@ -90,11 +90,11 @@ pub(crate) struct Rival {
     pub(crate) lacks_our_write: bool,
     pub(crate) has_write_we_lack: bool,
     /// Whether this node's cluster was still running after the rival was recovered from it.
-    pub(crate) was_outlived: bool,
+    pub(crate) we_ran_after_recovery: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Kinship {
+pub(crate) enum ClusterRelation {
     /// The rival was recovered from this cluster.
     #[default]
     Successor,
@@ -106,7 +106,7 @@ pub(crate) enum Kinship {
 
 /// What has become of this node's id, as a peer knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Membership {
+pub(crate) enum MembershipStatus {
     #[default]
     Current,
     /// The node has rejoined under a newer id, so this store is older than that.
@@ -164,7 +164,7 @@ pub(crate) enum Action {
 /// The cluster that a node rejoins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
-    pub(crate) cluster: ClusterName,
+    pub(crate) cluster: ClusterRef,
     /// Addresses at which its members may be.
     pub(crate) addresses: Vec<String>,
     /// Whether the store has committed entries that the cluster lacks.
@@ -173,36 +173,38 @@ pub(crate) struct Destination {
 
 impl Destination {
     /// The cluster that the node is a member of.
-    pub(crate) fn own(identity: &Identity, addresses: Vec<String>) -> Self {
-        Self { cluster: ClusterName::of(identity), addresses, has_diverged: false }
+    pub(crate) fn own_cluster(identity: &Identity, addresses: Vec<String>) -> Self {
+        Self { cluster: ClusterRef::from_identity(identity), addresses, has_diverged: false }
     }
 }
 
-impl ClusterName {
-    pub(super) fn of(identity: &Identity) -> Self {
+impl ClusterRef {
+    pub(super) fn from_identity(identity: &Identity) -> Self {
         Self { id: identity.cluster.clone(), name: identity.cluster_name.clone() }
     }
 }
 
-pub(super) fn decide(view: &View) -> Decision {
+pub(super) fn decide(view: &ClusterView) -> Decision {
     let mut decision = Decision::default();
-    if let Some(action) = end_of_membership(view) {
+    if let Some(action) = check_membership(view) {
         return Decision { action, ..decision };
     }
-    meet_successor(view, &mut decision);
-    meet_predecessor(view, &mut decision);
-    meet_sibling(view, &mut decision);
+    check_successor(view, &mut decision);
+    check_predecessor(view, &mut decision);
+    check_sibling(view, &mut decision);
     if decision.action == Action::None && view.me.log.is_some() {
         check_store(view, &mut decision);
     }
     decision
 }
 
-impl View {
+impl ClusterView {
     /// Where `cluster rejoin` takes this node: to a rival that has a leader, or else back into its own cluster.
     pub(crate) fn manual_destination(&self) -> Option<Destination> {
-        if let Some(rival) = self.rivals.iter().find(|rival| rival.is_leader && !rival.has_removed_us) {
-            return Some(self.destination(&rival.cluster, rival.lacks_our_history));
+        if let Some(related) =
+            self.related_nodes.iter().find(|related| related.is_leader && !related.has_removed_us)
+        {
+            return Some(self.destination(&related.cluster, related.lacks_our_history));
         }
         let leader = self.leader()?;
         // The leader's quorum may depend on this node, and only a quorum without it can admit it again.
@@ -212,98 +214,100 @@ impl View {
             .then(|| self.destination(&self.me.cluster, leader.difference.is_some()))
     }
 
-    fn leader(&self) -> Option<&Peer> {
+    fn leader(&self) -> Option<&PeerState> {
         self.peers.iter().find(|peer| peer.is_leader)
     }
 
     /// The peers whose memory of this node counts. A node that follows a live quorum listens to its leader alone, because
     /// the history of that quorum wins; and what a peer remembers of another history means nothing in this one.
-    fn witnesses(&self) -> impl Iterator<Item = &Peer> {
-        let shares_history = |peer: &&Peer| peer.difference != Some(Difference::History);
+    fn trusted_peers(&self) -> impl Iterator<Item = &PeerState> {
+        let shares_history = |peer: &&PeerState| peer.difference != Some(Difference::History);
         self.peers.iter().filter(shares_history).filter(|peer| peer.is_leader || self.me.leader.is_none())
     }
 
     /// Whether the peer knows that this node was further than its store is.
-    fn is_behind(&self, peer: &Peer) -> bool {
+    fn is_behind(&self, peer: &PeerState) -> bool {
         let last_index = self.me.log.as_ref().map(|log| log.last.map_or(0, |last| last.index));
-        last_index.is_some_and(|last| peer.membership == Membership::Replaced || peer.remembered > last)
+        last_index
+            .is_some_and(|last| peer.membership == MembershipStatus::Replaced || peer.high_water_mark > last)
     }
 
-    fn rival(&self, kinship: Kinship) -> Option<&Rival> {
-        let rivals = self.rivals.iter().filter(|rival| rival.kinship == kinship);
-        rivals.max_by_key(|rival| (!rival.is_read_only, rival.is_leader, rival.keeps_history))
+    fn related_node(&self, relation: ClusterRelation) -> Option<&RelatedNode> {
+        let candidates = self.related_nodes.iter().filter(|related| related.relation == relation);
+        candidates.max_by_key(|related| (!related.is_read_only, related.is_leader, related.keeps_history))
     }
 
-    fn destination(&self, cluster: &ClusterName, has_diverged: bool) -> Destination {
+    fn destination(&self, cluster: &ClusterRef, has_diverged: bool) -> Destination {
         Destination { cluster: cluster.clone(), addresses: self.addresses.clone(), has_diverged }
     }
 }
 
-fn end_of_membership(view: &View) -> Option<Action> {
-    let is_removed = |peer: &Peer| peer.membership == Membership::Removed;
-    if view.witnesses().chain(view.leader()).any(is_removed) {
+fn check_membership(view: &ClusterView) -> Option<Action> {
+    let is_removed = |peer: &PeerState| peer.membership == MembershipStatus::Removed;
+    if view.trusted_peers().chain(view.leader()).any(is_removed) {
         return Some(Action::Removed);
     }
-    let is_duplicate = |peer: &Peer| {
-        peer.hears_duplicate
-            && (peer.membership == Membership::Replaced || (view.me.is_starting && view.is_behind(peer)))
+    let is_duplicate = |peer: &PeerState| {
+        peer.reports_duplicate
+            && (peer.membership == MembershipStatus::Replaced
+                || (view.me.is_starting && view.is_behind(peer)))
     };
-    view.witnesses().any(is_duplicate).then_some(Action::Duplicate)
+    view.trusted_peers().any(is_duplicate).then_some(Action::Duplicate)
 }
 
 /// Another member was recovered into a new cluster.
-fn meet_successor(view: &View, decision: &mut Decision) {
-    let Some(rival) = view.rival(Kinship::Successor) else { return };
+fn check_successor(view: &ClusterView, decision: &mut Decision) {
+    let Some(related) = view.related_node(ClusterRelation::Successor) else { return };
     let has_quorum = view.me.leader.is_some() || view.leader().is_some();
-    decision.keeps_history = rival.lacks_our_write && (has_quorum || rival.was_outlived);
+    decision.keeps_history = related.lacks_our_write && (has_quorum || related.we_ran_after_recovery);
     let joins = match has_quorum {
         // Only the leader knows all writes. Its followers come after it, once they have no leader.
-        true => view.me.leader == Some(view.me.id) && !rival.lacks_our_write && rival.has_write_we_lack,
+        true => view.me.leader == Some(view.me.id) && !related.lacks_our_write && related.has_write_we_lack,
         false => !decision.keeps_history && !view.peers.iter().any(|peer| peer.keeps_history),
     };
-    if joins && !rival.is_read_only {
-        decision.action = Action::Rejoin(view.destination(&rival.cluster, rival.lacks_our_write));
+    if joins && !related.is_read_only {
+        decision.action = Action::Rejoin(view.destination(&related.cluster, related.lacks_our_write));
         decision.is_read_only = true;
         return;
     }
     decision.alarms.push(format!(
-        "node {} was recovered into a separate cluster while this one was running; {GIVE_UP_A_SIDE}",
-        rival.node
+        "node {} was recovered into a separate cluster while this one was running; {REJOIN_HINT}",
+        related.node
     ));
 }
 
 /// This cluster was recovered from one that is still there.
-fn meet_predecessor(view: &View, decision: &mut Decision) {
-    let Some(rival) = view.rival(Kinship::Predecessor) else { return };
-    let is_about_to_join = !rival.has_write_we_lack && rival.lacks_our_write;
-    if rival.is_leader && !is_about_to_join {
+fn check_predecessor(view: &ClusterView, decision: &mut Decision) {
+    let Some(related) = view.related_node(ClusterRelation::Predecessor) else { return };
+    let is_about_to_join = !related.has_write_we_lack && related.lacks_our_write;
+    if related.is_leader && !is_about_to_join {
         decision.is_read_only = true;
         decision.alarms.push(format!(
-            "this cluster was recovered from one that still has a quorum, led by node {}; {GIVE_UP_A_SIDE}",
-            rival.node
+            "this cluster was recovered from one that still has a quorum, led by node {}; {REJOIN_HINT}",
+            related.node
         ));
-        if view.me.is_alone && !rival.has_removed_us {
-            decision.action = Action::Rejoin(view.destination(&rival.cluster, true));
+        if view.me.is_only_member && !related.has_removed_us {
+            decision.action = Action::Rejoin(view.destination(&related.cluster, true));
         }
-    } else if rival.keeps_history {
+    } else if related.keeps_history {
         decision.alarms.push(format!(
-            "node {} has changes from before or beside the recovery that this cluster lacks; {GIVE_UP_A_SIDE}",
-            rival.node
+            "node {} has changes from before or beside the recovery that this cluster lacks; {REJOIN_HINT}",
+            related.node
         ));
     }
 }
 
 /// Two members were recovered separately. Neither cluster is the better one, so their ids say which accepts changes.
-fn meet_sibling(view: &View, decision: &mut Decision) {
-    let Some(rival) = view.rival(Kinship::Sibling) else { return };
-    decision.is_read_only |= view.me.cluster.id.0 > rival.cluster.id.0;
-    let node = &rival.node;
-    decision.alarms.push(format!("node {node} was recovered too, into a separate cluster; {GIVE_UP_A_SIDE}"));
+fn check_sibling(view: &ClusterView, decision: &mut Decision) {
+    let Some(related) = view.related_node(ClusterRelation::Sibling) else { return };
+    decision.is_read_only |= view.me.cluster.id.0 > related.cluster.id.0;
+    let node = &related.node;
+    decision.alarms.push(format!("node {node} was recovered too, into a separate cluster; {REJOIN_HINT}"));
 }
 
-const GIVE_UP_A_SIDE: &str = "run `flotilla --addr NODE cluster rejoin` for each node of the side to give up";
+const REJOIN_HINT: &str = "run `flotilla --addr NODE cluster rejoin` for each node of the side to give up";
 
-fn check_store(view: &View, decision: &mut Decision) {
+fn check_store(view: &ClusterView, decision: &mut Decision) {
     let me = &view.me;
     for peer in view.peers.iter().filter(|peer| peer.is_stale) {
         decision.alarms.push(stale_alarm(&peer.name));
@@ -320,7 +324,7 @@ fn check_store(view: &View, decision: &mut Decision) {
     decision.is_stale = match me.participation {
         // Members of 0.2 remember what a node serves, which is ahead of its log while it catches up.
         Participation::Full => {
-            view.witnesses().any(|peer| view.is_behind(peer) && (me.is_starting || peer.log.is_some()))
+            view.trusted_peers().any(|peer| view.is_behind(peer) && (me.is_starting || peer.log.is_some()))
         }
         Participation::Stale => true,
         Participation::Resumed { .. } => false,
@@ -345,15 +349,17 @@ fn stale_alarm(node: &str) -> String {
 }
 
 /// Whether a live quorum has another state than this node.
-fn has_diverged(view: &View) -> bool {
-    let Some(Log { voters, .. }) = &view.me.log else { return false };
+fn has_diverged(view: &ClusterView) -> bool {
+    let Some(LogState { voters, .. }) = &view.me.log else { return false };
     let is_majority = |count: usize| count * 2 > voters.len();
     let voting = || view.peers.iter().filter(|peer| voters.contains(&peer.id));
     if let Some(leader) = view.leader().filter(|leader| leader.difference == Some(Difference::History)) {
         // A leader that has only just been elected may be the one that has diverged.
-        let is_with_us =
-            |peer: &&Peer| peer.can_vote && peer.difference.is_none() && peer.leader != Some(leader.id);
-        return !is_majority(voting().filter(is_with_us).count() + usize::from(voters.contains(&view.me.id)));
+        let agrees_with_us =
+            |peer: &&PeerState| peer.can_vote && peer.difference.is_none() && peer.leader != Some(leader.id);
+        return !is_majority(
+            voting().filter(agrees_with_us).count() + usize::from(voters.contains(&view.me.id)),
+        );
     }
     let has_leader = view.leader().is_some() || view.me.leader == Some(view.me.id);
     has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count())
@@ -361,7 +367,7 @@ fn has_diverged(view: &View) -> bool {
 
 /// A stale node may have forgotten entries that only an absent voter still has. If no voter is absent, the newest of their
 /// logs contains every committed entry that is left anywhere (Raft §5.4.1), and it is safe to elect that.
-fn resume(view: &View) -> Option<Action> {
+fn resume(view: &ClusterView) -> Option<Action> {
     if view.peers.iter().any(|peer| peer.difference.is_some()) {
         return None;
     }

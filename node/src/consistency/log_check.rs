@@ -15,15 +15,15 @@ use flotilla_raft_store::{
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
 use super::decide::Difference;
-use crate::{replica::Replica, server::error::Refusal};
+use crate::{replica::Replica, server::error::ApiError};
 
 /// The highest log index that each follower has acknowledged to this leader, with the leader's vote at that time.
 #[derive(Default)]
-pub(crate) struct Acknowledged(Mutex<BTreeMap<NodeId, (Vote, u64)>>);
+pub(crate) struct AckedIndexes(Mutex<BTreeMap<NodeId, (Vote, u64)>>);
 
 /// The part of an append request that its response refers to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sent {
+pub(crate) struct SentAppend {
     vote: Vote,
     previous: Option<LogId>,
     last: Option<LogId>,
@@ -34,33 +34,33 @@ pub(crate) struct Sent {
 #[error("node {0} has lost log entries that it acknowledged")]
 pub(crate) struct LogReverted(NodeId);
 
-impl Sent {
-    pub(crate) fn of(request: &AppendEntriesRequest<TypeConfig>) -> Self {
+impl SentAppend {
+    pub(crate) fn from_request(request: &AppendEntriesRequest<TypeConfig>) -> Self {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         Self { vote: request.vote, previous: request.prev_log_id, last }
     }
 }
 
-impl Acknowledged {
+impl AckedIndexes {
     /// Records a follower's response, and fails if that contradicts an earlier one.
     pub(crate) fn check(
         &self,
         follower: NodeId,
-        sent: Sent,
+        sent: SentAppend,
         response: &AppendEntriesResponse<NodeId>,
     ) -> Result<(), LogReverted> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = all.get(&follower).filter(|(vote, _)| *vote == sent.vote).map(|(_, index)| *index);
+        let acked = all.get(&follower).filter(|(vote, _)| *vote == sent.vote).map(|(_, index)| *index);
         let index = |id: Option<LogId>| id.map(|id| id.index);
         let matched = match response {
             AppendEntriesResponse::Success => index(sent.last),
             AppendEntriesResponse::PartialSuccess(matched) => index(*matched),
-            AppendEntriesResponse::Conflict if index(sent.previous) <= known => {
+            AppendEntriesResponse::Conflict if index(sent.previous) <= acked => {
                 return Err(LogReverted(follower));
             }
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
-        if let Some(matched) = matched.filter(|matched| Some(*matched) > known) {
+        if let Some(matched) = matched.filter(|matched| Some(*matched) > acked) {
             all.insert(follower, (sent.vote, matched));
         }
         Ok(())
@@ -69,7 +69,7 @@ impl Acknowledged {
 
 impl Replica {
     /// Refuses an append request unless this node may take entries from its sender.
-    pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Refusal> {
+    pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), ApiError> {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         self.check_leader(
             &request.vote,
@@ -79,7 +79,7 @@ impl Replica {
     }
 
     /// Refuses a snapshot that ends at `last` unless this node may take it from its sender.
-    pub(crate) fn check_snapshot(&self, vote: &Vote, last: Option<LogId>) -> Result<(), Refusal> {
+    pub(crate) fn check_snapshot(&self, vote: &Vote, last: Option<LogId>) -> Result<(), ApiError> {
         self.check_leader(vote, last, std::iter::empty())
     }
 
@@ -88,7 +88,7 @@ impl Replica {
         vote: &Vote,
         committed: Option<LogId>,
         log: impl Iterator<Item = LogId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let leader = vote.leader_id.node_id;
         let (own_vote, applied) = {
             let metrics = self.raft.metrics();
@@ -98,15 +98,15 @@ impl Replica {
         // A deposed leader may have other entries than this node has applied, but never other committed ones.
         let is_current = vote.leader_id >= own_vote.leader_id;
         let mut ids = committed.into_iter().chain(log.filter(|_| is_current));
-        if applied.is_some_and(|applied| ids.any(|id| !fit_one_log(id, applied))) {
-            self.consistency.note_difference(leader, Difference::History);
+        if applied.is_some_and(|applied| ids.any(|id| !are_compatible(id, applied))) {
+            self.consistency.record_difference(leader, Difference::History);
         }
         if self.consistency.is_stale() {
-            return Err(Refusal::Inconsistent("its data directory is outdated".to_owned()));
+            return Err(ApiError::Inconsistent("its data directory is outdated".to_owned()));
         }
         match self.consistency.state().differences.get(&leader) {
             Some(Difference::History) => {
-                Err(Refusal::Inconsistent(format!("node {leader} has another history")))
+                Err(ApiError::Inconsistent(format!("node {leader} has another history")))
             }
             Some(Difference::Digest) | None => Ok(()),
         }
@@ -114,7 +114,7 @@ impl Replica {
 }
 
 /// Whether one log can contain both entries: terms never fall along a log, and an index has one entry (Raft §5.3).
-fn fit_one_log(one: LogId, other: LogId) -> bool {
+fn are_compatible(one: LogId, other: LogId) -> bool {
     one.index.cmp(&other.index) == one.cmp(&other)
 }
 
@@ -129,8 +129,8 @@ mod tests {
     }
 
     #[test]
-    fn entries_fit_one_log_unless_they_share_an_index_or_the_term_falls() {
-        for (other, fits) in [
+    fn entries_are_compatible_unless_they_share_an_index_or_the_term_decreases() {
+        for (other, expected) in [
             (id(2, 10), true),
             (id(2, 9), true),
             (id(1, 9), true),
@@ -140,14 +140,14 @@ mod tests {
             (id(3, 9), false),
             (id(1, 11), false),
         ] {
-            assert_eq!(fit_one_log(id(2, 10), other), fits, "{other}");
+            assert_eq!(are_compatible(id(2, 10), other), expected, "{other}");
         }
     }
 
     #[test]
     fn a_conflict_below_what_was_acknowledged_in_the_same_term_is_a_reverted_log() {
-        let acknowledged = Acknowledged::default();
-        let sent = |term, previous, last| Sent {
+        let acknowledged = AckedIndexes::default();
+        let sent = |term, previous, last| SentAppend {
             vote: Vote::new_committed(term, NodeId(1)),
             previous: Some(id(1, previous)),
             last: Some(id(1, last)),

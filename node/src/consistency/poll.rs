@@ -6,7 +6,10 @@ use flotilla_api::v1::{self, peer_client::PeerClient};
 use flotilla_raft_store::{Availability, ClusterId, EventId, Fleet, LogEnd, NodeId, Timestamp, types::LogId};
 use futures_util::future::join_all;
 
-use super::decide::{ClusterName, Difference, Kinship, Local, Log, Membership, Peer, Rival, View};
+use super::decide::{
+    ClusterRef, ClusterRelation, ClusterView, Difference, LocalNode, LogState, MembershipStatus, PeerState,
+    RelatedNode,
+};
 use crate::{convert, peer, replica::Replica};
 
 /// Members that do not answer within this are not waited for: the node may be the first of all that start.
@@ -25,19 +28,19 @@ pub(crate) trait Transport: Sync {
     /// `None` if the call failed.
     fn recall(
         &self,
-        target: &Target,
+        target: &PollTarget,
         request: v1::RecallRequest,
     ) -> impl Future<Output = Option<v1::RecallReply>> + Send;
 }
 
-pub(crate) struct Grpc<'a> {
+pub(crate) struct GrpcTransport<'a> {
     pub(crate) replica: &'a Replica,
     pub(crate) seeds: &'a [String],
 }
 
 /// A node to poll.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct PollTarget {
     pub(crate) address: String,
     /// The id that the store has for this address. The node there may have a newer one.
     node: Option<NodeId>,
@@ -58,12 +61,12 @@ pub(crate) enum Leadership {
     Confirmed,
 }
 
-impl Transport for Grpc<'_> {
+impl Transport for GrpcTransport<'_> {
     fn seeds(&self) -> &[String] {
         self.seeds
     }
 
-    async fn recall(&self, target: &Target, request: v1::RecallRequest) -> Option<v1::RecallReply> {
+    async fn recall(&self, target: &PollTarget, request: v1::RecallRequest) -> Option<v1::RecallReply> {
         let mut client = match target.node {
             Some(node) => self.replica.peers.client(node).ok()?,
             None => PeerClient::new(peer::channel(&target.address).ok()?),
@@ -73,17 +76,17 @@ impl Transport for Grpc<'_> {
 }
 
 /// Polls the other nodes, all at once.
-pub(crate) async fn view(
+pub(crate) async fn collect_view(
     replica: &Replica,
     transport: &impl Transport,
     phase: Phase,
     leadership: Leadership,
-) -> View {
+) -> ClusterView {
     let fleet = replica.fleet();
     let history = replica.history(&fleet);
     let confirm_leadership = leadership == Leadership::Confirmed;
     let timeout = if confirm_leadership { TIMEOUT * 2 + replica.heartbeat } else { TIMEOUT };
-    let call = async |target: Target| {
+    let call = async |target: PollTarget| {
         let envelope = v1::Envelope {
             cluster_id: target.cluster.0.clone(),
             from: replica.me().0,
@@ -106,20 +109,25 @@ pub(crate) async fn view(
     let unknown_leader = replies.iter().find_map(|(target, reply)| {
         let address = reply.state.as_ref()?.leader_address.clone();
         let is_new = !address.is_empty() && reply.leader != replica.me().0 && !addresses.contains(&address);
-        is_new.then(|| Target { address, node: None, cluster: target.cluster.clone() })
+        is_new.then(|| PollTarget { address, node: None, cluster: target.cluster.clone() })
     });
     if let Some(leader) = unknown_leader {
         addresses.push(leader.address.clone());
         replies.extend(call(leader).await);
     }
-    let mut view = View { me: local(replica, phase).await, peers: Vec::new(), rivals: Vec::new(), addresses };
+    let mut view = ClusterView {
+        me: local_node(replica, phase).await,
+        peers: Vec::new(),
+        related_nodes: Vec::new(),
+        addresses,
+    };
     for (target, reply) in replies {
         let is_own_cluster = reply.successor.is_none() && target.cluster == replica.identity.cluster;
         if !is_own_cluster {
-            view.rivals.extend(rival(replica, &fleet, &target, reply));
+            view.related_nodes.extend(related_node(replica, &fleet, &target, reply));
             continue;
         }
-        let peer = peer(replica, &fleet, &target, reply);
+        let peer = peer_state(replica, &fleet, &target, reply);
         // A seed may be another name of a node that has answered already, or of this one.
         let is_known = |id| id == replica.me() || view.peers.iter().any(|known| known.id == id);
         if peer.id == convert::ANY_NODE || !is_known(peer.id) {
@@ -130,68 +138,72 @@ pub(crate) async fn view(
 }
 
 /// A node that has a leader polls the voters. One without polls every address that it knows.
-fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<Target> {
-    let (is_led, voters) = (replica.is_led(), voters(replica));
-    let target = |node: &NodeId, cluster: &ClusterId| Target {
+fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<PollTarget> {
+    let (has_leader, voters) = (replica.has_live_leader(), voters(replica));
+    let target = |node: &NodeId, cluster: &ClusterId| PollTarget {
         address: fleet.members[node].cluster_address.clone(),
         node: Some(*node),
         cluster: cluster.clone(),
     };
     let cluster = &replica.identity.cluster;
     let others = fleet.members.keys().filter(|node| **node != replica.me() && fleet.member(**node).is_ok());
-    let (voting, learning): (Vec<_>, Vec<_>) = others.partition(|node| voters.contains(node));
-    let members = voting.into_iter().chain(learning.into_iter().filter(|_| !is_led));
+    let (voter_nodes, learner_nodes): (Vec<_>, Vec<_>) = others.partition(|node| voters.contains(node));
+    let members = voter_nodes.into_iter().chain(learner_nodes.into_iter().filter(|_| !has_leader));
     let mut targets: Vec<_> = members.take(POLLED_MAX).map(|node| target(node, cluster)).collect();
     // After several recoveries, a former member may still be in any of the earlier clusters.
     for predecessor in fleet.cluster.formerly.iter().rev().take(PREDECESSORS_MAX) {
         let former = fleet.recovery.expected.keys().filter(|node| fleet.has_rejoin_invitation(**node));
         targets.extend(former.take(POLLED_MAX).map(|node| target(node, predecessor)));
     }
-    for seed in seeds.iter().filter(|_| !is_led).take(POLLED_MAX) {
+    for seed in seeds.iter().filter(|_| !has_leader).take(POLLED_MAX) {
         if *seed != replica.member.cluster_address && !targets.iter().any(|target| target.address == *seed) {
-            targets.push(Target { address: seed.clone(), node: None, cluster: cluster.clone() });
+            targets.push(PollTarget { address: seed.clone(), node: None, cluster: cluster.clone() });
         }
     }
     targets
 }
 
 /// Describes this node. It is read after the poll, so that its log is at least as far as a peer could have seen it.
-async fn local(replica: &Replica, phase: Phase) -> Local {
+async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
     // A snapshot that was just installed shows in the commit index before it shows in the log.
     let committed = replica.raft.with_raft_state(|state| state.committed).await.ok().flatten();
-    let (fleet, leader) = (replica.fleet(), replica.lead().leader);
-    let log = replica.log().map(|log| Log { last: log.last.max(committed), ..log });
+    let (fleet, leader) = (replica.fleet(), replica.leader_status().leader);
+    let log = replica.log().map(|log| LogState { last: log.last.max(committed), ..log });
     let mut state = replica.consistency.state();
-    state.was_led |= leader.is_some();
-    Local {
+    state.had_leader |= leader.is_some();
+    LocalNode {
         id: replica.me(),
         name: replica.member.name.clone(),
-        cluster: ClusterName::of(&replica.identity),
+        cluster: ClusterRef::from_identity(&replica.identity),
         log,
         participation: state.participation,
         leader,
-        is_alone: fleet.members.values().filter(|member| member.availability != Availability::Left).count()
+        is_only_member: fleet
+            .members
+            .values()
+            .filter(|member| member.availability != Availability::Left)
+            .count()
             == 1,
         is_starting: phase == Phase::Starting,
     }
 }
 
 /// `fleet` is the one whose history the request described.
-fn peer(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallReply) -> Peer {
+fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::RecallReply) -> PeerState {
     let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
-    let membership = if reply.dismissed { Membership::Removed } else { Membership::Current };
+    let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
     // This is all that members of 0.2 report. One that has a leader stands for it.
-    let basics = Peer {
+    let basics = PeerState {
         id: target.node.unwrap_or(convert::ANY_NODE),
         name: target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node)),
         last_index: reply.reached,
         leader,
         is_leader: leader.is_some_and(|leader| leader != replica.me()),
         can_vote: true,
-        remembered: reply.applied,
+        high_water_mark: reply.applied,
         membership,
-        hears_duplicate: reply.lives,
-        ..Peer::default()
+        reports_duplicate: reply.lives,
+        ..PeerState::default()
     };
     let Some(state) = reply.state else { return basics };
     let id = NodeId(state.node);
@@ -199,19 +211,19 @@ fn peer(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallRepl
         replica.compare(id, fleet, history);
         let covers_ours = fleet.newest_event().is_some_and(|event| event.index <= history.index);
         if state.lacks_newest_event && covers_ours && history.version == VERSION {
-            replica.consistency.note_difference(id, Difference::History);
+            replica.consistency.record_difference(id, Difference::History);
         }
     }
     let voters = state.voters.iter().copied().map(NodeId).collect();
-    let log = Log { last: state.last_log_id.map(convert::log_id), term: state.term, voters };
-    Peer {
+    let log = LogState { last: state.last_log_id.map(convert::log_id), term: state.term, voters };
+    PeerState {
         id,
         name: state.name,
         log: state.history.is_some().then_some(log),
         is_leader: state.is_leader,
         can_vote: state.history.is_some() && !state.is_stale,
         is_stale: state.is_stale,
-        membership: if state.has_replaced_sender { Membership::Replaced } else { membership },
+        membership: if state.has_replaced_sender { MembershipStatus::Replaced } else { membership },
         difference: replica.consistency.state().differences.get(&id).copied(),
         keeps_history: state.keeps_history,
         ..basics
@@ -219,28 +231,40 @@ fn peer(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallRepl
 }
 
 /// `None` for a former member that has joined this cluster meanwhile.
-fn rival(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallReply) -> Option<Rival> {
+fn related_node(
+    replica: &Replica,
+    fleet: &Fleet,
+    target: &PollTarget,
+    reply: v1::RecallReply,
+) -> Option<RelatedNode> {
     let own = &replica.identity;
-    let (kinship, cluster) = match reply.successor {
+    let (relation, cluster) = match reply.successor {
         Some(successor) if successor.cluster_id == own.cluster.0 => return None,
         // The node also answers the call in the name of its own cluster.
         Some(successor) if fleet.cluster.formerly.iter().any(|id| id.0 == successor.cluster_id) => {
             return None;
         }
         Some(v1::Successor { cluster_id, cluster_name }) => {
-            let kinship = if target.cluster == own.cluster { Kinship::Successor } else { Kinship::Sibling };
-            (kinship, ClusterName { id: ClusterId(cluster_id), name: cluster_name })
+            let relation = if target.cluster == own.cluster {
+                ClusterRelation::Successor
+            } else {
+                ClusterRelation::Sibling
+            };
+            (relation, ClusterRef { id: ClusterId(cluster_id), name: cluster_name })
         }
-        None => {
-            (Kinship::Predecessor, ClusterName { id: target.cluster.clone(), name: own.cluster_name.clone() })
-        }
+        None => (
+            ClusterRelation::Predecessor,
+            ClusterRef { id: target.cluster.clone(), name: own.cluster_name.clone() },
+        ),
     };
     let node = target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node));
-    let Some(state) = reply.state else { return Some(Rival { kinship, cluster, node, ..Rival::default() }) };
+    let Some(state) = reply.state else {
+        return Some(RelatedNode { relation, cluster, node, ..RelatedNode::default() });
+    };
     let their_write = state.history.and_then(|history| history.last_write).map(event_id);
     let is_later = |event: EventId| state.recovered_at_ms.is_some_and(|recovered| event.time.0 > recovered);
-    Some(Rival {
-        kinship,
+    Some(RelatedNode {
+        relation,
         cluster,
         node: state.name,
         is_leader: state.is_leader,
@@ -250,17 +274,18 @@ fn rival(replica: &Replica, fleet: &Fleet, target: &Target, reply: v1::RecallRep
         lacks_our_history: state.lacks_newest_event,
         lacks_our_write: state.lacks_last_write,
         has_write_we_lack: their_write.is_some_and(|write| fleet.lacks_event(write)),
-        was_outlived: replica.consistency.state().was_led || fleet.newest_event().is_some_and(is_later),
+        we_ran_after_recovery: replica.consistency.state().had_leader
+            || fleet.newest_event().is_some_and(is_later),
     })
 }
 
 impl Replica {
     /// Answers a node of this cluster, or of one that this was recovered from. `None` for any other.
-    pub(crate) async fn answer_recall(&self, request: v1::RecallRequest) -> Option<v1::RecallReply> {
+    pub(crate) async fn handle_recall(&self, request: v1::RecallRequest) -> Option<v1::RecallReply> {
         let envelope = request.envelope?;
         let (from, cluster) = (NodeId(envelope.from), ClusterId(envelope.cluster_id));
         let is_leader =
-            self.leads_a_majority() && (!request.confirm_leadership || self.confirm_leadership().await);
+            self.leads_with_quorum() && (!request.confirm_leadership || self.confirm_leadership().await);
         let fleet = self.fleet();
         let theirs = request.history.unwrap_or_default();
         let state = self.replica_state(&fleet, &theirs, is_leader);
@@ -274,15 +299,15 @@ impl Replica {
         }
         self.compare(from, &fleet, &theirs);
         let current = fleet.recovery.current_id(from);
-        let dismissed = self.has_left(current);
+        let is_removed = self.has_left(current);
         Some(v1::RecallReply {
             applied: self.progress_of(from),
-            dismissed,
+            dismissed: is_removed,
             reached: self.last_index(),
-            leader: self.lead().leader.map_or(0, |leader| leader.0),
+            leader: self.leader_status().leader.map_or(0, |leader| leader.0),
             successor: None,
-            lives: self.leads().is_some() && self.reports.is_live(current),
-            state: Some(v1::ReplicaState { has_replaced_sender: current != from && !dismissed, ..state }),
+            lives: self.leader_term().is_some() && self.reports.is_live(current),
+            state: Some(v1::ReplicaState { has_replaced_sender: current != from && !is_removed, ..state }),
         })
     }
 
@@ -297,7 +322,7 @@ impl Replica {
             history.is_some() && event.is_some_and(|id| fleet.lacks_event(event_id(id)))
         };
         let log = self.log().unwrap_or_default();
-        let leader = self.lead().leader.and_then(|leader| fleet.members.get(&leader));
+        let leader = self.leader_status().leader.and_then(|leader| fleet.members.get(&leader));
         let is_stale = self.consistency.is_stale();
         let state = self.consistency.state();
         let decision = state.decision.as_ref();
@@ -322,18 +347,18 @@ impl Replica {
 
     /// Records whether the history and the digest of `node` agree with this node's, as far as that can be told.
     fn compare(&self, node: NodeId, fleet: &Fleet, theirs: &v1::History) {
-        if theirs.version != VERSION || self.without_store.is_some() || fleet.member(node).is_err() {
+        if theirs.version != VERSION || self.store_error.is_some() || fleet.member(node).is_err() {
             return;
         }
         let newest = theirs.newest_event.map(event_id);
         if newest.is_some_and(|event| event.index <= fleet.index && fleet.lacks_event(event)) {
-            return self.consistency.note_difference(node, Difference::History);
+            return self.consistency.record_difference(node, Difference::History);
         }
         let ours = self.consistency.state().digest.clone();
         let Some((ours, theirs)) = ours.zip(theirs.digest.as_ref()) else { return };
         match (ours.index == theirs.index, ours.sha256 == theirs.sha256) {
             (true, true) => drop(self.consistency.state().differences.remove(&node)),
-            (true, false) => self.consistency.note_difference(node, Difference::Digest),
+            (true, false) => self.consistency.record_difference(node, Difference::Digest),
             (false, _) => {}
         }
     }
@@ -341,7 +366,7 @@ impl Replica {
     /// `None` without a store: what is served then has no events.
     fn history(&self, fleet: &Fleet) -> Option<v1::History> {
         let to_pb = |id: EventId| v1::EventId { index: id.index, time_ms: id.time.0 };
-        self.without_store.is_none().then(|| v1::History {
+        self.store_error.is_none().then(|| v1::History {
             index: fleet.index,
             newest_event: fleet.newest_event().map(to_pb),
             last_write: fleet.last_write().map(to_pb),
@@ -350,14 +375,14 @@ impl Replica {
         })
     }
 
-    fn log(&self) -> Option<Log> {
+    fn log(&self) -> Option<LogState> {
         let end: Option<LogId> = self.log_end.as_ref().map(LogEnd::last)?;
         let (applied, term) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             (metrics.last_applied, metrics.current_term)
         };
-        Some(Log { last: end.max(applied), term, voters: voters(self) })
+        Some(LogState { last: end.max(applied), term, voters: voters(self) })
     }
 }
 

@@ -22,25 +22,25 @@ use crate::{data_dir, replica::Replica};
 
 const FILE: &str = "progress.json";
 /// Shortest pause between two writes of the file.
-const PAUSE: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The pause after a write is at least this many times as long as the write took.
-const PAUSE_FACTOR: u32 = 10;
+const WRITE_PAUSE_FACTOR: u32 = 10;
 
 #[derive(Default)]
 pub(crate) struct Progress(watch::Sender<BTreeMap<NodeId, u64>>);
 
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct ProgressFile {
     /// The cluster and node id of the writer. What an earlier id remembered may belong to another history.
     owner: (String, NodeId),
     indexes: BTreeMap<NodeId, u64>,
 }
 
 impl Progress {
-    pub(crate) fn remember(&self, seen: impl IntoIterator<Item = v1::Reached>) {
+    pub(crate) fn merge(&self, updates: impl IntoIterator<Item = v1::Reached>) {
         self.0.send_if_modified(|known| {
             let mut has_grown = false;
-            for v1::Reached { node, applied } in seen {
+            for v1::Reached { node, applied } in updates {
                 let highest = known.entry(NodeId(node)).or_default();
                 has_grown |= applied > *highest;
                 *highest = applied.max(*highest);
@@ -55,7 +55,7 @@ impl Progress {
     }
 
     /// 0 if nothing is known.
-    fn of(&self, node: NodeId) -> u64 {
+    fn get(&self, node: NodeId) -> u64 {
         self.0.borrow().get(&node).copied().unwrap_or(0)
     }
 }
@@ -67,15 +67,15 @@ impl Replica {
         let metrics = metrics.borrow();
         let matched = metrics.replication.as_ref().and_then(|replication| *replication.get(&node)?);
         let committed = matched.min(metrics.last_applied).map_or(0, |id| id.index);
-        committed.max(self.progress.of(node))
+        committed.max(self.progress.get(node))
     }
 
     /// What a leader knows of the voters, for all members to remember.
     pub(crate) fn share_progress(&self) -> Vec<v1::Reached> {
         let membership = self.raft.metrics().borrow().membership_config.clone();
-        let of = |node: NodeId| v1::Reached { node: node.0, applied: self.progress_of(node) };
-        let voters: Vec<_> = membership.membership().voter_ids().map(of).collect();
-        self.progress.remember(voters.iter().copied());
+        let entry_for = |node: NodeId| v1::Reached { node: node.0, applied: self.progress_of(node) };
+        let voters: Vec<_> = membership.membership().voter_ids().map(entry_for).collect();
+        self.progress.merge(voters.iter().copied());
         voters
     }
 }
@@ -83,7 +83,7 @@ impl Replica {
 /// Reads what this node remembered before its restart. A damaged file is ignored: the peers remember as well.
 pub(crate) fn load(replica: &Replica, data_dir: &Path) {
     let Ok(text) = std::fs::read(data_dir.join(FILE)) else { return };
-    match serde_json::from_slice::<Record>(&text) {
+    match serde_json::from_slice::<ProgressFile>(&text) {
         Ok(record) if record.owner == owner(replica) => drop(replica.progress.0.send_replace(record.indexes)),
         Ok(_) => {}
         Err(error) => warn!(%error, file = FILE, "failed to read the progress of the other members"),
@@ -97,14 +97,14 @@ pub(crate) async fn persist(replica: Arc<Replica>, data_dir: PathBuf) -> anyhow:
         progress.changed().await?;
         let mut indexes = progress.borrow_and_update().clone();
         indexes.retain(|node, _| !replica.has_left(*node));
-        let text = serde_json::to_vec(&Record { owner: owner(&replica), indexes })?;
+        let text = serde_json::to_vec(&ProgressFile { owner: owner(&replica), indexes })?;
         let (data_dir, started) = (data_dir.clone(), Instant::now());
         let written = tokio::task::spawn_blocking(move || data_dir::replace_file(&data_dir, FILE, &text));
         if let Err(error) = written.await.context("failed to write the progress of the other members")? {
             // The state of the disk is reported elsewhere.
             debug!(%error, "failed to write the progress of the other members");
         }
-        tokio::time::sleep(PAUSE.max(started.elapsed() * PAUSE_FACTOR)).await;
+        tokio::time::sleep(WRITE_INTERVAL_MIN.max(started.elapsed() * WRITE_PAUSE_FACTOR)).await;
     }
 }
 
@@ -117,11 +117,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_index_is_remembered_whatever_order_it_arrives_in() {
+    fn the_highest_index_is_kept_regardless_of_arrival_order() {
         let progress = Progress::default();
         for applied in [7, 9, 8] {
-            progress.remember([v1::Reached { node: 2, applied }, v1::Reached { node: 3, applied: 1 }]);
+            progress.merge([v1::Reached { node: 2, applied }, v1::Reached { node: 3, applied: 1 }]);
         }
-        assert_eq!([2, 3, 4].map(|node| progress.of(NodeId(node))), [9, 1, 0]);
+        assert_eq!([2, 3, 4].map(|node| progress.get(NodeId(node))), [9, 1, 0]);
     }
 }

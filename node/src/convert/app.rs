@@ -7,18 +7,18 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppName, Listen, Protocol, Replicas};
 
 use super::{
+    app_status::{self, AppStatus},
     count,
     report::probe_to_pb,
     rollout::rollout_state_to_text,
     rollout::rollout_to_pb,
-    standing::{self, Standing},
     target::target_setting_to_pb,
 };
 use crate::{
     reports::Reports,
     rollout::{
-        observed::{GenerationReport, Observed, Readiness, Resolution},
-        plan::Waiting,
+        observed::{GenerationReport, ObservedState, Readiness, Resolution},
+        plan::WaitStatus,
     },
 };
 
@@ -42,25 +42,25 @@ pub(super) fn app_outcome_to_pb(outcome: Outcome) -> v1::app_changed::Outcome {
 
 /// An app with its state. `observed` is what the nodes report; `None` on a node that does not lead, to which nobody
 /// reports.
-pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&Observed>) -> Option<v1::App> {
+pub(crate) fn app_to_pb(fleet: &Fleet, name: &AppName, observed: Option<&ObservedState>) -> Option<v1::App> {
     let app = fleet.apps.get(name)?;
-    let standing = standing::standing(fleet, observed, name, app);
+    let status = app_status::evaluate(fleet, observed, name, app);
     let spec = fleet.current_spec(app);
     Some(v1::App {
         name: name.to_string(),
         version: app.version,
         wanted: app.wanted.0,
         serving: app.serving.map_or(0, |generation| generation.0),
-        state: app_state(fleet, name, app, &standing).to_owned(),
+        state: app_state(fleet, name, app, &status).to_owned(),
         listen: spec.listen.iter().map(Listen::short).collect(),
         targets: spec.targets.iter().map(|target| target.address.clone()).collect(),
         policy: spec.balance.policy.name().to_owned(),
-        nodes_serving: count(standing.serving),
-        nodes_placed: count(standing.placed),
+        nodes_serving: count(status.serving),
+        nodes_placed: count(status.placed),
         unreported: observed.is_none(),
-        troubles: standing.troubles,
+        troubles: status.problems,
         scaled_to: scaled_to(app),
-        nodes_fit: count(standing::fit(fleet, name, app)),
+        nodes_fit: count(app_status::count_eligible_nodes(fleet, name, app)),
         target_settings: app.targets.iter().map(target_setting_to_pb).collect(),
         labels: spec.labels.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
         serving_version: serving_version(app).unwrap_or(0),
@@ -89,7 +89,7 @@ pub(super) fn failed_apply_to_pb(fleet: &Fleet, app: &App) -> Option<v1::FailedA
     Some(v1::FailedApply { version, reason, message })
 }
 
-pub(super) fn app_state(fleet: &Fleet, name: &AppName, app: &App, standing: &Standing) -> &'static str {
+pub(super) fn app_state(fleet: &Fleet, name: &AppName, app: &App, status: &AppStatus) -> &'static str {
     if app.deleted {
         return "deleting";
     }
@@ -99,18 +99,18 @@ pub(super) fn app_state(fleet: &Fleet, name: &AppName, app: &App, standing: &Sta
         Some(RolloutState::RollingBack) => "rolling back",
         Some(RolloutState::RolledBack) => "rolled back",
         Some(RolloutState::Failed) => "failed",
-        Some(RolloutState::Completed | RolloutState::Superseded) | None => match standing {
-            Standing { serving: 0, .. } => "down",
-            Standing { is_short: true, .. } => "degraded",
-            Standing { is_short: false, .. } => "serving",
+        Some(RolloutState::Completed | RolloutState::Superseded) | None => match status {
+            AppStatus { serving: 0, .. } => "down",
+            AppStatus { is_degraded: true, .. } => "degraded",
+            AppStatus { is_degraded: false, .. } => "serving",
         },
     }
 }
 
 /// The number of replicas that a user set, as it is sent: 0 means on all nodes; `None` if no user set one.
 pub(super) fn scaled_to(app: &App) -> Option<u32> {
-    let by_hand = app.scale.filter(|scale| scale.by == ScaledBy::User);
-    by_hand.map(|scale| match scale.replicas {
+    let manual = app.scale.filter(|scale| scale.by == ScaledBy::User);
+    manual.map(|scale| match scale.replicas {
         Replicas::All => 0,
         Replicas::Count(count) => count,
     })
@@ -128,7 +128,7 @@ pub(crate) fn description_to_pb(
     fleet: &Fleet,
     name: &AppName,
     reports: &Reports,
-    waiting: &[Waiting],
+    waiting: &[WaitStatus],
 ) -> Option<v1::AppDescription> {
     let app = fleet.apps.get(name)?;
     let current = fleet.generation(name, fleet.current_generation(app)).ok()?;
@@ -141,7 +141,7 @@ pub(crate) fn description_to_pb(
     let newest =
         fleet.rollouts.keys().filter(|(app, _)| app == name).map(|(_, generation)| *generation).max();
     Some(v1::AppDescription {
-        app: app_to_pb(fleet, name, reports.heard().as_ref()),
+        app: app_to_pb(fleet, name, reports.observed_if_leader().as_ref()),
         spec: current.spec.to_json(),
         digest: hex::encode(current.digest),
         nodes: nodes.collect(),
@@ -172,8 +172,8 @@ pub(super) fn node_generation_to_pb(
         digest: report.as_ref().map(|report| hex::encode(report.digest)).unwrap_or_default(),
         ports: assignment.ports.iter().copied().map(u32::from).collect(),
         targets: targets.collect(),
-        digest_matches: matches(fleet, &key, report.as_ref()),
-        pins: report.as_ref().map_or(0, |report| report.pins),
+        digest_matches: digest_matches(fleet, &key, report.as_ref()),
+        pins: report.as_ref().map_or(0, |report| report.in_use),
         probes: report.iter().flat_map(|report| &report.probes).map(probe_to_pb).collect(),
         repairs: report.as_ref().map_or(0, |report| report.repairs),
         detail: report.map(|report| report.detail).unwrap_or_default(),
@@ -181,7 +181,7 @@ pub(super) fn node_generation_to_pb(
 }
 
 /// Whether the node has exactly the spec of the generation ready, or serves it.
-pub(super) fn matches(
+pub(super) fn digest_matches(
     fleet: &Fleet,
     key: &(AppName, GenerationId),
     report: Option<&GenerationReport>,
@@ -211,11 +211,11 @@ pub(crate) fn ports_to_pb(fleet: &Fleet, app: &str) -> v1::ListPortsReply {
     let mut ports = Vec::new();
     for (&node, assignments) in &fleet.assignments {
         for ((name, generation), assignment) in assignments {
-            let Some(known) = fleet.generations.get(&(name.clone(), *generation)) else { continue };
+            let Some(record) = fleet.generations.get(&(name.clone(), *generation)) else { continue };
             if !app.is_empty() && name.as_str() != app {
                 continue;
             }
-            for (listen, &port) in known.spec.listen.iter().zip(&assignment.ports) {
+            for (listen, &port) in record.spec.listen.iter().zip(&assignment.ports) {
                 ports.push(v1::PortAssignment {
                     node: fleet.node_name(node),
                     address: listen.address.to_string(),

@@ -7,11 +7,11 @@ use flotilla_raft_store::{Balancer, BalancerKind, Fleet, GenerationId, Haproxy, 
 use flotilla_spec::{AppName, Protocol, ProxyMode};
 use tokio::time::Instant;
 
-use super::{Malformed, protocol_to_text, required};
+use super::{MalformedMessage, protocol_to_text, required};
 use crate::balancer::{
     self,
-    desired::{Endpoint, Service, State},
-    status::{Client, Health, Outcome, Seen, Server, Status},
+    desired::{Endpoint, EndpointState, Service},
+    status::{Client, Health, ObservedState, Server, Status, SyncOutcome},
 };
 
 pub(crate) fn balancer_to_pb(fleet: &Fleet, name: &str, balancer: &Balancer) -> v1::Balancer {
@@ -45,19 +45,22 @@ pub(crate) fn balancer_to_pb(fleet: &Fleet, name: &str, balancer: &Balancer) -> 
 }
 
 /// Reads the settings of a balancer. The message names nodes, whose ids come from `fleet`.
-pub(crate) fn balancer(fleet: &Fleet, balancer: v1::Balancer) -> Result<(String, Balancer), Malformed> {
+pub(crate) fn balancer(
+    fleet: &Fleet,
+    balancer: v1::Balancer,
+) -> Result<(String, Balancer), MalformedMessage> {
     use v1::balancer::Kind;
     let node = |name: &str| {
         let present =
             fleet.members.keys().find(|id| fleet.member(**id).is_ok_and(|member| member.name == name));
-        present.copied().ok_or_else(|| Malformed(format!("there is no node `{name}`")))
+        present.copied().ok_or_else(|| MalformedMessage(format!("there is no node `{name}`")))
     };
     let kind = match required(balancer.kind, "the kind of the balancer")? {
         Kind::Haproxy(haproxy) => BalancerKind::Haproxy(Haproxy {
             address: haproxy.address,
             node: (!haproxy.node.is_empty()).then(|| node(&haproxy.node)).transpose()?,
-            backend: or(haproxy.backend, "{app}"),
-            prefix: or(haproxy.prefix, "flotilla"),
+            backend: non_empty_or(haproxy.backend, "{app}"),
+            prefix: non_empty_or(haproxy.prefix, "flotilla"),
             options: haproxy.options,
         }),
         Kind::AgentCheck(check) => BalancerKind::AgentCheck { port: port(check.port)? },
@@ -88,11 +91,11 @@ pub(crate) fn balance_to_pb(
     }
 }
 
-pub(crate) fn services(services: Vec<v1::Service>) -> Result<Vec<Service>, Malformed> {
+pub(crate) fn services(services: Vec<v1::Service>) -> Result<Vec<Service>, MalformedMessage> {
     services.into_iter().map(service).collect()
 }
 
-pub(crate) fn outcome_to_pb(outcome: &Outcome) -> v1::BalanceReply {
+pub(crate) fn outcome_to_pb(outcome: &SyncOutcome) -> v1::BalanceReply {
     v1::BalanceReply {
         changes: outcome.changes,
         problems: outcome.problems.clone(),
@@ -100,9 +103,9 @@ pub(crate) fn outcome_to_pb(outcome: &Outcome) -> v1::BalanceReply {
     }
 }
 
-pub(crate) fn outcome(reply: v1::BalanceReply) -> Result<Outcome, Malformed> {
+pub(crate) fn outcome(reply: v1::BalanceReply) -> Result<SyncOutcome, MalformedMessage> {
     let servers = reply.servers.into_iter().map(server).collect::<Result<_, _>>()?;
-    Ok(Outcome { changes: reply.changes, problems: reply.problems, servers })
+    Ok(SyncOutcome { changes: reply.changes, problems: reply.problems, servers })
 }
 
 pub(crate) fn balancer_status_to_pb(
@@ -117,11 +120,11 @@ pub(crate) fn balancer_status_to_pb(
         state: health_to_text(status.health).to_owned(),
         problems: status.problems.clone(),
         pushes: status.pushes,
-        pushed_age_ms: status.pushed.map(age),
-        observed_age_ms: status.observed.map(age),
+        pushed_age_ms: status.pushed_at.map(age),
+        observed_age_ms: status.observed_at.map(age),
         servers: status.servers.iter().map(server_to_pb).collect(),
         clients: status.clients.iter().map(client_to_pb).collect(),
-        by: balancer::by(&settings.kind).map(|node| fleet.node_name(node)).unwrap_or_default(),
+        by: balancer::sync_node(&settings.kind).map(|node| fleet.node_name(node)).unwrap_or_default(),
     }
 }
 
@@ -150,10 +153,10 @@ fn service_to_pb(service: &Service) -> v1::Service {
     }
 }
 
-fn service(service: v1::Service) -> Result<Service, Malformed> {
+fn service(service: v1::Service) -> Result<Service, MalformedMessage> {
     let endpoints = service.endpoints.into_iter().map(|endpoint| {
         let ip = endpoint.address.parse();
-        let ip = ip.map_err(|_| Malformed(format!("{} is not an address", endpoint.address)))?;
+        let ip = ip.map_err(|_| MalformedMessage(format!("{} is not an address", endpoint.address)))?;
         Ok(Endpoint {
             node: NodeId(endpoint.node_id),
             node_name: endpoint.node,
@@ -167,16 +170,16 @@ fn service(service: v1::Service) -> Result<Service, Malformed> {
         "tcp" => Protocol::Tcp,
         "http" => Protocol::Http,
         "udp" => Protocol::Udp,
-        other => return Err(Malformed(format!("protocol {other}"))),
+        other => return Err(MalformedMessage(format!("protocol {other}"))),
     };
     let proxy_protocol = match service.proxy_protocol.as_str() {
         "" => ProxyMode::Off,
         "accept" => ProxyMode::Accept,
         "require" => ProxyMode::Require,
-        other => return Err(Malformed(format!("proxy_protocol {other}"))),
+        other => return Err(MalformedMessage(format!("proxy_protocol {other}"))),
     };
     Ok(Service {
-        endpoints: endpoints.collect::<Result<_, Malformed>>()?,
+        endpoints: endpoints.collect::<Result<_, MalformedMessage>>()?,
         app: app_name(&service.app)?,
         name: service.name,
         port: port(service.port)?,
@@ -192,34 +195,41 @@ fn server_to_pb(server: &Server) -> v1::BalancerServer {
         node: server.node_name.clone(),
         node_id: server.node.0,
         address: server.address.to_string(),
-        wanted: state_to_text(server.wanted).to_owned(),
-        seen: seen_to_text(server.seen).to_owned(),
+        wanted: state_to_text(server.desired).to_owned(),
+        seen: observed_state_to_text(server.observed).to_owned(),
     }
 }
 
-fn server(server: v1::BalancerServer) -> Result<Server, Malformed> {
+fn server(server: v1::BalancerServer) -> Result<Server, MalformedMessage> {
     let address = server.address.parse();
     Ok(Server {
-        address: address.map_err(|_| Malformed(format!("{} is not an address", server.address)))?,
+        address: address.map_err(|_| MalformedMessage(format!("{} is not an address", server.address)))?,
         app: app_name(&server.app)?,
         node: NodeId(server.node_id),
         node_name: server.node,
         service: server.service,
-        wanted: [State::Ready, State::Drain, State::Down, State::Unknown]
+        desired: [EndpointState::Ready, EndpointState::Drain, EndpointState::Down, EndpointState::Unknown]
             .into_iter()
             .find(|state| state_to_text(*state) == server.wanted)
-            .ok_or_else(|| Malformed(format!("state {}", server.wanted)))?,
-        seen: [Seen::Ready, Seen::Drain, Seen::Maint, Seen::Failing, Seen::Absent, Seen::Unknown]
-            .into_iter()
-            .find(|seen| seen_to_text(*seen) == server.seen)
-            .ok_or_else(|| Malformed(format!("state {}", server.seen)))?,
+            .ok_or_else(|| MalformedMessage(format!("state {}", server.wanted)))?,
+        observed: [
+            ObservedState::Ready,
+            ObservedState::Drain,
+            ObservedState::Maint,
+            ObservedState::Failing,
+            ObservedState::Absent,
+            ObservedState::Unknown,
+        ]
+        .into_iter()
+        .find(|observed| observed_state_to_text(*observed) == server.seen)
+        .ok_or_else(|| MalformedMessage(format!("state {}", server.seen)))?,
     })
 }
 
 fn client_to_pb(client: &Client) -> v1::BalancerClient {
     v1::BalancerClient {
         id: client.id.clone(),
-        by: client.by.clone(),
+        by: client.connected_via.clone(),
         r#type: client.kind.clone(),
         sent: client.sent.clone(),
         acknowledged: client.acknowledged.clone(),
@@ -227,42 +237,42 @@ fn client_to_pb(client: &Client) -> v1::BalancerClient {
     }
 }
 
-fn state_to_pb(state: State) -> v1::service::State {
+fn state_to_pb(state: EndpointState) -> v1::service::State {
     match state {
-        State::Ready => v1::service::State::Ready,
-        State::Drain => v1::service::State::Drain,
-        State::Down => v1::service::State::Down,
-        State::Unknown => v1::service::State::Unknown,
+        EndpointState::Ready => v1::service::State::Ready,
+        EndpointState::Drain => v1::service::State::Drain,
+        EndpointState::Down => v1::service::State::Down,
+        EndpointState::Unknown => v1::service::State::Unknown,
     }
 }
 
-fn state(number: i32) -> Result<State, Malformed> {
+fn state(number: i32) -> Result<EndpointState, MalformedMessage> {
     match v1::service::State::try_from(number) {
-        Ok(v1::service::State::Ready) => Ok(State::Ready),
-        Ok(v1::service::State::Drain) => Ok(State::Drain),
-        Ok(v1::service::State::Down) => Ok(State::Down),
-        Ok(v1::service::State::Unknown) => Ok(State::Unknown),
-        Ok(v1::service::State::Unspecified) | Err(_) => Err(Malformed(format!("state {number}"))),
+        Ok(v1::service::State::Ready) => Ok(EndpointState::Ready),
+        Ok(v1::service::State::Drain) => Ok(EndpointState::Drain),
+        Ok(v1::service::State::Down) => Ok(EndpointState::Down),
+        Ok(v1::service::State::Unknown) => Ok(EndpointState::Unknown),
+        Ok(v1::service::State::Unspecified) | Err(_) => Err(MalformedMessage(format!("state {number}"))),
     }
 }
 
-fn state_to_text(state: State) -> &'static str {
+fn state_to_text(state: EndpointState) -> &'static str {
     match state {
-        State::Ready => "ready",
-        State::Drain => "drain",
-        State::Down => "down",
-        State::Unknown => "unknown",
+        EndpointState::Ready => "ready",
+        EndpointState::Drain => "drain",
+        EndpointState::Down => "down",
+        EndpointState::Unknown => "unknown",
     }
 }
 
-fn seen_to_text(seen: Seen) -> &'static str {
-    match seen {
-        Seen::Ready => "ready",
-        Seen::Drain => "drain",
-        Seen::Maint => "maint",
-        Seen::Failing => "failing",
-        Seen::Absent => "absent",
-        Seen::Unknown => "unknown",
+fn observed_state_to_text(observed: ObservedState) -> &'static str {
+    match observed {
+        ObservedState::Ready => "ready",
+        ObservedState::Drain => "drain",
+        ObservedState::Maint => "maint",
+        ObservedState::Failing => "failing",
+        ObservedState::Absent => "absent",
+        ObservedState::Unknown => "unknown",
     }
 }
 
@@ -273,18 +283,18 @@ fn health_to_text(health: Health) -> &'static str {
         Health::Drifting => "drifting",
         Health::Failing => "failing",
         Health::Waiting => "waiting",
-        Health::Asks => "asks",
+        Health::Polling => "asks",
     }
 }
 
-fn or(text: String, default: &str) -> String {
+fn non_empty_or(text: String, default: &str) -> String {
     if text.is_empty() { default.to_owned() } else { text }
 }
 
-fn port(number: u32) -> Result<u16, Malformed> {
-    u16::try_from(number).map_err(|_| Malformed(format!("{number} is not a port")))
+fn port(number: u32) -> Result<u16, MalformedMessage> {
+    u16::try_from(number).map_err(|_| MalformedMessage(format!("{number} is not a port")))
 }
 
-fn app_name(name: &str) -> Result<AppName, Malformed> {
-    AppName::parse(name).map_err(|err| Malformed(err.to_string()))
+fn app_name(name: &str) -> Result<AppName, MalformedMessage> {
+    AppName::parse(name).map_err(|err| MalformedMessage(err.to_string()))
 }

@@ -5,7 +5,7 @@ use flotilla_raft_store::{EVENTS_MAX, Event, Fleet, Timestamp};
 use flotilla_spec::AppName;
 
 /// Selects the events that a caller wants.
-pub(crate) struct EventsAsked {
+pub(crate) struct EventQuery {
     /// App that the events are about; `None` means all events.
     pub(crate) app: Option<AppName>,
     /// Log index after which the events happened; 0 means from the beginning.
@@ -15,9 +15,9 @@ pub(crate) struct EventsAsked {
 }
 
 /// The selected events, oldest first.
-pub(crate) fn events_to_pb(fleet: &Fleet, asked: &EventsAsked) -> v1::EventsReply {
-    let EventsAsked { app, after, since } = asked;
-    let wanted = |event: &&Event| event.time >= *since && (app.is_none() || event.app == *app);
+pub(crate) fn events_to_pb(fleet: &Fleet, query: &EventQuery) -> v1::EventsReply {
+    let EventQuery { app, after, since } = query;
+    let is_selected = |event: &&Event| event.time >= *since && (app.is_none() || event.app == *app);
     let oldest = fleet.events.front().filter(|_| fleet.events.len() >= EVENTS_MAX);
     v1::EventsReply {
         events: fleet
@@ -26,7 +26,7 @@ pub(crate) fn events_to_pb(fleet: &Fleet, asked: &EventsAsked) -> v1::EventsRepl
             // Events are in the order of the log, so the older ones can be skipped.
             .skip_while(|event| event.index <= *after)
             .map(AsRef::as_ref)
-            .filter(wanted)
+            .filter(is_selected)
             .map(|event| event_to_pb(fleet, event))
             .collect(),
         index: fleet.index,
@@ -68,15 +68,19 @@ mod tests {
 
     fn check(fleet: &Fleet, app: Option<&str>, after: u64, since: u64, expected: &[u64], forgotten: bool) {
         let app = app.map(|app| AppName::parse(app).unwrap());
-        let asked = EventsAsked { app, after, since: Timestamp(since) };
-        let reply = events_to_pb(fleet, &asked);
-        let told: Vec<u64> = reply.events.iter().map(|event| event.index).collect();
-        assert_eq!((told.as_slice(), reply.forgotten), (expected, forgotten), "after {after}, since {since}");
+        let query = EventQuery { app, after, since: Timestamp(since) };
+        let reply = events_to_pb(fleet, &query);
+        let returned: Vec<u64> = reply.events.iter().map(|event| event.index).collect();
+        assert_eq!(
+            (returned.as_slice(), reply.forgotten),
+            (expected, forgotten),
+            "after {after}, since {since}"
+        );
         assert_eq!(reply.index, fleet.index);
     }
 
     #[test]
-    fn events_are_those_of_an_app_of_later_entries_and_of_the_last_time() {
+    fn events_are_filtered_by_app_log_index_and_time() {
         let few = fleet([1, 2, 2, 3, 4].into_iter());
         check(&few, None, 0, 0, &[1, 2, 2, 3, 4], false);
         check(&few, Some("web"), 0, 0, &[2, 2, 4], false);
@@ -85,21 +89,21 @@ mod tests {
         check(&few, None, 0, 3, &[3, 4], false);
         check(&few, Some("web"), 2, 3, &[4], false);
         check(&few, None, 99, 0, &[], false);
-        let asked = EventsAsked { app: None, after: 2, since: Timestamp(0) };
-        let third = events_to_pb(&few, &asked).events.swap_remove(0);
+        let query = EventQuery { app: None, after: 2, since: Timestamp(0) };
+        let third = events_to_pb(&few, &query).events.swap_remove(0);
         assert_eq!((third.node.as_str(), third.time_ms, third.message.as_str()), ("9", 3, "event 3"));
     }
 
     #[test]
-    fn what_has_been_forgotten_is_said() {
+    fn the_reply_reports_when_older_events_were_discarded() {
         let max = EVENTS_MAX as u64;
         let full = fleet(101..101 + max);
         let last = 100 + max;
         check(&full, None, last - 1, 0, &[last], false);
         check(&full, None, last - 1, last, &[last], false);
         for (after, since, forgotten) in [(0, 0, true), (99, 0, true), (100, 0, false), (0, 101, false)] {
-            let asked = EventsAsked { app: None, after, since: Timestamp(since) };
-            assert_eq!(events_to_pb(&full, &asked).forgotten, forgotten, "after {after}, since {since}");
+            let query = EventQuery { app: None, after, since: Timestamp(since) };
+            assert_eq!(events_to_pb(&full, &query).forgotten, forgotten, "after {after}, since {since}");
         }
     }
 }

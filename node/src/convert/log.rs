@@ -6,7 +6,7 @@ use flotilla_proxy::log::{Kind, Record};
 pub(crate) fn log_record_to_pb(record: Record<'_>, node: &str) -> LogRecord {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let micros = |time: std::time::Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let about = LogRecord {
+    let common = LogRecord {
         time_us: record.time_micros(),
         node: node.to_owned(),
         app: record.app().to_owned(),
@@ -17,7 +17,7 @@ pub(crate) fn log_record_to_pb(record: Record<'_>, node: &str) -> LogRecord {
         Kind::Session => log_record::Kind::Session,
         Kind::Note => {
             let kind = log_record::Kind::Event.into();
-            return LogRecord { kind, message: text(record.path()), ..about };
+            return LogRecord { kind, message: text(record.path()), ..common };
         }
     };
     let headers = record.headers().filter(|(_, value)| !value.is_empty());
@@ -43,7 +43,7 @@ pub(crate) fn log_record_to_pb(record: Record<'_>, node: &str) -> LogRecord {
         trace_id: text(record.trace_id()),
         end: record.reason().word().to_owned(),
         headers: headers.map(|(name, value)| (name.to_owned(), text(value))).collect(),
-        ..about
+        ..common
     }
 }
 

@@ -3,7 +3,7 @@
 use flotilla_api::v1;
 use flotilla_raft_store::{Availability, Member, NodeId};
 
-use super::{Malformed, required};
+use super::{MalformedMessage, required};
 
 /// Receiver of a message for whichever node answers at an address.
 pub(crate) const ANY_NODE: NodeId = NodeId(0);
@@ -25,7 +25,7 @@ pub(crate) fn member_to_pb(member: &Member) -> v1::MemberSpec {
     }
 }
 
-pub(crate) fn member(member: Option<v1::MemberSpec>) -> Result<Member, Malformed> {
+pub(crate) fn member(member: Option<v1::MemberSpec>) -> Result<Member, MalformedMessage> {
     let member = required(member, "member")?;
     Ok(Member {
         name: member.name,
@@ -44,6 +44,6 @@ pub(crate) fn member(member: Option<v1::MemberSpec>) -> Result<Member, Malformed
     })
 }
 
-pub(super) fn port(port: u32) -> Result<u16, Malformed> {
-    u16::try_from(port).map_err(|_| Malformed(format!("{port} is not a port")))
+pub(super) fn port(port: u32) -> Result<u16, MalformedMessage> {
+    u16::try_from(port).map_err(|_| MalformedMessage(format!("{port} is not a port")))
 }

@@ -9,7 +9,7 @@ use super::{
     app::{app_outcome_to_pb, failed_apply_to_pb},
     rollout::strategy_to_text,
 };
-use crate::rollout::change::{self, OnNode};
+use crate::rollout::change::{self, NodeChange};
 
 pub(crate) fn plan_to_pb(before: &Fleet, after: &Fleet, changes: &[AppChanged]) -> v1::PlanAppsReply {
     let apps: Vec<_> = changes.iter().map(|changed| app_plan_to_pb(before, after, changed)).collect();
@@ -47,9 +47,9 @@ pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged
         nodes: if changed.outcome == Outcome::Unchanged {
             Vec::new()
         } else {
-            change::on_nodes(before, after, changed)
+            change::node_changes(before, after, changed)
                 .into_iter()
-                .map(|on| node_plan_to_pb(after, on))
+                .map(|node_change| node_plan_to_pb(after, node_change))
                 .collect()
         },
         warnings,
@@ -88,13 +88,15 @@ pub(super) fn field_changes(
                 );
             }
         }
-        _ => {
-            changes.push(v1::FieldChange { field: path.to_owned(), before: leaf(before), after: leaf(after) })
-        }
+        _ => changes.push(v1::FieldChange {
+            field: path.to_owned(),
+            before: value_to_text(before),
+            after: value_to_text(after),
+        }),
     }
 }
 
-pub(super) fn leaf(value: &serde_json::Value) -> String {
+pub(super) fn value_to_text(value: &serde_json::Value) -> String {
     match value {
         serde_json::Value::Null => String::new(),
         serde_json::Value::String(text) => text.clone(),
@@ -105,10 +107,10 @@ pub(super) fn leaf(value: &serde_json::Value) -> String {
     }
 }
 
-fn node_plan_to_pb(fleet: &Fleet, on: OnNode) -> v1::NodePlan {
+fn node_plan_to_pb(fleet: &Fleet, node_change: NodeChange) -> v1::NodePlan {
     v1::NodePlan {
-        node: fleet.node_name(on.node),
-        change_class: on.class.code().to_owned(),
-        ports: on.ports.into_iter().map(|port| port.number.into()).collect(),
+        node: fleet.node_name(node_change.node),
+        change_class: node_change.class.code().to_owned(),
+        ports: node_change.ports.into_iter().map(|port| port.number.into()).collect(),
     }
 }

@@ -7,13 +7,13 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
 };
 
-use super::{Malformed, required};
+use super::{MalformedMessage, required};
 
 pub(crate) fn vote_to_pb(vote: &Vote<NodeId>) -> v1::RaftVote {
     v1::RaftVote { term: vote.leader_id.term, node: vote.leader_id.node_id.0, committed: vote.committed }
 }
 
-pub(crate) fn vote(vote: Option<v1::RaftVote>) -> Result<Vote<NodeId>, Malformed> {
+pub(crate) fn vote(vote: Option<v1::RaftVote>) -> Result<Vote<NodeId>, MalformedMessage> {
     let vote = required(vote, "vote")?;
     Ok(if vote.committed {
         Vote::new_committed(vote.term, NodeId(vote.node))
@@ -32,11 +32,11 @@ pub(crate) fn log_id(id: v1::RaftLogId) -> LogId<NodeId> {
 
 pub(crate) fn append_request(
     request: v1::AppendEntriesRequest,
-) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+) -> Result<AppendEntriesRequest<TypeConfig>, MalformedMessage> {
     let entries = request
         .entries
         .iter()
-        .map(|entry| decode_entry(entry).map_err(|err| Malformed(format!("log entry: {err}"))))
+        .map(|entry| decode_entry(entry).map_err(|err| MalformedMessage(format!("log entry: {err}"))))
         .collect::<Result<_, _>>()?;
     Ok(AppendEntriesRequest {
         vote: vote(request.vote)?,
@@ -46,8 +46,8 @@ pub(crate) fn append_request(
     })
 }
 
-pub(crate) fn append_reply_to_pb(answer: &AppendEntriesResponse<NodeId>) -> v1::AppendEntriesReply {
-    let result = match answer {
+pub(crate) fn append_reply_to_pb(response: &AppendEntriesResponse<NodeId>) -> v1::AppendEntriesReply {
+    let result = match response {
         AppendEntriesResponse::Success => reply::Result::Success(true),
         AppendEntriesResponse::PartialSuccess(matching) => {
             reply::Result::Partial(reply::PartialSuccess { matching: matching.as_ref().map(log_id_to_pb) })
@@ -59,9 +59,9 @@ pub(crate) fn append_reply_to_pb(answer: &AppendEntriesResponse<NodeId>) -> v1::
 }
 
 pub(crate) fn append_reply(
-    answer: v1::AppendEntriesReply,
-) -> Result<AppendEntriesResponse<NodeId>, Malformed> {
-    Ok(match required(answer.result, "result")? {
+    response: v1::AppendEntriesReply,
+) -> Result<AppendEntriesResponse<NodeId>, MalformedMessage> {
+    Ok(match required(response.result, "result")? {
         reply::Result::Success(_) => AppendEntriesResponse::Success,
         reply::Result::Partial(partial) => {
             AppendEntriesResponse::PartialSuccess(partial.matching.map(log_id))
@@ -71,22 +71,22 @@ pub(crate) fn append_reply(
     })
 }
 
-pub(crate) fn vote_request(request: v1::VoteRequest) -> Result<VoteRequest<NodeId>, Malformed> {
+pub(crate) fn vote_request(request: v1::VoteRequest) -> Result<VoteRequest<NodeId>, MalformedMessage> {
     Ok(VoteRequest { vote: vote(request.vote)?, last_log_id: request.last_log_id.map(log_id) })
 }
 
-pub(crate) fn vote_reply_to_pb(answer: &VoteResponse<NodeId>) -> v1::VoteReply {
+pub(crate) fn vote_reply_to_pb(response: &VoteResponse<NodeId>) -> v1::VoteReply {
     v1::VoteReply {
-        vote: Some(vote_to_pb(&answer.vote)),
-        granted: answer.vote_granted,
-        last_log_id: answer.last_log_id.as_ref().map(log_id_to_pb),
+        vote: Some(vote_to_pb(&response.vote)),
+        granted: response.vote_granted,
+        last_log_id: response.last_log_id.as_ref().map(log_id_to_pb),
     }
 }
 
-pub(crate) fn vote_reply(answer: v1::VoteReply) -> Result<VoteResponse<NodeId>, Malformed> {
+pub(crate) fn vote_reply(response: v1::VoteReply) -> Result<VoteResponse<NodeId>, MalformedMessage> {
     Ok(VoteResponse {
-        vote: vote(answer.vote)?,
-        vote_granted: answer.granted,
-        last_log_id: answer.last_log_id.map(log_id),
+        vote: vote(response.vote)?,
+        vote_granted: response.granted,
+        last_log_id: response.last_log_id.map(log_id),
     })
 }

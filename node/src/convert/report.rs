@@ -7,12 +7,12 @@ use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppName;
 
-use super::{Malformed, member::port};
+use super::{MalformedMessage, member::port};
 use crate::{
-    disk::Disk,
-    reports::{Report, Told},
+    disk::DiskStatus,
+    reports::{GenerationReports, Report},
     rollout::observed::{
-        AppLoad, Before, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
+        AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ProbeKind, ProbeReport, ProbeState,
         Readiness, Resolution, TargetReport,
     },
 };
@@ -21,7 +21,7 @@ pub(super) fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
     let apps = load.apps.iter().map(|(app, load)| v1::AppLoad {
         app: app.to_string(),
         connections: load.connections,
-        begun_per_second: load.begun_per_second,
+        begun_per_second: load.requests_per_second,
     });
     v1::NodeLoad {
         quiet_ms: u64::try_from(load.quiet_for.as_millis()).unwrap_or(u64::MAX),
@@ -31,41 +31,42 @@ pub(super) fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
     }
 }
 
-pub(super) fn load(load: v1::NodeLoad) -> Result<NodeLoad, Malformed> {
-    let apps = load.apps.into_iter().map(|of_app| {
-        let app = AppName::parse(&of_app.app).map_err(|err| Malformed(err.to_string()))?;
-        let v1::AppLoad { connections, begun_per_second, .. } = of_app;
-        Ok((app, AppLoad { connections, begun_per_second }))
+pub(super) fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
+    let apps = load.apps.into_iter().map(|app_load| {
+        let app = AppName::parse(&app_load.app).map_err(|err| MalformedMessage(err.to_string()))?;
+        let v1::AppLoad { connections, begun_per_second: requests_per_second, .. } = app_load;
+        Ok((app, AppLoad { connections, requests_per_second }))
     });
     Ok(NodeLoad {
         quiet_for: Duration::from_millis(load.quiet_ms),
         cpu_percent: load.cpu_percent,
-        apps: apps.collect::<Result<_, Malformed>>()?,
+        apps: apps.collect::<Result<_, MalformedMessage>>()?,
         overloaded: load.overloaded,
     })
 }
 
 pub(crate) fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::NodeReport {
-    let (told, changes_since, gone) = match &report.generations {
-        Told::Same => (None, 0, &[][..]),
-        Told::Since { sequence, changed, gone } => (Some(changed), *sequence, &gone[..]),
-        Told::Whole(generations) => (Some(generations), 0, &[][..]),
+    let (reported, changes_since, removed) = match &report.generations {
+        GenerationReports::Unchanged => (None, 0, &[][..]),
+        GenerationReports::Delta { sequence, changed, removed } => (Some(changed), *sequence, &removed[..]),
+        GenerationReports::Full(generations) => (Some(generations), 0, &[][..]),
     };
-    let generations = told.into_iter().flatten().map(|((app, generation), report)| v1::GenerationReport {
-        app: app.to_string(),
-        generation: generation.0,
-        readiness: readiness_to_pb(report.readiness).into(),
-        percent: report.percent.into(),
-        detail: report.detail.clone(),
-        warnings: report.warnings.clone(),
-        digest: report.digest.to_vec(),
-        pins: report.pins,
-        targets: report.targets.iter().map(target_to_pb).collect(),
-        taken_ports: report.taken_ports.iter().copied().map(u32::from).collect(),
-        probes: report.probes.iter().map(probe_to_pb).collect(),
-        repairs: report.repairs,
-    });
-    let gone = gone
+    let generations =
+        reported.into_iter().flatten().map(|((app, generation), report)| v1::GenerationReport {
+            app: app.to_string(),
+            generation: generation.0,
+            readiness: readiness_to_pb(report.readiness).into(),
+            percent: report.percent.into(),
+            detail: report.detail.clone(),
+            warnings: report.warnings.clone(),
+            digest: report.digest.to_vec(),
+            pins: report.in_use,
+            targets: report.targets.iter().map(target_to_pb).collect(),
+            taken_ports: report.taken_ports.iter().copied().map(u32::from).collect(),
+            probes: report.probes.iter().map(probe_to_pb).collect(),
+            repairs: report.repairs,
+        });
+    let removed = removed
         .iter()
         .map(|(app, generation)| v1::GenerationKey { app: app.to_string(), generation: generation.0 });
     v1::NodeReport {
@@ -76,24 +77,29 @@ pub(crate) fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v
         connections: report.connections,
         store_bytes: report.store_bytes,
         generations: generations.collect(),
-        same_generations: told.is_none(),
+        same_generations: reported.is_none(),
         changes_since,
-        gone: gone.collect(),
+        gone: removed.collect(),
         load: Some(load_to_pb(&report.load)),
         stopping: report.stopping,
-        disk_trouble: report.disk.trouble.clone(),
-        takes_no_changes: report.disk.is_stuck,
-        should_not_lead: report.disk.is_short,
-        told_drain: report.told_drain.iter().map(ToString::to_string).collect(),
+        disk_trouble: report.disk.problem.clone(),
+        takes_no_changes: report.disk.is_unwritable,
+        should_not_lead: report.disk.is_degraded,
+        told_drain: report.confirmed_drains.iter().map(ToString::to_string).collect(),
         extensions: report.extensions.iter().cloned().collect(),
-        tallies: report.tallies.iter().map(|(key, tally)| tally_to_pb(report, key, tally)).collect(),
+        tallies: report
+            .stats
+            .iter()
+            .map(|(key, counters)| generation_stats_to_pb(report, key, counters))
+            .collect(),
     }
 }
 
-pub(crate) fn report(report: v1::NodeReport) -> Result<Report, Malformed> {
+pub(crate) fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
     let generations = report.generations.into_iter().map(|report| {
-        let app = AppName::parse(&report.app).map_err(|err| Malformed(err.to_string()))?;
-        let digest = report.digest.try_into().map_err(|_| Malformed("a digest has 32 bytes".to_owned()))?;
+        let app = AppName::parse(&report.app).map_err(|err| MalformedMessage(err.to_string()))?;
+        let digest =
+            report.digest.try_into().map_err(|_| MalformedMessage("a digest has 32 bytes".to_owned()))?;
         let targets = report.targets.into_iter().map(target).collect::<Result<_, _>>()?;
         let probes = report.probes.into_iter().map(probe).collect::<Result<_, _>>()?;
         let readiness = readiness(report.readiness)?;
@@ -106,7 +112,7 @@ pub(crate) fn report(report: v1::NodeReport) -> Result<Report, Malformed> {
                 detail: report.detail,
                 warnings: report.warnings,
                 digest,
-                pins: report.pins,
+                in_use: report.pins,
                 targets,
                 taken_ports: report.taken_ports.into_iter().map(port).collect::<Result<_, _>>()?,
                 probes,
@@ -114,85 +120,87 @@ pub(crate) fn report(report: v1::NodeReport) -> Result<Report, Malformed> {
             }),
         ))
     });
-    let generations = generations.collect::<Result<Generations, Malformed>>()?;
+    let generations = generations.collect::<Result<Generations, MalformedMessage>>()?;
     let generations = match (report.same_generations, report.changes_since) {
-        (true, _) => Told::Same,
-        (false, 0) => Told::Whole(generations),
+        (true, _) => GenerationReports::Unchanged,
+        (false, 0) => GenerationReports::Full(generations),
         (false, sequence) => {
-            let gone = report.gone.into_iter().map(|key| {
-                let app = AppName::parse(&key.app).map_err(|err| Malformed(err.to_string()))?;
+            let removed = report.gone.into_iter().map(|key| {
+                let app = AppName::parse(&key.app).map_err(|err| MalformedMessage(err.to_string()))?;
                 Ok((app, GenerationId(key.generation)))
             });
-            let gone = gone.collect::<Result<_, Malformed>>()?;
-            Told::Since { sequence, changed: generations, gone }
+            let removed = removed.collect::<Result<_, MalformedMessage>>()?;
+            GenerationReports::Delta { sequence, changed: generations, removed }
         }
     };
-    let told_drain = report.told_drain.iter().map(|app| AppName::parse(app));
-    let told_drain = told_drain.collect::<Result<_, _>>().map_err(|err| Malformed(err.to_string()))?;
-    let (mut tallies, mut before) = (BTreeMap::new(), BTreeMap::new());
-    for read in report.tallies.into_iter().map(tally) {
-        let (key, tally, of_before) = read?;
-        if of_before != Before::default() {
-            before.insert(key.clone(), of_before);
+    let confirmed_drains = report.told_drain.iter().map(|app| AppName::parse(app));
+    let confirmed_drains =
+        confirmed_drains.collect::<Result<_, _>>().map_err(|err| MalformedMessage(err.to_string()))?;
+    let (mut stats, mut baselines) = (BTreeMap::new(), BTreeMap::new());
+    for parsed in report.tallies.into_iter().map(generation_stats) {
+        let (key, counters, entry_baseline) = parsed?;
+        if entry_baseline != Baseline::default() {
+            baselines.insert(key.clone(), entry_baseline);
         }
-        tallies.insert(key, tally);
+        stats.insert(key, counters);
     }
     Ok(Report {
         load: Arc::new(report.load.map(load).transpose()?.unwrap_or_default()),
-        tallies,
-        before,
+        stats,
+        baselines,
         sequence: report.sequence,
         incarnation: report.incarnation,
         applied: report.applied,
         connections: report.connections,
         store_bytes: report.store_bytes,
         stopping: report.stopping,
-        disk: Disk {
-            trouble: report.disk_trouble,
-            is_stuck: report.takes_no_changes,
-            is_short: report.should_not_lead,
+        disk: DiskStatus {
+            problem: report.disk_trouble,
+            is_unwritable: report.takes_no_changes,
+            is_degraded: report.should_not_lead,
         },
-        told_drain,
+        confirmed_drains,
         extensions: Arc::new(report.extensions.into_iter().collect()),
         generations,
     })
 }
 
-pub(super) fn tally_to_pb(
+pub(super) fn generation_stats_to_pb(
     report: &Report,
     key: &(AppName, GenerationId),
-    tally: &GenerationStats,
+    counters: &GenerationStats,
 ) -> v1::GenerationTally {
-    let Before { requests, steady, rejected } = report.before.get(key).copied().unwrap_or_default();
+    let Baseline { requests, min_rate, rejected } = report.baselines.get(key).copied().unwrap_or_default();
     v1::GenerationTally {
         app: key.0.to_string(),
         generation: key.1.0,
-        requests: tally.requests,
-        errors: tally.errors,
-        unreached: tally.unreached,
-        resets: tally.resets,
-        rejected: tally.rejected,
-        latency: tally.latency.to_vec(),
+        requests: counters.requests,
+        errors: counters.errors,
+        unreached: counters.unreached,
+        resets: counters.resets,
+        rejected: counters.rejected,
+        latency: counters.latency.to_vec(),
         requests_before: requests,
-        steady_before: steady,
+        steady_before: min_rate,
         rejected_before: rejected,
     }
 }
 
 /// Reads a generation's totals. A member of an older version sends neither refused connections nor the load before.
-pub(super) fn tally(
-    tally: v1::GenerationTally,
-) -> Result<((AppName, GenerationId), GenerationStats, Before), Malformed> {
-    let app = AppName::parse(&tally.app).map_err(|err| Malformed(err.to_string()))?;
-    let latency = tally.latency.try_into().map_err(|_| Malformed("other latency buckets".to_owned()))?;
-    let v1::GenerationTally { requests, errors, unreached, resets, rejected, .. } = tally;
-    let read = GenerationStats { requests, errors, unreached, resets, rejected, latency };
-    let before = Before {
-        requests: tally.requests_before,
-        steady: tally.steady_before,
-        rejected: tally.rejected_before,
+pub(super) fn generation_stats(
+    counters: v1::GenerationTally,
+) -> Result<((AppName, GenerationId), GenerationStats, Baseline), MalformedMessage> {
+    let app = AppName::parse(&counters.app).map_err(|err| MalformedMessage(err.to_string()))?;
+    let latency =
+        counters.latency.try_into().map_err(|_| MalformedMessage("other latency buckets".to_owned()))?;
+    let v1::GenerationTally { requests, errors, unreached, resets, rejected, .. } = counters;
+    let stats = GenerationStats { requests, errors, unreached, resets, rejected, latency };
+    let baseline = Baseline {
+        requests: counters.requests_before,
+        min_rate: counters.steady_before,
+        rejected: counters.rejected_before,
     };
-    Ok(((app, GenerationId(tally.generation)), read, before))
+    Ok(((app, GenerationId(counters.generation)), stats, baseline))
 }
 
 pub(super) fn readiness_to_pb(readiness: Readiness) -> v1::generation_report::Readiness {
@@ -207,7 +215,7 @@ pub(super) fn readiness_to_pb(readiness: Readiness) -> v1::generation_report::Re
     }
 }
 
-pub(super) fn readiness(readiness: i32) -> Result<Readiness, Malformed> {
+pub(super) fn readiness(readiness: i32) -> Result<Readiness, MalformedMessage> {
     use v1::generation_report::Readiness as Pb;
     match Pb::try_from(readiness) {
         Ok(Pb::Preparing) => Ok(Readiness::Preparing),
@@ -216,7 +224,7 @@ pub(super) fn readiness(readiness: i32) -> Result<Readiness, Malformed> {
         Ok(Pb::Draining) => Ok(Readiness::Draining),
         Ok(Pb::Removed) => Ok(Readiness::Removed),
         Ok(Pb::Rejected) => Ok(Readiness::Rejected),
-        Ok(Pb::Unspecified) | Err(_) => Err(Malformed(format!("readiness {readiness} is unknown"))),
+        Ok(Pb::Unspecified) | Err(_) => Err(MalformedMessage(format!("readiness {readiness} is unknown"))),
     }
 }
 
@@ -237,14 +245,14 @@ pub(super) fn target_to_pb(target: &TargetReport) -> v1::TargetReport {
     }
 }
 
-pub(super) fn target(target: v1::TargetReport) -> Result<TargetReport, Malformed> {
+pub(super) fn target(target: v1::TargetReport) -> Result<TargetReport, MalformedMessage> {
     use v1::target_report::Resolution as Pb;
     let resolution = match Pb::try_from(target.resolution) {
         Ok(Pb::Pending) => Resolution::Pending,
         Ok(Pb::Resolved) => Resolution::Resolved,
         Ok(Pb::Failed) => Resolution::Failed,
         Ok(Pb::Unspecified) | Err(_) => {
-            return Err(Malformed(format!("resolution {} is unknown", target.resolution)));
+            return Err(MalformedMessage(format!("resolution {} is unknown", target.resolution)));
         }
     };
     Ok(TargetReport {
@@ -275,18 +283,18 @@ pub(super) fn probe_to_pb(probe: &ProbeReport) -> v1::ProbeStatus {
     }
 }
 
-pub(super) fn probe(probe: v1::ProbeStatus) -> Result<ProbeReport, Malformed> {
+pub(super) fn probe(probe: v1::ProbeStatus) -> Result<ProbeReport, MalformedMessage> {
     Ok(ProbeReport {
         kind: match probe.kind.as_str() {
             "readiness" => ProbeKind::Readiness,
             "liveness" => ProbeKind::Liveness,
-            other => return Err(Malformed(format!("probe kind `{other}` is unknown"))),
+            other => return Err(MalformedMessage(format!("probe kind `{other}` is unknown"))),
         },
         state: match probe.state.as_str() {
             "pending" => ProbeState::Pending,
             "passing" => ProbeState::Passing,
             "failing" => ProbeState::Failing,
-            other => return Err(Malformed(format!("probe state `{other}` is unknown"))),
+            other => return Err(MalformedMessage(format!("probe state `{other}` is unknown"))),
         },
         name: probe.name,
         detail: probe.detail,
@@ -298,14 +306,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_carries_travels_whole() {
-        let of_app = AppLoad { connections: 3, begun_per_second: 4 };
-        let whole = NodeLoad {
+    fn node_load_round_trips_through_protobuf() {
+        let app_load = AppLoad { connections: 3, requests_per_second: 4 };
+        let original = NodeLoad {
             quiet_for: Duration::from_millis(5),
             cpu_percent: 6,
-            apps: [(AppName::parse("web").unwrap(), of_app)].into(),
+            apps: [(AppName::parse("web").unwrap(), app_load)].into(),
             overloaded: true,
         };
-        assert_eq!(load(load_to_pb(&whole)).unwrap(), whole);
+        assert_eq!(load(load_to_pb(&original)).unwrap(), original);
     }
 }

@@ -4,10 +4,10 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, RolloutState, Step};
 use flotilla_spec::{AppName, RolloutStrategy};
 
-use super::{Malformed, app::matches, app::readiness_to_text, count};
+use super::{MalformedMessage, app::digest_matches, app::readiness_to_text, count};
 use crate::{
     reports::Reports,
-    rollout::{pace, plan::Waiting},
+    rollout::{pace, plan::WaitStatus},
 };
 
 /// `waiting` is that of a plan, so it is in the order of the apps.
@@ -16,7 +16,7 @@ pub(crate) fn rollout_to_pb(
     app: &AppName,
     generation: GenerationId,
     reports: &Reports,
-    waiting: &[Waiting],
+    waiting: &[WaitStatus],
 ) -> Option<v1::Rollout> {
     let key = (app.clone(), generation);
     let rollout = fleet.rollouts.get(&key)?;
@@ -71,9 +71,9 @@ pub(super) fn steps_to_pb(
                 .as_ref()
                 .map_or("unknown", |report| readiness_to_text(report.readiness))
                 .to_owned(),
-            live: reports.follows(node),
+            live: reports.is_healthy(node),
             digest: report.as_ref().map(|report| hex::encode(report.digest)).unwrap_or_default(),
-            digest_matches: matches(fleet, key, report.as_ref()),
+            digest_matches: digest_matches(fleet, key, report.as_ref()),
             warnings: report.map(|report| report.warnings).unwrap_or_default(),
         }
     });
@@ -96,7 +96,7 @@ pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: Generat
     let placed = fleet.rollouts.get(&(app.clone(), generation)).map_or(0, |rollout| rollout.steps.len());
     let parallelism = pace::parallelism(fleet, rollout);
     let wave = |done| nodes(count(pace::wave_size(parallelism, placed, done)));
-    let who = match (rollout.strategy, rollout.canaries()) {
+    let summary = match (rollout.strategy, rollout.canaries()) {
         (RolloutStrategy::BlueGreen, _) => "blue_green".to_owned(),
         (RolloutStrategy::AllAtOnce, _) => "all_at_once".to_owned(),
         (RolloutStrategy::Rolling | RolloutStrategy::Canary, 0) => match (wave(0), wave(1)) {
@@ -107,19 +107,19 @@ pub(super) fn strategy_to_text(fleet: &Fleet, app: &AppName, generation: Generat
     };
     let steps: Vec<String> = rollout.steps.iter().map(|percent| format!("{percent} %")).collect();
     let steps = if steps.len() > 1 { format!(", {}", steps.join(" -> ")) } else { String::new() };
-    let asks = if rollout.auto_promote { "" } else { ", to be promoted" };
-    format!("{who}{steps}{asks}")
+    let promotion = if rollout.auto_promote { "" } else { ", to be promoted" };
+    format!("{summary}{steps}{promotion}")
 }
 
-pub(crate) fn steer(word: i32) -> Result<RolloutAction, Malformed> {
+pub(crate) fn rollout_action(action: i32) -> Result<RolloutAction, MalformedMessage> {
     use v1::steer_rollout_request::Word;
-    match Word::try_from(word) {
+    match Word::try_from(action) {
         Ok(Word::Pause) => Ok(RolloutAction::Pause),
         Ok(Word::Resume) => Ok(RolloutAction::Resume),
         Ok(Word::Promote) => Ok(RolloutAction::Promote { full: false }),
         Ok(Word::PromoteInFull) => Ok(RolloutAction::Promote { full: true }),
         Ok(Word::Abort) => Ok(RolloutAction::Abort),
-        Ok(Word::Unspecified) | Err(_) => Err(Malformed("no word to a rollout".to_owned())),
+        Ok(Word::Unspecified) | Err(_) => Err(MalformedMessage("no word to a rollout".to_owned())),
     }
 }
 

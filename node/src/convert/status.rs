@@ -7,30 +7,30 @@ use flotilla_raft_store::{Availability, Drain, Fleet, Member, NodeId};
 use openraft::ServerState;
 
 use super::{
+    app_status::{self},
     count,
-    standing::{self},
 };
-use crate::{membership, replica::Replica, reports::Report, rollout::plan::last_of};
+use crate::{membership, replica::Replica, reports::Report, rollout::plan::stranded_apps};
 
 pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
     let fleet = replica.fleet();
     let metrics = replica.raft.metrics().borrow().clone();
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-    let leads = metrics.state == ServerState::Leader;
+    let is_leader = metrics.state == ServerState::Leader;
     let drains = replica.drains.borrow().clone();
-    let observed = replica.reports.heard();
+    let observed = replica.reports.observed_if_leader();
     let commit = metrics.last_applied.map_or(0, |id| id.index);
     let leader = replica.leader();
     let drain = |node: NodeId, drain: Drain| v1::Drain {
         last_of: observed
             .iter()
-            .flat_map(|seen| last_of(&fleet, seen, node))
+            .flat_map(|observation| stranded_apps(&fleet, observation, node))
             .map(|app| app.to_string())
             .collect(),
         ..drain_to_pb(&fleet, &drain, drains.get(&node))
     };
     let node = |(&id, member): (&NodeId, &Arc<Member>)| {
-        let report = replica.reports.of(id);
+        let report = replica.reports.last_report(id);
         let live = replica.reports.is_live(id);
         v1::Node {
             id: id.0,
@@ -42,13 +42,15 @@ pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
             role: role(id, leader, &voters).to_owned(),
             state: node_state(
                 member.availability,
-                leads.then_some(live),
-                report.as_ref().and_then(|(_, report)| ails(report)),
+                is_leader.then_some(live),
+                report.as_ref().and_then(|(_, report)| degraded_state(report)),
             )
             .to_owned(),
-            disk_trouble: report.as_ref().map(|(_, report)| report.disk.trouble.clone()).unwrap_or_default(),
+            disk_trouble: report.as_ref().map(|(_, report)| report.disk.problem.clone()).unwrap_or_default(),
             version: member.binary_version.clone(),
-            applied: report.as_ref().map_or(0, |(_, report)| applied(report.applied, fleet.index, commit)),
+            applied: report
+                .as_ref()
+                .map_or(0, |(_, report)| effective_applied_index(report.applied, fleet.index, commit)),
             labels: member.labels.clone().into_iter().collect(),
             apps: count(fleet.assignments.get(&id).map_or(0, |assignments| {
                 assignments.keys().map(|(app, _)| app).collect::<BTreeSet<_>>().len()
@@ -57,7 +59,7 @@ pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
             store_bytes: report.as_ref().map_or(0, |(_, report)| report.store_bytes),
             weight: member.weight,
             cpu_percent: report.as_ref().map_or(0, |(_, report)| report.load.cpu_percent),
-            drain: member.drain.map(|of_member| drain(id, of_member)),
+            drain: member.drain.map(|member_drain| drain(id, member_drain)),
             report_age_ms: report.map(|(age, _)| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         }
     };
@@ -67,7 +69,7 @@ pub(crate) fn nodes_to_pb(replica: &Replica) -> Vec<v1::Node> {
 
 /// Log index up to which a node is current. Entries after the last change of the fleet are Raft's own, so a node that
 /// has that change lacks nothing.
-pub(super) fn applied(reported: u64, changed: u64, commit: u64) -> u64 {
+pub(super) fn effective_applied_index(reported: u64, changed: u64, commit: u64) -> u64 {
     if reported >= changed { commit.max(reported) } else { reported }
 }
 
@@ -95,8 +97,8 @@ pub(super) fn role(node: NodeId, leader: Option<NodeId>, voters: &BTreeSet<NodeI
 }
 
 /// Why a node that reports is not simply ready.
-pub(super) fn ails(report: &Report) -> Option<&'static str> {
-    match (report.disk.is_stuck, report.load.overloaded) {
+pub(super) fn degraded_state(report: &Report) -> Option<&'static str> {
+    match (report.disk.is_unwritable, report.load.overloaded) {
         (true, _) => Some("disk fails"),
         (false, true) => Some("overloaded"),
         (false, false) => None,
@@ -107,12 +109,12 @@ pub(super) fn ails(report: &Report) -> Option<&'static str> {
 pub(super) fn node_state(
     availability: Availability,
     live: Option<bool>,
-    ails: Option<&'static str>,
+    degraded: Option<&'static str>,
 ) -> &'static str {
     match (availability, live) {
         (Availability::Left, _) => "left",
         (_, Some(false)) => "unreachable",
-        (Availability::Active, Some(true)) => ails.unwrap_or("ready"),
+        (Availability::Active, Some(true)) => degraded.unwrap_or("ready"),
         (Availability::Active, None) => "unknown",
         (Availability::Cordoned, _) => "cordoned",
         (Availability::Draining, _) => "draining",
@@ -134,22 +136,25 @@ pub(crate) fn status_to_pb(replica: &Replica) -> v1::ClusterStatusReply {
     let fleet = replica.fleet();
     let metrics = replica.raft.metrics().borrow().clone();
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-    let leads = metrics.state == ServerState::Leader;
-    let live = voters.iter().filter(|&&node| leads && replica.reports.follows(node)).count();
+    let is_leader = metrics.state == ServerState::Leader;
+    let live = voters.iter().filter(|&&node| is_leader && replica.reports.is_healthy(node)).count();
     let majority = voters.len() / 2 + 1;
     let leader = replica.leader();
     let alarms = replica.alarms();
     let health = match leader {
         None => "no quorum",
         // The leader was asked first and did not answer, and this node does not know who reports to it.
-        Some(_) if !leads => "unknown",
+        Some(_) if !is_leader => "unknown",
         Some(_) if !replica.has_quorum() => "no quorum",
         Some(_) if live < voters.len() || !alarms.is_empty() => "degraded",
         Some(_) => "healthy",
     };
-    let mut troubles =
-        replica.reports.heard().map(|seen| standing::troubles(&fleet, &seen)).unwrap_or_default();
-    let lead = replica.lead();
+    let mut troubles = replica
+        .reports
+        .observed_if_leader()
+        .map(|observation| app_status::fleet_problems(&fleet, &observation))
+        .unwrap_or_default();
+    let lead = replica.leader_status();
     if lead.leader.is_none() {
         troubles.insert(0, format!("node {}: {}", fleet.node_name(replica.me()), lead.describe(&fleet)));
     }
@@ -184,8 +189,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_turns_clients_away_is_not_called_ready() {
-        for (availability, live, ails, expected) in [
+    fn an_overloaded_node_is_not_reported_as_ready() {
+        for (availability, live, degraded, expected) in [
             (Availability::Active, Some(true), None, "ready"),
             (Availability::Active, Some(true), Some("overloaded"), "overloaded"),
             (Availability::Active, Some(false), Some("overloaded"), "unreachable"),
@@ -193,7 +198,7 @@ mod tests {
             (Availability::Cordoned, Some(true), Some("overloaded"), "cordoned"),
             (Availability::Draining, Some(true), Some("disk fails"), "draining"),
         ] {
-            assert_eq!(node_state(availability, live, ails), expected);
+            assert_eq!(node_state(availability, live, degraded), expected);
         }
     }
 }

@@ -19,22 +19,22 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// Bytes that are JSON themselves.
-const DOCUMENTS: [&str; 4] = [
+const JSON_FIELDS: [&str; 4] = [
     "flotilla.v1.AppChange.spec",
     "flotilla.v1.AppDescription.spec",
     "flotilla.v1.HistoryEntry.spec",
     "flotilla.v1.NameIssuerRequest.settings",
 ];
 /// The spec of an app to be applied. It may be as short as in a file.
-const SPEC: &str = DOCUMENTS[0];
+const SPEC_FIELD: &str = JSON_FIELDS[0];
 /// How deep a message may be. The deepest one has three levels.
 const DEPTH_MAX: usize = 16;
 
-pub(crate) fn is_document(field: &FieldDescriptor) -> bool {
-    DOCUMENTS.contains(&field.full_name())
+pub(crate) fn is_json_field(field: &FieldDescriptor) -> bool {
+    JSON_FIELDS.contains(&field.full_name())
 }
 
-pub(crate) fn described(method: Method) -> MethodDescriptor {
+pub(crate) fn method_descriptor(method: Method) -> MethodDescriptor {
     let (service, name) = method.path()[1..].split_once('/').expect("paths of calls have two parts");
     let service = POOL.get_service_by_name(service).expect("both are made of the same files");
     let found = service.methods().find(|known| known.name() == name);
@@ -42,7 +42,7 @@ pub(crate) fn described(method: Method) -> MethodDescriptor {
 }
 
 /// `OUTCOME_PROMOTE_IN_FULL` of the enum `Outcome` is `promoteInFull`.
-pub(crate) fn word(values: &EnumDescriptor, name: &str) -> String {
+pub(crate) fn enum_json_name(values: &EnumDescriptor, name: &str) -> String {
     let mut parts = name.split('_').map(str::to_ascii_lowercase);
     // Every value begins with the name of its enum, which is one word.
     let is_prefixed =
@@ -50,9 +50,11 @@ pub(crate) fn word(values: &EnumDescriptor, name: &str) -> String {
     if is_prefixed {
         parts.next();
     }
-    parts.enumerate().fold(String::new(), |word, (at, part)| match part.get(..1).filter(|_| at > 0) {
-        Some(first) => word + &first.to_ascii_uppercase() + &part[1..],
-        None => word + &part,
+    parts.enumerate().fold(String::new(), |camel_case, (index, part)| {
+        match part.get(..1).filter(|_| index > 0) {
+            Some(first) => camel_case + &first.to_ascii_uppercase() + &part[1..],
+            None => camel_case + &part,
+        }
     })
 }
 
@@ -77,20 +79,21 @@ fn write_field(field: &FieldDescriptor, value: &Field) -> Value {
         Field::F32(value) => (*value).into(),
         Field::F64(value) => (*value).into(),
         Field::String(value) => value.as_str().into(),
-        Field::Bytes(bytes) if is_document(field) => serde_json::from_slice(bytes).unwrap_or_default(),
+        Field::Bytes(bytes) if is_json_field(field) => serde_json::from_slice(bytes).unwrap_or_default(),
         Field::Bytes(bytes) => BASE64.encode(bytes).into(),
         // A newer node may know more values than this one.
         Field::EnumNumber(number) => match field.kind() {
             Kind::Enum(values) => values
                 .get_value(*number)
-                .map_or_else(|| (*number).into(), |value| word(&values, value.name()).into()),
+                .map_or_else(|| (*number).into(), |value| enum_json_name(&values, value.name()).into()),
             _ => (*number).into(),
         },
         Field::Message(message) => write(message),
         Field::List(values) => values.iter().map(|value| write_field(field, value)).collect(),
         Field::Map(entries) => {
             let values = map_value(field);
-            let entries = entries.iter().map(|(key, value)| (key_text(key), write_field(&values, value)));
+            let entries =
+                entries.iter().map(|(key, value)| (key_to_string(key), write_field(&values, value)));
             let sorted: std::collections::BTreeMap<_, _> = entries.collect();
             Value::Object(sorted.into_iter().collect())
         }
@@ -104,7 +107,7 @@ fn map_value(field: &FieldDescriptor) -> FieldDescriptor {
     }
 }
 
-fn key_text(key: &MapKey) -> String {
+fn key_to_string(key: &MapKey) -> String {
     match key {
         MapKey::Bool(key) => key.to_string(),
         MapKey::I32(key) => key.to_string(),
@@ -118,129 +121,142 @@ fn key_text(key: &MapKey) -> String {
 /// Why a document is no such message, with the way to the place: `apps[0].ifVersion is no whole number`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Misfit(pub(crate) String);
+pub(crate) struct DecodeError(pub(crate) String);
 
-pub(crate) fn read(descriptor: &MessageDescriptor, value: &Value) -> Result<DynamicMessage, Misfit> {
+pub(crate) fn read(descriptor: &MessageDescriptor, value: &Value) -> Result<DynamicMessage, DecodeError> {
     read_message(descriptor, value, "", 0)
 }
 
 fn read_message(
     descriptor: &MessageDescriptor,
     value: &Value,
-    at: &str,
+    path: &str,
     depth: usize,
-) -> Result<DynamicMessage, Misfit> {
-    let here = if at.is_empty() { "the body" } else { at };
-    let Value::Object(object) = value else { return Err(Misfit(format!("{here} is no object"))) };
+) -> Result<DynamicMessage, DecodeError> {
+    let location = if path.is_empty() { "the body" } else { path };
+    let Value::Object(object) = value else { return Err(DecodeError(format!("{location} is no object"))) };
     if depth > DEPTH_MAX {
-        return Err(Misfit(format!("{here} is too deep")));
+        return Err(DecodeError(format!("{location} is too deep")));
     }
     let mut message = DynamicMessage::new(descriptor.clone());
     for (name, value) in object {
-        let at = if at.is_empty() { name.clone() } else { format!("{at}.{name}") };
-        let field = field(descriptor, name).ok_or_else(|| unknown(descriptor, &at))?;
+        let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+        let field = find_field(descriptor, name).ok_or_else(|| unknown_field(descriptor, &path))?;
         if !value.is_null() {
-            message.set_field(&field, read_field(&field, value, &at, depth)?);
+            message.set_field(&field, read_field(&field, value, &path, depth)?);
         }
     }
     Ok(message)
 }
 
 /// Finds a field of a message by its name in JSON or in the protocol.
-fn field(descriptor: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
+fn find_field(descriptor: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
     descriptor.get_field_by_json_name(name).or_else(|| descriptor.get_field_by_name(name))
 }
 
-fn unknown(descriptor: &MessageDescriptor, at: &str) -> Misfit {
+fn unknown_field(descriptor: &MessageDescriptor, path: &str) -> DecodeError {
     let names: Vec<_> = descriptor.fields().map(|field| field.json_name().to_owned()).collect();
-    let there = if names.is_empty() { "there are none".to_owned() } else { names.join(", ") };
-    Misfit(format!("there is no field {at}; known here: {there}"))
+    let expected = if names.is_empty() { "there are none".to_owned() } else { names.join(", ") };
+    DecodeError(format!("there is no field {path}; known here: {expected}"))
 }
 
-fn read_field(field: &FieldDescriptor, value: &Value, at: &str, depth: usize) -> Result<Field, Misfit> {
+fn read_field(
+    field: &FieldDescriptor,
+    value: &Value,
+    path: &str,
+    depth: usize,
+) -> Result<Field, DecodeError> {
     if field.is_map() {
-        let Value::Object(object) = value else { return Err(Misfit(format!("{at} is no object"))) };
+        let Value::Object(object) = value else { return Err(DecodeError(format!("{path} is no object"))) };
         let values = map_value(field);
         let read = |(key, value): (&String, &Value)| {
-            let value = read_one(&values, value, &format!("{at}.{key}"), depth)?;
+            let value = read_value(&values, value, &format!("{path}.{key}"), depth)?;
             Ok((MapKey::String(key.clone()), value))
         };
         return object.iter().map(read).collect::<Result<_, _>>().map(Field::Map);
     }
     if field.is_list() {
-        let Value::Array(values) = value else { return Err(Misfit(format!("{at} is no list"))) };
-        let read = |(number, value)| read_one(field, value, &format!("{at}[{number}]"), depth);
+        let Value::Array(values) = value else { return Err(DecodeError(format!("{path} is no list"))) };
+        let read = |(index, value)| read_value(field, value, &format!("{path}[{index}]"), depth);
         return values.iter().enumerate().map(read).collect::<Result<_, _>>().map(Field::List);
     }
-    read_one(field, value, at, depth)
+    read_value(field, value, path, depth)
 }
 
-fn read_one(field: &FieldDescriptor, value: &Value, at: &str, depth: usize) -> Result<Field, Misfit> {
-    let no = |what: &str| Misfit(format!("{at} is no {what}"));
+fn read_value(
+    field: &FieldDescriptor,
+    value: &Value,
+    path: &str,
+    depth: usize,
+) -> Result<Field, DecodeError> {
+    let type_error = |expected: &str| DecodeError(format!("{path} is no {expected}"));
     let number = |max: u64| {
         // Programs that have only floating numbers send large ones as text.
         let number = value.as_u64().or_else(|| value.as_str()?.parse().ok());
-        number.filter(|number| *number <= max).ok_or_else(|| no(&format!("whole number from 0 to {max}")))
+        number
+            .filter(|number| *number <= max)
+            .ok_or_else(|| type_error(&format!("whole number from 0 to {max}")))
     };
     Ok(match field.kind() {
-        Kind::Bool => Field::Bool(value.as_bool().ok_or_else(|| no("boolean"))?),
+        Kind::Bool => Field::Bool(value.as_bool().ok_or_else(|| type_error("boolean"))?),
         Kind::Uint32 | Kind::Fixed32 => {
-            Field::U32(u32::try_from(number(u32::MAX.into())?).map_err(|_| no("number"))?)
+            Field::U32(u32::try_from(number(u32::MAX.into())?).map_err(|_| type_error("number"))?)
         }
         Kind::Uint64 | Kind::Fixed64 => Field::U64(number(u64::MAX)?),
-        Kind::String => Field::String(value.as_str().ok_or_else(|| no("text"))?.to_owned()),
-        Kind::Bytes if field.full_name() == SPEC => Field::Bytes(read_spec(value, at)?.into()),
-        Kind::Bytes if is_document(field) => Field::Bytes(value.to_string().into()),
+        Kind::String => Field::String(value.as_str().ok_or_else(|| type_error("text"))?.to_owned()),
+        Kind::Bytes if field.full_name() == SPEC_FIELD => Field::Bytes(read_spec(value, path)?.into()),
+        Kind::Bytes if is_json_field(field) => Field::Bytes(value.to_string().into()),
         Kind::Bytes => {
             let bytes = value.as_str().and_then(|text| BASE64.decode(text).ok());
-            Field::Bytes(bytes.ok_or_else(|| no("text in Base64"))?.into())
+            Field::Bytes(bytes.ok_or_else(|| type_error("text in Base64"))?.into())
         }
-        Kind::Enum(values) => Field::EnumNumber(read_word(&values, value, at)?),
-        Kind::Message(descriptor) => Field::Message(read_message(&descriptor, value, at, depth + 1)?),
+        Kind::Enum(values) => Field::EnumNumber(read_enum(&values, value, path)?),
+        Kind::Message(descriptor) => Field::Message(read_message(&descriptor, value, path, depth + 1)?),
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => {
             let number = value.as_i64().and_then(|number| i32::try_from(number).ok());
-            Field::I32(number.ok_or_else(|| no("whole number"))?)
+            Field::I32(number.ok_or_else(|| type_error("whole number"))?)
         }
         Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => {
-            Field::I64(value.as_i64().ok_or_else(|| no("whole number"))?)
+            Field::I64(value.as_i64().ok_or_else(|| type_error("whole number"))?)
         }
-        Kind::Float | Kind::Double => return Err(no("field that has a form in JSON")),
+        Kind::Float | Kind::Double => return Err(type_error("field that has a form in JSON")),
     })
 }
 
 /// The canonical form of a spec.
-fn read_spec(value: &Value, at: &str) -> Result<Vec<u8>, Misfit> {
-    let mistakes = match flotilla_spec::parse(&value.to_string(), Format::Json) {
+fn read_spec(value: &Value, path: &str) -> Result<Vec<u8>, DecodeError> {
+    let errors = match flotilla_spec::parse(&value.to_string(), Format::Json) {
         Ok(specs) => match specs.as_slice() {
             [spec] => return Ok(spec.to_json()),
-            _ => return Err(Misfit(format!("{at} is not one app"))),
+            _ => return Err(DecodeError(format!("{path} is not one app"))),
         },
-        Err(mistakes) => mistakes,
+        Err(errors) => errors,
     };
-    let said = mistakes.iter().map(|mistake| match &mistake.help {
-        Some(help) => format!("{} ({help})", mistake.message),
-        None => mistake.message.clone(),
+    let messages = errors.iter().map(|error| match &error.help {
+        Some(help) => format!("{} ({help})", error.message),
+        None => error.message.clone(),
     });
-    Err(Misfit(format!("{at} is no spec: {}", said.collect::<Vec<_>>().join("; "))))
+    Err(DecodeError(format!("{path} is no spec: {}", messages.collect::<Vec<_>>().join("; "))))
 }
 
-fn read_word(values: &EnumDescriptor, value: &Value, at: &str) -> Result<i32, Misfit> {
+fn read_enum(values: &EnumDescriptor, value: &Value, path: &str) -> Result<i32, DecodeError> {
     let text = value.as_str().unwrap_or_default();
-    let found = values.values().find(|known| word(values, known.name()) == text || known.name() == text);
+    let found =
+        values.values().find(|known| enum_json_name(values, known.name()) == text || known.name() == text);
     found.map(|known| known.number()).ok_or_else(|| {
         let known: Vec<_> = values
             .values()
             .filter(|known| known.number() != 0)
-            .map(|known| word(values, known.name()))
+            .map(|known| enum_json_name(values, known.name()))
             .collect();
-        Misfit(format!("{at} is none of {}", known.join(", ")))
+        DecodeError(format!("{path} is none of {}", known.join(", ")))
     })
 }
 
 /// Sets a field to what a path or a query says of it.
-pub(crate) fn set(message: &mut DynamicMessage, name: &str, text: &str) -> Result<(), Misfit> {
+pub(crate) fn set(message: &mut DynamicMessage, name: &str, text: &str) -> Result<(), DecodeError> {
     let descriptor = message.descriptor();
-    let field = field(&descriptor, name).ok_or_else(|| unknown(&descriptor, name))?;
+    let field = find_field(&descriptor, name).ok_or_else(|| unknown_field(&descriptor, name))?;
     let value = match field.kind() {
         // `?follow` is as good as `?follow=true`.
         Kind::Bool if text.is_empty() => Value::Bool(true),
@@ -248,9 +264,9 @@ pub(crate) fn set(message: &mut DynamicMessage, name: &str, text: &str) -> Resul
         _ => text.into(),
     };
     if field.is_map() || matches!(field.kind(), Kind::Message(_)) {
-        return Err(Misfit(format!("{name} can only be in a body")));
+        return Err(DecodeError(format!("{name} can only be in a body")));
     }
-    let value = read_one(&field, &value, name, 0)?;
+    let value = read_value(&field, &value, name, 0)?;
     match field.is_list() {
         true => {
             if let Field::List(values) = message.get_field_mut(&field) {
@@ -270,16 +286,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_document_is_a_field() {
-        for name in DOCUMENTS {
+    fn every_json_field_exists_in_the_protocol() {
+        for name in JSON_FIELDS {
             let (message, field) = name.rsplit_once('.').unwrap();
             assert!(POOL.get_message_by_name(message).unwrap().get_field_by_name(field).is_some(), "{name}");
         }
     }
 
     #[test]
-    fn what_is_read_is_written_alike() {
-        let apply = described(Method::FleetApplyApps).input();
+    fn messages_round_trip_through_json() {
+        let apply = method_descriptor(Method::FleetApplyApps).input();
         let document = json!({
             "request": { "client": "ci", "sequence": 7 },
             "apps": [{ "spec": { "name": "web", "listen": [80], "targets": ["a:81"] }, "ifVersion": 3 }],
@@ -294,8 +310,8 @@ mod tests {
     }
 
     #[test]
-    fn enums_are_words() {
-        let steer = described(Method::FleetSteerRollout).input();
+    fn enum_values_are_camel_case_strings() {
+        let steer = method_descriptor(Method::FleetSteerRollout).input();
         let message = read(&steer, &json!({ "app": "web", "word": "promoteInFull" })).unwrap();
         let decoded = flotilla_api::v1::SteerRolloutRequest::decode(&*message.encode_to_vec()).unwrap();
         assert_eq!(decoded.word(), flotilla_api::v1::steer_rollout_request::Word::PromoteInFull);
@@ -303,11 +319,11 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named_with_what_would() {
-        let set_node = described(Method::FleetSetNode).input();
-        let apply = described(Method::FleetApplyApps).input();
+    fn errors_name_the_field_and_the_expected_value() {
+        let set_node = method_descriptor(Method::FleetSetNode).input();
+        let apply = method_descriptor(Method::FleetApplyApps).input();
         let deep = (0..40).fold(json!({}), |inner, _| json!({ "apps": [inner] }));
-        for (descriptor, document, why) in [
+        for (descriptor, document, expected) in [
             (&set_node, json!([]), "the body is no object"),
             (
                 &set_node,
@@ -326,14 +342,14 @@ mod tests {
             ),
             (&apply, deep, "there is no field apps[0].apps"),
         ] {
-            let misfit = read(descriptor, &document).unwrap_err();
-            assert!(misfit.0.starts_with(why), "{misfit}");
+            let error = read(descriptor, &document).unwrap_err();
+            assert!(error.0.starts_with(expected), "{error}");
         }
     }
 
     #[test]
-    fn a_query_sets_fields_of_every_plain_kind() {
-        let mut message = DynamicMessage::new(described(Method::FleetWatchLogs).input());
+    fn query_parameters_set_fields_of_every_scalar_type() {
+        let mut message = DynamicMessage::new(method_descriptor(Method::FleetWatchLogs).input());
         for (name, value) in [("app", "web"), ("statusMin", "500"), ("follow", ""), ("since_ms", "9")] {
             set(&mut message, name, value).unwrap();
         }
@@ -342,7 +358,7 @@ mod tests {
         assert_eq!(decoded.since_ms, Some(9));
         set(&mut message, "statusMin", "many").unwrap_err();
         set(&mut message, "request", "x").unwrap_err();
-        let mut export = DynamicMessage::new(described(Method::FleetExport).input());
+        let mut export = DynamicMessage::new(method_descriptor(Method::FleetExport).input());
         for (name, value) in [("apps", "web"), ("apps", "api"), ("format", "prometheusSd")] {
             set(&mut export, name, value).unwrap();
         }

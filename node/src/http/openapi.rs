@@ -7,23 +7,23 @@ use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::{
-    json::{described, is_document, word},
-    routes::{Answer, Route, route},
+    json::{enum_json_name, is_json_field, method_descriptor},
+    routes::{ResponseMode, Route, route},
 };
 
 /// PURE.
 pub(super) fn document() -> Value {
-    let mut document = Document::default();
+    let mut document = DocumentBuilder::default();
     let mut paths = Map::new();
     for &method in Method::ALL {
         let Some(route) = route(method) else { continue };
         let operation = document.operation(method, route);
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
-        path[route.verb.name().to_ascii_lowercase()] = operation;
+        path[route.http_method.name().to_ascii_lowercase()] = operation;
     }
-    paths.insert("/v1/me".to_owned(), me());
-    paths.insert("/v1/regions".to_owned(), regions());
-    document.schemas.insert("Problem".to_owned(), problem());
+    paths.insert("/v1/me".to_owned(), me_path());
+    paths.insert("/v1/regions".to_owned(), regions_path());
+    document.schemas.insert("Problem".to_owned(), problem_schema());
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -49,7 +49,7 @@ pub(super) fn document() -> Value {
     })
 }
 
-fn problem() -> Value {
+fn problem_schema() -> Value {
     let text = |description: &str| json!({ "type": "string", "description": description });
     json!({
         "type": "object",
@@ -63,7 +63,7 @@ fn problem() -> Value {
     })
 }
 
-fn me() -> Value {
+fn me_path() -> Value {
     let schema = json!({
         "type": "object",
         "required": ["who", "role"],
@@ -76,17 +76,17 @@ fn me() -> Value {
         "operationId": "Me",
         "summary": "Tells callers who they are, and what they may do.",
         "tags": ["Cluster"],
-        "responses": { "200": answer(schema, "application/json"), "default": refused() },
+        "responses": { "200": success_response(schema, "application/json"), "default": error_response() },
     } })
 }
 
-fn regions() -> Value {
+fn regions_path() -> Value {
     let mut fields = json!({
         "name": { "type": "string" },
         "url": { "type": "string" },
         "problem": { "type": "string", "description": "Why the region has told nothing." },
     });
-    for part in super::regions::PARTS {
+    for part in super::regions::RESOURCES {
         fields[part] =
             json!({ "type": "object", "description": format!("The answer to `/v1/{part}` there.") });
     }
@@ -97,34 +97,34 @@ fn regions() -> Value {
         "operationId": "Regions",
         "summary": "Asks the other regions that the node's settings name.",
         "tags": ["Cluster"],
-        "responses": { "200": answer(schema, "application/json"), "default": refused() },
+        "responses": { "200": success_response(schema, "application/json"), "default": error_response() },
     } })
 }
 
-fn answer(schema: Value, kind: &str) -> Value {
-    json!({ "description": "The answer.", "content": { kind: { "schema": schema } } })
+fn success_response(schema: Value, media_type: &str) -> Value {
+    json!({ "description": "The answer.", "content": { media_type: { "schema": schema } } })
 }
 
-fn refused() -> Value {
+fn error_response() -> Value {
     let schema = json!({ "$ref": "#/components/schemas/Problem" });
     json!({ "description": "The request was refused.", "content": { "application/json": { "schema": schema } } })
 }
 
 #[derive(Default)]
-struct Document {
+struct DocumentBuilder {
     schemas: BTreeMap<String, Value>,
     /// The comments of each protobuf file, by the path of the item that they describe.
     comments: HashMap<String, HashMap<Vec<i32>, String>>,
 }
 
-impl Document {
+impl DocumentBuilder {
     fn operation(&mut self, method: Method, route: Route) -> Value {
-        let call = described(method);
+        let call = method_descriptor(method);
         let (input, output) = (call.input(), call.output());
         let is_in_path = |field: &FieldDescriptor| route.path.contains(&format!("{{{}}}", field.name()));
         let mut parameters = Vec::new();
         for field in input.fields() {
-            let is_in_query = !route.verb.has_body() && !matches!(field.kind(), Kind::Message(_));
+            let is_in_query = !route.http_method.has_body() && !matches!(field.kind(), Kind::Message(_));
             if !is_in_path(&field) && !is_in_query {
                 continue;
             }
@@ -138,15 +138,15 @@ impl Document {
                 "schema": schema,
             }));
         }
-        let mut success = match route.answer {
-            Answer::File => {
-                answer(json!({ "type": "string", "format": "binary" }), "application/octet-stream")
+        let mut success = match route.response_mode {
+            ResponseMode::File => {
+                success_response(json!({ "type": "string", "format": "binary" }), "application/octet-stream")
             }
-            Answer::One | Answer::Newest | Answer::All { .. } => {
-                answer(self.refer(&output), "application/json")
+            ResponseMode::Single | ResponseMode::Latest | ResponseMode::Incremental { .. } => {
+                success_response(self.schema_ref(&output), "application/json")
             }
         };
-        if route.verb.name() == "GET" && route.answer != Answer::File {
+        if route.http_method.name() == "GET" && route.response_mode != ResponseMode::File {
             let events = "Events, each with such a document as its data.";
             success["content"]["text/event-stream"] = json!({ "schema": { "description": events } });
         }
@@ -156,17 +156,17 @@ impl Document {
             "summary": comment,
             "tags": [call.parent_service().name()],
             "parameters": parameters,
-            "responses": { "200": success, "default": refused() },
+            "responses": { "200": success, "default": error_response() },
         });
-        if route.verb.has_body() {
-            let content = json!({ "application/json": { "schema": self.refer(&input) } });
+        if route.http_method.has_body() {
+            let content = json!({ "application/json": { "schema": self.schema_ref(&input) } });
             operation["requestBody"] = json!({ "required": true, "content": content });
         }
         operation
     }
 
     /// Names the schema of a message, and describes it if nobody has.
-    fn refer(&mut self, message: &MessageDescriptor) -> Value {
+    fn schema_ref(&mut self, message: &MessageDescriptor) -> Value {
         let name = message.full_name().trim_start_matches("flotilla.v1.").to_owned();
         if !self.schemas.contains_key(&name) {
             // A message may be a part of itself.
@@ -188,11 +188,11 @@ impl Document {
     fn schema(&mut self, field: &FieldDescriptor) -> Value {
         let mut schema = match field.kind() {
             Kind::Message(entry) if field.is_map() => {
-                let values = self.one(&entry.map_entry_value_field());
+                let values = self.value_schema(&entry.map_entry_value_field());
                 json!({ "type": "object", "additionalProperties": values })
             }
-            _ if field.is_list() => json!({ "type": "array", "items": self.one(field) }),
-            _ => self.one(field),
+            _ if field.is_list() => json!({ "type": "array", "items": self.value_schema(field) }),
+            _ => self.value_schema(field),
         };
         let comment = self.comment(&field.parent_message().parent_file(), field.path());
         if !comment.is_empty() {
@@ -201,16 +201,17 @@ impl Document {
         schema
     }
 
-    fn one(&mut self, field: &FieldDescriptor) -> Value {
+    fn value_schema(&mut self, field: &FieldDescriptor) -> Value {
         match field.kind() {
-            Kind::Message(message) => self.refer(&message),
+            Kind::Message(message) => self.schema_ref(&message),
             Kind::Enum(values) => {
-                let words: Vec<_> = values.values().map(|value| word(&values, value.name())).collect();
-                json!({ "type": "string", "enum": words })
+                let names: Vec<_> =
+                    values.values().map(|value| enum_json_name(&values, value.name())).collect();
+                json!({ "type": "string", "enum": names })
             }
             Kind::Bool => json!({ "type": "boolean" }),
             Kind::String => json!({ "type": "string" }),
-            Kind::Bytes if is_document(field) => json!({ "type": "object" }),
+            Kind::Bytes if is_json_field(field) => json!({ "type": "object" }),
             Kind::Bytes => json!({ "type": "string", "contentEncoding": "base64" }),
             Kind::Uint32 | Kind::Fixed32 | Kind::Uint64 | Kind::Fixed64 => {
                 json!({ "type": "integer", "minimum": 0 })
@@ -226,9 +227,12 @@ impl Document {
     fn comment(&mut self, file: &FileDescriptor, path: &[i32]) -> String {
         let comments = self.comments.entry(file.name().to_owned()).or_insert_with(|| {
             let info = file.file_descriptor_proto().source_code_info.as_ref();
-            let places = info.map(|info| info.location.as_slice()).unwrap_or_default();
+            let locations = info.map(|info| info.location.as_slice()).unwrap_or_default();
             let comment = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-            places.iter().map(|place| (place.path.clone(), comment(place.leading_comments()))).collect()
+            locations
+                .iter()
+                .map(|location| (location.path.clone(), comment(location.leading_comments())))
+                .collect()
         });
         comments.get(path).cloned().unwrap_or_default()
     }
@@ -239,11 +243,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_document_has_every_route_and_every_name_that_it_uses() {
+    fn the_document_has_every_route_and_every_referenced_schema() {
         let document = document();
         for method in Method::ALL {
             let Some(route) = route(*method) else { continue };
-            let operation = &document["paths"][route.path][route.verb.name().to_ascii_lowercase()];
+            let operation = &document["paths"][route.path][route.http_method.name().to_ascii_lowercase()];
             assert!(operation["summary"].as_str().is_some_and(|summary| !summary.is_empty()), "{route:?}");
         }
         let text = document.to_string();

@@ -8,7 +8,7 @@ use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::{json::Misfit, routes::NotFound};
+use super::{json::DecodeError, routes::RouteError};
 use crate::server::error::help_of;
 
 /// What an answer has whose status is 400 or more.
@@ -30,7 +30,7 @@ impl Problem {
         Self { status, code: code.into(), message: message.into(), help: help.into(), allow: Vec::new() }
     }
 
-    pub(super) fn other_site() -> Self {
+    pub(super) fn cross_origin() -> Self {
         Self::new(
             403,
             "E0703",
@@ -58,18 +58,18 @@ impl Problem {
     }
 }
 
-impl From<Misfit> for Problem {
-    fn from(misfit: Misfit) -> Self {
-        Self::new(400, "E0702", misfit.0, "`/v1/openapi.json` of this node describes every request")
+impl From<DecodeError> for Problem {
+    fn from(error: DecodeError) -> Self {
+        Self::new(400, "E0702", error.0, "`/v1/openapi.json` of this node describes every request")
     }
 }
 
-impl From<NotFound> for Problem {
-    fn from(found: NotFound) -> Self {
+impl From<RouteError> for Problem {
+    fn from(error: RouteError) -> Self {
         const HELP: &str = "`/v1/openapi.json` of this node lists every request";
-        match found {
-            NotFound::Path => Self::new(404, "E0701", "there is nothing at this path", HELP),
-            NotFound::Verb(allow) => {
+        match error {
+            RouteError::UnknownPath => Self::new(404, "E0701", "there is nothing at this path", HELP),
+            RouteError::MethodNotAllowed(allow) => {
                 let message = format!("this path takes {}", allow.join(", "));
                 Self { allow, ..Self::new(405, "E0701", message, HELP) }
             }
@@ -78,14 +78,14 @@ impl From<NotFound> for Problem {
 }
 
 impl From<Status> for Problem {
-    fn from(refused: Status) -> Self {
-        let code = refused.metadata().get("flotilla-code").and_then(|code| code.to_str().ok());
-        Self::new(status_of(refused.code()), code.unwrap_or_default(), refused.message(), &help_of(&refused))
+    fn from(status: Status) -> Self {
+        let code = status.metadata().get("flotilla-code").and_then(|code| code.to_str().ok());
+        Self::new(http_status(status.code()), code.unwrap_or_default(), status.message(), &help_of(&status))
     }
 }
 
 /// PURE.
-fn status_of(code: Code) -> u16 {
+fn http_status(code: Code) -> u16 {
     match code {
         Code::Ok => 200,
         Code::InvalidArgument | Code::OutOfRange => 400,

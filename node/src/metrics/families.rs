@@ -4,7 +4,7 @@ use flotilla_proxy::metrics::families::{self as proxy, ANY, Family, counter, gau
 use flotilla_spec::MetricsDetail;
 
 use super::{
-    READERS, REPLICAS_WANTED,
+    REPLICAS_WANTED, TAP_SESSIONS,
     rollouts::{DURATION, PHASES},
 };
 
@@ -138,7 +138,7 @@ const FAMILIES: &[(&str, &[Family])] = &[
                  counts as `Ok` when it begins",
             ),
             gauge(
-                READERS,
+                TAP_SESSIONS,
                 &[],
                 "Readers of this node's requests: `flotilla logs`, `flotilla tap` and the dashboard",
             ),
@@ -237,7 +237,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static (&'static str, &'static [Fa
 }
 
 /// What an app must want to know for a metric to have series of it. PURE.
-pub(super) fn detail(name: &str) -> MetricsDetail {
+pub(super) fn required_detail(name: &str) -> MetricsDetail {
     match name {
         "flotilla_route_request_duration_seconds" => MetricsDetail::Route,
         "flotilla_target_requests_total" | "flotilla_target_response_duration_seconds" => {
@@ -248,7 +248,7 @@ pub(super) fn detail(name: &str) -> MetricsDetail {
 }
 
 /// Checks that a series is one that the docs describe. PURE.
-pub(super) fn has(key: &metrics::Key) -> bool {
+pub(super) fn is_documented(key: &metrics::Key) -> bool {
     let family = all().flat_map(|(_, families)| *families).find(|family| family.name == key.name());
     family.is_some_and(|family| family.has(key.labels().map(|label| (label.key(), label.value()))))
 }
@@ -261,7 +261,7 @@ mod tests {
 
     use super::*;
 
-    const HEAD: &str = "# Metrics reference
+    const PAGE_HEADER: &str = "# Metrics reference
 
 Every node exports these Prometheus metrics at `/metrics` on its admin port, 7401. [Monitor the fleet](observability.md) has the
 scrape configuration, alerts and a Grafana dashboard. This page is generated from the code.
@@ -271,7 +271,7 @@ of objects that were removed disappear within seconds. An app's traffic series a
 ";
 
     fn page() -> String {
-        let mut text = HEAD.to_owned();
+        let mut text = PAGE_HEADER.to_owned();
         for (title, families) in all() {
             let _infallible =
                 write!(text, "\n## {title}\n\n| Metric | Labels | Description |\n|---|---|---|\n");
@@ -315,7 +315,7 @@ of objects that were removed disappear within seconds. An app's traffic series a
 
     /// What is counted without a description fails where it is first counted; this finds descriptions of nothing.
     #[test]
-    fn every_metric_is_counted_somewhere() {
+    fn every_metric_is_recorded_somewhere() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
         let files = [
             "src/metrics.rs",

@@ -7,16 +7,16 @@ use metrics::{Key, gauge};
 use metrics_process::collector;
 use tokio::runtime::{Handle, RuntimeMetrics};
 
-use super::Series;
+use super::Registry;
 
 const CPU: &str = "process_cpu_seconds_total";
 const BUSY: &str = "flotilla_runtime_busy_seconds_total";
 
 /// Sets the metrics of the process, which have the names that they have in every program.
-pub(super) fn observe(series: &Series, proxy: &Proxy) {
+pub(super) fn observe(registry: &Registry, proxy: &Proxy) {
     let process = collector::collect();
     if let Some(seconds) = process.cpu_seconds_total {
-        series.set_total(&Key::from_static_name(CPU), seconds);
+        registry.set_total(&Key::from_static_name(CPU), seconds);
     }
     for (name, value) in [
         ("process_open_fds", process.open_fds),
@@ -32,25 +32,25 @@ pub(super) fn observe(series: &Series, proxy: &Proxy) {
         )]
         value.into_iter().for_each(|value| gauge!(name).set(value as f64));
     }
-    runtime(series, "traffic", proxy.runtimes());
-    runtime(series, "control", &[Handle::current().metrics()]);
+    observe_runtimes(registry, "traffic", proxy.runtimes());
+    observe_runtimes(registry, "control", &[Handle::current().metrics()]);
     #[allow(
         clippy::cast_precision_loss,
         reason = "a gauge is a float; there are far fewer series than 2^53"
     )]
-    gauge!("flotilla_metrics_series").set(series.len() as f64);
+    gauge!("flotilla_metrics_series").set(registry.len() as f64);
 }
 
 /// Sets the metrics of the threads of one kind, which may have a runtime each.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; there are few threads and tasks")]
-fn runtime(series: &Series, name: &'static str, runtimes: &[RuntimeMetrics]) {
+fn observe_runtimes(registry: &Registry, name: &'static str, runtimes: &[RuntimeMetrics]) {
     let threads: usize = runtimes.iter().map(RuntimeMetrics::num_workers).sum();
     let waiting: usize = runtimes.iter().map(RuntimeMetrics::global_queue_depth).sum();
     let busy = |runtime: &RuntimeMetrics| {
         (0..runtime.num_workers()).map(|worker| runtime.worker_total_busy_duration(worker)).sum::<Duration>()
     };
     let labels = [("runtime", name)];
-    series.set_total(
+    registry.set_total(
         &Key::from_parts(BUSY, &labels),
         runtimes.iter().map(busy).sum::<Duration>().as_secs_f64(),
     );

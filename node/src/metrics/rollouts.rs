@@ -17,23 +17,23 @@ pub(super) const DURATION_BUCKETS: [f64; 10] =
 pub(super) const PHASES: [&str; 5] = ["preparing", "shifting", "monitoring", "paused", "rolling_back"];
 
 /// Apps that were seen rolling out. The others have no series, so that 10,000 of them cost nothing.
-pub(crate) type Shown = Mutex<BTreeSet<AppName>>;
+pub(crate) type TrackedRollouts = Mutex<BTreeSet<AppName>>;
 
 /// Sets the gauges; called when the metrics are read.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; times stay far below 2^53")]
-pub(super) fn observe(fleet: &Fleet, shown: &Shown) {
-    let mut shown = shown.lock().unwrap_or_else(PoisonError::into_inner);
-    shown.retain(|app| fleet.apps.contains_key(app));
-    let under_way = fleet.rollouts.iter().filter(|(_, rollout)| !rollout.state.is_finished());
-    shown.extend(under_way.map(|((app, _), _)| app.clone()).filter(|app| fleet.apps.contains_key(app)));
-    for app in shown.iter() {
+pub(super) fn observe(fleet: &Fleet, tracked: &TrackedRollouts) {
+    let mut tracked = tracked.lock().unwrap_or_else(PoisonError::into_inner);
+    tracked.retain(|app| fleet.apps.contains_key(app));
+    let in_progress = fleet.rollouts.iter().filter(|(_, rollout)| !rollout.state.is_finished());
+    tracked.extend(in_progress.map(|((app, _), _)| app.clone()).filter(|app| fleet.apps.contains_key(app)));
+    for app in tracked.iter() {
         let newest = fleet.newest_rollout(app).map(|(_, rollout)| rollout);
-        let now = newest.and_then(|rollout| phase(rollout));
+        let current = newest.and_then(|rollout| phase(rollout));
         let label = app.to_string();
-        gauge!("flotilla_rollout_in_progress", "app" => label.clone()).set(f64::from(now.is_some()));
+        gauge!("flotilla_rollout_in_progress", "app" => label.clone()).set(f64::from(current.is_some()));
         for phase in PHASES {
-            let is = f64::from(now == Some(phase));
-            gauge!("flotilla_rollout_phase", "app" => label.clone(), "phase" => phase).set(is);
+            let is_current = f64::from(current == Some(phase));
+            gauge!("flotilla_rollout_phase", "app" => label.clone(), "phase" => phase).set(is_current);
         }
         if let Some(rollout) = newest {
             let seconds = rollout.progressed.0 as f64 / 1_000.0;
@@ -61,14 +61,14 @@ fn phase(rollout: &Rollout) -> Option<&'static str> {
 }
 
 /// How a rollout ends when a transition is committed.
-pub(crate) struct Ending {
+pub(crate) struct RolloutOutcome {
     app: AppName,
     result: &'static str,
-    took: Duration,
+    duration: Duration,
 }
 
-impl Ending {
-    pub(crate) fn of(fleet: &Fleet, change: &Change, now: Timestamp) -> Option<Self> {
+impl RolloutOutcome {
+    pub(crate) fn from_change(fleet: &Fleet, change: &Change, now: Timestamp) -> Option<Self> {
         let Change::Coordinate { transition, .. } = change else { return None };
         let rollout = |app: &AppName, generation| fleet.rollouts.get(&(app.clone(), generation));
         let (app, generation, result) = match transition {
@@ -96,11 +96,11 @@ impl Ending {
             | Transition::Scale { .. } => return None,
         };
         let started = rollout(app, *generation)?.started;
-        Some(Self { app: app.clone(), result, took: now.since(started) })
+        Some(Self { app: app.clone(), result, duration: now.since(started) })
     }
 
     /// Rollouts that a user's change would end, unless it asks for what is wanted already.
-    pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<Superseded> {
+    pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<SupersededRollout> {
         let apps: Vec<&AppName> = match change {
             Change::ApplyApps { apps } => apps.iter().map(|app| &app.spec.name).collect(),
             Change::RestoreApps { apps } => apps.iter().map(|app| &app.apply.spec.name).collect(),
@@ -135,37 +135,38 @@ impl Ending {
         };
         let unfinished = apps.into_iter().filter_map(|app| {
             let (generation, rollout) = fleet.newest_rollout(app)?;
-            let ending = Self { app: app.clone(), result: "superseded", took: now.since(rollout.started) };
-            (!rollout.state.is_finished()).then_some(Superseded { generation, ending })
+            let outcome =
+                Self { app: app.clone(), result: "superseded", duration: now.since(rollout.started) };
+            (!rollout.state.is_finished()).then_some(SupersededRollout { generation, outcome })
         });
         unfinished.collect()
     }
 
-    pub(crate) fn count(self) {
+    pub(crate) fn record(self) {
         let app = self.app.to_string();
         counter!("flotilla_rollouts_total", "app" => app.clone(), "result" => self.result).increment(1);
         if !matches!(self.result, "paused" | "superseded") {
-            histogram!(DURATION, "app" => app).record(self.took.as_secs_f64());
+            histogram!(DURATION, "app" => app).record(self.duration.as_secs_f64());
         }
     }
 }
 
 /// A rollout that a proposed change would supersede. Whether it did is known once the change was applied.
-pub(crate) struct Superseded {
+pub(crate) struct SupersededRollout {
     generation: GenerationId,
-    ending: Ending,
+    outcome: RolloutOutcome,
 }
 
-impl Superseded {
+impl SupersededRollout {
     /// Counts the rollout if it was superseded. `fleet` has the change applied.
-    pub(crate) fn count_in(self, fleet: &Fleet) {
-        if self.is_true(fleet) {
-            self.ending.count();
+    pub(crate) fn record_if_superseded(self, fleet: &Fleet) {
+        if self.is_confirmed(fleet) {
+            self.outcome.record();
         }
     }
 
-    fn is_true(&self, fleet: &Fleet) -> bool {
-        let rollout = fleet.rollouts.get(&(self.ending.app.clone(), self.generation));
+    fn is_confirmed(&self, fleet: &Fleet) -> bool {
+        let rollout = fleet.rollouts.get(&(self.outcome.app.clone(), self.generation));
         rollout.is_none_or(|rollout| rollout.state == RolloutState::Superseded)
     }
 }
@@ -175,11 +176,11 @@ mod tests {
     use flotilla_raft_store::{ApplyApp, NodeId};
 
     use super::*;
-    use crate::rollout::plan::testing::{Log, app, member, spec};
+    use crate::rollout::plan::testing::{TestLog, app, member, spec};
 
     #[test]
     fn a_rollout_is_superseded_by_another_change_of_its_app_and_by_nothing_else() {
-        let mut log = Log::new();
+        let mut log = TestLog::new();
         log.take_control(NodeId(1));
         let apply = |name: &str, listen: &str| {
             let spec = spec(name, listen, "");
@@ -187,7 +188,7 @@ mod tests {
         };
         let delete = || Change::DeleteApp { app: app("web"), if_version: None };
         // The cases: a change; the number of rollouts that it seems to supersede; the number that it does.
-        for (change, seems, is) in [
+        for (change, predicted, actual) in [
             (apply("web", "80"), 0, 0),
             (apply("web", "80"), 1, 0),
             (apply("mail", "25"), 0, 0),
@@ -196,11 +197,12 @@ mod tests {
             (delete(), 1, 1),
             (delete(), 0, 0),
         ] {
-            let superseded = Ending::superseded(&log.fleet, &change, log.now);
-            assert_eq!(superseded.len(), seems, "{change:?}");
+            let superseded = RolloutOutcome::superseded(&log.fleet, &change, log.now);
+            assert_eq!(superseded.len(), predicted, "{change:?}");
             log.apply(change.clone()).unwrap();
-            let is_true = superseded.iter().filter(|superseded| superseded.is_true(&log.fleet)).count();
-            assert_eq!(is_true, is, "{change:?}");
+            let confirmed =
+                superseded.iter().filter(|superseded| superseded.is_confirmed(&log.fleet)).count();
+            assert_eq!(confirmed, actual, "{change:?}");
         }
     }
 }

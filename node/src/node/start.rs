@@ -17,12 +17,12 @@ use flotilla_raft_store::{Identity, LastKnownGood, LastKnownGoodFile, OpenError,
 use tracing::{error, info, warn};
 
 use super::{
-    Node, notify,
-    upgrade::{self, Upgrades, successor::Predecessor},
+    Node, systemd,
+    upgrade::{self, UpgradeState, new_process::OldProcess},
 };
 use crate::{
-    admin, config::Config, data_dir, join, metrics::Exporter, otlp, peer, rejoin::Rejoin, server, sockets,
-    traffic, trust,
+    admin, config::Config, data_dir, join, metrics::Exporter, otlp, peer, rejoin::Rejoin, security, server,
+    sockets, traffic_history,
 };
 
 /// Time between two checks of a disk that cannot take a new store.
@@ -37,29 +37,32 @@ struct LocalState {
     /// A rejoin that was begun and has not finished.
     rejoin: Option<Rejoin>,
     /// The last known good state; `None` if there is none for the node's cluster.
-    served: Option<LastKnownGood>,
-    served_file: LastKnownGoodFile,
+    last_known_good: Option<LastKnownGood>,
+    last_known_good_file: LastKnownGoodFile,
 }
 
 impl LocalState {
     /// Reads the data directory, and changes nothing. `handed_over` is newer than the state in the file.
     fn read(config: &Config, handed_over: Option<LastKnownGood>) -> anyhow::Result<Self> {
-        let (served_file, remembered) = LastKnownGoodFile::open(&config.data_dir);
-        let served = handed_over.or(remembered);
-        let identity = match (Store::read_identity(&config.data_dir), &served) {
+        let (last_known_good_file, stored) = LastKnownGoodFile::open(&config.data_dir);
+        let last_known_good = handed_over.or(stored);
+        let identity = match (Store::read_identity(&config.data_dir), &last_known_good) {
             (Ok(identity), _) => identity,
             // Opening the store reads it again.
-            (Err(OpenError::Io(_) | OpenError::Lost { .. }), Some(served)) => Some(served.identity.clone()),
+            (Err(OpenError::Io(_) | OpenError::Lost { .. }), Some(last_known_good)) => {
+                Some(last_known_good.identity.clone())
+            }
             (Err(err), _) => {
-                return Err(err).with_context(|| format!("read {}", data_dir::named(&config.data_dir)));
+                return Err(err).with_context(|| format!("read {}", data_dir::describe(&config.data_dir)));
             }
         };
         // A directory that cannot be read is reported by `data_dir::prepare`, with the setting that names it.
         let rejoin = if config.data_dir.is_dir() { Rejoin::read(&config.data_dir)? } else { None };
-        let cluster = rejoin.as_ref().map(Rejoin::comes_from);
+        let cluster = rejoin.as_ref().map(Rejoin::former_cluster);
         let cluster = cluster.or(identity.as_ref().map(|identity| identity.cluster.0.as_str()));
-        let served = served.filter(|served| Some(served.identity.cluster.0.as_str()) == cluster);
-        Ok(Self { identity, rejoin, served, served_file })
+        let last_known_good = last_known_good
+            .filter(|last_known_good| Some(last_known_good.identity.cluster.0.as_str()) == cluster);
+        Ok(Self { identity, rejoin, last_known_good, last_known_good_file })
     }
 
     fn is_member(&self) -> bool {
@@ -73,30 +76,30 @@ impl Node {
         config: Config,
         proxy: Proxy,
         exporter: Exporter,
-        predecessor: Option<Predecessor>,
+        old_process: Option<OldProcess>,
     ) -> anyhow::Result<Self> {
-        let keeper = predecessor.as_ref().and_then(Predecessor::keeper);
-        let mut node = Self::new(config, proxy, exporter, Upgrades::new(keeper));
-        let Some(mut predecessor) = predecessor else {
+        let supervisor = old_process.as_ref().and_then(OldProcess::supervisor);
+        let mut node = Self::new(config, proxy, exporter, UpgradeState::new(supervisor));
+        let Some(mut old_process) = old_process else {
             node.open(None).await?;
             return Ok(node);
         };
-        if let Err(err) = node.take_over(&mut predecessor).await {
-            predecessor.fails(&format!("{err:#}"));
+        if let Err(err) = node.take_over(&mut old_process).await {
+            old_process.report_failure(&format!("{err:#}"));
             return Err(err);
         }
-        node.confirm_take_over(predecessor);
+        node.confirm_take_over(old_process);
         Ok(node)
     }
 
     /// Prepares the apps while the previous process still serves them, then starts with its sockets and its state.
-    async fn take_over(&mut self, predecessor: &mut Predecessor) -> anyhow::Result<()> {
+    async fn take_over(&mut self, old_process: &mut OldProcess) -> anyhow::Result<()> {
         let (config, proxy) = (self.shared.config.clone(), self.shared.proxy.clone());
-        self.restore(predecessor.served(&config))?;
-        let served = predecessor.prepare(&config, &proxy).await?;
-        self.upgrades.takes_over = predecessor.has_store();
+        self.restore(old_process.last_known_good(&config))?;
+        let served = old_process.prepare(&config, &proxy).await?;
+        self.upgrades.is_taking_over = old_process.has_store();
         self.resume(served).await?;
-        self.upgrades.takes_over = false;
+        self.upgrades.is_taking_over = false;
         Ok(())
     }
 
@@ -105,7 +108,7 @@ impl Node {
     pub(super) async fn resume(&mut self, served: Option<LastKnownGood>) -> anyhow::Result<()> {
         self.open(served).await?;
         match self.opening.join_next().await {
-            Some(found) => self.come_back(found).await,
+            Some(result) => self.resume_membership(result).await,
             None => Ok(()),
         }
     }
@@ -115,15 +118,15 @@ impl Node {
         let config = &self.shared.config;
         let state = LocalState::read(config, handed_over)?;
         match state.is_member() {
-            true => trust::load(config, state.served.as_ref().map(|served| &*served.fleet))?,
+            true => security::load(config, state.last_known_good.as_ref().map(|served| &*served.fleet))?,
             false => data_dir::prepare(&config.data_dir)?,
         }
-        match trust::reset_secret(&config.data_dir) {
+        match security::stateless_reset_secret(&config.data_dir) {
             Ok(secret) => self.shared.proxy.set_reset_secret(secret),
             // Such a node may still serve.
             Err(error) => warn!(error = format!("{error:#}"), "failed to store the node key"),
         }
-        peer::come_from(config.cluster_listen.ip());
+        peer::set_source_ip(config.cluster_listen.ip());
         Ok(state)
     }
 
@@ -131,7 +134,7 @@ impl Node {
     /// serves and waits.
     async fn continue_rejoin(&mut self, rejoin: Rejoin) -> anyhow::Result<()> {
         let config = self.shared.config.clone();
-        let Err(err) = check_disk(&config) else { return self.come_back_as_another(rejoin).await };
+        let Err(err) = check_disk(&config) else { return self.rejoin_with_new_id(rejoin).await };
         error!(
             error = format!("{err:#}"),
             "failed to continue the rejoin: the node keeps serving and retries"
@@ -151,9 +154,9 @@ impl Node {
         let is_upgrade = handed_over.is_some();
         Store::finish_recovery(&config.data_dir).context("end a recovery that was begun")?;
         let state = self.restore(handed_over)?;
-        shared.returns.store(state.is_member(), Ordering::Relaxed);
-        let LocalState { identity, rejoin, served, served_file } = state;
-        self.served_file = Some(served_file);
+        shared.was_member.store(state.is_member(), Ordering::Relaxed);
+        let LocalState { identity, rejoin, last_known_good, last_known_good_file } = state;
+        self.last_known_good_file = Some(last_known_good_file);
         // Bound first: a node whose own ports are taken must not take traffic and then exit.
         let (listener, is_open) = sockets::listen(config.cluster_listen).await.with_context(|| {
             format!("listen on {} for the cluster ([cluster] listen)", config.cluster_listen)
@@ -162,15 +165,15 @@ impl Node {
             .await
             .with_context(|| format!("listen on {} for admin ([admin] listen)", config.admin_listen))?;
 
-        let continues = is_upgrade && served.is_some();
-        if let Some(served) = served {
+        let is_hot_restart = is_upgrade && last_known_good.is_some();
+        if let Some(last_known_good) = last_known_good {
             Store::ensure_unlocked(&config.data_dir)?;
-            info!(index = served.fleet.index, "serves what it served last");
-            self.serve_on(served);
+            info!(index = last_known_good.fleet.index, "serves what it served last");
+            self.start_agent(last_known_good);
         }
 
         // Before the store is checked: other members that start now query this one for their own progress.
-        self.tasks.spawn(is_open.during(server::serve(listener, shared.clone(), stop.clone())));
+        self.tasks.spawn(is_open.hold_during(server::serve(listener, shared.clone(), stop.clone())));
         if let Some(rejoin) = rejoin {
             self.continue_rejoin(rejoin).await?;
         } else if let Some(identity) = identity {
@@ -183,26 +186,26 @@ impl Node {
             );
         }
 
-        self.spawn("metrics", self.exporter.clone().upkeep(shared.clone()));
-        self.spawn("traffic", traffic::run(shared.clone()));
+        self.spawn("metrics", self.exporter.clone().run_gc(shared.clone()));
+        self.spawn("traffic", traffic_history::run(shared.clone()));
         if let Some(otlp) = config.otlp.clone() {
             self.tasks.spawn(otlp::run(otlp, shared.clone(), self.exporter.clone(), stop.clone()));
         }
-        if notify::is_there() {
-            self.spawn("systemd", notify::run(shared.clone()));
+        if systemd::is_enabled() {
+            self.spawn("systemd", systemd::run(shared.clone()));
         }
         let exporter = self.exporter.clone();
-        self.tasks.spawn(admin_is_open.during(async move {
-            if continues {
+        self.tasks.spawn(admin_is_open.hold_during(async move {
+            if is_hot_restart {
                 // No port closes during an upgrade, so health checks wait in the backlog instead of getting a 503.
-                stop.run_until_cancelled(shared.has_caught_up()).await.transpose()?;
+                stop.run_until_cancelled(shared.wait_until_caught_up()).await.transpose()?;
             }
             admin::serve(admin_listener, shared, exporter, stop).await
         }));
-        self.spawn("upgrades", upgrade::door::run(config.data_dir.clone(), self.upgrades.events()));
+        self.spawn("upgrades", upgrade::control_socket::run(config.data_dir.clone(), self.upgrades.events()));
         let policies = upgrade::client_policies::publish(config.data_dir.clone(), self.shared.proxy.clone());
         self.spawn("client policies", policies);
-        trust::remove_stale_links(&config.data_dir);
+        security::remove_stale_links(&config.data_dir);
         info!(cluster = %config.cluster_listen, admin = %config.admin_listen, "node started");
         Ok(())
     }
@@ -211,7 +214,8 @@ impl Node {
 /// Fails if no store can be created in the data directory now.
 fn check_disk(config: &Config) -> anyhow::Result<()> {
     data_dir::prepare(&config.data_dir)?;
-    let has_room = StoreStatus::absent(&config.data_dir, &config.store()).has_space_for(NEW_STORE_BYTES);
-    anyhow::ensure!(has_room, "the disk of {} is full", config.data_dir.display());
+    let has_space =
+        StoreStatus::absent(&config.data_dir, &config.store_options()).has_space_for(NEW_STORE_BYTES);
+    anyhow::ensure!(has_space, "the disk of {} is full", config.data_dir.display());
     Ok(())
 }

@@ -11,7 +11,7 @@ use opentelemetry_proto::tonic::{
     resource::v1::Resource,
 };
 
-use super::value::{nanos, scope, text};
+use super::common::{scope, string_attribute, unix_nanos};
 use crate::metrics::{Sample, Samples, Value};
 
 /// The messages that report all series, each with up to `max` of them.
@@ -20,19 +20,19 @@ pub(super) fn requests(
     samples: &Samples,
     max: usize,
 ) -> Vec<ExportMetricsServiceRequest> {
-    let times = Times { start: nanos(samples.since), now: nanos(samples.now) };
+    let times = Times { start: unix_nanos(samples.since), now: unix_nanos(samples.now) };
     let mut requests: Vec<Vec<Metric>> = Vec::new();
-    let mut room = 0;
+    let mut capacity = 0;
     for (family, series) in &samples.families {
         let mut series = series.as_slice();
         while !series.is_empty() {
-            if room == 0 {
+            if capacity == 0 {
                 requests.push(Vec::new());
-                room = max;
+                capacity = max;
             }
-            let (now, later) = series.split_at(series.len().min(room));
-            requests.last_mut().expect("it was added").push(metric(family, now, times));
-            (series, room) = (later, room - now.len());
+            let (batch, rest) = series.split_at(series.len().min(capacity));
+            requests.last_mut().expect("it was added").push(metric(family, batch, times));
+            (series, capacity) = (rest, capacity - batch.len());
         }
     }
     let request = |metrics| {
@@ -83,13 +83,13 @@ fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
 }
 
 fn attributes(sample: &Sample) -> Vec<KeyValue> {
-    sample.labels.iter().map(|(key, value)| text(key, value)).collect()
+    sample.labels.iter().map(|(key, value)| string_attribute(key, value)).collect()
 }
 
 fn point(sample: &Sample, times: Times) -> NumberDataPoint {
     let value = match &sample.value {
-        Value::Whole(number) => number_data_point::Value::AsInt(i64::try_from(*number).unwrap_or(i64::MAX)),
-        Value::Part(number) => number_data_point::Value::AsDouble(*number),
+        Value::Integer(number) => number_data_point::Value::AsInt(i64::try_from(*number).unwrap_or(i64::MAX)),
+        Value::Float(number) => number_data_point::Value::AsDouble(*number),
         Value::Histogram { sum, .. } => number_data_point::Value::AsDouble(*sum),
     };
     NumberDataPoint {
@@ -104,7 +104,7 @@ fn point(sample: &Sample, times: Times) -> NumberDataPoint {
 fn histogram(sample: &Sample, times: Times) -> HistogramDataPoint {
     let (bounds, counts, sum) = match &sample.value {
         Value::Histogram { bounds, counts, sum } => (bounds.to_vec(), counts.clone(), *sum),
-        Value::Whole(_) | Value::Part(_) => (Vec::new(), vec![0], 0.0),
+        Value::Integer(_) | Value::Float(_) => (Vec::new(), vec![0], 0.0),
     };
     HistogramDataPoint {
         attributes: attributes(sample),
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_are_reported_as_they_are_in_messages_that_are_not_too_large() {
+    fn series_are_exported_unchanged_in_requests_of_bounded_size() {
         const WAITED: Family = histogram("waited_seconds", &[], "Time");
         const SENT: Family = counter("sent_bytes_total", &[], "Bytes");
         let sample = |app: &str, value| Sample { labels: vec![("app".to_owned(), app.to_owned())], value };
@@ -137,7 +137,7 @@ mod tests {
             now: UNIX_EPOCH + Duration::from_secs(2),
             families: vec![
                 (WAITED, vec![sample("a", waited)]),
-                (SENT, ["a", "b", "c"].map(|app| sample(app, Value::Whole(7))).to_vec()),
+                (SENT, ["a", "b", "c"].map(|app| sample(app, Value::Integer(7))).to_vec()),
             ],
         };
         let requests = requests(&Resource::default(), &samples, 2);

@@ -12,7 +12,7 @@ use opentelemetry_proto::tonic::{
     trace::v1::{ResourceSpans, ScopeSpans, Span, Status, span::SpanKind, status::StatusCode},
 };
 
-use super::value::{nanos, number, scope, text};
+use super::common::{int_attribute, scope, string_attribute, unix_nanos};
 
 pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServiceRequest {
     let scope_spans = vec![ScopeSpans { scope: scope(), spans, ..ScopeSpans::default() }];
@@ -23,22 +23,22 @@ pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServi
 }
 
 /// The spans of one request, the request itself first.
-pub(super) fn of(trace: &Trace<'_>) -> Vec<Span> {
+pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
     let method = String::from_utf8_lossy(trace.record.method()).into_owned();
-    let trace_id = bytes(trace.record.trace_id());
+    let trace_id = decode_hex(trace.record.trace_id());
     let mut spans = vec![Span {
         trace_id: trace_id.clone(),
         span_id: trace.id().to_vec(),
         parent_span_id: trace.parent().map(Vec::from).unwrap_or_default(),
-        name: name(&method, trace.record.route()),
+        name: span_name(&method, trace.record.route()),
         kind: SpanKind::Server.into(),
-        start_time_unix_nano: nanos(trace.began()),
-        end_time_unix_nano: nanos(trace.ended()),
+        start_time_unix_nano: unix_nanos(trace.began()),
+        end_time_unix_nano: unix_nanos(trace.ended()),
         attributes: attributes(trace, &method),
-        status: status(trace.record.status() >= 500 || is_broken(trace.record.reason())),
+        status: status(trace.record.status() >= 500 || is_truncated(trace.record.reason())),
         ..Span::default()
     }];
-    let inside = |kind: SpanKind, name: &str| Span {
+    let child_span = |kind: SpanKind, name: &str| Span {
         trace_id: trace_id.clone(),
         span_id: rand::random::<[u8; 8]>().to_vec(),
         parent_span_id: trace.id().to_vec(),
@@ -46,27 +46,27 @@ pub(super) fn of(trace: &Trace<'_>) -> Vec<Span> {
         kind: kind.into(),
         ..Span::default()
     };
-    for (number, attempt) in trace.attempts().enumerate() {
+    for (index, attempt) in trace.attempts().enumerate() {
         let Attempt { target, choosing, chosen, ended, result } = attempt;
         spans.push(Span {
-            start_time_unix_nano: nanos(choosing),
-            end_time_unix_nano: nanos(chosen),
-            attributes: vec![text("flotilla.target", &target.to_string())],
-            ..inside(SpanKind::Internal, "choose target")
+            start_time_unix_nano: unix_nanos(choosing),
+            end_time_unix_nano: unix_nanos(chosen),
+            attributes: vec![string_attribute("flotilla.target", &target.to_string())],
+            ..child_span(SpanKind::Internal, "choose target")
         });
         spans.push(Span {
-            start_time_unix_nano: nanos(chosen),
-            end_time_unix_nano: nanos(ended),
-            attributes: of_target(target, number, &method, result),
+            start_time_unix_nano: unix_nanos(chosen),
+            end_time_unix_nano: unix_nanos(ended),
+            attributes: target_attributes(target, index, &method, result),
             status: status(matches!(result, "error" | "failed")),
-            ..inside(SpanKind::Client, &method)
+            ..child_span(SpanKind::Client, &method)
         });
     }
     spans
 }
 
 /// Few requests have a name of their own: paths would be too many.
-fn name(method: &str, route: &str) -> String {
+fn span_name(method: &str, route: &str) -> String {
     if route.is_empty() { method.to_owned() } else { format!("{method} {route}") }
 }
 
@@ -94,29 +94,29 @@ fn attributes(trace: &Trace<'_>, method: &str) -> Vec<KeyValue> {
     ];
     let texts = texts.into_iter().filter(|(_, value)| !value.is_empty());
     let numbers = [
-        number("flotilla.generation", record.generation()),
-        number("server.port", record.port()),
-        number("http.response.status_code", record.status()),
-        number("http.request.body.size", record.received()),
-        number("http.response.body.size", record.sent()),
+        int_attribute("flotilla.generation", record.generation()),
+        int_attribute("server.port", record.port()),
+        int_attribute("http.response.status_code", record.status()),
+        int_attribute("http.request.body.size", record.received()),
+        int_attribute("http.response.body.size", record.sent()),
     ];
-    texts.map(|(key, value)| text(key, value)).chain(numbers).collect()
+    texts.map(|(key, value)| string_attribute(key, value)).chain(numbers).collect()
 }
 
-fn of_target(target: &Address, resent: usize, method: &str, result: &str) -> Vec<KeyValue> {
-    let mut attributes = vec![text("http.request.method", method)];
+fn target_attributes(target: &Address, resend_count: usize, method: &str, result: &str) -> Vec<KeyValue> {
+    let mut attributes = vec![string_attribute("http.request.method", method)];
     match target {
         Address::Inet(address) => {
-            attributes.push(text("server.address", &address.ip().to_string()));
-            attributes.push(number("server.port", address.port()));
+            attributes.push(string_attribute("server.address", &address.ip().to_string()));
+            attributes.push(int_attribute("server.port", address.port()));
         }
-        Address::Unix(_) => attributes.push(text("server.address", &target.to_string())),
+        Address::Unix(_) => attributes.push(string_attribute("server.address", &target.to_string())),
     }
-    if resent > 0 {
-        attributes.push(number("http.request.resend_count", resent));
+    if resend_count > 0 {
+        attributes.push(int_attribute("http.request.resend_count", resend_count));
     }
     // The answer of another target was first.
-    attributes.push(text("flotilla.result", if result.is_empty() { "left" } else { result }));
+    attributes.push(string_attribute("flotilla.result", if result.is_empty() { "left" } else { result }));
     attributes
 }
 
@@ -125,12 +125,12 @@ fn status(is_error: bool) -> Option<Status> {
 }
 
 /// Whether the client got a head, and not all that should have followed.
-fn is_broken(reason: Reason) -> bool {
+fn is_truncated(reason: Reason) -> bool {
     matches!(reason, Reason::TargetBroke | Reason::Idle | Reason::Cut)
 }
 
 /// The bytes of hexadecimal digits.
-fn bytes(digits: &[u8]) -> Vec<u8> {
+fn decode_hex(digits: &[u8]) -> Vec<u8> {
     let digit =
         |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok()).unwrap_or(0);
     digits.chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()

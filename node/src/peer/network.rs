@@ -2,7 +2,7 @@
 //!
 //! openraft 0.9 gives every append the time of one heartbeat, then drops it and sends it again. Entries that take longer
 //! to cross the link or to be read would never arrive, and nothing behind them. So large entries travel as a
-//! [`Delivery`], which outlives the call. Until it is answered, openraft's calls for these entries are heartbeats.
+//! [`InflightAppend`], which outlives the call. Until it is answered, openraft's calls for these entries are heartbeats.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -31,15 +31,15 @@ use tonic::transport::Channel;
 
 use super::{
     Peers,
-    lane::{Lane, transfer_time},
+    channel::{PeerChannel, transfer_time},
     peer_client,
 };
-use crate::{consistency::log_check::Sent, convert, metrics};
+use crate::{consistency::log_check::SentAppend, convert, metrics};
 
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
-type Append = AppendEntriesRequest<TypeConfig>;
-type Appended = AppendEntriesResponse<NodeId>;
+type AppendRequest = AppendEntriesRequest<TypeConfig>;
+type AppendResponse = AppendEntriesResponse<NodeId>;
 
 /// Makes openraft's connections; see [`Peers`] for where they lead.
 #[derive(Clone)]
@@ -50,62 +50,62 @@ pub(crate) struct Network {
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Connection;
+    type Network = PeerConnection;
 
-    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Connection {
-        Connection {
+    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> PeerConnection {
+        PeerConnection {
             peers: self.peers.clone(),
             target,
             address: node.addr.clone(),
             retry: self.retry,
-            delivery: None,
+            inflight: None,
         }
     }
 }
 
-pub(crate) struct Connection {
+pub(crate) struct PeerConnection {
     peers: Arc<Peers>,
     target: NodeId,
     /// The peer's address in openraft's membership, which is used until this node has applied its first commands.
     address: String,
     retry: Duration,
-    delivery: Option<Delivery>,
+    inflight: Option<InflightAppend>,
 }
 
 /// Entries that are on their way to the peer. Dropping this gives them up.
-struct Delivery {
+struct InflightAppend {
     vote: Vote<NodeId>,
     /// The entry before the first one.
-    after: LogId,
-    last: LogId,
-    task: JoinSet<Result<Appended, Unreachable>>,
+    prev_log_id: LogId,
+    last_log_id: LogId,
+    task: JoinSet<Result<AppendResponse, Unreachable>>,
 }
 
 type RpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
 
-impl Delivery {
+impl InflightAppend {
     /// Whether `rpc` begins with the entries that are on their way. The log may have grown meanwhile.
-    fn begins(&self, rpc: &Append) -> bool {
-        (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.after))
-            && rpc.entries.iter().any(|entry| entry.log_id == self.last)
+    fn is_prefix_of(&self, rpc: &AppendRequest) -> bool {
+        (rpc.vote, rpc.prev_log_id) == (self.vote, Some(self.prev_log_id))
+            && rpc.entries.iter().any(|entry| entry.log_id == self.last_log_id)
     }
 
     /// Waits for the peer's answer. Returns the last entry if the peer has taken all of them.
-    async fn taken(&mut self) -> Result<Option<LogId>, Unreachable> {
+    async fn wait(&mut self) -> Result<Option<LogId>, Unreachable> {
         let ended = self.task.join_next().await.expect("a delivery is dropped once it has ended");
-        let answer = ended.map_err(|panic| Unreachable::new(&panic))??;
-        Ok(matches!(answer, Appended::Success).then_some(self.last))
+        let response = ended.map_err(|panic| Unreachable::new(&panic))??;
+        Ok(matches!(response, AppendResponse::Success).then_some(self.last_log_id))
     }
 }
 
-impl Connection {
-    fn client(&self, lane: Lane) -> Result<PeerClient<Channel>, Unreachable> {
-        let channel = self.peers.channel_or(self.target, lane, Some(&self.address));
+impl PeerConnection {
+    fn client(&self, kind: PeerChannel) -> Result<PeerClient<Channel>, Unreachable> {
+        let channel = self.peers.channel_or(self.target, kind, Some(&self.address));
         Ok(peer_client(channel.map_err(|err| Unreachable::new(&err))?))
     }
 
     /// The request without its entries.
-    fn heartbeat(&self, rpc: &Append) -> v1::AppendEntriesRequest {
+    fn heartbeat(&self, rpc: &AppendRequest) -> v1::AppendEntriesRequest {
         v1::AppendEntriesRequest {
             envelope: self.peers.envelope(self.target),
             vote: Some(convert::vote_to_pb(&rpc.vote)),
@@ -118,72 +118,82 @@ impl Connection {
     fn send(
         &self,
         request: v1::AppendEntriesRequest,
-        within: Duration,
-    ) -> impl Future<Output = Result<Appended, Unreachable>> + use<> {
+        time_limit: Duration,
+    ) -> impl Future<Output = Result<AppendResponse, Unreachable>> + use<> {
         let bytes = request.encoded_len();
-        let (client, target) = (self.client(Lane::for_bytes(bytes)), self.target);
+        let (client, target) = (self.client(PeerChannel::for_bytes(bytes)), self.target);
         async move {
-            let begun = Instant::now();
-            let reply = call(within + transfer_time(bytes as u64), client?.append_entries(request)).await?;
-            metrics::peer_answered(target, begun.elapsed());
+            let started = Instant::now();
+            let reply =
+                call(time_limit + transfer_time(bytes as u64), client?.append_entries(request)).await?;
+            metrics::record_peer_rtt(target, started.elapsed());
             convert::append_reply(reply).map_err(|err| Unreachable::new(&err))
         }
     }
 
-    async fn append(&mut self, rpc: Append, within: Duration) -> Result<Appended, RpcError> {
-        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
-            return Ok(self.send(self.heartbeat(&rpc), within).await?);
+    async fn append(&mut self, rpc: AppendRequest, time_limit: Duration) -> Result<AppendResponse, RpcError> {
+        let Some(last_log_id) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return Ok(self.send(self.heartbeat(&rpc), time_limit).await?);
         };
-        self.delivery.take_if(|delivery| !delivery.begins(&rpc));
-        if self.delivery.is_none() {
+        self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
+        if self.inflight.is_none() {
             let entries = rpc.entries.iter().map(encode_entry).collect();
             let request = v1::AppendEntriesRequest { entries, ..self.heartbeat(&rpc) };
-            let is_large = Lane::for_bytes(request.encoded_len()) == Lane::Bulk;
-            let after = match rpc.prev_log_id {
-                Some(after) if is_large => after,
+            let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
+            let prev_log_id = match rpc.prev_log_id {
+                Some(prev_log_id) if is_large => prev_log_id,
                 // openraft cannot be told that nothing matches yet, so the first entry of the log goes ahead.
                 None if is_large && rpc.entries.len() > 1 => {
                     return Err(PayloadTooLarge::new_entries_hint(1).into());
                 }
-                Some(_) | None => return Ok(self.send(request, within).await?),
+                Some(_) | None => return Ok(self.send(request, time_limit).await?),
             };
             let mut task = JoinSet::new();
-            task.spawn(self.send(request, within));
-            self.delivery = Some(Delivery { vote: rpc.vote, after, last, task });
+            task.spawn(self.send(request, time_limit));
+            self.inflight = Some(InflightAppend { vote: rpc.vote, prev_log_id, last_log_id, task });
         }
-        Ok(self.go_on(&rpc, within).await?)
+        Ok(self.wait_for_inflight(&rpc, time_limit).await?)
     }
 
     /// Waits for the delivery during half of the time that the call has, and returns how far the peer's log matches.
-    async fn go_on(&mut self, rpc: &Append, within: Duration) -> Result<Appended, Unreachable> {
-        let (heartbeat, pause) = (self.send(self.heartbeat(rpc), within), tokio::time::sleep(within / 2));
+    async fn wait_for_inflight(
+        &mut self,
+        rpc: &AppendRequest,
+        time_limit: Duration,
+    ) -> Result<AppendResponse, Unreachable> {
+        let (heartbeat, pause) =
+            (self.send(self.heartbeat(rpc), time_limit), tokio::time::sleep(time_limit / 2));
         let heartbeat = async {
             match heartbeat.await? {
-                Appended::Success => pause.await,
-                refusal => return Ok(refusal),
+                AppendResponse::Success => pause.await,
+                rejection => return Ok(rejection),
             }
-            Ok(Appended::PartialSuccess(rpc.prev_log_id))
+            Ok(AppendResponse::PartialSuccess(rpc.prev_log_id))
         };
         let mut heartbeat = std::pin::pin!(heartbeat);
-        let Some(delivery) = &mut self.delivery else { return heartbeat.await };
+        let Some(inflight) = &mut self.inflight else { return heartbeat.await };
         // Cancel-safe: the delivery is a task, and the heartbeat is pinned outside.
-        let taken = tokio::select! {
+        let result = tokio::select! {
             biased;
-            taken = delivery.taken() => taken,
-            answer = &mut heartbeat => return answer,
+            result = inflight.wait() => result,
+            response = &mut heartbeat => return response,
         };
-        self.delivery = None;
-        match taken? {
-            Some(last) => Ok(Appended::PartialSuccess(Some(last))),
+        self.inflight = None;
+        match result? {
+            Some(last) => Ok(AppendResponse::PartialSuccess(Some(last))),
             // The refusal may be old, and openraft would take it for a log that has become shorter.
             None => heartbeat.await,
         }
     }
 }
 
-impl RaftNetwork<TypeConfig> for Connection {
-    async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> Result<Appended, RpcError> {
-        let sent = Sent::of(&rpc);
+impl RaftNetwork<TypeConfig> for PeerConnection {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        option: RPCOption,
+    ) -> Result<AppendResponse, RpcError> {
+        let sent = SentAppend::from_request(&rpc);
         let response = self.append(rpc, option.hard_ttl()).await?;
         self.peers.acknowledged.check(self.target, sent, &response).map_err(|err| Unreachable::new(&err))?;
         Ok(response)
@@ -198,9 +208,9 @@ impl RaftNetwork<TypeConfig> for Connection {
             envelope: self.peers.envelope(self.target),
             vote: Some(convert::vote_to_pb(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(convert::log_id_to_pb),
-            handed_over: self.peers.handed_over.load(Ordering::Relaxed),
+            handed_over: self.peers.transfer_term.load(Ordering::Relaxed),
         };
-        let reply = call(option.hard_ttl(), self.client(Lane::Members)?.vote(request)).await?;
+        let reply = call(option.hard_ttl(), self.client(PeerChannel::Control)?.vote(request)).await?;
         convert::vote_reply(reply).map_err(|err| RPCError::Network(NetworkError::new(&err)))
     }
 
@@ -225,12 +235,12 @@ impl RaftNetwork<TypeConfig> for Connection {
         };
         let head = v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Head(head)) };
         let chunks = futures_util::stream::unfold(*snapshot.snapshot, next_chunk);
-        let mut client = self.client(Lane::Bulk)?;
-        let answer = client.install_snapshot(futures_util::stream::iter([head]).chain(chunks));
+        let mut client = self.client(PeerChannel::Bulk)?;
+        let install = client.install_snapshot(futures_util::stream::iter([head]).chain(chunks));
         let reply = tokio::select! {
             // Nothing is half done when the transfer is dropped: the receiver installs only whole files.
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            reply = call(option.hard_ttl() + transfer_time(size_bytes), answer) => reply?,
+            reply = call(option.hard_ttl() + transfer_time(size_bytes), install) => reply?,
         };
         let vote =
             convert::vote(reply.vote).map_err(|err| StreamingError::Network(NetworkError::new(&err)))?;
@@ -254,10 +264,10 @@ async fn next_chunk(mut file: File) -> Option<(v1::SnapshotChunk, File)> {
 /// Waits for an answer. A node that refuses (it is starting, or another one has its address) would do so again at once:
 /// like one that cannot be reached, it is asked again after a pause.
 async fn call<T>(
-    within: Duration,
-    answer: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    time_limit: Duration,
+    response: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, Unreachable> {
-    match tokio::time::timeout(within, answer).await {
+    match tokio::time::timeout(time_limit, response).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(Unreachable::new(&status)),
         Err(elapsed) => Err(Unreachable::new(&elapsed)),

@@ -14,14 +14,14 @@ use flotilla_raft_store::{App, Fleet, NodeId, RolloutState, ScaledBy, Timestamp,
 use flotilla_spec::{AppName, AppSpec, Autoscale, Replicas};
 
 use super::{
-    observed::Observed,
+    observed::ObservedState,
     placement::{self},
 };
 
 /// How far a load may exceed the targets before replicas are added, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
 /// How much room fewer replicas must have left, in percent, or the next gust would bring the others back.
-const ROOM_PERCENT: u64 = 20;
+const HEADROOM_PERCENT: u64 = 20;
 /// Most samples kept per app. Beyond this the oldest is forgotten, and shrinking is decided on less.
 const SAMPLES_MAX: usize = 3_600;
 
@@ -29,7 +29,7 @@ const SAMPLES_MAX: usize = 3_600;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Demand {
     pub(crate) connections: u64,
-    pub(crate) begun_per_second: u64,
+    pub(crate) requests_per_second: u64,
     /// Sum over the nodes, not the average: two nodes at 60 are 120.
     pub(crate) cpu_percent: u64,
 }
@@ -37,11 +37,11 @@ pub(crate) struct Demand {
 /// The load of apps that a leader has seen. A new leader begins anew, and shrinks nothing before it has seen a whole
 /// `cooldown`.
 #[derive(Debug, Default)]
-pub(crate) struct Demands(BTreeMap<AppName, VecDeque<(Timestamp, Demand)>>);
+pub(crate) struct DemandHistory(BTreeMap<AppName, VecDeque<(Timestamp, Demand)>>);
 
 /// The load that a decision is made on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct DemandSummary {
     pub(crate) now: Demand,
     /// Highest load of each kind in the cooldown; `None` if the app has not been watched for that long.
     pub(crate) peak: Option<Demand>,
@@ -50,59 +50,59 @@ pub(crate) struct Seen {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Decision {
     pub(crate) replicas: u32,
-    pub(crate) why: String,
+    pub(crate) reason: String,
 }
 
 /// The new number of replicas; `None` if it stays. `since_change` is the time since it last changed.
 pub(crate) fn decide(
     rules: &Autoscale,
     current: u32,
-    seen: Seen,
+    summary: DemandSummary,
     since_change: Option<Duration>,
 ) -> Option<Decision> {
     let bounded = current.min(rules.max).max(rules.min);
     if bounded != current {
-        let why = format!("{current} is outside of {} to {}", rules.min, rules.max);
-        return Some(Decision { replicas: bounded, why });
+        let reason = format!("{current} is outside of {} to {}", rules.min, rules.max);
+        return Some(Decision { replicas: bounded, reason });
     }
     if since_change.is_some_and(|since| since < rules.cooldown) {
         return None;
     }
-    let grow = Needs::of(rules, seen.now, 100);
+    let grow = Requirement::of(rules, summary.now, 100);
     if grow.exceeds(current) {
         let replicas = grow.replicas.min(rules.max);
-        return (replicas > current).then_some(Decision { replicas, why: grow.why });
+        return (replicas > current).then_some(Decision { replicas, reason: grow.reason });
     }
-    let shrink = Needs::of(rules, seen.peak?, 100 - ROOM_PERCENT);
+    let shrink = Requirement::of(rules, summary.peak?, 100 - HEADROOM_PERCENT);
     let replicas = shrink.replicas.max(rules.min);
-    (replicas < current).then(|| Decision { replicas, why: format!("{} at most", shrink.why) })
+    (replicas < current).then(|| Decision { replicas, reason: format!("{} at most", shrink.reason) })
 }
 
 /// Number of replicas that the most demanding target asks for, with the reason.
-struct Needs {
+struct Requirement {
     replicas: u32,
     demand: u64,
     target: u64,
-    why: String,
+    reason: String,
 }
 
-impl Needs {
+impl Requirement {
     /// Finds the target that asks for most replicas, if each may be used to `use_percent`.
-    fn of(rules: &Autoscale, demand: Demand, use_percent: u64) -> Self {
+    fn of(rules: &Autoscale, demand: Demand, utilization_percent: u64) -> Self {
         let kinds = [
             (rules.target_connections, demand.connections, "connections"),
-            (rules.target_requests_per_second, demand.begun_per_second, "requests per second"),
+            (rules.target_requests_per_second, demand.requests_per_second, "requests per second"),
             (rules.target_cpu_percent, demand.cpu_percent, "percent of a node's processors"),
         ];
-        let needs = kinds.into_iter().filter_map(|(target, demand, what)| {
+        let requirements = kinds.into_iter().filter_map(|(target, demand, unit)| {
             let target = u64::from(target?);
-            let replicas = (demand * 100).div_ceil((target * use_percent).max(1)).max(1);
+            let replicas = (demand * 100).div_ceil((target * utilization_percent).max(1)).max(1);
             let replicas = u32::try_from(replicas).unwrap_or(u32::MAX);
-            let why = format!("{demand} {what}, of which {target} are for one replica");
-            Some(Self { replicas, demand, target, why })
+            let reason = format!("{demand} {unit}, of which {target} are for one replica");
+            Some(Self { replicas, demand, target, reason })
         });
-        let none = Self { replicas: 1, demand: 0, target: 1, why: String::new() };
-        needs.fold(none, |most, one| if one.replicas >= most.replicas { one } else { most })
+        let none = Self { replicas: 1, demand: 0, target: 1, reason: String::new() };
+        requirements.fold(none, |most, one| if one.replicas >= most.replicas { one } else { most })
     }
 
     fn exceeds(&self, current: u32) -> bool {
@@ -110,10 +110,10 @@ impl Needs {
     }
 }
 
-impl Demands {
+impl DemandHistory {
     /// Takes one sample of every app that scales by itself, and forgets the others.
-    pub(crate) fn sample(&mut self, fleet: &Fleet, observed: &Observed, now: Timestamp) {
-        for (app, _, rules) in scaling(fleet) {
+    pub(crate) fn sample(&mut self, fleet: &Fleet, observed: &ObservedState, now: Timestamp) {
+        for (app, _, rules) in autoscaled_apps(fleet) {
             let samples = self.0.entry(app.clone()).or_default();
             samples.push_back((now, demand(fleet, observed, app)));
             // A sample from before the window shows that all of the window was watched.
@@ -126,78 +126,79 @@ impl Demands {
         self.0.retain(|_, samples| samples.back().is_some_and(|(time, _)| *time == now));
     }
 
-    pub(crate) fn seen(&self, app: &AppName, cooldown: Duration, now: Timestamp) -> Seen {
-        let Some(samples) = self.0.get(app) else { return Seen::default() };
-        let is_whole = samples.front().is_some_and(|(time, _)| now.since(*time) >= cooldown);
+    pub(crate) fn summary(&self, app: &AppName, cooldown: Duration, now: Timestamp) -> DemandSummary {
+        let Some(samples) = self.0.get(app) else { return DemandSummary::default() };
+        let covers_cooldown = samples.front().is_some_and(|(time, _)| now.since(*time) >= cooldown);
         let most = |of: fn(&Demand) -> u64| samples.iter().map(|(_, demand)| of(demand)).max().unwrap_or(0);
         let peak = Demand {
             connections: most(|demand| demand.connections),
-            begun_per_second: most(|demand| demand.begun_per_second),
+            requests_per_second: most(|demand| demand.requests_per_second),
             cpu_percent: most(|demand| demand.cpu_percent),
         };
         let now = samples.back().map_or(Demand::default(), |(_, demand)| *demand);
-        Seen { now, peak: is_whole.then_some(peak) }
+        DemandSummary { now, peak: covers_cooldown.then_some(peak) }
     }
 }
 
 /// The apps that scale by themselves, with their rules.
-fn scaling(fleet: &Fleet) -> impl Iterator<Item = (&AppName, &App, &Autoscale)> {
+fn autoscaled_apps(fleet: &Fleet) -> impl Iterator<Item = (&AppName, &App, &Autoscale)> {
     let apps = fleet.apps.iter().filter(|(_, app)| !app.deleted);
     apps.filter_map(|(name, app)| Some((name, &**app, app.spec.placement.autoscale.as_ref()?)))
 }
 
-fn demand(fleet: &Fleet, observed: &Observed, app: &AppName) -> Demand {
-    let mut all = Demand::default();
+fn demand(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Demand {
+    let mut total = Demand::default();
     for node in placement::nodes_of(fleet, app) {
-        let Some(seen) = observed.live(node) else { continue };
-        let of_app = seen.load.apps.get(app).copied().unwrap_or_default();
-        all.connections += of_app.connections;
-        all.begun_per_second += of_app.begun_per_second;
-        all.cpu_percent += u64::from(seen.load.cpu_percent);
+        let Some(report) = observed.live(node) else { continue };
+        let app_load = report.load.apps.get(app).copied().unwrap_or_default();
+        total.connections += app_load.connections;
+        total.requests_per_second += app_load.requests_per_second;
+        total.cpu_percent += u64::from(report.load.cpu_percent);
     }
-    all
+    total
 }
 
 /// Decisions for the apps that scale by themselves and need another number of replicas now.
 pub(crate) fn scale(
     fleet: &Fleet,
-    observed: &Observed,
-    demands: &Demands,
+    observed: &ObservedState,
+    demands: &DemandHistory,
     now: Timestamp,
 ) -> Vec<Transition> {
-    if !observed.may_blame() {
+    if !observed.grace_period_elapsed() {
         return Vec::new();
     }
     let mut transitions = Vec::new();
-    for (name, app, rules) in scaling(fleet) {
+    for (name, app, rules) in autoscaled_apps(fleet) {
         let by_user = app.scale.is_some_and(|scale| scale.by == ScaledBy::User);
         // The load during a rollout is not compared, because two generations share it.
-        let rolls = fleet.newest_rollout(name).is_some_and(|(_, rollout)| {
+        let is_rolling_out = fleet.newest_rollout(name).is_some_and(|(_, rollout)| {
             matches!(rollout.state, RolloutState::Progressing | RolloutState::RollingBack)
         });
         let Replicas::Count(current) = fleet.replicas(&app.spec) else { continue };
-        if by_user || rolls {
+        if by_user || is_rolling_out {
             continue;
         }
         let since_change = app.scale.map(|scale| now.since(scale.since));
-        let decision = decide(rules, current, demands.seen(name, rules.cooldown, now), since_change);
-        let (replicas, why) = match decision {
-            Some(decision) => (decision.replicas, Some(decision.why)),
+        let decision = decide(rules, current, demands.summary(name, rules.cooldown, now), since_change);
+        let (replicas, cause) = match decision {
+            Some(decision) => (decision.replicas, Some(decision.reason)),
             None => (current, None),
         };
-        let short = replicas.saturating_sub(room(fleet, observed, &app.spec));
-        let known = app.scale.map_or(0, |scale| scale.short);
-        let mut told = Vec::new();
-        if let Some(why) = why {
-            told.push(format!("scales from {current} to {replicas}: {why}"));
+        let short = replicas.saturating_sub(capacity(fleet, observed, &app.spec));
+        let previous_short = app.scale.map_or(0, |scale| scale.short);
+        let mut messages = Vec::new();
+        if let Some(cause) = cause {
+            messages.push(format!("scales from {current} to {replicas}: {cause}"));
         }
-        if short > 0 && short != known {
-            told.push(format!("no node has room for {short} of {replicas} replicas: the fleet should grow"));
-        } else if short == 0 && known > 0 {
-            told.push("there is room for all replicas again".to_owned());
+        if short > 0 && short != previous_short {
+            messages
+                .push(format!("no node has room for {short} of {replicas} replicas: the fleet should grow"));
+        } else if short == 0 && previous_short > 0 {
+            messages.push("there is room for all replicas again".to_owned());
         }
-        if !told.is_empty() {
-            let (app, reason) = (name.clone(), told.join("; "));
+        if !messages.is_empty() {
+            let (app, reason) = (name.clone(), messages.join("; "));
             transitions.push(Transition::Scale { app, replicas, short, reason });
         }
     }
@@ -205,13 +206,15 @@ pub(crate) fn scale(
 }
 
 /// Number of nodes that have the app or could have it.
-fn room(fleet: &Fleet, observed: &Observed, spec: &AppSpec) -> u32 {
+fn capacity(fleet: &Fleet, observed: &ObservedState, spec: &AppSpec) -> u32 {
     let has = |node: NodeId| fleet.assignments_of(node, &spec.name).next().is_some();
     let fits = |node: NodeId| has(node) || fleet.choose_ports(node, spec).is_ok();
-    let may = fleet.members.iter().filter(|(node, member)| {
-        placement::may_have(&spec.placement, member, has(**node)) && !observed.is_lost(**node) && fits(**node)
+    let eligible = fleet.members.iter().filter(|(node, member)| {
+        placement::is_eligible(&spec.placement, member, has(**node))
+            && !observed.is_lost(**node)
+            && fits(**node)
     });
-    u32::try_from(may.count()).unwrap_or(u32::MAX)
+    u32::try_from(eligible.count()).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use flotilla_spec::Listen;
 
 /// What a node has to do for a change. `flotilla app plan` explains the codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
+pub(crate) enum ChangeClass {
     /// The node did not carry the app before.
     New,
     /// The node carries the app no longer.
@@ -23,7 +23,7 @@ pub(crate) enum Class {
     MovePorts,
 }
 
-impl Class {
+impl ChangeClass {
     pub(crate) fn code(self) -> &'static str {
         match self {
             Self::New => "new",
@@ -40,14 +40,14 @@ impl Class {
 
 /// What one node has to do, and the ports that it is about.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct OnNode {
+pub(crate) struct NodeChange {
     pub(crate) node: NodeId,
-    pub(crate) class: Class,
+    pub(crate) class: ChangeClass,
     pub(crate) ports: BTreeSet<PortId>,
 }
 
 /// Returns what the change from one fleet to the next asks of each node.
-pub(crate) fn on_nodes(before: &Fleet, after: &Fleet, changed: &AppChanged) -> Vec<OnNode> {
+pub(crate) fn node_changes(before: &Fleet, after: &Fleet, changed: &AppChanged) -> Vec<NodeChange> {
     let ports =
         |fleet: &Fleet, node: &NodeId, generation: Option<GenerationId>| -> Option<BTreeSet<PortId>> {
             let key = (changed.app.clone(), generation?);
@@ -57,42 +57,42 @@ pub(crate) fn on_nodes(before: &Fleet, after: &Fleet, changed: &AppChanged) -> V
             Some(ports.map(|(listen, port)| PortId::of(listen, *port)).collect())
         };
     let spec = |fleet: &Fleet, generation: Option<GenerationId>| {
-        let known = fleet.generations.get(&(changed.app.clone(), generation?))?;
-        Some(Arc::clone(&known.spec))
+        let record = fleet.generations.get(&(changed.app.clone(), generation?))?;
+        Some(Arc::clone(&record.spec))
     };
     let serving = before.apps.get(&changed.app).and_then(|app| app.serving);
     let in_place = spec(before, serving)
         .zip(spec(after, Some(changed.generation)))
-        .map_or(Class::InPlace, |(old, new)| on_same_ports(&old.listen, &new.listen));
+        .map_or(ChangeClass::InPlace, |(old, new)| classify_same_ports(&old.listen, &new.listen));
     let nodes: BTreeSet<_> = before.assignments.keys().chain(after.assignments.keys()).collect();
-    let on_node = |node: &NodeId| {
+    let node_change = |node: &NodeId| {
         let (class, ports) =
             match (ports(before, node, serving), ports(after, node, Some(changed.generation))) {
                 (None, None) => return None,
-                (None, Some(new)) => (Class::New, new),
-                (Some(old), None) => (Class::Leave, old),
+                (None, Some(new)) => (ChangeClass::New, new),
+                (Some(old), None) => (ChangeClass::Leave, old),
                 (Some(old), Some(new)) => match (new.is_subset(&old), old.is_subset(&new)) {
                     (true, true) => (in_place, new),
-                    (false, true) => (Class::OpenPorts, new),
-                    (true, false) => (Class::ClosePorts, new),
-                    (false, false) => (Class::MovePorts, new),
+                    (false, true) => (ChangeClass::OpenPorts, new),
+                    (true, false) => (ChangeClass::ClosePorts, new),
+                    (false, false) => (ChangeClass::MovePorts, new),
                 },
             };
-        Some(OnNode { node: *node, class, ports })
+        Some(NodeChange { node: *node, class, ports })
     };
-    nodes.into_iter().filter_map(on_node).collect()
+    nodes.into_iter().filter_map(node_change).collect()
 }
 
-fn on_same_ports(old: &[Listen], new: &[Listen]) -> Class {
-    let differ = |is_other: fn(&Listen, &Listen) -> bool| {
-        new.iter().any(|new| old.iter().any(|old| old.port == new.port && is_other(old, new)))
+fn classify_same_ports(old: &[Listen], new: &[Listen]) -> ChangeClass {
+    let differ = |differs: fn(&Listen, &Listen) -> bool| {
+        new.iter().any(|new| old.iter().any(|old| old.port == new.port && differs(old, new)))
     };
     if differ(|old, new| old.address != new.address) {
-        Class::Address
+        ChangeClass::Address
     } else if differ(|old, new| old.socket != new.socket) {
-        Class::Socket
+        ChangeClass::Socket
     } else {
-        Class::InPlace
+        ChangeClass::InPlace
     }
 }
 
@@ -103,16 +103,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_changes_on_an_open_port_has_a_class_of_its_own() {
+    fn changes_to_an_open_port_are_classified() {
         let old = Listen { port: 80, ..Listen::default() };
         let socket = SocketOptions { backlog: 1, ..SocketOptions::default() };
         for (new, class) in [
-            (old.clone(), Class::InPlace),
-            (Listen { hosts: vec!["a".to_owned()], ..old.clone() }, Class::InPlace),
-            (Listen { socket, ..old.clone() }, Class::Socket),
-            (Listen { address: "127.0.0.1".parse().unwrap(), ..old.clone() }, Class::Address),
+            (old.clone(), ChangeClass::InPlace),
+            (Listen { hosts: vec!["a".to_owned()], ..old.clone() }, ChangeClass::InPlace),
+            (Listen { socket, ..old.clone() }, ChangeClass::Socket),
+            (Listen { address: "127.0.0.1".parse().unwrap(), ..old.clone() }, ChangeClass::Address),
         ] {
-            assert_eq!(on_same_ports(std::slice::from_ref(&old), &[new]), class);
+            assert_eq!(classify_same_ports(std::slice::from_ref(&old), &[new]), class);
         }
     }
 }

@@ -15,63 +15,63 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 use imbl::OrdMap;
 
-use crate::disk::Disk;
+use crate::disk::DiskStatus;
 
 /// A node's report on everything that it runs or was asked for. A copy shares its content with the original.
 pub(crate) type Generations = OrdMap<(AppName, GenerationId), Arc<GenerationReport>>;
 
 /// Everything that a leader has heard from its nodes.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Observed {
+pub(crate) struct ObservedState {
     pub(crate) reports: BTreeMap<NodeId, ObservedNode>,
     /// How long this leader has led.
     pub(crate) leader_for: Duration,
     /// How long a node may be silent before it counts as down: three heartbeats. A leader that has led for less holds
     /// nothing against any node: reports may still be on their way to it.
-    pub(crate) silence_max: Duration,
+    pub(crate) report_timeout: Duration,
     /// How long a node may be silent before it is lost, so that other nodes stand in for it. `None`: never.
     pub(crate) lost_after: Option<Duration>,
     /// What both generations of an app did since a node's step began, for each node that bakes.
-    pub(crate) windows: BTreeMap<(AppName, NodeId), Window>,
+    pub(crate) windows: BTreeMap<(AppName, NodeId), BakeWindow>,
     /// The load balancers outside the fleet, as they were last seen.
     pub(crate) balancers: Arc<Vec<ObservedBalancer>>,
 }
 
 /// What the new generation did on a node and, in the same time, the old one on all nodes.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Window {
+pub(crate) struct BakeWindow {
     /// How long this leader has watched the node.
     pub(crate) age: Duration,
     pub(crate) new: GenerationStats,
     pub(crate) old: GenerationStats,
     /// Requests of the app on the node, whichever generation took them.
-    pub(crate) here: u64,
-    pub(crate) before: Before,
+    pub(crate) node_requests: u64,
+    pub(crate) baseline: Baseline,
     /// Whether the requests have stopped as well on the nodes that the old generation has to itself.
-    pub(crate) all_silent: bool,
+    pub(crate) others_silent: bool,
 }
 
 /// Load of an app on a node, per minute, before a generation took its current share there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Before {
+pub(crate) struct Baseline {
     pub(crate) requests: u64,
     /// Lowest rate at any time; 0 if requests come in bursts.
-    pub(crate) steady: u64,
+    pub(crate) min_rate: u64,
     /// Connections that were refused before a request or session began.
     pub(crate) rejected: u64,
 }
 
-impl Before {
+impl Baseline {
     /// Number of events that a rate `per_minute` makes in this time.
-    pub(crate) fn within(per_minute: u64, time: Duration) -> u64 {
+    pub(crate) fn expected_count(per_minute: u64, time: Duration) -> u64 {
         let count = u128::from(per_minute) * time.as_millis() / 60_000;
         u64::try_from(count).unwrap_or(u64::MAX)
     }
 }
 
 /// Whether none or nearly none came where `usual` would have.
-pub(crate) fn is_silence(came: u64, usual: u64) -> bool {
-    came * 20 < usual
+pub(crate) fn is_silence(actual: u64, expected: u64) -> bool {
+    actual * 20 < expected
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -80,18 +80,18 @@ pub(crate) struct ObservedBalancer {
     /// The apps that the balancer is told about; empty means all.
     pub(crate) apps: BTreeSet<AppName>,
     /// Nodes where it sends new sessions of each app, or may by now; `None` if it does not say.
-    pub(crate) sends: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
+    pub(crate) routes: Option<Arc<BTreeSet<(NodeId, AppName)>>>,
 }
 
 /// Whether the balancers confirm that they send no new sessions of an app to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Drained {
+pub(crate) enum BalancerDrainStatus {
     /// No balancer is told about the app, so only time and quiet can tell.
     NoneConfigured,
     /// Some balancer cannot be seen, and none was seen to send any.
     Unknown,
-    No,
-    Yes,
+    StillRouting,
+    Confirmed,
 }
 
 /// The last report of a node, with its age.
@@ -103,17 +103,17 @@ pub(crate) struct ObservedNode {
     /// count from its return.
     pub(crate) live_for: Duration,
     /// Log index up to which the node had acted when it reported.
-    pub(crate) applied: u64,
+    pub(crate) applied_index: u64,
     pub(crate) connections: u64,
     pub(crate) load: Arc<NodeLoad>,
     /// Whether the node was asked to stop, so that balancers should send it nothing new.
     pub(crate) stopping: bool,
-    pub(crate) disk: Disk,
+    pub(crate) disk: DiskStatus,
     pub(crate) generations: Generations,
     /// Totals of the generations that a rollout compares.
-    pub(crate) tallies: BTreeMap<(AppName, GenerationId), GenerationStats>,
+    pub(crate) stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
     /// Load before the rollout, by the generation that the rollout leads to.
-    pub(crate) before: BTreeMap<(AppName, GenerationId), Before>,
+    pub(crate) baselines: BTreeMap<(AppName, GenerationId), Baseline>,
 }
 
 /// Current load of a node.
@@ -135,7 +135,7 @@ pub(crate) struct AppLoad {
     /// Number of open connections.
     pub(crate) connections: u64,
     /// New HTTP requests, and TCP sessions on which the client sent something, per second.
-    pub(crate) begun_per_second: u64,
+    pub(crate) requests_per_second: u64,
 }
 
 /// A node's report on one generation.
@@ -151,7 +151,7 @@ pub(crate) struct GenerationReport {
     /// SHA-256 of the canonical spec that the node compiled.
     pub(crate) digest: [u8; 32],
     /// Number of sessions and requests that still use the generation.
-    pub(crate) pins: u64,
+    pub(crate) in_use: u64,
     pub(crate) targets: Vec<TargetReport>,
     /// Ports of the generation that processes outside the fleet hold on the node, which is why it was rejected.
     pub(crate) taken_ports: Vec<u16>,
@@ -214,16 +214,16 @@ pub(crate) enum Resolution {
     Failed,
 }
 
-impl Observed {
+impl ObservedState {
     /// The report of a live node; `None` if the node is down or this leader has never heard of it.
-    pub(crate) fn heard(&self, node: NodeId) -> Option<&ObservedNode> {
-        self.reports.get(&node).filter(|report| report.age <= self.silence_max)
+    pub(crate) fn recent_report(&self, node: NodeId) -> Option<&ObservedNode> {
+        self.reports.get(&node).filter(|report| report.age <= self.report_timeout)
     }
 
     /// A node that does what is decided. `None`: down, or its disk takes no changes. It will catch up, and nothing waits
     /// for it.
     pub(crate) fn live(&self, node: NodeId) -> Option<&ObservedNode> {
-        self.heard(node).filter(|report| !report.disk.is_stuck)
+        self.recent_report(node).filter(|report| !report.disk.is_unwritable)
     }
 
     pub(crate) fn live_members(&self, fleet: &Fleet) -> BTreeSet<NodeId> {
@@ -240,31 +240,37 @@ impl Observed {
     }
 
     pub(crate) fn is_lost(&self, node: NodeId) -> bool {
-        self.may_blame() && self.lost_after.is_some_and(|after| self.silent_for(node) >= after)
+        self.grace_period_elapsed() && self.lost_after.is_some_and(|after| self.silent_for(node) >= after)
     }
 
     /// Whether silent nodes count as down. False while a node may simply not have found this leader yet.
-    pub(crate) fn may_blame(&self) -> bool {
-        self.leader_for >= self.silence_max
+    pub(crate) fn grace_period_elapsed(&self) -> bool {
+        self.leader_for >= self.report_timeout
     }
 
-    pub(crate) fn drained(&self, node: NodeId, app: &AppName) -> Drained {
-        drained(&self.balancers, node, app)
+    pub(crate) fn drain_status(&self, node: NodeId, app: &AppName) -> BalancerDrainStatus {
+        drain_status(&self.balancers, node, app)
     }
 }
 
 /// What all balancers together say about an app on a node.
-pub(crate) fn drained(balancers: &[ObservedBalancer], node: NodeId, app: &AppName) -> Drained {
-    let told = |balancer: &&ObservedBalancer| balancer.apps.is_empty() || balancer.apps.contains(app);
-    let each = balancers.iter().filter(told).map(|balancer| match &balancer.sends {
-        None => Drained::Unknown,
-        Some(sends) if sends.contains(&(node, app.clone())) => Drained::No,
-        Some(_) => Drained::Yes,
+pub(crate) fn drain_status(
+    balancers: &[ObservedBalancer],
+    node: NodeId,
+    app: &AppName,
+) -> BalancerDrainStatus {
+    let handles_app = |balancer: &&ObservedBalancer| balancer.apps.is_empty() || balancer.apps.contains(app);
+    let statuses = balancers.iter().filter(handles_app).map(|balancer| match &balancer.routes {
+        None => BalancerDrainStatus::Unknown,
+        Some(sends) if sends.contains(&(node, app.clone())) => BalancerDrainStatus::StillRouting,
+        Some(_) => BalancerDrainStatus::Confirmed,
     });
-    each.fold(Drained::NoneConfigured, |all, one| match (all, one) {
-        (Drained::No, _) | (_, Drained::No) => Drained::No,
-        (Drained::Unknown, _) | (_, Drained::Unknown) => Drained::Unknown,
-        (Drained::NoneConfigured | Drained::Yes, one) => one,
+    statuses.fold(BalancerDrainStatus::NoneConfigured, |all, one| match (all, one) {
+        (BalancerDrainStatus::StillRouting, _) | (_, BalancerDrainStatus::StillRouting) => {
+            BalancerDrainStatus::StillRouting
+        }
+        (BalancerDrainStatus::Unknown, _) | (_, BalancerDrainStatus::Unknown) => BalancerDrainStatus::Unknown,
+        (BalancerDrainStatus::NoneConfigured | BalancerDrainStatus::Confirmed, one) => one,
     })
 }
 
@@ -279,10 +285,10 @@ impl GenerationReport {
     }
 
     /// The first liveness probe that fails, and the reason; `None` if there is none.
-    pub(crate) fn not_alive(&self) -> Option<String> {
-        let dead =
+    pub(crate) fn liveness_failure(&self) -> Option<String> {
+        let is_failing =
             |probe: &&ProbeReport| probe.kind == ProbeKind::Liveness && probe.state == ProbeState::Failing;
-        self.probes.iter().find(dead).map(|probe| probe.to_string())
+        self.probes.iter().find(is_failing).map(|probe| probe.to_string())
     }
 }
 
@@ -303,24 +309,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_balancer_that_sends_or_is_silent_outweighs_those_that_are_done() {
+    fn drain_is_unconfirmed_while_any_balancer_still_routes_or_is_unknown() {
         let web = AppName::parse("web").unwrap();
         let balancer = |apps: &[&str], sends: Option<&[u64]>| ObservedBalancer {
             name: String::new(),
             apps: apps.iter().map(|app| AppName::parse(app).unwrap()).collect(),
-            sends: sends
+            routes: sends
                 .map(|nodes| Arc::new(nodes.iter().map(|node| (NodeId(*node), web.clone())).collect())),
         };
-        for (balancers, drained) in [
-            (vec![], Drained::NoneConfigured),
-            (vec![balancer(&["mail"], Some(&[2]))], Drained::NoneConfigured),
-            (vec![balancer(&[], Some(&[1]))], Drained::Yes),
-            (vec![balancer(&[], Some(&[1])), balancer(&["web"], None)], Drained::Unknown),
-            (vec![balancer(&[], None), balancer(&["web"], Some(&[1, 2]))], Drained::No),
-            (vec![balancer(&["web"], Some(&[2])), balancer(&[], Some(&[]))], Drained::No),
+        for (balancers, expected) in [
+            (vec![], BalancerDrainStatus::NoneConfigured),
+            (vec![balancer(&["mail"], Some(&[2]))], BalancerDrainStatus::NoneConfigured),
+            (vec![balancer(&[], Some(&[1]))], BalancerDrainStatus::Confirmed),
+            (vec![balancer(&[], Some(&[1])), balancer(&["web"], None)], BalancerDrainStatus::Unknown),
+            (vec![balancer(&[], None), balancer(&["web"], Some(&[1, 2]))], BalancerDrainStatus::StillRouting),
+            (
+                vec![balancer(&["web"], Some(&[2])), balancer(&[], Some(&[]))],
+                BalancerDrainStatus::StillRouting,
+            ),
         ] {
-            let observed = Observed { balancers: Arc::new(balancers), ..Observed::default() };
-            assert_eq!(observed.drained(NodeId(2), &web), drained, "{:?}", observed.balancers);
+            let observed = ObservedState { balancers: Arc::new(balancers), ..ObservedState::default() };
+            assert_eq!(observed.drain_status(NodeId(2), &web), expected, "{:?}", observed.balancers);
         }
     }
 }

@@ -58,8 +58,8 @@ pub(crate) fn expedite(fleet: &Fleet, changed: &AppChanged) -> Option<Change> {
     let rollout = fleet.rollouts.get(&(app.clone(), *generation))?;
     let is_gated =
         rollout.from.is_some() && !rollout.state.is_finished() && !is_expedited(fleet, app, *generation);
-    let steer = RolloutAction::Promote { full: true };
-    is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer })
+    let action = RolloutAction::Promote { full: true };
+    is_gated.then(|| Change::Steer { app: app.clone(), if_version: Some(*version), steer: action })
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ pub(crate) use rebalance::rebalance;
 
 /// Nodes that are live or lost; the others are down for a short time.
 #[derive(Clone, Copy)]
-pub(crate) struct Nodes<'a> {
+pub(crate) struct LivenessSets<'a> {
     /// Nodes that report. One that does not is kept, and only chosen if there is no other.
     pub(crate) live: &'a BTreeSet<NodeId>,
     /// Nodes that have been down for so long that others stand in for them.
@@ -29,35 +29,35 @@ pub(crate) struct Nodes<'a> {
 
 /// Number of ports that each node carries, including those that are only planned.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Loads(BTreeMap<NodeId, u64>);
+pub(crate) struct PortLoads(BTreeMap<NodeId, u64>);
 
-impl Loads {
+impl PortLoads {
     pub(crate) fn of(fleet: &Fleet) -> Self {
         let of_node = |of_node: &OrdMap<_, std::sync::Arc<flotilla_raft_store::Assignment>>| {
-            let asked = of_node.values().filter(|asked| asked.desired <= Desired::Serve);
-            asked.map(|asked| asked.ports.len().max(1) as u64).sum()
+            let assignment = of_node.values().filter(|assignment| assignment.desired <= Desired::Serve);
+            assignment.map(|assignment| assignment.ports.len().max(1) as u64).sum()
         };
         Self(fleet.assignments.iter().map(|(node, assigned)| (*node, of_node(assigned))).collect())
     }
 
     pub(crate) fn add(&mut self, node: NodeId, spec: &AppSpec) {
-        *self.0.entry(node).or_default() += ports(spec);
+        *self.0.entry(node).or_default() += port_count(spec);
     }
 
-    fn take(&mut self, node: NodeId, spec: &AppSpec) {
+    fn subtract(&mut self, node: NodeId, spec: &AppSpec) {
         let load = self.0.entry(node).or_default();
-        *load = load.saturating_sub(ports(spec));
+        *load = load.saturating_sub(port_count(spec));
     }
 
     /// Load of a node relative to its weight, with `more` ports added.
-    fn relative(&self, node: NodeId, more: u64, weight: u32) -> u64 {
-        let load = self.0.get(&node).copied().unwrap_or(0) + more;
+    fn relative(&self, node: NodeId, extra_ports: u64, weight: u32) -> u64 {
+        let load = self.0.get(&node).copied().unwrap_or(0) + extra_ports;
         load.saturating_mul(10_000) / u64::from(weight.max(1))
     }
 }
 
 /// Number of ports of an app. One without a port counts as one, because it is work too.
-fn ports(spec: &AppSpec) -> u64 {
+fn port_count(spec: &AppSpec) -> u64 {
     spec.listen.len().max(1) as u64
 }
 
@@ -69,8 +69,8 @@ pub(crate) fn place(
     current: &BTreeSet<NodeId>,
     live: &BTreeSet<NodeId>,
 ) -> Vec<NodeId> {
-    let nodes = Nodes { live, lost: &BTreeSet::new() };
-    place_among(fleet, spec, current, nodes, &Loads::of(fleet))
+    let nodes = LivenessSets { live, lost: &BTreeSet::new() };
+    place_among(fleet, spec, current, nodes, &PortLoads::of(fleet))
 }
 
 /// The nodes that an app should be on, for callers that place many apps: live nodes and loads are found out only
@@ -79,25 +79,25 @@ pub(crate) fn place_among(
     fleet: &Fleet,
     spec: &AppSpec,
     current: &BTreeSet<NodeId>,
-    nodes: Nodes<'_>,
-    loads: &Loads,
+    nodes: LivenessSets<'_>,
+    loads: &PortLoads,
 ) -> Vec<NodeId> {
-    let may_have: BTreeMap<NodeId, &Member> = fleet
+    let eligible: BTreeMap<NodeId, &Member> = fleet
         .members
         .iter()
         .map(|(node, member)| (*node, member.as_ref()))
         .filter(|(node, member)| {
-            may_have(&spec.placement, member, current.contains(node)) && !nodes.lost.contains(node)
+            is_eligible(&spec.placement, member, current.contains(node)) && !nodes.lost.contains(node)
         })
         .collect();
     match fleet.replicas(spec) {
-        Replicas::All => may_have.into_keys().collect(),
+        Replicas::All => eligible.into_keys().collect(),
         Replicas::Count(count) => {
-            let count = usize::try_from(count).unwrap_or(usize::MAX).min(may_have.len());
-            let choice = Choice { spec, may_have: &may_have, live: nodes.live, loads };
+            let count = usize::try_from(count).unwrap_or(usize::MAX).min(eligible.len());
+            let ranker = NodeRanker { spec, eligible: &eligible, live: nodes.live, loads };
             let mut chosen: BTreeSet<NodeId> =
-                current.iter().filter(|node| may_have.contains_key(node)).copied().collect();
-            choice.fill(&mut chosen, count);
+                current.iter().filter(|node| eligible.contains_key(node)).copied().collect();
+            ranker.resize(&mut chosen, count);
             chosen.into_iter().collect()
         }
     }
@@ -110,10 +110,10 @@ pub(crate) fn nodes_of(fleet: &Fleet, app: &AppName) -> BTreeSet<NodeId> {
 }
 
 /// Whether a node may carry an app with this placement. `has` says that it has the app, which a cordoned node keeps.
-pub(crate) fn may_have(placement: &Placement, member: &Member, has: bool) -> bool {
+pub(crate) fn is_eligible(placement: &Placement, member: &Member, has_app: bool) -> bool {
     let available = match member.availability {
         Availability::Active => true,
-        Availability::Cordoned => has,
+        Availability::Cordoned => has_app,
         Availability::Draining | Availability::Left => false,
     };
     available
@@ -122,20 +122,20 @@ pub(crate) fn may_have(placement: &Placement, member: &Member, has: bool) -> boo
 }
 
 /// Everything that the choice of nodes for one app depends on.
-struct Choice<'a> {
+struct NodeRanker<'a> {
     spec: &'a AppSpec,
-    may_have: &'a BTreeMap<NodeId, &'a Member>,
+    eligible: &'a BTreeMap<NodeId, &'a Member>,
     live: &'a BTreeSet<NodeId>,
-    loads: &'a Loads,
+    loads: &'a PortLoads,
 }
 
 /// Cost of having an app on a node, lower is better: not live, number of the app's nodes in its zone, ports for its
 /// weight, id.
 type Cost = (bool, usize, u64, NodeId);
 
-impl Choice<'_> {
+impl NodeRanker<'_> {
     /// Adds the best nodes or takes the worst away until there are `count`.
-    fn fill(&self, chosen: &mut BTreeSet<NodeId>, count: usize) {
+    fn resize(&self, chosen: &mut BTreeSet<NodeId>, count: usize) {
         while chosen.len() > count {
             let Some(worst) = self.worst(chosen) else { return };
             chosen.remove(&worst);
@@ -147,7 +147,7 @@ impl Choice<'_> {
     }
 
     fn best(&self, chosen: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let free = self.may_have.keys().copied().filter(|node| !chosen.contains(node));
+        let free = self.eligible.keys().copied().filter(|node| !chosen.contains(node));
         free.min_by_key(|node| self.cost(chosen, *node))
     }
 
@@ -157,14 +157,14 @@ impl Choice<'_> {
 
     /// Cost of a node. One that would be added is weighed with the app, like those that have it.
     fn cost(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> Cost {
-        let more = if chosen.contains(&node) { 0 } else { ports(self.spec) };
-        let weight = self.may_have.get(&node).map_or(1, |member| member.weight);
-        let load = self.loads.relative(node, more, weight);
-        (!self.live.contains(&node), self.together(chosen, node), load, node)
+        let extra_ports = if chosen.contains(&node) { 0 } else { port_count(self.spec) };
+        let weight = self.eligible.get(&node).map_or(1, |member| member.weight);
+        let load = self.loads.relative(node, extra_ports, weight);
+        (!self.live.contains(&node), self.replicas_in_domain(chosen, node), load, node)
     }
 
     /// Number of chosen nodes in the same failure domain.
-    fn together(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> usize {
+    fn replicas_in_domain(&self, chosen: &BTreeSet<NodeId>, node: NodeId) -> usize {
         let domain = self.domain(node);
         chosen.iter().filter(|other| self.domain(**other) == domain).count()
     }
@@ -174,7 +174,7 @@ impl Choice<'_> {
     fn domain(&self, node: NodeId) -> Option<(&str, &str)> {
         match self.spec.placement.spread {
             Spread::Zone => {
-                self.may_have.get(&node).map(|member| (member.region.as_str(), member.zone.as_str()))
+                self.eligible.get(&node).map(|member| (member.region.as_str(), member.zone.as_str()))
             }
             Spread::Node => None,
         }

@@ -20,19 +20,19 @@ use flotilla_raft_store::{
 use flotilla_spec::AppName;
 
 use super::{
-    observed::{GenerationReport, Observed, ObservedNode, Readiness},
-    placement::Loads,
+    observed::{GenerationReport, ObservedNode, ObservedState, Readiness},
+    placement::PortLoads,
 };
 
+mod cleanup;
 mod drain;
 mod gate;
 mod join;
 mod progress;
-mod settle;
 mod waiting;
 
-pub(crate) use drain::last_of;
-pub(crate) use waiting::{Waiting, Why};
+pub(crate) use drain::stranded_apps;
+pub(crate) use waiting::{WaitReason, WaitStatus};
 
 /// Most apps that shift on some node at the same time; the others wait for their turn. This bounds what the nodes
 /// have to swap, and what the log has to take, when a thousand apps are changed at once.
@@ -42,7 +42,7 @@ const APPS_SHIFTING_MAX: usize = 1_024;
 pub(crate) struct Plan {
     pub(crate) commands: Vec<Transition>,
     /// Why nothing more happens now, in the order of the apps; shown to the user.
-    pub(crate) waiting: Vec<Waiting>,
+    pub(crate) waiting: Vec<WaitStatus>,
     /// Apps for which more may be planned although nothing about them changes and no node reports anything new.
     pub(crate) active: BTreeSet<AppName>,
     /// Why nothing more happens now, for each node that gives its traffic up.
@@ -51,66 +51,70 @@ pub(crate) struct Plan {
 
 /// Makes the plan for all apps, in one pass over them and, beside it, over each node's assignments, which are in the
 /// same order.
-pub(crate) fn plan(fleet: &Fleet, observed: &Observed, now: Timestamp) -> Plan {
-    let mut planning = Planning::new(fleet, observed, now, fleet.apps.keys());
+pub(crate) fn plan(fleet: &Fleet, observed: &ObservedState, now: Timestamp) -> Plan {
+    let mut planner = Planner::new(fleet, observed, now, fleet.apps.keys());
     let mut nodes: Vec<_> =
-        fleet.assignments.iter().map(|(node, of_node)| (*node, of_node.iter().peekable())).collect();
+        fleet.assignments.iter().map(|(node, assignments)| (*node, assignments.iter().peekable())).collect();
     let mut assigned = Vec::new();
     for (name, app) in &fleet.apps {
         assigned.clear();
-        for (node, of_node) in &mut nodes {
-            take_app(name, *node, of_node, &mut assigned);
+        for (node, assignments) in &mut nodes {
+            collect_assignments(name, *node, assignments, &mut assigned);
         }
-        planning.app(name, app, &assigned);
+        planner.add_app(name, app, &assigned);
     }
-    planning.finish()
+    planner.finish()
 }
 
 /// Makes the same plan by looking at some apps only. These must be all that were `active` in the plan before, and all
 /// of which something has changed since, in the fleet or in what is observed.
 pub(crate) fn plan_apps(
     fleet: &Fleet,
-    observed: &Observed,
+    observed: &ObservedState,
     now: Timestamp,
     names: &BTreeSet<AppName>,
 ) -> Plan {
-    let mut planning = Planning::new(fleet, observed, now, names);
+    let mut planner = Planner::new(fleet, observed, now, names);
     let mut assigned = Vec::new();
     for (name, app) in names.iter().filter_map(|name| fleet.apps.get_key_value(name)) {
         assigned.clear();
         for &node in fleet.assignments.keys() {
             let of_app = fleet.assignments_of(node, name);
-            assigned.extend(of_app.map(|(generation, assignment)| Asked { node, generation, assignment }));
+            assigned.extend(of_app.map(|(generation, assignment)| DesiredState {
+                node,
+                generation,
+                assignment,
+            }));
         }
-        planning.app(name, app, &assigned);
+        planner.add_app(name, app, &assigned);
     }
-    planning.finish()
+    planner.finish()
 }
 
 /// A plan in the making.
-struct Planning<'a> {
+struct Planner<'a> {
     fleet: &'a Fleet,
-    observed: &'a Observed,
+    observed: &'a ObservedState,
     now: Timestamp,
-    around: OnceCell<Around>,
-    budget: Budget,
+    placement_inputs: OnceCell<PlacementInputs>,
+    budget: ShiftBudget,
     plan: Plan,
 }
 
-impl<'a> Planning<'a> {
+impl<'a> Planner<'a> {
     fn new(
         fleet: &'a Fleet,
-        observed: &'a Observed,
+        observed: &'a ObservedState,
         now: Timestamp,
         names: impl IntoIterator<Item = &'a AppName>,
     ) -> Self {
-        let (around, budget) = (OnceCell::new(), Budget::new(fleet, names));
-        Self { fleet, observed, now, around, budget, plan: Plan::default() }
+        let (placement_inputs, budget) = (OnceCell::new(), ShiftBudget::new(fleet, names));
+        Self { fleet, observed, now, placement_inputs, budget, plan: Plan::default() }
     }
 
-    fn app(&mut self, name: &AppName, app: &App, assigned: &[Asked<'_>]) {
-        let Self { fleet, observed, now, ref around, .. } = *self;
-        let view = View { fleet, observed, now, name, app, assigned, around };
+    fn add_app(&mut self, name: &AppName, app: &App, assigned: &[DesiredState<'_>]) {
+        let Self { fleet, observed, now, ref placement_inputs, .. } = *self;
+        let view = AppView { fleet, observed, now, name, app, assigned, placement_inputs };
         let size = |plan: &Plan| (plan.commands.len(), plan.waiting.len());
         let before = size(&self.plan);
         plan_app(&view, &mut self.budget, &mut self.plan);
@@ -120,34 +124,34 @@ impl<'a> Planning<'a> {
     }
 
     fn finish(mut self) -> Plan {
-        drain::drains(self.fleet, self.observed, self.now, &mut self.plan);
+        drain::plan_drains(self.fleet, self.observed, self.now, &mut self.plan);
         self.plan
     }
 }
 
 /// Number of apps that may still begin to shift now.
-struct Budget(usize);
+struct ShiftBudget(usize);
 
-impl Budget {
+impl ShiftBudget {
     fn new<'a>(fleet: &Fleet, names: impl IntoIterator<Item = &'a AppName>) -> Self {
-        let shifts = |app: &&AppName| {
+        let is_shifting = |app: &&AppName| {
             let newest = fleet.newest_rollout(app);
             newest.is_some_and(|(_, rollout)| {
                 rollout.state == RolloutState::Progressing
                     && rollout.steps.values().any(|step| matches!(step, Step::Shifting { .. }))
             })
         };
-        Self(APPS_SHIFTING_MAX.saturating_sub(names.into_iter().filter(shifts).count()))
+        Self(APPS_SHIFTING_MAX.saturating_sub(names.into_iter().filter(is_shifting).count()))
     }
 
-    fn take(&mut self) -> bool {
-        let is_left = self.0 > 0;
+    fn try_acquire(&mut self) -> bool {
+        let is_available = self.0 > 0;
         self.0 = self.0.saturating_sub(1);
-        is_left
+        is_available
     }
 }
 
-fn plan_app(view: &View<'_>, budget: &mut Budget, plan: &mut Plan) {
+fn plan_app(view: &AppView<'_>, budget: &mut ShiftBudget, plan: &mut Plan) {
     let newest = view.fleet.newest_rollout(view.name);
     let state = newest.map(|(_, rollout)| rollout.state);
     let joins =
@@ -156,7 +160,7 @@ fn plan_app(view: &View<'_>, budget: &mut Budget, plan: &mut Plan) {
     if let Some((generation, rollout)) = newest {
         match rollout.state {
             RolloutState::Progressing => progress::progress(view, generation, rollout, &joins, budget, plan),
-            RolloutState::RollingBack => progress::go_back(view, generation, rollout, plan),
+            RolloutState::RollingBack => progress::progress_rollback(view, generation, rollout, plan),
             RolloutState::Paused
             | RolloutState::RolledBack
             | RolloutState::Completed
@@ -164,62 +168,62 @@ fn plan_app(view: &View<'_>, budget: &mut Budget, plan: &mut Plan) {
             | RolloutState::Superseded => {}
         }
     }
-    settle::retire(view, &joins, plan);
-    settle::choose_other_ports(view, plan);
+    cleanup::retire(view, &joins, plan);
+    cleanup::reallocate_ports(view, plan);
     if !view.app.deleted {
-        settle::rearrange(view, state.is_none_or(RolloutState::is_finished), plan);
+        cleanup::reconcile_placement(view, state.is_none_or(RolloutState::is_finished), plan);
     }
 }
 
-fn take_app<'a>(
+fn collect_assignments<'a>(
     name: &AppName,
     node: NodeId,
-    of_node: &mut Peekable<impl Iterator<Item = (&'a (AppName, GenerationId), &'a Arc<Assignment>)>>,
-    assigned: &mut Vec<Asked<'a>>,
+    assignments: &mut Peekable<impl Iterator<Item = (&'a (AppName, GenerationId), &'a Arc<Assignment>)>>,
+    assigned: &mut Vec<DesiredState<'a>>,
 ) {
-    while let Some(((_, generation), assignment)) = of_node.next_if(|((app, _), _)| app == name) {
-        assigned.push(Asked { node, generation: *generation, assignment });
+    while let Some(((_, generation), assignment)) = assignments.next_if(|((app, _), _)| app == name) {
+        assigned.push(DesiredState { node, generation: *generation, assignment });
     }
 }
 
 /// What one node is asked to do with one generation.
-struct Asked<'a> {
+struct DesiredState<'a> {
     node: NodeId,
     generation: GenerationId,
     assignment: &'a Assignment,
 }
 
 /// Everything that the plan of one app depends on.
-struct View<'a> {
+struct AppView<'a> {
     fleet: &'a Fleet,
-    observed: &'a Observed,
+    observed: &'a ObservedState,
     now: Timestamp,
     name: &'a AppName,
     app: &'a App,
-    assigned: &'a [Asked<'a>],
-    around: &'a OnceCell<Around>,
+    assigned: &'a [DesiredState<'a>],
+    placement_inputs: &'a OnceCell<PlacementInputs>,
 }
 
 /// What a placement depends on besides the app. It is the same for all apps of a plan, and seldom needed.
-struct Around {
+struct PlacementInputs {
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
-    loads: RefCell<Loads>,
+    loads: RefCell<PortLoads>,
 }
 
-enum Presence<'a> {
+enum NodeLiveness<'a> {
     Live(&'a ObservedNode),
     Down,
     /// This leader is new; the node may not have found it yet.
     Unknown,
 }
 
-impl<'a> View<'a> {
-    fn presence(&self, node: NodeId) -> Presence<'a> {
+impl<'a> AppView<'a> {
+    fn liveness(&self, node: NodeId) -> NodeLiveness<'a> {
         match self.observed.live(node) {
-            Some(report) => Presence::Live(report),
-            None if self.observed.may_blame() => Presence::Down,
-            None => Presence::Unknown,
+            Some(report) => NodeLiveness::Live(report),
+            None if self.observed.grace_period_elapsed() => NodeLiveness::Down,
+            None => NodeLiveness::Unknown,
         }
     }
 
@@ -230,35 +234,36 @@ impl<'a> View<'a> {
 
     /// Whether the next step depends on time, on how far a node has applied the log, or on other apps.
     fn is_active(&self) -> bool {
-        let rolls = self.fleet.newest_rollout(self.name).is_some_and(|(_, rollout)| match rollout.state {
-            RolloutState::Progressing | RolloutState::RollingBack => true,
-            RolloutState::Paused
-            | RolloutState::RolledBack
-            | RolloutState::Completed
-            | RolloutState::Failed
-            | RolloutState::Superseded => false,
-        });
-        let moves = |asked: &Asked<'_>| match asked.assignment.desired {
+        let is_rolling_out =
+            self.fleet.newest_rollout(self.name).is_some_and(|(_, rollout)| match rollout.state {
+                RolloutState::Progressing | RolloutState::RollingBack => true,
+                RolloutState::Paused
+                | RolloutState::RolledBack
+                | RolloutState::Completed
+                | RolloutState::Failed
+                | RolloutState::Superseded => false,
+            });
+        let is_pending = |entry: &DesiredState<'_>| match entry.assignment.desired {
             Desired::Drain | Desired::Remove => true,
             Desired::Prepare | Desired::Serve => {
-                let is_live = self.observed.live(asked.node).is_some();
-                let report = self.report(asked.node, asked.generation);
-                (is_live && !self.has_seen(asked.node, asked.assignment))
+                let is_live = self.observed.live(entry.node).is_some();
+                let report = self.report(entry.node, entry.generation);
+                (is_live && !self.has_applied(entry.node, entry.assignment))
                     || report.is_some_and(|report| !report.taken_ports.is_empty())
             }
         };
-        rolls || self.assigned.iter().any(moves)
+        is_rolling_out || self.assigned.iter().any(is_pending)
     }
 
     /// Whether the node's last report is from after the assignment. False while it may be older.
-    fn has_seen(&self, node: NodeId, asked: &Assignment) -> bool {
-        self.observed.live(node).is_some_and(|report| report.applied >= asked.index)
+    fn has_applied(&self, node: NodeId, assignment: &Assignment) -> bool {
+        self.observed.live(node).is_some_and(|report| report.applied_index >= assignment.index)
     }
 
     /// Whether the node serves some generation of the app, and well.
-    fn serves(&self, node: NodeId) -> bool {
-        let on_node = self.assigned.iter().filter(|asked| asked.node == node);
-        let mut reports = on_node.filter_map(|asked| self.report(node, asked.generation));
+    fn is_serving_healthy(&self, node: NodeId) -> bool {
+        let on_node = self.assigned.iter().filter(|entry| entry.node == node);
+        let mut reports = on_node.filter_map(|entry| self.report(node, entry.generation));
         reports.any(|report| report.readiness == Readiness::Serving && report.is_healthy())
     }
 
@@ -269,30 +274,30 @@ impl<'a> View<'a> {
 
     /// Whether the node does not count although nothing is taken from it either: it is lost, or on its way out and
     /// still serves.
-    fn is_away(&self, node: NodeId) -> bool {
-        let drains = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
-        (drains && !self.is_leaving(node)) || self.observed.is_lost(node)
+    fn is_excluded(&self, node: NodeId) -> bool {
+        let is_draining = self.fleet.members.get(&node).is_some_and(|member| !member.wants_traffic());
+        (is_draining && !self.is_leaving(node)) || self.observed.is_lost(node)
     }
 
-    fn around(&self) -> &'a Around {
-        self.around.get_or_init(|| Around {
+    fn placement_inputs(&self) -> &'a PlacementInputs {
+        self.placement_inputs.get_or_init(|| PlacementInputs {
             live: self.observed.live_members(self.fleet),
             lost: self.observed.lost_members(self.fleet),
-            loads: RefCell::new(Loads::of(self.fleet)),
+            loads: RefCell::new(PortLoads::of(self.fleet)),
         })
     }
 
     /// How long something has lasted since `since`, not counting the time before the node came back.
-    fn lasted(&self, since: Timestamp, node: &ObservedNode) -> Duration {
+    fn elapsed_while_live(&self, since: Timestamp, node: &ObservedNode) -> Duration {
         self.now.since(since).min(node.live_for)
     }
 
-    fn asked(&self, desired: Desired) -> impl Iterator<Item = &Asked<'a>> {
-        self.assigned.iter().filter(move |asked| asked.assignment.desired == desired)
+    fn with_desired(&self, desired: Desired) -> impl Iterator<Item = &DesiredState<'a>> {
+        self.assigned.iter().filter(move |entry| entry.assignment.desired == desired)
     }
 
-    fn waiting(&self, generation: GenerationId, node: NodeId, why: Why) -> Waiting {
-        Waiting { app: self.name.clone(), generation, node, why }
+    fn wait_status(&self, generation: GenerationId, node: NodeId, reason: WaitReason) -> WaitStatus {
+        WaitStatus { app: self.name.clone(), generation, node, reason }
     }
 }
 

@@ -10,20 +10,20 @@ use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState, Step, Timestamp};
 use flotilla_spec::AppName;
 
-use super::observed::{Before, ObservedNode, Window, is_silence};
+use super::observed::{BakeWindow, Baseline, ObservedNode, is_silence};
 
-type Tallies = BTreeMap<NodeId, ObservedNode>;
+type NodeReports = BTreeMap<NodeId, ObservedNode>;
 
 #[derive(Default)]
-pub(crate) struct Windows {
-    open: BTreeMap<(AppName, NodeId), Open>,
+pub(crate) struct BakeWindows {
+    open: BTreeMap<(AppName, NodeId), OpenWindow>,
 }
 
-struct Open {
+struct OpenWindow {
     generation: GenerationId,
     /// When the step began; another step opens another window.
     since: Timestamp,
-    opened: Timestamp,
+    opened_at: Timestamp,
     new: GenerationStats,
     /// Totals of the old generation on every node: where the new generation has a whole node, the old one is compared
     /// elsewhere.
@@ -32,16 +32,16 @@ struct Open {
     untouched: BTreeMap<NodeId, u64>,
 }
 
-impl Windows {
+impl BakeWindows {
     /// Current windows of all nodes on which one of these apps bakes. Windows of other apps are dropped.
-    pub(crate) fn look<'a>(
+    pub(crate) fn update<'a>(
         &mut self,
         fleet: &Fleet,
         apps: impl IntoIterator<Item = &'a AppName>,
-        reports: &Tallies,
+        reports: &NodeReports,
         now: Timestamp,
-    ) -> BTreeMap<(AppName, NodeId), Window> {
-        let mut known = std::mem::take(&mut self.open);
+    ) -> BTreeMap<(AppName, NodeId), BakeWindow> {
+        let mut previous = std::mem::take(&mut self.open);
         let mut windows = BTreeMap::new();
         for app in apps {
             let Some((generation, rollout)) = fleet.newest_rollout(app) else { continue };
@@ -50,49 +50,49 @@ impl Windows {
                 let Step::Monitoring { since, .. } = *step else { continue };
                 let key = (app.clone(), node);
                 let old = || -> BTreeMap<NodeId, GenerationStats> {
-                    reports.keys().map(|node| (*node, tally(reports, *node, app, from))).collect()
+                    reports.keys().map(|node| (*node, stats_of(reports, *node, app, from))).collect()
                 };
-                let new = || tally(reports, node, app, generation);
-                let before = |node: &NodeId| -> Before {
+                let new = || stats_of(reports, node, app, generation);
+                let baseline = |node: &NodeId| -> Baseline {
                     let report = reports.get(node);
-                    let before = report.and_then(|report| report.before.get(&(app.clone(), generation)));
-                    before.copied().unwrap_or_default()
+                    let baseline = report.and_then(|report| report.baselines.get(&(app.clone(), generation)));
+                    baseline.copied().unwrap_or_default()
                 };
                 let untouched =
                     |node: &&NodeId| rollout.steps.get(node).is_none_or(|step| step.share().is_none());
-                let fits = |open: &Open| open.generation == generation && open.since == since;
-                let open = known.remove(&key).filter(fits).unwrap_or_else(|| Open {
+                let is_current = |open: &OpenWindow| open.generation == generation && open.since == since;
+                let open = previous.remove(&key).filter(is_current).unwrap_or_else(|| OpenWindow {
                     generation,
                     since,
-                    opened: now,
+                    opened_at: now,
                     new: new(),
                     old: old(),
                     untouched: reports
                         .keys()
                         .filter(untouched)
-                        .map(|node| (*node, before(node).steady))
+                        .map(|node| (*node, baseline(node).min_rate))
                         .collect(),
                 });
-                let mut window = Window {
-                    age: now.since(open.opened),
-                    new: since_then(&new(), &open.new),
-                    before: before(&node),
-                    ..Window::default()
+                let mut window = BakeWindow {
+                    age: now.since(open.opened_at),
+                    new: delta(&new(), &open.new),
+                    baseline: baseline(&node),
+                    ..BakeWindow::default()
                 };
-                window.here = window.new.requests;
-                let (mut usual, mut came) = (0, 0);
+                window.node_requests = window.new.requests;
+                let (mut expected, mut received) = (0, 0);
                 for (other, now) in old() {
-                    let of_old = since_then(&now, &open.old.get(&other).cloned().unwrap_or_default());
+                    let old_delta = delta(&now, &open.old.get(&other).cloned().unwrap_or_default());
                     if other == node {
-                        window.here += of_old.requests;
+                        window.node_requests += old_delta.requests;
                     }
                     if let Some(steady) = open.untouched.get(&other).filter(|_| untouched(&&other)) {
-                        usual += Before::within(*steady, window.age);
-                        came += of_old.requests;
+                        expected += Baseline::expected_count(*steady, window.age);
+                        received += old_delta.requests;
                     }
-                    add(&mut window.old, &of_old);
+                    add(&mut window.old, &old_delta);
                 }
-                window.all_silent = is_silence(came, usual);
+                window.others_silent = is_silence(received, expected);
                 windows.insert(key.clone(), window);
                 self.open.insert(key, open);
             }
@@ -101,24 +101,24 @@ impl Windows {
     }
 }
 
-fn tally(reports: &Tallies, node: NodeId, app: &AppName, generation: GenerationId) -> GenerationStats {
-    let report = reports.get(&node).and_then(|report| report.tallies.get(&(app.clone(), generation)));
+fn stats_of(reports: &NodeReports, node: NodeId, app: &AppName, generation: GenerationId) -> GenerationStats {
+    let report = reports.get(&node).and_then(|report| report.stats.get(&(app.clone(), generation)));
     report.cloned().unwrap_or_default()
 }
 
 /// The difference of two totals. If they went down, the node has started again and counts from 0.
-fn since_then(now: &GenerationStats, then: &GenerationStats) -> GenerationStats {
-    if now.requests < then.requests {
+fn delta(now: &GenerationStats, earlier: &GenerationStats) -> GenerationStats {
+    if now.requests < earlier.requests {
         return now.clone();
     }
     let mut latency = now.latency;
-    latency.iter_mut().zip(then.latency).for_each(|(now, then)| *now = now.saturating_sub(then));
+    latency.iter_mut().zip(earlier.latency).for_each(|(now, earlier)| *now = now.saturating_sub(earlier));
     GenerationStats {
-        requests: now.requests - then.requests,
-        errors: now.errors.saturating_sub(then.errors),
-        unreached: now.unreached.saturating_sub(then.unreached),
-        resets: now.resets.saturating_sub(then.resets),
-        rejected: now.rejected.saturating_sub(then.rejected),
+        requests: now.requests - earlier.requests,
+        errors: now.errors.saturating_sub(earlier.errors),
+        unreached: now.unreached.saturating_sub(earlier.unreached),
+        resets: now.resets.saturating_sub(earlier.resets),
+        rejected: now.rejected.saturating_sub(earlier.rejected),
         latency,
     }
 }

@@ -5,28 +5,29 @@ use flotilla_raft_store::Store;
 use tonic::{Code, Status};
 
 use super::{
-    aside,
-    error::{Refusal, status},
+    error::{ApiError, status},
+    spawn_blocking,
 };
 use crate::{
     consistency::poll,
     convert,
-    node::{Enter, Shared},
+    node::{MembershipRequest, NodeContext},
     replica::Replica,
 };
 
 /// Compares a store that this node has set aside with the fleet. `wanted` is its name; empty means the newest.
 pub(super) async fn lost_changes(
-    shared: &Shared,
+    shared: &NodeContext,
     replica: &Replica,
-    wanted: &str,
+    store_name: &str,
 ) -> Result<v1::ListLostChangesReply, Status> {
     let (data_dir, node) = (&shared.config.data_dir, &shared.config.name);
-    let stores = Store::list_set_aside(data_dir).map_err(|err| unreadable(node, &err))?;
-    let Some(store) = stores.iter().rfind(|store| wanted.is_empty() || *store == wanted).cloned() else {
+    let stores = Store::list_set_aside(data_dir).map_err(|err| read_error(node, &err))?;
+    let Some(store) = stores.iter().rfind(|store| store_name.is_empty() || *store == store_name).cloned()
+    else {
         let message = match stores.is_empty() {
             true => format!("node {node} has not set any store aside"),
-            false => format!("node {node} has no store `{wanted}`; it has {}", stores.join(", ")),
+            false => format!("node {node} has no store `{store_name}`; it has {}", stores.join(", ")),
         };
         return Err(status(
             Code::NotFound,
@@ -35,9 +36,9 @@ pub(super) async fn lost_changes(
             "`flotilla cluster alarm list` names node and store",
         ));
     };
-    let lost = Store::read_set_aside(&data_dir.join(&store)).await.map_err(|err| unreadable(node, &err))?;
+    let lost = Store::read_set_aside(&data_dir.join(&store)).await.map_err(|err| read_error(node, &err))?;
     let current = replica.fleet();
-    aside(move || {
+    spawn_blocking(move || {
         let changes = lost.lost_changes(&current);
         Ok(v1::ListLostChangesReply {
             store,
@@ -49,7 +50,7 @@ pub(super) async fn lost_changes(
     .await
 }
 
-fn unreadable(node: &str, error: &dyn std::error::Error) -> Status {
+fn read_error(node: &str, error: &dyn std::error::Error) -> Status {
     let message = format!("failed to read the store that node {node} set aside: {error}");
     status(
         Code::DataLoss,
@@ -60,11 +61,15 @@ fn unreadable(node: &str, error: &dyn std::error::Error) -> Status {
 }
 
 /// Makes this node set its store aside and join the cluster that has a leader.
-pub(super) async fn rejoin(shared: &Shared, request: v1::RejoinRequest) -> Result<v1::RejoinReply, Status> {
+pub(super) async fn rejoin(
+    shared: &NodeContext,
+    request: v1::RejoinRequest,
+) -> Result<v1::RejoinReply, Status> {
     let replica = shared.replica()?;
-    let transport = poll::Grpc { replica: &replica, seeds: &shared.config.join };
-    let view = poll::view(&replica, &transport, poll::Phase::Running, poll::Leadership::Confirmed).await;
-    let destination = view.manual_destination().ok_or(Refusal::NothingToRejoin)?;
+    let transport = poll::GrpcTransport { replica: &replica, seeds: &shared.config.join };
+    let view =
+        poll::collect_view(&replica, &transport, poll::Phase::Running, poll::Leadership::Confirmed).await;
+    let destination = view.manual_destination().ok_or(ApiError::NothingToRejoin)?;
     let reply = v1::RejoinReply {
         node: shared.config.name.clone(),
         cluster_id: destination.cluster.id.0.clone(),
@@ -73,8 +78,8 @@ pub(super) async fn rejoin(shared: &Shared, request: v1::RejoinRequest) -> Resul
         has_diverged: destination.has_diverged,
     };
     if !request.dry_run {
-        let sent = shared.requests.send(Enter::Rejoin { destination }).await;
-        sent.map_err(|_| Refusal::Stopping("it takes no requests".to_owned()))?;
+        let sent = shared.requests.send(MembershipRequest::Rejoin { destination }).await;
+        sent.map_err(|_| ApiError::Stopping("it takes no requests".to_owned()))?;
     }
     Ok(reply)
 }

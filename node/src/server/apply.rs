@@ -8,46 +8,49 @@ use flotilla_spec::AppSpec;
 use tonic::Status;
 
 use super::{
-    asked::Asked,
-    error::{Refusal, rejected},
+    authorized::CallerContext,
+    error::{ApiError, rejected},
     modules,
 };
 use crate::{
     certificates, convert, extensions,
     replica::Replica,
-    rollout::placement::{self, Loads, Nodes},
+    rollout::placement::{self, LivenessSets, PortLoads},
+    security,
     teams::Scope,
-    trust,
 };
 
 /// Returns the change that applies the apps, if the caller may apply all of them.
-pub(super) fn admit(replica: &Asked, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
+pub(super) fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
     let changes = parse_changes(apps)?;
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();
-    let what =
+    let action =
         format!("change {}", specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>().join(", "));
-    let authorized = replica.authorize(&what, |scope, fleet| scope.check_specs(fleet, &specs))?;
+    let authorized = caller.authorize(&action, |scope, fleet| scope.check_specs(fleet, &specs))?;
     let fleet = &authorized.fleet;
-    specs.iter().try_for_each(|spec| trust::check_secrets(fleet, spec))?;
+    specs.iter().try_for_each(|spec| security::check_secrets(fleet, spec))?;
     specs.iter().try_for_each(|spec| certificates::check_app(fleet, spec))?;
-    Ok(authorized.bind(Change::ApplyApps { apps: placed(replica, fleet, changes)? }))
+    Ok(authorized.bind(Change::ApplyApps { apps: place_all(caller, fleet, changes)? }))
 }
 
 /// Says what an apply would do.
-pub(super) fn plan(replica: &Asked, request: v1::PlanAppsRequest) -> Result<v1::PlanAppsReply, Status> {
+pub(super) fn plan(
+    caller: &CallerContext,
+    request: v1::PlanAppsRequest,
+) -> Result<v1::PlanAppsReply, Status> {
     let changes = parse_changes(request.apps)?;
-    let fleet = replica.fleet();
-    let scope = Scope::of(&fleet, replica.who.as_ref())?;
+    let fleet = caller.fleet();
+    let scope = Scope::of(&fleet, caller.principal.as_ref())?;
     scope.check_specs(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
-    let apps = placed(replica, &fleet, changes)?;
+    let apps = place_all(caller, &fleet, changes)?;
     // What apply would do is found out by doing it, on a copy.
     let mut after = (*fleet).clone();
     for v1::ModuleToCome { module, size } in request.modules {
         after.expect_module(modules::digest(&module)?, size).map_err(|why| rejected(&why))?;
     }
     let change = Change::ApplyApps { apps }.in_team(scope.team(), fleet.index);
-    let command = Command { request: None, time: replica.now(), change };
-    fleet.check_supported(&command.change).map_err(Refusal::from)?;
+    let command = Command { request: None, time: caller.now(), change };
+    fleet.check_supported(&command.change).map_err(ApiError::from)?;
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => Ok(convert::plan_to_pb(&fleet, &after, &apps)),
         Ok(Reply::Done | Reply::Member { .. }) => {
@@ -61,28 +64,28 @@ fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>
     apps.into_iter()
         .map(|change| {
             let spec =
-                AppSpec::from_json(&change.spec).map_err(|err| Refusal::InvalidSpec(err.to_string()))?;
+                AppSpec::from_json(&change.spec).map_err(|err| ApiError::InvalidSpec(err.to_string()))?;
             let violations = flotilla_spec::validate(&spec);
             if violations.is_empty() {
                 return Ok((spec, change.if_version));
             }
             let all: Vec<_> = violations.iter().map(|v| format!("{}: {}", v.path, v.message)).collect();
-            Err(Refusal::InvalidSpec(format!("app `{}`: {}", spec.name, all.join("; "))).into())
+            Err(ApiError::InvalidSpec(format!("app `{}`: {}", spec.name, all.join("; "))).into())
         })
         .collect()
 }
 
-fn placed(
+fn place_all(
     replica: &Replica,
     fleet: &Fleet,
     changes: Vec<(AppSpec, Option<u64>)>,
 ) -> Result<Vec<ApplyApp>, Status> {
-    let mut placing = Placing::new(replica, fleet);
+    let mut placer = Placer::new(replica, fleet);
     changes
         .into_iter()
         .map(|(mut spec, if_version)| {
             fleet.normalize_for_members(&mut spec);
-            let placed = placing.place(&spec)?;
+            let placed = placer.place(&spec)?;
             check_extensions(replica, fleet, &spec, &placed)?;
             Ok(ApplyApp { spec, if_version, placed })
         })
@@ -95,39 +98,40 @@ fn check_extensions(
     fleet: &Fleet,
     spec: &AppSpec,
     placed: &[NodeId],
-) -> Result<(), Refusal> {
-    let needs = extensions::needs(spec);
+) -> Result<(), ApiError> {
+    let needs = extensions::required_by(spec);
     if needs.is_empty() {
         return Ok(());
     }
     for node in placed {
-        let Some((_, report)) = replica.reports.of(*node) else { continue };
-        if let Some(what) = needs.iter().find(|what| !report.extensions.contains(*what)) {
-            let (node, what) = (fleet.node_name(*node), what.clone());
-            return Err(Refusal::NoExtension { app: spec.name.clone(), node, what });
+        let Some((_, report)) = replica.reports.last_report(*node) else { continue };
+        if let Some(extension) = needs.iter().find(|extension| !report.extensions.contains(*extension)) {
+            let (node, extension) = (fleet.node_name(*node), extension.clone());
+            return Err(ApiError::MissingExtension { app: spec.name.clone(), node, extension });
         }
     }
     Ok(())
 }
 
 /// Places several apps, each with an eye on those before it.
-pub(super) struct Placing<'a> {
+pub(super) struct Placer<'a> {
     fleet: &'a Fleet,
     live: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
-    loads: Loads,
+    loads: PortLoads,
 }
 
-impl<'a> Placing<'a> {
+impl<'a> Placer<'a> {
     pub(super) fn new(replica: &Replica, fleet: &'a Fleet) -> Self {
         let members = || fleet.members.keys().copied();
-        let lost =
-            |node: &NodeId| replica.reports.silent_for(*node).is_some_and(|for_| for_ >= replica.lost_after);
+        let lost = |node: &NodeId| {
+            replica.reports.since_last_report(*node).is_some_and(|silence| silence >= replica.lost_after)
+        };
         Self {
             fleet,
-            live: members().filter(|node| replica.reports.follows(*node)).collect(),
+            live: members().filter(|node| replica.reports.is_healthy(*node)).collect(),
             lost: members().filter(lost).collect(),
-            loads: Loads::of(fleet),
+            loads: PortLoads::of(fleet),
         }
     }
 
@@ -143,16 +147,16 @@ impl<'a> Placing<'a> {
     ) -> Result<Vec<NodeId>, Status> {
         let current = placement::nodes_of(self.fleet, &spec.name);
         let kept = if current.is_empty() { preferred } else { current.clone() };
-        let nodes = Nodes { live: &self.live, lost: &self.lost };
+        let nodes = LivenessSets { live: &self.live, lost: &self.lost };
         let mut placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
         if placed.is_empty() {
             // A lost node is better than none.
-            let nodes = Nodes { live: &self.live, lost: &BTreeSet::new() };
+            let nodes = LivenessSets { live: &self.live, lost: &BTreeSet::new() };
             placed = placement::place_among(self.fleet, spec, &kept, nodes, &self.loads);
         }
         if placed.is_empty() {
-            let why = "no active node matches its regions and labels".to_owned();
-            return Err(rejected(&Rejection::NoPlacement { app: spec.name.clone(), why }));
+            let reason = "no active node matches its regions and labels".to_owned();
+            return Err(rejected(&Rejection::NoPlacement { app: spec.name.clone(), why: reason }));
         }
         for node in placed.iter().filter(|node| !current.contains(node)) {
             self.loads.add(*node, spec);

@@ -9,10 +9,10 @@ use super::{
     error::rejected,
     forward::{self, on_leader},
 };
-use crate::{certificates, node::Shared, replica::Replica, teams::Visibility};
+use crate::{certificates, node::NodeContext, replica::Replica, teams::Visibility};
 
 pub(super) struct Service {
-    pub(super) shared: Shared,
+    pub(super) shared: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -52,7 +52,8 @@ impl Certificates for Service {
         if let Some(leader) = forward::leader_for_stale_read(&replica, &request) {
             let mut leader =
                 CertificatesClient::new(leader).max_decoding_message_size(super::APPLY_BYTES_MAX);
-            return forward::while_it_leads(&replica, leader.list_certificates(forward::mark(request))).await;
+            return forward::until_leader_changes(&replica, leader.list_certificates(forward::mark(request)))
+                .await;
         }
         with_fleet(&replica, move |fleet| {
             certificates::list(fleet, &Visibility::of_request(&request), request.get_ref())
@@ -72,8 +73,8 @@ impl Certificates for Service {
             scope.check_remove_certificate(fleet, &certificate, force)
         })?;
         let change = with_fleet(&replica, move |fleet| certificates::remove(fleet, &name, force)).await?;
-        let answer = replica.propose(request_id(request), authorized.bind(change)).await?;
-        answer.map_err(|rejection| rejected(&rejection))?;
+        let result = replica.propose(request_id(request), authorized.bind(change)).await?;
+        result.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::RemoveCertificateReply {}))
     }
 
@@ -82,11 +83,11 @@ impl Certificates for Service {
         request: Request<v1::RenewCertificateRequest>,
     ) -> Result<Response<v1::RenewCertificateReply>, Status> {
         let (replica, request) = on_leader!(self, request, CertificatesClient::new, renew_certificate);
-        let what = format!("renew certificate {}", request.name);
-        replica.authorize(&what, |scope, fleet| scope.check_renew(fleet, &request.name))?;
+        let action = format!("renew certificate {}", request.name);
+        replica.authorize(&action, |scope, fleet| scope.check_renew(fleet, &request.name))?;
         let change = certificates::renew(&replica.fleet(), &request.name)?;
-        let answer = replica.propose(request_id(request.request), change).await?;
-        answer.map_err(|rejection| rejected(&rejection))?;
+        let result = replica.propose(request_id(request.request), change).await?;
+        result.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::RenewCertificateReply {}))
     }
 
@@ -95,15 +96,15 @@ impl Certificates for Service {
         request: Request<v1::NameIssuerRequest>,
     ) -> Result<Response<v1::NameIssuerReply>, Status> {
         let (replica, request) = on_leader!(self, request, CertificatesClient::new, name_issuer);
-        let change = certificates::name_issuer(&replica.fleet(), &request.settings)?;
-        let answer = replica.propose(request_id(request.request), change).await?;
-        answer.map_err(|rejection| rejected(&rejection))?;
+        let change = certificates::set_issuer(&replica.fleet(), &request.settings)?;
+        let result = replica.propose(request_id(request.request), change).await?;
+        result.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::NameIssuerReply {}))
     }
 
     /// Any node knows it.
     async fn show_root(&self, _: Request<v1::RootRequest>) -> Result<Response<v1::RootReply>, Status> {
-        let certificate = certificates::root(&self.shared.replica()?.fleet())?;
+        let certificate = certificates::root_certificate(&self.shared.replica()?.fleet())?;
         Ok(Response::new(v1::RootReply { certificate }))
     }
 }

@@ -16,54 +16,59 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    alarms, aside,
-    asked::Asked,
-    error::{Refusal, rejected},
+    alarms,
+    authorized::CallerContext,
+    error::{ApiError, rejected},
     forward::{self, Leader, on_leader},
-    recover, restore,
+    recover, restore, spawn_blocking,
 };
 use crate::{
+    bootstrap::{self, BootstrapTicket, InitOutcome},
     convert,
-    lots::{self, Lot, Outcome},
-    node::{Enter, Shared},
-    peer::{MESSAGE_BYTES_MAX, lane::Lane},
-    trust::{self, Founded, Founder, Who},
+    node::{MembershipRequest, NodeContext},
+    peer::{MESSAGE_BYTES_MAX, channel::PeerChannel},
+    security::{self, BootstrapAdmin, BootstrapResult, Principal},
 };
 
 /// How long the nodes may join that the first one is told of: long enough to start them by hand.
 const JOIN_WINDOW: Duration = Duration::from_secs(600);
 /// No invitation by hosts is open for longer.
-const INVITATION_MAX: Duration = Duration::from_secs(24 * 3600);
+const HOST_INVITATION_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long the answer to a join or an enrolment waits for the log, so that the node can answer the next command. The call
 /// has succeeded in any case.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Service {
-    pub(super) shared: Shared,
+    pub(super) shared: NodeContext,
 }
 
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn init(&self, request: Request<v1::InitRequest>) -> Result<Response<v1::InitReply>, Status> {
-        let is_here = request.extensions().get::<Who>().is_some_and(|who| who.is_here);
+        let is_local = request.extensions().get::<Principal>().is_some_and(|principal| principal.is_here);
         let v1::InitRequest { name, open, public_key, join_window_ms } = request.into_inner();
         let name = if name.is_empty() { self.shared.config.region.clone() } else { name };
         let key = (!public_key.is_empty()).then_some(public_key);
-        let founder = (!open && (is_here || key.is_some()))
-            .then(|| Founder { key, join_window: join_window_ms.map_or(JOIN_WINDOW, Duration::from_millis) });
-        let (identity, founded, silent, joined) = match lots::init(&self.shared, name, founder).await? {
-            Outcome::Made { identity, founded, silent } => (identity, founded, silent, false),
-            Outcome::Joined(identity) => (identity, Founded::default(), Vec::new(), true),
-        };
+        let admin = (!open && (is_local || key.is_some())).then(|| BootstrapAdmin {
+            key,
+            join_window: join_window_ms.map_or(JOIN_WINDOW, Duration::from_millis),
+        });
+        let (identity, credentials, unreachable, joined) =
+            match bootstrap::init(&self.shared, name, admin).await? {
+                InitOutcome::Created { identity, credentials, unreachable } => {
+                    (identity, credentials, unreachable, false)
+                }
+                InitOutcome::Joined(identity) => (identity, BootstrapResult::default(), Vec::new(), true),
+            };
         Ok(Response::new(v1::InitReply {
-            authority: founded.authority,
-            certificate: founded.certificate,
-            invited: founded.invited,
+            authority: credentials.ca_certificate,
+            certificate: credentials.certificate,
+            invited: credentials.invited,
             cluster_id: identity.cluster.0,
             node: identity.node.0,
             cluster_address: self.shared.config.cluster_advertise.clone(),
             joined,
-            silent,
+            silent: unreachable,
             cluster_name: identity.cluster_name,
         }))
     }
@@ -71,23 +76,30 @@ impl Cluster for Service {
     async fn draw(&self, request: Request<v1::DrawRequest>) -> Result<Response<v1::DrawReply>, Status> {
         let v1::DrawRequest { lot, name } = request.into_inner();
         let lot = lot.filter(|lot| !lot.address.is_empty());
-        let v1::Lot { number, address } = convert::required(lot, "lot.address").map_err(Refusal::from)?;
-        let answer = self.shared.lots.answer(Lot { number, address });
+        let v1::Lot { number, address } = convert::required(lot, "lot.address").map_err(ApiError::from)?;
+        let response = self.shared.bootstrap.handle_ticket(BootstrapTicket { number, address });
         let replica = self.shared.replica.borrow();
         let is_namesake = replica.as_ref().map(|replica| replica.identity.cluster_name == name);
-        let lots = answer.lots.into_iter().map(|Lot { number, address }| v1::Lot { number, address });
+        let lots = response
+            .tickets
+            .into_iter()
+            .map(|BootstrapTicket { number, address }| v1::Lot { number, address });
         // One that is on its way back into its cluster has it in a moment.
-        let decided = answer.decided || self.shared.returns.load(Ordering::Relaxed);
+        let decided = response.decided || self.shared.was_member.load(Ordering::Relaxed);
         Ok(Response::new(v1::DrawReply { is_namesake, decided, lots: lots.collect() }))
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
         let addresses = request.into_inner().addresses;
-        let identity = lots::enter(&self.shared, |reply| Enter::Join { addresses, reply }).await?;
+        let identity = bootstrap::send_membership_request(&self.shared, |reply| MembershipRequest::Join {
+            addresses,
+            reply,
+        })
+        .await?;
         if let Ok(replica) = self.shared.replica() {
             let mut fleet = replica.fleet.clone();
-            let known = fleet.wait_for(|fleet| fleet.members.contains_key(&identity.node));
-            drop(tokio::time::timeout(CAUGHT_UP_WITHIN, known).await);
+            let has_joined = fleet.wait_for(|fleet| fleet.members.contains_key(&identity.node));
+            drop(tokio::time::timeout(CATCH_UP_TIMEOUT, has_joined).await);
         }
         Ok(Response::new(v1::JoinReply {
             cluster_id: identity.cluster.0,
@@ -97,12 +109,17 @@ impl Cluster for Service {
     }
 
     async fn admit(&self, request: Request<v1::AdmitRequest>) -> Result<Response<v1::AdmitReply>, Status> {
-        trust::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
+        security::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
         let (replica, request) = on_leader!(self, request, ClusterClient::new, admit);
         let v1::AdmitRequest { member, request, key, secret, rejoining } = request;
-        let member = convert::member(member).map_err(Refusal::from)?;
-        let admission =
-            trust::admission(&replica, (member, rejoining), (key, &secret), replica.who.as_ref()).await?;
+        let member = convert::member(member).map_err(ApiError::from)?;
+        let admission = security::prepare_admission(
+            &replica,
+            (member, rejoining),
+            (key, &secret),
+            replica.principal.as_ref(),
+        )
+        .await?;
         match replica.propose(request_id(request), admission.change.clone()).await? {
             // The stored answer to an earlier attempt. On `ABORTED` the node tries again with a new request id.
             Ok(Reply::Member { node }) if replica.has_left(node) => {
@@ -117,8 +134,8 @@ impl Cluster for Service {
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, invite);
         if replica.fleet().trust.is_some() {
-            let within = Duration::from_millis(request.ttl_ms).min(INVITATION_MAX);
-            trust::invite_hosts(&replica, replica.who.as_ref(), request.hosts, within).await?;
+            let ttl = Duration::from_millis(request.ttl_ms).min(HOST_INVITATION_TTL_MAX);
+            security::invite_hosts(&replica, replica.principal.as_ref(), request.hosts, ttl).await?;
         }
         Ok(Response::new(v1::InviteReply {}))
     }
@@ -132,16 +149,18 @@ impl Cluster for Service {
     ) -> Result<Response<Self::BackupStream>, Status> {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request);
-        let is_led = matches!(leader, Ok(Leader::Me));
+        let is_leader = matches!(leader, Ok(Leader::Me));
         if let Ok(Leader::Other(channel)) = leader {
-            let asked =
-                forward::while_it_leads(&replica, ClusterClient::new(channel).backup(forward::mark(request)))
-                    .await;
-            if let Ok(file) = asked {
+            let response = forward::until_leader_changes(
+                &replica,
+                ClusterClient::new(channel).backup(forward::mark(request)),
+            )
+            .await;
+            if let Ok(file) = response {
                 return Ok(Response::new(Box::pin(file.into_inner())));
             }
         }
-        let file = restore::backup(replica, is_led).await?;
+        let file = restore::backup(replica, is_leader).await?;
         let parts = (0..file.len()).step_by(backup::PART_BYTES).map(move |begin| {
             let end = file.len().min(begin + backup::PART_BYTES);
             Ok(v1::BackupPart { data: file[begin..end].to_vec() })
@@ -155,18 +174,18 @@ impl Cluster for Service {
     ) -> Result<Response<v1::RestoreReply>, Status> {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request)?;
-        let asked = Asked::new(replica.clone(), &request);
+        let caller = CallerContext::new(replica.clone(), &request);
         let upload = restore::Upload::receive(request.into_inner()).await?;
         if let Leader::Other(channel) = leader {
             let mut parts = Request::new(futures_util::stream::iter(upload.into_parts()));
-            asked.who.map(|who| parts.extensions_mut().insert(who));
-            return forward::while_it_leads(
+            caller.principal.map(|principal| parts.extensions_mut().insert(principal));
+            return forward::until_leader_changes(
                 &replica,
                 ClusterClient::new(channel).restore(forward::mark(parts)),
             )
             .await;
         }
-        restore::restore(&asked, upload).await.map(Response::new)
+        restore::restore(&caller, upload).await.map(Response::new)
     }
 
     async fn set_recovery_key(
@@ -174,8 +193,8 @@ impl Cluster for Service {
         request: Request<v1::SetRecoveryKeyRequest>,
     ) -> Result<Response<v1::SetRecoveryKeyReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, set_recovery_key);
-        let change = trust::recovery::set_recipient(&replica.fleet(), &request.recipient)?;
-        done(replica.propose(request_id(request.request), change).await?)?;
+        let change = security::recovery::set_recipient(&replica.fleet(), &request.recipient)?;
+        check_applied(replica.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::SetRecoveryKeyReply {}))
     }
 
@@ -184,7 +203,7 @@ impl Cluster for Service {
         request: Request<v1::ShowRecoveryKeyRequest>,
     ) -> Result<Response<v1::ShowRecoveryKeyReply>, Status> {
         let (replica, _) = on_leader!(self, request, ClusterClient::new, show_recovery_key);
-        let recipient = trust::recovery::recipient(&replica.fleet())?.unwrap_or_default().to_owned();
+        let recipient = security::recovery::recipient(&replica.fleet())?.unwrap_or_default().to_owned();
         Ok(Response::new(v1::ShowRecoveryKeyReply { recipient }))
     }
 
@@ -193,12 +212,14 @@ impl Cluster for Service {
         &self,
         request: Request<v1::RecoverRequest>,
     ) -> Result<Response<v1::RecoverReply>, Status> {
-        let found = recover::look(&self.shared.replica()?, &self.shared.config).await?;
+        let preview = recover::preflight(&self.shared.replica()?, &self.shared.config).await?;
         if request.into_inner().dry_run {
-            return Ok(Response::new(found));
+            return Ok(Response::new(preview));
         }
-        let identity = lots::enter(&self.shared, |reply| Enter::Recover { reply }).await?;
-        Ok(Response::new(v1::RecoverReply { cluster_id: identity.cluster.0, ..found }))
+        let identity =
+            bootstrap::send_membership_request(&self.shared, |reply| MembershipRequest::Recover { reply })
+                .await?;
+        Ok(Response::new(v1::RecoverReply { cluster_id: identity.cluster.0, ..preview }))
     }
 
     /// Concerns this very node, so the call is never passed on.
@@ -216,9 +237,11 @@ impl Cluster for Service {
         if *name == self.shared.config.name || forward::is_forwarded(&request) {
             return alarms::lost_changes(&self.shared, &replica, store).await.map(Response::new);
         }
-        let node = replica.fleet().member_named(name).ok_or_else(|| Refusal::NoSuchNode(name.clone()))?;
-        let channel =
-            replica.peers.channel(node, Lane::Calls).map_err(|err| Status::unavailable(err.to_string()))?;
+        let node = replica.fleet().member_named(name).ok_or_else(|| ApiError::NoSuchNode(name.clone()))?;
+        let channel = replica
+            .peers
+            .channel(node, PeerChannel::Forwarded)
+            .map_err(|err| Status::unavailable(err.to_string()))?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         client.list_lost_changes(forward::mark(request)).await
     }
@@ -228,7 +251,9 @@ impl Cluster for Service {
         request: Request<v1::ClearAlarmsRequest>,
     ) -> Result<Response<v1::ClearAlarmsReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, clear_alarms);
-        done(replica.propose(request_id(request.request), Change::ClearAlarms { ids: request.ids }).await?)?;
+        check_applied(
+            replica.propose(request_id(request.request), Change::ClearAlarms { ids: request.ids }).await?,
+        )?;
         Ok(Response::new(v1::ClearAlarmsReply {}))
     }
 
@@ -237,9 +262,9 @@ impl Cluster for Service {
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, create_token);
-        let how_long = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
-        let issued = trust::issue(&replica, None, how_long, replica.who.as_ref())?;
-        done(replica.propose(None, issued.change).await?)?;
+        let limits = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
+        let issued = security::issue_token(&replica, None, limits, replica.principal.as_ref())?;
+        check_applied(replica.propose(None, issued.change).await?)?;
         Ok(Response::new(v1::CreateTokenReply { token: issued.token, ttl_ms: request.ttl_ms }))
     }
 
@@ -248,7 +273,7 @@ impl Cluster for Service {
         request: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensReply>, Status> {
         let (replica, _) = on_leader!(self, request, ClusterClient::new, list_tokens);
-        Ok(Response::new(v1::ListTokensReply { invitations: trust::list_tokens(&replica)? }))
+        Ok(Response::new(v1::ListTokensReply { invitations: security::list_tokens(&replica)? }))
     }
 
     async fn revoke_token(
@@ -257,7 +282,7 @@ impl Cluster for Service {
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, revoke_token);
         let change = Change::Trust(TrustChange::Uninvite { name: request.id });
-        done(replica.propose(request_id(request.request), change).await?)?;
+        check_applied(replica.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RevokeTokenReply {}))
     }
 
@@ -270,16 +295,16 @@ impl Cluster for Service {
         // The same command gives a new token, and a forgotten flag must not open the whole fleet.
         if user.team.is_empty() && !request.leave_team && user.role != "admin" {
             let fleet = replica.fleet();
-            let known = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name));
-            user.team = known.and_then(|known| known.team.clone()).unwrap_or_default();
+            let existing = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name));
+            user.team = existing.and_then(|existing| existing.team.clone()).unwrap_or_default();
         }
         let team = user.team.clone();
-        let (name, change) = trust::put_user(user)?;
-        let how_long = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
-        let issued = trust::issue(&replica, Some(&name), how_long, replica.who.as_ref())?;
-        done(replica.propose(request_id(request.request), change).await?)?;
+        let (name, change) = security::put_user(user)?;
+        let limits = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
+        let issued = security::issue_token(&replica, Some(&name), limits, replica.principal.as_ref())?;
+        check_applied(replica.propose(request_id(request.request), change).await?)?;
         // Without the number of the request: one that comes again gets a token that holds.
-        done(replica.propose(None, issued.change).await?)?;
+        check_applied(replica.propose(None, issued.change).await?)?;
         let cluster_name = replica.fleet().cluster.name.clone();
         Ok(Response::new(v1::PutUserReply {
             token: issued.token,
@@ -294,7 +319,7 @@ impl Cluster for Service {
         request: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersReply>, Status> {
         let (replica, _) = on_leader!(self, request, ClusterClient::new, list_users);
-        Ok(Response::new(v1::ListUsersReply { users: trust::list_users(&replica)? }))
+        Ok(Response::new(v1::ListUsersReply { users: security::list_users(&replica)? }))
     }
 
     async fn remove_user(
@@ -303,7 +328,7 @@ impl Cluster for Service {
     ) -> Result<Response<v1::RemoveUserReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, remove_user);
         let change = Change::Trust(TrustChange::RemoveUser { name: request.name });
-        done(replica.propose(request_id(request.request), change).await?)?;
+        check_applied(replica.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RemoveUserReply {}))
     }
 
@@ -315,8 +340,8 @@ impl Cluster for Service {
         request: Request<v1::WatchAuditRequest>,
     ) -> Result<Response<Self::WatchAuditStream>, Status> {
         let fleet = self.shared.replica()?.fleet.clone();
-        let audits = Audits { fleet, request: request.into_inner(), is_first: true };
-        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(audits), Audits::next))))
+        let stream = AuditStream { fleet, request: request.into_inner(), is_first: true };
+        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(stream), AuditStream::next))))
     }
 
     async fn put_secret(
@@ -330,9 +355,9 @@ impl Cluster for Service {
             caller
                 .authorize(&format!("put secret {name}"), |scope, fleet| scope.check_put_secret(fleet, &name))
         };
-        let (authorized, secret) = (aside(check).await?, Object::Secret(request.name.clone()));
-        let change = trust::put_secret(authorized.fleet.clone(), request).await?;
-        done(replica.propose(id, authorized.bind(change)).await?)?;
+        let (authorized, secret) = (spawn_blocking(check).await?, Object::Secret(request.name.clone()));
+        let change = security::put_secret(authorized.fleet.clone(), request).await?;
+        check_applied(replica.propose(id, authorized.bind(change)).await?)?;
         let team = replica.fleet().teams.team_of(&secret).unwrap_or_default().to_owned();
         Ok(Response::new(v1::PutSecretReply { team }))
     }
@@ -343,7 +368,7 @@ impl Cluster for Service {
     ) -> Result<Response<v1::ListSecretsReply>, Status> {
         let (replica, _) = on_leader!(self, request, ClusterClient::new, list_secrets);
         let (mut names, fleet, visibility) =
-            (trust::list_secrets(&replica)?, replica.fleet(), replica.visibility());
+            (security::list_secrets(&replica)?, replica.fleet(), replica.visibility());
         names.retain(|name| visibility.shows_object(&fleet, &Object::Secret(name.clone())));
         Ok(Response::new(v1::ListSecretsReply { names }))
     }
@@ -356,32 +381,32 @@ impl Cluster for Service {
         let secret = Object::Secret(request.name.clone());
         let authorized = replica
             .authorize(&format!("remove {secret}"), |scope, fleet| scope.check_owned(fleet, &secret))?;
-        let change = authorized.bind(trust::remove_secret(&replica, request.name)?);
-        done(replica.propose(request_id(request.request), change).await?)?;
+        let change = authorized.bind(security::remove_secret(&replica, request.name)?);
+        check_applied(replica.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RemoveSecretReply {}))
     }
 
     async fn rotate(&self, request: Request<v1::RotateRequest>) -> Result<Response<v1::RotateReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, rotate);
-        let change = trust::rotate(&replica, request.finish)?;
-        done(replica.propose(request_id(request.request), change).await?)?;
+        let change = security::rotate(&replica, request.finish)?;
+        check_applied(replica.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RotateReply {}))
     }
 
     async fn secure(&self, request: Request<v1::SecureRequest>) -> Result<Response<v1::SecureReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, secure);
-        self.step(&replica, &request).await.map(Response::new)
+        self.secure_step(&replica, &request).await.map(Response::new)
     }
 
     async fn enrol(&self, request: Request<v1::EnrolRequest>) -> Result<Response<v1::EnrolReply>, Status> {
-        trust::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
-        let key = trust::key_digest(&request.get_ref().public_key);
+        security::check_rate_limit(&self.shared, &request, &request.get_ref().secret)?;
+        let key = security::key_digest(&request.get_ref().public_key);
         let reply = self.enrol_on_leader(request).await?;
         // The user's next call comes to this node, which may not have applied the leader's entry yet.
         let mut fleet = self.shared.replica()?.fleet.clone();
-        let knows_key =
+        let has_key =
             |fleet: &Arc<Fleet>| fleet.trust.as_ref().is_some_and(|trust| trust.user_of(&key).is_some());
-        drop(tokio::time::timeout(CAUGHT_UP_WITHIN, fleet.wait_for(knows_key)).await);
+        drop(tokio::time::timeout(CATCH_UP_TIMEOUT, fleet.wait_for(has_key)).await);
         Ok(reply)
     }
 }
@@ -392,34 +417,42 @@ impl Service {
         request: Request<v1::EnrolRequest>,
     ) -> Result<Response<v1::EnrolReply>, Status> {
         let (replica, request) = on_leader!(self, request, ClusterClient::new, enrol);
-        let enrolment = trust::enrol(&replica, &request, replica.who.as_ref())?;
+        let enrolment = security::enrol(&replica, &request, replica.principal.as_ref())?;
         if let Some(change) = enrolment.change.clone() {
-            done(replica.propose(None, change).await?)?;
+            check_applied(replica.propose(None, change).await?)?;
         }
         Ok(Response::new(enrolment.reply(&replica)?))
     }
 
-    async fn step(&self, replica: &Asked, request: &v1::SecureRequest) -> Result<v1::SecureReply, Status> {
+    async fn secure_step(
+        &self,
+        replica: &CallerContext,
+        request: &v1::SecureRequest,
+    ) -> Result<v1::SecureReply, Status> {
         let mut reply = v1::SecureReply::default();
         match request.step() {
             Step::Begin => {
                 let key = (!request.public_key.is_empty()).then_some(request.public_key.as_slice());
-                let (change, founded) = trust::secure(replica, &self.shared.config, key).await?;
-                done(replica.replica().propose(None, change).await?)?;
-                (reply.authority, reply.certificate) = (founded.authority, founded.certificate);
+                let (change, founded) = security::begin_mtls(replica, &self.shared.config, key).await?;
+                check_applied(replica.replica().propose(None, change).await?)?;
+                (reply.authority, reply.certificate) = (founded.ca_certificate, founded.certificate);
             }
             Step::Close => {
                 let is_open = || replica.fleet().trust.as_ref().is_some_and(|trust| trust.is_open);
-                reply.waiting = trust::unreached(replica).await?;
+                reply.waiting = security::unreachable_over_tls(replica).await?;
                 if reply.waiting.is_empty() && is_open() {
-                    done(replica.replica().propose(None, Change::Trust(TrustChange::Certified)).await?)?;
-                    reply.waiting = trust::untold(replica).await;
+                    check_applied(
+                        replica.replica().propose(None, Change::Trust(TrustChange::Certified)).await?,
+                    )?;
+                    reply.waiting = security::lagging_members(replica).await;
                 }
                 if reply.waiting.is_empty() && is_open() {
-                    done(replica.propose(None, Change::Trust(TrustChange::Close)).await?)?;
+                    check_applied(replica.propose(None, Change::Trust(TrustChange::Close)).await?)?;
                 }
             }
-            Step::Reopen => done(replica.replica().propose(None, trust::reopen(replica)?).await?)?,
+            Step::Reopen => {
+                check_applied(replica.replica().propose(None, security::cancel_mtls(replica)?).await?)?
+            }
             Step::Unspecified => return Err(Status::invalid_argument("it is not said what to do")),
         }
         let fleet = replica.fleet();
@@ -431,13 +464,13 @@ impl Service {
 }
 
 /// A stream of audit events: the past ones and, if it is followed, those to come.
-struct Audits {
+struct AuditStream {
     fleet: watch::Receiver<Arc<Fleet>>,
     request: v1::WatchAuditRequest,
     is_first: bool,
 }
 
-impl Audits {
+impl AuditStream {
     async fn next(this: Option<Self>) -> Option<(Result<v1::AuditReply, Status>, Option<Self>)> {
         let mut this = this?;
         loop {
@@ -445,8 +478,8 @@ impl Audits {
             let reply = convert::audit_to_pb(&fleet, this.request.after);
             this.request.after = this.request.after.max(fleet.index);
             if std::mem::take(&mut this.is_first) || !reply.entries.is_empty() {
-                let again = this.request.follow;
-                return Some((Ok(reply), again.then_some(this)));
+                let follow = this.request.follow;
+                return Some((Ok(reply), follow.then_some(this)));
             }
             // Closed when the node ends.
             this.fleet.changed().await.ok()?;
@@ -458,6 +491,6 @@ pub(super) fn request_id(request: Option<v1::RequestId>) -> Option<RequestId> {
     request.map(|id| RequestId { client: id.client, sequence: id.sequence })
 }
 
-fn done(answer: ApplyResult) -> Result<(), Status> {
-    answer.map(drop).map_err(|rejection| rejected(&rejection))
+fn check_applied(result: ApplyResult) -> Result<(), Status> {
+    result.map(drop).map_err(|rejection| rejected(&rejection))
 }

@@ -13,21 +13,21 @@ use crate::teams::Denial;
 
 /// A refusal that did not come from `Fleet::apply`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum ApiError {
     #[error("this node belongs to no cluster yet")]
     NoCluster,
     #[error("this node belongs to cluster {name} already (id {id})")]
-    HasCluster { id: String, name: String },
+    AlreadyInCluster { id: String, name: String },
     #[error("{address} belongs to a cluster of another name")]
-    SeedHasCluster { address: String },
+    SeedInOtherCluster { address: String },
     #[error("no leader is known, so nothing can be changed now")]
     NoLeader,
     #[error("the answer did not come in time: the change may or may not have happened")]
-    Unknown,
+    OutcomeUnknown,
     #[error("the data disk is nearly full ({free_bytes} bytes free)")]
     DiskFull { free_bytes: u64 },
     #[error("this node takes no changes: {0}")]
-    DiskFails(String),
+    DiskFailure(String),
     #[error("too many changes are waiting for the log")]
     Busy,
     #[error("the change has {bytes} bytes, and the log takes no more than {max} at once")]
@@ -37,7 +37,7 @@ pub(crate) enum Refusal {
     #[error("{0}")]
     InvalidBalancer(String),
     #[error("{0}")]
-    Malformed(#[from] crate::convert::Malformed),
+    Malformed(#[from] crate::convert::MalformedMessage),
     #[error(transparent)]
     TooNew(#[from] TooNew),
     #[error("this message is for another node: {0}")]
@@ -45,11 +45,11 @@ pub(crate) enum Refusal {
     #[error("none of the addresses let this node in: {0}")]
     JoinFailed(String),
     #[error("another process runs as node {0}, at another address")]
-    Double(NodeId),
+    DuplicateNode(NodeId),
     #[error("no earlier version of `{0}` has completed its rollout")]
-    NothingCompleted(AppName),
-    #[error("app {app} needs {what}, which node {node} does not have")]
-    NoExtension { app: AppName, node: String, what: String },
+    NoCompletedVersion(AppName),
+    #[error("app {app} needs {extension}, which node {node} does not have")]
+    MissingExtension { app: AppName, node: String, extension: String },
     #[error("there is no node `{0}`")]
     NoSuchNode(String),
     #[error("there is no node `{0}`: it was removed")]
@@ -63,19 +63,19 @@ pub(crate) enum Refusal {
     #[error("this node is stopping: {0}")]
     Stopping(String),
     #[error("{0}")]
-    Module(String),
+    InvalidModule(String),
     #[error("the backup {0}")]
-    Backup(String),
+    InvalidBackup(String),
     #[error("there is nothing to recover: {0}")]
     NothingToRecover(String),
     #[error("the cluster is as it was: {0}")]
-    NotRecovered(String),
+    RecoveryFailed(String),
     #[error("app `{app}` has no target `{target}`")]
     NoSuchTarget { app: AppName, target: String },
     #[error("`{target}` is the last target that takes traffic in {pools} of app `{app}`")]
     LastTarget { app: AppName, target: String, pools: String },
     #[error("the cluster is led as before: {0}")]
-    NotHandedOver(String),
+    LeadershipTransferFailed(String),
     #[error("this node takes no part in Raft: {0}")]
     Inconsistent(String),
     #[error(
@@ -86,22 +86,22 @@ pub(crate) enum Refusal {
     NothingToRejoin,
 }
 
-impl Refusal {
+impl ApiError {
     /// The kind of the refusal for programs, and its number.
     fn code(&self) -> (Code, &'static str) {
         match self {
             Self::NoCluster => (Code::FailedPrecondition, "E0502"),
-            Self::HasCluster { .. } => (Code::AlreadyExists, "E0501"),
-            Self::SeedHasCluster { .. } => (Code::AlreadyExists, "E0501"),
+            Self::AlreadyInCluster { .. } => (Code::AlreadyExists, "E0501"),
+            Self::SeedInOtherCluster { .. } => (Code::AlreadyExists, "E0501"),
             Self::NoLeader => (Code::Unavailable, "E0401"),
-            Self::Unknown => (Code::DeadlineExceeded, "E0402"),
+            Self::OutcomeUnknown => (Code::DeadlineExceeded, "E0402"),
             Self::DiskFull { .. } => (Code::ResourceExhausted, "E0403"),
-            Self::DiskFails(_) => (Code::Unavailable, "E0406"),
+            Self::DiskFailure(_) => (Code::Unavailable, "E0406"),
             Self::Busy => (Code::Unavailable, "E0404"),
             Self::TooLarge { .. } => (Code::InvalidArgument, "E0405"),
-            Self::Double(_) => (Code::AlreadyExists, "E0504"),
-            Self::NothingCompleted(_) => (Code::NotFound, "E0303"),
-            Self::NoExtension { .. } => (Code::FailedPrecondition, "E0206"),
+            Self::DuplicateNode(_) => (Code::AlreadyExists, "E0504"),
+            Self::NoCompletedVersion(_) => (Code::NotFound, "E0303"),
+            Self::MissingExtension { .. } => (Code::FailedPrecondition, "E0206"),
             Self::NoSuchNode(_) | Self::NodeRemoved(_) | Self::AmbiguousNode { .. } => {
                 (Code::NotFound, "E0304")
             }
@@ -117,13 +117,13 @@ impl Refusal {
             Self::Starting => (Code::Unavailable, "E0507"),
             Self::Stopping(_) => (Code::Unavailable, "E0507"),
             Self::NothingToRecover(_) => (Code::FailedPrecondition, "E0521"),
-            Self::NotRecovered(_) => (Code::Internal, "E0522"),
-            Self::NotHandedOver(_) => (Code::FailedPrecondition, "E0523"),
+            Self::RecoveryFailed(_) => (Code::Internal, "E0522"),
+            Self::LeadershipTransferFailed(_) => (Code::FailedPrecondition, "E0523"),
             Self::Inconsistent(_) => (Code::Unavailable, "E0524"),
             Self::ReadOnly => (Code::FailedPrecondition, "E0524"),
             Self::NothingToRejoin => (Code::FailedPrecondition, "E0525"),
-            Self::Module(_) => (Code::InvalidArgument, "E0209"),
-            Self::Backup(_) => (Code::InvalidArgument, "E0520"),
+            Self::InvalidModule(_) => (Code::InvalidArgument, "E0209"),
+            Self::InvalidBackup(_) => (Code::InvalidArgument, "E0520"),
         }
     }
 
@@ -133,29 +133,29 @@ impl Refusal {
             Self::NoCluster => {
                 "make one with `flotilla cluster init`, or join one with `flotilla cluster join ADDRESS`"
             }
-            Self::HasCluster { .. } => "a node changes clusters only with an empty data directory",
-            Self::SeedHasCluster { .. } => {
+            Self::AlreadyInCluster { .. } => "a node changes clusters only with an empty data directory",
+            Self::SeedInOtherCluster { .. } => {
                 "this node is configured to join it ([join] addresses): use `flotilla cluster join`, or remove the addresses"
             }
             Self::NoLeader => {
                 "traffic goes on as it is; look at `flotilla cluster status` and bring back a majority of the voters"
             }
-            Self::Unknown => "look before you try again: `flotilla app list`, `flotilla rollout list`",
+            Self::OutcomeUnknown => "look before you try again: `flotilla app list`, `flotilla rollout list`",
             Self::DiskFull { .. } => {
                 "free space in the data directory of the leader; reads and traffic go on"
             }
-            Self::DiskFails(_) => {
+            Self::DiskFailure(_) => {
                 "its traffic goes on as it is; it comes back by itself when the disk is well, ask another node until then"
             }
             Self::Busy => "nothing was changed; try again in a moment",
             Self::TooLarge { .. } => "apply fewer apps at a time",
-            Self::Double(_) => {
+            Self::DuplicateNode(_) => {
                 "a data directory must not be copied to a second machine: give this node an empty one and another name"
             }
-            Self::NothingCompleted(_) => {
+            Self::NoCompletedVersion(_) => {
                 "`flotilla app history APP` shows what there is; `--to N` takes any of them"
             }
-            Self::NoExtension { .. } => {
+            Self::MissingExtension { .. } => {
                 "run a program there that registers it, or keep the app away from that node with `placement.require`"
             }
             Self::NoSuchNode(_) | Self::NodeRemoved(_) => "`flotilla node list` shows who is there",
@@ -182,10 +182,10 @@ impl Refusal {
             Self::NothingToRecover(_) => {
                 "a recovery is for a cluster that has lost most of its voters for good; `flotilla cluster status` shows them"
             }
-            Self::NotRecovered(_) => {
+            Self::RecoveryFailed(_) => {
                 "its log says more; put that right and try again, or recover on another node"
             }
-            Self::NotHandedOver(_) => {
+            Self::LeadershipTransferFailed(_) => {
                 "`flotilla cluster status` shows who votes, is there, and has room on its disk"
             }
             Self::Inconsistent(_) | Self::ReadOnly => {
@@ -194,16 +194,16 @@ impl Refusal {
             Self::NothingToRejoin => {
                 "start the voters that are down; on a leader, run `flotilla cluster transfer-leader` first"
             }
-            Self::Module(_) => "build it anew, or bring it again if it was damaged on its way",
-            Self::Backup(_) => "`flotilla cluster verify FILE` says what is in a file",
+            Self::InvalidModule(_) => "build it anew, or bring it again if it was damaged on its way",
+            Self::InvalidBackup(_) => "`flotilla cluster verify FILE` says what is in a file",
         }
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Status {
-        let (code, name) = refusal.code();
-        status(code, &refusal.to_string(), name, refusal.help())
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Status {
+        let (code, name) = error.code();
+        status(code, &error.to_string(), name, error.help())
     }
 }
 
@@ -314,14 +314,14 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
 }
 
 /// A proposal that did not become an answer. `NotLeader` is handled by forwarding before it gets here.
-impl From<ProposeError> for Refusal {
+impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NotLeader { .. } | ProposeError::NoQuorum => Self::NoLeader,
-            ProposeError::Unknown => Self::Unknown,
+            ProposeError::Unknown => Self::OutcomeUnknown,
             ProposeError::Busy => Self::Busy,
             ProposeError::TooLarge { bytes, max } => Self::TooLarge { bytes, max },
-            ProposeError::Fatal(why) => Self::Stopping(why),
+            ProposeError::Fatal(reason) => Self::Stopping(reason),
         }
     }
 }
@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percent_encoded_text_comes_back() {
+    fn percent_encoding_round_trips() {
         for text in ["", "plain", "100 % sure", "a\nb", "größer → kleiner", "%2", "%"] {
             assert_eq!(percent_decode(&percent_encode(text)), text);
         }

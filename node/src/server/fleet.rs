@@ -10,49 +10,49 @@ use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
 use super::{
-    apply::{self, Placing},
-    aside,
-    asked::Asked,
-    error::{Refusal, rejected},
+    apply::{self, Placer},
+    authorized::CallerContext,
+    error::{ApiError, rejected},
+    fan_out,
     forward::{self, Leader, on_leader},
-    logs, modules, names, nodes, survey, targets, traffic,
-    watches::{self, Events, Exports},
+    logs, modules, names, nodes, spawn_blocking, targets, traffic,
+    watches::{self, EventWatch, ExportWatch},
 };
 use crate::{
-    balancer::typed,
+    balancer::validate,
     convert,
-    node::Shared,
+    node::NodeContext,
     rollout::pace,
+    security,
     teams::{Scope, Visibility},
-    trust,
 };
 
 pub(super) struct Service {
-    pub(super) shared: Shared,
+    pub(super) shared: NodeContext,
 }
 
 /// How long a question that any node can answer, if less well, waits for the leader.
-const LEADER_WITHIN: Duration = Duration::from_secs(1);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Passes a call on to the leader like `on_leader`, but lets this node answer when no leader does.
 macro_rules! on_leader_or_here {
     ($self:ident, $request:ident, $method:ident) => {{
         let replica = $self.shared.replica()?;
-        replica.until_it_may_know_its_leader().await;
+        replica.wait_for_leader().await;
         match forward::leader(&replica, &$request) {
             Ok(Leader::Other(channel)) => {
-                let request = forward::mark(copy(&$request));
-                match forward::while_it_leads(&replica, client(channel).$method(request)).await {
+                let request = forward::mark(clone_request(&$request));
+                match forward::until_leader_changes(&replica, client(channel).$method(request)).await {
                     // The leader died a moment ago: say what is known here.
-                    Err(status) if unreachable(&status) => {
-                        (Asked::new(replica, &$request), $request.into_inner())
+                    Err(status) if is_unreachable(&status) => {
+                        (CallerContext::new(replica, &$request), $request.into_inner())
                     }
                     answer => return answer,
                 }
             }
-            Ok(Leader::Me) | Err(_) => (Asked::new(replica, &$request), $request.into_inner()),
+            Ok(Leader::Me) | Err(_) => (CallerContext::new(replica, &$request), $request.into_inner()),
         }
     }};
 }
@@ -63,7 +63,7 @@ pub(super) fn client(channel: tonic::transport::Channel) -> FleetClient<tonic::t
         .max_encoding_message_size(super::APPLY_BYTES_MAX)
 }
 
-pub(super) fn copy<T: Clone>(request: &Request<T>) -> Request<T> {
+pub(super) fn clone_request<T: Clone>(request: &Request<T>) -> Request<T> {
     let mut copy = Request::new(request.get_ref().clone());
     *copy.metadata_mut() = request.metadata().clone();
     *copy.extensions_mut() = request.extensions().clone();
@@ -71,17 +71,18 @@ pub(super) fn copy<T: Clone>(request: &Request<T>) -> Request<T> {
 }
 
 /// The node was not reached, as opposed to: it was, and refused.
-fn unreachable(status: &Status) -> bool {
+fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Cancelled | tonic::Code::Unknown)
         && status.metadata().get("flotilla-code").is_none()
 }
 
 #[tonic::async_trait]
 impl fleet_server::Fleet for Service {
-    async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> Answer<v1::ApplyAppsReply> {
+    async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
         let (replica, request) = on_leader!(self, request, client, apply_apps);
         let (replica, change) =
-            aside(move || apply::admit(&replica, request.apps).map(|change| (replica, change))).await?;
+            spawn_blocking(move || apply::admit(&replica, request.apps).map(|change| (replica, change)))
+                .await?;
         match replica.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => {
                 let apps = apps.iter().map(convert::app_changed_to_pb).collect();
@@ -94,50 +95,52 @@ impl fleet_server::Fleet for Service {
         }
     }
 
-    async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> Answer<v1::PlanAppsReply> {
+    async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
         let (replica, request) = on_leader!(self, request, client, plan_apps);
-        aside(move || apply::plan(&replica, request)).await.map(Response::new)
+        spawn_blocking(move || apply::plan(&replica, request)).await.map(Response::new)
     }
 
-    async fn put_module(&self, request: Request<v1::PutModuleRequest>) -> Answer<v1::PutModuleReply> {
+    async fn put_module(&self, request: Request<v1::PutModuleRequest>) -> RpcResult<v1::PutModuleReply> {
         let (replica, request) = on_leader!(self, request, client, put_module);
         modules::put(&replica, request).await.map(Response::new)
     }
 
-    async fn delete_app(&self, request: Request<v1::DeleteAppRequest>) -> Answer<v1::AppChanged> {
+    async fn delete_app(&self, request: Request<v1::DeleteAppRequest>) -> RpcResult<v1::AppChanged> {
         let (replica, request) = on_leader!(self, request, client, delete_app);
         let app = app_name(&request.app)?;
         replica.check_app(&app)?;
-        let known = existing(&replica.fleet(), &app)?;
+        let current = find_app(&replica.fleet(), &app)?;
         let change = Change::DeleteApp { app: app.clone(), if_version: request.if_version };
         match replica.propose(request_id(request.request), change).await? {
             Ok(_) => Ok(Response::new(v1::AppChanged {
                 app: app.to_string(),
                 outcome: v1::app_changed::Outcome::Deleted.into(),
-                version: known.version,
-                generation: known.wanted.0,
+                version: current.version,
+                generation: current.wanted.0,
             })),
             Err(rejection) => Err(rejected(&rejection)),
         }
     }
 
-    async fn rollback_app(&self, request: Request<v1::RollbackAppRequest>) -> Answer<v1::AppChanged> {
+    async fn rollback_app(&self, request: Request<v1::RollbackAppRequest>) -> RpcResult<v1::AppChanged> {
         let (replica, request) = on_leader!(self, request, client, rollback_app);
         let app = app_name(&request.app)?;
         replica.check_app(&app)?;
         let fleet = replica.fleet();
-        let known = existing(&fleet, &app)?;
+        let current = find_app(&fleet, &app)?;
         let earlier = match request.to {
-            Some(version) => known
+            Some(version) => current
                 .find_version(Some(version))
                 .ok_or_else(|| rejected(&Rejection::NoSuchVersion { app: app.clone(), version }))?,
-            None => known.last_completed().ok_or(Refusal::NothingCompleted(app.clone()))?,
+            None => current.last_completed().ok_or(ApiError::NoCompletedVersion(app.clone()))?,
         };
         let (caller, spec) = (replica.clone(), earlier.spec.clone());
-        let what = format!("roll {app} back to version {}", earlier.version);
-        let authorized =
-            aside(move || caller.authorize(&what, |scope, fleet| scope.check_specs(fleet, &[&spec]))).await?;
-        let placed = Placing::new(&replica, &fleet).place(&earlier.spec)?;
+        let action = format!("roll {app} back to version {}", earlier.version);
+        let authorized = spawn_blocking(move || {
+            caller.authorize(&action, |scope, fleet| scope.check_specs(fleet, &[&spec]))
+        })
+        .await?;
+        let placed = Placer::new(&replica, &fleet).place(&earlier.spec)?;
         // Which one it is, is decided here: a member of an older version would choose another.
         let change =
             Change::Rollback { app, to: Some(earlier.version), if_version: request.if_version, placed };
@@ -145,7 +148,7 @@ impl fleet_server::Fleet for Service {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => {
                     // The earlier spec may be rolling out already, as an ordinary version that waits for a promotion.
-                    if earlier.version < known.version
+                    if earlier.version < current.version
                         && let Some(promotion) = pace::expedite(&replica.fleet(), changed)
                     {
                         // A rejection means that the rollout has ended in the meantime.
@@ -162,34 +165,34 @@ impl fleet_server::Fleet for Service {
         }
     }
 
-    async fn steer_rollout(&self, request: Request<v1::SteerRolloutRequest>) -> Answer<v1::Rollout> {
+    async fn steer_rollout(&self, request: Request<v1::SteerRolloutRequest>) -> RpcResult<v1::Rollout> {
         let (replica, request) = on_leader!(self, request, client, steer_rollout);
         let app = app_name(&request.app)?;
         replica.check_app(&app)?;
-        let steer = convert::steer(request.word).map_err(Refusal::from)?;
-        let change = Change::Steer { app: app.clone(), if_version: request.if_version, steer };
+        let action = convert::rollout_action(request.word).map_err(ApiError::from)?;
+        let change = Change::Steer { app: app.clone(), if_version: request.if_version, steer: action };
         if let Err(rejection) = replica.propose(request_id(request.request), change).await? {
             return Err(rejected(&rejection));
         }
         let fleet = replica.fleet();
-        let wanted = existing(&fleet, &app)?.wanted;
+        let wanted = find_app(&fleet, &app)?.wanted;
         let rollout =
             convert::rollout_to_pb(&fleet, &app, wanted, &replica.reports, &replica.waiting.borrow());
         rollout.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
 
     /// The leader knows what the nodes report. One that does not answer holds nobody up.
-    async fn list_apps(&self, request: Request<v1::ListAppsRequest>) -> Answer<v1::ListAppsReply> {
-        let replica = Asked::new(self.shared.replica()?, &request);
+    async fn list_apps(&self, request: Request<v1::ListAppsRequest>) -> RpcResult<v1::ListAppsReply> {
+        let replica = CallerContext::new(self.shared.replica()?, &request);
         if let Ok(Leader::Other(channel)) = forward::leader(&replica, &request) {
             let mut leader = client(channel);
-            let asked = leader.list_apps(forward::mark(request));
-            if let Ok(Ok(reply)) = tokio::time::timeout(LEADER_WITHIN, asked).await {
+            let call = leader.list_apps(forward::mark(request));
+            if let Ok(Ok(reply)) = tokio::time::timeout(LEADER_TIMEOUT, call).await {
                 return Ok(reply);
             }
         }
-        let (fleet, observed) = (replica.fleet(), replica.reports.heard());
-        let (visibility, scope) = (replica.visibility(), Scope::of(&fleet, replica.who.as_ref())?);
+        let (fleet, observed) = (replica.fleet(), replica.reports.observed_if_leader());
+        let (visibility, scope) = (replica.visibility(), Scope::of(&fleet, replica.principal.as_ref())?);
         let apps =
             fleet.apps.keys().filter(|app| visibility.shows_app(&fleet, app.as_str())).filter_map(|app| {
                 let is_out_of_scope = scope.check_app(&fleet, app, None).is_err();
@@ -198,26 +201,29 @@ impl fleet_server::Fleet for Service {
         Ok(Response::new(v1::ListAppsReply { apps: apps.collect(), index: fleet.index }))
     }
 
-    async fn describe_app(&self, request: Request<v1::DescribeAppRequest>) -> Answer<v1::AppDescription> {
+    async fn describe_app(&self, request: Request<v1::DescribeAppRequest>) -> RpcResult<v1::AppDescription> {
         let (replica, request) = on_leader_or_here!(self, request, describe_app);
         let app = app_name(&request.app)?;
         let fleet = replica.fleet();
-        visible(&fleet, &replica.visibility(), &app)?;
+        find_visible_app(&fleet, &replica.visibility(), &app)?;
         let description =
             convert::description_to_pb(&fleet, &app, &replica.reports, &replica.waiting.borrow());
         description.map(Response::new).ok_or_else(|| rejected(&Rejection::NoSuchApp { app }))
     }
 
-    async fn list_ports(&self, request: Request<v1::ListPortsRequest>) -> Answer<v1::ListPortsReply> {
+    async fn list_ports(&self, request: Request<v1::ListPortsRequest>) -> RpcResult<v1::ListPortsReply> {
         let replica = self.shared.replica()?;
         if let Some(leader) = forward::leader_for_stale_read(&replica, &request) {
-            return forward::while_it_leads(&replica, client(leader).list_ports(forward::mark(request)))
-                .await;
+            return forward::until_leader_changes(
+                &replica,
+                client(leader).list_ports(forward::mark(request)),
+            )
+            .await;
         }
         let (fleet, visibility) = (replica.fleet(), Visibility::of_request(&request));
         let app = request.into_inner().app;
         if !app.is_empty() {
-            visible(&fleet, &visibility, &app_name(&app)?)?;
+            find_visible_app(&fleet, &visibility, &app_name(&app)?)?;
         }
         let mut reply = convert::ports_to_pb(&fleet, &app);
         reply.ports.retain(|port| visibility.shows_app(&fleet, &port.app));
@@ -227,11 +233,11 @@ impl fleet_server::Fleet for Service {
     async fn list_rollouts(
         &self,
         request: Request<v1::ListRolloutsRequest>,
-    ) -> Answer<v1::ListRolloutsReply> {
+    ) -> RpcResult<v1::ListRolloutsReply> {
         let (replica, request) = on_leader_or_here!(self, request, list_rollouts);
         let (fleet, visibility) = (replica.fleet(), replica.visibility());
         if !request.app.is_empty() {
-            visible(&fleet, &visibility, &app_name(&request.app)?)?;
+            find_visible_app(&fleet, &visibility, &app_name(&request.app)?)?;
         }
         let waiting = replica.waiting.borrow().clone();
         let rollouts = newest_rollouts(&fleet, &request.app)
@@ -251,17 +257,19 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::WatchRolloutRequest>,
     ) -> Result<Response<Self::WatchRolloutStream>, Status> {
         let replica = self.shared.replica()?;
-        if let Leader::Other(channel) = forward::leader_to_watch(&replica, &request)? {
-            let stream =
-                forward::while_it_leads(&replica, client(channel).watch_rollout(forward::mark(request)))
-                    .await?
-                    .into_inner();
+        if let Leader::Other(channel) = forward::leader_for_stream(&replica, &request)? {
+            let stream = forward::until_leader_changes(
+                &replica,
+                client(channel).watch_rollout(forward::mark(request)),
+            )
+            .await?
+            .into_inner();
             return Ok(Response::new(Box::pin(stream)));
         }
         let visibility = Visibility::of_request(&request);
         let v1::WatchRolloutRequest { app, generation } = request.into_inner();
         let app = app_name(&app)?;
-        let wanted = visible(&replica.fleet(), &visibility, &app)?.wanted;
+        let wanted = find_visible_app(&replica.fleet(), &visibility, &app)?.wanted;
         let generation = if generation == 0 { wanted } else { GenerationId(generation) };
         Ok(Response::new(Box::pin(watches::rollout(replica, app, generation))))
     }
@@ -274,20 +282,20 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         let replica = self.shared.replica()?;
-        if let Ok(Leader::Other(channel)) = forward::leader_to_watch(&replica, &request) {
-            match forward::while_it_leads(
+        if let Ok(Leader::Other(channel)) = forward::leader_for_stream(&replica, &request) {
+            match forward::until_leader_changes(
                 &replica,
-                client(channel).watch_events(forward::mark(copy(&request))),
+                client(channel).watch_events(forward::mark(clone_request(&request))),
             )
             .await
             {
                 // The leader died a moment ago.
-                Err(status) if unreachable(&status) => {}
+                Err(status) if is_unreachable(&status) => {}
                 stream => return Ok(Response::new(Box::pin(stream?.into_inner()))),
             }
         }
-        let events = Events::new(&replica, Visibility::of_request(&request), request.into_inner())?;
-        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(events), Events::next))))
+        let events = EventWatch::new(&replica, Visibility::of_request(&request), request.into_inner())?;
+        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(events), EventWatch::next))))
     }
 
     type WatchLogsStream = Pin<Box<dyn Stream<Item = Result<v1::LogsReply, Status>> + Send>>;
@@ -298,8 +306,8 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::WatchLogsRequest>,
     ) -> Result<Response<Self::WatchLogsStream>, Status> {
         if forward::is_forwarded(&request) {
-            let own = logs::own(&self.shared, Visibility::of_request(&request), request.into_inner());
-            return Ok(Response::new(Box::pin(own.map(Ok))));
+            let local = logs::local(&self.shared, Visibility::of_request(&request), request.into_inner());
+            return Ok(Response::new(Box::pin(local.map(Ok))));
         }
         let merged = logs::merged(&self.shared, &self.shared.replica()?, &request)?;
         Ok(Response::new(Box::pin(merged)))
@@ -313,22 +321,25 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::WatchTrafficRequest>,
     ) -> Result<Response<Self::WatchTrafficStream>, Status> {
         if forward::is_forwarded(&request) {
-            let own = traffic::own(&self.shared, &request);
-            return Ok(Response::new(Box::pin(futures_util::stream::iter([Ok(own)]))));
+            let local = traffic::local(&self.shared, &request);
+            return Ok(Response::new(Box::pin(futures_util::stream::iter([Ok(local)]))));
         }
-        let summed = traffic::summed(&self.shared, &self.shared.replica()?, request);
+        let summed = traffic::aggregate(&self.shared, &self.shared.replica()?, request);
         Ok(Response::new(Box::pin(summed)))
     }
 
-    async fn put_balancer(&self, request: Request<v1::PutBalancerRequest>) -> Answer<v1::PutBalancerReply> {
+    async fn put_balancer(
+        &self,
+        request: Request<v1::PutBalancerRequest>,
+    ) -> RpcResult<v1::PutBalancerReply> {
         let (replica, request) = on_leader!(self, request, client, put_balancer);
         let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("no balancer"))?;
         let (name, balancer) =
-            convert::balancer(&replica.fleet(), balancer).map_err(|err| Refusal::InvalidBalancer(err.0))?;
+            convert::balancer(&replica.fleet(), balancer).map_err(|err| ApiError::InvalidBalancer(err.0))?;
         let fleet = replica.fleet();
-        if fleet.balancers.get(&name).is_none_or(|known| **known != balancer) {
-            typed::check(&fleet, &balancer).map_err(Refusal::InvalidBalancer)?;
-            balancer.apps.iter().try_for_each(|app| existing(&fleet, app).map(drop))?;
+        if fleet.balancers.get(&name).is_none_or(|current| **current != balancer) {
+            validate::check(&fleet, &balancer).map_err(ApiError::InvalidBalancer)?;
+            balancer.apps.iter().try_for_each(|app| find_app(&fleet, app).map(drop))?;
         }
         let change = Change::PutBalancer { name, balancer, replace: request.replace };
         match replica.propose(request_id(request.request), change).await? {
@@ -340,7 +351,7 @@ impl fleet_server::Fleet for Service {
     async fn remove_balancer(
         &self,
         request: Request<v1::RemoveBalancerRequest>,
-    ) -> Answer<v1::RemoveBalancerReply> {
+    ) -> RpcResult<v1::RemoveBalancerReply> {
         let (replica, request) = on_leader!(self, request, client, remove_balancer);
         let change = Change::RemoveBalancer { name: request.name };
         match replica.propose(request_id(request.request), change).await? {
@@ -349,7 +360,7 @@ impl fleet_server::Fleet for Service {
         }
     }
 
-    async fn tell_event(&self, request: Request<v1::TellEventRequest>) -> Answer<v1::TellEventReply> {
+    async fn tell_event(&self, request: Request<v1::TellEventRequest>) -> RpcResult<v1::TellEventReply> {
         let (replica, request) = on_leader!(self, request, client, tell_event);
         let v1::TellEventRequest { request, source, message } = request;
         let is_name = |text: &str| !text.is_empty() && text.len() <= 63 && !text.contains(char::is_control);
@@ -371,11 +382,11 @@ impl fleet_server::Fleet for Service {
     async fn list_balancers(
         &self,
         request: Request<v1::ListBalancersRequest>,
-    ) -> Answer<v1::ListBalancersReply> {
+    ) -> RpcResult<v1::ListBalancersReply> {
         let (replica, _) = on_leader_or_here!(self, request, list_balancers);
         let fleet = replica.fleet();
         let balancers = fleet.balancers.iter().map(|(name, balancer)| {
-            let status = replica.board.of(name).unwrap_or_default();
+            let status = replica.balancer_statuses.get(name).unwrap_or_default();
             convert::balancer_status_to_pb(&fleet, name, balancer, &status)
         });
         Ok(Response::new(v1::ListBalancersReply { balancers: balancers.collect() }))
@@ -388,21 +399,22 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::ExportRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
         let replica = self.shared.replica()?;
-        if let Leader::Other(channel) = forward::leader_to_watch(&replica, &request)? {
-            let stream = forward::while_it_leads(&replica, client(channel).export(forward::mark(request)))
-                .await?
-                .into_inner();
+        if let Leader::Other(channel) = forward::leader_for_stream(&replica, &request)? {
+            let stream =
+                forward::until_leader_changes(&replica, client(channel).export(forward::mark(request)))
+                    .await?
+                    .into_inner();
             return Ok(Response::new(Box::pin(stream)));
         }
-        let exports = Exports::new(replica, request.into_inner())?;
-        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(exports), Exports::next))))
+        let exports = ExportWatch::new(replica, request.into_inner())?;
+        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(exports), ExportWatch::next))))
     }
 
-    async fn scale_app(&self, request: Request<v1::ScaleAppRequest>) -> Answer<v1::AppChanged> {
+    async fn scale_app(&self, request: Request<v1::ScaleAppRequest>) -> RpcResult<v1::AppChanged> {
         let (replica, request) = on_leader!(self, request, client, scale_app);
         let app = app_name(&request.app)?;
         replica.check_app(&app)?;
-        existing(&replica.fleet(), &app)?;
+        find_app(&replica.fleet(), &app)?;
         let replicas = request.replicas.map(|count| match count {
             0 => Replicas::All,
             count => Replicas::Count(count),
@@ -420,13 +432,18 @@ impl fleet_server::Fleet for Service {
         }
     }
 
-    async fn set_target(&self, request: Request<v1::SetTargetRequest>) -> Answer<v1::AppChanged> {
+    async fn set_target(&self, request: Request<v1::SetTargetRequest>) -> RpcResult<v1::AppChanged> {
         let (replica, request) = on_leader!(self, request, client, set_target);
         let app = app_name(&request.app)?;
         replica.check_app(&app)?;
         let fleet = replica.fleet();
-        let known = existing(&fleet, &app)?;
-        let change = targets::change(&fleet, &known, &request, replica.reports.heard().as_ref())?;
+        let current = find_app(&fleet, &app)?;
+        let change = targets::prepare_change(
+            &fleet,
+            &current,
+            &request,
+            replica.reports.observed_if_leader().as_ref(),
+        )?;
         match replica.propose(request_id(request.request), change).await? {
             Ok(Reply::Apps { apps }) => match apps.first() {
                 Some(changed) => Ok(Response::new(convert::app_changed_to_pb(changed))),
@@ -439,48 +456,52 @@ impl fleet_server::Fleet for Service {
         }
     }
 
-    async fn list_targets(&self, request: Request<v1::ListTargetsRequest>) -> Answer<v1::ListTargetsReply> {
+    async fn list_targets(
+        &self,
+        request: Request<v1::ListTargetsRequest>,
+    ) -> RpcResult<v1::ListTargetsReply> {
         let (replica, request) = on_leader_or_here!(self, request, list_targets);
         let (fleet, visibility) = (replica.fleet(), replica.visibility());
         if !request.app.is_empty() {
-            visible(&fleet, &visibility, &app_name(&request.app)?)?;
+            find_visible_app(&fleet, &visibility, &app_name(&request.app)?)?;
         }
-        let observed = replica.reports.heard();
+        let observed = replica.reports.observed_if_leader();
         let mut targets = convert::targets_to_pb(&fleet, &request.app, observed.as_ref());
         targets.retain(|target| visibility.shows_app(&fleet, &target.app));
-        targets.retain(|target| !request.troubled || convert::is_troubled(target));
+        targets.retain(|target| !request.troubled || convert::is_degraded(target));
         let now_ms = fleet.wall_time(replica.now()).0;
         Ok(Response::new(v1::ListTargetsReply { targets, now_ms, unreported: observed.is_none() }))
     }
 
-    async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> Answer<v1::Node> {
+    async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> RpcResult<v1::Node> {
         // A leader older than 0.3 would take the name of a removed node for a prefix.
         let fleet = self.shared.replica()?.fleet();
         if fleet.supported_schema_version() < SchemaVersion::V0_3
-            && let Err(refusal @ (Refusal::NodeRemoved(_) | Refusal::AmbiguousNode { .. })) =
+            && let Err(error @ (ApiError::NodeRemoved(_) | ApiError::AmbiguousNode { .. })) =
                 names::node_of(&fleet, request.get_ref())
         {
-            return Err(refusal.into());
+            return Err(error.into());
         }
         let (replica, request) = on_leader!(self, request, client, set_node);
-        let shown = |node: NodeId| {
-            let shown = convert::nodes_to_pb(&replica).into_iter().find(|shown| shown.id == node.0);
-            Ok(Response::new(shown.unwrap_or_default()))
+        let describe_node = |node: NodeId| {
+            let describe_node =
+                convert::nodes_to_pb(&replica).into_iter().find(|describe_node| describe_node.id == node.0);
+            Ok(Response::new(describe_node.unwrap_or_default()))
         };
         if request.action() == v1::set_node_request::Action::Lead {
-            return shown(nodes::lead(&replica, &request.node).await?);
+            return describe_node(nodes::transfer_leadership(&replica, &request.node).await?);
         }
         let (node, change) = nodes::change(&replica.fleet(), &request)?;
         if matches!(change, Change::DrainNode { leaves: true, .. }) {
-            trust::come_back(&replica, replica.who.as_ref(), node).await?;
+            security::allow_rejoin(&replica, replica.principal.as_ref(), node).await?;
         }
         match replica.propose(request_id(request.request), change).await? {
-            Ok(_) => shown(node),
+            Ok(_) => describe_node(node),
             Err(rejection) => Err(rejected(&rejection)),
         }
     }
 
-    async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> Answer<v1::ListNodesReply> {
+    async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesReply> {
         let (replica, _) = on_leader_or_here!(self, request, list_nodes);
         let mut nodes = convert::nodes_to_pb(&replica);
         replica.visibility().filter_nodes(&replica.fleet(), &mut nodes);
@@ -494,25 +515,28 @@ impl fleet_server::Fleet for Service {
         request: Request<v1::SurveyRequest>,
     ) -> Result<Response<Self::SurveyStream>, Status> {
         if forward::is_forwarded(&request) || request.get_ref().only_here {
-            return Ok(Response::new(Box::pin(survey::here::<v1::NodeSurvey>(&self.shared, &request))));
+            return Ok(Response::new(Box::pin(fan_out::query_local::<v1::NodeSurvey>(
+                &self.shared,
+                &request,
+            ))));
         }
         let node = request.get_ref().node.clone();
-        Ok(Response::new(Box::pin(survey::everywhere::<v1::NodeSurvey>(&self.shared, &request, &node)?)))
+        Ok(Response::new(Box::pin(fan_out::query_all::<v1::NodeSurvey>(&self.shared, &request, &node)?)))
     }
 
     type DumpStream = Pin<Box<dyn Stream<Item = Result<v1::NodeDump, Status>> + Send>>;
 
     async fn dump(&self, request: Request<v1::DumpRequest>) -> Result<Response<Self::DumpStream>, Status> {
         if forward::is_forwarded(&request) {
-            return Ok(Response::new(Box::pin(survey::here::<v1::NodeDump>(&self.shared, &request))));
+            return Ok(Response::new(Box::pin(fan_out::query_local::<v1::NodeDump>(&self.shared, &request))));
         }
-        Ok(Response::new(Box::pin(survey::everywhere::<v1::NodeDump>(&self.shared, &request, "")?)))
+        Ok(Response::new(Box::pin(fan_out::query_all::<v1::NodeDump>(&self.shared, &request, "")?)))
     }
 
     async fn cluster_status(
         &self,
         request: Request<v1::ClusterStatusRequest>,
-    ) -> Answer<v1::ClusterStatusReply> {
+    ) -> RpcResult<v1::ClusterStatusReply> {
         let (replica, _) = on_leader_or_here!(self, request, cluster_status);
         let mut status = convert::status_to_pb(&replica);
         replica.visibility().filter_status(&replica.fleet(), &mut status);
@@ -521,21 +545,21 @@ impl fleet_server::Fleet for Service {
 }
 
 pub(super) fn app_name(name: &str) -> Result<AppName, Status> {
-    AppName::parse(name).map_err(|err| Refusal::InvalidSpec(err.to_string()).into())
+    AppName::parse(name).map_err(|err| ApiError::InvalidSpec(err.to_string()).into())
 }
 
-pub(super) fn existing(fleet: &Fleet, app: &AppName) -> Result<Arc<flotilla_raft_store::App>, Status> {
+pub(super) fn find_app(fleet: &Fleet, app: &AppName) -> Result<Arc<flotilla_raft_store::App>, Status> {
     fleet.apps.get(app).cloned().ok_or_else(|| rejected(&Rejection::NoSuchApp { app: app.clone() }))
 }
 
-/// Like [`existing`]; an app that the caller may not see does not exist.
-pub(super) fn visible(
+/// Like [`find_app`]; an app that the caller may not see does not exist.
+pub(super) fn find_visible_app(
     fleet: &Fleet,
     visibility: &Visibility,
     app: &AppName,
 ) -> Result<Arc<flotilla_raft_store::App>, Status> {
     match visibility.shows_app(fleet, app.as_str()) {
-        true => existing(fleet, app),
+        true => find_app(fleet, app),
         false => Err(rejected(&Rejection::NoSuchApp { app: app.clone() })),
     }
 }

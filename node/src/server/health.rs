@@ -11,18 +11,18 @@ use tonic_health::pb::{
 
 use crate::{
     admin::{ReadyQuery, readiness},
-    node::Shared,
+    node::NodeContext,
 };
 
 /// How often a watcher is looked after.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Service {
-    pub(super) shared: Shared,
+    pub(super) shared: NodeContext,
 }
 
 /// `service`: the name of an app; empty or a name of ours = the node.
-fn status(shared: &Shared, service: &str) -> ServingStatus {
+fn status(shared: &NodeContext, service: &str) -> ServingStatus {
     let is_node = service.is_empty() || service.starts_with("flotilla.v1.");
     let is_app = || {
         let fleet = shared.fleet();
@@ -52,7 +52,7 @@ impl Health for Service {
         let service = request.into_inner().service;
         match status(&self.shared, &service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found(format!("there is no app `{service}`"))),
-            known => Ok(Response::new(response(known))),
+            serving_status => Ok(Response::new(response(serving_status))),
         }
     }
 
@@ -63,12 +63,12 @@ impl Health for Service {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let watched = (self.shared.clone(), request.into_inner().service, None);
-        let next = async |(shared, service, last): (Shared, String, Option<ServingStatus>)| loop {
+        let next = async |(shared, service, last): (NodeContext, String, Option<ServingStatus>)| loop {
             let now = status(&shared, &service);
             if last != Some(now) {
                 return Some((Ok(response(now)), (shared, service, Some(now))));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         Ok(Response::new(Box::pin(futures_util::stream::unfold(watched, next))))
     }

@@ -1,7 +1,7 @@
 //! The access logs of all nodes as one stream, in order of time.
 //!
 //! The node that is asked reads its own log and those of the others, and puts records in order for as long as
-//! [`WINDOW`]. Events of the fleet about the app stand between them.
+//! [`REORDER_WINDOW`]. Events of the fleet about the app stand between them.
 
 use std::{
     mem,
@@ -20,111 +20,117 @@ use tokio::{
 };
 use tonic::{Code, Request, Status};
 
-use super::{fleet, forward, watches::Events};
-use crate::{convert, metrics::Reader, node::Shared, peer::lane::Lane, replica::Replica, teams::Visibility};
+use super::{fleet, forward, watches::EventWatch};
+use crate::{
+    convert, metrics::TapSessionGuard, node::NodeContext, peer::channel::PeerChannel, replica::Replica,
+    teams::Visibility,
+};
 
 /// How long records are held back, so that those of other nodes can take their place between them.
-const WINDOW: Duration = Duration::from_millis(300);
+const REORDER_WINDOW: Duration = Duration::from_millis(300);
 /// How long a node may take to answer, and to send what it has kept. After that the others are shown without it.
-const PATIENCE: Duration = Duration::from_secs(3);
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the log is read on after the last record that was kept: a worker may have newer ones, for one tick of its
 /// clock.
-const LATEST: Duration = Duration::from_millis(250);
+const FLUSH_GRACE: Duration = Duration::from_millis(250);
 /// Largest number of records that are held back. The oldest are lost first.
-const HELD_MAX: usize = 100_000;
+const BUFFERED_MAX: usize = 100_000;
 /// Largest number of records in one message.
 const RECORDS_MAX: usize = 1000;
 /// How many messages of nodes may wait for the caller.
-const WAITING_MAX: usize = 16;
+const CHANNEL_CAPACITY: usize = 16;
 
 /// The records of this node alone, for the node that was asked.
-pub(super) fn own(
-    shared: &Shared,
+pub(super) fn local(
+    shared: &NodeContext,
     visibility: Visibility,
     request: WatchLogsRequest,
 ) -> impl Stream<Item = LogsReply> + Send + use<> {
     let log = shared.proxy.watch_log(&request.app);
     let since = request.since_ms.map_or(0, |since| now_micros().saturating_sub(since.saturating_mul(1000)));
-    let pace = Pace::new(request.per_second_max);
-    let own = Own {
+    let limiter = RateLimiter::new(request.per_second_max);
+    let stream = LocalLogStream {
         shared: shared.clone(),
         visibility,
         log,
         since,
         request,
-        is_told: false,
-        until: None,
-        pace,
-        _reader: Reader::new(),
+        live_sent: false,
+        deadline: None,
+        limiter,
+        _reader: TapSessionGuard::new(),
     };
-    futures_util::stream::unfold(Some(own), Own::next)
+    futures_util::stream::unfold(Some(stream), LocalLogStream::next)
 }
 
-struct Own {
-    shared: Shared,
+struct LocalLogStream {
+    shared: NodeContext,
     visibility: Visibility,
     log: Watch,
     /// Time of the oldest record that is wanted, in microseconds since 1970.
     since: u64,
     request: WatchLogsRequest,
     /// Whether the caller knows that it has everything that was kept.
-    is_told: bool,
+    live_sent: bool,
     /// When to stop, once everything that was kept is told.
-    until: Option<Instant>,
-    pace: Pace,
-    _reader: Reader,
+    deadline: Option<Instant>,
+    limiter: RateLimiter,
+    _reader: TapSessionGuard,
 }
 
 /// Lets so many records pass in a second.
-struct Pace {
+struct RateLimiter {
     /// 0 = all of them.
     max: usize,
-    second: Instant,
+    window_start: Instant,
     passed: usize,
 }
 
-impl Pace {
+impl RateLimiter {
     fn new(max: u32) -> Self {
-        Self { max: usize::try_from(max).unwrap_or(usize::MAX), second: Instant::now(), passed: 0 }
+        Self { max: usize::try_from(max).unwrap_or(usize::MAX), window_start: Instant::now(), passed: 0 }
     }
 
     /// Returns the number of records that are taken away.
-    fn hold_back(&mut self, records: &mut Vec<LogRecord>, now: Instant) -> u64 {
+    fn limit(&mut self, records: &mut Vec<LogRecord>, now: Instant) -> u64 {
         if self.max == 0 {
             return 0;
         }
-        if now.duration_since(self.second) >= Duration::from_secs(1) {
-            (self.second, self.passed) = (now, 0);
+        if now.duration_since(self.window_start) >= Duration::from_secs(1) {
+            (self.window_start, self.passed) = (now, 0);
         }
-        let room = self.max - self.passed;
-        let over = records.len().saturating_sub(room);
-        records.truncate(room);
+        let remaining = self.max - self.passed;
+        let dropped = records.len().saturating_sub(remaining);
+        records.truncate(remaining);
         self.passed += records.len();
-        over as u64
+        dropped as u64
     }
 }
 
-impl Own {
+impl LocalLogStream {
     async fn next(this: Option<Self>) -> Option<(LogsReply, Option<Self>)> {
         let mut this = this?;
         loop {
             let is_live = this.log.is_live();
-            if is_live && this.request.follow && !mem::replace(&mut this.is_told, true) {
+            if is_live && this.request.follow && !mem::replace(&mut this.live_sent, true) {
                 return Some((LogsReply { is_live, ..LogsReply::default() }, Some(this)));
             }
             let next = match is_live && !this.request.follow {
                 true => {
-                    let until = *this.until.get_or_insert_with(|| Instant::now() + LATEST);
-                    timeout_at(until, this.log.next()).await.ok().flatten()
+                    let deadline = *this.deadline.get_or_insert_with(|| Instant::now() + FLUSH_GRACE);
+                    timeout_at(deadline, this.log.next()).await.ok().flatten()
                 }
                 false => this.log.next().await,
             };
             // Nothing more was kept, or the proxy ends.
             let (lost, batch) = next?;
             let mut records = this.select(&batch);
-            let passed_over = this.pace.hold_back(&mut records, Instant::now());
-            if lost + passed_over > 0 || !records.is_empty() {
-                return Some((LogsReply { records, lost, passed_over, ..LogsReply::default() }, Some(this)));
+            let rate_limited = this.limiter.limit(&mut records, Instant::now());
+            if lost + rate_limited > 0 || !records.is_empty() {
+                return Some((
+                    LogsReply { records, lost, passed_over: rate_limited, ..LogsReply::default() },
+                    Some(this),
+                ));
             }
         }
     }
@@ -137,13 +143,13 @@ impl Own {
         let fleet = self.shared.fleet().unwrap_or_default();
         let visible =
             converted.filter(|record| self.visibility.shows_entry(&fleet, &record.app, record.generation));
-        visible.filter(|record| is_wanted(&self.request, record)).collect()
+        visible.filter(|record| matches_filters(&self.request, record)).collect()
     }
 }
 
 /// Whether a record passes the filters of a request. Events do unless they are not wanted at all: they explain the others.
 /// PURE.
-fn is_wanted(request: &WatchLogsRequest, record: &LogRecord) -> bool {
+fn matches_filters(request: &WatchLogsRequest, record: &LogRecord) -> bool {
     let WatchLogsRequest { status_min, status_max, path, slow_ms, method, without_events, .. } = request;
     let has_status = (*status_min == 0 || record.status >= *status_min)
         && (*status_max == 0 || record.status != 0 && record.status <= *status_max);
@@ -159,23 +165,23 @@ fn is_wanted(request: &WatchLogsRequest, record: &LogRecord) -> bool {
 
 /// The records of all nodes that were asked for, in order of time.
 pub(super) fn merged(
-    shared: &Shared,
+    shared: &NodeContext,
     replica: &Arc<Replica>,
     request: &Request<WatchLogsRequest>,
 ) -> Result<impl Stream<Item = Result<LogsReply, Status>> + Send + use<>, Status> {
-    let asked = &since_after(request.get_ref(), now_micros());
-    let (out, inbox) = mpsc::channel(WAITING_MAX);
+    let query = &since_after(request.get_ref(), now_micros());
+    let (out, inbox) = mpsc::channel(CHANNEL_CAPACITY);
     let mut tasks = JoinSet::new();
     let WatchLogsRequest { app, since_ms, follow, after_us, without_events, per_second_max, .. } =
-        asked.clone();
+        query.clone();
     let visibility = Visibility::of_request(request);
     let events =
-        Events::new(replica, visibility.clone(), WatchEventsRequest { app, after: 0, since_ms, follow })?;
+        EventWatch::new(replica, visibility.clone(), WatchEventsRequest { app, after: 0, since_ms, follow })?;
     // Without them they are still looked at, but only to say that they are live.
-    let is_told = move |reply: &LogsReply| reply.is_live || !without_events;
-    let to = out.clone();
+    let should_send = move |reply: &LogsReply| reply.is_live || !without_events;
+    let sender = out.clone();
     tasks.spawn(async move {
-        let mut events = Box::pin(futures_util::stream::unfold(Some(events), Events::next));
+        let mut events = Box::pin(futures_util::stream::unfold(Some(events), EventWatch::next));
         let mut is_live = follow;
         while let Some(Ok(reply)) = events.next().await {
             let records = match without_events {
@@ -183,7 +189,7 @@ pub(super) fn merged(
                 false => reply.events.into_iter().map(convert::event_to_log_record).collect(),
             };
             let reply = LogsReply { records, is_live: mem::take(&mut is_live), ..LogsReply::default() };
-            if is_told(&reply) && to.send(reply).await.is_err() {
+            if should_send(&reply) && sender.send(reply).await.is_err() {
                 return;
             }
         }
@@ -191,43 +197,49 @@ pub(super) fn merged(
     let members = replica.fleet();
     let present = members.members.iter().filter(|(_, member)| member.availability != Availability::Left);
     let wanted: Vec<_> =
-        present.filter(|(_, member)| asked.node.is_empty() || member.name == asked.node).collect();
+        present.filter(|(_, member)| query.node.is_empty() || member.name == query.node).collect();
     if wanted.is_empty() {
-        return Err(Status::not_found(format!("there is no node `{}`", asked.node)));
+        return Err(Status::not_found(format!("there is no node `{}`", query.node)));
     }
     let sources = wanted.len() + 1;
     for (node, member) in wanted {
         if *node == replica.me() {
-            let own = own(shared, visibility.clone(), asked.clone());
-            let to = out.clone();
+            let stream = local(shared, visibility.clone(), query.clone());
+            let sender = out.clone();
             tasks.spawn(async move {
-                let mut own = std::pin::pin!(own);
-                while let Some(reply) = own.next().await {
-                    if to.send(reply).await.is_err() {
+                let mut stream = std::pin::pin!(stream);
+                while let Some(reply) = stream.next().await {
+                    if sender.send(reply).await.is_err() {
                         return;
                     }
                 }
             });
         } else {
-            let mut question = forward::mark(fleet::copy(request));
-            question.get_mut().since_ms = since_ms;
-            tasks.spawn(ask(replica.clone(), *node, Member::clone(member), question, out.clone()));
+            let mut forwarded = forward::mark(fleet::clone_request(request));
+            forwarded.get_mut().since_ms = since_ms;
+            tasks.spawn(stream_from_node(
+                replica.clone(),
+                *node,
+                Member::clone(member),
+                forwarded,
+                out.clone(),
+            ));
         }
     }
-    let mut tick = interval(WINDOW);
+    let mut tick = interval(REORDER_WINDOW);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let merging = Merging {
+    let merging = MergedLogStream {
         inbox,
         after_us,
         _tasks: tasks,
-        not_live: if follow { sources } else { usize::MAX },
-        until: Instant::now() + PATIENCE,
+        pending_sources: if follow { sources } else { usize::MAX },
+        deadline: Instant::now() + NODE_TIMEOUT,
         tick,
-        held: LogsReply::default(),
-        is_over: false,
-        pace: Pace::new(per_second_max),
+        buffer: LogsReply::default(),
+        is_finished: false,
+        limiter: RateLimiter::new(per_second_max),
     };
-    Ok(futures_util::stream::unfold(merging, Merging::next))
+    Ok(futures_util::stream::unfold(merging, MergedLogStream::next))
 }
 
 /// Asks for no more than there is after the last record that the caller has. Nodes know ages, by their own clocks. PURE.
@@ -241,112 +253,113 @@ fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
 }
 
 /// Passes on what another node has, or why it has nothing.
-async fn ask(
+async fn stream_from_node(
     replica: Arc<Replica>,
     node: NodeId,
     member: Member,
-    question: Request<WatchLogsRequest>,
-    to: mpsc::Sender<LogsReply>,
+    request: Request<WatchLogsRequest>,
+    sender: mpsc::Sender<LogsReply>,
 ) {
-    let silent = |why: String| LogsReply { silent: vec![why], is_live: true, ..LogsReply::default() };
+    let unavailable =
+        |reason: String| LogsReply { silent: vec![reason], is_live: true, ..LogsReply::default() };
     let Member { name, binary_version, .. } = member;
-    let asked = async {
+    let call = async {
         let channel = replica
             .peers
-            .channel(node, Lane::for_watch())
+            .channel(node, PeerChannel::for_watch())
             .map_err(|err| Status::unavailable(err.to_string()))?;
-        fleet::client(channel).watch_logs(question).await
+        fleet::client(channel).watch_logs(request).await
     };
-    let reply = match timeout(PATIENCE, asked).await {
+    let reply = match timeout(NODE_TIMEOUT, call).await {
         Ok(Ok(stream)) => {
             let mut stream = stream.into_inner();
             loop {
                 match stream.message().await {
                     Ok(Some(reply)) => {
-                        if to.send(reply).await.is_err() {
+                        if sender.send(reply).await.is_err() {
                             return;
                         }
                     }
                     Ok(None) => return,
-                    Err(_) => break silent(format!("{name} has gone")),
+                    Err(_) => break unavailable(format!("{name} has gone")),
                 }
             }
         }
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            silent(format!("{name} runs {binary_version}, which keeps no logs"))
+            unavailable(format!("{name} runs {binary_version}, which keeps no logs"))
         }
-        Ok(Err(_)) | Err(_) => silent(format!("{name} does not answer")),
+        Ok(Err(_)) | Err(_) => unavailable(format!("{name} does not answer")),
     };
     // The caller may have gone.
-    let _unheard = to.send(reply).await;
+    let _result = sender.send(reply).await;
 }
 
-struct Merging {
+struct MergedLogStream {
     inbox: mpsc::Receiver<LogsReply>,
     /// Time of the last record that the caller has already.
     after_us: u64,
     /// The readers of the nodes, which end with this.
     _tasks: JoinSet<()>,
     /// How many sources have not sent everything that they kept.
-    not_live: usize,
+    pending_sources: usize,
     /// Time after which nobody waits for them any more.
-    until: Instant,
+    deadline: Instant,
     tick: Interval,
-    held: LogsReply,
-    is_over: bool,
-    pace: Pace,
+    buffer: LogsReply,
+    is_finished: bool,
+    limiter: RateLimiter,
 }
 
-impl Merging {
+impl MergedLogStream {
     async fn next(mut self) -> Option<(Result<LogsReply, Status>, Self)> {
         loop {
-            if self.is_over && self.held == LogsReply::default() {
+            if self.is_finished && self.buffer == LogsReply::default() {
                 return None;
             }
-            if self.is_over {
-                return Some((Ok(take(&mut self.held)), self));
+            if self.is_finished {
+                return Some((Ok(take_oldest(&mut self.buffer)), self));
             }
             // Both are cancel-safe: they lose nothing.
             tokio::select! {
                 reply = self.inbox.recv() => match reply {
-                    Some(reply) => self.hold(reply),
-                    None => self.is_over = true,
+                    Some(reply) => self.push(reply),
+                    None => self.is_finished = true,
                 },
                 now = self.tick.tick() => {
-                    let is_late = now >= self.until;
-                    self.is_over |= is_late && self.not_live == usize::MAX;
-                    let is_ready = self.not_live == 0 || is_late;
-                    if is_ready && self.held != LogsReply::default() {
-                        return Some((Ok(take(&mut self.held)), self));
+                    let is_late = now >= self.deadline;
+                    self.is_finished |= is_late && self.pending_sources == usize::MAX;
+                    let is_ready = self.pending_sources == 0 || is_late;
+                    if is_ready && self.buffer != LogsReply::default() {
+                        return Some((Ok(take_oldest(&mut self.buffer)), self));
                     }
                 }
             }
         }
     }
 
-    fn hold(&mut self, reply: LogsReply) {
-        let LogsReply { mut records, lost, silent, is_live, passed_over } = reply;
+    fn push(&mut self, reply: LogsReply) {
+        let LogsReply { mut records, lost, silent, is_live, passed_over: rate_limited } = reply;
         records.retain(|record| record.time_us > self.after_us);
-        self.held.passed_over += passed_over + self.pace.hold_back(&mut records, Instant::now());
-        self.held.records.extend(records);
-        let excess = self.held.records.len().saturating_sub(HELD_MAX);
+        self.buffer.passed_over += rate_limited + self.limiter.limit(&mut records, Instant::now());
+        self.buffer.records.extend(records);
+        let excess = self.buffer.records.len().saturating_sub(BUFFERED_MAX);
         if excess > 0 {
-            self.held.records.sort_by_key(|record| record.time_us);
-            self.held.records.drain(..excess);
+            self.buffer.records.sort_by_key(|record| record.time_us);
+            self.buffer.records.drain(..excess);
         }
-        self.held.lost += lost + excess as u64;
-        self.held.silent.extend(silent);
-        if is_live && self.not_live != usize::MAX {
-            self.not_live = self.not_live.saturating_sub(1);
+        self.buffer.lost += lost + excess as u64;
+        self.buffer.silent.extend(silent);
+        if is_live && self.pending_sources != usize::MAX {
+            self.pending_sources = self.pending_sources.saturating_sub(1);
         }
     }
 }
 
 /// Takes the oldest records, as many as a message may have.
-fn take(held: &mut LogsReply) -> LogsReply {
-    held.records.sort_by_key(|record| record.time_us);
-    let rest = held.records.split_off(held.records.len().min(RECORDS_MAX));
-    mem::replace(held, LogsReply { records: rest, ..LogsReply::default() })
+fn take_oldest(buffer: &mut LogsReply) -> LogsReply {
+    buffer.records.sort_by_key(|record| record.time_us);
+    let rest = buffer.records.split_off(buffer.records.len().min(RECORDS_MAX));
+    mem::replace(buffer, LogsReply { records: rest, ..LogsReply::default() })
 }
 
 fn now_micros() -> u64 {
@@ -371,18 +384,18 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_in_order_of_time_and_not_too_long() {
+    fn messages_are_sorted_by_time_and_limited_in_size() {
         let records = (0..1500).rev().map(record).collect();
-        let mut held = LogsReply { records, lost: 3, ..LogsReply::default() };
-        let first = take(&mut held);
+        let mut buffer = LogsReply { records, lost: 3, ..LogsReply::default() };
+        let first = take_oldest(&mut buffer);
         let times: Vec<_> = first.records.iter().map(|record| record.time_us).collect();
         assert_eq!((times, first.lost), ((0..1000).collect(), 3));
-        let second = take(&mut held);
-        assert_eq!((second.records.len(), second.lost, held), (500, 0, LogsReply::default()));
+        let second = take_oldest(&mut buffer);
+        assert_eq!((second.records.len(), second.lost, buffer), (500, 0, LogsReply::default()));
     }
 
     #[test]
-    fn who_comes_back_asks_for_what_is_new() {
+    fn resumed_stream_requests_only_new_records() {
         let check = |after_us, since_ms, expected| {
             let request = WatchLogsRequest { after_us, since_ms, ..WatchLogsRequest::default() };
             assert_eq!(since_after(&request, 10_000_000).since_ms, expected, "{after_us} {since_ms:?}");
@@ -395,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_choose_requests_and_let_every_event_pass() {
+    fn filters_apply_to_requests_but_not_to_events() {
         let any = WatchLogsRequest::default();
         let event = LogRecord { kind: Kind::Event.into(), ..LogRecord::default() };
         for (request, passes) in [
@@ -408,23 +421,23 @@ mod tests {
             (WatchLogsRequest { method: "POST".into(), ..any.clone() }, false),
             (WatchLogsRequest { slow_ms: 6, ..any }, false),
         ] {
-            assert_eq!(is_wanted(&request, &record(1)), passes, "{request:?}");
-            assert!(is_wanted(&request, &event));
-            assert!(!is_wanted(&WatchLogsRequest { without_events: true, ..request }, &event));
+            assert_eq!(matches_filters(&request, &record(1)), passes, "{request:?}");
+            assert!(matches_filters(&request, &event));
+            assert!(!matches_filters(&WatchLogsRequest { without_events: true, ..request }, &event));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn so_many_records_pass_in_a_second_and_the_others_are_counted() {
-        let mut pace = Pace::new(3);
+    async fn records_above_the_rate_limit_are_dropped_and_counted() {
+        let mut limiter = RateLimiter::new(3);
         let mut pass = |count: u64| {
             let mut records = (0..count).map(record).collect();
-            let over = pace.hold_back(&mut records, Instant::now());
-            (records.len(), over)
+            let dropped = limiter.limit(&mut records, Instant::now());
+            (records.len(), dropped)
         };
         assert_eq!((pass(2), pass(2), pass(5)), ((2, 0), (1, 1), (0, 5)));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(pass(4), (3, 1));
-        assert_eq!(Pace::new(0).hold_back(&mut vec![record(1); 9], Instant::now()), 0);
+        assert_eq!(RateLimiter::new(0).limit(&mut vec![record(1); 9], Instant::now()), 0);
     }
 }

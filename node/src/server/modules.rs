@@ -12,93 +12,101 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::{
-    asked::Asked,
-    error::{Refusal, rejected},
+    authorized::CallerContext,
+    error::{ApiError, rejected},
 };
-use crate::{modules, replica::Replica};
+use crate::{replica::Replica, wasm_modules};
 
-pub(super) async fn put(asked: &Asked, request: v1::PutModuleRequest) -> Result<v1::PutModuleReply, Status> {
+pub(super) async fn put(
+    caller: &CallerContext,
+    request: v1::PutModuleRequest,
+) -> Result<v1::PutModuleReply, Status> {
     let v1::PutModuleRequest { module, size, offset, data } = request;
     let digest = digest(&module)?;
     if size == 0 || size > MODULE_BYTES_MAX as u64 {
-        let most = MODULE_BYTES_MAX >> 20;
-        return Err(refused(format!("module {digest} has {size} bytes, and a module has 1 to {most} MiB")));
+        let max = MODULE_BYTES_MAX >> 20;
+        return Err(invalid_module(format!(
+            "module {digest} has {size} bytes, and a module has 1 to {max} MiB"
+        )));
     }
     if data.len() > MODULE_PART_BYTES_MAX {
-        let most = MODULE_PART_BYTES_MAX >> 10;
-        return Err(refused(format!("a part of a module has {} bytes; at most {most} KiB", data.len())));
+        let max = MODULE_PART_BYTES_MAX >> 10;
+        return Err(invalid_module(format!(
+            "a part of a module has {} bytes; at most {max} KiB",
+            data.len()
+        )));
     }
     if offset == 0 && !data.is_empty() && !data.starts_with(b"\0asm") {
-        return Err(refused(format!("{digest} is no WebAssembly module: those begin with `\\0asm`")));
+        return Err(invalid_module(format!("{digest} is no WebAssembly module: those begin with `\\0asm`")));
     }
-    let found = |fleet: &Fleet| {
-        let found = fleet.modules.get(&digest);
-        found.filter(|module| module.is_whole || module.size == size).cloned()
+    let lookup = |fleet: &Fleet| {
+        let lookup = fleet.modules.get(&digest);
+        lookup.filter(|module| module.is_whole || module.size == size).cloned()
     };
-    let mut known = found(&asked.fleet());
-    if let Some(module) = known.as_ref().filter(|module| module.is_whole) {
-        let complete = hold(asked, digest, module).await?;
+    let mut existing = lookup(&caller.fleet());
+    if let Some(module) = existing.as_ref().filter(|module| module.is_whole) {
+        let complete = retain(caller, digest, module).await?;
         return Ok(v1::PutModuleReply { stored: if complete { module.size } else { 0 }, complete });
     }
-    let is_next = known.as_ref().map_or(0, |module| module.stored()) == offset && offset < size;
+    let is_next = existing.as_ref().map_or(0, |module| module.stored()) == offset && offset < size;
     if !data.is_empty() && is_next {
-        let part = modules::pack(&data).map_err(|err| Status::internal(format!("{err:#}")))?;
-        add(asked, digest, (size, offset), part).await?;
-        known = found(&asked.fleet());
+        let part = wasm_modules::compress(&data).map_err(|err| Status::internal(format!("{err:#}")))?;
+        add_part(caller, digest, (size, offset), part).await?;
+        existing = lookup(&caller.fleet());
     }
-    let Some(module) = known else { return Ok(v1::PutModuleReply { stored: 0, complete: false }) };
+    let Some(module) = existing else { return Ok(v1::PutModuleReply { stored: 0, complete: false }) };
     let stored = module.stored();
     if stored == size {
-        let change = judge(asked, digest, module).await?;
-        asked.propose(None, change).await?.map_err(|why| rejected(&why))?;
+        let change = verify(caller, digest, module).await?;
+        caller.propose(None, change).await?.map_err(|rejection| rejected(&rejection))?;
         info!(module = %digest, bytes = size, "module brought");
     }
     Ok(v1::PutModuleReply { stored, complete: stored == size })
 }
 
 pub(super) fn digest(text: &str) -> Result<ModuleDigest, Status> {
-    text.parse().map_err(refused)
+    text.parse().map_err(invalid_module)
 }
 
 /// Brings the modules that the apps of a backup have. What cannot be had is missed by those apps.
-pub(super) async fn bring_back(replica: &Replica, backup: &Fleet) {
+pub(super) async fn restore(replica: &Replica, backup: &Fleet) {
     let named = backup.referenced_modules();
     for (digest, module) in backup.modules.iter().filter(|(digest, _)| named.contains(*digest)) {
-        let brought = match replica.fleet().modules.get(digest).filter(|known| known.is_whole) {
-            Some(known) => hold(replica, *digest, known).await.map(drop),
-            None => bring_parts(replica, *digest, module).await,
+        let result = match replica.fleet().modules.get(digest).filter(|existing| existing.is_whole) {
+            Some(existing) => retain(replica, *digest, existing).await.map(drop),
+            None => restore_parts(replica, *digest, module).await,
         };
-        if let Err(status) = brought {
+        if let Err(status) = result {
             warn!(module = %digest, error = status.message(), "a module does not come back");
         }
     }
 }
 
-async fn bring_parts(replica: &Replica, digest: ModuleDigest, module: &Module) -> Result<(), Status> {
+async fn restore_parts(replica: &Replica, digest: ModuleDigest, module: &Module) -> Result<(), Status> {
     let mut offset = 0;
     for part in &module.parts {
-        add(replica, digest, (module.size, offset), ModulePart::clone(part)).await?;
+        add_part(replica, digest, (module.size, offset), ModulePart::clone(part)).await?;
         offset += part.size;
     }
-    let brought = replica.fleet().modules.get(&digest).cloned();
+    let uploaded = replica.fleet().modules.get(&digest).cloned();
     let change =
-        judge(replica, digest, brought.ok_or_else(|| Status::aborted("the module is gone"))?).await?;
-    replica.propose(None, change).await?.map(drop).map_err(|why| rejected(&why))
+        verify(replica, digest, uploaded.ok_or_else(|| Status::aborted("the module is gone"))?).await?;
+    replica.propose(None, change).await?.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
 /// Adds a part, which is too small for the audit.
-async fn add(
+async fn add_part(
     replica: &Replica,
     digest: ModuleDigest,
     (size, offset): (u64, u64),
     part: ModulePart,
 ) -> Result<(), Status> {
     let change = Change::Module { module: digest, change: ModuleChange::Add { size, offset, part } };
-    replica.propose(None, change).await?.map(drop).map_err(|why| rejected(&why))
+    replica.propose(None, change).await?.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
 /// Keeps a module for somebody who is about to apply an app with it. Returns false if it has just gone.
-async fn hold(replica: &Replica, digest: ModuleDigest, module: &Module) -> Result<bool, Status> {
+async fn retain(replica: &Replica, digest: ModuleDigest, module: &Module) -> Result<bool, Status> {
     // One that was asked for a moment ago stays long enough, and costs no entry in the log.
     if replica.now().since(module.since) < MODULE_KEPT_FOR / 4 {
         return Ok(true);
@@ -108,21 +116,21 @@ async fn hold(replica: &Replica, digest: ModuleDigest, module: &Module) -> Resul
 }
 
 /// The change that lets apps have a module of which all parts are there. One that is not what its digest says is discarded.
-async fn judge(replica: &Replica, digest: ModuleDigest, module: Arc<Module>) -> Result<Change, Status> {
+async fn verify(replica: &Replica, digest: ModuleDigest, module: Arc<Module>) -> Result<Change, Status> {
     let begun = module.begun;
     let checked = tokio::task::spawn_blocking(move || {
-        let code = modules::unpack(digest, &module)?;
-        check_module(&code).map_err(|why| format!("module {digest} {why}"))
+        let code = wasm_modules::decompress(digest, &module)?;
+        check_module(&code).map_err(|reason| format!("module {digest} {reason}"))
     });
-    if let Err(why) = checked.await.map_err(|err| Status::internal(err.to_string()))? {
+    if let Err(reason) = checked.await.map_err(|err| Status::internal(err.to_string()))? {
         // If somebody else has found that out as well, there is nothing left to discard.
         let change = Change::Module { module: digest, change: ModuleChange::Discard { begun } };
         drop(replica.propose(None, change).await);
-        return Err(refused(why));
+        return Err(invalid_module(reason));
     }
     Ok(Change::Module { module: digest, change: ModuleChange::Complete { begun } })
 }
 
-fn refused(why: String) -> Status {
-    Refusal::Module(why).into()
+fn invalid_module(reason: String) -> Status {
+    ApiError::InvalidModule(reason).into()
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use flotilla_api::v1::{SetNodeRequest, set_node_request::Action};
 use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
 
-use super::error::Refusal;
+use super::error::ApiError;
 
 /// Most names that the error about an ambiguous prefix lists.
 const MATCHES_SHOWN_MAX: usize = 5;
@@ -17,25 +17,25 @@ const MATCHES_SHOWN_MAX: usize = 5;
 ///
 /// Removed nodes stay in the fleet and take part in each step. So a name, id or prefix that matched a removed node
 /// never matches a node with another name, and a repeated command cannot act on a second node.
-pub(super) fn node<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Member), Refusal> {
+pub(super) fn node<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Member), ApiError> {
     let all = || fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
     let is_member = |(_, member): &(NodeId, &Member)| member.availability != Availability::Left;
     // A node that rejoins gets a new id and keeps its name.
     let named = |name: &str| {
         let found = all().filter(is_member).find(|(_, member)| member.name == name);
-        found.ok_or_else(|| Refusal::NodeRemoved(name.to_owned()))
+        found.ok_or_else(|| ApiError::NodeRemoved(name.to_owned()))
     };
-    if all().any(|(_, member)| member.name == typed) {
-        return named(typed);
+    if all().any(|(_, member)| member.name == input) {
+        return named(input);
     }
-    if let Some(found) = all().find(|(node, _)| node.to_string() == typed) {
-        return Some(found).filter(is_member).ok_or_else(|| Refusal::NodeRemoved(typed.to_owned()));
+    if let Some(found) = all().find(|(node, _)| node.to_string() == input) {
+        return Some(found).filter(is_member).ok_or_else(|| ApiError::NodeRemoved(input.to_owned()));
     }
     let names = all().map(|(_, member)| member.name.as_str());
     let matching: BTreeSet<&str> =
-        names.filter(|name| !typed.is_empty() && name.starts_with(typed)).collect();
+        names.filter(|name| !input.is_empty() && name.starts_with(input)).collect();
     match Vec::from_iter(matching).as_slice() {
-        [] => Err(Refusal::NoSuchNode(typed.to_owned())),
+        [] => Err(ApiError::NoSuchNode(input.to_owned())),
         [name] => named(name),
         several => {
             let label = |name: &&str| match named(name) {
@@ -44,7 +44,7 @@ pub(super) fn node<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Mem
             };
             let shown: Vec<String> = several.iter().take(MATCHES_SHOWN_MAX).map(label).collect();
             let more = if several.len() > shown.len() { ", …" } else { "" };
-            Err(Refusal::AmbiguousNode { prefix: typed.to_owned(), matches: shown.join(", ") + more })
+            Err(ApiError::AmbiguousNode { prefix: input.to_owned(), matches: shown.join(", ") + more })
         }
     }
 }
@@ -53,7 +53,7 @@ pub(super) fn node<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Mem
 pub(super) fn node_of<'a>(
     fleet: &'a Fleet,
     request: &SetNodeRequest,
-) -> Result<(NodeId, &'a Member), Refusal> {
+) -> Result<(NodeId, &'a Member), ApiError> {
     if request.action() == Action::Remove {
         node_to_remove(fleet, &request.node)
     } else {
@@ -65,11 +65,11 @@ pub(super) fn node_of<'a>(
 ///
 /// The fleet has no record of a name that a node had before it was renamed, or in the cluster that a backup came from.
 /// So a prefix that looks like a complete name, because it ends in a digit (`n1` for `n10` or `n1b`), is rejected.
-fn node_to_remove<'a>(fleet: &'a Fleet, typed: &str) -> Result<(NodeId, &'a Member), Refusal> {
-    let (id, member) = node(fleet, typed)?;
-    let is_prefix = member.name != typed && id.to_string() != typed;
-    if is_prefix && typed.ends_with(|last: char| last.is_ascii_digit()) {
-        return Err(Refusal::AmbiguousNode { prefix: typed.to_owned(), matches: member.name.clone() });
+fn node_to_remove<'a>(fleet: &'a Fleet, input: &str) -> Result<(NodeId, &'a Member), ApiError> {
+    let (id, member) = node(fleet, input)?;
+    let is_prefix = member.name != input && id.to_string() != input;
+    if is_prefix && input.ends_with(|last: char| last.is_ascii_digit()) {
+        return Err(ApiError::AmbiguousNode { prefix: input.to_owned(), matches: member.name.clone() });
     }
     Ok((id, member))
 }
@@ -79,11 +79,11 @@ mod tests {
     use flotilla_raft_store::Change;
 
     use super::*;
-    use crate::rollout::plan::testing::{Log, member};
+    use crate::rollout::plan::testing::{TestLog, member};
 
     #[test]
-    fn what_matched_a_removed_node_matches_no_other() {
-        let mut log = Log::new();
+    fn input_that_matched_a_removed_node_matches_no_other_node() {
+        let mut log = TestLog::new();
         // Ids are log indexes, from 2.
         for name in ["n3", "n3b", "fra-a1", "fra-a2", "4x", "3", "again", "ams-1", "8"] {
             log.apply(Change::AddMember { member: member(name) }).unwrap();
@@ -93,7 +93,7 @@ mod tests {
                 .unwrap();
         }
         log.apply(Change::AddMember { member: member("again") }).unwrap();
-        for (typed, expected) in [
+        for (input, expected) in [
             ("n3b", "n3b"),
             ("5", "fra-a2"),
             ("ams", "ams-1"),
@@ -112,20 +112,20 @@ mod tests {
             ("", "there is no node ``"),
         ] {
             let found =
-                node(&log.fleet, typed).map_or_else(|err| err.to_string(), |(_, member)| member.name.clone());
-            assert_eq!(found, expected, "{typed}");
+                node(&log.fleet, input).map_or_else(|err| err.to_string(), |(_, member)| member.name.clone());
+            assert_eq!(found, expected, "{input}");
         }
     }
 
     #[test]
-    fn a_removal_takes_no_prefix_that_looks_like_a_name() {
-        let mut log = Log::new();
+    fn removal_rejects_a_prefix_that_looks_like_a_full_name() {
+        let mut log = TestLog::new();
         for name in ["n30", "spare"] {
             log.apply(Change::AddMember { member: member(name) }).unwrap();
         }
         assert!(node(&log.fleet, "n3").is_ok());
-        for (typed, id) in [("n3", None), ("n30", Some(2)), ("2", Some(2)), ("sp", Some(3))] {
-            assert_eq!(node_to_remove(&log.fleet, typed).ok().map(|(id, _)| id.0), id, "{typed}");
+        for (input, id) in [("n3", None), ("n30", Some(2)), ("2", Some(2)), ("sp", Some(3))] {
+            assert_eq!(node_to_remove(&log.fleet, input).ok().map(|(id, _)| id.0), id, "{input}");
         }
     }
 }

@@ -8,14 +8,14 @@ use flotilla_raft_store::{
 };
 use tonic::Status;
 
-use super::{error::Refusal, names};
+use super::{error::ApiError, names};
 use crate::{elections, replica::Replica};
 
 /// The change of the fleet that a request asks for. PURE.
 pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(NodeId, Change), Status> {
     let (node, member) = names::node_of(fleet, request)?;
     let set = |availability| Ok((node, Change::SetAvailability { node, availability }));
-    let refuse = |why: String| Err(Refusal::WrongAvailability(why).into());
+    let refuse = |reason: String| Err(ApiError::WrongAvailability(reason).into());
     let name = &member.name;
     let vote = |ballot| Ok((node, Change::SetBallot { node, ballot }));
     match (request.action(), member.availability) {
@@ -27,7 +27,7 @@ pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(Nod
         (Action::Undrain, Availability::Draining | Availability::Active) => set(Availability::Active),
         (Action::Undrain, _) => refuse(format!("node {name} does not give its traffic up")),
         (Action::Drain | Action::Remove, _) => {
-            let millis = |ms: Option<u64>, otherwise| ms.map_or(otherwise, Duration::from_millis);
+            let millis = |ms: Option<u64>, default| ms.map_or(default, Duration::from_millis);
             Ok((
                 node,
                 Change::DrainNode {
@@ -46,25 +46,25 @@ pub(super) fn change(fleet: &Fleet, request: &v1::SetNodeRequest) -> Result<(Nod
 }
 
 /// Makes another voter the leader: the `wanted` one, or the fittest if that is empty. Returns who it is.
-pub(super) async fn lead(replica: &Replica, wanted: &str) -> Result<NodeId, Status> {
-    let refuse = |why: String| Refusal::NotHandedOver(why);
-    let to = match wanted {
-        "" => elections::successor(replica)
+pub(super) async fn transfer_leadership(replica: &Replica, target: &str) -> Result<NodeId, Status> {
+    let refuse = |reason: String| ApiError::LeadershipTransferFailed(reason);
+    let to = match target {
+        "" => elections::pick_transferee(replica)
             .ok_or_else(|| refuse("no other voter is there and has room on its disk".to_owned()))?,
-        wanted => {
+        target => {
             let fleet = replica.fleet();
-            let (node, member) = names::node(&fleet, wanted)?;
-            if !elections::votes(replica, node) {
+            let (node, member) = names::node(&fleet, target)?;
+            if !elections::is_voter(replica, node) {
                 return Err(refuse(format!("node {} has no vote", member.name)).into());
             }
             node
         }
     };
     if to != replica.me() {
-        elections::hand_over(replica, to).await.map_err(|err| match replica.leads() {
+        elections::transfer_leadership(replica, to).await.map_err(|err| match replica.leader_term() {
             Some(_) => refuse(format!("{err:#}")),
             // Another hand-over came first, so the caller asks the new leader.
-            None => Refusal::NoLeader,
+            None => ApiError::NoLeader,
         })?;
     }
     Ok(to)

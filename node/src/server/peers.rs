@@ -14,36 +14,36 @@ use tokio::{
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, info};
 
-use super::{aside, error::Refusal};
+use super::{error::ApiError, spawn_blocking};
 use crate::{
-    balancer::local::{self, Refused},
+    balancer::sync::{self, SyncError},
     convert,
-    node::Shared,
-    peer::lane::Lane,
+    node::NodeContext,
+    peer::channel::PeerChannel,
     replica::Replica,
-    trust,
+    security,
 };
 
 pub(super) struct Service {
-    pub(super) shared: Shared,
+    pub(super) shared: NodeContext,
 }
 
 impl Service {
     /// The replica, if the message is meant for it and comes from a node of the same cluster.
-    fn receiver(&self, envelope: Option<&v1::Envelope>) -> Result<(Arc<Replica>, NodeId), Status> {
+    fn check_envelope(&self, envelope: Option<&v1::Envelope>) -> Result<(Arc<Replica>, NodeId), Status> {
         let replica = self.shared.replica()?;
-        let envelope = envelope.ok_or_else(|| Refusal::WrongNode("it names no receiver".to_owned()))?;
+        let envelope = envelope.ok_or_else(|| ApiError::WrongNode("it names no receiver".to_owned()))?;
         let me = &replica.identity;
         if envelope.cluster_id != me.cluster.0 {
-            let why = format!(
+            let reason = format!(
                 "it is for cluster {}, this is {} ({})",
                 envelope.cluster_id, me.cluster, me.cluster_name
             );
-            return Err(Refusal::WrongNode(why).into());
+            return Err(ApiError::WrongNode(reason).into());
         }
         let to = NodeId(envelope.to);
         if to != me.node && to != convert::ANY_NODE {
-            return Err(Refusal::WrongNode(format!("it is for node {to}, this is node {}", me.node)).into());
+            return Err(ApiError::WrongNode(format!("it is for node {to}, this is node {}", me.node)).into());
         }
         Ok((replica, NodeId(envelope.from)))
     }
@@ -60,43 +60,43 @@ impl Peer for Service {
         request: Request<v1::AppendEntriesRequest>,
     ) -> Result<Response<v1::AppendEntriesReply>, Status> {
         let request = request.into_inner();
-        let (replica, _) = self.receiver(request.envelope.as_ref())?;
-        let is_large = Lane::for_bytes(request.encoded_len()) == Lane::Bulk;
-        let read = || Ok(convert::append_request(request).map_err(Refusal::from)?);
-        let request = if is_large { aside(read).await? } else { read()? };
+        let (replica, _) = self.check_envelope(request.envelope.as_ref())?;
+        let is_large = PeerChannel::for_bytes(request.encoded_len()) == PeerChannel::Bulk;
+        let read = || Ok(convert::append_request(request).map_err(ApiError::from)?);
+        let request = if is_large { spawn_blocking(read).await? } else { read()? };
         replica.check_append(&request)?;
-        replica.heard(&request.vote);
-        if let Some(why) = &replica.without_store {
+        replica.record_leader_contact(&request.vote);
+        if let Some(reason) = &replica.store_error {
             // The caller may know the leader, and nothing else.
-            let known = AppendEntriesRequest {
+            let heartbeat = AppendEntriesRequest {
                 prev_log_id: None,
                 entries: Vec::new(),
                 leader_commit: None,
                 ..request
             };
-            drop(replica.raft.append_entries(known).await);
-            return Err(Refusal::DiskFails(why.clone()).into());
+            drop(replica.raft.append_entries(heartbeat).await);
+            return Err(ApiError::DiskFailure(reason.clone()).into());
         }
         if !request.entries.is_empty() && !replica.store.has_space_for(0) {
-            return Err(Refusal::DiskFails(replica.disk().trouble).into());
+            return Err(ApiError::DiskFailure(replica.disk().problem).into());
         }
-        let answer = replica.raft.append_entries(request).await.map_err(raft_error)?;
-        Ok(Response::new(convert::append_reply_to_pb(&answer)))
+        let response = replica.raft.append_entries(request).await.map_err(raft_error)?;
+        Ok(Response::new(convert::append_reply_to_pb(&response)))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {
         let request = request.into_inner();
-        let (replica, from) = self.receiver(request.envelope.as_ref())?;
-        if let Some(why) = &replica.without_store {
-            return Err(Refusal::DiskFails(why.clone()).into());
+        let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
+        if let Some(reason) = &replica.store_error {
+            return Err(ApiError::DiskFailure(reason.clone()).into());
         }
         if replica.has_left(from) {
-            return Err(Refusal::WrongNode(format!("node {from} has left the cluster")).into());
+            return Err(ApiError::WrongNode(format!("node {from} has left the cluster")).into());
         }
         let handed_over = request.handed_over;
-        let request = convert::vote_request(request).map_err(Refusal::from)?;
-        let answer = replica.vote(from, request, handed_over).await.map_err(raft_error)?;
-        Ok(Response::new(convert::vote_reply_to_pb(&answer)))
+        let request = convert::vote_request(request).map_err(ApiError::from)?;
+        let response = replica.vote(from, request, handed_over).await.map_err(raft_error)?;
+        Ok(Response::new(convert::vote_reply_to_pb(&response)))
     }
 
     async fn canvass(
@@ -104,9 +104,9 @@ impl Peer for Service {
         request: Request<v1::CanvassRequest>,
     ) -> Result<Response<v1::CanvassReply>, Status> {
         let request = request.into_inner();
-        let (replica, from) = self.receiver(request.envelope.as_ref())?;
+        let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
         let last = request.last_log_id.map(convert::log_id);
-        Ok(Response::new(replica.canvassed(from, last)))
+        Ok(Response::new(replica.handle_pre_vote(from, last)))
     }
 
     async fn take_over(
@@ -114,17 +114,17 @@ impl Peer for Service {
         request: Request<v1::TakeOverRequest>,
     ) -> Result<Response<v1::TakeOverReply>, Status> {
         let v1::TakeOverRequest { envelope, term } = request.into_inner();
-        let (replica, from) = self.receiver(envelope.as_ref())?;
-        let led_by = {
+        let (replica, from) = self.check_envelope(envelope.as_ref())?;
+        let leadership = {
             let metrics = replica.raft.metrics();
             let metrics = metrics.borrow();
             (metrics.current_term, metrics.current_leader)
         };
-        if replica.without_store.is_some() || led_by != (term, Some(from)) {
-            let why = format!("node {from} does not lead in term {term} as far as this node knows");
-            return Err(Status::failed_precondition(why));
+        if replica.store_error.is_some() || leadership != (term, Some(from)) {
+            let reason = format!("node {from} does not lead in term {term} as far as this node knows");
+            return Err(Status::failed_precondition(reason));
         }
-        replica.peers.handed_over.store(term, Ordering::Relaxed);
+        replica.peers.transfer_term.store(term, Ordering::Relaxed);
         replica.raft.trigger().elect().await.map_err(raft_error)?;
         Ok(Response::new(v1::TakeOverReply {}))
     }
@@ -137,16 +137,15 @@ impl Peer for Service {
         let Some(Part::Head(head)) = chunks.message().await?.and_then(|chunk| chunk.part) else {
             return Err(Status::invalid_argument("a snapshot begins with its head"));
         };
-        let (replica, from) = self.receiver(head.envelope.as_ref())?;
-        let vote = convert::vote(head.vote).map_err(Refusal::from)?;
+        let (replica, from) = self.check_envelope(head.envelope.as_ref())?;
+        let vote = convert::vote(head.vote).map_err(ApiError::from)?;
         let meta =
             decode_snapshot_meta(&head.meta).map_err(|err| Status::invalid_argument(err.to_string()))?;
         replica.check_snapshot(&vote, meta.last_log_id)?;
-        replica.heard(&vote);
+        replica.record_leader_contact(&vote);
         // It is received, and then written once more.
-        if replica.without_store.is_some() || !replica.store.has_space_for(head.size_bytes.saturating_mul(2))
-        {
-            return Err(Refusal::DiskFails(replica.disk().trouble).into());
+        if replica.store_error.is_some() || !replica.store.has_space_for(head.size_bytes.saturating_mul(2)) {
+            return Err(ApiError::DiskFailure(replica.disk().problem).into());
         }
 
         let mut file = replica.raft.begin_receiving_snapshot().await.map_err(raft_error)?;
@@ -162,32 +161,32 @@ impl Peer for Service {
             file.write_all(&data).await.map_err(raft_error)?;
         }
         if received != head.size_bytes {
-            let why = format!("a snapshot of {} bytes ended after {received}", head.size_bytes);
-            return Err(Status::data_loss(why));
+            let reason = format!("a snapshot of {} bytes ended after {received}", head.size_bytes);
+            return Err(Status::data_loss(reason));
         }
         file.flush().await.map_err(raft_error)?;
         file.rewind().await.map_err(raft_error)?;
         info!(%from, bytes = received, "snapshot received");
-        crate::metrics::snapshot("received");
-        let answer = replica
+        crate::metrics::record_snapshot("received");
+        let response = replica
             .raft
             .install_full_snapshot(vote, Snapshot { meta, snapshot: file })
             .await
             .map_err(raft_error)?;
-        Ok(Response::new(v1::InstallSnapshotReply { vote: Some(convert::vote_to_pb(&answer.vote)) }))
+        Ok(Response::new(v1::InstallSnapshotReply { vote: Some(convert::vote_to_pb(&response.vote)) }))
     }
 
     async fn report(&self, request: Request<v1::NodeReport>) -> Result<Response<v1::ReportReply>, Status> {
         let report = request.into_inner();
-        let (replica, from) = self.receiver(report.envelope.as_ref())?;
-        let report = convert::report(report).map_err(Refusal::from)?;
+        let (replica, from) = self.check_envelope(report.envelope.as_ref())?;
+        let report = convert::report(report).map_err(ApiError::from)?;
         let now = Instant::now();
-        if replica.leads().is_some() && replica.doubles.is_double(from, report.incarnation, now) {
+        if replica.leader_term().is_some() && replica.duplicates.is_duplicate(from, report.incarnation, now) {
             return Ok(Response::new(v1::ReportReply { is_double: true, ..v1::ReportReply::default() }));
         }
         let stopping = report.stopping;
         let accepted = replica.reports.insert(from, report, now);
-        let let_go = stopping && accepted && replica.is_let_go(from);
+        let let_go = stopping && accepted && replica.is_drained_by_balancers(from);
         let leader = replica.leader().filter(|&leader| leader != replica.me()).map_or(0, |leader| leader.0);
         let reached = if leader == 0 { replica.share_progress() } else { Vec::new() };
         Ok(Response::new(v1::ReportReply {
@@ -197,7 +196,7 @@ impl Peer for Service {
             takes_changes: true,
             reached,
             is_double: false,
-            lacks_quorum: replica.leads().is_some() && !replica.has_quorum(),
+            lacks_quorum: replica.leader_term().is_some() && !replica.has_quorum(),
         }))
     }
 
@@ -207,10 +206,10 @@ impl Peer for Service {
         let is_former =
             |from: &v1::Envelope| replica.fleet().cluster.formerly.iter().any(|id| id.0 == from.cluster_id);
         if !request.envelope.as_ref().is_some_and(is_former) {
-            self.receiver(request.envelope.as_ref())?;
+            self.check_envelope(request.envelope.as_ref())?;
         }
-        let reply = replica.answer_recall(request).await;
-        Ok(Response::new(reply.ok_or_else(|| Refusal::WrongNode("it is for another cluster".to_owned()))?))
+        let reply = replica.handle_recall(request).await;
+        Ok(Response::new(reply.ok_or_else(|| ApiError::WrongNode("it is for another cluster".to_owned()))?))
     }
 
     async fn balance(
@@ -218,19 +217,19 @@ impl Peer for Service {
         request: Request<v1::BalanceRequest>,
     ) -> Result<Response<v1::BalanceReply>, Status> {
         let request = request.into_inner();
-        let (replica, from) = self.receiver(request.envelope.as_ref())?;
+        let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
         let fleet = replica.fleet();
-        let fenced = |refused| match refused {
-            Refused::Fenced(why) => Status::aborted(why),
-            Refused::Failed(why) => Status::unavailable(why),
+        let to_status = |error| match error {
+            SyncError::Fenced(reason) => Status::aborted(reason),
+            SyncError::Failed(reason) => Status::unavailable(reason),
         };
-        local::check_term(&fleet, request.term).map_err(fenced)?;
+        sync::check_term(&fleet, request.term).map_err(to_status)?;
         let balancer = request.balancer.ok_or_else(|| Status::invalid_argument("no balancer"))?;
-        let (name, balancer) = convert::balancer(&fleet, balancer).map_err(Refusal::from)?;
-        let services = convert::services(request.services).map_err(Refusal::from)?;
+        let (name, balancer) = convert::balancer(&fleet, balancer).map_err(ApiError::from)?;
+        let services = convert::services(request.services).map_err(ApiError::from)?;
         debug!(%from, term = request.term, balancer = name, "tell balancer for the leader");
-        let outcome = replica.local.reconcile(request.term, &name, &balancer.kind, &services).await;
-        Ok(Response::new(convert::outcome_to_pb(&outcome.map_err(fenced)?)))
+        let outcome = replica.local_syncer.reconcile(request.term, &name, &balancer.kind, &services).await;
+        Ok(Response::new(convert::outcome_to_pb(&outcome.map_err(to_status)?)))
     }
 
     async fn announce(
@@ -238,29 +237,31 @@ impl Peer for Service {
         request: Request<v1::AnnounceRequest>,
     ) -> Result<Response<v1::AnnounceReply>, Status> {
         let request = request.into_inner();
-        let (replica, from) = self.receiver(request.envelope.as_ref())?;
-        let member = convert::member(request.member).map_err(Refusal::from)?;
+        let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
+        let member = convert::member(request.member).map_err(ApiError::from)?;
         let fleet = replica.fleet();
         if !fleet.members.contains_key(&from) {
-            return Err(Refusal::WrongNode(format!("node {from} is no member")).into());
+            return Err(ApiError::WrongNode(format!("node {from} is no member")).into());
         }
         debug!(%from, address = %member.cluster_address, "member announced itself");
-        let leads = replica.leads().is_some();
-        let has_moved =
-            fleet.members.get(&from).is_some_and(|known| known.cluster_address != member.cluster_address);
-        let other =
-            request.incarnation != 0 && replica.doubles.is_taken(from, request.incarnation, Instant::now());
-        if leads && has_moved && other {
-            return Err(Refusal::Double(from).into());
+        let is_leader = replica.leader_term().is_some();
+        let has_moved = fleet
+            .members
+            .get(&from)
+            .is_some_and(|existing| existing.cluster_address != member.cluster_address);
+        let is_duplicate = request.incarnation != 0
+            && replica.duplicates.is_taken(from, request.incarnation, Instant::now());
+        if is_leader && has_moved && is_duplicate {
+            return Err(ApiError::DuplicateNode(from).into());
         }
         // One that is led leaves it to the leader, which knows whether the old address is still in use.
-        if leads || replica.leader().is_none() {
-            replica.peers.announced(from, member.cluster_address.clone());
+        if is_leader || replica.leader().is_none() {
+            replica.peers.set_announced_address(from, member.cluster_address.clone());
         }
-        if leads {
+        if is_leader {
             // Whether it was accepted shows in the fleet; the sender repeats itself until it does.
-            let answer = replica.propose(None, Change::UpdateMember { node: from, member }).await?;
-            if let Err(rejection) = answer {
+            let response = replica.propose(None, Change::UpdateMember { node: from, member }).await?;
+            if let Err(rejection) = response {
                 return Err(super::error::rejected(&rejection));
             }
         }
@@ -271,17 +272,17 @@ impl Peer for Service {
         &self,
         request: Request<v1::IdentifyRequest>,
     ) -> Result<Response<v1::NodePublicKey>, Status> {
-        self.receiver(request.into_inner().envelope.as_ref())?;
-        Ok(Response::new(trust::identify(&self.shared.config)?))
+        self.check_envelope(request.into_inner().envelope.as_ref())?;
+        Ok(Response::new(security::handle_identify(&self.shared.config)?))
     }
 
     async fn refused(
         &self,
         request: Request<v1::RefusedRequest>,
     ) -> Result<Response<v1::RefusedReply>, Status> {
-        let v1::RefusedRequest { envelope, who, what, why } = request.into_inner();
-        let (replica, _) = self.receiver(envelope.as_ref())?;
-        trust::write_refusal(&replica, who, what, why).await?;
+        let v1::RefusedRequest { envelope, who, what, why: reason } = request.into_inner();
+        let (replica, _) = self.check_envelope(envelope.as_ref())?;
+        security::write_refusal(&replica, who, what, reason).await?;
         Ok(Response::new(v1::RefusedReply {}))
     }
 }

@@ -9,18 +9,18 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, NodeId};
 use tonic::Status;
 
-use super::error::Refusal;
-use crate::{config::Config, consistency::poll, elections::votes, replica::Replica};
+use super::error::ApiError;
+use crate::{config::Config, consistency::poll, elections::is_voter, replica::Replica};
 
 /// Another member, as this node finds it now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Other {
+struct PeerState {
     name: String,
     is_voter: bool,
     /// Whether the member answers, has a current store, and shares this node's history.
     can_vote: bool,
     /// The member's last log index and the leader that it knows; `None` = the member does not answer.
-    says: Option<(u64, Option<NodeId>)>,
+    progress: Option<(u64, Option<NodeId>)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,39 +31,39 @@ enum OwnVote {
     Stale,
 }
 
-pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::RecoverReply, Status> {
+pub(super) async fn preflight(replica: &Arc<Replica>, config: &Config) -> Result<v1::RecoverReply, Status> {
     let fleet = replica.fleet();
-    if let Some(leader) = replica.lead().leader {
-        let why = format!("node {} leads, and answers", fleet.node_name(leader));
-        return Err(Refusal::NothingToRecover(why).into());
+    if let Some(leader) = replica.leader_status().leader {
+        let reason = format!("node {} leads, and answers", fleet.node_name(leader));
+        return Err(ApiError::NothingToRecover(reason).into());
     }
     if fleet.member(replica.me()).is_err() {
-        let why =
+        let reason =
             "this node has joined, but has not received the cluster's state yet; recover on another node";
-        return Err(Refusal::NothingToRecover(why.to_owned()).into());
+        return Err(ApiError::NothingToRecover(reason.to_owned()).into());
     }
     if !replica.store.has_free_space() {
         // Another store has to be written, and this one is kept.
-        return Err(Refusal::DiskFull { free_bytes: replica.store.free_bytes().unwrap_or(0) }.into());
+        return Err(ApiError::DiskFull { free_bytes: replica.store.free_bytes().unwrap_or(0) }.into());
     }
-    let others = others(replica, &fleet, config).await;
+    let others = poll_peers(replica, &fleet, config).await;
     let index = replica.last_index();
     let me = fleet.node_name(replica.me());
-    let own_vote = match (votes(replica, replica.me()), replica.consistency.is_stale()) {
+    let own_vote = match (is_voter(replica, replica.me()), replica.consistency.is_stale()) {
         (false, _) => OwnVote::None,
         (true, false) => OwnVote::Counts,
         (true, true) => OwnVote::Stale,
     };
-    if let Some(why) = refusal(&me, own_vote, index, &others) {
-        return Err(Refusal::NothingToRecover(why).into());
+    if let Some(reason) = rejection_reason(&me, own_vote, index, &others) {
+        return Err(ApiError::NothingToRecover(reason).into());
     }
-    let seen = fleet.members.keys().filter(|node| **node != replica.me());
-    let seen = seen.map(|node| replica.progress_of(*node)).max().unwrap_or(0);
-    let other = |other: Other| v1::LostMember {
+    let highest_index = fleet.members.keys().filter(|node| **node != replica.me());
+    let highest_index = highest_index.map(|node| replica.progress_of(*node)).max().unwrap_or(0);
+    let other = |other: PeerState| v1::LostMember {
         node: other.name,
         voter: other.is_voter,
-        answers: other.says.is_some(),
-        index: other.says.map_or(0, |(index, _)| index),
+        answers: other.progress.is_some(),
+        index: other.progress.map_or(0, |(index, _)| index),
     };
     Ok(v1::RecoverReply {
         cluster_id: replica.identity.cluster.to_string(),
@@ -72,24 +72,24 @@ pub(super) async fn look(replica: &Arc<Replica>, config: &Config) -> Result<v1::
         index,
         last_change_ms: fleet.events.back().map_or(0, |event| event.time.0),
         now_ms: fleet.wall_time(replica.now()).0,
-        seen,
+        seen: highest_index,
         others: others.into_iter().map(other).collect(),
         apps: u32::try_from(fleet.apps.values().filter(|app| !app.deleted).count()).unwrap_or(u32::MAX),
     })
 }
 
-async fn others(replica: &Replica, fleet: &Fleet, config: &Config) -> Vec<Other> {
-    let transport = poll::Grpc { replica, seeds: &config.join };
-    let view = poll::view(replica, &transport, poll::Phase::Running, poll::Leadership::Assumed).await;
+async fn poll_peers(replica: &Replica, fleet: &Fleet, config: &Config) -> Vec<PeerState> {
+    let transport = poll::GrpcTransport { replica, seeds: &config.join };
+    let view = poll::collect_view(replica, &transport, poll::Phase::Running, poll::Leadership::Assumed).await;
     let other = |node: &NodeId| {
         let peer = view.peers.iter().find(|peer| peer.id == *node);
         // The log index of another history says nothing about which is newer.
         let comparable = peer.filter(|peer| peer.difference.is_none() || peer.leader.is_some());
-        Other {
+        PeerState {
             name: fleet.node_name(*node),
-            is_voter: votes(replica, *node),
+            is_voter: is_voter(replica, *node),
             can_vote: comparable.is_some_and(|peer| peer.can_vote),
-            says: comparable.map(|peer| (peer.last_index, peer.leader)),
+            progress: comparable.map(|peer| (peer.last_index, peer.leader)),
         }
     };
     let others = fleet.members.keys().filter(|node| **node != replica.me() && fleet.member(**node).is_ok());
@@ -97,7 +97,7 @@ async fn others(replica: &Replica, fleet: &Fleet, config: &Config) -> Vec<Other>
 }
 
 /// Why the cluster must not be recovered from this node. PURE.
-fn refusal(me: &str, own_vote: OwnVote, index: u64, others: &[Other]) -> Option<String> {
+fn rejection_reason(me: &str, own_vote: OwnVote, index: u64, others: &[PeerState]) -> Option<String> {
     let voting = || others.iter().filter(|other| other.is_voter);
     let voters = voting().count() + usize::from(own_vote != OwnVote::None);
     let present = voting().filter(|other| other.can_vote).count() + usize::from(own_vote == OwnVote::Counts);
@@ -106,14 +106,14 @@ fn refusal(me: &str, own_vote: OwnVote, index: u64, others: &[Other]) -> Option<
             "{present} of {voters} voters are there, which is a majority: they elect a leader within seconds"
         ));
     }
-    let led = others.iter().find(|other| matches!(other.says, Some((_, Some(_)))));
-    if let Some(led) = led {
-        return Some(format!("node {} knows a leader", led.name));
+    let with_leader = others.iter().find(|other| matches!(other.progress, Some((_, Some(_)))));
+    if let Some(with_leader) = with_leader {
+        return Some(format!("node {} knows a leader", with_leader.name));
     }
-    let further = others.iter().filter_map(|other| Some((other.says?.0, &other.name))).max();
-    let (most, name) = further.filter(|(most, _)| *most > index)?;
+    let furthest = others.iter().filter_map(|other| Some((other.progress?.0, &other.name))).max();
+    let (max_index, name) = furthest.filter(|(max_index, _)| *max_index > index)?;
     Some(format!(
-        "node {name} is there, too, and has entries up to {most}, where {me} has them up to {index}: recover on {name}"
+        "node {name} is there, too, and has entries up to {max_index}, where {me} has them up to {index}: recover on {name}"
     ))
 }
 
@@ -122,20 +122,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_one_that_knows_most_of_a_minority_may_found_the_cluster_anew() {
+    fn only_the_most_up_to_date_node_of_a_minority_may_recover_the_cluster() {
         /// Voter, last index, whether it knows a leader.
-        type Found = (bool, Option<(u64, bool)>);
-        let check = |others: &[Found], why: Option<&str>| {
-            let other = |(number, (is_voter, says)): (usize, &Found)| Other {
+        type PeerCase = (bool, Option<(u64, bool)>);
+        let check = |others: &[PeerCase], expected: Option<&str>| {
+            let other = |(number, (is_voter, says)): (usize, &PeerCase)| PeerState {
                 name: format!("n{}", number + 2),
                 is_voter: *is_voter,
                 can_vote: says.is_some(),
-                says: says.map(|(index, led)| (index, led.then_some(NodeId(9)))),
+                progress: says.map(|(index, with_leader)| (index, with_leader.then_some(NodeId(9)))),
             };
             let others: Vec<_> = others.iter().enumerate().map(other).collect();
-            let found = refusal("n1", OwnVote::Counts, 100, &others);
-            let same = found.as_deref().zip(why).is_some_and(|(found, why)| found.contains(why));
-            assert!(same || (found.is_none() && why.is_none()), "{others:?}: {found:?}");
+            let actual = rejection_reason("n1", OwnVote::Counts, 100, &others);
+            let same =
+                actual.as_deref().zip(expected).is_some_and(|(actual, expected)| actual.contains(expected));
+            assert!(same || (actual.is_none() && expected.is_none()), "{others:?}: {actual:?}");
         };
         check(&[(true, None), (true, None)], None);
         check(&[(true, Some((90, false))), (true, None)], Some("2 of 3 voters are there"));
@@ -150,10 +151,14 @@ mod tests {
 
     #[test]
     fn voters_with_outdated_or_damaged_stores_make_no_majority() {
-        let other =
-            |can_vote| Other { name: "n2".to_owned(), is_voter: true, can_vote, says: Some((90, None)) };
-        assert_eq!(refusal("n1", OwnVote::Counts, 100, &[other(false), other(false)]), None);
-        assert_eq!(refusal("n1", OwnVote::Stale, 100, &[other(true), other(false)]), None);
-        assert!(refusal("n1", OwnVote::Stale, 100, &[other(true), other(true)]).is_some());
+        let other = |can_vote| PeerState {
+            name: "n2".to_owned(),
+            is_voter: true,
+            can_vote,
+            progress: Some((90, None)),
+        };
+        assert_eq!(rejection_reason("n1", OwnVote::Counts, 100, &[other(false), other(false)]), None);
+        assert_eq!(rejection_reason("n1", OwnVote::Stale, 100, &[other(true), other(false)]), None);
+        assert!(rejection_reason("n1", OwnVote::Stale, 100, &[other(true), other(true)]).is_some());
     }
 }

@@ -12,17 +12,17 @@ use futures_util::{StreamExt as _, future::try_join_all};
 use tonic::{Code, Status, Streaming};
 use tracing::info;
 
-use self::plan::{Missing, Now, Plan};
+use self::plan::{Clocks, Plan, RestoreIssue};
 use super::{
-    apply::Placing,
-    asked::Asked,
-    error::{Refusal, status},
+    apply::Placer,
+    authorized::CallerContext,
+    error::{ApiError, status},
     modules,
 };
 use crate::{
     clock, convert,
     replica::Replica,
-    trust::recovery::{self, Keyring},
+    security::recovery::{self, Keyring},
 };
 
 mod plan;
@@ -51,7 +51,7 @@ impl Upload {
                 upload.backup_key = backup_key;
             }
             if (upload.file.len() + data.len()) as u64 > backup::BYTES_MAX {
-                return Err(Refusal::Backup("is larger than any fleet".to_owned()).into());
+                return Err(ApiError::InvalidBackup("is larger than any fleet".to_owned()).into());
             }
             upload.file.extend(data);
         }
@@ -64,16 +64,16 @@ impl Upload {
 }
 
 /// The applied state as a file. `is_led`: this is the leader's, so nothing that was acknowledged is missing.
-pub(super) async fn backup(replica: Arc<Replica>, is_led: bool) -> Result<Vec<u8>, Status> {
+pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec<u8>, Status> {
     // Without its store a node has only the part of the state that it serves.
-    if let Some(why) = &replica.without_store {
-        let message = format!("this node has no complete state to back up ({why}); use another node");
+    if let Some(reason) = &replica.store_error {
+        let message = format!("this node has no complete state to back up ({reason}); use another node");
         return Err(Status::failed_precondition(message));
     }
     let fleet = replica.fleet();
     let node = fleet.node_name(replica.me());
-    blocking(move || {
-        let (mut head, body) = (head(&fleet, node, is_led), codec::encode_fleet(&fleet));
+    run_blocking(move || {
+        let (mut head, body) = (head(&fleet, node, is_leader), codec::encode_fleet(&fleet));
         if let Some(recipient) = fleet.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone()) {
             head.encrypted_key = recovery::encrypt_data_key(&fleet, &recipient, &body).map_err(|error| {
                 Status::internal(format!("failed to encrypt the data key to the recovery key: {error:#}"))
@@ -85,14 +85,14 @@ pub(super) async fn backup(replica: Arc<Replica>, is_led: bool) -> Result<Vec<u8
     .await
 }
 
-fn head(fleet: &Fleet, node: String, is_led: bool) -> v1::BackupHead {
+fn head(fleet: &Fleet, node: String, is_leader: bool) -> v1::BackupHead {
     let app = |app: &App| {
         let version = plan::version_of(fleet, app);
         v1::BackupApp {
             name: app.spec.name.to_string(),
             version: version.number,
             listen: version.spec.listen.iter().map(Listen::short).collect(),
-            past: u32::try_from(version.past.len()).unwrap_or(u32::MAX),
+            past: u32::try_from(version.history.len()).unwrap_or(u32::MAX),
         }
     };
     let members = fleet.members.keys().filter_map(|node| fleet.member(*node).ok());
@@ -103,8 +103,8 @@ fn head(fleet: &Fleet, node: String, is_led: bool) -> v1::BackupHead {
         time_ms: clock::now().0,
         node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        unled: !is_led,
-        apps: plan::living(fleet).map(app).collect(),
+        unled: !is_leader,
+        apps: plan::live_apps(fleet).map(app).collect(),
         nodes: members.map(|member| member.name.clone()).collect(),
         balancers: fleet.balancers.keys().cloned().collect(),
         open: fleet.trust.as_ref().is_none_or(|trust| trust.is_open),
@@ -113,31 +113,33 @@ fn head(fleet: &Fleet, node: String, is_led: bool) -> v1::BackupHead {
 }
 
 /// Restores a backup, on the leader. Changes made before an error stay, and the same request continues from there.
-pub(super) async fn restore(asked: &Asked, upload: Upload) -> Result<v1::RestoreReply, Status> {
-    let (fleet, dry_run) = (asked.fleet(), upload.dry_run);
-    let (head, saved, keyring) = blocking(move || open(&fleet, &upload)).await?;
+pub(super) async fn restore(caller: &CallerContext, upload: Upload) -> Result<v1::RestoreReply, Status> {
+    let (fleet, dry_run) = (caller.fleet(), upload.dry_run);
+    let (head, saved, keyring) = run_blocking(move || open(&fleet, &upload)).await?;
     let used_recovery_key = keyring.has_backup_key();
     if !dry_run {
-        modules::bring_back(asked, &saved).await;
+        modules::restore(caller, &saved).await;
     }
-    let replica = Arc::clone(asked);
-    let mut plan = blocking(move || Ok(planned(&replica, &saved, &keyring, dry_run))).await?;
+    let replica = Arc::clone(caller);
+    let mut plan = run_blocking(move || Ok(build_plan(&replica, &saved, &keyring, dry_run))).await?;
     let has_changes = !plan.changes.is_empty();
     if !dry_run {
         let changes = plan.changes.len();
         info!(cluster = head.cluster_name, index = head.index, changes, "restoring a backup");
-        execute(asked, &mut plan).await?;
+        execute(caller, &mut plan).await?;
     }
     // The last entry of an app is the result of the real change, with its generation.
     let apps: BTreeMap<_, _> = plan.apps.iter().map(|app| (&app.app, app)).collect();
     if plan.warnings.len() > WARNINGS_MAX {
-        let what = format!("{} more differences", plan.warnings.drain(WARNINGS_MAX..).count());
-        plan.warnings.push(Missing { what, why: "`flotilla app ports` lists all ports".to_owned() });
+        let item = format!("{} more differences", plan.warnings.drain(WARNINGS_MAX..).count());
+        plan.warnings.push(RestoreIssue { item, reason: "`flotilla app ports` lists all ports".to_owned() });
     }
-    let to_pb = |list: Vec<Missing>| {
-        list.into_iter().map(|Missing { what, why }| v1::NotRestored { what, why }).collect()
+    let to_pb = |list: Vec<RestoreIssue>| {
+        list.into_iter()
+            .map(|RestoreIssue { item, reason }| v1::NotRestored { what: item, why: reason })
+            .collect()
     };
-    let fleet = asked.fleet();
+    let fleet = caller.fleet();
     Ok(v1::RestoreReply {
         needs_recovery_key: plan.has_undecrypted && !used_recovery_key && !head.encrypted_key.is_empty(),
         used_recovery_key,
@@ -153,18 +155,19 @@ pub(super) async fn restore(asked: &Asked, upload: Upload) -> Result<v1::Restore
         missing: to_pb(plan.missing),
         warnings: to_pb(plan.warnings),
         kept: plan.kept.iter().map(ToString::to_string).collect(),
-        without_past: !plan::can_read_the_past(&fleet),
+        without_past: !plan::supports_history(&fleet),
     })
 }
 
 /// Decodes the backup and checks its key.
 fn open(fleet: &Fleet, upload: &Upload) -> Result<(v1::BackupHead, Fleet, Keyring), Status> {
     let Backup { head, body, .. } =
-        backup::read(&upload.file).map_err(|why| Refusal::Backup(why.to_string()))?;
-    let saved = codec::decode_fleet(&body).map_err(|why| Refusal::Backup(format!("was {why}")))?;
+        backup::read(&upload.file).map_err(|error| ApiError::InvalidBackup(error.to_string()))?;
+    let saved =
+        codec::decode_fleet(&body).map_err(|error| ApiError::InvalidBackup(format!("was {error}")))?;
     let key = BackupKey::from_bytes(&upload.backup_key, &body);
     if key.is_none() && !upload.backup_key.is_empty() {
-        return Err(Refusal::Backup("does not match its data key".to_owned()).into());
+        return Err(ApiError::InvalidBackup("does not match its data key".to_owned()).into());
     }
     if key.is_some() && fleet.supported_schema_version() < SchemaVersion::V0_3 {
         let message = "a restore with a recovery key needs version 0.3 on all nodes";
@@ -179,7 +182,7 @@ fn open(fleet: &Fleet, upload: &Upload) -> Result<(v1::BackupHead, Fleet, Keyrin
     Ok((head, saved, keyring))
 }
 
-fn planned(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool) -> Plan {
+fn build_plan(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool) -> Plan {
     let mut fleet = Fleet::clone(&replica.fleet());
     if dry_run {
         for (digest, module) in
@@ -189,15 +192,15 @@ fn planned(replica: &Replica, saved: &Fleet, keyring: &Keyring, dry_run: bool) -
             drop(fleet.expect_module(*digest, module.size));
         }
     }
-    let mut placing = Placing::new(replica, &fleet);
+    let mut placer = Placer::new(replica, &fleet);
     let place = |spec: &_, preferred| {
-        placing.place_preferring(spec, preferred).map_err(|status| status.message().to_owned())
+        placer.place_preferring(spec, preferred).map_err(|status| status.message().to_owned())
     };
-    plan::plan(&fleet, saved, keyring, Now { fleet: replica.now(), wall: clock::now() }, place)
+    plan::plan(&fleet, saved, keyring, Clocks { fleet: replica.now(), wall: clock::now() }, place)
 }
 
 /// Proposes the changes of the plan in their order, and records the results in it.
-async fn execute(asked: &Asked, plan: &mut Plan) -> Result<(), Status> {
+async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> {
     let is_put = |change: &Change| {
         matches!(
             change.inner(),
@@ -208,9 +211,9 @@ async fn execute(asked: &Asked, plan: &mut Plan) -> Result<(), Status> {
     let changes = std::mem::take(&mut plan.changes);
     let independent = changes.chunk_by(|one, next| is_put(one) && is_put(next));
     for group in independent.flat_map(|group| group.chunks(CONCURRENT_PUTS)) {
-        let proposals = group.iter().map(|change| asked.propose(None, change.clone()));
-        for (change, answer) in group.iter().zip(try_join_all(proposals).await?) {
-            match answer {
+        let proposals = group.iter().map(|change| caller.propose(None, change.clone()));
+        for (change, result) in group.iter().zip(try_join_all(proposals).await?) {
+            match result {
                 Ok(Reply::Apps { apps }) => {
                     if matches!(change.inner(), Change::RestoreApps { .. } | Change::ApplyApps { .. }) {
                         plan.apps.extend(apps);
@@ -219,8 +222,10 @@ async fn execute(asked: &Asked, plan: &mut Plan) -> Result<(), Status> {
                 Ok(Reply::Done | Reply::Member { .. }) => {}
                 // Another client has changed the fleet since the plan was made.
                 Err(rejection) => {
-                    plan.missing
-                        .push(Missing { what: "a part of it".to_owned(), why: rejection.to_string() });
+                    plan.missing.push(RestoreIssue {
+                        item: "a part of it".to_owned(),
+                        reason: rejection.to_string(),
+                    });
                 }
             }
         }
@@ -229,7 +234,7 @@ async fn execute(asked: &Asked, plan: &mut Plan) -> Result<(), Status> {
 }
 
 /// Runs `work` off the runtime: ten thousand apps take a while, and heartbeats must not wait for them.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?

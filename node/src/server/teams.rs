@@ -8,21 +8,21 @@ use flotilla_spec::AppName;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    aside,
-    asked::Asked,
+    authorized::CallerContext,
     cluster::request_id,
     error::{rejected, status},
     fleet::app_name,
     forward::on_leader,
+    spawn_blocking,
 };
 use crate::{
     convert,
-    node::Shared,
+    node::NodeContext,
     teams::{self, Denial},
 };
 
 pub(super) struct Service {
-    pub(super) shared: Shared,
+    pub(super) shared: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -42,8 +42,8 @@ impl Teams for Service {
         }
         let change = TeamChange::Update {
             name: name.clone(),
-            grant: convert::grants(&grant).map_err(|why| invalid(&why))?,
-            revoke: convert::grants(&revoke).map_err(|why| invalid(&why))?,
+            grant: convert::grants(&grant).map_err(|reason| invalid(&reason))?,
+            revoke: convert::grants(&revoke).map_err(|reason| invalid(&reason))?,
             quotas: convert::quotas(quotas.unwrap_or_default()),
         };
         let hint = (!force).then_some("--force makes the change anyway");
@@ -58,13 +58,13 @@ impl Teams for Service {
     ) -> Result<Response<v1::ListTeamsReply>, Status> {
         let (replica, request) = on_leader!(self, request, TeamsClient::new, list_teams);
         let (fleet, visibility) = (replica.fleet(), replica.visibility());
-        let teams = aside(move || {
+        let teams = spawn_blocking(move || {
             let names = fleet.teams.iter().map(|(name, _)| name);
             let names = names.filter(|name| visibility.team().is_none_or(|own| own == *name));
             let names: Vec<_> =
                 names.filter(|name| request.name.is_empty() || request.name == *name).collect();
             if names.is_empty() && !request.name.is_empty() {
-                return Err(unknown(&request.name));
+                return Err(not_found(&request.name));
             }
             names.into_iter().map(|name| describe(&fleet, name)).collect()
         });
@@ -106,30 +106,34 @@ impl Teams for Service {
     }
 }
 
-async fn propose(replica: &Asked, request: Option<v1::RequestId>, change: TeamChange) -> Result<(), Status> {
-    let answer = replica.propose(request_id(request), Change::Team(change)).await?;
-    answer.map(drop).map_err(|rejection| rejected(&rejection))
+async fn propose(
+    replica: &CallerContext,
+    request: Option<v1::RequestId>,
+    change: TeamChange,
+) -> Result<(), Status> {
+    let result = replica.propose(request_id(request), Change::Team(change)).await?;
+    result.map(drop).map_err(|rejection| rejected(&rejection))
 }
 
 /// Finds the apps and certificates that a change would put outside their grants or into a conflict. With a `hint`, one of
 /// `team` refuses the change. The others are returned as warnings.
 async fn check_consequences(
-    replica: &Asked,
+    replica: &CallerContext,
     team: &str,
     change: &TeamChange,
     hint: Option<&'static str>,
 ) -> Result<Vec<String>, Status> {
     let (before, team) = (replica.fleet(), team.to_owned());
     let command = Command { request: None, time: replica.now(), change: Change::Team(change.clone()) };
-    aside(move || {
+    spawn_blocking(move || {
         let mut after = Fleet::clone(&before);
         // A rejected change alters nothing here, and is reported when it is proposed.
         drop(after.apply(before.index + 1, &command));
-        let known = teams::violations(&before);
+        let existing = teams::violations(&before);
         let mut warnings = Vec::new();
         for (object, Denial { code, message, help }) in teams::violations(&after) {
             let owner = after.teams.team_of(&object);
-            if known.contains_key(&object) && before.teams.team_of(&object) == owner {
+            if existing.contains_key(&object) && before.teams.team_of(&object) == owner {
                 continue;
             }
             if let Some(hint) = hint.filter(|_| owner == Some(&team)) {
@@ -144,14 +148,14 @@ async fn check_consequences(
 }
 
 fn describe(fleet: &Fleet, name: &str) -> Result<v1::Team, Status> {
-    convert::team_to_pb(fleet, name).ok_or_else(|| unknown(name))
+    convert::team_to_pb(fleet, name).ok_or_else(|| not_found(name))
 }
 
-fn unknown(name: &str) -> Status {
+fn not_found(name: &str) -> Status {
     let help = "`flotilla team list` shows the teams, and `flotilla team add` creates one";
     status(Code::NotFound, &format!("there is no team {name}"), "E0622", help)
 }
 
-fn invalid(why: &str) -> Status {
-    status(Code::InvalidArgument, why, "E0622", "see `flotilla team add --help`")
+fn invalid(reason: &str) -> Status {
+    status(Code::InvalidArgument, reason, "E0622", "see `flotilla team add --help`")
 }

@@ -10,12 +10,12 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::{
-    error::{Refusal, rejected},
-    fleet::{app_name, existing, visible},
+    error::{ApiError, rejected},
+    fleet::{app_name, find_app, find_visible_app},
 };
 use crate::{
     balancer::{
-        desired::{Endpoint, Services, State},
+        desired::{Endpoint, EndpointState, Services},
         export::{self, Export},
     },
     convert,
@@ -26,10 +26,10 @@ use crate::{
 /// How often a watcher looks although nothing fired: ages in `waiting` change by themselves.
 const WATCH_REFRESH: Duration = Duration::from_secs(1);
 /// Shortest time between two looks at a rollout that has not moved. Every step of any other app wakes its watcher.
-const LOOKS_APART: Duration = Duration::from_millis(20);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a load balancer shall have, once or after every change.
-pub(super) struct Exports {
+pub(super) struct ExportWatch {
     replica: Arc<Replica>,
     services: watch::Receiver<Arc<Services>>,
     apps: BTreeSet<AppName>,
@@ -37,11 +37,11 @@ pub(super) struct Exports {
     last: Option<Export>,
 }
 
-impl Exports {
+impl ExportWatch {
     pub(super) fn new(replica: Arc<Replica>, request: v1::ExportRequest) -> Result<Self, Status> {
         let apps = request.apps.iter().map(|app| app_name(app)).collect::<Result<BTreeSet<_>, _>>()?;
         for app in &apps {
-            existing(&replica.fleet(), app)?;
+            find_app(&replica.fleet(), app)?;
         }
         Ok(Self { services: replica.services.subscribe(), replica, apps, request, last: None })
     }
@@ -49,8 +49,8 @@ impl Exports {
     pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::ExportReply, Status>, Option<Self>)> {
         let mut this = this?;
         loop {
-            if this.replica.leads().is_none() {
-                return Some((Err(Refusal::NoLeader.into()), None));
+            if this.replica.leader_term().is_none() {
+                return Some((Err(ApiError::NoLeader.into()), None));
             }
             let services = this.services.borrow_and_update().clone();
             // Index 0: this leader has not looked yet.
@@ -75,36 +75,38 @@ impl Exports {
     /// `None`: this leader has not heard from all nodes yet.
     fn export(&self, services: &Services) -> Option<Export> {
         use v1::export_request::Format;
-        let told = services.of_apps(&self.apps);
-        let unknown = |endpoint: &Endpoint| endpoint.state == State::Unknown;
-        if told.iter().flat_map(|service| &service.endpoints).any(unknown) {
+        let selected = services.for_apps(&self.apps);
+        let unknown = |endpoint: &Endpoint| endpoint.state == EndpointState::Unknown;
+        if selected.iter().flat_map(|service| &service.endpoints).any(unknown) {
             return None;
         }
         let servers_only = self.request.servers_only;
         let without_notes = |text| Export { text, notes: Vec::new() };
         Some(match self.request.format() {
-            Format::Haproxy => without_notes(export::haproxy(&told, servers_only)),
-            Format::Nginx => without_notes(export::nginx(&told, servers_only)),
+            Format::Haproxy => without_notes(export::haproxy(&selected, servers_only)),
+            Format::Nginx => without_notes(export::nginx(&selected, servers_only)),
             Format::Envoy => Export {
-                text: export::envoy(&told, servers_only),
-                notes: export::without_client_address(&told),
+                text: export::envoy(&selected, servers_only),
+                notes: export::client_address_notes(&selected),
             },
-            Format::Unspecified | Format::Json => without_notes(export::document(&told, services.index)),
+            Format::Unspecified | Format::Json => {
+                without_notes(export::service_list(&selected, services.index))
+            }
             Format::PrometheusSd => export::prometheus_sd(&self.replica.fleet()),
         })
     }
 }
 
 /// What happened and, if it is followed, what happens.
-pub(super) struct Events {
+pub(super) struct EventWatch {
     fleet: watch::Receiver<Arc<Fleet>>,
     visibility: Visibility,
-    asked: convert::EventsAsked,
+    query: convert::EventQuery,
     follow: bool,
     is_first: bool,
 }
 
-impl Events {
+impl EventWatch {
     pub(super) fn new(
         replica: &Replica,
         visibility: Visibility,
@@ -116,22 +118,22 @@ impl Events {
             && (visibility.team().is_some()
                 || !fleet.events.iter().any(|event| event.app.as_ref() == Some(app)))
         {
-            visible(&fleet, &visibility, app)?;
+            find_visible_app(&fleet, &visibility, app)?;
         }
         // By the clock that the events are stamped with, whatever this machine's own says.
         let now = fleet.wall_time(replica.now());
         let since = request.since_ms.map_or(Timestamp(0), |ms| Timestamp(now.0.saturating_sub(ms)));
-        let asked = convert::EventsAsked { app, after: request.after, since };
-        Ok(Self { fleet: replica.fleet.clone(), visibility, asked, follow: request.follow, is_first: true })
+        let query = convert::EventQuery { app, after: request.after, since };
+        Ok(Self { fleet: replica.fleet.clone(), visibility, query, follow: request.follow, is_first: true })
     }
 
     pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::EventsReply, Status>, Option<Self>)> {
         let mut this = this?;
         loop {
             let fleet = this.fleet.borrow_and_update().clone();
-            let mut reply = convert::events_to_pb(&fleet, &this.asked);
+            let mut reply = convert::events_to_pb(&fleet, &this.query);
             reply.events.retain(|event| this.visibility.shows_event(&fleet, event));
-            this.asked.after = this.asked.after.max(fleet.index);
+            this.query.after = this.query.after.max(fleet.index);
             if std::mem::take(&mut this.is_first) || !reply.events.is_empty() {
                 let again = this.follow;
                 return Some((Ok(reply), again.then_some(this)));
@@ -165,11 +167,11 @@ pub(super) fn rollout(
             let mut reports = replica.reports.changes();
             let mut waiting = replica.waiting.subscribe();
             loop {
-                if replica.leads().is_none() {
+                if replica.leader_term().is_none() {
                     watcher.done = true;
-                    return Some((Err(Refusal::NoLeader.into()), watcher));
+                    return Some((Err(ApiError::NoLeader.into()), watcher));
                 }
-                let now = {
+                let current = {
                     let fleet = fleet.borrow_and_update().clone();
                     convert::rollout_to_pb(
                         &fleet,
@@ -179,17 +181,17 @@ pub(super) fn rollout(
                         &waiting.borrow_and_update(),
                     )
                 };
-                let Some(now) = now else {
+                let Some(current) = current else {
                     watcher.done = true;
-                    let gone = Rejection::NoSuchApp { app };
-                    return Some((Err(rejected(&gone)), watcher));
+                    let rejection = Rejection::NoSuchApp { app };
+                    return Some((Err(rejected(&rejection)), watcher));
                 };
-                if watcher.last.as_ref() != Some(&now) {
-                    watcher.done = now.finished;
-                    watcher.last = Some(now.clone());
-                    return Some((Ok(now), watcher));
+                if watcher.last.as_ref() != Some(&current) {
+                    watcher.done = current.finished;
+                    watcher.last = Some(current.clone());
+                    return Some((Ok(current), watcher));
                 }
-                tokio::time::sleep(LOOKS_APART).await;
+                tokio::time::sleep(MIN_POLL_INTERVAL).await;
                 // Cancel-safe: watch channels remember that they changed. A closed one ends the node anyway.
                 tokio::select! {
                     _ = fleet.changed() => {}

@@ -10,11 +10,11 @@ use tokio::{
 use super::*;
 
 fn apps(text: &str) -> Vec<AppSpec> {
-    flotilla_spec::parse(text, Format::Toml).unwrap_or_else(|wrong| panic!("{wrong:?}"))
+    flotilla_spec::parse(text, Format::Toml).unwrap_or_else(|errors| panic!("{errors:?}"))
 }
 
 /// A port that was free a moment ago.
-fn port() -> u16 {
+fn free_port() -> u16 {
     Holder::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
@@ -26,7 +26,7 @@ fn greeter(path: &Path, greeting: &'static str) -> JoinSet<()> {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
             // Health checks go away without reading.
-            let _gone = stream.write_all(greeting.as_bytes()).await;
+            let _closed = stream.write_all(greeting.as_bytes()).await;
         }
     });
     task
@@ -47,8 +47,8 @@ async fn web(name: &'static str) -> (String, JoinSet<()>) {
                     head.push(byte);
                     if head.ends_with(b"\r\n\r\n") {
                         head.clear();
-                        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{name}");
-                        stream.write_all(answer.as_bytes()).await.unwrap();
+                        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{name}");
+                        stream.write_all(response.as_bytes()).await.unwrap();
                     }
                 }
             });
@@ -58,27 +58,27 @@ async fn web(name: &'static str) -> (String, JoinSet<()>) {
 }
 
 /// Requests a host on a new connection. Returns the status and the one byte that our servers answer.
-async fn ask(port: u16, host: &str) -> (String, String) {
+async fn http_get(port: u16, host: &str) -> (String, String) {
     request_after("", port, host).await
 }
 
 /// The same on a connection that begins with `preamble`.
 async fn request_after(preamble: &str, port: u16, host: &str) -> (String, String) {
-    let asked = async {
+    let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let request = format!("{preamble}GET / HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        (answer[9..12].to_owned(), answer[answer.len() - 1..].to_owned())
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        (response[9..12].to_owned(), response[response.len() - 1..].to_owned())
     };
-    tokio::time::timeout(Duration::from_secs(20), asked).await.expect("an answer in time")
+    tokio::time::timeout(Duration::from_secs(20), exchange).await.expect("an answer in time")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_moves_from_one_app_to_another_in_one_step() {
     let ((a, _a), (b, _b)) = (web("a").await, web("b").await);
-    let port = port();
+    let port = free_port();
     let app = |name: &str, hosts: &str, target: &str| {
         format!(
             "[[app]]\nname = \"{name}\"\ntargets = [\"{target}\"]\ncheck = \"none\"\n\
@@ -93,22 +93,22 @@ async fn a_host_moves_from_one_app_to_another_in_one_step() {
     proxy.apply(apps(&before)).await.unwrap();
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let mut clients = JoinSet::new();
-    for (host, answers) in [("x.test", "ab"), ("a.test", "a"), ("b.test", "ab")] {
+    for (host, expected) in [("x.test", "ab"), ("a.test", "a"), ("b.test", "ab")] {
         let stopped = stopped.clone();
         clients.spawn(async move {
-            let mut asked = 0;
+            let mut requests = 0;
             while !*stopped.borrow() {
-                let (status, answer) = ask(port, host).await;
-                assert!(status == "200" && answers.contains(&answer), "{host}: {status} {answer}");
-                asked += 1;
+                let (status, response) = http_get(port, host).await;
+                assert!(status == "200" && expected.contains(&response), "{host}: {status} {response}");
+                requests += 1;
             }
-            asked
+            requests
         });
     }
     for round in 0..10 {
         for (spec, want) in [(&after, "b"), (&before, "a")] {
             proxy.apply(apps(spec)).await.unwrap();
-            assert_eq!(ask(port, "x.test").await, ("200".into(), want.into()), "in round {round}");
+            assert_eq!(http_get(port, "x.test").await, ("200".into(), want.into()), "in round {round}");
         }
         // Apps that are removed give what they have to one that comes.
         let applied = proxy.apply(apps(&alone)).await.unwrap();
@@ -119,10 +119,10 @@ async fn a_host_moves_from_one_app_to_another_in_one_step() {
     assert!(clients.join_all().await.iter().sum::<u32>() > 30);
     // An exchange takes two steps, and is refused without a change.
     let exchange = app("a", "\"b.test\", \"x.test\"", &a) + &app("b", "\"a.test\"", &b);
-    let refused = proxy.apply(apps(&exchange)).await.unwrap_err().to_string();
-    assert!(refused.contains("belongs to app"), "{refused}");
+    let error = proxy.apply(apps(&exchange)).await.unwrap_err().to_string();
+    assert!(error.contains("belongs to app"), "{error}");
     for (host, want) in [("a.test", "a"), ("b.test", "b"), ("x.test", "a")] {
-        assert_eq!(ask(port, host).await, ("200".into(), want.into()));
+        assert_eq!(http_get(port, host).await, ("200".into(), want.into()));
     }
     proxy.stop(Duration::ZERO).await;
 }
@@ -131,7 +131,7 @@ async fn a_host_moves_from_one_app_to_another_in_one_step() {
 async fn the_apps_of_a_port_change_its_settings_in_one_reload() {
     const HEADER: &str = "PROXY TCP4 192.0.2.1 192.0.2.2 1000 80\r\n";
     let (target, _target) = web("t").await;
-    let port = port();
+    let port = free_port();
     let app = |name: &str, settings: &str| {
         apps(&format!(
             "[[app]]\nname = '{name}'\ntargets = ['{target}']\ncheck = 'none'\n\
@@ -146,9 +146,9 @@ async fn the_apps_of_a_port_change_its_settings_in_one_reload() {
     proxy.apply(["a", "b", "c"].map(|name| app(name, plain)).into()).await.unwrap();
 
     let partial = vec![app("a", proxied), app("b", proxied), app("c", plain)];
-    let refused = proxy.apply(partial).await.unwrap_err().to_string();
-    assert!(refused.starts_with("app `c`") && refused.contains("belongs to app `a`"), "{refused}");
-    assert_eq!(ask(port, "a.test").await.0, "200");
+    let error = proxy.apply(partial).await.unwrap_err().to_string();
+    assert!(error.starts_with("app `c`") && error.contains("belongs to app `a`"), "{error}");
+    assert_eq!(http_get(port, "a.test").await.0, "200");
 
     // The apps that are removed come first by name, and have the old settings.
     for (names, settings, preamble) in
@@ -167,12 +167,12 @@ async fn the_apps_of_a_port_change_its_settings_in_one_reload() {
 }
 
 #[tokio::test]
-async fn a_spec_may_name_socket_files_and_move_from_one_to_the_next() {
+async fn an_app_can_switch_from_one_unix_socket_target_to_another() {
     let directory = tempfile::TempDir::new().unwrap();
     let paths = ["one.sock", "two.sock"].map(|name| directory.path().join(name));
     let [one, two] = &paths;
     let _origins = [greeter(one, "one"), greeter(two, "two")];
-    let port = port();
+    let port = free_port();
     let spec = |path: &Path| {
         let path = path.display();
         apps(&format!(
@@ -186,18 +186,19 @@ async fn a_spec_may_name_socket_files_and_move_from_one_to_the_next() {
         proxy.apply(spec(path)).await.unwrap();
         let greeted = async {
             loop {
-                let mut said = String::new();
+                let mut received = String::new();
                 // Until the first check is back there is no target, and the session is reset.
                 if let Ok(mut client) = TcpStream::connect(("127.0.0.1", port)).await
-                    && client.read_to_string(&mut said).await.is_ok()
-                    && !said.is_empty()
+                    && client.read_to_string(&mut received).await.is_ok()
+                    && !received.is_empty()
                 {
-                    break said;
+                    break received;
                 }
             }
         };
-        let said = tokio::time::timeout(Duration::from_secs(20), greeted).await.expect("a greeting in time");
-        assert_eq!(said, greeting);
+        let received =
+            tokio::time::timeout(Duration::from_secs(20), greeted).await.expect("a greeting in time");
+        assert_eq!(received, greeting);
     }
     proxy.stop(Duration::ZERO).await;
 }

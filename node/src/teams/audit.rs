@@ -16,7 +16,7 @@ pub(crate) fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
     }
     let mut found = BTreeMap::new();
     for (team, objects) in by_team {
-        let conflicts = Conflicts::of_team(fleet, team).without_precedents();
+        let conflicts = Conflicts::of_team(fleet, team).ignoring_existing_use();
         let check_spec =
             |spec: &AppSpec| check_grants(fleet, team, spec).and_then(|()| conflicts.check_spec(spec));
         for object in objects {
@@ -28,12 +28,12 @@ pub(crate) fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
                         .try_for_each(|spec| check_spec(spec))
                 }
                 Object::Certificate(name) => {
-                    let facts = fleet
+                    let info = fleet
                         .certificates
                         .get(name)
-                        .and_then(|known| CertificateInfo::of(&known.chain))
+                        .and_then(|certificate| CertificateInfo::of(&certificate.chain))
                         .unwrap_or_default();
-                    check_host_grants(fleet, team, object, facts.hosts.iter().map(String::as_str))
+                    check_host_grants(fleet, team, object, info.hosts.iter().map(String::as_str))
                 }
                 Object::Secret(_) => Ok(()),
             };

@@ -15,27 +15,27 @@ use super::{
 };
 use crate::certificates;
 
-const ASK_ADMIN: &str = "use one of your own, or have an admin apply the app once";
+const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app once";
 
 /// What a group of apps uses, beside what all other apps use.
 pub(super) struct Conflicts<'a> {
     fleet: &'a Fleet,
     /// The team that the apps belong to; `None` for those of a limited deployer.
     team: Option<(&'a str, &'a Team)>,
-    own: InUse<'a>,
-    others: InUse<'a>,
+    own: UsedResources<'a>,
+    others: UsedResources<'a>,
     /// The imports that other teams own, by name.
     foreign_certificates: Vec<(&'a str, CertificateInfo)>,
 }
 
 #[derive(Default)]
-struct InUse<'a> {
+struct UsedResources<'a> {
     apps: BTreeSet<&'a AppName>,
     resources: BTreeSet<Resource<'a>>,
     hosts: BTreeSet<String>,
     /// Those of `hosts` that are wildcards.
     wildcards: BTreeSet<String>,
-    ends_tls_for_hosts: bool,
+    terminates_tls_for_hosts: bool,
 }
 
 impl<'a> Conflicts<'a> {
@@ -46,7 +46,7 @@ impl<'a> Conflicts<'a> {
         changed: &[&'a AppSpec],
         is_own: impl Fn(&AppSpec) -> bool,
     ) -> Self {
-        let (mut own, mut others) = (InUse::default(), InUse::default());
+        let (mut own, mut others) = (UsedResources::default(), UsedResources::default());
         let changed_names: BTreeSet<_> = changed.iter().map(|spec| &spec.name).collect();
         for app in fleet.apps.values().filter(|app| !app.deleted) {
             match is_own(&app.spec) {
@@ -72,8 +72,9 @@ impl<'a> Conflicts<'a> {
         }
         if let Some(issuer) = &fleet.issuer {
             let key = issuer.settings.external_account.iter().map(|account| &account.key);
-            let secrets =
-                key.chain([&issuer.settings.ca]).filter_map(|name| name.strip_prefix(crate::trust::PREFIX));
+            let secrets = key
+                .chain([&issuer.settings.ca])
+                .filter_map(|name| name.strip_prefix(crate::security::PREFIX));
             others.resources.extend(secrets.map(|name| Resource::Secret(name, Usage::Credentials)));
         }
         let foreign_certificates =
@@ -96,8 +97,8 @@ impl<'a> Conflicts<'a> {
     }
 
     /// Judges everything as if the group used it for the first time.
-    pub(super) fn without_precedents(self) -> Self {
-        Self { own: InUse::default(), ..self }
+    pub(super) fn ignoring_existing_use(self) -> Self {
+        Self { own: UsedResources::default(), ..self }
     }
 
     pub(super) fn check_spec(&self, spec: &AppSpec) -> Result<(), Denial> {
@@ -110,28 +111,31 @@ impl<'a> Conflicts<'a> {
         let mut references = flotilla_spec::resources(spec);
         if self.team.is_none() {
             // On a port that it has to itself, an app can answer for any host. A route shows that it means to.
-            let known: BTreeSet<_> = current.into_iter().flat_map(routed_hosts).collect();
-            let added = routed_hosts(spec).filter(|host| !known.contains(host));
+            let existing: BTreeSet<_> = current.into_iter().flat_map(routed_hosts).collect();
+            let added = routed_hosts(spec).filter(|host| !existing.contains(host));
             references.extend(
                 added.map(|host| Reference { field: "route.match.host", resource: Resource::Host(host) }),
             );
         }
         let is_current = |resource: &Resource<'_>| {
-            current.into_iter().flat_map(flotilla_spec::resources).any(|known| known.resource == *resource)
+            current
+                .into_iter()
+                .flat_map(flotilla_spec::resources)
+                .any(|existing| existing.resource == *resource)
         };
         for Reference { field, resource } in references {
             // An identity is not handed on within the group: it would outlive its app, whose name others may take.
-            let has_precedent =
+            let is_already_used =
                 self.own.resources.contains(&resource) && (!is_identity(&resource) || is_current(&resource));
-            if !has_precedent && let Err((why, help)) = self.check(spec, &resource) {
-                let message = format!("app {} cannot use {resource} (`{field}`): {why}", spec.name);
+            if !is_already_used && let Err((reason, help)) = self.check(spec, &resource) {
+                let message = format!("app {} cannot use {resource} (`{field}`): {reason}", spec.name);
                 return Err(Denial::conflict(message, &help));
             }
         }
         Ok(())
     }
 
-    fn check(&self, spec: &AppSpec, resource: &Resource<'_>) -> Result<(), Refusal> {
+    fn check(&self, spec: &AppSpec, resource: &Resource<'_>) -> Result<(), ConflictError> {
         match (resource, self.team) {
             (Resource::Host(host), _) if is_identity_of(spec, host) => Ok(()),
             (Resource::Certificate(name, _), _) if is_identity_of(spec, certificates::host_of_name(name)) => {
@@ -143,16 +147,16 @@ impl<'a> Conflicts<'a> {
             (Resource::DefaultHost(port), _) => self.check_default_host(*port),
             (Resource::Certificate(name, _), Some(_)) => self.check_managed_certificate(name),
             (Resource::Certificate(name, usage), None) => self.check_certificate(spec, name, *usage),
-            (Resource::AnyCertificate, None) if self.others.ends_tls_for_hosts => {
-                refuse("other apps have certificates", "name the app's `hosts`")
+            (Resource::AnyCertificate, None) if self.others.terminates_tls_for_hosts => {
+                reject("other apps have certificates", "name the app's `hosts`")
             }
             // Without a certificate for its hosts, the app would fall back to that of another app.
             (Resource::CertificateOfHosts(hosts), None)
-                if self.others.ends_tls_for_hosts
+                if self.others.terminates_tls_for_hosts
                     && !self.fleet.certificates.is_empty()
                     && !has_certificate_for(self.fleet, hosts) =>
             {
-                refuse(
+                reject(
                     "no certificate of the fleet covers the app's hosts",
                     "import one, set `tls.acme` or `tls.internal`, or name one in `tls.certificate`",
                 )
@@ -185,9 +189,9 @@ impl<'a> Conflicts<'a> {
     }
 
     /// The narrowest claim wins. A team's claim is its grant, and that of a limited deployer is a wildcard of its apps.
-    pub(super) fn check_host(&self, host: &str) -> Result<(), Refusal> {
+    pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
         if identified_app(host).is_some() {
-            return refuse(
+            return reject(
                 "it is the identity of another app",
                 "`upstream.tls.internal = true` presents the app's own",
             );
@@ -203,11 +207,11 @@ impl<'a> Conflicts<'a> {
             Some((team, _)) => {
                 format!("an admin can allow it with: flotilla team grant {team} --host '{host}'")
             }
-            None => ASK_ADMIN.to_owned(),
+            None => ADMIN_HINT.to_owned(),
         };
 
         if self.others.hosts.contains(host) {
-            return refuse("another app serves it", "take it out of that app first");
+            return reject("another app serves it", "take it out of that app first");
         }
         if !is_explicit && let Some(other) = self.others.overlapping(host).find(|other| !beats(other)) {
             return Err((format!("another app serves {other}"), help()));
@@ -226,11 +230,11 @@ impl<'a> Conflicts<'a> {
     }
 
     /// Nodes prefer an import for a host, so whoever owns one has the key of that host.
-    fn check_certificate_owner(&self, spec: &AppSpec, host: &str) -> Result<(), Refusal> {
-        let ends_tls = spec.listen.iter().any(|listen| listen.tls.is_some());
+    fn check_certificate_owner(&self, spec: &AppSpec, host: &str) -> Result<(), ConflictError> {
+        let terminates_tls = spec.listen.iter().any(|listen| listen.tls.is_some());
         let mut foreign =
-            self.foreign_certificates.iter().filter(|(name, _)| ends_tls && !self.is_granted(name));
-        match foreign.find(|(_, facts)| facts.covers(host)) {
+            self.foreign_certificates.iter().filter(|(name, _)| terminates_tls && !self.is_granted(name));
+        match foreign.find(|(_, info)| info.covers(host)) {
             Some((name, _)) => Err((
                 format!("certificate {name} of another team covers it"),
                 "an admin can remove that certificate, release it from its team, or grant it with `--cert`"
@@ -246,7 +250,7 @@ impl<'a> Conflicts<'a> {
     }
 
     /// An app without hosts gets the requests for all hosts that are not served on a node, so the port must not be shared.
-    fn check_default_host(&self, port: u16) -> Result<(), Refusal> {
+    fn check_default_host(&self, port: u16) -> Result<(), ConflictError> {
         let is_granted_to_others = self.other_teams().any(|(_, team)| has_port(team, port));
         let is_shared = match self.team {
             Some((_, team)) if granted_hosts(team).any(|host| host == ANY_HOST) => false,
@@ -254,16 +258,19 @@ impl<'a> Conflicts<'a> {
             None => is_granted_to_others,
         };
         if is_shared {
-            refuse("the port is shared with others", "name the app's `hosts`, or use another port")
+            reject("the port is shared with others", "name the app's `hosts`, or use another port")
         } else {
             Ok(())
         }
     }
 
     /// A team may name a certificate that the fleet has issued if it could have had it issued, or by a grant.
-    fn check_managed_certificate(&self, name: &str) -> Result<(), Refusal> {
-        let is_managed =
-            self.fleet.certificates.get(name).is_some_and(|known| known.origin != Origin::Imported);
+    fn check_managed_certificate(&self, name: &str) -> Result<(), ConflictError> {
+        let is_managed = self
+            .fleet
+            .certificates
+            .get(name)
+            .is_some_and(|certificate| certificate.origin != Origin::Imported);
         let host = certificates::host_of_name(name);
         let needs_host = identified_app(host).is_some() || is_managed && !self.own.hosts.contains(host);
         match needs_host && !self.is_granted(name) {
@@ -273,42 +280,43 @@ impl<'a> Conflicts<'a> {
     }
 
     /// A limited deployer may serve its own hosts with a shared certificate, and do nothing else with one.
-    fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), Refusal> {
+    fn check_certificate(&self, spec: &AppSpec, name: &str, usage: Usage) -> Result<(), ConflictError> {
         self.check_unowned(&Object::Certificate(name.to_owned()))?;
-        let facts = self.fleet.certificates.get(name).and_then(|known| CertificateInfo::of(&known.chain));
-        let is_for_own_hosts = |facts: &CertificateInfo| {
+        let info =
+            self.fleet.certificates.get(name).and_then(|certificate| CertificateInfo::of(&certificate.chain));
+        let is_for_own_hosts = |info: &CertificateInfo| {
             spec.listen
                 .iter()
                 .flat_map(|listen| flotilla_spec::claims(spec, listen))
-                .any(|host| facts.covers(&host))
+                .any(|host| info.covers(&host))
         };
-        if usage == Usage::ServeHosts && facts.as_ref().is_none_or(is_for_own_hosts) {
+        if usage == Usage::ServeHosts && info.as_ref().is_none_or(is_for_own_hosts) {
             return Ok(());
         }
-        check_shared(self.others_name_certificate(name), false)?;
-        let hosts = facts.iter().flat_map(|facts| &facts.hosts).map(String::as_str);
+        check_shared(self.others_use_certificate(name), false)?;
+        let hosts = info.iter().flat_map(|info| &info.hosts).map(String::as_str);
         let is_own = |host: &str| self.own.hosts.contains(host) && identified_app(host).is_none();
         let mut hosts = hosts.chain([certificates::host_of_name(name)]).filter(|host| !is_own(host));
         hosts.try_for_each(|host| self.check_host(host))
     }
 
-    fn check_unowned(&self, object: &Object) -> Result<(), Refusal> {
+    fn check_unowned(&self, object: &Object) -> Result<(), ConflictError> {
         self.fleet
             .teams
             .team_of(object)
-            .map_or(Ok(()), |team| refuse(&format!("it belongs to team {team}"), ASK_ADMIN))
+            .map_or(Ok(()), |team| reject(&format!("it belongs to team {team}"), ADMIN_HINT))
     }
 
-    pub(super) fn others_name_certificate(&self, name: &str) -> bool {
+    pub(super) fn others_use_certificate(&self, name: &str) -> bool {
         self.others.has(|usage| Resource::Certificate(name, usage))
     }
 
-    pub(super) fn others_name_secret(&self, name: &str) -> bool {
+    pub(super) fn others_use_secret(&self, name: &str) -> bool {
         self.others.has_secret(name)
     }
 
     /// A host of another app that a certificate for `host` could be served for.
-    pub(super) fn other_host_below<'s>(&'s self, host: &'s str) -> Option<&'s str> {
+    pub(super) fn other_host_covered_by<'s>(&'s self, host: &'s str) -> Option<&'s str> {
         self.others.overlapping(host).find(|other| covers(host, other))
     }
 
@@ -319,7 +327,7 @@ impl<'a> Conflicts<'a> {
 }
 
 /// Why a resource is refused, and what to do.
-pub(super) type Refusal = (String, String);
+pub(super) type ConflictError = (String, String);
 
 fn routed_hosts(spec: &AppSpec) -> impl Iterator<Item = String> {
     spec.route
@@ -337,15 +345,15 @@ fn is_identity_of(spec: &AppSpec, host: &str) -> bool {
     identified_app(host) == Some(spec.name.as_str())
 }
 
-fn refuse(why: &str, help: &str) -> Result<(), Refusal> {
-    Err((why.to_owned(), help.to_owned()))
+fn reject(reason: &str, help: &str) -> Result<(), ConflictError> {
+    Err((reason.to_owned(), help.to_owned()))
 }
 
-fn check_shared(is_used_by_others: bool, may_share: bool) -> Result<(), Refusal> {
-    if is_used_by_others && !may_share { refuse("it is in use by others", ASK_ADMIN) } else { Ok(()) }
+fn check_shared(is_used_by_others: bool, may_share: bool) -> Result<(), ConflictError> {
+    if is_used_by_others && !may_share { reject("it is in use by others", ADMIN_HINT) } else { Ok(()) }
 }
 
-impl<'a> InUse<'a> {
+impl<'a> UsedResources<'a> {
     fn add(&mut self, spec: &'a AppSpec) {
         self.apps.insert(&spec.name);
         for Reference { resource, .. } in flotilla_spec::resources(spec) {
@@ -357,7 +365,7 @@ impl<'a> InUse<'a> {
     }
 
     fn add_host(&mut self, spec: &AppSpec, host: String) {
-        self.ends_tls_for_hosts |= spec.listen.iter().any(|listen| listen.tls.is_some());
+        self.terminates_tls_for_hosts |= spec.listen.iter().any(|listen| listen.tls.is_some());
         if host.contains('*') {
             self.wildcards.insert(host.clone());
         }

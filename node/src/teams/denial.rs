@@ -6,7 +6,7 @@ use flotilla_raft_store::Grant;
 use flotilla_spec::{Reference, Resource};
 
 /// Most missing grants that one message names.
-const NAMED_MAX: usize = 20;
+const LISTED_MAX: usize = 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Denial {
@@ -18,18 +18,18 @@ pub(crate) struct Denial {
 
 /// A resource that a team may not use.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Missing {
+pub(super) struct MissingGrant {
     /// The resource, with the field that names it.
-    pub(super) what: String,
+    pub(super) resource: String,
     /// The grant that allows it; `None` if the spec has to change.
     pub(super) grant: Option<Grant>,
     /// What can be done in the spec or by the team instead.
-    pub(super) advice: Option<String>,
+    pub(super) hint: Option<String>,
 }
 
-impl Missing {
+impl MissingGrant {
     pub(super) fn new(Reference { field, resource }: &Reference<'_>, grant: Option<Grant>) -> Self {
-        let advice = match resource {
+        let hint = match resource {
             Resource::AnyCertificate => Some("name the app's `hosts`".to_owned()),
             Resource::CertificateOfHosts(_) => Some(
                 "no certificate of the fleet covers the app's hosts: import one, set `tls.acme` or `tls.internal`, or name \
@@ -55,7 +55,7 @@ impl Missing {
             | Resource::Extension(_)
             | Resource::Nodes(_) => None,
         };
-        Self { what: format!("{resource} (`{field}`)"), grant, advice }
+        Self { resource: format!("{resource} (`{field}`)"), grant, hint }
     }
 }
 
@@ -70,20 +70,20 @@ impl Denial {
         Self { code: "E0621", message, help: help.to_owned() }
     }
 
-    pub(super) fn no_grant(team: &str, subject: &str, missing: &BTreeSet<Missing>) -> Self {
-        let named = || missing.iter().take(NAMED_MAX);
-        let list = named().map(|one| one.what.as_str()).collect::<Vec<_>>().join(", ");
-        let more = missing.len().saturating_sub(NAMED_MAX);
+    pub(super) fn no_grant(team: &str, subject: &str, missing: &BTreeSet<MissingGrant>) -> Self {
+        let listed = || missing.iter().take(LISTED_MAX);
+        let list = listed().map(|entry| entry.resource.as_str()).collect::<Vec<_>>().join(", ");
+        let more = missing.len().saturating_sub(LISTED_MAX);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        let flags: BTreeSet<_> = named().filter_map(|one| one.grant.as_ref()).collect();
+        let flags: BTreeSet<_> = listed().filter_map(|entry| entry.grant.as_ref()).collect();
         let flags = flags.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         let command = (!flags.is_empty())
             .then(|| format!("an admin can allow it with: flotilla team grant {team} {flags}"));
-        let advice: BTreeSet<_> = named().filter_map(|one| one.advice.clone()).collect();
+        let hints: BTreeSet<_> = listed().filter_map(|entry| entry.hint.clone()).collect();
         Self {
             code: "E0620",
             message: format!("{subject}: team {team} has no grant for {list}{more}"),
-            help: advice.into_iter().chain(command).collect::<Vec<_>>().join("; "),
+            help: hints.into_iter().chain(command).collect::<Vec<_>>().join("; "),
         }
     }
 }

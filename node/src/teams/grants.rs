@@ -11,7 +11,7 @@ use flotilla_spec::{ANY_HOST, AppSpec, Reference, Resource};
 
 use super::{
     Denial,
-    denial::Missing,
+    denial::MissingGrant,
     granted_hosts, has_certificate_for, has_port, networks,
     pattern::{covers, identified_app, matches, matches_path},
 };
@@ -28,7 +28,7 @@ pub(super) fn check_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> Result<
 }
 
 /// Lists what a spec refers to outside the grants of a team. A team that does not exist has no grants.
-pub(super) fn missing_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> BTreeSet<Missing> {
+pub(super) fn missing_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> BTreeSet<MissingGrant> {
     let none = Team::default();
     let grants = Grants::new(fleet, team, fleet.teams.get(team).unwrap_or(&none));
     flotilla_spec::resources(spec).iter().filter_map(|reference| grants.check(reference).err()).collect()
@@ -46,10 +46,10 @@ impl<'a> Grants<'a> {
         Self { fleet, name, team, networks: networks(team) }
     }
 
-    fn check(&self, reference: &Reference<'_>) -> Result<(), Missing> {
+    fn check(&self, reference: &Reference<'_>) -> Result<(), MissingGrant> {
         let require = |is_granted: bool, grant: Grant| match is_granted {
             true => Ok(()),
-            false => Err(Missing::new(reference, Some(grant))),
+            false => Err(MissingGrant::new(reference, Some(grant))),
         };
         let named = |kind, name: &str| require(self.has(kind, name), Grant::Named(kind, name.to_owned()));
         match &reference.resource {
@@ -64,7 +64,7 @@ impl<'a> Grants<'a> {
             {
                 Ok(())
             }
-            Resource::CertificateOfHosts(_) => Err(Missing::new(reference, None)),
+            Resource::CertificateOfHosts(_) => Err(MissingGrant::new(reference, None)),
             Resource::Certificate(name, _) => require(
                 self.may_use(Object::Certificate, GrantKind::Certificate, name)
                     || self.is_issued_for_team(name),
@@ -98,39 +98,39 @@ impl<'a> Grants<'a> {
     }
 
     /// Checks an address now. For a name, each node checks the addresses whenever it resolves them.
-    fn check_address(&self, reference: &Reference<'_>, host: &str) -> Result<(), Missing> {
+    fn check_address(&self, reference: &Reference<'_>, host: &str) -> Result<(), MissingGrant> {
         let addresses = match host.parse::<IpAddr>() {
             Ok(ip) => vec![ip],
             Err(_) if host.trim_end_matches('.').eq_ignore_ascii_case("localhost") => {
                 vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
             }
             Err(_) if self.networks.0.is_empty() => {
-                let advice = format!(
+                let hint = format!(
                     "an admin can grant the network of the targets with `flotilla team grant {} --target-net NETWORK`",
                     self.name
                 );
-                return Err(Missing { advice: Some(advice), ..Missing::new(reference, None) });
+                return Err(MissingGrant { hint: Some(hint), ..MissingGrant::new(reference, None) });
             }
             Err(_) => return Ok(()),
         };
         match addresses.iter().any(|ip| self.networks.allows(*ip)) {
             true => Ok(()),
-            false => Err(Missing::new(
+            false => Err(MissingGrant::new(
                 reference,
                 Some(Grant::TargetNet(Networks::destination(addresses[0]).into())),
             )),
         }
     }
 
-    fn check_nodes(&self, required: &BTreeMap<String, String>) -> Result<(), Missing> {
+    fn check_nodes(&self, required: &BTreeMap<String, String>) -> Result<(), MissingGrant> {
         for grant in &self.team.grants {
             if let Grant::NodeLabel { key, value } = grant
                 && required.get(key) != Some(value)
             {
-                return Err(Missing {
-                    what: format!("nodes without the label {key}={value} (`placement.require`)"),
+                return Err(MissingGrant {
+                    resource: format!("nodes without the label {key}={value} (`placement.require`)"),
                     grant: None,
-                    advice: Some(format!("add `placement.require = {{ {key:?} = {value:?} }}` to the app")),
+                    hint: Some(format!("add `placement.require = {{ {key:?} = {value:?} }}` to the app")),
                 });
             }
         }
@@ -164,8 +164,11 @@ impl<'a> Grants<'a> {
 
     /// Whether the fleet has ordered or signed this certificate for one of the team's hosts.
     fn is_issued_for_team(&self, name: &str) -> bool {
-        let is_managed =
-            self.fleet.certificates.get(name).is_some_and(|known| known.origin != Origin::Imported);
+        let is_managed = self
+            .fleet
+            .certificates
+            .get(name)
+            .is_some_and(|certificate| certificate.origin != Origin::Imported);
         is_managed && self.has_host(certificates::host_of_name(name))
     }
 }

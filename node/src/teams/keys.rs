@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Grant, Object, Origin};
 
-use super::{Denial, Scope, conflicts::Conflicts, denial::Missing, granted_hosts, pattern::covers};
+use super::{Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, pattern::covers};
 use crate::certificates;
 
-const OTHER_NAME: &str = "names are unique in the fleet: choose another one";
+const NAME_TAKEN_HINT: &str = "names are unique in the fleet: choose another one";
 
 impl Scope {
     /// Checks that the caller's team owns an object.
@@ -45,8 +45,10 @@ impl Scope {
         };
         let exists = fleet.trust.as_ref().is_some_and(|trust| trust.secrets.contains_key(name));
         // After a partial restore, an app may name a secret that does not exist yet.
-        match exists || Conflicts::of_team(fleet, team).others_name_secret(name) {
-            true => Err(Denial::not_owner(format!("{object} does not belong to team {team}"), OTHER_NAME)),
+        match exists || Conflicts::of_team(fleet, team).others_use_secret(name) {
+            true => {
+                Err(Denial::not_owner(format!("{object} does not belong to team {team}"), NAME_TAKEN_HINT))
+            }
             false => Ok(()),
         }
     }
@@ -56,10 +58,13 @@ impl Scope {
     pub(crate) fn check_import(&self, fleet: &Fleet, name: &str, hosts: &[String]) -> Result<(), Denial> {
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
         let (object, conflicts) = (Object::Certificate(name.to_owned()), Conflicts::of_team(fleet, team));
-        let before = fleet.certificates.get(name).filter(|known| known.origin == Origin::Imported);
+        let existing = fleet.certificates.get(name).filter(|known| known.origin == Origin::Imported);
         let is_own = fleet.teams.team_of(&object) == Some(team);
-        if !is_own && (before.is_some() || conflicts.others_name_certificate(name)) {
-            return Err(Denial::not_owner(format!("{object} does not belong to team {team}"), OTHER_NAME));
+        if !is_own && (existing.is_some() || conflicts.others_use_certificate(name)) {
+            return Err(Denial::not_owner(
+                format!("{object} does not belong to team {team}"),
+                NAME_TAKEN_HINT,
+            ));
         }
         // The fleet stores the certificates that it issues under their hosts, so such a name counts as a host.
         let as_host =
@@ -68,16 +73,16 @@ impl Scope {
         check_host_grants(fleet, team, &object, hosts())?;
 
         // A renewal may cover what it covered before: an operator may have put an app below the team's wildcard.
-        let known = before.and_then(|known| CertificateInfo::of(&known.chain)).unwrap_or_default().hosts;
+        let known = existing.and_then(|known| CertificateInfo::of(&known.chain)).unwrap_or_default().hosts;
         hosts().filter(|host| !known.iter().any(|known| known == host)).try_for_each(|host| {
-            let checked = match conflicts.other_host_below(host) {
+            let checked = match conflicts.other_host_covered_by(host) {
                 Some(other) => {
                     Err((format!("another app serves {other}"), "have an operator import it".to_owned()))
                 }
                 None => conflicts.check_host(host),
             };
-            checked.map_err(|(why, help)| {
-                Denial::conflict(format!("{object} cannot be for {host}: {why}"), &help)
+            checked.map_err(|(reason, help)| {
+                Denial::conflict(format!("{object} cannot be for {host}: {reason}"), &help)
             })
         })
     }
@@ -119,11 +124,12 @@ pub(super) fn check_host_grants<'a>(
     hosts: impl Iterator<Item = &'a str>,
 ) -> Result<(), Denial> {
     let granted = || fleet.teams.get(team).into_iter().flat_map(granted_hosts);
-    let missing = hosts.filter(|host| !granted().any(|pattern| covers(pattern, host))).map(|host| Missing {
-        what: format!("host {host}"),
-        grant: Some(Grant::Host(host.to_owned())),
-        advice: None,
-    });
+    let missing =
+        hosts.filter(|host| !granted().any(|pattern| covers(pattern, host))).map(|host| MissingGrant {
+            resource: format!("host {host}"),
+            grant: Some(Grant::Host(host.to_owned())),
+            hint: None,
+        });
     let missing: BTreeSet<_> = missing.collect();
     if missing.is_empty() { Ok(()) } else { Err(Denial::no_grant(team, &certificate.to_string(), &missing)) }
 }

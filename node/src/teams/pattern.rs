@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_asterisk_stands_for_any_text() {
+    fn an_asterisk_matches_any_text() {
         for (pattern, expected) in [
             ("shop-web", true),
             ("shop", false),

@@ -6,7 +6,7 @@ use flotilla_raft_store::{Fleet, Role};
 use flotilla_spec::{AppName, AppSpec};
 
 use super::{Denial, check_grants, conflicts::Conflicts, pattern::matches};
-use crate::trust::{Caller, Who};
+use crate::security::{Caller, Principal};
 
 /// The limits of a caller. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,8 +19,8 @@ pub(crate) struct Scope {
 
 impl Scope {
     /// Fails for a deployer who was removed after the request had been authenticated.
-    pub(crate) fn of(fleet: &Fleet, who: Option<&Who>) -> Result<Self, Denial> {
-        let Some(Caller::User { name, role, team }) = who.map(|who| &who.caller) else {
+    pub(crate) fn of(fleet: &Fleet, principal: Option<&Principal>) -> Result<Self, Denial> {
+        let Some(Caller::User { name, role, team }) = principal.map(|principal| &principal.caller) else {
             return Ok(Self::default());
         };
         let apps = match (role, fleet.trust.as_ref().and_then(|trust| trust.users.get(name))) {
@@ -53,7 +53,7 @@ impl Scope {
         spec: Option<&AppSpec>,
     ) -> Result<(), Denial> {
         let Self { user, team, apps } = self;
-        let before = fleet.apps.get(app).map(|known| known.spec.as_ref());
+        let before = fleet.apps.get(app).map(|stored| stored.spec.as_ref());
         let owner = fleet.teams.team_of_app(app);
         match (team, owner) {
             (Some(team), _) if before.is_some() && owner != Some(team) => {
@@ -72,15 +72,15 @@ impl Scope {
             (Some(_) | None, _) => {}
         }
         // A label must neither take an app over nor give it away.
-        if apps.is_empty() || before.into_iter().chain(spec).all(|spec| is_one_of(spec, apps)) {
+        if apps.is_empty() || before.into_iter().chain(spec).all(|spec| matches_any(spec, apps)) {
             return Ok(());
         }
-        let why = format!(
+        let message = format!(
             "{user} may change {}, and not {app}; an admin of the cluster can change that",
             apps.join(", ")
         );
         Err(Denial::not_owner(
-            why,
+            message,
             "`flotilla cluster user add NAME --role deployer --app APP` says which apps",
         ))
     }
@@ -96,24 +96,24 @@ impl Scope {
         for spec in specs {
             by_team.entry(team_of(spec)).or_default().push(*spec);
         }
-        for (team, of_team) in by_team {
+        for (team, team_specs) in by_team {
             let is_own =
-                |spec: &AppSpec| team_of(spec) == team && (team.is_some() || is_one_of(spec, &self.apps));
+                |spec: &AppSpec| team_of(spec) == team && (team.is_some() || matches_any(spec, &self.apps));
             match team {
-                Some(team) => of_team.iter().try_for_each(|spec| check_grants(fleet, team, spec))?,
+                Some(team) => team_specs.iter().try_for_each(|spec| check_grants(fleet, team, spec))?,
                 None if self.apps.is_empty() => continue,
                 None => {}
             }
             let conflicts = Conflicts::new(fleet, team, specs, is_own);
-            of_team.iter().try_for_each(|spec| conflicts.check_spec(spec))?;
+            team_specs.iter().try_for_each(|spec| conflicts.check_spec(spec))?;
         }
         Ok(())
     }
 }
 
-pub(super) fn is_one_of(spec: &AppSpec, apps: &[String]) -> bool {
-    apps.iter().any(|own| match own.split_once('=') {
+pub(super) fn matches_any(spec: &AppSpec, apps: &[String]) -> bool {
+    apps.iter().any(|pattern| match pattern.split_once('=') {
         Some((key, value)) => spec.labels.get(key).is_some_and(|label| label == value),
-        None => matches(own, spec.name.as_str()),
+        None => matches(pattern, spec.name.as_str()),
     })
 }

@@ -8,14 +8,14 @@ use flotilla_spec::AppSpec;
 use serde_json::{Value, json};
 
 use super::{grants::missing_grants, *};
-use crate::rollout::plan::testing::{Log, app, member};
+use crate::rollout::plan::testing::{TestLog, app, member};
 
 /// A closed fleet with the teams `shop` and `bank`. Each has one resource of every kind, named after it. Resources named
 /// `nobody` have neither an owner nor a grant.
-pub(crate) struct Site(pub(crate) Log);
+pub(crate) struct TestFleet(pub(crate) TestLog);
 
 /// A way to refer to a resource: the fields of a spec, for the resource of this team.
-type Use = (&'static str, fn(&str) -> Value);
+type ResourceUse = (&'static str, fn(&str) -> Value);
 
 fn net(owner: &str) -> usize {
     ["shop", "bank", "nobody"].iter().position(|name| *name == owner).unwrap() + 1
@@ -30,7 +30,7 @@ fn route(fields: Value) -> Value {
 }
 
 #[rustfmt::skip]
-pub(crate) const USES: &[Use] = &[
+pub(crate) const USES: &[ResourceUse] = &[
     ("port", |of| json!({ "listen": [8000 + net(of)] })),
     ("UDP port", |of| json!({ "listen": [format!("udp:{}", 8000 + net(of))] })),
     ("host", |of| json!({ "listen": [{ "port": 80, "protocol": "http", "hosts": [format!("A.{of}.test.")] }] })),
@@ -80,7 +80,7 @@ pub(crate) fn spec(name: &str, fields: Value) -> AppSpec {
     AppSpec::from_json(json.as_bytes()).unwrap_or_else(|error| panic!("{json}: {error}"))
 }
 
-fn on(port: u16, hosts: &[&str]) -> Value {
+fn http_listener(port: u16, hosts: &[&str]) -> Value {
     json!({ "listen": [{ "port": port, "protocol": "http", "hosts": hosts }] })
 }
 
@@ -107,36 +107,41 @@ fn apply(spec: AppSpec) -> Change {
     Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }] }
 }
 
-impl Site {
+impl TestFleet {
     pub(crate) fn without_teams() -> Self {
-        let mut log = Log::default();
+        let mut log = TestLog::default();
         let (id, name) = (ClusterId("c1".to_owned()), "fra".to_owned());
         log.apply(Change::FoundCluster { id, name, member: member("n1"), trust: Trust::default() }).unwrap();
         Self(log)
     }
 
     pub(crate) fn new() -> Self {
-        let mut site = Self::without_teams();
-        for of in ["shop", "bank"] {
-            let (port, net) = (8000 + net(of), net(of));
-            site.grant(
-                of,
+        let mut fixture = Self::without_teams();
+        for owner in ["shop", "bank"] {
+            let (port, net) = (8000 + net(owner), net(owner));
+            fixture.grant(
+                owner,
                 &format!(
-                    "host=*.{of}.test port=80 port=443 port={port} target-net=10.{net}.0.0/16 cert={of}-ca"
+                    "host=*.{owner}.test port=80 port=443 port={port} target-net=10.{net}.0.0/16 cert={owner}-ca"
                 ),
             );
-            site.grant(
-                of,
-                &format!("file=/etc/{of}/* unix=/run/{of}/* docker=team={of} command={of} extension={of}"),
+            fixture.grant(
+                owner,
+                &format!("file=/etc/{owner}/* unix=/run/{owner}/* docker=team={owner} command={owner} extension={owner}"),
             );
-            site.grant(of, &format!("log=file:{of}.* log=syslog:unix:/run/{of}/* node-label=pool={of}"));
+            fixture.grant(
+                owner,
+                &format!("log=file:{owner}.* log=syslog:unix:/run/{owner}/* node-label=pool={owner}"),
+            );
         }
-        for of in ["shop", "bank", "nobody"] {
-            for change in [put_secret(of), put_certificate(of, &format!("*.{of}.test"), Origin::Imported)] {
-                site.write(Some(of).filter(|of| *of != "nobody"), change).unwrap();
+        for owner in ["shop", "bank", "nobody"] {
+            for change in
+                [put_secret(owner), put_certificate(owner, &format!("*.{owner}.test"), Origin::Imported)]
+            {
+                fixture.write(Some(owner).filter(|owner| *owner != "nobody"), change).unwrap();
             }
         }
-        site
+        fixture
     }
 
     fn update(&mut self, name: &str, grant: BTreeSet<Grant>, quotas: BTreeMap<Quota, u64>) {
@@ -159,13 +164,13 @@ impl Site {
             time: Timestamp(0),
             change,
         }]);
-        let answer =
+        let result =
             self.0.apply(codec::decode_batch(&codec::encode_batch(&batch)).unwrap().0.remove(0).change);
         assert_eq!(
             codec::decode_fleet(&codec::encode_fleet(&self.0.fleet)).unwrap().teams,
             self.0.fleet.teams
         );
-        answer
+        result
     }
 
     pub(crate) fn deploy(&mut self, team: Option<&str>, spec: AppSpec) {
@@ -195,10 +200,10 @@ fn check(result: Result<(), Denial>, expected: &str) {
 
 #[test]
 fn a_team_may_use_its_own_resources_of_every_kind_and_no_others() {
-    let site = Site::new();
+    let fixture = TestFleet::new();
     for (kind, fields) in USES {
         for owner in ["shop", "bank", "nobody"] {
-            let result = team("shop").check_specs(&site.0.fleet, &[&spec("shop-new", fields(owner))]);
+            let result = team("shop").check_specs(&fixture.0.fleet, &[&spec("shop-new", fields(owner))]);
             let expected = if owner == "shop" { Ok(()) } else { Err("E0620") };
             assert_eq!(
                 result.clone().map_err(|denial| denial.code),
@@ -212,28 +217,28 @@ fn a_team_may_use_its_own_resources_of_every_kind_and_no_others() {
 #[test]
 fn the_grant_that_a_denial_names_allows_the_spec() {
     for (kind, fields) in USES.iter().filter(|(kind, _)| *kind != "nodes") {
-        let (mut site, spec) = (Site::new(), spec("shop-new", fields("nobody")));
+        let (mut fixture, spec) = (TestFleet::new(), spec("shop-new", fields("nobody")));
         let grants =
-            missing_grants(&site.0.fleet, "shop", &spec).into_iter().filter_map(|missing| missing.grant);
-        site.update("shop", grants.collect(), BTreeMap::new());
-        assert_eq!(team("shop").check_specs(&site.0.fleet, &[&spec]), Ok(()), "{kind}");
+            missing_grants(&fixture.0.fleet, "shop", &spec).into_iter().filter_map(|missing| missing.grant);
+        fixture.update("shop", grants.collect(), BTreeMap::new());
+        assert_eq!(team("shop").check_specs(&fixture.0.fleet, &[&spec]), Ok(()), "{kind}");
     }
 }
 
 #[test]
-fn an_app_of_a_team_is_held_to_its_grants_whoever_applies_it() {
-    let mut site = Site::new();
-    site.check(&Scope::default(), on(81, &[]), "");
-    site.deploy(Some("shop"), spec("shop-new", json!({})));
-    site.check(&Scope::default(), on(81, &[]), "flotilla team grant shop --port 81");
-    site.check(&team("bank"), json!({}), "does not belong to team bank");
-    site.check(&limited("shop-*"), json!({}), "belongs to team shop");
+fn the_grants_of_a_team_apply_regardless_of_who_applies_its_app() {
+    let mut fixture = TestFleet::new();
+    fixture.check(&Scope::default(), http_listener(81, &[]), "");
+    fixture.deploy(Some("shop"), spec("shop-new", json!({})));
+    fixture.check(&Scope::default(), http_listener(81, &[]), "flotilla team grant shop --port 81");
+    fixture.check(&team("bank"), json!({}), "does not belong to team bank");
+    fixture.check(&limited("shop-*"), json!({}), "belongs to team shop");
 }
 
 #[test]
-fn wide_grants_do_not_include_the_machine() {
-    let mut site = Site::new();
-    site.grant("shop", "target-net=0.0.0.0/0 target-net=::/0 secret=* cert=*");
+fn wide_grants_exclude_local_addresses_and_what_other_teams_own() {
+    let mut fixture = TestFleet::new();
+    fixture.grant("shop", "target-net=0.0.0.0/0 target-net=::/0 secret=* cert=*");
     for (target, grant) in [
         ("127.0.0.1:7401", "127.0.0.1/32"),
         ("0.0.0.0:7401", "127.0.0.1/32"),
@@ -241,58 +246,62 @@ fn wide_grants_do_not_include_the_machine() {
         ("[::]:7401", "::1/128"),
         ("169.254.0.9:80", "169.254.0.9/32"),
     ] {
-        site.check(&team("shop"), json!({ "targets": [target] }), &format!("--target-net {grant}"));
+        fixture.check(&team("shop"), json!({ "targets": [target] }), &format!("--target-net {grant}"));
     }
     let passwords = |file| json!({ "access": { "basic": { "file": file } } });
-    site.check(&team("shop"), passwords("/etc/shop/../bank/users"), "no grant for file");
-    site.check(&team("shop"), passwords("secret:nobody"), "");
-    site.check(&team("shop"), passwords("secret:bank"), "no grant for secret bank");
+    fixture.check(&team("shop"), passwords("/etc/shop/../bank/users"), "no grant for file");
+    fixture.check(&team("shop"), passwords("secret:nobody"), "");
+    fixture.check(&team("shop"), passwords("secret:bank"), "no grant for secret bank");
 }
 
 #[test]
 fn the_narrowest_claim_to_a_host_wins() {
-    let mut site = Site::new();
-    site.grant("wide", "host=*.test port=80 target-net=10.1.0.0/16");
-    site.deploy(None, spec("fallback", on(80, &["*.other.test", "pay.shop.test"])));
-    site.check(&team("wide"), on(80, &["free.test"]), "");
-    site.check(&team("wide"), on(80, &["a.shop.test"]), "*.shop.test is granted to team shop");
-    site.check(&team("wide"), on(80, &["a.other.test"]), "another app serves *.other.test");
-    site.check(&team("shop"), on(80, &["a.shop.test"]), "");
-    site.check(&team("shop"), on(8001, &["pay.shop.test"]), "another app serves it");
-    site.check(&team("shop"), on(80, &[]), "the port is shared");
-    site.check(&team("shop"), on(8001, &[]), "");
-    site.check(&team("shop"), json!({ "listen": ["https:8001"] }), "name the app's `hosts`");
-    site.grant("wide", "host=a.other.test");
-    site.check(&team("wide"), on(80, &["a.other.test"]), "");
+    let mut fixture = TestFleet::new();
+    fixture.grant("wide", "host=*.test port=80 target-net=10.1.0.0/16");
+    fixture.deploy(None, spec("fallback", http_listener(80, &["*.other.test", "pay.shop.test"])));
+    fixture.check(&team("wide"), http_listener(80, &["free.test"]), "");
+    fixture.check(&team("wide"), http_listener(80, &["a.shop.test"]), "*.shop.test is granted to team shop");
+    fixture.check(&team("wide"), http_listener(80, &["a.other.test"]), "another app serves *.other.test");
+    fixture.check(&team("shop"), http_listener(80, &["a.shop.test"]), "");
+    fixture.check(&team("shop"), http_listener(8001, &["pay.shop.test"]), "another app serves it");
+    fixture.check(&team("shop"), http_listener(80, &[]), "the port is shared");
+    fixture.check(&team("shop"), http_listener(8001, &[]), "");
+    fixture.check(&team("shop"), json!({ "listen": ["https:8001"] }), "name the app's `hosts`");
+    fixture.grant("wide", "host=a.other.test");
+    fixture.check(&team("wide"), http_listener(80, &["a.other.test"]), "");
 }
 
 #[test]
 fn no_app_gets_the_identity_of_another() {
-    let mut site = Site::new();
-    site.grant("shop", "host=* cert=*");
-    site.deploy(None, spec("ledger", json!({})));
-    site.write(None, put_certificate("ledger.app.internal", "ledger.app.internal", Origin::Internal))
+    let mut fixture = TestFleet::new();
+    fixture.grant("shop", "host=* cert=*");
+    fixture.deploy(None, spec("ledger", json!({})));
+    fixture
+        .write(None, put_certificate("ledger.app.internal", "ledger.app.internal", Origin::Internal))
         .unwrap();
     for scope in [team("shop"), limited("shop-*")] {
         let presents = |name| json!({ "upstream": { "tls": { "certificate": name } } });
         for name in ["ledger.app.internal", "ledger.app.internal~internal", "later.app.internal"] {
-            site.check(&scope, presents(name), "the identity of another app");
+            fixture.check(&scope, presents(name), "the identity of another app");
         }
-        site.check(&scope, presents("shop-new.app.internal"), "");
-        site.check(&scope, on(0, &["ledger.app.internal"]), "the identity of another app");
-        site.check(&scope, on(0, &["*.app.internal"]), "the identity of another app");
+        fixture.check(&scope, presents("shop-new.app.internal"), "");
+        fixture.check(&scope, http_listener(0, &["ledger.app.internal"]), "the identity of another app");
+        fixture.check(&scope, http_listener(0, &["*.app.internal"]), "the identity of another app");
     }
-    check(team("shop").check_import(&site.0.fleet, "mine", &["ledger.app.internal".to_owned()]), "identity");
+    check(
+        team("shop").check_import(&fixture.0.fleet, "mine", &["ledger.app.internal".to_owned()]),
+        "identity",
+    );
 }
 
 #[test]
-fn a_limited_deployer_keeps_the_machine_and_loses_what_others_use() {
-    let mut site = Site::without_teams();
+fn a_limited_deployer_may_use_local_resources_but_not_those_of_other_apps() {
+    let mut fixture = TestFleet::without_teams();
     for change in [put_secret("users"), put_secret("ca"), put_secret("free")] {
-        site.write(None, change).unwrap();
+        fixture.write(None, change).unwrap();
     }
     for (name, host) in [("bank", "bank.test"), ("wild", "*.test")] {
-        site.write(None, put_certificate(name, host, Origin::Imported)).unwrap();
+        fixture.write(None, put_certificate(name, host, Origin::Imported)).unwrap();
     }
     let serves = |hosts: &[&str], tls: Value| json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": hosts, "tls": tls }] });
     let passwords = |file| json!({ "access": { "basic": { "file": file } } });
@@ -301,45 +310,49 @@ fn a_limited_deployer_keeps_the_machine_and_loses_what_others_use() {
         &["bank.test", "*.bank.test"],
         json!({ "certificate": ["bank", "wild"], "client_ca": "secret:ca" }),
     );
-    site.deploy(None, spec("bank", merged(merged(bank, passwords("secret:users")), identity.clone())));
-    site.deploy(
+    fixture.deploy(None, spec("bank", merged(merged(bank, passwords("secret:users")), identity.clone())));
+    fixture.deploy(
         None,
-        spec("rest", merged(on(80, &[]), route(json!({ "match": { "host": ["routed.test"] } })))),
+        spec("rest", merged(http_listener(80, &[]), route(json!({ "match": { "host": ["routed.test"] } })))),
     );
 
     let ann = limited("shop-*");
     for allowed in [
         json!({ "listen": [9000], "targets": ["127.0.0.1:9", "unix:/run/a"] }),
-        on(80, &["shop.test"]),
+        http_listener(80, &["shop.test"]),
         passwords("secret:free"),
         serves(&["shop.test"], json!({})),
         serves(&["shop.test"], json!({ "certificate": ["wild"], "client_ca": "secret:ca" })),
     ] {
-        site.check(&ann, allowed, "");
+        fixture.check(&ann, allowed, "");
     }
-    site.check(&ann, on(9000, &["bank.test"]), "another app serves it");
-    site.check(&ann, on(80, &["routed.test"]), "another app serves it");
-    site.check(&ann, route(json!({ "match": { "host": ["bank.test"] } })), "another app serves it");
-    site.check(&ann, serves(&["www.bank.test"], json!({})), "another app serves *.bank.test");
-    site.check(&ann, serves(&["*.test"], json!({ "internal": true })), "another app serves");
-    site.check(&ann, serves(&["shop.example"], json!({})), "no certificate of the fleet covers");
-    site.check(&ann, serves(&[], json!({})), "other apps have certificates");
-    site.check(&ann, serves(&["shop.test"], json!({ "certificate": ["bank"] })), "in use by others");
-    site.check(&ann, json!({ "upstream": { "tls": { "certificate": "wild" } } }), "in use by others");
-    site.check(&ann, identity, "in use by others");
-    site.check(&ann, passwords("secret:users"), "in use by others");
+    fixture.check(&ann, http_listener(9000, &["bank.test"]), "another app serves it");
+    fixture.check(&ann, http_listener(80, &["routed.test"]), "another app serves it");
+    fixture.check(&ann, route(json!({ "match": { "host": ["bank.test"] } })), "another app serves it");
+    fixture.check(&ann, serves(&["www.bank.test"], json!({})), "another app serves *.bank.test");
+    fixture.check(&ann, serves(&["*.test"], json!({ "internal": true })), "another app serves");
+    fixture.check(&ann, serves(&["shop.example"], json!({})), "no certificate of the fleet covers");
+    fixture.check(&ann, serves(&[], json!({})), "other apps have certificates");
+    fixture.check(&ann, serves(&["shop.test"], json!({ "certificate": ["bank"] })), "in use by others");
+    fixture.check(&ann, json!({ "upstream": { "tls": { "certificate": "wild" } } }), "in use by others");
+    fixture.check(&ann, identity, "in use by others");
+    fixture.check(&ann, passwords("secret:users"), "in use by others");
 
     // What an admin has given one of her apps stays hers, for the same use only.
-    site.deploy(None, spec("shop-old", passwords("secret:users")));
-    site.check(&ann, passwords("secret:users"), "");
-    site.check(&ann, json!({ "response_headers": { "set": { "a": "secret:users" } } }), "in use by others");
+    fixture.deploy(None, spec("shop-old", passwords("secret:users")));
+    fixture.check(&ann, passwords("secret:users"), "");
+    fixture.check(
+        &ann,
+        json!({ "response_headers": { "set": { "a": "secret:users" } } }),
+        "in use by others",
+    );
 }
 
 #[test]
 fn a_team_imports_certificates_only_for_its_own_hosts_and_names() {
-    let mut site = Site::new();
-    site.deploy(None, spec("pay", json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": ["pay.eu.shop.test"], "tls": { "certificate": ["on-disk"] } }] })));
-    let import = |name, host: &str| team("shop").check_import(&site.0.fleet, name, &[host.to_owned()]);
+    let mut fixture = TestFleet::new();
+    fixture.deploy(None, spec("pay", json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": ["pay.eu.shop.test"], "tls": { "certificate": ["on-disk"] } }] })));
+    let import = |name, host: &str| team("shop").check_import(&fixture.0.fleet, name, &[host.to_owned()]);
     check(import("new", "a.shop.test"), "");
     check(import("shop", "*.shop.test"), "");
     check(import("bank", "a.shop.test"), "does not belong to team shop");
@@ -350,38 +363,42 @@ fn a_team_imports_certificates_only_for_its_own_hosts_and_names() {
     for (name, expected) in
         [("new", ""), ("shop", ""), ("bank", "does not belong"), ("nobody", "does not belong")]
     {
-        check(team("shop").check_put_secret(&site.0.fleet, name), expected);
+        check(team("shop").check_put_secret(&fixture.0.fleet, name), expected);
     }
 }
 
 #[test]
-fn an_identity_does_not_outlive_its_app_in_another_one() {
-    let mut site = Site::new();
+fn an_identity_is_not_shared_between_apps_of_one_team() {
+    let mut fixture = TestFleet::new();
     let presents = json!({ "upstream": { "tls": { "certificate": "shop-pay.app.internal" } } });
-    site.write(None, put_certificate("shop-pay.app.internal", "shop-pay.app.internal", Origin::Internal))
+    fixture
+        .write(None, put_certificate("shop-pay.app.internal", "shop-pay.app.internal", Origin::Internal))
         .unwrap();
-    site.deploy(Some("shop"), spec("shop-pay", merged(presents.clone(), on(0, &["shop-pay.app.internal"]))));
-    site.check(&team("shop"), presents, "the identity of another app");
-    site.check(&team("shop"), on(0, &["shop-pay.app.internal"]), "the identity of another app");
+    fixture.deploy(
+        Some("shop"),
+        spec("shop-pay", merged(presents.clone(), http_listener(0, &["shop-pay.app.internal"]))),
+    );
+    fixture.check(&team("shop"), presents, "the identity of another app");
+    fixture.check(&team("shop"), http_listener(0, &["shop-pay.app.internal"]), "the identity of another app");
 }
 
 #[test]
 fn no_team_is_served_with_the_certificate_of_another() {
-    let mut site = Site::new();
+    let mut fixture = TestFleet::new();
     let chooses =
         |host: &str| json!({ "listen": [{ "port": 443, "protocol": "http", "hosts": [host], "tls": {} }] });
-    site.check(&team("shop"), chooses("a.shop.test"), "");
-    site.check(&team("shop"), chooses("a.eu.shop.test"), "no certificate of the fleet covers");
-    site.grant("shop", "host=moved.bank.test");
-    site.check(&team("shop"), chooses("moved.bank.test"), "certificate bank of another team covers it");
+    fixture.check(&team("shop"), chooses("a.shop.test"), "");
+    fixture.check(&team("shop"), chooses("a.eu.shop.test"), "no certificate of the fleet covers");
+    fixture.grant("shop", "host=moved.bank.test");
+    fixture.check(&team("shop"), chooses("moved.bank.test"), "certificate bank of another team covers it");
 }
 
 #[test]
-fn what_a_team_owns_is_checked_again_when_grants_or_neighbours_change() {
-    let mut site = Site::new();
-    site.deploy(Some("shop"), spec("web", on(8001, &[])));
-    assert_eq!(violations(&site.0.fleet), BTreeMap::new());
-    site.grant("bank", "port=8001");
+fn team_objects_are_checked_again_when_grants_change() {
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("shop"), spec("web", http_listener(8001, &[])));
+    assert_eq!(violations(&fixture.0.fleet), BTreeMap::new());
+    fixture.grant("bank", "port=8001");
     let revoke = [Grant::Host("*.shop.test".to_owned())].into();
     let change = TeamChange::Update {
         name: "shop".to_owned(),
@@ -389,89 +406,94 @@ fn what_a_team_owns_is_checked_again_when_grants_or_neighbours_change() {
         revoke,
         quotas: BTreeMap::new(),
     };
-    site.write(None, Change::Team(change)).unwrap();
+    fixture.write(None, Change::Team(change)).unwrap();
     let found: Vec<_> =
-        violations(&site.0.fleet).into_iter().map(|(object, denial)| (object, denial.code)).collect();
+        violations(&fixture.0.fleet).into_iter().map(|(object, denial)| (object, denial.code)).collect();
     assert_eq!(
         found,
         [(Object::App(app("web")), "E0621"), (Object::Certificate("shop".to_owned()), "E0620")]
     );
-    check(team("shop").check_import(&site.0.fleet, "shop", &["*.shop.test".to_owned()]), "no grant for host");
+    check(
+        team("shop").check_import(&fixture.0.fleet, "shop", &["*.shop.test".to_owned()]),
+        "no grant for host",
+    );
 }
 
 #[test]
-fn a_member_who_is_limited_to_apps_changes_no_secret() {
+fn a_member_who_is_limited_to_apps_cannot_change_secrets() {
     let scope = Scope { apps: vec!["web".to_owned()], ..team("shop") };
-    check(scope.check_put_secret(&Site::new().0.fleet, "shop"), "cannot change secrets");
+    check(scope.check_put_secret(&TestFleet::new().0.fleet, "shop"), "cannot change secrets");
 }
 
 #[test]
 fn the_log_enforces_ownership_when_two_teams_race_for_a_name() {
-    let mut site = Site::new();
-    site.deploy(Some("bank"), spec("web", json!({})));
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("bank"), spec("web", json!({})));
     for change in [apply(spec("web", json!({}))), put_secret("bank"), put_secret("nobody")] {
-        assert!(matches!(site.write(Some("shop"), change), Err(Rejection::Team { .. })));
+        assert!(matches!(fixture.write(Some("shop"), change), Err(Rejection::Team { .. })));
     }
 }
 
 #[test]
-fn an_apply_and_a_removal_that_were_authorized_together_do_not_both_happen() {
+fn an_apply_and_a_removal_authorized_concurrently_do_not_both_succeed() {
     let remove = || Change::Trust(TrustChange::RemoveSecret { name: "shop".to_owned() });
     let uses = || apply(spec("web", json!({ "access": { "basic": { "file": "secret:shop" } } })));
     for [first, second] in [[remove(), uses()], [uses(), remove()]] {
-        let mut site = Site::new();
-        let authorized_at = site.0.fleet.index;
-        site.write(None, first.in_team(Some("shop"), authorized_at)).unwrap();
-        let answer = site.write(None, second.in_team(Some("shop"), authorized_at));
-        assert!(matches!(answer, Err(Rejection::Stale { .. })), "{answer:?}");
+        let mut fixture = TestFleet::new();
+        let authorized_at = fixture.0.fleet.index;
+        fixture.write(None, first.in_team(Some("shop"), authorized_at)).unwrap();
+        let result = fixture.write(None, second.in_team(Some("shop"), authorized_at));
+        assert!(matches!(result, Err(Rejection::Stale { .. })), "{result:?}");
     }
 }
 
 #[test]
-fn quotas_stop_growth_and_nothing_else() {
-    let mut site = Site::new();
-    let exceeds = |answer: ApplyResult, text: &str| {
-        assert!(answer.clone().is_err_and(|why| why.to_string().contains(text)), "{answer:?}")
+fn quotas_reject_only_changes_that_increase_usage() {
+    let mut fixture = TestFleet::new();
+    let exceeds = |result: ApplyResult, text: &str| {
+        assert!(result.clone().is_err_and(|error| error.to_string().contains(text)), "{result:?}")
     };
-    site.deploy(Some("shop"), spec("one", on(80, &["a.shop.test", "b.shop.test", "c.shop.test"])));
+    fixture
+        .deploy(Some("shop"), spec("one", http_listener(80, &["a.shop.test", "b.shop.test", "c.shop.test"])));
     let quotas = [(Quota::Apps, 2), (Quota::Hosts, 2), (Quota::Secrets, 2), (Quota::FilterMemory, 1 << 20)];
-    site.update("shop", BTreeSet::new(), quotas.into());
+    fixture.update("shop", BTreeSet::new(), quotas.into());
 
-    site.deploy(Some("shop"), spec("two", json!({})));
+    fixture.deploy(Some("shop"), spec("two", json!({})));
     exceeds(
-        site.write(Some("shop"), apply(spec("three", json!({})))),
+        fixture.write(Some("shop"), apply(spec("three", json!({})))),
         "flotilla team grant shop --max-apps 3",
     );
-    assert_eq!(site.0.fleet.teams.team_of_app(&app("three")), None);
-    exceeds(site.write(None, apply(spec("two", on(80, &["d.shop.test"])))), "--max-hosts 4");
-    site.deploy(Some("shop"), spec("one", on(80, &["a.shop.test", "b.shop.test", "e.shop.test"])));
+    assert_eq!(fixture.0.fleet.teams.team_of_app(&app("three")), None);
+    exceeds(fixture.write(None, apply(spec("two", http_listener(80, &["d.shop.test"])))), "--max-hosts 4");
+    fixture
+        .deploy(Some("shop"), spec("one", http_listener(80, &["a.shop.test", "b.shop.test", "e.shop.test"])));
     let filter = json!({ "filter": [{ "name": "f", "wasm": format!("sha256:{}", "0".repeat(64)), "max_memory": "2MiB" }] });
-    exceeds(site.write(Some("shop"), apply(spec("two", filter))), "--max-filter-memory 2097152B");
-    exceeds(site.write(Some("shop"), put_secret("more")), "--max-secrets 3");
-    site.write(Some("shop"), put_secret("shop")).unwrap();
-    site.deploy(Some("bank"), spec("three", json!({})));
+    exceeds(fixture.write(Some("shop"), apply(spec("two", filter))), "--max-filter-memory 2097152B");
+    exceeds(fixture.write(Some("shop"), put_secret("more")), "--max-secrets 3");
+    fixture.write(Some("shop"), put_secret("shop")).unwrap();
+    fixture.deploy(Some("bank"), spec("three", json!({})));
 }
 
 #[test]
 fn a_node_without_its_store_still_confines_the_apps_of_teams() {
-    let mut site = Site::new();
-    site.deploy(Some("shop"), spec("web", json!({})));
-    site.update("shop", BTreeSet::new(), [(Quota::Connections, 7)].into());
-    let shop = groups(&site.0.fleet.node_view(NodeId(1))).remove("shop").unwrap();
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("shop"), spec("web", json!({})));
+    fixture.update("shop", BTreeSet::new(), [(Quota::Connections, 7)].into());
+    let shop = groups(&fixture.0.fleet.node_view(NodeId(1))).remove("shop").unwrap();
     assert_eq!((shop.apps.len(), shop.max_connections), (1, 7));
     assert!(shop.networks.allows([10, 1, 0, 1].into()) && !shop.networks.allows([10, 2, 0, 1].into()));
 }
 
 #[test]
-fn a_team_does_not_see_the_past_of_a_deleted_namesake() {
-    let mut site = Site::new();
-    site.deploy(Some("bank"), spec("web", json!({})));
-    let (old, generation) = (site.0.fleet.index, site.0.fleet.apps[&app("web")].wanted);
-    site.write(None, Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
-    site.0.take_control(NodeId(1));
+fn a_team_does_not_see_the_history_of_a_deleted_app_of_the_same_name() {
+    let mut fixture = TestFleet::new();
+    fixture.deploy(Some("bank"), spec("web", json!({})));
+    let (old, generation) = (fixture.0.fleet.index, fixture.0.fleet.apps[&app("web")].wanted);
+    fixture.write(None, Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
+    fixture.0.take_control(NodeId(1));
     let transition = flotilla_raft_store::Transition::Forget { node: NodeId(1), app: app("web"), generation };
-    site.write(None, Change::Coordinate { term: 1, transition }).unwrap();
-    site.deploy(Some("shop"), spec("web", json!({})));
-    let (shop, fleet) = (Visibility(Some("shop".to_owned())), &site.0.fleet);
+    fixture.write(None, Change::Coordinate { term: 1, transition }).unwrap();
+    fixture.deploy(Some("shop"), spec("web", json!({})));
+    let (shop, fleet) = (Visibility(Some("shop".to_owned())), &fixture.0.fleet);
     assert!(shop.shows_entry(fleet, "web", fleet.index) && !shop.shows_entry(fleet, "web", old));
 }

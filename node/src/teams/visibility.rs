@@ -4,15 +4,17 @@ use flotilla_api::v1;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Owner};
 use flotilla_spec::AppName;
 
-use crate::trust::{Caller, Who};
+use crate::security::{Caller, Principal};
 
 /// The team to which a caller's view is limited, if any.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Visibility(pub(super) Option<String>);
 
 impl Visibility {
-    pub(crate) fn of(who: Option<&Who>) -> Self {
-        let Some(Caller::User { team, .. }) = who.map(|who| &who.caller) else { return Self(None) };
+    pub(crate) fn of(principal: Option<&Principal>) -> Self {
+        let Some(Caller::User { team, .. }) = principal.map(|principal| &principal.caller) else {
+            return Self(None);
+        };
         Self(team.clone())
     }
 

@@ -1,7 +1,7 @@
 //! Certificates that every node serves with, by name.
 //!
 //! Only closed clusters have any. What clients are shown stands here in clear text; private keys are sealed before they
-//! come here (`node/src/trust/seal.rs`). Like what `trust` has, these types are written to the log as JSON.
+//! come here (`node/src/security/seal.rs`). Like what `trust` has, these types are written to the log as JSON.
 
 use std::sync::Arc;
 

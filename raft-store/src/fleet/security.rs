@@ -2,7 +2,7 @@
 //!
 //! People and nodes are known by their keys, as in a list of authorized keys; certificates only show that somebody
 //! has such a key. So a key that is removed from here is out at once, whatever its certificate says. What only nodes
-//! may read is sealed before it comes here (`node/src/trust/seal.rs`).
+//! may read is sealed before it comes here (`node/src/security/seal.rs`).
 //!
 //! These types are written to the log as JSON, like specs: reading fails at a field or a word that a binary does not
 //! know.

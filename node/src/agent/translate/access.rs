@@ -3,19 +3,19 @@
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
-use super::{Here, accepts_any, file, path, resolve, target, upstream_tls};
+use super::{NodeSettings, accepts_any, file, path, resolve, target, upstream_tls};
 
 /// Name of the pool for forward authentication. The colon keeps it apart from the pools of a spec, which have none.
 const FORWARD_POOL: &str = "access:forward";
 const GRPC_POOL: &str = "access:ext_authz";
 
-pub(super) fn access(access: &spec::Access, here: &Here) -> proxy::AccessConfig {
+pub(super) fn access(access: &spec::Access, settings: &NodeSettings) -> proxy::AccessConfig {
     let spec::Access { allow, deny, basic, jwt, forward, ext_authz, signer } = access;
     proxy::AccessConfig {
         allow: allow.clone(),
         deny: deny.clone(),
-        basic: basic.as_ref().map(|basic| self::basic(basic, here)),
-        jwt: jwt.as_ref().map(|jwt| self::jwt(jwt, here)),
+        basic: basic.as_ref().map(|basic| self::basic(basic, settings)),
+        jwt: jwt.as_ref().map(|jwt| self::jwt(jwt, settings)),
         forward: forward.as_ref().map(|forward| proxy::ForwardAuthConfig {
             pool: FORWARD_POOL.to_owned(),
             path: forward.path.clone(),
@@ -24,43 +24,44 @@ pub(super) fn access(access: &spec::Access, here: &Here) -> proxy::AccessConfig 
         }),
         grpc: ext_authz
             .as_ref()
-            .map(|asked| proxy::GrpcAuthConfig { pool: GRPC_POOL.to_owned(), timeout: asked.timeout }),
+            .map(|service| proxy::GrpcAuthConfig { pool: GRPC_POOL.to_owned(), timeout: service.timeout }),
         signer: signer.clone(),
     }
 }
 
 /// Pools of the services that decide about requests. Their targets are checked with a connection, whatever check the
 /// app's own targets have.
-pub(super) fn pools(app: &spec::AppSpec, here: &Here) -> Vec<(String, proxy::PoolConfig)> {
+pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String, proxy::PoolConfig)> {
     let pool = |targets: &[spec::Target], tls: Option<&spec::UpstreamTls>| proxy::PoolConfig {
         targets: targets.iter().map(target).collect(),
         resolve: resolve(&app.resolve),
-        tls: tls.and_then(|tls| upstream_tls(tls, here)),
+        tls: tls.and_then(|tls| upstream_tls(tls, settings)),
         accepts_any_certificate: accepts_any(tls),
         ..proxy::PoolConfig::default()
     };
     let spec::Access { forward, ext_authz, .. } = &app.access;
-    let forward =
-        forward.as_ref().map(|asked| (FORWARD_POOL.to_owned(), pool(&asked.targets, asked.tls.as_ref())));
-    let grpc = ext_authz.as_ref().map(|asked| {
-        let pool = pool(&asked.targets, asked.tls.as_ref());
+    let forward = forward
+        .as_ref()
+        .map(|service| (FORWARD_POOL.to_owned(), pool(&service.targets, service.tls.as_ref())));
+    let grpc = ext_authz.as_ref().map(|service| {
+        let pool = pool(&service.targets, service.tls.as_ref());
         let protocol = proxy::UpstreamProtocol::Http2;
         (GRPC_POOL.to_owned(), proxy::PoolConfig { protocol, ..pool })
     });
     forward.into_iter().chain(grpc).collect()
 }
 
-fn basic(basic: &spec::Basic, here: &Here) -> proxy::BasicConfig {
+fn basic(basic: &spec::Basic, settings: &NodeSettings) -> proxy::BasicConfig {
     let spec::Basic { realm, users, file, timeout } = basic;
     proxy::BasicConfig {
         realm: realm.clone(),
         users: users.clone(),
-        file: file.as_ref().map(|file| path(file, here)),
+        file: file.as_ref().map(|file| path(file, settings)),
         timeout: *timeout,
     }
 }
 
-fn jwt(jwt: &spec::Jwt, here: &Here) -> proxy::JwtConfig {
+fn jwt(jwt: &spec::Jwt, settings: &NodeSettings) -> proxy::JwtConfig {
     let algorithm = |algorithm: &spec::JwtAlgorithm| match algorithm {
         spec::JwtAlgorithm::Rs256 => proxy::JwtAlgorithm::Rs256,
         spec::JwtAlgorithm::Es256 => proxy::JwtAlgorithm::Es256,
@@ -69,8 +70,8 @@ fn jwt(jwt: &spec::Jwt, here: &Here) -> proxy::JwtConfig {
     };
     proxy::JwtConfig {
         // A path or an address.
-        jwks: path(&jwt.jwks, here).to_string_lossy().into_owned(),
-        ca: jwt.ca.as_ref().map(|ca| file(ca, here)),
+        jwks: path(&jwt.jwks, settings).to_string_lossy().into_owned(),
+        ca: jwt.ca.as_ref().map(|ca| file(ca, settings)),
         issuer: jwt.issuer.clone(),
         audience: jwt.audience.clone(),
         algorithms: jwt.algorithms.iter().map(algorithm).collect(),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
-use super::Here;
+use super::NodeSettings;
 
-pub(super) fn translate(log: &spec::Log, here: &Here) -> Arc<proxy::LogConfig> {
+pub(super) fn translate(log: &spec::Log, settings: &NodeSettings) -> Arc<proxy::LogConfig> {
     let spec::Log { format, output, fields, headers, sample, query } = log;
     let named = |field: &spec::LogField| {
         proxy::LogField::ALL.iter().copied().find(|known| known.name() == field.name())
@@ -23,7 +23,7 @@ pub(super) fn translate(log: &spec::Log, here: &Here) -> Arc<proxy::LogConfig> {
             spec::LogOutput::Stdout => proxy::LogTo::Stdout,
             spec::LogOutput::Journal => proxy::LogTo::Journal,
             spec::LogOutput::Nowhere => proxy::LogTo::Nowhere,
-            spec::LogOutput::File(name) => proxy::LogTo::File(here.logs.join(name)),
+            spec::LogOutput::File(name) => proxy::LogTo::File(settings.logs.join(name)),
             spec::LogOutput::SyslogUdp(address) => proxy::LogTo::SyslogUdp(address.clone()),
             spec::LogOutput::SyslogTcp(address) => proxy::LogTo::SyslogTcp(address.clone()),
             spec::LogOutput::SyslogUnix(path) => proxy::LogTo::SyslogUnix(path.into()),
@@ -32,7 +32,7 @@ pub(super) fn translate(log: &spec::Log, here: &Here) -> Arc<proxy::LogConfig> {
         headers: headers.iter().map(|name| name.to_ascii_lowercase()).collect(),
         sample: *sample,
         query: *query,
-        node: here.node.clone(),
+        node: settings.node.clone(),
     })
 }
 
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spec_knows_every_field_of_a_line_and_no_other() {
+    fn the_spec_and_the_proxy_have_the_same_log_fields() {
         let fields: Vec<_> = proxy::LogField::ALL.iter().map(|field| field.name()).collect();
         assert_eq!(fields, spec::LogField::WORDS);
     }

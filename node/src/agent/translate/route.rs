@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
-use super::Here;
-use crate::trust::PREFIX;
+use super::NodeSettings;
+use crate::security::PREFIX;
 
 /// Fields that tell browsers to be careful.
-const SECURITY: [(&str, &str); 3] = [
+const SECURITY_HEADERS: [(&str, &str); 3] = [
     ("x-content-type-options", "nosniff"),
     ("x-frame-options", "SAMEORIGIN"),
     ("referrer-policy", "strict-origin-when-cross-origin"),
 ];
 /// The route of what no other one takes. The colon keeps it apart from the routes of a spec.
-const REST: &str = "app:rest";
+const FALLBACK_ROUTE: &str = "app:rest";
 
 /// The routes of an app, with each `secret:NAME` replaced by the path of that secret.
-pub(super) fn routes(app: &spec::AppSpec, here: &Here) -> Vec<proxy::RouteConfig> {
+pub(super) fn routes(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<proxy::RouteConfig> {
     let mut routes = with_app_headers(app);
     for value in routes.iter_mut().flat_map(header_values) {
         if let Some(name) = value.strip_prefix(PREFIX) {
             // Not `join`, which would drop the directory for a name that starts with `/`.
-            *value = format!("{}/{name}", here.secrets.display());
+            *value = format!("{}/{name}", settings.secrets.display());
         }
     }
     routes
@@ -53,22 +53,22 @@ fn with_app_headers(app: &spec::AppSpec) -> Vec<proxy::RouteConfig> {
         return routes;
     }
     if !app.targets.is_empty() || app.pool.contains_key(super::DEFAULT_POOL) {
-        routes.push(proxy::RouteConfig::hosts(REST, Vec::<String>::new(), super::DEFAULT_POOL));
+        routes.push(proxy::RouteConfig::hosts(FALLBACK_ROUTE, Vec::<String>::new(), super::DEFAULT_POOL));
     }
-    let of_all = of_all(&app.response_headers);
+    let app_edits = app_header_edits(&app.response_headers);
     for route in &mut routes {
         match &mut route.to {
             proxy::RouteTo::Pool(_) | proxy::RouteTo::Split(_) => {}
-            proxy::RouteTo::Respond(answer) => {
+            proxy::RouteTo::Respond(response) => {
                 let is_own =
-                    |name: &str| answer.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
-                let more: Vec<_> = of_all.set.iter().filter(|(name, _)| !is_own(name)).cloned().collect();
-                answer.headers.extend(more.into_iter().chain(of_all.add.clone()));
+                    |name: &str| response.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
+                let more: Vec<_> = app_edits.set.iter().filter(|(name, _)| !is_own(name)).cloned().collect();
+                response.headers.extend(more.into_iter().chain(app_edits.add.clone()));
                 continue;
             }
             proxy::RouteTo::Redirect(_) => continue,
         }
-        let own = std::mem::replace(&mut route.response_headers, of_all.clone());
+        let own = std::mem::replace(&mut route.response_headers, app_edits.clone());
         let is_own = |name: &str| own.set.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
         route.response_headers.set.retain(|(name, _)| !is_own(name));
         route.response_headers.set.extend(own.set);
@@ -78,14 +78,14 @@ fn with_app_headers(app: &spec::AppSpec) -> Vec<proxy::RouteConfig> {
     routes
 }
 
-fn of_all(fields: &spec::ResponseHeaders) -> proxy::EditConfig {
-    let spec::ResponseHeaders { hsts, security, set, add, remove } = fields;
+fn app_header_edits(header_map: &spec::ResponseHeaders) -> proxy::EditConfig {
+    let spec::ResponseHeaders { hsts, security, set, add, remove } = header_map;
     let mut all = BTreeMap::new();
     if !hsts.is_zero() {
         all.insert("strict-transport-security".to_owned(), format!("max-age={}", hsts.as_secs()));
     }
     if *security {
-        all.extend(SECURITY.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        all.extend(SECURITY_HEADERS.map(|(name, value)| (name.to_owned(), value.to_owned())));
     }
     all.extend(set.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone())));
     proxy::EditConfig { set: pairs(&all), add: pairs(add), remove: remove.clone() }
@@ -104,7 +104,7 @@ fn translate(route: &spec::Route) -> proxy::RouteConfig {
         headers: values(&matches.headers),
         query: values(&matches.query),
         expr: matches.expr.clone(),
-        to: to(route),
+        to: route_action(route),
         timeout: route.timeout,
         rewrite: proxy::RewriteConfig {
             strip_prefix: route.rewrite.strip_prefix.clone(),
@@ -127,14 +127,14 @@ fn values(values: &BTreeMap<String, spec::ValueMatch>) -> Vec<proxy::ValueMatch>
         name: name.clone(),
         value: match value {
             spec::ValueMatch::Exact(value) => proxy::StringMatch::Exact(value.clone()),
-            spec::ValueMatch::Present(is_there) => proxy::StringMatch::Present(*is_there),
+            spec::ValueMatch::Present(is_present) => proxy::StringMatch::Present(*is_present),
             spec::ValueMatch::Regex(pattern) => proxy::StringMatch::Regex(pattern.clone()),
         },
     };
     values.iter().map(one).collect()
 }
 
-fn to(route: &spec::Route) -> proxy::RouteTo {
+fn route_action(route: &spec::Route) -> proxy::RouteTo {
     if let Some(spec::Respond { status, headers, body }) = &route.respond {
         return proxy::RouteTo::Respond(proxy::RespondConfig {
             status: *status,
@@ -169,6 +169,6 @@ fn edits(edits: &spec::HeaderEdits) -> proxy::EditConfig {
     proxy::EditConfig { set: pairs(set), add: pairs(add), remove: remove.clone() }
 }
 
-fn pairs(fields: &BTreeMap<String, String>) -> Vec<(String, String)> {
-    fields.iter().map(|(name, value)| (name.clone(), value.clone())).collect()
+fn pairs(header_map: &BTreeMap<String, String>) -> Vec<(String, String)> {
+    header_map.iter().map(|(name, value)| (name.clone(), value.clone())).collect()
 }

@@ -8,21 +8,21 @@ use serde_json::{Value, json};
 use super::*;
 
 /// A proxy on which the first of two apps is prepared already.
-struct Stage {
+struct Fixture {
     proxy: Proxy,
     runtime: tokio::runtime::Runtime,
     port: u16,
     generation: std::cell::Cell<u64>,
 }
 
-impl Stage {
-    fn new() -> Stage {
+impl Fixture {
+    fn new() -> Fixture {
         let proxy = Proxy::start(ProxyConfig { workers: 1, ..ProxyConfig::default() }).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         // The port was free a moment ago; SO_REUSEADDR lets the proxy have it.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        Stage { proxy, runtime, port, generation: std::cell::Cell::new(0) }
+        Fixture { proxy, runtime, port, generation: std::cell::Cell::new(0) }
     }
 
     /// Builds an app on a port that is free and an address that is the same for all.
@@ -38,10 +38,10 @@ impl Stage {
     }
 
     /// Why the proxy refuses to let two apps share the port; `None` if they can.
-    fn proxy_refuses(&self, one: &spec::AppSpec, other: &spec::AppSpec) -> Option<String> {
+    fn proxy_rejection(&self, one: &spec::AppSpec, other: &spec::AppSpec) -> Option<String> {
         let generation = self.generation.get() + 1;
         self.generation.set(generation);
-        let here = Here {
+        let settings = NodeSettings {
             traffic_address: None,
             certificates: "/certificates".into(),
             store: Default::default(),
@@ -50,20 +50,21 @@ impl Stage {
             node: "n1".into(),
         };
         let prepare = |app| {
-            let config = translate(app, GenerationId(generation), &[self.port], &Code::new(), &here);
+            let config =
+                translate(app, GenerationId(generation), &[self.port], &FilterModules::new(), &settings);
             self.runtime.block_on(self.proxy.prepare(config))
         };
         prepare(one).unwrap();
-        let refused = match prepare(other) {
+        let rejection = match prepare(other) {
             Ok(()) => None,
-            Err(PrepareError::Taken(why)) if why.contains(" belongs to app `one`") => Some(why),
+            Err(PrepareError::Taken(reason)) if reason.contains(" belongs to app `one`") => Some(reason),
             Err(error) => panic!("{error}: {other:?}"),
         };
         for app in [one, other] {
             // An app that was refused is missing here.
             let _gone = self.proxy.remove(app.name.as_str(), generation, None);
         }
-        refused
+        rejection
     }
 
     fn check(&self, one: &Value, other: &Value) -> bool {
@@ -71,10 +72,14 @@ impl Stage {
         let differ = spec::settings_mismatch(&first.listen[0], &second.listen[0]);
         let [ours, theirs] = [&first, &second].map(|app| spec::claims(app, &app.listen[0]));
         let both: Vec<_> = ours.intersection(&theirs).collect();
-        let refuses = differ.is_some() || !both.is_empty();
-        let refused = self.proxy_refuses(&first, &second);
-        assert_eq!(refused.is_some(), refuses, "{one} {other}: {differ:?} {both:?}, the proxy: {refused:?}");
-        refuses
+        let conflicts = differ.is_some() || !both.is_empty();
+        let rejection = self.proxy_rejection(&first, &second);
+        assert_eq!(
+            rejection.is_some(),
+            conflicts,
+            "{one} {other}: {differ:?} {both:?}, the proxy: {rejection:?}"
+        );
+        conflicts
     }
 }
 
@@ -91,7 +96,7 @@ fn routed(protocol: &str, hosts: &[&[&str]]) -> Value {
 
 #[test]
 fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
-    let stage = Stage::new();
+    let fixture = Fixture::new();
     let open = |mut app: Value| {
         app["targets"] = json!(["a:1"]);
         app
@@ -104,7 +109,7 @@ fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
         app["pool"] = json!({ "p": { "targets": ["a:1"] }, "default": { "targets": ["a:1"] } });
         app
     };
-    for (what, one, other, refuses) in [
+    for (what, one, other, conflicts) in [
         ("all and all", http(&[]), http(&[]), true),
         ("all and a host", http(&[]), http(&["a.test"]), false),
         ("two hosts", http(&["a.test"]), http(&["b.test", "c.test"]), false),
@@ -146,8 +151,8 @@ fn the_fleet_and_the_proxy_agree_which_apps_can_share_a_port() {
             true,
         ),
     ] {
-        assert_eq!(stage.check(&one, &other), refuses, "{what}");
-        assert_eq!(stage.check(&other, &one), refuses, "{what}, the other way round");
+        assert_eq!(fixture.check(&one, &other), conflicts, "{what}");
+        assert_eq!(fixture.check(&other, &one), conflicts, "{what}, the other way round");
     }
 }
 
@@ -171,8 +176,8 @@ fn app() -> impl Strategy<Value = Value> {
 }
 
 #[test]
-fn and_so_they_do_about_any_two() {
-    let stage = Stage::new();
+fn the_fleet_and_the_proxy_agree_on_random_pairs_of_apps() {
+    let fixture = Fixture::new();
     let is_valid = |app: &Value| {
         let mut app = app.clone();
         app["name"] = "any".into();
@@ -185,7 +190,7 @@ fn and_so_they_do_about_any_two() {
     let mut runner = proptest::test_runner::TestRunner::new(config);
     let result = runner.run(&(app(), app()), |(one, other)| {
         let mut counts = verdicts.get();
-        counts[usize::from(stage.check(&one, &other))] += 1;
+        counts[usize::from(fixture.check(&one, &other))] += 1;
         verdicts.set(counts);
         Ok(())
     });

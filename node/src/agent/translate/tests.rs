@@ -11,10 +11,10 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> pro
         GenerationId(7),
         ports,
         &code(),
-        &Here {
+        &NodeSettings {
             traffic_address,
             certificates: "/certificates".into(),
-            store: crate::trust::certificate_store(),
+            store: crate::security::certificate_store(),
             secrets: "/secrets".into(),
             logs: "/logs".into(),
             node: "n1".into(),
@@ -23,7 +23,7 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> pro
 }
 
 /// The module of a filter.
-fn code() -> Code {
+fn code() -> FilterModules {
     let module = b"\0asm\x01\0\0\0".as_slice();
     [(spec::ModuleDigest::of(module), proxy::FilterModule::new(module))].into()
 }
@@ -31,7 +31,10 @@ fn code() -> Code {
 /// A certificate that the fleet or the node has under `name`.
 fn named(name: &str) -> proxy::CertificateSource {
     proxy::CertificateSource::FirstOf(vec![
-        proxy::CertificateSource::Stored { store: crate::trust::certificate_store(), name: name.to_owned() },
+        proxy::CertificateSource::Stored {
+            store: crate::security::certificate_store(),
+            name: name.to_owned(),
+        },
         proxy::CertificateSource::Named { directory: "/certificates".into(), name: name.to_owned() },
     ])
 }
@@ -41,7 +44,7 @@ fn millis(millis: u64) -> Duration {
 }
 
 #[test]
-fn every_field_of_a_spec_arrives() {
+fn every_field_of_a_spec_is_translated() {
     let app = translated(
         r#"
         "listen": [
@@ -258,7 +261,7 @@ fn every_field_of_a_spec_arrives() {
 }
 
 #[test]
-fn every_word_of_access_arrives_and_services_become_pools() {
+fn every_access_field_is_translated_and_auth_services_become_pools() {
     let app = translated(
         r#"
         "listen": ["http:80"], "targets": ["a:1"], "check": "/up",
@@ -315,18 +318,22 @@ fn every_word_of_access_arrives_and_services_become_pools() {
 }
 
 #[test]
-fn https_with_nothing_more_serves_every_certificate_of_the_node_in_both_versions_of_http() {
+fn https_defaults_to_all_certificates_of_the_node_and_both_http_versions() {
     let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None);
     let tls = app.ports[0].tls.as_ref().unwrap();
-    let store = crate::trust::certificate_store();
-    let of_fleet = proxy::CertificateSource::ByHost { store, request: Request::Any, hosts: [].into() };
-    assert_eq!(tls.certificates, [of_fleet, proxy::CertificateSource::Directory("/certificates".into())]);
+    let store = crate::security::certificate_store();
+    let fleet_certificates =
+        proxy::CertificateSource::ByHost { store, request: Request::Any, hosts: [].into() };
+    assert_eq!(
+        tls.certificates,
+        [fleet_certificates, proxy::CertificateSource::Directory("/certificates".into())]
+    );
     assert_eq!(tls.alpn, ["h2", "http/1.1"]);
     assert_eq!((tls.min_version, &tls.client_ca), (proxy::TlsVersion::V12, &None));
 }
 
 #[test]
-fn http3_is_a_port_of_its_own_with_the_same_number() {
+fn http3_gets_a_separate_listener_on_the_same_port_number() {
     let listen =
         r#""listen":[{"port":443,"protocol":"http","tls":{"http3":true}},"https:444"],"targets":["a:1"]"#;
     let app = translated(listen, &[443, 444], None);
@@ -337,7 +344,7 @@ fn http3_is_a_port_of_its_own_with_the_same_number() {
 }
 
 #[test]
-fn the_nodes_traffic_address_stands_for_every_address_and_for_no_other() {
+fn the_traffic_address_replaces_only_wildcard_addresses() {
     let check = |listen: &str, traffic_address: Option<&str>, expected: &str| {
         let app = translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[80], traffic_address);
         assert_eq!(app.ports[0].address.to_string(), expected, "{listen} on {traffic_address:?}");
@@ -351,7 +358,7 @@ fn the_nodes_traffic_address_stands_for_every_address_and_for_no_other() {
 }
 
 #[test]
-fn every_choice_has_its_counterpart() {
+fn every_enum_value_is_translated() {
     let with = |table: &str| translated(&format!(r#""listen":[80],"targets":["a:1"],{table}"#), &[80], None);
     let pool = |table: &str| with(table).pools["default"].clone();
     for (check, kind) in [(r#""tcp""#, proxy::CheckKind::Tcp), (r#""none""#, proxy::CheckKind::None)] {
@@ -381,7 +388,7 @@ fn every_choice_has_its_counterpart() {
 }
 
 #[test]
-fn every_field_of_a_route_arrives() {
+fn every_field_of_a_route_is_translated() {
     let app = translated(
         r#"
         "listen": [{"port":0,"protocol":"http","redirect_https":true},
@@ -497,7 +504,7 @@ fn every_field_of_a_route_arrives() {
 }
 
 #[test]
-fn an_app_of_routes_alone_has_no_default_pool() {
+fn an_app_with_only_routes_has_no_default_pool() {
     let app = translated(
         r#""listen":["http:80"],"pool":{"api":{"targets":["a:1"]}},"route":[{"name":"all","pool":"api"}]"#,
         &[80],
@@ -508,7 +515,7 @@ fn an_app_of_routes_alone_has_no_default_pool() {
 
 /// A program that uses the proxy as a library gets the same defaults as somebody who writes a spec.
 #[test]
-fn a_spec_that_says_nothing_more_has_the_defaults_of_the_proxy() {
+fn a_minimal_spec_has_the_defaults_of_the_proxy() {
     for (protocol, listen) in [
         (proxy::Protocol::Http, r#""http:8080""#),
         (proxy::Protocol::Tcp, "8080"),
@@ -528,7 +535,7 @@ fn a_spec_that_says_nothing_more_has_the_defaults_of_the_proxy() {
 }
 
 #[test]
-fn fields_of_all_responses_are_on_every_route_and_on_what_none_takes() {
+fn app_response_headers_apply_to_every_route_and_to_unmatched_requests() {
     let app = translated(
         r#""listen":["https:443"],"targets":["a:1"],"response_headers":{"hsts":"1h","security":true,"remove":["server"]},
            "route":[{"name":"one","match":{"path":"/x"},"response_headers":{"set":{"X-Frame-Options":"DENY"}}},
@@ -545,6 +552,6 @@ fn fields_of_all_responses_are_on_every_route_and_on_what_none_takes() {
     assert_eq!(value(2, "x-frame-options"), "SAMEORIGIN");
     assert_eq!(value(2, "strict-transport-security"), "max-age=3600");
     assert_eq!(app.routes[2].response_headers.remove, ["server"]);
-    let proxy::RouteTo::Respond(answer) = &app.routes[1].to else { panic!("{:?}", app.routes[1]) };
-    assert!(answer.headers.iter().any(|(name, _)| name == "x-content-type-options"));
+    let proxy::RouteTo::Respond(response) = &app.routes[1].to else { panic!("{:?}", app.routes[1]) };
+    assert!(response.headers.iter().any(|(name, _)| name == "x-content-type-options"));
 }

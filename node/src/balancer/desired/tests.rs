@@ -5,33 +5,33 @@ use flotilla_raft_store::{Availability, Change, GenerationState};
 use super::*;
 use crate::rollout::{
     observed::TargetReport,
-    plan::testing::{self, Log, app, spec},
+    plan::testing::{self, TestLog, app, spec},
 };
 
 /// Three nodes that serve `web` on port 8080, and their reports.
-struct Story {
-    log: Log,
-    observed: Observed,
+struct Scenario {
+    log: TestLog,
+    observed: ObservedState,
 }
 
 const N2: NodeId = NodeId(2);
 
-impl Story {
+impl Scenario {
     fn new(listen: &str) -> Self {
-        let mut log = Log::new();
+        let mut log = TestLog::new();
         for name in ["n2", "n3"] {
             log.apply(Change::AddMember { member: member(name) }).unwrap();
         }
         log.apply(Change::UpdateMember { node: NodeId(1), member: member("n1") }).unwrap();
         log.take_control(NodeId(1));
-        let observed = Observed {
+        let observed = ObservedState {
             leader_for: Duration::from_secs(9),
-            silence_max: Duration::from_secs(1),
-            ..Observed::default()
+            report_timeout: Duration::from_secs(1),
+            ..ObservedState::default()
         };
-        let mut story = Self { log, observed };
-        story.apply_app(listen);
-        story
+        let mut scenario = Self { log, observed };
+        scenario.apply_app(listen);
+        scenario
     }
 
     fn apply_app(&mut self, listen: &str) -> GenerationId {
@@ -43,15 +43,15 @@ impl Story {
     }
 
     /// Makes every node do as it is asked and report it.
-    fn obey(&mut self) {
-        for (&node, of_node) in &self.log.fleet.assignments {
-            let generations = of_node.iter().filter_map(|(key, asked)| {
-                let mut report = testing::obedient(&self.log.fleet, node, key, asked)?;
+    fn report_assignments(&mut self) {
+        for (&node, assigned) in &self.log.fleet.assignments {
+            let generations = assigned.iter().filter_map(|(key, assignment)| {
+                let mut report = testing::expected_report(&self.log.fleet, node, key, assignment)?;
                 report.targets = vec![target(1)];
                 Some((key.clone(), Arc::new(report)))
             });
-            let said = ObservedNode { generations: generations.collect(), ..ObservedNode::default() };
-            self.observed.reports.insert(node, said);
+            let node_report = ObservedNode { generations: generations.collect(), ..ObservedNode::default() };
+            self.observed.reports.insert(node, node_report);
         }
     }
 
@@ -65,7 +65,7 @@ impl Story {
         self.coordinate(complete);
         let state = self.log.fleet.generations[&(app("web"), generation)].state;
         assert_eq!(state, GenerationState::Serving);
-        self.obey();
+        self.report_assignments();
     }
 
     fn shift(&mut self, generation: GenerationId, nodes: &[NodeId]) {
@@ -110,17 +110,17 @@ fn member(name: &str) -> Member {
 }
 
 #[test]
-fn an_endpoint_appears_when_its_node_says_that_it_serves() {
-    let mut story = Story::new("8080");
-    story.obey();
-    story.check(&[]);
-    let (generation, _) = story.log.fleet.newest_rollout(&app("web")).unwrap();
-    story.shift(generation, &[N2]);
-    story.check(&[]);
-    story.obey();
-    story.check(&["web: n2 10.0.0.2:8080 Ready"]);
-    story.roll_out();
-    story.check(&[
+fn an_endpoint_appears_when_its_node_reports_that_it_serves() {
+    let mut scenario = Scenario::new("8080");
+    scenario.report_assignments();
+    scenario.check(&[]);
+    let (generation, _) = scenario.log.fleet.newest_rollout(&app("web")).unwrap();
+    scenario.shift(generation, &[N2]);
+    scenario.check(&[]);
+    scenario.report_assignments();
+    scenario.check(&["web: n2 10.0.0.2:8080 Ready"]);
+    scenario.roll_out();
+    scenario.check(&[
         "web: n1 10.0.0.1:8080 Ready",
         "web: n2 10.0.0.2:8080 Ready",
         "web: n3 10.0.0.3:8080 Ready",
@@ -128,38 +128,38 @@ fn an_endpoint_appears_when_its_node_says_that_it_serves() {
 }
 
 #[test]
-fn a_node_that_drains_or_stops_takes_nothing_new() {
-    let mut story = Story::new("8080");
-    story.roll_out();
-    story.log.apply(Change::SetAvailability { node: N2, availability: Availability::Draining }).unwrap();
-    story.observed.reports.get_mut(&NodeId(3)).unwrap().stopping = true;
+fn a_draining_or_stopping_node_gets_no_new_sessions() {
+    let mut scenario = Scenario::new("8080");
+    scenario.roll_out();
+    scenario.log.apply(Change::SetAvailability { node: N2, availability: Availability::Draining }).unwrap();
+    scenario.observed.reports.get_mut(&NodeId(3)).unwrap().stopping = true;
     let expected =
         ["web: n1 10.0.0.1:8080 Ready", "web: n2 10.0.0.2:8080 Drain", "web: n3 10.0.0.3:8080 Drain"];
-    story.check(&expected);
+    scenario.check(&expected);
     // The node has closed its ports, and reports that nothing serves.
-    story.observed.reports.get_mut(&NodeId(3)).unwrap().generations.clear();
-    story.check(&expected);
+    scenario.observed.reports.get_mut(&NodeId(3)).unwrap().generations.clear();
+    scenario.check(&expected);
 }
 
 #[test]
-fn a_silent_node_is_down_unless_the_leader_is_new_or_nobody_else_is_left() {
-    let mut story = Story::new("8080");
-    story.roll_out();
-    story.observed.reports.get_mut(&N2).unwrap().age = Duration::from_secs(5);
-    story.check(&[
+fn a_node_without_reports_is_down_unless_the_leader_is_new_or_all_are_down() {
+    let mut scenario = Scenario::new("8080");
+    scenario.roll_out();
+    scenario.observed.reports.get_mut(&N2).unwrap().age = Duration::from_secs(5);
+    scenario.check(&[
         "web: n1 10.0.0.1:8080 Ready",
         "web: n2 10.0.0.2:8080 Down",
         "web: n3 10.0.0.3:8080 Ready",
     ]);
-    story.observed.leader_for = Duration::ZERO;
-    story.check(&[
+    scenario.observed.leader_for = Duration::ZERO;
+    scenario.check(&[
         "web: n1 10.0.0.1:8080 Ready",
         "web: n2 10.0.0.2:8080 Unknown",
         "web: n3 10.0.0.3:8080 Ready",
     ]);
-    story.observed.leader_for = Duration::from_secs(9);
-    story.observed.reports.clear();
-    story.check(&[
+    scenario.observed.leader_for = Duration::from_secs(9);
+    scenario.observed.reports.clear();
+    scenario.check(&[
         "web: n1 10.0.0.1:8080 Ready",
         "web: n2 10.0.0.2:8080 Ready",
         "web: n3 10.0.0.3:8080 Ready",
@@ -167,14 +167,14 @@ fn a_silent_node_is_down_unless_the_leader_is_new_or_nobody_else_is_left() {
 }
 
 #[test]
-fn a_node_from_which_no_target_answers_is_down_while_others_can() {
-    let mut story = Story::new("8080");
-    story.roll_out();
-    let generations = &mut story.observed.reports.get_mut(&N2).unwrap().generations;
+fn a_node_without_available_targets_is_down_while_others_have_some() {
+    let mut scenario = Scenario::new("8080");
+    scenario.roll_out();
+    let generations = &mut scenario.observed.reports.get_mut(&N2).unwrap().generations;
     for key in generations.clone().keys() {
         Arc::make_mut(generations.get_mut(key).unwrap()).targets = vec![target(0)];
     }
-    story.check(&[
+    scenario.check(&[
         "web: n1 10.0.0.1:8080 Ready",
         "web: n2 10.0.0.2:8080 Down",
         "web: n3 10.0.0.3:8080 Ready",
@@ -183,13 +183,13 @@ fn a_node_from_which_no_target_answers_is_down_while_others_can() {
 
 #[test]
 fn a_moved_port_moves_node_by_node_as_each_shifts() {
-    let mut story = Story::new("8080, 0");
-    story.roll_out();
-    let generation = story.apply_app("9090, 0");
-    story.obey();
-    story.shift(generation, &[N2]);
-    story.obey();
-    story.check(&[
+    let mut scenario = Scenario::new("8080, 0");
+    scenario.roll_out();
+    let generation = scenario.apply_app("9090, 0");
+    scenario.report_assignments();
+    scenario.shift(generation, &[N2]);
+    scenario.report_assignments();
+    scenario.check(&[
         "web: n1 10.0.0.1:8080 Ready",
         "web: n2 10.0.0.2:9090 Ready",
         "web: n3 10.0.0.3:8080 Ready",
@@ -200,32 +200,33 @@ fn a_moved_port_moves_node_by_node_as_each_shifts() {
 }
 
 #[test]
-fn balancers_send_proxy_headers_when_all_nodes_take_them() {
+fn balancers_send_proxy_headers_when_all_nodes_accept_them() {
     let listen =
         |mode: &str| format!(r#"{{"port":8080,"proxy_protocol":"{mode}","trusted_proxies":["10.0.0.9"]}}"#);
-    let mut story = Story::new("8080");
-    story.roll_out();
-    let mode = |story: &Story| desired(&story.log.fleet, &story.observed).services[0].proxy_protocol;
-    assert_eq!(mode(&story), ProxyMode::Off);
-    let generation = story.apply_app(&listen("accept"));
-    story.obey();
-    story.shift(generation, &[N2]);
-    story.obey();
-    assert_eq!(mode(&story), ProxyMode::Off, "two nodes would take it for what the client says");
-    story.roll_out();
-    assert_eq!(mode(&story), ProxyMode::Accept);
-    story.apply_app(&listen("require"));
-    story.roll_out();
-    assert_eq!(mode(&story), ProxyMode::Require);
+    let mut scenario = Scenario::new("8080");
+    scenario.roll_out();
+    let mode =
+        |scenario: &Scenario| desired(&scenario.log.fleet, &scenario.observed).services[0].proxy_protocol;
+    assert_eq!(mode(&scenario), ProxyMode::Off);
+    let generation = scenario.apply_app(&listen("accept"));
+    scenario.report_assignments();
+    scenario.shift(generation, &[N2]);
+    scenario.report_assignments();
+    assert_eq!(mode(&scenario), ProxyMode::Off, "two nodes would take it for what the client says");
+    scenario.roll_out();
+    assert_eq!(mode(&scenario), ProxyMode::Accept);
+    scenario.apply_app(&listen("require"));
+    scenario.roll_out();
+    assert_eq!(mode(&scenario), ProxyMode::Require);
 }
 
 #[test]
-fn a_deleted_app_drains_until_its_nodes_have_let_go_of_it() {
-    let mut story = Story::new("8080");
-    story.roll_out();
-    story.log.apply(Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
-    story.obey();
-    story.check(&[
+fn a_deleted_app_drains_until_its_nodes_have_removed_it() {
+    let mut scenario = Scenario::new("8080");
+    scenario.roll_out();
+    scenario.log.apply(Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
+    scenario.report_assignments();
+    scenario.check(&[
         "web: n1 10.0.0.1:8080 Drain",
         "web: n2 10.0.0.2:8080 Drain",
         "web: n3 10.0.0.3:8080 Drain",
@@ -234,36 +235,36 @@ fn a_deleted_app_drains_until_its_nodes_have_let_go_of_it() {
 
 #[test]
 fn a_node_without_an_address_is_a_problem_and_not_an_endpoint() {
-    let mut story = Story::new("8080");
-    story.roll_out();
-    let nameless = Member { traffic_address: "n2.example".to_owned(), ..member("n2") };
-    story.log.apply(Change::UpdateMember { node: N2, member: nameless }).unwrap();
-    story.check(&["web: n1 10.0.0.1:8080 Ready", "web: n3 10.0.0.3:8080 Ready"]);
-    let problems = desired(&story.log.fleet, &story.observed).problems;
+    let mut scenario = Scenario::new("8080");
+    scenario.roll_out();
+    let without_ip = Member { traffic_address: "n2.example".to_owned(), ..member("n2") };
+    scenario.log.apply(Change::UpdateMember { node: N2, member: without_ip }).unwrap();
+    scenario.check(&["web: n1 10.0.0.1:8080 Ready", "web: n3 10.0.0.3:8080 Ready"]);
+    let problems = desired(&scenario.log.fleet, &scenario.observed).problems;
     assert!(problems[0].contains("node n2 has no IP address for traffic (\"n2.example\")"), "{problems:?}");
 }
 
 #[test]
-fn challenge_ports_lead_to_the_nodes_while_an_app_waits_for_its_first_certificate() {
+fn challenge_ports_route_to_the_nodes_while_an_app_waits_for_its_first_certificate() {
     use crate::certificates::challenge::tests::{issue, set_issuer};
     let https = r#"{"port":443,"protocol":"http","hosts":["shop.example"],"tls":{"acme":true}}"#;
-    let mut story = Story::new(&format!(r#""http:80", {https}, "http:8080""#));
-    set_issuer(&mut story.log.fleet);
-    let ready = |story: &Story| {
-        let services = desired(&story.log.fleet, &story.observed).services;
+    let mut scenario = Scenario::new(&format!(r#""http:80", {https}, "http:8080""#));
+    set_issuer(&mut scenario.log.fleet);
+    let ready = |scenario: &Scenario| {
+        let services = desired(&scenario.log.fleet, &scenario.observed).services;
         let endpoints = services.into_iter().flat_map(|service| service.endpoints);
-        let ready = endpoints.filter(|endpoint| endpoint.state == State::Ready);
+        let ready = endpoints.filter(|endpoint| endpoint.state == EndpointState::Ready);
         ready
             .map(|endpoint| format!("{}:{}", endpoint.node_name, endpoint.address.port()))
             .collect::<Vec<_>>()
     };
-    story.obey();
-    assert!(ready(&story).is_empty(), "no node has acted on its assignment");
-    story.observed.reports.values_mut().for_each(|report| report.applied = story.log.fleet.index);
-    assert_eq!(ready(&story), ["n1:80", "n2:80", "n3:80", "n1:443", "n2:443", "n3:443"]);
-    story.observed.reports.remove(&N2);
-    story.observed.reports.get_mut(&NodeId(3)).unwrap().stopping = true;
-    assert_eq!(ready(&story), ["n1:80", "n1:443"]);
-    issue(&mut story.log.fleet);
-    assert!(ready(&story).is_empty(), "from now on the app has to serve");
+    scenario.report_assignments();
+    assert!(ready(&scenario).is_empty(), "no node has acted on its assignment");
+    scenario.observed.reports.values_mut().for_each(|report| report.applied_index = scenario.log.fleet.index);
+    assert_eq!(ready(&scenario), ["n1:80", "n2:80", "n3:80", "n1:443", "n2:443", "n3:443"]);
+    scenario.observed.reports.remove(&N2);
+    scenario.observed.reports.get_mut(&NodeId(3)).unwrap().stopping = true;
+    assert_eq!(ready(&scenario), ["n1:80", "n1:443"]);
+    issue(&mut scenario.log.fleet);
+    assert!(ready(&scenario).is_empty(), "from now on the app has to serve");
 }

@@ -12,15 +12,15 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::balancer::status::{Seen, Server};
+use crate::balancer::status::{ObservedState, Server};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-const ANSWER_BYTES_MAX: u64 = 32 << 20;
+const RESPONSE_BYTES_MAX: u64 = 32 << 20;
 
 /// Hosts of each service, with what Envoy makes of them.
-pub(super) type Clusters = BTreeMap<String, BTreeMap<SocketAddr, Seen>>;
+pub(super) type Clusters = BTreeMap<String, BTreeMap<SocketAddr, ObservedState>>;
 
-pub(super) async fn clusters(address: &str) -> Result<Clusters, String> {
+pub(super) async fn fetch_clusters(address: &str) -> Result<Clusters, String> {
     match tokio::time::timeout(TIMEOUT, get(address)).await {
         Ok(Ok(body)) => parse(&body),
         Ok(Err(err)) => Err(err.to_string()),
@@ -35,23 +35,23 @@ async fn get(address: &str) -> std::io::Result<Vec<u8>> {
     let request =
         format!("GET /clusters?format=json HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
+    let mut response = Vec::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
     let malformed = || std::io::Error::other("the answer is not HTTP");
-    let end = answer.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(malformed)?;
-    let head = String::from_utf8_lossy(&answer[..end]).to_ascii_lowercase();
+    let end = response.windows(4).position(|window| window == b"\r\n\r\n").ok_or_else(malformed)?;
+    let head = String::from_utf8_lossy(&response[..end]).to_ascii_lowercase();
     if !head.starts_with("http/1.1 200") {
         return Err(std::io::Error::other(head.lines().next().unwrap_or_default().to_owned()));
     }
-    let body = &answer[end + 4..];
+    let body = &response[end + 4..];
     match head.contains("transfer-encoding: chunked") {
-        true => unchunk(body).ok_or_else(malformed),
+        true => decode_chunked(body).ok_or_else(malformed),
         false => Ok(body.to_vec()),
     }
 }
 
 /// Joins the chunks of a body (RFC 9112 §7.1); `None` if they are malformed.
-fn unchunk(mut rest: &[u8]) -> Option<Vec<u8>> {
+fn decode_chunked(mut rest: &[u8]) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let end = rest.windows(2).position(|window| window == b"\r\n")?;
@@ -67,7 +67,7 @@ fn unchunk(mut rest: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[derive(Deserialize)]
-struct Answer {
+struct ClustersResponse {
     #[serde(default)]
     cluster_statuses: Vec<Cluster>,
 }
@@ -110,25 +110,25 @@ struct Health {
 }
 
 fn parse(body: &[u8]) -> Result<Clusters, String> {
-    let answer: Answer = serde_json::from_slice(body).map_err(|err| err.to_string())?;
+    let response: ClustersResponse = serde_json::from_slice(body).map_err(|err| err.to_string())?;
     let mut clusters = Clusters::new();
-    for cluster in answer.cluster_statuses {
+    for cluster in response.cluster_statuses {
         let service =
             if cluster.eds_service_name.is_empty() { cluster.name } else { cluster.eds_service_name };
         let hosts = clusters.entry(service).or_default();
         for host in cluster.host_statuses {
             let Some(socket) = host.address.socket_address else { continue };
-            let seen = match host.health_status.eds_health_status.as_str() {
-                "DRAINING" => Seen::Drain,
-                "UNHEALTHY" | "TIMEOUT" => Seen::Maint,
+            let observed = match host.health_status.eds_health_status.as_str() {
+                "DRAINING" => ObservedState::Drain,
+                "UNHEALTHY" | "TIMEOUT" => ObservedState::Maint,
                 _ if host.health_status.failed_active_health_check
                     || host.health_status.failed_outlier_check =>
                 {
-                    Seen::Failing
+                    ObservedState::Failing
                 }
-                _ => Seen::Ready,
+                _ => ObservedState::Ready,
             };
-            hosts.insert(SocketAddr::new(socket.address, socket.port_value), seen);
+            hosts.insert(SocketAddr::new(socket.address, socket.port_value), observed);
         }
     }
     Ok(clusters)
@@ -136,13 +136,13 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
 
 /// Replaces the acknowledged state of servers by the state that an Envoy really has. If there are several Envoys, the
 /// one that is furthest behind counts.
-pub(super) fn overrule(servers: &mut [Server], clusters: &Clusters) {
+pub(super) fn apply_actual_state(servers: &mut [Server], clusters: &Clusters) {
     for server in servers {
         let Some(hosts) = clusters.get(&server.service) else { continue };
-        let seen = hosts.get(&server.address).copied().unwrap_or(Seen::Absent);
-        let really = Server { seen, ..server.clone() };
-        if server.is_as_wanted() {
-            *server = really;
+        let observed = hosts.get(&server.address).copied().unwrap_or(ObservedState::Absent);
+        let actual = Server { observed, ..server.clone() };
+        if server.is_in_sync() {
+            *server = actual;
         }
     }
 }
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_read_as_envoy_means_them() {
+    fn envoy_host_health_is_mapped_to_observed_states() {
         let body = br#"{"cluster_statuses":[
             {"name":"web_cluster","eds_service_name":"web","host_statuses":[
                 {"address":{"socket_address":{"address":"10.0.0.1","port_value":8080}},
@@ -163,15 +163,18 @@ mod tests {
                  "health_status":{"failed_active_health_check":true,"eds_health_status":"HEALTHY"}}]},
             {"name":"xds"}]}"#;
         let clusters = parse(body).unwrap();
-        let seen: Vec<Seen> = clusters["web"].values().copied().collect();
-        assert_eq!(seen, [Seen::Ready, Seen::Drain, Seen::Failing]);
+        let observed: Vec<ObservedState> = clusters["web"].values().copied().collect();
+        assert_eq!(observed, [ObservedState::Ready, ObservedState::Drain, ObservedState::Failing]);
         assert!(clusters["xds"].is_empty());
         parse(b"{").expect_err("half a document");
     }
 
     #[test]
-    fn a_body_in_chunks_is_put_together() {
-        assert_eq!(unchunk(b"3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\n\r\n").unwrap(), b"abc0123456789");
-        assert_eq!(unchunk(b"3\r\nab"), None);
+    fn a_chunked_body_is_decoded() {
+        assert_eq!(
+            decode_chunked(b"3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\n\r\n").unwrap(),
+            b"abc0123456789"
+        );
+        assert_eq!(decode_chunked(b"3\r\nab"), None);
     }
 }

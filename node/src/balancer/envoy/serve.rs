@@ -44,9 +44,9 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const STREAMS_MAX: u32 = 1_024;
 /// Header that names the node which passed a stream on. Two nodes that disagree about the leader must not send it
 /// back and forth.
-const THROUGH: &str = "flotilla-through";
+const FORWARDED_BY_HEADER: &str = "flotilla-through";
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Serves xDS until the future is dropped.
 pub(in crate::balancer) async fn run(
@@ -54,7 +54,7 @@ pub(in crate::balancer) async fn run(
     replica: Arc<Replica>,
     balancer: String,
 ) -> Result<(), tonic::transport::Error> {
-    let xds = Xds { replica, balancer };
+    let xds = XdsService { replica, balancer };
     Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE))
         .max_concurrent_streams(STREAMS_MAX)
@@ -65,26 +65,27 @@ pub(in crate::balancer) async fn run(
 }
 
 #[derive(Clone)]
-struct Xds {
+struct XdsService {
     replica: Arc<Replica>,
     balancer: String,
 }
 
 /// Where a stream is answered.
-enum Way {
-    Here { term: u64 },
-    Through(Channel),
+enum StreamRoute {
+    Local { term: u64 },
+    Forward(Channel),
 }
 
-impl Xds {
-    fn way<T>(&self, request: &Request<T>) -> Result<Way, Status> {
+impl XdsService {
+    fn route<T>(&self, request: &Request<T>) -> Result<StreamRoute, Status> {
         let replica = &self.replica;
         let leader = replica.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
         if leader == replica.me() {
-            let term = replica.leads().ok_or_else(|| Status::unavailable("this node is about to lead"))?;
-            return Ok(Way::Here { term });
+            let term =
+                replica.leader_term().ok_or_else(|| Status::unavailable("this node is about to lead"))?;
+            return Ok(StreamRoute::Local { term });
         }
-        if request.metadata().get(THROUGH).is_some() {
+        if request.metadata().get(FORWARDED_BY_HEADER).is_some() {
             return Err(Status::unavailable("the leader is another one by now"));
         }
         let fleet = replica.fleet();
@@ -100,7 +101,7 @@ impl Xds {
             return Err(Status::unavailable("the leader has no address"));
         };
         let channel = peer::channel(&format!("{host}:{port}"));
-        Ok(Way::Through(channel.map_err(|err| Status::unavailable(err.to_string()))?))
+        Ok(StreamRoute::Forward(channel.map_err(|err| Status::unavailable(err.to_string()))?))
     }
 
     /// Resolves when the leader changes. The old one may hang and not be gone, so the stream ends then, and Envoy
@@ -113,80 +114,80 @@ impl Xds {
         }
     }
 
-    fn answer<S: Session>(
+    fn serve_stream<S: Session>(
         &self,
         term: u64,
         request: Request<Streaming<S::Request>>,
         kind: &'static str,
-    ) -> Answers<S::Response> {
+    ) -> ResponseStream<S::Response> {
         let replica = self.replica.clone();
         let name = |node: NodeId| replica.fleet().node_name(node);
-        let through = request.metadata().get(THROUGH).and_then(|node| node.to_str().ok());
-        let by = through.map_or_else(|| name(replica.me()), str::to_owned);
-        let client = Client { by, kind: kind.to_owned(), ..Client::default() };
+        let forwarded_by = request.metadata().get(FORWARDED_BY_HEADER).and_then(|node| node.to_str().ok());
+        let connected_via = forwarded_by.map_or_else(|| name(replica.me()), str::to_owned);
+        let client = Client { connected_via, kind: kind.to_owned(), ..Client::default() };
         let subscriber = Subscriber { balancer: self.balancer.clone(), client, ..Subscriber::default() };
         info!(balancer = self.balancer, peer = ?request.remote_addr(), kind, "xDS client connected");
-        let id = replica.envoys.enter(subscriber);
-        let answering = Answering::<S> {
+        let id = replica.xds_subscribers.register(subscriber);
+        let responder = Responder::<S> {
             requests: request.into_inner(),
             session: S::new(term),
             services: replica.services.subscribe(),
             metrics: replica.raft.metrics(),
             term,
-            stream: Entered { replica, id },
+            guard: SubscriberGuard { replica, id },
             balancer: self.balancer.clone(),
         };
-        Box::pin(futures_util::stream::unfold(Some(answering), Answering::next))
+        Box::pin(futures_util::stream::unfold(Some(responder), Responder::next_response))
     }
 }
 
 /// A stream's place in the hub, which it leaves when the stream ends, however that happens.
-struct Entered {
+struct SubscriberGuard {
     replica: Arc<Replica>,
     id: u64,
 }
 
-impl Drop for Entered {
+impl Drop for SubscriberGuard {
     fn drop(&mut self) {
-        self.replica.envoys.leave(self.id);
+        self.replica.xds_subscribers.unregister(self.id);
     }
 }
 
-struct Answering<S: Session> {
+struct Responder<S: Session> {
     requests: Streaming<S::Request>,
     session: S,
     services: watch::Receiver<Arc<Services>>,
     metrics: watch::Receiver<RaftMetrics<NodeId, openraft::BasicNode>>,
     term: u64,
     balancer: String,
-    stream: Entered,
+    guard: SubscriberGuard,
 }
 
-impl<S: Session> Answering<S> {
-    async fn next(this: Option<Self>) -> Option<(Result<S::Response, Status>, Option<Self>)> {
+impl<S: Session> Responder<S> {
+    async fn next_response(this: Option<Self>) -> Option<(Result<S::Response, Status>, Option<Self>)> {
         let mut this = this?;
         loop {
-            let services = this.told();
+            let services = this.visible_services();
             if let Some(services) = services
-                && let Some(answer) = this.session.answer(&services)
+                && let Some(response) = this.session.next_response(&services)
             {
-                if let Err(why) = fence(&this.stream.replica, this.term).await {
-                    debug!(why, "xDS client not told");
-                    return Some((Err(Status::unavailable(why)), None));
+                if let Err(reason) = fence(&this.guard.replica, this.term).await {
+                    debug!(why = reason, "xDS client not told");
+                    return Some((Err(Status::unavailable(reason)), None));
                 }
                 this.report(1);
-                return Some((Ok(answer), Some(this)));
+                return Some((Ok(response), Some(this)));
             }
             // Cancel-safe: a stream of messages and watch channels lose nothing.
             tokio::select! {
                 request = this.requests.message() => match request {
                     Ok(Some(request)) => {
                         let before = this.session.stream().acknowledged();
-                        this.session.take(request);
+                        this.session.handle_request(request);
                         let stream = this.session.stream();
                         if stream.acknowledged() != before && stream.acknowledged() == stream.version() {
-                            let made = this.services.borrow().made;
-                            crate::metrics::balancer_followed(&this.balancer, made);
+                            let made = this.services.borrow().changed_at;
+                            crate::metrics::record_balancer_delay(&this.balancer, made);
                         }
                         this.report(0);
                     }
@@ -194,7 +195,7 @@ impl<S: Session> Answering<S> {
                 },
                 changed = this.services.changed() => if changed.is_err() { return None },
                 changed = this.metrics.changed() => {
-                    if changed.is_err() || crate::replica::leads(&this.metrics.borrow_and_update()) != Some(this.term) {
+                    if changed.is_err() || crate::replica::leader_term(&this.metrics.borrow_and_update()) != Some(this.term) {
                         return Some((Err(Status::unavailable("this node no longer leads")), None));
                     }
                 }
@@ -203,67 +204,69 @@ impl<S: Session> Answering<S> {
     }
 
     /// The services that the client may be told about; `None` if this leader does not know them yet.
-    fn told(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
+    fn visible_services(&mut self) -> Option<BTreeMap<String, Arc<Service>>> {
         let services = self.services.borrow_and_update().clone();
-        let fleet = self.stream.replica.fleet();
+        let fleet = self.guard.replica.fleet();
         let settings = fleet.balancers.get(&self.balancer)?;
         if services.index == 0 {
             return None;
         }
-        let told = services.of_apps(&settings.apps).into_iter();
-        Some(told.map(|service| (service.name.clone(), Arc::new(service))).collect())
+        let visible = services.for_apps(&settings.apps).into_iter();
+        Some(visible.map(|service| (service.name.clone(), Arc::new(service))).collect())
     }
 
     fn report(&self, pushes: u64) {
         let stream = self.session.stream();
-        self.stream.replica.envoys.update(self.stream.id, |subscriber| {
+        self.guard.replica.xds_subscribers.update(self.guard.id, |subscriber| {
             subscriber.client.id.clone_from(&stream.node);
             subscriber.client.sent = stream.version();
             subscriber.client.acknowledged = stream.acknowledged();
             subscriber.client.error = stream.error();
-            subscriber.has.clone_from(&stream.has);
+            subscriber.acked.clone_from(&stream.acked);
         });
         if pushes > 0 {
-            crate::metrics::balancer_pushed(&self.balancer, pushes, "ok");
-            self.stream.replica.board.update(&self.balancer, |status| {
+            crate::metrics::record_balancer_push(&self.balancer, pushes, "ok");
+            self.guard.replica.balancer_statuses.update(&self.balancer, |status| {
                 status.pushes += pushes;
-                status.pushed = Some(tokio::time::Instant::now());
+                status.pushed_at = Some(tokio::time::Instant::now());
             });
         }
     }
 }
 
 /// The client's requests, until they break off, to be sent on to the leader.
-fn passed_on<T: Send + 'static>(
+fn forward_requests<T: Send + 'static>(
     replica: &Replica,
     requests: Streaming<T>,
 ) -> Result<Request<impl Stream<Item = T> + Send + 'static>, Status> {
-    let said = futures_util::stream::unfold(requests, |mut requests| async {
+    let forwarded = futures_util::stream::unfold(requests, |mut requests| async {
         let request = requests.message().await.ok().flatten()?;
         Some((request, requests))
     });
-    let mut request = Request::new(said);
+    let mut request = Request::new(forwarded);
     let me = replica.fleet().node_name(replica.me());
     let me = MetadataValue::try_from(me).map_err(|_| Status::internal("a node's name is ASCII"))?;
-    request.metadata_mut().insert(THROUGH, me);
+    request.metadata_mut().insert(FORWARDED_BY_HEADER, me);
     Ok(request)
 }
 
-type Reply<T> = Result<Response<Answers<T>>, Status>;
+type StreamResult<T> = Result<Response<ResponseStream<T>>, Status>;
 
-impl Xds {
+impl XdsService {
     async fn state_of_the_world(
         &self,
         request: Request<Streaming<DiscoveryRequest>>,
         kind: &'static str,
-    ) -> Reply<DiscoveryResponse> {
-        match self.way(&request)? {
-            Way::Here { term } => Ok(Response::new(self.answer::<StateOfTheWorld>(term, request, kind))),
-            Way::Through(channel) => {
-                let said = passed_on(&self.replica, request.into_inner())?;
+    ) -> StreamResult<DiscoveryResponse> {
+        match self.route(&request)? {
+            StreamRoute::Local { term } => {
+                Ok(Response::new(self.serve_stream::<StateOfTheWorld>(term, request, kind)))
+            }
+            StreamRoute::Forward(channel) => {
+                let forwarded = forward_requests(&self.replica, request.into_inner())?;
                 let mut client = AggregatedDiscoveryServiceClient::new(channel);
-                let answers = client.stream_aggregated_resources(said).await?.into_inner();
-                Ok(Response::new(answers.take_until(self.leader_changed()).boxed()))
+                let responses = client.stream_aggregated_resources(forwarded).await?.into_inner();
+                Ok(Response::new(responses.take_until(self.leader_changed()).boxed()))
             }
         }
     }
@@ -272,53 +275,55 @@ impl Xds {
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
         kind: &'static str,
-    ) -> Reply<DeltaDiscoveryResponse> {
-        match self.way(&request)? {
-            Way::Here { term } => Ok(Response::new(self.answer::<Incremental>(term, request, kind))),
-            Way::Through(channel) => {
-                let said = passed_on(&self.replica, request.into_inner())?;
+    ) -> StreamResult<DeltaDiscoveryResponse> {
+        match self.route(&request)? {
+            StreamRoute::Local { term } => {
+                Ok(Response::new(self.serve_stream::<Incremental>(term, request, kind)))
+            }
+            StreamRoute::Forward(channel) => {
+                let forwarded = forward_requests(&self.replica, request.into_inner())?;
                 let mut client = AggregatedDiscoveryServiceClient::new(channel);
-                let answers = client.delta_aggregated_resources(said).await?.into_inner();
-                Ok(Response::new(answers.take_until(self.leader_changed()).boxed()))
+                let responses = client.delta_aggregated_resources(forwarded).await?.into_inner();
+                Ok(Response::new(responses.take_until(self.leader_changed()).boxed()))
             }
         }
     }
 }
 
 #[tonic::async_trait]
-impl AggregatedDiscoveryService for Xds {
-    type StreamAggregatedResourcesStream = Answers<DiscoveryResponse>;
+impl AggregatedDiscoveryService for XdsService {
+    type StreamAggregatedResourcesStream = ResponseStream<DiscoveryResponse>;
     async fn stream_aggregated_resources(
         &self,
         request: Request<Streaming<DiscoveryRequest>>,
-    ) -> Reply<DiscoveryResponse> {
+    ) -> StreamResult<DiscoveryResponse> {
         self.state_of_the_world(request, "ADS").await
     }
 
-    type DeltaAggregatedResourcesStream = Answers<DeltaDiscoveryResponse>;
+    type DeltaAggregatedResourcesStream = ResponseStream<DeltaDiscoveryResponse>;
     async fn delta_aggregated_resources(
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
-    ) -> Reply<DeltaDiscoveryResponse> {
+    ) -> StreamResult<DeltaDiscoveryResponse> {
         self.incremental(request, "delta ADS").await
     }
 }
 
 #[tonic::async_trait]
-impl EndpointDiscoveryService for Xds {
-    type StreamEndpointsStream = Answers<DiscoveryResponse>;
+impl EndpointDiscoveryService for XdsService {
+    type StreamEndpointsStream = ResponseStream<DiscoveryResponse>;
     async fn stream_endpoints(
         &self,
         request: Request<Streaming<DiscoveryRequest>>,
-    ) -> Reply<DiscoveryResponse> {
+    ) -> StreamResult<DiscoveryResponse> {
         self.state_of_the_world(request, "EDS").await
     }
 
-    type DeltaEndpointsStream = Answers<DeltaDiscoveryResponse>;
+    type DeltaEndpointsStream = ResponseStream<DeltaDiscoveryResponse>;
     async fn delta_endpoints(
         &self,
         request: Request<Streaming<DeltaDiscoveryRequest>>,
-    ) -> Reply<DeltaDiscoveryResponse> {
+    ) -> StreamResult<DeltaDiscoveryResponse> {
         self.incremental(request, "delta EDS").await
     }
 }

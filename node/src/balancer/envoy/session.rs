@@ -21,37 +21,37 @@ use flotilla_api::envoy::{
 };
 use prost::Message as _;
 
-use crate::balancer::desired::{Service, State};
+use crate::balancer::desired::{EndpointState, Service};
 
-pub(super) const ENDPOINTS: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
+pub(super) const EDS_TYPE_URL: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
 /// Most names that one stream may subscribe to: an Envoy has a cluster for each.
 const NAMES_MAX: usize = 20_000;
 /// Most answers that a client has neither accepted nor refused. Beyond that the oldest are merged into one.
-const UNHEARD_MAX: usize = 64;
+const UNACKED_MAX: usize = 64;
 
 /// State that both protocols need.
 #[derive(Default)]
-pub(super) struct Stream {
+pub(super) struct StreamState {
     /// Term of the leader, which makes versions of two leaders differ.
     term: u64,
     /// Number of the last answer that was sent; 0 if none was.
     sent: u64,
     names: BTreeSet<String>,
     /// The services as the last answers had them.
-    told: BTreeMap<String, Arc<Service>>,
+    sent_services: BTreeMap<String, Arc<Service>>,
     /// Answers that the client has neither accepted nor refused yet, oldest first.
-    unheard: VecDeque<Answer>,
+    unacked: VecDeque<SentResponse>,
     /// The last accepted version of each service; `None` if there is none yet.
-    pub(super) has: BTreeMap<String, Option<Arc<Service>>>,
+    pub(super) acked: BTreeMap<String, Option<Arc<Service>>>,
     /// Number of the last answer that was accepted.
-    accepted: u64,
+    last_acked: u64,
     /// Services whose last version the client has refused, with its reasons.
-    refused: BTreeMap<String, String>,
+    nacked: BTreeMap<String, String>,
     pub(super) node: String,
 }
 
 /// An answer that was sent.
-struct Answer {
+struct SentResponse {
     number: u64,
     services: Vec<Arc<Service>>,
 }
@@ -62,25 +62,25 @@ pub(super) trait Session: Send + 'static {
     type Response: Send + 'static;
 
     fn new(term: u64) -> Self;
-    fn take(&mut self, request: Self::Request);
+    fn handle_request(&mut self, request: Self::Request);
     /// The answer with everything that has changed since the last one; `None` if nothing has.
-    fn answer(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<Self::Response>;
-    fn stream(&self) -> &Stream;
+    fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<Self::Response>;
+    fn stream(&self) -> &StreamState;
 }
 
-impl Stream {
+impl StreamState {
     /// Version of the last answer, which is its nonce too.
     pub(super) fn version(&self) -> String {
         self.version_of(self.sent)
     }
 
     pub(super) fn acknowledged(&self) -> String {
-        self.version_of(self.accepted)
+        self.version_of(self.last_acked)
     }
 
     /// Why the client has refused something; empty if it has taken everything.
     pub(super) fn error(&self) -> String {
-        self.refused.values().next().cloned().unwrap_or_default()
+        self.nacked.values().next().cloned().unwrap_or_default()
     }
 
     fn version_of(&self, number: u64) -> String {
@@ -93,7 +93,7 @@ impl Stream {
     /// Notes what the client says about the answer with this nonce. Returns false if the request was written before
     /// the last answer arrived. A nonce counts once: a request that only changes what is subscribed to names the last
     /// nonce again, even after the client has refused that answer.
-    fn hear(&mut self, nonce: &str, error: Option<&str>) -> bool {
+    fn handle_ack(&mut self, nonce: &str, error: Option<&str>) -> bool {
         if nonce.is_empty() {
             return true;
         }
@@ -102,20 +102,20 @@ impl Stream {
             return false;
         }
         // Answers arrive in order, so a client that speaks of this one has had those before it.
-        while self.unheard.front().is_some_and(|answer| answer.number <= number)
-            && let Some(answer) = self.unheard.pop_front()
+        while self.unacked.front().is_some_and(|response| response.number <= number)
+            && let Some(response) = self.unacked.pop_front()
         {
-            let error = error.filter(|_| answer.number == number);
+            let error = error.filter(|_| response.number == number);
             if error.is_none() {
-                self.accepted = answer.number;
+                self.last_acked = response.number;
             }
-            for service in answer.services {
-                let Some(has) = self.has.get_mut(&service.name) else { continue };
+            for service in response.services {
+                let Some(acked) = self.acked.get_mut(&service.name) else { continue };
                 match error {
-                    Some(why) => drop(self.refused.insert(service.name.clone(), why.to_owned())),
+                    Some(reason) => drop(self.nacked.insert(service.name.clone(), reason.to_owned())),
                     None => {
-                        self.refused.remove(&service.name);
-                        *has = Some(service);
+                        self.nacked.remove(&service.name);
+                        *acked = Some(service);
                     }
                 }
             }
@@ -125,43 +125,45 @@ impl Stream {
 
     fn subscribe(&mut self, name: String) {
         if self.names.len() < NAMES_MAX && self.names.insert(name.clone()) {
-            self.has.insert(name, None);
+            self.acked.insert(name, None);
         }
     }
 
     fn unsubscribe(&mut self, name: &str) {
         self.names.remove(name);
-        self.told.remove(name);
-        self.has.remove(name);
-        self.refused.remove(name);
+        self.sent_services.remove(name);
+        self.acked.remove(name);
+        self.nacked.remove(name);
     }
 
     /// The services that differ from what the client was told. They count as told from now on.
-    fn news(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Vec<Arc<Service>> {
-        let mut news = Vec::new();
+    fn take_updates(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Vec<Arc<Service>> {
+        let mut updates = Vec::new();
         for name in &self.names {
             let service = match services.get(name) {
                 // This leader has not heard from all nodes of the service, so Envoy keeps what it has.
-                Some(service) if service.endpoints.iter().any(|one| one.state == State::Unknown) => continue,
+                Some(service) if service.endpoints.iter().any(|one| one.state == EndpointState::Unknown) => {
+                    continue;
+                }
                 Some(service) => service.clone(),
                 // The service is gone, or never was: without an answer Envoy would wait for it.
-                None => Arc::new(nothing(name)),
+                None => Arc::new(empty_service(name)),
             };
-            if self.told.get(name) != Some(&service) {
-                self.told.insert(name.clone(), service.clone());
-                news.push(service);
+            if self.sent_services.get(name) != Some(&service) {
+                self.sent_services.insert(name.clone(), service.clone());
+                updates.push(service);
             }
         }
-        news
+        updates
     }
 
     /// Notes that an answer with these services is sent. Its version and nonce are the stream's from now on.
-    fn send(&mut self, services: Vec<Arc<Service>>) {
+    fn record_sent(&mut self, services: Vec<Arc<Service>>) {
         self.sent += 1;
-        self.unheard.push_back(Answer { number: self.sent, services });
-        if self.unheard.len() > UNHEARD_MAX
-            && let Some(oldest) = self.unheard.pop_front()
-            && let Some(next) = self.unheard.front_mut()
+        self.unacked.push_back(SentResponse { number: self.sent, services });
+        if self.unacked.len() > UNACKED_MAX
+            && let Some(oldest) = self.unacked.pop_front()
+            && let Some(next) = self.unacked.front_mut()
         {
             let newer: BTreeSet<String> = next.services.iter().map(|service| service.name.clone()).collect();
             next.services
@@ -171,7 +173,7 @@ impl Stream {
 }
 
 /// A service without endpoints.
-fn nothing(name: &str) -> Service {
+fn empty_service(name: &str) -> Service {
     Service {
         name: name.to_owned(),
         app: flotilla_spec::AppName::parse("none").expect("a name"),
@@ -184,7 +186,7 @@ fn nothing(name: &str) -> Service {
 
 #[derive(Default)]
 pub(super) struct StateOfTheWorld {
-    stream: Stream,
+    stream: StreamState,
 }
 
 impl Session for StateOfTheWorld {
@@ -192,16 +194,16 @@ impl Session for StateOfTheWorld {
     type Response = DiscoveryResponse;
 
     fn new(term: u64) -> Self {
-        Self { stream: Stream { term, ..Stream::default() } }
+        Self { stream: StreamState { term, ..StreamState::default() } }
     }
 
-    fn take(&mut self, request: DiscoveryRequest) {
+    fn handle_request(&mut self, request: DiscoveryRequest) {
         if let Some(node) = request.node {
             self.stream.node = node.id;
         }
-        let is_ours = request.type_url.is_empty() || request.type_url == ENDPOINTS;
-        let refused = request.error_detail.as_ref().map(|status| status.message.as_str());
-        if !is_ours || !self.stream.hear(&request.response_nonce, refused) {
+        let is_eds = request.type_url.is_empty() || request.type_url == EDS_TYPE_URL;
+        let nack_error = request.error_detail.as_ref().map(|status| status.message.as_str());
+        if !is_eds || !self.stream.handle_ack(&request.response_nonce, nack_error) {
             return;
         }
         let names: BTreeSet<String> = request.resource_names.into_iter().collect();
@@ -215,31 +217,31 @@ impl Session for StateOfTheWorld {
     }
 
     /// An answer about endpoints may hold only those that have changed.
-    fn answer(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<DiscoveryResponse> {
-        let news = self.stream.news(services);
-        if news.is_empty() {
+    fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<DiscoveryResponse> {
+        let updates = self.stream.take_updates(services);
+        if updates.is_empty() {
             return None;
         }
-        let resources = news.iter().map(|service| assignment(service)).collect();
-        self.stream.send(news);
+        let resources = updates.iter().map(|service| assignment(service)).collect();
+        self.stream.record_sent(updates);
         Some(DiscoveryResponse {
             version_info: self.stream.version(),
             resources,
-            type_url: ENDPOINTS.to_owned(),
+            type_url: EDS_TYPE_URL.to_owned(),
             nonce: self.stream.version(),
         })
     }
 
-    fn stream(&self) -> &Stream {
+    fn stream(&self) -> &StreamState {
         &self.stream
     }
 }
 
 #[derive(Default)]
 pub(super) struct Incremental {
-    stream: Stream,
+    stream: StreamState,
     /// Versions that a client which connects again says it has from before.
-    before: BTreeMap<String, String>,
+    initial_versions: BTreeMap<String, String>,
 }
 
 impl Session for Incremental {
@@ -247,39 +249,39 @@ impl Session for Incremental {
     type Response = DeltaDiscoveryResponse;
 
     fn new(term: u64) -> Self {
-        Self { stream: Stream { term, ..Stream::default() }, before: BTreeMap::new() }
+        Self { stream: StreamState { term, ..StreamState::default() }, initial_versions: BTreeMap::new() }
     }
 
-    fn take(&mut self, request: DeltaDiscoveryRequest) {
+    fn handle_request(&mut self, request: DeltaDiscoveryRequest) {
         if let Some(node) = request.node {
             self.stream.node = node.id;
         }
-        if !request.type_url.is_empty() && request.type_url != ENDPOINTS {
+        if !request.type_url.is_empty() && request.type_url != EDS_TYPE_URL {
             return;
         }
-        let refused = request.error_detail.as_ref().map(|status| status.message.as_str());
+        let nack_error = request.error_detail.as_ref().map(|status| status.message.as_str());
         // A request with an older nonce acknowledges nothing, but its subscriptions count all the same.
-        let _is_last = self.stream.hear(&request.response_nonce, refused);
+        let _is_last = self.stream.handle_ack(&request.response_nonce, nack_error);
         for name in request.resource_names_unsubscribe {
             self.stream.unsubscribe(&name);
         }
         for name in request.resource_names_subscribe {
             // A service that is subscribed to again is sent again.
-            self.stream.told.remove(&name);
+            self.stream.sent_services.remove(&name);
             self.stream.subscribe(name);
         }
         if self.stream.sent == 0 {
-            self.before.extend(request.initial_resource_versions);
+            self.initial_versions.extend(request.initial_resource_versions);
         }
     }
 
-    fn answer(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<DeltaDiscoveryResponse> {
+    fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<DeltaDiscoveryResponse> {
         let (mut resources, mut sent) = (Vec::new(), Vec::new());
-        for service in self.stream.news(services) {
+        for service in self.stream.take_updates(services) {
             let resource = assignment(&service);
             let version = digest(&resource.value);
-            if self.before.remove(&service.name).is_some_and(|before| before == version) {
-                self.stream.has.insert(service.name.clone(), Some(service));
+            if self.initial_versions.remove(&service.name).is_some_and(|initial| initial == version) {
+                self.stream.acked.insert(service.name.clone(), Some(service));
                 continue;
             }
             resources.push(Resource { version, name: service.name.clone(), resource: Some(resource) });
@@ -288,17 +290,17 @@ impl Session for Incremental {
         if sent.is_empty() {
             return None;
         }
-        self.stream.send(sent);
+        self.stream.record_sent(sent);
         Some(DeltaDiscoveryResponse {
             system_version_info: self.stream.version(),
             resources,
-            type_url: ENDPOINTS.to_owned(),
+            type_url: EDS_TYPE_URL.to_owned(),
             nonce: self.stream.version(),
             removed_resources: Vec::new(),
         })
     }
 
-    fn stream(&self) -> &Stream {
+    fn stream(&self) -> &StreamState {
         &self.stream
     }
 }
@@ -314,10 +316,10 @@ fn digest(bytes: &[u8]) -> String {
 fn assignment(service: &Service) -> Any {
     let endpoints = service.endpoints.iter().map(|endpoint| {
         let status = match endpoint.state {
-            State::Ready => HealthStatus::Healthy,
-            State::Drain => HealthStatus::Draining,
-            State::Down => HealthStatus::Unhealthy,
-            State::Unknown => HealthStatus::Unknown,
+            EndpointState::Ready => HealthStatus::Healthy,
+            EndpointState::Drain => HealthStatus::Draining,
+            EndpointState::Down => HealthStatus::Unhealthy,
+            EndpointState::Unknown => HealthStatus::Unknown,
         };
         let socket = SocketAddress {
             address: endpoint.address.ip().to_string(),
@@ -335,7 +337,7 @@ fn assignment(service: &Service) -> Any {
         cluster_name: service.name.clone(),
         endpoints: if group.lb_endpoints.is_empty() { Vec::new() } else { vec![group] },
     };
-    Any { type_url: ENDPOINTS.to_owned(), value: assignment.encode_to_vec() }
+    Any { type_url: EDS_TYPE_URL.to_owned(), value: assignment.encode_to_vec() }
 }
 
 #[cfg(test)]

@@ -10,23 +10,23 @@ use super::{Export, pretty};
 /// Scrape targets for all members. A node whose metrics only its own machine reaches is left out, and a note says so:
 /// at 127.0.0.1 Prometheus would find itself.
 pub(crate) fn prometheus_sd(fleet: &Fleet) -> Export {
-    let present = fleet.members.values().filter(|member| member.availability != Availability::Left);
+    let current_members = fleet.members.values().filter(|member| member.availability != Availability::Left);
     let mut groups: Vec<Value> = Vec::new();
     let mut notes = Vec::new();
-    for member in present {
-        match scraped_at(member) {
+    for member in current_members {
+        match scrape_address(member) {
             Ok(address) => groups.push(json!({
                 "targets": [address],
                 "labels": { "node": member.name, "region": member.region, "zone": member.zone },
             })),
-            Err(why) => notes.push(why),
+            Err(reason) => notes.push(reason),
         }
     }
     Export { text: pretty(&json!(groups)), notes }
 }
 
 /// Address of a node's metrics as others reach it; the error says why there is none.
-fn scraped_at(member: &Member) -> Result<String, String> {
+fn scrape_address(member: &Member) -> Result<String, String> {
     let Ok(admin) = member.admin_address.parse::<SocketAddr>() else {
         return Ok(member.admin_address.clone());
     };
@@ -55,7 +55,7 @@ mod tests {
     use crate::rollout::plan::testing::member;
 
     #[test]
-    fn prometheus_is_sent_where_others_reach_a_node() {
+    fn the_scrape_address_is_reachable_from_other_hosts() {
         for (cluster, admin, expected) in [
             ("10.0.0.11:7400", "10.0.0.11:7401", Some("10.0.0.11:7401")),
             ("10.0.0.11:7400", "10.0.9.11:9000", Some("10.0.9.11:9000")),
@@ -72,11 +72,11 @@ mod tests {
                 admin_address: admin.to_owned(),
                 ..member("n1")
             };
-            match (scraped_at(&member), expected) {
+            match (scrape_address(&member), expected) {
                 (Ok(address), Some(expected)) => assert_eq!(address, expected),
-                (Err(why), None) => {
+                (Err(reason), None) => {
                     let (host, _) = cluster.rsplit_once(':').unwrap();
-                    assert!(why.contains(&format!("`[admin] listen = \"{host}:7401\"`")), "{why}");
+                    assert!(reason.contains(&format!("`[admin] listen = \"{host}:7401\"`")), "{reason}");
                 }
                 (other, _) => panic!("{cluster}, {admin}: {other:?}"),
             }

@@ -7,8 +7,8 @@ use flotilla_raft_store::Haproxy;
 
 use super::table::{Backends, Server};
 use crate::balancer::{
-    desired::{Endpoint, Service, State},
-    status::{self, Seen},
+    desired::{Endpoint, EndpointState, Service},
+    status::{self, ObservedState},
 };
 
 #[derive(Debug, Default, PartialEq)]
@@ -23,17 +23,17 @@ pub(super) struct Plan {
 
 /// Whether the fleet sets the weights of a backend's servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Weights {
-    OfTheFleet,
+pub(super) enum WeightSource {
+    Fleet,
     /// HAProxy's file sets the weights, because the backend's algorithm is static and takes no others.
-    OfTheFile,
+    ConfigFile,
 }
 
 pub(super) fn plan(
     settings: &Haproxy,
     services: &[Service],
     backends: &Backends,
-    weights: impl Fn(&str) -> Weights,
+    weights: impl Fn(&str) -> WeightSource,
 ) -> Plan {
     let mut plan = Plan::default();
     // HAProxy balances no UDP.
@@ -42,7 +42,7 @@ pub(super) fn plan(
         let backend = Backend {
             settings,
             weights: weights(&name),
-            sends_header: sends_header(settings, service),
+            sends_proxy_header: needs_proxy_header(settings, service),
             name: &name,
         };
         // The table does not list backends without servers.
@@ -56,15 +56,15 @@ pub(super) fn plan(
 struct Backend<'a> {
     settings: &'a Haproxy,
     name: &'a str,
-    weights: Weights,
+    weights: WeightSource,
     /// Whether servers that the fleet adds send a PROXY header, although `options` do not say so.
-    sends_header: bool,
+    sends_proxy_header: bool,
 }
 
 /// Whether to add `send-proxy-v2` to new servers. The user's own `send-proxy` or `no-send-proxy-v2` in the options
 /// counts first.
-fn sends_header(settings: &Haproxy, service: &Service) -> bool {
-    service.takes_proxy_headers() && !settings.options.contains("send-proxy")
+fn needs_proxy_header(settings: &Haproxy, service: &Service) -> bool {
+    service.accepts_proxy_protocol() && !settings.options.contains("send-proxy")
 }
 
 /// Name of a service's backend, from a template with `{app}` and `{port}`. Without `{port}` the name of the service
@@ -81,44 +81,49 @@ impl Backend<'_> {
         let Self { settings, name: backend, .. } = *self;
         let mut free: Vec<&Server> =
             servers.iter().filter(|server| server.name.starts_with(&settings.prefix)).collect();
-        let matched: Vec<(&Endpoint, Option<&Server>)> =
-            service.endpoints.iter().map(|endpoint| (endpoint, self.take(&mut free, endpoint))).collect();
+        let matched: Vec<(&Endpoint, Option<&Server>)> = service
+            .endpoints
+            .iter()
+            .map(|endpoint| (endpoint, self.take_server(&mut free, endpoint)))
+            .collect();
         let mut slots: Vec<&Server> =
             free.iter().copied().filter(|server| is_slot(settings, server)).collect();
         // Slots in maintenance are free and come first; the others are still going out of service.
-        slots.sort_by_key(|server| server.seen() != Seen::Maint);
+        slots.sort_by_key(|server| server.observed_state() != ObservedState::Maint);
         let mut slots = slots.into_iter();
         let mut filled = Vec::new();
         let mut leaving = Vec::new();
         for (endpoint, server) in matched {
-            let seen = server.map_or(Seen::Absent, Server::seen);
-            plan.servers.push(status::Server::new(service, endpoint, seen));
+            let observed = server.map_or(ObservedState::Absent, Server::observed_state);
+            plan.servers.push(status::Server::new(service, endpoint, observed));
             match (server, endpoint.state) {
-                (Some(server), State::Ready) => self.ready(server, endpoint, &mut plan.commands),
-                (Some(server), State::Drain) if !matches!(seen, Seen::Drain | Seen::Maint) => {
+                (Some(server), EndpointState::Ready) => self.make_ready(server, endpoint, &mut plan.commands),
+                (Some(server), EndpointState::Drain)
+                    if !matches!(observed, ObservedState::Drain | ObservedState::Maint) =>
+                {
                     leaving.push(format!("set server {backend}/{} state drain", server.name));
                 }
-                (Some(server), State::Down) if seen != Seen::Maint => {
+                (Some(server), EndpointState::Down) if observed != ObservedState::Maint => {
                     leaving.push(format!("set server {backend}/{} state maint", server.name));
                 }
-                (None, State::Ready) => match slots.next() {
+                (None, EndpointState::Ready) => match slots.next() {
                     Some(slot) => {
                         filled.push(&slot.name);
-                        self.fill(slot, endpoint, &mut plan.commands);
+                        self.fill_slot(slot, endpoint, &mut plan.commands);
                     }
-                    None => self.add(endpoint, &mut plan.commands),
+                    None => self.add_server(endpoint, &mut plan.commands),
                 },
-                (Some(_), State::Drain | State::Down | State::Unknown)
-                | (None, State::Drain | State::Down | State::Unknown) => {}
+                (Some(_), EndpointState::Drain | EndpointState::Down | EndpointState::Unknown)
+                | (None, EndpointState::Drain | EndpointState::Down | EndpointState::Unknown) => {}
             }
         }
         plan.commands.extend(leaving);
         // While this leader does not know all nodes, a server that fits no endpoint may belong to one of them.
-        if service.endpoints.iter().any(|endpoint| endpoint.state == State::Unknown) {
+        if service.endpoints.iter().any(|endpoint| endpoint.state == EndpointState::Unknown) {
             return;
         }
         for server in free.into_iter().filter(|server| !filled.contains(&&server.name)) {
-            if server.seen() != Seen::Maint {
+            if server.observed_state() != ObservedState::Maint {
                 plan.commands.push(format!("set server {backend}/{} state maint", server.name));
             }
             if !is_slot(settings, server) {
@@ -130,10 +135,10 @@ impl Backend<'_> {
     /// Takes the server of an endpoint out of `free`: the one with its address, or with the name of its node. A
     /// server that was added before the nodes began or ceased to take PROXY headers does not count: it goes when
     /// another one has come.
-    fn take<'a>(&self, free: &mut Vec<&'a Server>, endpoint: &Endpoint) -> Option<&'a Server> {
-        let [name, other] =
-            [self.sends_header, !self.sends_header].map(|sends| self.added_name(endpoint, sends));
-        let is_outdated = |server: &Server| endpoint.state == State::Ready && server.name == other;
+    fn take_server<'a>(&self, free: &mut Vec<&'a Server>, endpoint: &Endpoint) -> Option<&'a Server> {
+        let [name, other] = [self.sends_proxy_header, !self.sends_proxy_header]
+            .map(|sends| self.dynamic_server_name(endpoint, sends));
+        let is_outdated = |server: &Server| endpoint.state == EndpointState::Ready && server.name == other;
         let at = free
             .iter()
             .position(|server| has_address(server, endpoint) && !is_outdated(server))
@@ -143,33 +148,33 @@ impl Backend<'_> {
 
     /// Name of a server that is added at run time. Such a server cannot be changed, so its name says whether it sends
     /// a PROXY header.
-    fn added_name(&self, endpoint: &Endpoint, sends_header: bool) -> String {
-        let how = if sends_header { ".proxy" } else { "" };
-        format!("{}-{}{how}", self.settings.prefix, endpoint.node_name)
+    fn dynamic_server_name(&self, endpoint: &Endpoint, sends_header: bool) -> String {
+        let suffix = if sends_header { ".proxy" } else { "" };
+        format!("{}-{}{suffix}", self.settings.prefix, endpoint.node_name)
     }
 
-    fn ready(&self, server: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
+    fn make_ready(&self, server: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
         let (backend, name) = (self.name, &server.name);
         if !has_address(server, endpoint) {
             commands.push(set_address(backend, name, endpoint));
         }
-        self.weigh(server, endpoint, commands);
-        if !matches!(server.seen(), Seen::Ready | Seen::Failing) {
+        self.set_weight(server, endpoint, commands);
+        if !matches!(server.observed_state(), ObservedState::Ready | ObservedState::Failing) {
             commands.push(format!("set server {backend}/{name} state ready"));
         }
     }
 
-    fn fill(&self, slot: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
+    fn fill_slot(&self, slot: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
         let (backend, name) = (self.name, &slot.name);
         commands.push(set_address(backend, name, endpoint));
-        self.weigh(slot, endpoint, commands);
+        self.set_weight(slot, endpoint, commands);
         commands.push(format!("set server {backend}/{name} state ready"));
     }
 
-    fn weigh(&self, server: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
+    fn set_weight(&self, server: &Server, endpoint: &Endpoint, commands: &mut Vec<String>) {
         let weight = match self.weights {
-            Weights::OfTheFleet => endpoint.weight,
-            Weights::OfTheFile => server.initial_weight,
+            WeightSource::Fleet => endpoint.weight,
+            WeightSource::ConfigFile => server.initial_weight,
         };
         // If there is an agent check, its weight is a share of the one in the file.
         if server.weight != weight && !server.has_agent {
@@ -179,11 +184,11 @@ impl Backend<'_> {
 
     /// Adds a server for an endpoint. A new server begins in maintenance and without its checks (management.txt, `add
     /// server`).
-    fn add(&self, endpoint: &Endpoint, commands: &mut Vec<String>) {
-        let (backend, name) = (self.name, self.added_name(endpoint, self.sends_header));
+    fn add_server(&self, endpoint: &Endpoint, commands: &mut Vec<String>) {
+        let (backend, name) = (self.name, self.dynamic_server_name(endpoint, self.sends_proxy_header));
         let Endpoint { address, weight, .. } = endpoint;
         let mut words: Vec<&str> = self.settings.options.split_whitespace().collect();
-        if self.sends_header {
+        if self.sends_proxy_header {
             words.push("send-proxy-v2");
         }
         let options: String = words.iter().flat_map(|word| [" ", word]).collect();

@@ -13,47 +13,49 @@ use tokio::{
 /// Longest line of commands, in bytes. HAProxy takes as much as its buffer holds (`tune.bufsize`, 16 KiB by default).
 const LINE_BYTES_MAX: usize = 8 << 10;
 /// Largest answer, in bytes: the table of 100,000 servers has about half of it.
-const ANSWER_BYTES_MAX: usize = 32 << 20;
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an answer may go on without a further byte. HAProxy answers between two events of its loop; one that has
 /// much to do, or is far away, answers in parts.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the whole answer may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Sends a line and returns the answer. `address` is `host:port`, or the path of a unix socket.
 pub(super) async fn exchange(address: &str, line: &str) -> Result<String, String> {
-    let answer = async {
+    let response = async {
         match address.starts_with('/') {
-            true => converse(connect(UnixStream::connect(address)).await?, line).await,
-            false => converse(connect(TcpStream::connect(address)).await?, line).await,
+            true => send_and_receive(connect(UnixStream::connect(address)).await?, line).await,
+            false => send_and_receive(connect(TcpStream::connect(address)).await?, line).await,
         }
     };
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await;
-    answer.unwrap_or_else(|_| Err(silent(ANSWER_TIMEOUT))).map_err(|err| format!("{address}: {err}"))
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
+    response
+        .unwrap_or_else(|_| Err(timeout_error(RESPONSE_TIMEOUT)))
+        .map_err(|err| format!("{address}: {err}"))
 }
 
 async fn connect<S>(connecting: impl Future<Output = io::Result<S>>) -> io::Result<S> {
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
-    connected.unwrap_or_else(|_| Err(silent(CONNECT_TIMEOUT)))
+    connected.unwrap_or_else(|_| Err(timeout_error(CONNECT_TIMEOUT)))
 }
 
-async fn converse(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str) -> io::Result<String> {
+async fn send_and_receive(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str) -> io::Result<String> {
     stream.write_all(format!("{line}\n").as_bytes()).await?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     loop {
-        let read = tokio::time::timeout(SILENCE_MAX, stream.read_buf(&mut answer)).await;
-        if read.unwrap_or_else(|_| Err(silent(SILENCE_MAX)))? == 0 {
-            return Ok(String::from_utf8_lossy(&answer).into_owned());
+        let read = tokio::time::timeout(READ_TIMEOUT, stream.read_buf(&mut response)).await;
+        if read.unwrap_or_else(|_| Err(timeout_error(READ_TIMEOUT)))? == 0 {
+            return Ok(String::from_utf8_lossy(&response).into_owned());
         }
-        if answer.len() > ANSWER_BYTES_MAX {
-            return Err(io::Error::other(format!("the answer is longer than {ANSWER_BYTES_MAX} bytes")));
+        if response.len() > RESPONSE_BYTES_MAX {
+            return Err(io::Error::other(format!("the answer is longer than {RESPONSE_BYTES_MAX} bytes")));
         }
     }
 }
 
-fn silent(after: Duration) -> io::Error {
+fn timeout_error(after: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {after:?}"))
 }
 
@@ -87,26 +89,29 @@ mod tests {
     }
 
     /// Reads an answer whose parts come with this pause between them.
-    async fn heard(pause: Duration) -> io::Result<String> {
-        let (near, mut far) = tokio::io::duplex(64);
-        let answering = async move {
+    async fn read_slow_response(pause: Duration) -> io::Result<String> {
+        let (client, mut server) = tokio::io::duplex(64);
+        let responding = async move {
             let mut line = [0; 10];
-            far.read_exact(&mut line).await?;
+            server.read_exact(&mut line).await?;
             assert_eq!(&line, b"show info\n");
             for part in ["Name: HAP", "roxy\n", "\n"] {
                 tokio::time::sleep(pause).await;
-                far.write_all(part.as_bytes()).await?;
+                server.write_all(part.as_bytes()).await?;
             }
             io::Result::Ok(())
         };
-        let (heard, _broken_off) = tokio::join!(converse(near, "show info"), answering);
-        heard
+        let (result, _server_result) = tokio::join!(send_and_receive(client, "show info"), responding);
+        result
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_may_come_slowly_and_in_parts_but_not_never() {
-        assert_eq!(heard(SILENCE_MAX - Duration::from_secs(1)).await.unwrap(), "Name: HAProxy\n\n");
-        let silent = heard(SILENCE_MAX + Duration::from_secs(1)).await.unwrap_err();
-        assert_eq!(silent.to_string(), "no answer within 5s");
+    async fn a_response_may_arrive_in_slow_parts_until_the_read_timeout() {
+        assert_eq!(
+            read_slow_response(READ_TIMEOUT - Duration::from_secs(1)).await.unwrap(),
+            "Name: HAProxy\n\n"
+        );
+        let error = read_slow_response(READ_TIMEOUT + Duration::from_secs(1)).await.unwrap_err();
+        assert_eq!(error.to_string(), "no answer within 5s");
     }
 }

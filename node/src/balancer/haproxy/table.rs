@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use crate::balancer::status::Seen;
+use crate::balancer::status::ObservedState;
 
 /// The servers of each backend, in HAProxy's order.
 pub(super) type Backends = BTreeMap<String, Vec<Server>>;
@@ -33,12 +33,12 @@ const MAINT: u32 = 0x01 | 0x02 | 0x20 | 0x40;
 const DRAIN: u32 = 0x08 | 0x10;
 
 impl Server {
-    pub(super) fn seen(&self) -> Seen {
+    pub(super) fn observed_state(&self) -> ObservedState {
         match () {
-            () if self.admin & MAINT != 0 => Seen::Maint,
-            () if self.admin & DRAIN != 0 || self.weight == 0 => Seen::Drain,
-            () if self.operational == 0 => Seen::Failing,
-            () => Seen::Ready,
+            () if self.admin & MAINT != 0 => ObservedState::Maint,
+            () if self.admin & DRAIN != 0 || self.weight == 0 => ObservedState::Drain,
+            () if self.operational == 0 => ObservedState::Failing,
+            () => ObservedState::Ready,
         }
     }
 }
@@ -94,22 +94,22 @@ mod tests {
     const HEADER: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr srv_agent_addr srv_agent_port\n";
 
     #[test]
-    fn states_are_read_as_haproxy_means_them() {
-        for (row, seen) in [
-            ("3 web 1 s 127.0.0.1 0 5 1 1 2 1 0 0 14 0 0 0 - 1 - 0 0 - - 0", Seen::Maint),
-            ("3 web 1 s 127.0.0.5 2 4 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", Seen::Ready),
-            ("3 web 1 s 127.0.0.5 2 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", Seen::Ready),
-            ("3 web 1 s 127.0.0.5 2 8 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", Seen::Drain),
-            ("3 web 1 s 127.0.0.5 2 0 0 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", Seen::Drain),
-            ("3 web 1 s 127.0.0.5 0 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", Seen::Failing),
+    fn haproxy_server_states_are_mapped_to_observed_states() {
+        for (row, expected) in [
+            ("3 web 1 s 127.0.0.1 0 5 1 1 2 1 0 0 14 0 0 0 - 1 - 0 0 - - 0", ObservedState::Maint),
+            ("3 web 1 s 127.0.0.5 2 4 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Ready),
+            ("3 web 1 s 127.0.0.5 2 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Ready),
+            ("3 web 1 s 127.0.0.5 2 8 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Drain),
+            ("3 web 1 s 127.0.0.5 2 0 0 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Drain),
+            ("3 web 1 s 127.0.0.5 0 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Failing),
         ] {
             let backends = parse(&format!("{HEADER}{row}\n\n")).unwrap();
-            assert_eq!(backends["web"][0].seen(), seen, "{row}");
+            assert_eq!(backends["web"][0].observed_state(), expected, "{row}");
         }
     }
 
     #[test]
-    fn what_is_no_table_is_said_to_be_none() {
+    fn malformed_and_truncated_tables_are_rejected() {
         for text in
             ["", "\n", "Permission denied\n\n", "2\n# be_id\n", "1\nbe_id\n", "1\n# be_id be_name\n3 web\n"]
         {

@@ -13,21 +13,21 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tracing::{info, warn};
 
-use super::{Cause, Client, Failure, http::Http};
-use crate::trust;
+use super::{AcmeClient, Cause, Failure, http::HttpsTransport};
+use crate::security;
 
 /// An account that is ready for requests.
 #[derive(Clone)]
-pub(super) struct Opened {
+pub(super) struct AccountSession {
     /// What the fleet had when the account was opened.
     issuer: Arc<Issuer>,
     pub(super) account: Account,
-    stored: Stored,
+    stored: StoredAccount,
 }
 
 /// The content of [`Issuer::account`]. Version 0.2 stores the credentials alone, and ignores the rest.
 #[derive(Clone, Serialize, Deserialize)]
-struct Stored {
+struct StoredAccount {
     /// The contact that the CA has; `None`: not known.
     #[serde(default)]
     contact: Option<Vec<String>>,
@@ -35,44 +35,46 @@ struct Stored {
     credentials: Map<String, Value>,
 }
 
-impl Opened {
+impl AccountSession {
     pub(super) fn settings(&self) -> &Acme {
         &self.issuer.settings
     }
 }
 
-impl Client {
-    pub(super) async fn account(&self) -> Result<Opened, Failure> {
-        let mut known = self.account.lock().await;
+impl AcmeClient {
+    pub(super) async fn account(&self) -> Result<AccountSession, Failure> {
+        let mut cached = self.account.lock().await;
         let fleet = self.replica.fleet();
         let issuer = fleet.issuer.clone().context("no CA is configured")?;
-        if let Some(opened) = known.as_ref().filter(|opened| opened.issuer == issuer) {
-            return Ok(opened.clone());
+        if let Some(session) = cached.as_ref().filter(|session| session.issuer == issuer) {
+            return Ok(session.clone());
         }
         let settings = &issuer.settings;
-        let roots = (!settings.ca.is_empty()).then(|| self.read(&fleet, &settings.ca)).transpose()?;
+        let roots =
+            (!settings.ca.is_empty()).then(|| self.read_secret_or_file(&fleet, &settings.ca)).transpose()?;
         let tls = certificate::client(roots).map_err(Failure::temporary)?;
-        let builder = Account::builder_with_http(Box::new(Http { tls }));
-        let opened = match stored(&fleet, &issuer)? {
+        let builder = Account::builder_with_http(Box::new(HttpsTransport { tls }));
+        let session = match load_account(&fleet, &issuer)? {
             Some(stored) => {
                 let credentials = serde_json::from_value(stored.credentials.clone().into());
                 let credentials = credentials.context("failed to parse the ACME account")?;
                 let account = builder.from_credentials(credentials).await;
-                let account = account.map_err(|error| Failure::of(&settings.directory, error))?;
-                Opened { issuer, account, stored }
+                let account =
+                    account.map_err(|error| Failure::from_acme_error(&settings.directory, error))?;
+                AccountSession { issuer, account, stored }
             }
-            None => self.create(builder, &fleet, settings).await?,
+            None => self.create_account(builder, &fleet, settings).await?,
         };
-        Ok(known.insert(opened).clone())
+        Ok(cached.insert(session).clone())
     }
 
-    async fn create(
+    async fn create_account(
         &self,
         builder: AccountBuilder,
         fleet: &Fleet,
         settings: &Acme,
-    ) -> Result<Opened, Failure> {
-        let contact = contact(settings);
+    ) -> Result<AccountSession, Failure> {
+        let contact = contact_urls(settings);
         let new = NewAccount {
             contact: &contact.iter().map(String::as_str).collect::<Vec<_>>(),
             terms_of_service_agreed: settings.terms_agreed,
@@ -80,23 +82,24 @@ impl Client {
         };
         let external = self.external_key(fleet, settings)?;
         let created = builder.create(&new, settings.directory.clone(), external.as_ref()).await;
-        let (account, credentials) = created.map_err(|error| Failure::of(&settings.directory, error))?;
+        let (account, credentials) =
+            created.map_err(|error| Failure::from_acme_error(&settings.directory, error))?;
         let credentials = serde_json::to_value(credentials).and_then(serde_json::from_value);
-        let stored = Stored {
+        let stored = StoredAccount {
             contact: Some(contact),
             credentials: credentials.context("failed to encode the account")?,
         };
-        let sealed = self.store(&stored).await?;
+        let sealed = self.store_account(&stored).await?;
         info!(account = account.id(), "ACME account created");
-        Ok(Opened {
+        Ok(AccountSession {
             issuer: Arc::new(Issuer { settings: settings.clone(), account: sealed }),
             account,
             stored,
         })
     }
 
-    async fn store(&self, stored: &Stored) -> anyhow::Result<Blob> {
-        let account = trust::seal_content(&self.replica.fleet(), &serde_json::to_vec(stored)?)?;
+    async fn store_account(&self, stored: &StoredAccount) -> anyhow::Result<Blob> {
+        let account = security::seal_content(&self.replica.fleet(), &serde_json::to_vec(stored)?)?;
         self.propose(OrderChange::Account { account: account.clone() }).await?;
         Ok(account)
     }
@@ -105,42 +108,51 @@ impl Client {
     pub(in crate::certificates) async fn update_contact(&self) -> Result<(), Failure> {
         let fleet = self.replica.fleet();
         let Some(issuer) = &fleet.issuer else { return Ok(()) };
-        let wanted = contact(&issuer.settings);
-        if stored(&fleet, issuer)?.is_none_or(|stored| stored.contact.unwrap_or_default() == wanted) {
+        let desired = contact_urls(&issuer.settings);
+        if load_account(&fleet, issuer)?.is_none_or(|stored| stored.contact.unwrap_or_default() == desired) {
             return Ok(());
         }
-        let opened = self.account().await?;
-        send_contact(&opened).await.map_err(|error| Failure::of(opened.account.id(), error))?;
+        let session = self.account().await?;
+        send_contact(&session)
+            .await
+            .map_err(|error| Failure::from_acme_error(session.account.id(), error))?;
         // Held so that the account is not replaced in between.
-        let _known = self.account.lock().await;
-        if self.replica.fleet().issuer.as_ref() == Some(&opened.issuer) {
-            self.store(&Stored { contact: Some(contact(opened.settings())), ..opened.stored }).await?;
+        let _guard = self.account.lock().await;
+        if self.replica.fleet().issuer.as_ref() == Some(&session.issuer) {
+            self.store_account(&StoredAccount {
+                contact: Some(contact_urls(session.settings())),
+                ..session.stored
+            })
+            .await?;
             info!("ACME contact updated");
         }
         Ok(())
     }
 
     /// Finds out whether a failure is due to the account, and drops that if so. The next order then creates another.
-    pub(super) async fn check_account(&self, opened: &Opened, failure: Failure) -> Failure {
+    pub(super) async fn check_account(&self, session: &AccountSession, failure: Failure) -> Failure {
         let is_invalid = match failure.cause {
             Cause::AccountInvalid => true,
             // RFC 8555 §7.3.6: every request of a deactivated account is unauthorized, also one about the account itself.
-            Cause::Unauthorized => send_contact(opened).await.is_err_and(|error| {
+            Cause::Unauthorized => send_contact(session).await.is_err_and(|error| {
                 let is_not_valid = matches!(error, Error::Str(_));
                 is_not_valid
-                    || matches!(Failure::of("", error).cause, Cause::Unauthorized | Cause::AccountInvalid)
+                    || matches!(
+                        Failure::from_acme_error("", error).cause,
+                        Cause::Unauthorized | Cause::AccountInvalid
+                    )
             }),
             Cause::Temporary | Cause::RateLimited | Cause::Rejected | Cause::DnsCommand => false,
         };
         if !is_invalid {
             return failure;
         }
-        let mut known = self.account.lock().await;
-        if let Some(current) = known.take_if(|known| known.account.id() == opened.account.id())
+        let mut cached = self.account.lock().await;
+        if let Some(current) = cached.take_if(|cached| cached.account.id() == session.account.id())
             && self.replica.fleet().issuer == Some(current.issuer)
         {
             warn!(
-                account = opened.account.id(),
+                account = session.account.id(),
                 "the CA no longer accepts the ACME account; creating another"
             );
             // If this fails, the next order finds the same.
@@ -152,35 +164,35 @@ impl Client {
 
     fn external_key(&self, fleet: &Fleet, settings: &Acme) -> Result<Option<ExternalAccountKey>, Failure> {
         let Some(external) = &settings.external_account else { return Ok(None) };
-        let key = mac_key(&self.read(fleet, &external.key)?);
+        let key = mac_key(&self.read_secret_or_file(fleet, &external.key)?);
         let key = key.with_context(|| format!("{} is not base64url", external.key))?;
         Ok(Some(ExternalAccountKey::new(external.id.clone(), &key)))
     }
 }
 
 /// The account that the fleet has with this issuer's CA.
-fn stored(fleet: &Fleet, issuer: &Issuer) -> anyhow::Result<Option<Stored>> {
+fn load_account(fleet: &Fleet, issuer: &Issuer) -> anyhow::Result<Option<StoredAccount>> {
     if issuer.account.is_empty() {
         return Ok(None);
     }
-    let stored: Stored = serde_json::from_slice(&trust::unseal(fleet, &issuer.account)?)
+    let stored: StoredAccount = serde_json::from_slice(&security::unseal(fleet, &issuer.account)?)
         .context("failed to parse the ACME account")?;
     // The directory may have been changed while the account was being created.
     let directory = stored.credentials.get("directory").and_then(Value::as_str);
     Ok(directory.is_none_or(|directory| directory == issuer.settings.directory).then_some(stored))
 }
 
-async fn send_contact(opened: &Opened) -> Result<(), Error> {
-    let contact = contact(opened.settings());
-    opened.account.update_contacts(&contact.iter().map(String::as_str).collect::<Vec<_>>()).await
+async fn send_contact(session: &AccountSession) -> Result<(), Error> {
+    let contact = contact_urls(session.settings());
+    session.account.update_contacts(&contact.iter().map(String::as_str).collect::<Vec<_>>()).await
 }
 
-fn contact(settings: &Acme) -> Vec<String> {
+fn contact_urls(settings: &Acme) -> Vec<String> {
     let url = |contact: &String| format!("mailto:{}", contact.trim_start_matches("mailto:"));
     settings.contact.iter().map(url).collect()
 }
 
 /// Decodes the MAC key of an external account binding (RFC 8555 §7.3.4).
-pub(in crate::certificates) fn mac_key(written: &[u8]) -> Option<Vec<u8>> {
-    URL_SAFE_NO_PAD.decode(String::from_utf8_lossy(written).trim().trim_end_matches('=')).ok()
+pub(in crate::certificates) fn mac_key(encoded: &[u8]) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(String::from_utf8_lossy(encoded).trim().trim_end_matches('=')).ok()
 }

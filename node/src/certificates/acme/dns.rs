@@ -8,41 +8,44 @@ use flotilla_spec::ChallengeKind;
 use sha2::{Digest as _, Sha256};
 use tracing::warn;
 
-use super::{Cause, Client, Failure, failure::one_line};
+use super::{AcmeClient, Cause, Failure, failure::sanitize_line};
 
 /// How long the program may take until the record is visible everywhere.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-impl Client {
-    pub(super) async fn set_record(&self, host: &str, proof: &Challenge) -> Result<(), Failure> {
-        self.run_dns_command("set", host, proof).await.map_err(|why| Failure::new(Cause::DnsCommand, why))
+impl AcmeClient {
+    pub(super) async fn set_record(&self, host: &str, challenge: &Challenge) -> Result<(), Failure> {
+        self.run_dns_command("set", host, challenge)
+            .await
+            .map_err(|reason| Failure::new(Cause::DnsCommand, reason))
     }
 
     /// Removes the record of an order whose challenge is over, if it has one (RFC 8555 §8.4).
     pub(in crate::certificates) async fn unset_record(&self, host: &str, order: &OpenOrder) {
-        let Some(proof) = order.proof.as_ref().filter(|proof| proof.kind == ChallengeKind::Dns) else {
+        let Some(challenge) = order.proof.as_ref().filter(|challenge| challenge.kind == ChallengeKind::Dns)
+        else {
             return;
         };
-        if let Err(error) = self.run_dns_command("unset", host, proof).await {
+        if let Err(error) = self.run_dns_command("unset", host, challenge).await {
             warn!(host, error, "failed to remove the TXT record of an ACME challenge");
         }
     }
 
-    async fn run_dns_command(&self, verb: &str, host: &str, proof: &Challenge) -> Result<(), String> {
+    async fn run_dns_command(&self, action: &str, host: &str, challenge: &Challenge) -> Result<(), String> {
         let program = self.config.dns_command.as_ref();
         let program = program.ok_or_else(|| format!("node {} has no `dns_command`", self.config.name))?;
         let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));
-        let value = URL_SAFE_NO_PAD.encode(Sha256::digest(&proof.answer));
+        let value = URL_SAFE_NO_PAD.encode(Sha256::digest(&challenge.answer));
         let mut command = tokio::process::Command::new(program);
-        let run = command.args([verb, &name, &value]).stdin(Stdio::null()).kill_on_drop(true).output();
-        let why = match tokio::time::timeout(TIMEOUT, run).await {
+        let run = command.args([action, &name, &value]).stdin(Stdio::null()).kill_on_drop(true).output();
+        let reason = match tokio::time::timeout(TIMEOUT, run).await {
             Ok(Ok(output)) if output.status.success() => return Ok(()),
             Ok(Ok(output)) => {
-                format!("{}: {}", output.status, one_line(&String::from_utf8_lossy(&output.stderr)))
+                format!("{}: {}", output.status, sanitize_line(&String::from_utf8_lossy(&output.stderr)))
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => "timed out".to_owned(),
         };
-        Err(format!("`{} {verb} {name}` failed: {why}", program.display()))
+        Err(format!("`{} {action} {name}` failed: {reason}", program.display()))
     }
 }

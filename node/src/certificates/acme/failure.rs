@@ -41,7 +41,7 @@ impl Failure {
 
     /// The same failure for an order that the CA has created and that is not stored yet. The next attempt creates another
     /// one, which counts against the CA's rate limits, so it must back off like a rejection.
-    pub(in crate::certificates) fn of_unstored_order(self) -> Self {
+    pub(in crate::certificates) fn for_unstored_order(self) -> Self {
         let cause = if self.cause == Cause::Temporary { Cause::Rejected } else { self.cause };
         Self { cause, ..self }
     }
@@ -57,22 +57,22 @@ impl Failure {
     }
 
     /// A problem that the CA reports inside the resource at `url`: a failed validation or issuance.
-    pub(super) fn of_problem(url: &str, problem: &Problem) -> Self {
+    pub(super) fn from_problem(url: &str, problem: &Problem) -> Self {
         let status = problem.status.map(|status| format!(", status {status}")).unwrap_or_default();
         Self::new(Cause::Rejected, format!("{} ({}{status}, at {url})", detail(problem), kind(problem)))
     }
 
     /// An error of the ACME library. `url` is the resource that was being worked on.
-    pub(super) fn of(url: &str, error: Error) -> Self {
+    pub(super) fn from_acme_error(url: &str, error: Error) -> Self {
         match error {
             Error::Other(other) => match other.downcast::<HttpError>() {
                 Ok(error) => Self::from(*error),
                 Err(other) => Self::temporary(other.to_string()),
             },
             Error::Api(problem) if kind(&problem) == "badNonce" => {
-                Self { cause: Cause::Temporary, ..Self::of_problem(url, &problem) }
+                Self { cause: Cause::Temporary, ..Self::from_problem(url, &problem) }
             }
-            Error::Api(problem) => Self::of_problem(url, &problem),
+            Error::Api(problem) => Self::from_problem(url, &problem),
             Error::Timeout(next) => Self {
                 retry_after: next.map(|next| next.saturating_duration_since(Instant::now().into_std())),
                 ..Self::temporary(format!("the CA is still processing {url}"))
@@ -115,13 +115,13 @@ pub(super) fn kind(problem: &Problem) -> &str {
 pub(super) fn detail(problem: &Problem) -> String {
     let details =
         problem.detail.iter().chain(problem.subproblems.iter().filter_map(|part| part.detail.as_ref()));
-    one_line(&details.map(String::as_str).collect::<Vec<_>>().join("; "))
+    sanitize_line(&details.map(String::as_str).collect::<Vec<_>>().join("; "))
 }
 
 /// Makes text from another program fit for the replicated log and for terminals.
-pub(super) fn one_line(text: &str) -> String {
+pub(super) fn sanitize_line(text: &str) -> String {
     const CHARACTERS_MAX: usize = 600;
-    let words = text.split(|letter: char| letter.is_whitespace() || letter.is_control());
+    let words = text.split(|character: char| character.is_whitespace() || character.is_control());
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ").chars().take(CHARACTERS_MAX).collect()
 }
 
@@ -139,7 +139,8 @@ mod tests {
         let response = Response::builder().status(status).header("content-type", content_type);
         let response =
             response.header("retry-after", retry_after).body(Bytes::from(body.to_owned())).unwrap();
-        HttpError::of("https://ca.example/new-order", &response, SystemTime::UNIX_EPOCH).map(Failure::from)
+        HttpError::from_response("https://ca.example/new-order", &response, SystemTime::UNIX_EPOCH)
+            .map(Failure::from)
     }
 
     fn problem(kind: &str) -> String {
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_names_the_url_the_status_and_the_text_of_the_ca() {
+    fn a_failure_includes_the_url_the_status_and_the_message_of_the_ca() {
         for (status, body, cause, text) in [
             (403, problem("caa"), Cause::Rejected, "403 Forbidden: the CA says no (caa)"),
             (403, problem("unauthorized"), Cause::Unauthorized, "the CA says no"),
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_counts_on_every_status_in_seconds_or_as_a_date() {
+    fn retry_after_is_parsed_for_every_status_in_seconds_or_as_a_date() {
         for (status, value, seconds) in [
             (500, "600", Some(600)),
             (403, " 5 ", Some(5)),

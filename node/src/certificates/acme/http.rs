@@ -16,7 +16,7 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::failure::{detail, kind, one_line};
+use super::failure::{detail, kind, sanitize_line};
 
 /// How long a CA may take for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ const RENEWAL_INFO_RETRY_AFTER: HeaderValue = HeaderValue::from_static("21600");
 const EXCERPT_CHARACTERS_MAX: usize = 120;
 
 /// Every request has a connection of its own: there are ten for a certificate.
-pub(super) struct Http {
+pub(super) struct HttpsTransport {
     pub(super) tls: Arc<ClientConfig>,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct HttpError {
     excerpt: String,
 }
 
-impl HttpClient for Http {
+impl HttpClient for HttpsTransport {
     fn request(
         &self,
         request: Request<BodyWrapper<Bytes>>,
@@ -52,11 +52,11 @@ impl HttpClient for Http {
         Box::pin(async move {
             let (url, is_get) = (request.uri().to_string(), request.method() == Method::GET);
             let failed =
-                |why: &dyn fmt::Display| Error::Other(format!("failed to request {url}: {why}").into());
+                |cause: &dyn fmt::Display| Error::Other(format!("failed to request {url}: {cause}").into());
             let response = tokio::time::timeout(RESPONSE_TIMEOUT, send(tls, request)).await;
-            let mut response = response.map_err(|_| failed(&"timed out"))?.map_err(|why| failed(&why))?;
+            let mut response = response.map_err(|_| failed(&"timed out"))?.map_err(|cause| failed(&cause))?;
             let now = SystemTime::UNIX_EPOCH + Duration::from_millis(crate::clock::now().0);
-            if let Some(error) = HttpError::of(&url, &response, now) {
+            if let Some(error) = HttpError::from_response(&url, &response, now) {
                 return Err(Error::Other(Box::new(error)));
             }
             if is_get {
@@ -69,7 +69,7 @@ impl HttpClient for Http {
 
 impl HttpError {
     /// `None`: the library can handle the response.
-    pub(super) fn of(url: &str, response: &Response<Bytes>, now: SystemTime) -> Option<Self> {
+    pub(super) fn from_response(url: &str, response: &Response<Bytes>, now: SystemTime) -> Option<Self> {
         let (status, body) = (response.status(), response.body());
         if status.is_success() && !body.trim_ascii_start().starts_with(b"<") {
             return None;
@@ -108,7 +108,7 @@ fn excerpt(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     let parts: Vec<&str> =
         text.split('<').map(|part| part.split_once('>').map_or(part, |(_, text)| text)).collect();
-    one_line(&parts.join(" ")).chars().take(EXCERPT_CHARACTERS_MAX).collect()
+    sanitize_line(&parts.join(" ")).chars().take(EXCERPT_CHARACTERS_MAX).collect()
 }
 
 async fn send(
@@ -124,5 +124,5 @@ async fn send(
     request.headers_mut().insert(header::HOST, authority.as_str().parse()?);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse::<Uri>()?;
-    Ok(crate::remote::exchange(stream, request, RESPONSE_BYTES_MAX).await?)
+    Ok(crate::http_client::exchange(stream, request, RESPONSE_BYTES_MAX).await?)
 }

@@ -16,39 +16,40 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{Cause, Client, Failure, account::Opened, propose, renewal_info};
+use super::{AcmeClient, Cause, Failure, account::AccountSession, propose, renewal_info};
 use crate::{
-    balancer::status::Seen,
+    balancer::status::ObservedState,
     certificates::{self, challenge, plan},
-    metrics, trust,
+    metrics, security,
 };
 
 /// How often the CA is polled, and for how long.
-const POLLS: RetryPolicy = RetryPolicy::new()
+const POLL_POLICY: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(250))
     .backoff(1.5)
     .timeout(Duration::from_secs(120));
 /// How long to wait for nodes that do not serve the challenge response yet. The CA may reach one that does.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often balancers are checked while an order waits for them.
-const BALANCER_POLL: Duration = Duration::from_millis(200);
+const BALANCER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Client {
+impl AcmeClient {
     /// Gets a certificate for `host`, or records why that has failed and when to try again.
     pub(in crate::certificates) async fn order(&self, host: &str) {
-        let before = self.state(host).unwrap_or_default();
+        let before = self.order_state(host).unwrap_or_default();
         let failure = match self.account().await {
             Err(failure) => failure,
-            Ok(opened) => match self.obtain(&opened, host).await {
+            Ok(session) => match self.obtain(&session, host).await {
                 Ok(()) => return,
-                Err(failure) => self.check_account(&opened, failure).await,
+                Err(failure) => self.check_account(&session, failure).await,
             },
         };
-        let (fleet, order) = (self.replica.fleet(), self.state(host).unwrap_or_default());
+        let (fleet, order) = (self.replica.fleet(), self.order_state(host).unwrap_or_default());
         let plan::Retry { after, ends_order } = plan::retry(&failure, &order, self.replica.now());
         let ends_order = ends_order || plan::ends_resumed_order(&failure, &before);
-        let is_renewal = fleet.certificates.get(host).is_some_and(|known| known.origin == Origin::Ordered);
-        metrics::acme_order_failed(if is_renewal { "renewal" } else { "first" });
+        let is_renewal =
+            fleet.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Ordered);
+        metrics::record_acme_order_failure(if is_renewal { "renewal" } else { "first" });
         warn!(host, is_renewal, error = failure.message, retry_after = ?after, "failed to get a certificate");
         if let Some(open) = order.open.as_ref().filter(|_| ends_order) {
             self.unset_record(host, open).await;
@@ -64,50 +65,51 @@ impl Client {
         let _lost = self.propose(change).await;
     }
 
-    async fn obtain(&self, opened: &Opened, host: &str) -> Result<(), Failure> {
-        let open = match self.state(host).and_then(|order| order.open.clone()) {
+    async fn obtain(&self, session: &AccountSession, host: &str) -> Result<(), Failure> {
+        let open = match self.order_state(host).and_then(|order| order.open.clone()) {
             Some(open) => open,
-            None => self.begin(opened, host).await?,
+            None => self.start_order(session, host).await?,
         };
-        let failed = |error| Failure::of(&open.url, error);
-        let mut order = opened.account.order(open.url.clone()).await.map_err(failed)?;
+        let failed = |error| Failure::from_acme_error(&open.url, error);
+        let mut order = session.account.order(open.url.clone()).await.map_err(failed)?;
         if order.state().status == OrderStatus::Pending {
-            self.request_validation(&mut order, &open, opened.settings(), host).await?;
-            match order.poll_ready(&POLLS).await {
+            self.request_validation(&mut order, &open, session.settings(), host).await?;
+            match order.poll_ready(&POLL_POLICY).await {
                 // The challenge has the better explanation.
                 Ok(_) | Err(Error::Api(_)) if order.state().status != OrderStatus::Pending => {}
                 result => drop(result.map_err(failed)?),
             }
         }
         if order.state().status == OrderStatus::Invalid {
-            return Err(why_invalid(&mut order).await);
+            return Err(invalid_order_failure(&mut order).await);
         }
-        let key = trust::unseal(&self.replica.fleet(), &open.key)?;
+        let key = security::unseal(&self.replica.fleet(), &open.key)?;
         if order.state().status == OrderStatus::Ready {
             order.finalize_csr(&signing_request(&key, host)?).await.map_err(failed)?;
         }
-        let chain = order.poll_certificate(&POLLS).await.map_err(failed)?;
+        let chain = order.poll_certificate(&POLL_POLICY).await.map_err(failed)?;
         // A leader that stops in between finds the order valid, and gets here again.
         self.unset_record(host, &open).await;
-        self.store_certificate(opened, host, chain, key, &open).await
+        self.store_certificate(session, host, chain, key, &open).await
     }
 
     async fn store_certificate(
         &self,
-        opened: &Opened,
+        session: &AccountSession,
         host: &str,
         chain: String,
         key: Vec<u8>,
         open: &OpenOrder,
     ) -> Result<(), Failure> {
-        let checked = certificate::check(chain.into_bytes(), key).map_err(|why| useless(&open.url, &why))?;
+        let checked = certificate::check(chain.into_bytes(), key)
+            .map_err(|reason| unusable_certificate(&open.url, &reason))?;
         let fleet = self.replica.fleet();
-        let current = fleet.certificates.get(host).filter(|known| known.origin != Origin::Internal);
-        let current = current.and_then(|known| CertificateInfo::of(&known.chain));
+        let current = fleet.certificates.get(host).filter(|existing| existing.origin != Origin::Internal);
+        let current = current.and_then(|existing| CertificateInfo::of(&existing.chain));
         check_issued(host, &open.url, &checked.facts, current.as_ref(), certificates::now())?;
         // An import or another CA has ended the order meanwhile.
         let is_current =
-            fleet.issuer.as_ref().is_some_and(|now| now.settings.directory == opened.settings().directory);
+            fleet.issuer.as_ref().is_some_and(|now| now.settings.directory == session.settings().directory);
         if !is_current || !fleet.orders.contains_key(host) {
             return Ok(());
         }
@@ -118,41 +120,41 @@ impl Client {
         Ok(())
     }
 
-    async fn begin(&self, opened: &Opened, host: &str) -> Result<OpenOrder, Failure> {
-        let mut order = self.new_order(opened, host).await?;
-        let proof = self
-            .choose_challenge(&mut order, opened.settings(), host)
+    async fn start_order(&self, session: &AccountSession, host: &str) -> Result<OpenOrder, Failure> {
+        let mut order = self.new_order(session, host).await?;
+        let challenge = self
+            .choose_challenge(&mut order, session.settings(), host)
             .await
-            .map_err(Failure::of_unstored_order)?;
-        let algorithm = match opened.settings().key {
+            .map_err(Failure::for_unstored_order)?;
+        let algorithm = match session.settings().key {
             KeyKind::P256 => &rcgen::PKCS_ECDSA_P256_SHA256,
             KeyKind::P384 => &rcgen::PKCS_ECDSA_P384_SHA384,
         };
         let key = KeyPair::generate_for(algorithm).context("failed to generate a key")?;
-        let key = trust::seal_content(&self.replica.fleet(), key.serialize_pem().as_bytes())?;
-        let open = OpenOrder { url: order.url().to_owned(), key, proof };
+        let key = security::seal_content(&self.replica.fleet(), key.serialize_pem().as_bytes())?;
+        let open = OpenOrder { url: order.url().to_owned(), key, proof: challenge };
         self.propose(OrderChange::Begin { host: host.to_owned(), order: open.clone() }).await?;
         info!(host, order = open.url, "certificate ordered");
         Ok(open)
     }
 
     /// A renewal names the certificate that it replaces (RFC 9773 §5), which exempts it from rate limits.
-    async fn new_order(&self, opened: &Opened, host: &str) -> Result<Order, Failure> {
-        let settings = opened.settings();
+    async fn new_order(&self, session: &AccountSession, host: &str) -> Result<Order, Failure> {
+        let settings = session.settings();
         let identifiers = [host.parse().map_or_else(|_| Identifier::Dns(host.to_owned()), Identifier::Ip)];
         let request = || match settings.profile.as_str() {
             "" => NewOrder::new(&identifiers),
             profile => NewOrder::new(&identifiers).profile(profile),
         };
-        let failed = |error| Failure::of(&settings.directory, error);
+        let failed = |error| Failure::from_acme_error(&settings.directory, error);
         if let Some(replaced) = renewal_info::identifier(&self.replica.fleet(), host) {
-            match opened.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
+            match session.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
                 // The certificate may be of another CA or account, or replaced already; or the CA ignores the field.
                 Err(failure) if failure.may_be_due_to_replaces() => {}
                 result => return result,
             }
         }
-        opened.account.new_order(&request()).await.map_err(failed)
+        session.account.new_order(&request()).await.map_err(failed)
     }
 
     async fn choose_challenge(
@@ -161,31 +163,32 @@ impl Client {
         settings: &Acme,
         host: &str,
     ) -> Result<Option<Challenge>, Failure> {
-        let failures = self.state(host).map_or(0, |order| order.failures);
+        let failures = self.order_state(host).map_or(0, |order| order.failures);
         let mut allowed = challenge::by_preference(&self.replica.fleet(), settings);
         allowed.retain(|kind| *kind != ChallengeKind::Dns || self.config.dns_command.is_some());
         let url = order.url().to_owned();
         let mut authorizations = order.authorizations();
         // RFC 8555 §7.4: a CA may need no authorization at all.
         let Some(authorization) = authorizations.next().await else { return Ok(None) };
-        let mut authorization = authorization.map_err(|error| Failure::of(&url, error))?;
+        let mut authorization = authorization.map_err(|error| Failure::from_acme_error(&url, error))?;
         if authorization.status == AuthorizationStatus::Valid {
             return Ok(None);
         }
-        allowed
-            .retain(|kind| authorization.challenges.iter().any(|offered| offered.r#type == type_of(*kind)));
+        allowed.retain(|kind| {
+            authorization.challenges.iter().any(|offered| offered.r#type == to_challenge_type(*kind))
+        });
         let Some(kind) = plan::challenge_type(&allowed, host, failures) else {
-            let why = match host.starts_with("*.") {
+            let reason = match host.starts_with("*.") {
                 true => {
                     "a wildcard needs dns-01: name a program in `[certificates] dns_command` of every node"
                 }
                 false => "the CA offers none of the challenge types in `challenges` of `[acme]`",
             };
-            return Err(Failure::new(Cause::Rejected, why));
+            return Err(Failure::new(Cause::Rejected, reason));
         };
-        let challenge = authorization.challenge(type_of(kind)).context("the challenge is gone")?;
-        let answer = challenge.key_authorization().as_str().to_owned();
-        Ok(Some(Challenge { kind, token: challenge.token.clone(), answer }))
+        let challenge = authorization.challenge(to_challenge_type(kind)).context("the challenge is gone")?;
+        let key_authorization = challenge.key_authorization().as_str().to_owned();
+        Ok(Some(Challenge { kind, token: challenge.token.clone(), answer: key_authorization }))
     }
 
     /// Publishes the challenge response and asks the CA to validate it, unless an earlier attempt has.
@@ -196,23 +199,23 @@ impl Client {
         settings: &Acme,
         host: &str,
     ) -> Result<(), Failure> {
-        let failed = |error| Failure::of(&open.url, error);
+        let failed = |error| Failure::from_acme_error(&open.url, error);
         let mut authorizations = order.authorizations();
-        let (Some(proof), Some(authorization)) = (&open.proof, authorizations.next().await) else {
+        let (Some(selected), Some(authorization)) = (&open.proof, authorizations.next().await) else {
             return Ok(());
         };
         let mut authorization = authorization.map_err(failed)?;
         if authorization.status != AuthorizationStatus::Pending {
             return Ok(());
         }
-        let challenge = authorization.challenge(type_of(proof.kind));
+        let challenge = authorization.challenge(to_challenge_type(selected.kind));
         let mut challenge =
             challenge.ok_or_else(|| Failure::new(Cause::Rejected, "the challenge is gone"))?;
         if challenge.status != ChallengeStatus::Pending {
             return Ok(());
         }
-        match challenge::port_of(settings, proof.kind) {
-            None => self.set_record(host, proof).await?,
+        match challenge::port_of(settings, selected.kind) {
+            None => self.set_record(host, selected).await?,
             Some(port) => {
                 self.wait_for_balancers(host, port).await;
                 self.wait_for_nodes(self.replica.fleet().index).await;
@@ -227,20 +230,20 @@ impl Client {
         let apps = challenge::apps_to_route(&self.replica.fleet(), host, port);
         let is_routed = |app: &AppName| {
             challenge::is_routed(&self.replica.fleet(), app, self.replica.now(), |balancer| {
-                let servers = self.replica.board.of(balancer).unwrap_or_default().servers;
-                let mut ready = servers.iter().filter(|server| server.seen == Seen::Ready);
+                let servers = self.replica.balancer_statuses.get(balancer).unwrap_or_default().servers;
+                let mut ready = servers.iter().filter(|server| server.observed == ObservedState::Ready);
                 ready.any(|server| server.app == *app && server.address.port() == port)
             })
         };
         let deadline = Instant::now() + challenge::BALANCER_TIMEOUT;
         while !apps.iter().all(is_routed) && Instant::now() < deadline {
-            tokio::time::sleep(BALANCER_POLL).await;
+            tokio::time::sleep(BALANCER_POLL_INTERVAL).await;
         }
     }
 
     /// Waits until every live node has acted on the log up to `index`: the CA may connect to any of them.
     async fn wait_for_nodes(&self, index: u64) {
-        let acted = async {
+        let all_applied = async {
             let mut reports = self.replica.reports.changes();
             loop {
                 reports.borrow_and_update();
@@ -249,18 +252,23 @@ impl Client {
                     fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
                 let is_behind = |node| {
                     let is_live = self.replica.reports.is_live(node);
-                    is_live && self.replica.reports.of(node).is_none_or(|(_, report)| report.applied < index)
+                    is_live
+                        && self
+                            .replica
+                            .reports
+                            .last_report(node)
+                            .is_none_or(|(_, report)| report.applied < index)
                 };
-                let is_late = present.map(|(node, _)| *node).any(is_behind);
-                if !is_late || reports.changed().await.is_err() {
+                let is_any_behind = present.map(|(node, _)| *node).any(is_behind);
+                if !is_any_behind || reports.changed().await.is_err() {
                     return;
                 }
             }
         };
-        let _late = tokio::time::timeout(NODES_TIMEOUT, acted).await;
+        let _timed_out = tokio::time::timeout(NODES_TIMEOUT, all_applied).await;
     }
 
-    fn state(&self, host: &str) -> Option<Arc<flotilla_raft_store::Order>> {
+    fn order_state(&self, host: &str) -> Option<Arc<flotilla_raft_store::Order>> {
         self.replica.fleet().orders.get(host).cloned()
     }
 }
@@ -275,26 +283,26 @@ fn check_issued(
     now: i64,
 ) -> Result<(), Failure> {
     if !issued.covers(host) {
-        return Err(useless(url, &format!("it is not for {host}")));
+        return Err(unusable_certificate(url, &format!("it is not for {host}")));
     }
-    let validity = |facts: &CertificateInfo| Validity::at(now, facts.not_before, facts.not_after);
+    let validity = |info: &CertificateInfo| Validity::at(now, info.not_before, info.not_after);
     if !current.is_some_and(|current| current.covers(host) && validity(current) == Validity::Valid) {
         return Ok(());
     }
     match validity(issued) {
         Validity::Valid => Ok(()),
-        Validity::Expired => Err(useless(url, "it has expired; check the clocks")),
+        Validity::Expired => Err(unusable_certificate(url, "it has expired; check the clocks")),
         Validity::NotYetValid => Err(Failure::temporary(format!(
             "the certificate of {url} is not valid yet, so the current one stays"
         ))),
     }
 }
 
-fn useless(url: &str, why: &str) -> Failure {
-    Failure::new(Cause::Rejected, format!("the certificate of {url} is useless: {why}"))
+fn unusable_certificate(url: &str, reason: &str) -> Failure {
+    Failure::new(Cause::Rejected, format!("the certificate of {url} is useless: {reason}"))
 }
 
-fn type_of(kind: ChallengeKind) -> ChallengeType {
+fn to_challenge_type(kind: ChallengeKind) -> ChallengeType {
     match kind {
         ChallengeKind::Http => ChallengeType::Http01,
         ChallengeKind::Tls => ChallengeType::TlsAlpn01,
@@ -302,8 +310,8 @@ fn type_of(kind: ChallengeKind) -> ChallengeType {
     }
 }
 
-async fn why_invalid(order: &mut Order) -> Failure {
-    let (url, of_order) = (order.url().to_owned(), order.state().error.clone());
+async fn invalid_order_failure(order: &mut Order) -> Failure {
+    let (url, order_error) = (order.url().to_owned(), order.state().error.clone());
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
         // What was read before the validation does not have the outcome.
@@ -311,11 +319,11 @@ async fn why_invalid(order: &mut Order) -> Failure {
         let mut failed =
             state.challenges.iter().filter_map(|challenge| Some((&challenge.url, challenge.error.as_ref()?)));
         if let Some((url, problem)) = failed.next() {
-            return Failure::of_problem(url, problem);
+            return Failure::from_problem(url, problem);
         }
     }
-    match of_order {
-        Some(problem) => Failure::of_problem(&url, &problem),
+    match order_error {
+        Some(problem) => Failure::from_problem(&url, &problem),
         None => Failure::new(Cause::Rejected, format!("the CA has marked {url} invalid, without a reason")),
     }
 }
@@ -333,15 +341,15 @@ mod tests {
 
     #[test]
     fn an_invalid_certificate_never_replaces_a_valid_one() {
-        let facts = |host: &str, not_before, not_after| CertificateInfo {
+        let info = |host: &str, not_before, not_after| CertificateInfo {
             hosts: vec![host.to_owned()],
             not_before,
             not_after,
             ..CertificateInfo::default()
         };
         let (valid, expired, future) =
-            (facts("a.test", 0, 200), facts("a.test", 0, 99), facts("a.test", 101, 300));
-        let other_host = facts("b.test", 0, 200);
+            (info("a.test", 0, 200), info("a.test", 0, 99), info("a.test", 101, 300));
+        let other_host = info("b.test", 0, 200);
         for (issued, current, expected) in [
             (&valid, Some(&valid), Ok(())),
             (&expired, Some(&valid), Err(Cause::Rejected)),

@@ -7,32 +7,33 @@ use instant_acme::CertificateIdentifier;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tracing::debug;
 
-use super::{Cause, Client, Failure};
+use super::{AcmeClient, Cause, Failure};
 use crate::certificates::timestamp;
 
 /// When the CA is asked again if it has no information (RFC 9773 §4.3.3), and if it was not reachable.
-const AFTER_ERROR: Duration = Duration::from_secs(6 * 3600);
-const AFTER_TEMPORARY_ERROR: Duration = Duration::from_secs(15 * 60);
+const POLL_AFTER_ERROR: Duration = Duration::from_secs(6 * 3600);
+const POLL_AFTER_TEMPORARY_ERROR: Duration = Duration::from_secs(15 * 60);
 /// The shortest and the longest pause that a CA may ask for.
-const PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
+const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 pub(in crate::certificates) struct RenewalInfo {
     /// `None`: the CA has named none.
     pub(in crate::certificates) window: Option<(Timestamp, Timestamp)>,
-    pub(in crate::certificates) ask_again_after: Duration,
+    pub(in crate::certificates) next_poll_after: Duration,
 }
 
-impl Client {
+impl AcmeClient {
     pub(in crate::certificates) async fn renewal_info(&self, name: &str) -> RenewalInfo {
-        let (window, pause) = match self.request_window(name).await {
-            Ok((window, pause)) => (Some(window), pause),
+        let (window, delay) = match self.request_window(name).await {
+            Ok((window, delay)) => (Some(window), delay),
             Err(Failure { cause, message, retry_after }) => {
                 debug!(certificate = name, error = message, "no renewal information");
-                let pause = if cause == Cause::Temporary { AFTER_TEMPORARY_ERROR } else { AFTER_ERROR };
-                (None, retry_after.unwrap_or(pause))
+                let delay =
+                    if cause == Cause::Temporary { POLL_AFTER_TEMPORARY_ERROR } else { POLL_AFTER_ERROR };
+                (None, retry_after.unwrap_or(delay))
             }
         };
-        RenewalInfo { window, ask_again_after: pause.clamp(PAUSE_BOUNDS.0, PAUSE_BOUNDS.1) }
+        RenewalInfo { window, next_poll_after: delay.clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1) }
     }
 
     async fn request_window(&self, name: &str) -> Result<((Timestamp, Timestamp), Duration), Failure> {
@@ -40,17 +41,18 @@ impl Client {
         let id = id.ok_or_else(|| {
             Failure::new(Cause::Rejected, "the certificate has no authority key identifier")
         })?;
-        let opened = self.account().await?;
-        let response = opened.account.renewal_info(&id).await;
-        let (info, pause) = response.map_err(|error| Failure::of(&opened.settings().directory, error))?;
+        let session = self.account().await?;
+        let response = session.account.renewal_info(&id).await;
+        let (info, delay) =
+            response.map_err(|error| Failure::from_acme_error(&session.settings().directory, error))?;
         let window = info.suggested_window;
-        Ok(((timestamp(window.start.unix_timestamp()), timestamp(window.end.unix_timestamp())), pause))
+        Ok(((timestamp(window.start.unix_timestamp()), timestamp(window.end.unix_timestamp())), delay))
     }
 }
 
 /// How a CA names the certificate that the fleet has ordered under `name` (RFC 9773 §4.1).
 pub(super) fn identifier(fleet: &Fleet, name: &str) -> Option<CertificateIdentifier<'static>> {
-    let certificate = fleet.certificates.get(name).filter(|known| known.origin == Origin::Ordered)?;
+    let certificate = fleet.certificates.get(name).filter(|existing| existing.origin == Origin::Ordered)?;
     let der = CertificateDer::from_pem_slice(certificate.chain.as_bytes()).ok()?;
     Some(CertificateIdentifier::try_from(&der).ok()?.into_owned())
 }

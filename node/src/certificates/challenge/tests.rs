@@ -6,7 +6,7 @@ use flotilla_raft_store::{
 };
 
 use super::*;
-use crate::certificates::wanted::tests::{add, keep};
+use crate::certificates::desired::tests::{add_app, add_certificate};
 
 const NODE: NodeId = NodeId(1);
 const HTTP: &str =
@@ -21,7 +21,10 @@ pub(crate) fn set_issuer(fleet: &mut Fleet) {
 
 /// Adds an app and assigns it to node 1.
 pub(crate) fn assign(fleet: &mut Fleet, name: &str, listen: &[&str], desired: Desired) -> AppName {
-    add(fleet, &format!("[[app]]\nname = \"{name}\"\nlisten = [{}]\ntargets = [\"a:1\"]", listen.join(", ")));
+    add_app(
+        fleet,
+        &format!("[[app]]\nname = \"{name}\"\nlisten = [{}]\ntargets = [\"a:1\"]", listen.join(", ")),
+    );
     let name = AppName::parse(name).unwrap();
     let spec = fleet.apps[&name].spec.clone();
     let key = (name.clone(), GenerationId(1));
@@ -34,19 +37,19 @@ pub(crate) fn assign(fleet: &mut Fleet, name: &str, listen: &[&str], desired: De
 }
 
 pub(crate) fn issue(fleet: &mut Fleet) {
-    keep(fleet, "shop.example", Origin::Ordered);
+    add_certificate(fleet, "shop.example", Origin::Ordered);
 }
 
-fn waiting(listen: &[&str]) -> (Fleet, AppName) {
+fn fleet_with_waiting_app(listen: &[&str]) -> (Fleet, AppName) {
     let mut fleet = Fleet::default();
     set_issuer(&mut fleet);
     let app = assign(&mut fleet, "shop", listen, Desired::Prepare);
     (fleet, app)
 }
 
-fn order(fleet: &mut Fleet, kind: ChallengeKind) {
-    let proof = Challenge { kind, token: "t".to_owned(), answer: "a".to_owned() };
-    let open = OpenOrder { url: "u".to_owned(), key: Blob::default(), proof: Some(proof) };
+fn open_order(fleet: &mut Fleet, kind: ChallengeKind) {
+    let challenge = Challenge { kind, token: "t".to_owned(), answer: "a".to_owned() };
+    let open = OpenOrder { url: "u".to_owned(), key: Blob::default(), proof: Some(challenge) };
     fleet.orders.insert("shop.example".to_owned(), Arc::new(Order { open: Some(open), ..Order::default() }));
 }
 
@@ -64,11 +67,11 @@ fn check(fleet: &Fleet, node: NodeId, expected: &[&str]) {
 }
 
 #[test]
-fn challenge_ports_of_a_waiting_app_have_its_settings_until_the_certificate_arrives() {
-    let (mut fleet, _) = waiting(&[HTTP, HTTPS_WITH_PROXY, "\"http:8080\""]);
+fn challenge_ports_of_a_waiting_app_use_its_settings_until_the_certificate_is_issued() {
+    let (mut fleet, _) = fleet_with_waiting_app(&[HTTP, HTTPS_WITH_PROXY, "\"http:8080\""]);
     check(&fleet, NODE, &["80 Require [10.0.0.9/32]", "443 Require [10.0.0.8/32]"]);
     check(&fleet, NodeId(2), &[]);
-    order(&mut fleet, ChallengeKind::Http);
+    open_order(&mut fleet, ChallengeKind::Http);
     check(&fleet, NODE, &["80 Require [10.0.0.9/32]", "443 Require [10.0.0.8/32]"]);
     check(&fleet, NodeId(2), &["80 Accept [10.0.0.8/32]"]);
     issue(&mut fleet);
@@ -78,12 +81,12 @@ fn challenge_ports_of_a_waiting_app_have_its_settings_until_the_certificate_arri
 #[test]
 fn a_port_without_an_app_is_open_only_during_a_challenge() {
     for (https, expected) in [(HTTPS, "80 Off []"), (HTTPS_WITH_PROXY, "80 Accept [10.0.0.8/32]")] {
-        let (mut fleet, _) = waiting(&[https]);
+        let (mut fleet, _) = fleet_with_waiting_app(&[https]);
         issue(&mut fleet);
         check(&fleet, NODE, &[]);
-        order(&mut fleet, ChallengeKind::Dns);
+        open_order(&mut fleet, ChallengeKind::Dns);
         check(&fleet, NODE, &[]);
-        order(&mut fleet, ChallengeKind::Http);
+        open_order(&mut fleet, ChallengeKind::Http);
         check(&fleet, NODE, &[expected]);
         fleet.issuer = None;
         check(&fleet, NODE, &[]);
@@ -91,8 +94,8 @@ fn a_port_without_an_app_is_open_only_during_a_challenge() {
 }
 
 #[test]
-fn a_tcp_port_that_another_app_has_is_left_to_it() {
-    let (mut fleet, _) = waiting(&["\"http:80\"", HTTPS]);
+fn a_tcp_port_used_by_another_app_is_not_opened_for_challenges() {
+    let (mut fleet, _) = fleet_with_waiting_app(&["\"http:80\"", HTTPS]);
     assign(&mut fleet, "datagrams", &["\"udp:443\""], Desired::Serve);
     assign(&mut fleet, "leaving", &["\"http:80\""], Desired::Drain);
     check(&fleet, NODE, &["80 Off []", "443 Off []"]);
@@ -101,10 +104,10 @@ fn a_tcp_port_that_another_app_has_is_left_to_it() {
 }
 
 #[test]
-fn no_port_is_opened_for_a_wildcard_or_a_challenge_type_that_is_turned_off() {
-    let (fleet, _) = waiting(&[HTTP, &HTTPS.replace("shop.example", "*.shop.example")]);
+fn no_port_is_opened_for_a_wildcard_or_a_disabled_challenge_type() {
+    let (fleet, _) = fleet_with_waiting_app(&[HTTP, &HTTPS.replace("shop.example", "*.shop.example")]);
     check(&fleet, NODE, &[]);
-    let (mut fleet, _) = waiting(&[HTTP, HTTPS]);
+    let (mut fleet, _) = fleet_with_waiting_app(&[HTTP, HTTPS]);
     Arc::make_mut(fleet.issuer.as_mut().unwrap()).settings.challenges = vec![ChallengeKind::Tls];
     check(&fleet, NODE, &["443 Off []"]);
 }
@@ -118,7 +121,7 @@ fn behind_a_balancer_a_challenge_on_a_forwarded_port_comes_first() {
         (&[HTTPS_WITH_PROXY], false, [Tls, Dns, Http]),
         (&[HTTP, HTTPS_WITH_PROXY], true, [Http, Tls, Dns]),
     ] {
-        let (mut fleet, _) = waiting(listen);
+        let (mut fleet, _) = fleet_with_waiting_app(listen);
         if has_balancer {
             add_balancer(&mut fleet, "edge", BalancerKind::Nginx { node: NODE });
         }
@@ -127,8 +130,8 @@ fn behind_a_balancer_a_challenge_on_a_forwarded_port_comes_first() {
 }
 
 #[test]
-fn validation_waits_for_health_checks_and_driven_balancers_but_not_for_ever() {
-    let (mut fleet, app) = waiting(&[HTTPS]);
+fn validation_waits_for_health_checks_and_managed_balancers_until_the_timeout() {
+    let (mut fleet, app) = fleet_with_waiting_app(&[HTTPS]);
     assert_eq!(apps_to_route(&fleet, "shop.example", 443), std::slice::from_ref(&app));
     assert_eq!(apps_to_route(&fleet, "shop.example", 80), []);
     assert_eq!(apps_to_route(&fleet, "other.example", 443), []);

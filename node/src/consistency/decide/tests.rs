@@ -2,19 +2,19 @@ use openraft::CommittedLeaderId;
 
 use super::*;
 
-fn log(index: u64) -> Option<Log> {
+fn log(index: u64) -> Option<LogState> {
     let last = Some(LogId::new(CommittedLeaderId::new(3, NodeId(2)), index));
-    Some(Log { last, term: 3, voters: [1, 2, 3].map(NodeId).into() })
+    Some(LogState { last, term: 3, voters: [1, 2, 3].map(NodeId).into() })
 }
 
-fn cluster(id: &str) -> ClusterName {
-    ClusterName { id: ClusterId(id.to_owned()), name: "fra".to_owned() }
+fn cluster(id: &str) -> ClusterRef {
+    ClusterRef { id: ClusterId(id.to_owned()), name: "fra".to_owned() }
 }
 
 /// Node 1 of the voters 1, 2 and 3 in cluster `b`, with a log up to index 10.
-fn me(words: &str) -> Local {
-    let has = |word| words.split(' ').any(|said| said == word);
-    Local {
+fn me(words: &str) -> LocalNode {
+    let has = |word| words.split(' ').any(|flag| flag == word);
+    LocalNode {
         id: NodeId(1),
         name: "n1".to_owned(),
         cluster: cluster("b"),
@@ -25,16 +25,16 @@ fn me(words: &str) -> Local {
             (false, false) => Participation::Full,
         },
         leader: has("leads").then_some(NodeId(1)).or(has("follows").then_some(NodeId(2))),
-        is_alone: has("alone"),
+        is_only_member: has("alone"),
         is_starting: has("starts"),
     }
 }
 
 /// A peer whose log ends at index 20. The first word is its id.
-fn peer(words: &str) -> Peer {
-    let has = |word| words.split(' ').any(|said| said == word);
+fn peer(words: &str) -> PeerState {
+    let has = |word| words.split(' ').any(|flag| flag == word);
     let id = NodeId(words[..1].parse().unwrap());
-    Peer {
+    PeerState {
         id,
         name: format!("n{id}"),
         log: log(if has("newest") { 30 } else { 20 }).filter(|_| !has("no-store") && !has("v0.2")),
@@ -43,13 +43,13 @@ fn peer(words: &str) -> Peer {
         is_leader: has("leads"),
         can_vote: !has("no-store") && !has("stale"),
         is_stale: has("stale"),
-        remembered: if has("remembers") { 11 } else { 10 },
+        high_water_mark: if has("remembers") { 11 } else { 10 },
         membership: match (has("removed"), has("replaced")) {
-            (true, _) => Membership::Removed,
-            (_, true) => Membership::Replaced,
-            (false, false) => Membership::Current,
+            (true, _) => MembershipStatus::Removed,
+            (_, true) => MembershipStatus::Replaced,
+            (false, false) => MembershipStatus::Current,
         },
-        hears_duplicate: has("duplicate"),
+        reports_duplicate: has("duplicate"),
         difference: has("forked")
             .then_some(Difference::History)
             .or(has("differs").then_some(Difference::Digest)),
@@ -58,13 +58,13 @@ fn peer(words: &str) -> Peer {
 }
 
 /// A node of another cluster. The first word is the id of that.
-fn rival(words: &str) -> Rival {
-    let has = |word| words.split(' ').any(|said| said == word);
-    Rival {
-        kinship: match (has("predecessor"), has("sibling")) {
-            (true, _) => Kinship::Predecessor,
-            (_, true) => Kinship::Sibling,
-            (false, false) => Kinship::Successor,
+fn related_node(words: &str) -> RelatedNode {
+    let has = |word| words.split(' ').any(|flag| flag == word);
+    RelatedNode {
+        relation: match (has("predecessor"), has("sibling")) {
+            (true, _) => ClusterRelation::Predecessor,
+            (_, true) => ClusterRelation::Sibling,
+            (false, false) => ClusterRelation::Successor,
         },
         cluster: cluster(&words[..1]),
         node: "n3".to_owned(),
@@ -75,19 +75,19 @@ fn rival(words: &str) -> Rival {
         lacks_our_history: has("lacks-ours"),
         lacks_our_write: has("lacks-ours"),
         has_write_we_lack: has("wrote"),
-        was_outlived: has("outlived"),
+        we_ran_after_recovery: has("outlived"),
     }
 }
 
 /// `others` are peers if they begin with a digit, and rivals otherwise.
 #[track_caller]
 fn check(local: &str, others: &[&str], expected: &str) {
-    let (peers, rivals): (Vec<&str>, Vec<&str>) =
+    let (peers, related): (Vec<&str>, Vec<&str>) =
         others.iter().partition(|words| words.starts_with(|first: char| first.is_ascii_digit()));
-    let view = View {
+    let view = ClusterView {
         me: me(local),
         peers: peers.into_iter().map(peer).collect(),
-        rivals: rivals.into_iter().map(rival).collect(),
+        related_nodes: related.into_iter().map(related_node).collect(),
         addresses: Vec::new(),
     };
     let decision = decide(&view);
@@ -100,13 +100,13 @@ fn check(local: &str, others: &[&str], expected: &str) {
         Action::Removed => "removed".to_owned(),
         Action::Duplicate => "duplicate".to_owned(),
     };
-    let stays = decision.action == Action::None;
+    let has_no_action = decision.action == Action::None;
     let flags = [
         (decision.is_stale, "stale"),
         (decision.is_read_only, "read-only"),
         (!decision.alarms.is_empty(), "alarm"),
     ];
-    let flags = flags.into_iter().filter(|(is_set, _)| *is_set && stays).map(|(_, word)| word);
+    let flags = flags.into_iter().filter(|(is_set, _)| *is_set && has_no_action).map(|(_, word)| word);
     assert_eq!(action + &flags.collect::<Vec<_>>().join(" "), expected, "{local} {others:?}");
 }
 
@@ -141,7 +141,7 @@ fn a_live_quorum_is_not_disturbed_by_a_node_with_a_newer_disk() {
 }
 
 #[test]
-fn the_minority_has_diverged() {
+fn only_the_minority_counts_as_diverged() {
     check("starts", &["2 leads forked", "3 follows"], "rejoin b diverged");
     check("starts", &["2 leads forked"], "rejoin b diverged");
     check("follows", &["2 leads differs", "3 follows differs"], "rejoin b diverged");
@@ -152,7 +152,7 @@ fn the_minority_has_diverged() {
 }
 
 #[test]
-fn a_removed_or_copied_node_ends() {
+fn a_removed_or_duplicated_node_stops() {
     check("starts", &["2 removed"], "removed");
     check("starts no-store", &["2 leads removed"], "removed");
     check("starts", &["2 leads remembers duplicate"], "duplicate");
@@ -182,7 +182,7 @@ fn a_quorum_that_accepted_writes_never_joins_a_recovered_cluster() {
 }
 
 #[test]
-fn a_recovered_cluster_stops_when_it_meets_the_live_quorum() {
+fn a_recovered_cluster_rejoins_or_turns_read_only_if_the_original_has_a_quorum() {
     check("leads alone", &["a predecessor leads"], "rejoin a diverged");
     check("leads alone", &["a predecessor leads wrote lacks-ours"], "rejoin a diverged");
     check("leads", &["a predecessor leads wrote lacks-ours"], "read-only alarm");
@@ -207,8 +207,11 @@ fn a_node_rejoins_on_request_only_if_a_quorum_remains_without_it() {
         (&["2 leads", "4 follows"], false),
         (&["2", "3"], false),
     ] {
-        let view =
-            View { me: me("follows"), peers: peers.iter().copied().map(peer).collect(), ..View::default() };
+        let view = ClusterView {
+            me: me("follows"),
+            peers: peers.iter().copied().map(peer).collect(),
+            ..ClusterView::default()
+        };
         assert_eq!(view.manual_destination().is_some(), rejoins, "{peers:?}");
     }
 }

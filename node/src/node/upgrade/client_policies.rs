@@ -25,7 +25,7 @@ use tokio::{
 };
 use tracing::{debug, error, warn};
 
-use super::door::{address, listen, refuse_others};
+use super::control_socket::{address, check_peer_uid, listen};
 
 /// Not the socket for upgrade requests: version 0.2 takes any message there for one.
 const SOCKET: &str = "client-policies";
@@ -83,7 +83,7 @@ pub(super) async fn follow(data_dir: &Path, proxy: &Proxy) -> Infallible {
 }
 
 async fn send_updates(mut stream: UnixStream, proxy: Proxy) -> io::Result<()> {
-    refuse_others(&stream, geteuid().as_raw())?;
+    check_peer_uid(&stream, geteuid().as_raw())?;
     let mut sent = ClientPolicies::new();
     loop {
         let current = proxy.client_policies();
@@ -104,7 +104,7 @@ async fn send_updates(mut stream: UnixStream, proxy: Proxy) -> io::Result<()> {
 
 async fn receive_updates(data_dir: &Path, proxy: &Proxy) -> anyhow::Result<()> {
     let stream = UnixStream::connect_addr(&address(data_dir, SOCKET)?.into()).await?;
-    refuse_others(&stream, geteuid().as_raw())?;
+    check_peer_uid(&stream, geteuid().as_raw())?;
     let mut lines = BufReader::new(stream).lines();
     while let Some(line) = lines.next_line().await? {
         let proxy = proxy.clone();

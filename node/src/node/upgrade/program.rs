@@ -32,10 +32,10 @@ impl Invocation {
 }
 
 /// The path by which this process was started. Must be called at the start, while it still leads to the running program.
-pub(super) fn own() -> PathBuf {
+pub(super) fn current() -> PathBuf {
     let invocation = Invocation {
         command: env::args_os().next().unwrap_or_default().into(),
-        directory: own_directory().unwrap_or_default(),
+        directory: logical_current_dir().unwrap_or_default(),
         search_path: env::var_os("PATH").unwrap_or_default(),
     };
     // A parent process can put anything into `argv[0]`.
@@ -63,11 +63,11 @@ pub(super) fn guess(pid: i32) -> Option<PathBuf> {
 /// Makes the path of an existing file absolute, and keeps its symbolic links.
 pub(super) fn absolute(path: &Path) -> io::Result<PathBuf> {
     fs::metadata(path)?;
-    if path.is_absolute() { Ok(path.to_owned()) } else { Ok(own_directory()?.join(path)) }
+    if path.is_absolute() { Ok(path.to_owned()) } else { Ok(logical_current_dir()?.join(path)) }
 }
 
 /// The working directory with the symbolic links through which it was entered, as `pwd -L` prints it.
-fn own_directory() -> io::Result<PathBuf> {
+fn logical_current_dir() -> io::Result<PathBuf> {
     let logical = env::var_os("PWD").map(PathBuf::from);
     let logical = logical.filter(|path| path.is_absolute() && is_same_file(path, Path::new(".")));
     logical.map_or_else(env::current_dir, Ok)

@@ -21,8 +21,8 @@ fn connections(count: u64) -> Demand {
 /// new number of replicas, `None` if it stays.
 #[track_caller]
 fn check(current: u32, now: u64, peak: Option<u64>, since: Option<u64>, expected: Option<u32>) {
-    let seen = Seen { now: connections(now), peak: peak.map(connections) };
-    let decision = decide(&rules(2, 8), current, seen, since.map(Duration::from_secs));
+    let summary = DemandSummary { now: connections(now), peak: peak.map(connections) };
+    let decision = decide(&rules(2, 8), current, summary, since.map(Duration::from_secs));
     assert_eq!(
         decision.map(|decision| decision.replicas),
         expected,
@@ -31,7 +31,7 @@ fn check(current: u32, now: u64, peak: Option<u64>, since: Option<u64>, expected
 }
 
 #[test]
-fn it_grows_beyond_the_tolerance_and_shrinks_only_with_room() {
+fn scales_up_beyond_the_tolerance_and_down_only_with_headroom() {
     // The load is enough, a little too much, too much, far too much, and more than there may be replicas for.
     check(2, 200, None, None, None);
     check(2, 219, None, None, None);
@@ -48,7 +48,7 @@ fn it_grows_beyond_the_tolerance_and_shrinks_only_with_room() {
 }
 
 #[test]
-fn it_keeps_to_the_cooldown_and_to_the_bounds() {
+fn respects_the_cooldown_and_the_bounds() {
     check(2, 750, None, Some(59), None);
     check(2, 750, None, Some(60), Some(8));
     check(4, 0, Some(0), Some(59), None);
@@ -58,13 +58,13 @@ fn it_keeps_to_the_cooldown_and_to_the_bounds() {
 }
 
 #[test]
-fn the_target_that_needs_most_decides_and_is_named() {
+fn most_demanding_target_decides_and_is_named_in_the_reason() {
     let rules =
         Autoscale { target_requests_per_second: Some(1_000), target_cpu_percent: Some(50), ..rules(1, 20) };
-    let decided = |demand| decide(&rules, 2, Seen { now: demand, peak: None }, None).unwrap();
-    let busy = Demand { connections: 300, begun_per_second: 5_000, cpu_percent: 120 };
-    let why = "5000 requests per second, of which 1000 are for one replica";
-    assert_eq!(decided(busy), Decision { replicas: 5, why: why.to_owned() });
+    let decided = |demand| decide(&rules, 2, DemandSummary { now: demand, peak: None }, None).unwrap();
+    let busy = Demand { connections: 300, requests_per_second: 5_000, cpu_percent: 120 };
+    let reason = "5000 requests per second, of which 1000 are for one replica";
+    assert_eq!(decided(busy), Decision { replicas: 5, reason: reason.to_owned() });
     assert_eq!(decided(Demand { cpu_percent: 400, ..busy }).replicas, 8);
 }
 
@@ -98,11 +98,11 @@ fn run(
         while samples.get(1).is_some_and(|(time, _)| second - time >= cooldown) {
             samples.pop_front();
         }
-        let whole = second - samples[0].0 >= cooldown;
-        let peak = whole.then(|| connections(samples.iter().map(|(_, load)| *load).max().unwrap()));
-        let seen = Seen { now: connections(now), peak };
+        let covers_cooldown = second - samples[0].0 >= cooldown;
+        let peak = covers_cooldown.then(|| connections(samples.iter().map(|(_, load)| *load).max().unwrap()));
+        let summary = DemandSummary { now: connections(now), peak };
         let since = changed.map(|changed| Duration::from_secs(second - changed));
-        if let Some(decision) = decide(rules, current, seen, since) {
+        if let Some(decision) = decide(rules, current, summary, since) {
             assert!((rules.min..=rules.max).contains(&decision.replicas), "seed {seed}: {decision:?}");
             assert!(since.is_none_or(|since| since >= rules.cooldown), "seed {seed}: too soon");
             assert_ne!(decision.replicas, current);
@@ -115,7 +115,7 @@ fn run(
 }
 
 #[test]
-fn noise_moves_nothing_and_a_day_moves_it_up_once_and_down_once() {
+fn noise_causes_no_flapping_and_a_daily_peak_scales_up_then_down() {
     for seed in 0..200 {
         let rules = rules(1, 20);
         // One hour of a load that varies by a tenth either way: it settles, and stays.
@@ -139,7 +139,7 @@ fn noise_moves_nothing_and_a_day_moves_it_up_once_and_down_once() {
 }
 
 #[test]
-fn a_short_gust_is_answered_and_not_forgotten_at_once() {
+fn short_spike_scales_up_and_delays_scaling_down() {
     let load = |second: u64, _: &mut Random| if (100..110).contains(&second) { 500 } else { 80 };
     let changes = run(&rules(1, 8), load, 400, 1);
     assert_eq!(changes[0], (100, 5));

@@ -22,7 +22,7 @@ fn fleet(nodes: &[&str]) -> Fleet {
                 ("draining", _) => member.availability = Availability::Draining,
                 ("left", _) => member.availability = Availability::Left,
                 ("region", region) => member.region = region.to_owned(),
-                ("load", load) => give(&mut fleet, node, load.parse().unwrap()),
+                ("load", load) => add_load(&mut fleet, node, load.parse().unwrap()),
                 (label, value) => drop(member.labels.insert(label.to_owned(), value.to_owned())),
             }
         }
@@ -32,7 +32,7 @@ fn fleet(nodes: &[&str]) -> Fleet {
 }
 
 /// Gives a node this number of other apps.
-fn give(fleet: &mut Fleet, node: NodeId, apps: u64) {
+fn add_load(fleet: &mut Fleet, node: NodeId, apps: u64) {
     let assignment = Arc::new(Assignment {
         desired: Desired::Serve,
         percent: 100,
@@ -69,7 +69,7 @@ fn check(nodes: &[&str], placement: &str, current: &[u64], down: &[u64], expecte
 const SIX: [&str; 6] = ["1 a", "2 a", "3 b", "4 b", "5 c", "6 c"];
 
 #[test]
-fn all_means_every_node_that_may() {
+fn all_means_every_eligible_node() {
     check(&SIX, "{}", &[], &[], &[1, 2, 3, 4, 5, 6]);
     check(&SIX, "{}", &[], &[2, 3], &[1, 2, 3, 4, 5, 6]);
     let mixed = ["1 a", "2 a cordoned", "3 b draining", "4 b left", "5 c region=ber", "6 c ssd=yes"];
@@ -81,7 +81,7 @@ fn all_means_every_node_that_may() {
 }
 
 #[test]
-fn a_number_is_spread_over_zones_first() {
+fn replicas_are_spread_over_zones_first() {
     check(&SIX, r#"{"replicas":3}"#, &[], &[], &[1, 3, 5]);
     check(&SIX, r#"{"replicas":4}"#, &[], &[], &[1, 2, 3, 5]);
     check(&SIX, r#"{"replicas":9}"#, &[], &[], &[1, 2, 3, 4, 5, 6]);
@@ -89,14 +89,14 @@ fn a_number_is_spread_over_zones_first() {
 }
 
 #[test]
-fn the_least_loaded_node_of_a_zone_is_taken() {
+fn least_loaded_node_of_a_zone_is_chosen() {
     let loaded = ["1 a load=2", "2 a load=1", "3 b load=9", "4 b load=8"];
     check(&loaded, r#"{"replicas":2}"#, &[], &[], &[2, 4]);
     check(&loaded, r#"{"replicas":2,"spread":"node"}"#, &[], &[], &[1, 2]);
 }
 
 #[test]
-fn what_a_node_has_it_keeps() {
+fn existing_replicas_stay_on_eligible_nodes() {
     // Sharing a zone, being down, and being crowded are no reasons to move.
     check(&SIX, r#"{"replicas":2}"#, &[1, 2], &[1, 2], &[1, 2]);
     // One more replica goes to a zone that has none yet.
@@ -107,7 +107,7 @@ fn what_a_node_has_it_keeps() {
 }
 
 #[test]
-fn fewer_replicas_leave_the_fullest_zone_and_the_dead_first() {
+fn scaling_down_removes_down_nodes_and_the_fullest_zone_first() {
     check(&SIX, r#"{"replicas":2}"#, &[1, 2, 3], &[], &[1, 3]);
     check(&SIX, r#"{"replicas":2}"#, &[1, 2, 3], &[3], &[1, 2]);
 }
@@ -122,7 +122,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn placements_are_even_stable_and_done_once(
+    fn placements_are_balanced_stable_and_idempotent(
         zones in vec((0..4_u8, 0..5_u64), 1..12),
         count in 1..8_u32,
         more in 0..4_u32,
@@ -163,21 +163,21 @@ proptest! {
 }
 
 /// A fleet whose apps have one port each and serve where they were placed, one after the other.
-struct Town {
+struct TestFleet {
     fleet: Fleet,
     live: BTreeSet<NodeId>,
 }
 
-impl Town {
+impl TestFleet {
     fn new(nodes: &[&str], apps: usize, placement: &str) -> Self {
         let mut fleet = fleet(nodes);
         fleet.cluster.id = flotilla_raft_store::ClusterId("c1".to_owned());
         let live: BTreeSet<_> = fleet.members.keys().copied().collect();
-        let mut town = Self { fleet, live };
+        let mut cluster = Self { fleet, live };
         for number in 0..apps {
-            town.serve(&format!("app-{number}"), placement);
+            cluster.serve(&format!("app-{number}"), placement);
         }
-        town
+        cluster
     }
 
     /// Applies an app through the log as a user would, and skips the steps of its rollout.
@@ -203,8 +203,8 @@ impl Town {
         }
     }
 
-    fn on(&self, node: NodeId) -> usize {
-        self.fleet.assignments.get(&node).map_or(0, |of_node| of_node.len())
+    fn app_count(&self, node: NodeId) -> usize {
+        self.fleet.assignments.get(&node).map_or(0, |assignments| assignments.len())
     }
 
     fn nodes_of(&self, app: &AppName) -> BTreeSet<NodeId> {
@@ -216,13 +216,13 @@ impl Town {
         let lost = BTreeSet::new();
         let mut moves = 0;
         for _ in 0..1_000 {
-            let made = rebalance(&self.fleet, Nodes { live: &self.live, lost: &lost });
-            if made.is_empty() {
+            let transitions = rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost });
+            if transitions.is_empty() {
                 return moves;
             }
-            moves += made.len();
+            moves += transitions.len();
             let mut moved = Vec::new();
-            for transition in made {
+            for transition in transitions {
                 let flotilla_raft_store::Transition::Place { app, generation, node } = &transition else {
                     panic!("a move is a placement")
                 };
@@ -232,7 +232,11 @@ impl Town {
                 let command = flotilla_raft_store::Command { request: None, time: Timestamp(index), change };
                 self.fleet.apply(index, &command).unwrap();
             }
-            assert_eq!(rebalance(&self.fleet, Nodes { live: &self.live, lost: &lost }), [], "moves overlap");
+            assert_eq!(
+                rebalance(&self.fleet, LivenessSets { live: &self.live, lost: &lost }),
+                [],
+                "moves overlap"
+            );
             // Each app leaves the node that it can best do without; the new one stays.
             for (app, generation, to) in moved {
                 let current = self.nodes_of(&app);
@@ -241,9 +245,9 @@ impl Town {
                     place(&self.fleet, &spec, &current, &self.live).into_iter().collect();
                 assert!(wanted.contains(&to), "{app} leaves the node it was moved to");
                 for node in current.difference(&wanted) {
-                    let of_node = self.fleet.assignments.get_mut(node).unwrap();
-                    let gone = of_node.remove(&(app.clone(), generation)).unwrap();
-                    self.fleet.ports.remove(&(*node, PortId::tcp(gone.ports[0])));
+                    let assignments = self.fleet.assignments.get_mut(node).unwrap();
+                    let removed = assignments.remove(&(app.clone(), generation)).unwrap();
+                    self.fleet.ports.remove(&(*node, PortId::tcp(removed.ports[0])));
                 }
             }
         }
@@ -253,78 +257,78 @@ impl Town {
 
 #[test]
 fn a_new_node_gets_its_share_and_a_node_of_double_weight_twice_as_much() {
-    let mut town = Town::new(&["1 a", "2 a", "3 a"], 60, r#"{"replicas":2,"spread":"node"}"#);
-    assert_eq!([1, 2, 3].map(|node| town.on(NodeId(node))), [40, 40, 40]);
-    town.fleet.members.extend(fleet(&["4 a"]).members);
-    town.live.insert(NodeId(4));
-    assert_eq!(town.rebalance(), 30);
-    assert_eq!([1, 2, 3, 4].map(|node| town.on(NodeId(node))), [30, 30, 30, 30]);
-    let mut large = Member::clone(&town.fleet.members[&NodeId(4)]);
+    let mut cluster = TestFleet::new(&["1 a", "2 a", "3 a"], 60, r#"{"replicas":2,"spread":"node"}"#);
+    assert_eq!([1, 2, 3].map(|node| cluster.app_count(NodeId(node))), [40, 40, 40]);
+    cluster.fleet.members.extend(fleet(&["4 a"]).members);
+    cluster.live.insert(NodeId(4));
+    assert_eq!(cluster.rebalance(), 30);
+    assert_eq!([1, 2, 3, 4].map(|node| cluster.app_count(NodeId(node))), [30, 30, 30, 30]);
+    let mut large = Member::clone(&cluster.fleet.members[&NodeId(4)]);
     large.weight = 200;
-    town.fleet.members.insert(NodeId(4), Arc::new(large));
-    town.rebalance();
-    assert_eq!(town.on(NodeId(4)), 48);
+    cluster.fleet.members.insert(NodeId(4), Arc::new(large));
+    cluster.rebalance();
+    assert_eq!(cluster.app_count(NodeId(4)), 48);
 }
 
 #[test]
-fn a_new_zone_gets_one_of_each_app() {
-    let mut town = Town::new(&["1 a", "2 a", "3 b", "4 b"], 8, r#"{"replicas":3}"#);
-    town.fleet.members.extend(fleet(&["5 c"]).members);
-    town.live.insert(NodeId(5));
-    assert_eq!(town.rebalance(), 8);
-    assert_eq!(town.on(NodeId(5)), 8);
+fn new_zone_gets_one_replica_of_each_app() {
+    let mut cluster = TestFleet::new(&["1 a", "2 a", "3 b", "4 b"], 8, r#"{"replicas":3}"#);
+    cluster.fleet.members.extend(fleet(&["5 c"]).members);
+    cluster.live.insert(NodeId(5));
+    assert_eq!(cluster.rebalance(), 8);
+    assert_eq!(cluster.app_count(NodeId(5)), 8);
 }
 
 #[test]
-fn others_stand_in_for_a_lost_node_and_one_goes_when_it_returns() {
-    let town = Town::new(&["1 a", "2 b", "3 b", "4 c load=3"], 1, r#"{"replicas":2}"#);
+fn lost_node_is_replaced_and_the_surplus_is_removed_when_it_returns() {
+    let cluster = TestFleet::new(&["1 a", "2 b", "3 b", "4 c load=3"], 1, r#"{"replicas":2}"#);
     let app = AppName::parse("app-0").unwrap();
-    let spec = town.fleet.apps[&app].spec.clone();
-    assert_eq!(town.nodes_of(&app), ids(&[1, 2]));
-    let among = |current: &[u64], lost: &[u64]| -> Vec<u64> {
+    let spec = cluster.fleet.apps[&app].spec.clone();
+    assert_eq!(cluster.nodes_of(&app), ids(&[1, 2]));
+    let place_with = |current: &[u64], lost: &[u64]| -> Vec<u64> {
         let lost = ids(lost);
-        let live: BTreeSet<_> = town.live.difference(&lost).copied().collect();
-        let nodes = Nodes { live: &live, lost: &lost };
-        let placed = place_among(&town.fleet, &spec, &ids(current), nodes, &Loads::of(&town.fleet));
+        let live: BTreeSet<_> = cluster.live.difference(&lost).copied().collect();
+        let nodes = LivenessSets { live: &live, lost: &lost };
+        let placed = place_among(&cluster.fleet, &spec, &ids(current), nodes, &PortLoads::of(&cluster.fleet));
         placed.into_iter().map(|node| node.0).collect()
     };
-    assert_eq!(among(&[1, 2], &[1]), [2, 4]);
+    assert_eq!(place_with(&[1, 2], &[1]), [2, 4]);
     // The lost node is back and the stand-in has more to do, so the app is where it was.
-    assert_eq!(among(&[1, 2, 4], &[]), [1, 2]);
+    assert_eq!(place_with(&[1, 2, 4], &[]), [1, 2]);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_fleet_that_grows_is_even_again_after_a_share_of_moves(
+    fn added_node_is_balanced_with_at_most_its_share_of_moves(
         nodes in 2..7_u64,
         apps in 1..40_usize,
         replicas in 1..4_u32,
     ) {
         let lines: Vec<String> = (1..=nodes).map(|id| format!("{id} a")).collect();
         let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
-        let mut town = Town::new(&lines, apps, &format!(r#"{{"replicas":{replicas},"spread":"node"}}"#));
-        let even = |town: &Town, nodes: u64| {
-            let loads: Vec<usize> = (1..=nodes).map(|id| town.on(NodeId(id))).collect();
+        let mut cluster = TestFleet::new(&lines, apps, &format!(r#"{{"replicas":{replicas},"spread":"node"}}"#));
+        let even = |cluster: &TestFleet, nodes: u64| {
+            let loads: Vec<usize> = (1..=nodes).map(|id| cluster.app_count(NodeId(id))).collect();
             let of_app = replicas.min(u32::try_from(nodes).unwrap()) as usize;
             (loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, loads.iter().sum::<usize>(), of_app)
         };
-        let (is_even, total, _) = even(&town, nodes);
+        let (is_even, total, _) = even(&cluster, nodes);
         prop_assert!(is_even, "placed unevenly");
-        prop_assert_eq!(town.rebalance(), 0, "it was even already");
+        prop_assert_eq!(cluster.rebalance(), 0, "it was even already");
 
         let new = nodes + 1;
-        town.fleet.members.extend(fleet(&[format!("{new} a").as_str()]).members);
-        town.live.insert(NodeId(new));
+        cluster.fleet.members.extend(fleet(&[format!("{new} a").as_str()]).members);
+        cluster.live.insert(NodeId(new));
         // Apps that wanted more nodes than there were now get the new one, which is no move.
         if u64::from(replicas) > nodes {
             return Ok(());
         }
         let share = total.div_ceil(usize::try_from(new).unwrap());
-        let moves = town.rebalance();
+        let moves = cluster.rebalance();
         prop_assert!(moves <= share, "{moves} moves, and a share is {share}");
-        prop_assert!(even(&town, new).0, "not even after {moves} moves");
+        prop_assert!(even(&cluster, new).0, "not even after {moves} moves");
     }
 }
 
@@ -347,20 +351,20 @@ fn fifty_thousand_port_assignments_of_a_node_are_planned() {
     fleet.members.insert(NodeId(1), Arc::new(wide));
     let live = ids(&[1]);
     let lost = BTreeSet::new();
-    let begun = tokio::time::Instant::now();
-    let mut loads = Loads::of(&fleet);
+    let start = tokio::time::Instant::now();
+    let mut loads = PortLoads::of(&fleet);
     let mut apps = Vec::new();
     for spec in specs {
         let current = nodes_of(&fleet, &spec.name);
-        let placed = place_among(&fleet, &spec, &current, Nodes { live: &live, lost: &lost }, &loads);
+        let placed = place_among(&fleet, &spec, &current, LivenessSets { live: &live, lost: &lost }, &loads);
         placed.iter().for_each(|node| loads.add(*node, &spec));
         apps.push(flotilla_raft_store::ApplyApp { spec, if_version: None, placed });
     }
-    let placed = begun.elapsed();
+    let placed = start.elapsed();
     let change = flotilla_raft_store::Change::ApplyApps { apps };
     let command = flotilla_raft_store::Command { request: None, time: Timestamp(1), change };
     fleet.apply(1, &command).unwrap();
-    let applied = begun.elapsed() - placed;
+    let applied = start.elapsed() - placed;
     assert_eq!(fleet.ports.len(), 50_000);
     eprintln!("placed in {placed:?}; ports chosen, and all written to the fleet, in {applied:?}");
 }

@@ -9,182 +9,190 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_raft_store::{Desired, Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
 use flotilla_spec::AppName;
 
-use super::{Plan, waiting::seconds};
+use super::{Plan, waiting::ceil_seconds};
 use crate::rollout::{
-    observed::{Drained, Observed, Readiness},
+    observed::{BalancerDrainStatus, ObservedState, Readiness},
     placement,
 };
 
 /// Most reasons that are named; the others are counted.
-const NAMED_MAX: usize = 3;
+const REASONS_SHOWN_MAX: usize = 3;
 
-enum Next {
-    Phase(DrainPhase, String),
+enum DrainAction {
+    Advance(DrainPhase, String),
     Wait(Vec<String>),
 }
 
-struct Leaving<'a> {
+struct DrainingNode<'a> {
     fleet: &'a Fleet,
-    observed: &'a Observed,
+    observed: &'a ObservedState,
     now: Timestamp,
     node: NodeId,
     drain: Drain,
 }
 
-pub(super) fn drains(fleet: &Fleet, observed: &Observed, now: Timestamp, plan: &mut Plan) {
+pub(super) fn plan_drains(fleet: &Fleet, observed: &ObservedState, now: Timestamp, plan: &mut Plan) {
     // A new leader does not know yet which nodes serve what.
-    if !observed.may_blame() {
+    if !observed.grace_period_elapsed() {
         return;
     }
     for (&node, member) in &fleet.members {
         let Some(drain) = member.drain.filter(|drain| !drain.phase.is_over()) else { continue };
-        match (Leaving { fleet, observed, now, node, drain }).next() {
-            Next::Phase(phase, why) => {
-                plan.commands.push(Transition::AdvanceDrain { node, phase, why });
+        match (DrainingNode { fleet, observed, now, node, drain }).next_action() {
+            DrainAction::Advance(phase, reason) => {
+                plan.commands.push(Transition::AdvanceDrain { node, phase, why: reason });
             }
-            Next::Wait(why) => drop(plan.drains.insert(node, why)),
+            DrainAction::Wait(reason) => drop(plan.drains.insert(node, reason)),
         }
     }
 }
 
-impl Leaving<'_> {
-    fn next(&self) -> Next {
+impl DrainingNode<'_> {
+    fn next_action(&self) -> DrainAction {
         if self.now >= self.drain.deadline {
             let left = match self.observed.live(self.node) {
-                Some(seen) => connections(seen.connections),
+                Some(node_report) => describe_connections(node_report.connections),
                 None => "it does not report".to_owned(),
             };
-            return Next::Phase(DrainPhase::Cut, left);
+            return DrainAction::Advance(DrainPhase::Cut, left);
         }
         match self.drain.phase {
-            DrainPhase::LameDuck => self.be_quiet(),
-            DrainPhase::Quiet => self.begin_to_drain(),
-            DrainPhase::Draining | DrainPhase::Empty | DrainPhase::Cut => self.be_empty(),
+            DrainPhase::LameDuck => self.await_rerouting(),
+            DrainPhase::Quiet => self.await_idle(),
+            DrainPhase::Draining | DrainPhase::Empty | DrainPhase::Cut => self.await_empty(),
         }
     }
 
-    fn be_quiet(&self) -> Next {
-        let mut missing = Vec::new();
+    fn await_rerouting(&self) -> DrainAction {
+        let mut blockers = Vec::new();
         let mut confirmed = false;
-        let others = Others { fleet: self.fleet, observed: self.observed, node: self.node };
-        for app in serves(self.fleet, self.node) {
-            match self.observed.drained(self.node, app) {
-                Drained::NoneConfigured => {}
-                Drained::Yes => confirmed = true,
-                Drained::No => missing.push(format!("a balancer still sends it sessions of `{app}`")),
-                Drained::Unknown => missing.push(format!("a balancer does not say where it sends `{app}`")),
+        let others = OtherNodes { fleet: self.fleet, observed: self.observed, node: self.node };
+        for app in served_apps(self.fleet, self.node) {
+            match self.observed.drain_status(self.node, app) {
+                BalancerDrainStatus::NoneConfigured => {}
+                BalancerDrainStatus::Confirmed => confirmed = true,
+                BalancerDrainStatus::StillRouting => {
+                    blockers.push(format!("a balancer still sends it sessions of `{app}`"))
+                }
+                BalancerDrainStatus::Unknown => {
+                    blockers.push(format!("a balancer does not say where it sends `{app}`"))
+                }
             }
-            if !others.serve(app) && others.may_take(app) {
-                missing.push(format!("no other node serves `{app}` yet"));
+            if !others.any_serves(app) && others.any_eligible(app) {
+                blockers.push(format!("no other node serves `{app}` yet"));
             }
         }
-        if missing.is_empty() {
-            let mut why =
+        if blockers.is_empty() {
+            let mut reason =
                 if confirmed { "the balancers have confirmed" } else { "no balancer is told" }.to_owned();
-            let last = last_of(self.fleet, self.observed, self.node);
-            if !last.is_empty() {
-                let last = last.iter().map(|app| format!("no other node may take `{app}`"));
-                why = format!("{why}, and {}", named(last.collect()).join(", and "));
+            let stranded = stranded_apps(self.fleet, self.observed, self.node);
+            if !stranded.is_empty() {
+                let stranded = stranded.iter().map(|app| format!("no other node may take `{app}`"));
+                reason = format!("{reason}, and {}", truncate_reasons(stranded.collect()).join(", and "));
             }
-            return Next::Phase(DrainPhase::Quiet, why);
+            return DrainAction::Advance(DrainPhase::Quiet, reason);
         }
-        self.unless_half(DrainPhase::Quiet, missing)
+        self.wait_until_halfway(DrainPhase::Quiet, blockers)
     }
 
-    fn begin_to_drain(&self) -> Next {
-        let Some(seen) = self.observed.live(self.node) else {
-            return Next::Wait(vec!["it does not report".to_owned()]);
+    fn await_idle(&self) -> DrainAction {
+        let Some(node_report) = self.observed.live(self.node) else {
+            return DrainAction::Wait(vec!["it does not report".to_owned()]);
         };
-        let quiet = (seen.load.quiet_for + seen.age).min(self.now.since(self.drain.since));
+        let quiet = (node_report.load.quiet_for + node_report.age).min(self.now.since(self.drain.since));
         let wanted = self.drain.quiet;
         if quiet >= wanted {
-            let why = format!("no session has begun for {}", humantime::format_duration(wanted));
-            return Next::Phase(DrainPhase::Draining, why);
+            let reason = format!("no session has begun for {}", humantime::format_duration(wanted));
+            return DrainAction::Advance(DrainPhase::Draining, reason);
         }
-        let (quiet, wanted) = (quiet.as_secs(), seconds(wanted));
-        self.unless_half(
+        let (quiet, wanted) = (quiet.as_secs(), ceil_seconds(wanted));
+        self.wait_until_halfway(
             DrainPhase::Draining,
             vec![format!("no session has begun for {quiet} s, {wanted} s are waited for")],
         )
     }
 
-    fn be_empty(&self) -> Next {
-        let Some(seen) = self.observed.live(self.node) else {
-            return Next::Wait(vec!["it does not report".to_owned()]);
+    fn await_empty(&self) -> DrainAction {
+        let Some(node_report) = self.observed.live(self.node) else {
+            return DrainAction::Wait(vec!["it does not report".to_owned()]);
         };
         let since = self.now.since(self.drain.since);
-        if seen.connections == 0 && seen.age < since {
-            return Next::Phase(DrainPhase::Empty, String::new());
+        if node_report.connections == 0 && node_report.age < since {
+            return DrainAction::Advance(DrainPhase::Empty, String::new());
         }
-        let left = seconds(Duration::from_millis(self.drain.deadline.0.saturating_sub(self.now.0)));
-        Next::Wait(vec![format!("{}, which are cut in {left} s", connections(seen.connections))])
+        let left = ceil_seconds(Duration::from_millis(self.drain.deadline.0.saturating_sub(self.now.0)));
+        DrainAction::Wait(vec![format!(
+            "{}, which are cut in {left} s",
+            describe_connections(node_report.connections)
+        )])
     }
 
-    fn unless_half(&self, next: DrainPhase, missing: Vec<String>) -> Next {
-        let all = self.drain.deadline.since(self.drain.started);
-        let missing = named(missing);
-        if self.now.since(self.drain.started) < all / 2 {
-            return Next::Wait(missing);
+    fn wait_until_halfway(&self, next: DrainPhase, blockers: Vec<String>) -> DrainAction {
+        let total = self.drain.deadline.since(self.drain.started);
+        let blockers = truncate_reasons(blockers);
+        if self.now.since(self.drain.started) < total / 2 {
+            return DrainAction::Wait(blockers);
         }
-        Next::Phase(next, format!("half of the time has passed, and {}", missing.join(", and ")))
+        DrainAction::Advance(next, format!("half of the time has passed, and {}", blockers.join(", and ")))
     }
 }
 
 /// Apps that only this node serves and that no other node may take: they end with it.
-pub(crate) fn last_of(fleet: &Fleet, observed: &Observed, node: NodeId) -> Vec<AppName> {
-    let others = Others { fleet, observed, node };
-    let living = |app: &&AppName| fleet.apps.get(*app).is_some_and(|record| !record.deleted);
-    let apps = serves(fleet, node).into_iter().filter(living);
-    apps.filter(|app| !others.serve(app) && !others.may_take(app)).cloned().collect()
+pub(crate) fn stranded_apps(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Vec<AppName> {
+    let others = OtherNodes { fleet, observed, node };
+    let exists = |app: &&AppName| fleet.apps.get(*app).is_some_and(|record| !record.deleted);
+    let apps = served_apps(fleet, node).into_iter().filter(exists);
+    apps.filter(|app| !others.any_serves(app) && !others.any_eligible(app)).cloned().collect()
 }
 
-fn serves(fleet: &Fleet, node: NodeId) -> BTreeSet<&AppName> {
-    let of_node = fleet.assignments.get(&node).into_iter().flatten();
-    let serves = of_node.filter(|(_, asked)| asked.desired == Desired::Serve);
-    serves.map(|((app, _), _)| app).collect()
+fn served_apps(fleet: &Fleet, node: NodeId) -> BTreeSet<&AppName> {
+    let assignments = fleet.assignments.get(&node).into_iter().flatten();
+    let serving = assignments.filter(|(_, assignment)| assignment.desired == Desired::Serve);
+    serving.map(|((app, _), _)| app).collect()
 }
 
 /// The other nodes of a fleet that one node leaves.
-struct Others<'a> {
+struct OtherNodes<'a> {
     fleet: &'a Fleet,
-    observed: &'a Observed,
+    observed: &'a ObservedState,
     node: NodeId,
 }
 
-impl Others<'_> {
-    fn serve(&self, app: &AppName) -> bool {
+impl OtherNodes<'_> {
+    fn any_serves(&self, app: &AppName) -> bool {
         let others = self.fleet.members.iter().filter(|(node, member)| {
             **node != self.node && member.wants_traffic() && self.observed.live(**node).is_some()
         });
         others.into_iter().any(|(node, _)| {
             self.fleet.assignments_of(*node, app).any(|(generation, _)| {
                 let report = self.observed.live(*node);
-                let report = report.and_then(|seen| seen.generations.get(&(app.clone(), generation)));
+                let report =
+                    report.and_then(|node_report| node_report.generations.get(&(app.clone(), generation)));
                 report.is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
             })
         })
     }
 
-    fn may_take(&self, app: &AppName) -> bool {
+    fn any_eligible(&self, app: &AppName) -> bool {
         let Some(record) = self.fleet.apps.get(app).filter(|record| !record.deleted) else { return false };
         self.fleet.members.iter().any(|(node, member)| {
             *node != self.node
                 && self.observed.live(*node).is_some()
-                && placement::may_have(&self.fleet.current_spec(record).placement, member, false)
+                && placement::is_eligible(&self.fleet.current_spec(record).placement, member, false)
         })
     }
 }
 
-fn connections(count: u64) -> String {
+fn describe_connections(count: u64) -> String {
     match count {
         1 => "1 connection is left".to_owned(),
         count => format!("{count} connections are left"),
     }
 }
 
-fn named(mut reasons: Vec<String>) -> Vec<String> {
-    let more = reasons.len().saturating_sub(NAMED_MAX);
-    reasons.truncate(NAMED_MAX);
+fn truncate_reasons(mut reasons: Vec<String>) -> Vec<String> {
+    let more = reasons.len().saturating_sub(REASONS_SHOWN_MAX);
+    reasons.truncate(REASONS_SHOWN_MAX);
     if more > 0 {
         reasons.push(format!("{more} more reasons like these"));
     }

@@ -23,7 +23,7 @@ use flotilla_proxy::{GenerationStats, metrics::LATENCY_BUCKETS};
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AbortOn;
 
-use crate::rollout::observed::{Before, Window, is_silence};
+use crate::rollout::observed::{BakeWindow, Baseline, is_silence};
 
 /// Fewest requests of the old generation in the window for its failures to count: a single failure among three
 /// requests must not excuse everything.
@@ -33,145 +33,149 @@ const SILENCE_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    AsWell,
+    Pass,
     /// There are too few requests to judge by. `is_idle` says that waiting for more is useless, too.
-    TooFew {
+    TooFewSamples {
         sampled: u64,
-        of: u64,
+        required: u64,
         is_idle: bool,
     },
-    Worse {
-        how: String,
+    Fail {
+        description: String,
     },
     /// The requests have stopped. `left` is how long that must still last to be sure.
     Silent {
-        how: String,
+        description: String,
         left: Duration,
     },
 }
 
 /// Counts the requests that went wrong in one way.
-type Counted = fn(&GenerationStats) -> u64;
+type FailureCounter = fn(&GenerationStats) -> u64;
 
-pub(super) fn judge(policy: &AbortOn, window: &Window, from: GenerationId) -> Verdict {
-    let Window { new, old, .. } = window;
+pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId) -> Verdict {
+    let BakeWindow { new, old, .. } = window;
     let needed = u64::from(policy.min_requests);
-    let ways: [(&str, Counted); 3] = [
-        ("were answered with 5xx", |tally| tally.errors),
-        ("found no target", |tally| tally.unreached),
-        ("were reset", |tally| tally.resets),
+    let failure_kinds: [(&str, FailureCounter); 3] = [
+        ("were answered with 5xx", |stats| stats.errors),
+        ("found no target", |stats| stats.unreached),
+        ("were reset", |stats| stats.resets),
     ];
-    for (how, count) in ways {
-        let (bad, before) = (count(new), count(old));
-        if policy.error_percent > 0 && bad > 0 && exceeds(policy, bad, new.requests, before, old.requests) {
+    for (description, count) in failure_kinds {
+        let (bad, old_bad) = (count(new), count(old));
+        if policy.error_percent > 0 && bad > 0 && exceeds(policy, bad, new.requests, old_bad, old.requests) {
             let with_old = match old.requests {
                 0 => String::new(),
-                all => format!("; with generation {from} {} of {all}", percent(before, all)),
+                total => format!("; with generation {from} {} of {total}", percent(old_bad, total)),
             };
-            let all = new.requests;
-            return Verdict::Worse {
-                how: format!("{} of {all} requests {how}{with_old}", percent(bad, all)),
+            let total = new.requests;
+            return Verdict::Fail {
+                description: format!("{} of {total} requests {description}{with_old}", percent(bad, total)),
             };
         }
     }
-    if let Some(how) = refused(policy, window) {
-        return Verdict::Worse { how };
+    if let Some(description) = check_rejections(policy, window) {
+        return Verdict::Fail { description };
     }
     if !policy.p99.is_zero() {
-        let (slow, all) = slower(new, policy.p99);
-        let (slow_before, all_before) = slower(old, policy.p99);
-        let old_is_slow = all_before >= BASELINE_REQUESTS_MIN && slow_before * 100 > all_before;
-        if slow * 100 > all.max(needed) && !old_is_slow {
+        let (slow, total) = count_slow(new, policy.p99);
+        let (old_slow, old_total) = count_slow(old, policy.p99);
+        let old_is_slow = old_total >= BASELINE_REQUESTS_MIN && old_slow * 100 > old_total;
+        if slow * 100 > total.max(needed) && !old_is_slow {
             let limit = humantime::format_duration(policy.p99);
-            let how = format!("{} of {all} requests took longer than {limit}", percent(slow, all));
-            return Verdict::Worse { how };
+            let description =
+                format!("{} of {total} requests took longer than {limit}", percent(slow, total));
+            return Verdict::Fail { description };
         }
     }
     if policy.error_percent > 0
-        && let Some(how) = silent(needed, window)
+        && let Some(description) = check_silence(needed, window)
     {
-        return Verdict::Silent { how, left: SILENCE_MIN.saturating_sub(window.age) };
+        return Verdict::Silent { description, left: SILENCE_MIN.saturating_sub(window.age) };
     }
     if new.requests < needed {
-        let has_clients = window.before.steady > 0 && !window.all_silent;
-        let is_idle = new.requests + old.requests + unusually_refused(window) == 0 && !has_clients;
-        return Verdict::TooFew { sampled: new.requests, of: needed, is_idle };
+        let has_clients = window.baseline.min_rate > 0 && !window.others_silent;
+        let is_idle = new.requests + old.requests + excess_rejections(window) == 0 && !has_clients;
+        return Verdict::TooFewSamples { sampled: new.requests, required: needed, is_idle };
     }
-    Verdict::AsWell
+    Verdict::Pass
 }
 
-fn refused(policy: &AbortOn, window: &Window) -> Option<String> {
-    let Window { age, new, old, here, before, .. } = window;
-    let unusual = unusually_refused(window);
-    let (came, came_before) = (new.requests + new.rejected, old.requests + old.rejected);
+fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
+    let BakeWindow { age, new, old, node_requests, baseline, .. } = window;
+    let excess = excess_rejections(window);
+    let (received, old_received) = (new.requests + new.rejected, old.requests + old.rejected);
     let is_bad = policy.error_percent > 0
-        && unusual > 0
-        && exceeds(policy, unusual, came, old.rejected, came_before)
-        && here + unusual / 2 <= Before::within(before.requests, *age);
+        && excess > 0
+        && exceeds(policy, excess, received, old.rejected, old_received)
+        && node_requests + excess / 2 <= Baseline::expected_count(baseline.requests, *age);
     is_bad.then(|| {
-        let share = percent(new.rejected, came);
+        let share = percent(new.rejected, received);
         format!(
-            "{share} of {came} connections and requests were refused before they asked for anything: see \
+            "{share} of {received} connections and requests were refused before they asked for anything: see \
              `proxy_protocol`, `tls` and `access` of its ports"
         )
     })
 }
 
 /// Number of refused connections beyond twice the usual.
-fn unusually_refused(window: &Window) -> u64 {
-    window.new.rejected.saturating_sub(Before::within(window.before.rejected, window.age) * 2)
+fn excess_rejections(window: &BakeWindow) -> u64 {
+    window.new.rejected.saturating_sub(Baseline::expected_count(window.baseline.rejected, window.age) * 2)
 }
 
-fn silent(needed: u64, window: &Window) -> Option<String> {
-    let Window { age, here, before, all_silent, .. } = window;
-    let usual = Before::within(before.steady, *age);
-    let is_silent = usual >= needed.max(BASELINE_REQUESTS_MIN) && is_silence(*here, usual) && !all_silent;
+fn check_silence(needed: u64, window: &BakeWindow) -> Option<String> {
+    let BakeWindow { age, node_requests, baseline, others_silent, .. } = window;
+    let expected = Baseline::expected_count(baseline.min_rate, *age);
+    let is_silent = expected >= needed.max(BASELINE_REQUESTS_MIN)
+        && is_silence(*node_requests, expected)
+        && !others_silent;
     is_silent.then(|| {
-        let came = match here {
+        let received = match node_requests {
             0 => "no request".to_owned(),
             1 => "1 request".to_owned(),
-            here => format!("{here} requests"),
+            node_requests => format!("{node_requests} requests"),
         };
-        let before = Before::within(before.requests, *age);
-        format!("{came} came in {} s, where {before} did before", age.as_secs())
+        let baseline = Baseline::expected_count(baseline.requests, *age);
+        format!("{received} came in {} s, where {baseline} did before", age.as_secs())
     })
 }
 
 /// The numbers that the gate looked at, in words for the events, with all kinds of failures added up.
-pub(super) fn saw(window: &Window, from: GenerationId) -> String {
-    let failed = |tally: &GenerationStats| tally.errors + tally.unreached + tally.resets;
-    let of = |tally: &GenerationStats| percent(failed(tally), tally.requests);
+pub(super) fn summarize(window: &BakeWindow, from: GenerationId) -> String {
+    let failures = |stats: &GenerationStats| stats.errors + stats.unreached + stats.resets;
+    let failure_rate = |stats: &GenerationStats| percent(failures(stats), stats.requests);
     match (window.new.requests, window.old.requests) {
         (0, _) => "no request came".to_owned(),
-        (new, 0) => format!("{} of {new} requests failed", of(&window.new)),
+        (new, 0) => format!("{} of {new} requests failed", failure_rate(&window.new)),
         (new, old) => {
             format!(
                 "{} of {new} requests failed; with generation {from} {} of {old}",
-                of(&window.new),
-                of(&window.old)
+                failure_rate(&window.new),
+                failure_rate(&window.old)
             )
         }
     }
 }
 
 /// Whether `bad / n > error_percent + before / all`, computed in whole numbers.
-fn exceeds(policy: &AbortOn, bad: u64, requests: u64, before: u64, before_of: u64) -> bool {
+fn exceeds(policy: &AbortOn, bad: u64, requests: u64, old_bad: u64, old_requests: u64) -> bool {
     let n = u128::from(requests.max(policy.min_requests.into()));
-    let (before, all) = if before_of < BASELINE_REQUESTS_MIN { (0, 1) } else { (before, before_of) };
-    let (bad, before, all) = (u128::from(bad), u128::from(before), u128::from(all));
-    bad * 100 * all > (u128::from(policy.error_percent) * all + before * 100) * n
+    let (old_bad, total) =
+        if old_requests < BASELINE_REQUESTS_MIN { (0, 1) } else { (old_bad, old_requests) };
+    let (bad, old_bad, total) = (u128::from(bad), u128::from(old_bad), u128::from(total));
+    bad * 100 * total > (u128::from(policy.error_percent) * total + old_bad * 100) * n
 }
 
 /// Number of requests that surely took longer than `limit`, and number of all requests.
-fn slower(tally: &GenerationStats, limit: Duration) -> (u64, u64) {
+fn count_slow(stats: &GenerationStats, limit: Duration) -> (u64, u64) {
     let limit = limit.as_secs_f64();
     let lower_bounds = std::iter::once(0.0).chain(LATENCY_BUCKETS);
-    let slow = tally.latency.iter().zip(lower_bounds).filter(|(_, lower)| *lower >= limit);
-    (slow.map(|(count, _)| count).sum(), tally.latency.iter().sum())
+    let slow = stats.latency.iter().zip(lower_bounds).filter(|(_, lower)| *lower >= limit);
+    (slow.map(|(count, _)| count).sum(), stats.latency.iter().sum())
 }
 
-fn percent(part: u64, all: u64) -> String {
-    let tenths = (part * 1000).checked_div(all).unwrap_or(0);
+fn percent(part: u64, total: u64) -> String {
+    let tenths = (part * 1000).checked_div(total).unwrap_or(0);
     format!("{}.{} %", tenths / 10, tenths % 10)
 }
 
@@ -179,132 +183,149 @@ fn percent(part: u64, all: u64) -> String {
 mod tests {
     use super::*;
 
-    fn tally(requests: u64, errors: u64) -> GenerationStats {
+    fn make_stats(requests: u64, errors: u64) -> GenerationStats {
         GenerationStats { requests, errors, ..GenerationStats::default() }
     }
 
     fn check(new: GenerationStats, old: GenerationStats, expected: &str) {
-        let window =
-            Window { age: Duration::from_secs(10), here: new.requests, new, old, ..Window::default() };
-        look(&window, expected);
+        let window = BakeWindow {
+            age: Duration::from_secs(10),
+            node_requests: new.requests,
+            new,
+            old,
+            ..BakeWindow::default()
+        };
+        check_window(&window, expected);
     }
 
     #[track_caller]
-    fn look(window: &Window, expected: &str) {
+    fn check_window(window: &BakeWindow, expected: &str) {
         let policy = AbortOn { p99: Duration::from_millis(500), ..AbortOn::default() };
-        let told = match judge(&policy, window, GenerationId(6)) {
-            Verdict::AsWell => "as well".to_owned(),
-            Verdict::TooFew { sampled, of, is_idle } => format!("{sampled} of {of}, idle: {is_idle}"),
-            Verdict::Worse { how } => how,
-            Verdict::Silent { how, left } => format!("{how}, {} s left", left.as_secs()),
+        let actual = match evaluate(&policy, window, GenerationId(6)) {
+            Verdict::Pass => "as well".to_owned(),
+            Verdict::TooFewSamples { sampled, required, is_idle } => {
+                format!("{sampled} of {required}, idle: {is_idle}")
+            }
+            Verdict::Fail { description } => description,
+            Verdict::Silent { description, left } => format!("{description}, {} s left", left.as_secs()),
         };
-        assert_eq!(told, expected, "{window:?}");
+        assert_eq!(actual, expected, "{window:?}");
     }
 
     #[test]
-    fn the_new_generation_is_judged_by_the_old_one_in_the_same_window() {
-        check(tally(1000, 0), tally(1000, 0), "as well");
-        check(tally(1000, 50), tally(1000, 0), "as well");
+    fn new_generation_is_compared_with_the_old_one_in_the_same_window() {
+        check(make_stats(1000, 0), make_stats(1000, 0), "as well");
+        check(make_stats(1000, 50), make_stats(1000, 0), "as well");
         check(
-            tally(1000, 51),
-            tally(1000, 0),
+            make_stats(1000, 51),
+            make_stats(1000, 0),
             "5.1 % of 1000 requests were answered with 5xx; with generation 6 0.0 % of 1000",
         );
         // Failures that both generations have count against neither.
-        check(tally(1000, 240), tally(1000, 200), "as well");
+        check(make_stats(1000, 240), make_stats(1000, 200), "as well");
         check(
-            tally(1000, 260),
-            tally(1000, 200),
+            make_stats(1000, 260),
+            make_stats(1000, 200),
             "26.0 % of 1000 requests were answered with 5xx; with generation 6 20.0 % of 1000",
         );
         // Three requests of the old generation excuse nothing.
         check(
-            tally(100, 9),
-            tally(3, 3),
+            make_stats(100, 9),
+            make_stats(3, 3),
             "9.0 % of 100 requests were answered with 5xx; with generation 6 100.0 % of 3",
         );
     }
 
     #[test]
-    fn few_requests_are_not_judged_but_enough_failures_are() {
-        check(tally(0, 0), tally(0, 0), "0 of 100, idle: true");
-        check(tally(0, 0), tally(9, 0), "0 of 100, idle: false");
-        check(tally(99, 5), tally(0, 0), "99 of 100, idle: false");
-        check(tally(30, 6), tally(0, 0), "20.0 % of 30 requests were answered with 5xx");
+    fn small_sample_is_inconclusive_unless_enough_requests_fail() {
+        check(make_stats(0, 0), make_stats(0, 0), "0 of 100, idle: true");
+        check(make_stats(0, 0), make_stats(9, 0), "0 of 100, idle: false");
+        check(make_stats(99, 5), make_stats(0, 0), "99 of 100, idle: false");
+        check(make_stats(30, 6), make_stats(0, 0), "20.0 % of 30 requests were answered with 5xx");
     }
 
     /// A window of this many seconds. `before` has requests, their lowest rate, and refused connections, each per
     /// second.
-    fn traffic(seconds: u64, (requests, rejected): (u64, u64), before: (u64, u64, u64)) -> Window {
-        Window {
+    fn traffic(seconds: u64, (requests, rejected): (u64, u64), baseline: (u64, u64, u64)) -> BakeWindow {
+        BakeWindow {
             age: Duration::from_secs(seconds),
             new: GenerationStats { requests, rejected, ..GenerationStats::default() },
-            here: requests,
-            before: Before { requests: before.0 * 60, steady: before.1 * 60, rejected: before.2 * 60 },
-            ..Window::default()
+            node_requests: requests,
+            baseline: Baseline {
+                requests: baseline.0 * 60,
+                min_rate: baseline.1 * 60,
+                rejected: baseline.2 * 60,
+            },
+            ..BakeWindow::default()
         }
     }
 
     #[test]
-    fn connections_that_are_refused_count_where_requests_are_missing_for_it() {
-        let cut = "100.0 % of 90 connections and requests were refused before they asked for anything: see \
+    fn rejected_connections_count_only_if_requests_drop_too() {
+        let all_rejected = "100.0 % of 90 connections and requests were refused before they asked for anything: see \
                    `proxy_protocol`, `tls` and `access` of its ports";
-        look(&traffic(1, (0, 90), (100, 0, 0)), cut);
+        check_window(&traffic(1, (0, 90), (100, 0, 0)), all_rejected);
         // Only a part of the clients is refused.
-        let part = cut.replace("100.0 % of 90", "20.0 % of 1000");
-        look(&traffic(10, (800, 200), (100, 90, 0)), &part);
+        let part = all_rejected.replace("100.0 % of 90", "20.0 % of 1000");
+        check_window(&traffic(10, (800, 200), (100, 90, 0)), &part);
         // A scanner is refused, by day and by night, and no requests are missing.
-        look(&traffic(10, (1000, 200), (100, 90, 0)), "as well");
-        look(&traffic(10, (0, 200), (0, 0, 0)), "0 of 100, idle: false");
-        look(&traffic(10, (5, 200), (1, 0, 0)), "5 of 100, idle: false");
+        check_window(&traffic(10, (1000, 200), (100, 90, 0)), "as well");
+        check_window(&traffic(10, (0, 200), (0, 0, 0)), "0 of 100, idle: false");
+        check_window(&traffic(10, (5, 200), (1, 0, 0)), "5 of 100, idle: false");
         // A balancer's checks connect and go as ever, while the clients have a quiet moment.
-        look(&traffic(10, (900, 100), (100, 90, 10)), "as well");
+        check_window(&traffic(10, (900, 100), (100, 90, 10)), "as well");
         // Connections are refused everywhere, which is not this generation's doing.
         let mut everywhere = traffic(10, (800, 200), (100, 90, 0));
         everywhere.old = GenerationStats { requests: 1600, rejected: 400, ..GenerationStats::default() };
-        look(&everywhere, "as well");
+        check_window(&everywhere, "as well");
     }
 
     #[test]
-    fn silence_where_there_was_steady_traffic_is_no_quiet_night() {
+    fn loss_of_steady_traffic_is_distinguished_from_low_traffic() {
         let silent = |seconds| format!("no request came in {seconds} s, where {} did before", seconds * 100);
-        look(&traffic(3, (0, 0), (100, 80, 0)), &format!("{}, 7 s left", silent(3)));
-        look(&traffic(10, (0, 0), (100, 80, 0)), &format!("{}, 0 s left", silent(10)));
-        look(
+        check_window(&traffic(3, (0, 0), (100, 80, 0)), &format!("{}, 7 s left", silent(3)));
+        check_window(&traffic(10, (0, 0), (100, 80, 0)), &format!("{}, 0 s left", silent(10)));
+        check_window(
             &traffic(10, (20, 0), (100, 80, 0)),
             "20 requests came in 10 s, where 1000 did before, 0 s left",
         );
         // Fewer requests than before are no silence.
-        look(&traffic(10, (300, 0), (100, 80, 0)), "as well");
+        check_window(&traffic(10, (300, 0), (100, 80, 0)), "as well");
         // At night few requests come, in bursts or one now and then.
-        look(&traffic(10, (0, 0), (2, 0, 0)), "0 of 100, idle: true");
-        look(&traffic(10, (0, 0), (40, 0, 0)), "0 of 100, idle: true");
+        check_window(&traffic(10, (0, 0), (2, 0, 0)), "0 of 100, idle: true");
+        check_window(&traffic(10, (0, 0), (40, 0, 0)), "0 of 100, idle: true");
         // There are too few requests to tell yet, so the bake is extended.
-        look(&traffic(10, (0, 0), (6, 4, 0)), "0 of 100, idle: false");
-        look(&traffic(30, (0, 0), (6, 4, 0)), "no request came in 30 s, where 180 did before, 0 s left");
+        check_window(&traffic(10, (0, 0), (6, 4, 0)), "0 of 100, idle: false");
+        check_window(
+            &traffic(30, (0, 0), (6, 4, 0)),
+            "no request came in 30 s, where 180 did before, 0 s left",
+        );
         // The nodes that the rollout has not touched are as silent.
-        let home = Window { all_silent: true, ..traffic(10, (0, 0), (100, 80, 0)) };
-        look(&home, "0 of 100, idle: true");
+        let idle_everywhere = BakeWindow { others_silent: true, ..traffic(10, (0, 0), (100, 80, 0)) };
+        check_window(&idle_everywhere, "0 of 100, idle: true");
         // Requests that the old generation still gets on the node, on a port of its own or as its share, are not
         // lost.
-        look(&Window { here: 900, ..traffic(10, (0, 0), (100, 80, 0)) }, "0 of 100, idle: false");
+        check_window(
+            &BakeWindow { node_requests: 900, ..traffic(10, (0, 0), (100, 80, 0)) },
+            "0 of 100, idle: false",
+        );
     }
 
     #[test]
-    fn sessions_and_times_count_too() {
+    fn session_failures_and_latency_count_too() {
         let unreached = GenerationStats { requests: 200, unreached: 20, ..GenerationStats::default() };
-        check(unreached, tally(0, 0), "10.0 % of 200 requests found no target");
+        check(unreached, make_stats(0, 0), "10.0 % of 200 requests found no target");
         let resets = GenerationStats { requests: 200, resets: 20, ..GenerationStats::default() };
-        check(resets, tally(0, 0), "10.0 % of 200 requests were reset");
+        check(resets, make_stats(0, 0), "10.0 % of 200 requests were reset");
         // The ninth bucket ends at 250 ms, the tenth at 500 ms.
         let slow = |bucket: usize| {
-            let mut tally = tally(1000, 0);
-            tally.latency[0] = 980;
-            tally.latency[bucket] = 20;
-            tally
+            let mut stats = make_stats(1000, 0);
+            stats.latency[0] = 980;
+            stats.latency[bucket] = 20;
+            stats
         };
-        check(slow(9), tally(0, 0), "as well");
-        check(slow(10), tally(0, 0), "2.0 % of 1000 requests took longer than 500ms");
+        check(slow(9), make_stats(0, 0), "as well");
+        check(slow(10), make_stats(0, 0), "2.0 % of 1000 requests took longer than 500ms");
         check(slow(10), slow(10), "as well");
     }
 }

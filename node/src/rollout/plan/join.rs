@@ -12,20 +12,20 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppSpec, Replicas};
 
-use super::{Plan, View, Why};
-use crate::rollout::placement::{self, Nodes};
+use super::{AppView, Plan, WaitReason};
+use crate::rollout::placement::{self, LivenessSets};
 
 /// What is next for one generation on a node that should have it and does not.
 pub(super) struct Join {
     node: NodeId,
     generation: GenerationId,
-    next: Result<Transition, Why>,
+    next: Result<Transition, WaitReason>,
 }
 
 impl Join {
     /// Whether the rollout must not end in this round, because the node may be about to join it.
     pub(super) fn is_imminent(&self) -> bool {
-        matches!(self.next, Ok(_) | Err(Why::NotHeard))
+        matches!(self.next, Ok(_) | Err(WaitReason::NoReportYet))
     }
 
     /// Whether this assigns the generation to the node.
@@ -33,29 +33,26 @@ impl Join {
         self.next.is_ok() && (self.node, self.generation) == (node, generation)
     }
 
-    pub(super) fn add_to(&self, view: &View<'_>, plan: &mut Plan) {
+    pub(super) fn add_to(&self, view: &AppView<'_>, plan: &mut Plan) {
         match &self.next {
             Ok(transition) => plan.commands.push(transition.clone()),
-            Err(why) => plan.waiting.push(view.waiting(self.generation, self.node, why.clone())),
+            Err(reason) => plan.waiting.push(view.wait_status(self.generation, self.node, reason.clone())),
         }
     }
 }
 
 /// The joins for the rollout to `new`. There are none without a stable generation: a first rollout has no canary, and
 /// other nodes get the app when it completes.
-pub(super) fn joins(view: &View<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
+pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) -> Vec<Join> {
     let Some(stable) = rollout.from.filter(|_| !rollout.state.is_finished()) else { return Vec::new() };
     let record = |generation| view.fleet.generation(view.name, generation);
     let (Ok(stable_record), Ok(new_record)) = (record(stable), record(new)) else { return Vec::new() };
 
     let mut joins = Vec::new();
     let (mut with_stable, with_new) = (nodes_with(view, stable), nodes_with(view, new));
-    for node in missing(view, &stable_record.spec, &with_stable, &with_new) {
-        let next = check(view, node, stable, &stable_record.spec).map(|()| Transition::PlaceStable {
-            app: view.name.clone(),
-            generation: stable,
-            node,
-        });
+    for node in missing_nodes(view, &stable_record.spec, &with_stable, &with_new) {
+        let next = check_assignable(view, node, stable, &stable_record.spec)
+            .map(|()| Transition::PlaceStable { app: view.name.clone(), generation: stable, node });
         if next.is_ok() {
             with_stable.insert(node);
         }
@@ -64,11 +61,12 @@ pub(super) fn joins(view: &View<'_>, new: GenerationId, rollout: &Rollout) -> Ve
     if new_record.state != GenerationState::Staged {
         return joins;
     }
-    for node in missing(view, &new_record.spec, &with_new, &with_stable) {
+    for node in missing_nodes(view, &new_record.spec, &with_new, &with_stable) {
         // A rollout that all nodes have left needs this one in any case.
-        let starts_stable = with_stable.contains(&node) && !view.serves(node) && !rollout.steps.is_empty();
-        let next = check(view, node, new, &new_record.spec).and_then(|()| match starts_stable {
-            true => Err(Why::StableFirst),
+        let starts_stable =
+            with_stable.contains(&node) && !view.is_serving_healthy(node) && !rollout.steps.is_empty();
+        let next = check_assignable(view, node, new, &new_record.spec).and_then(|()| match starts_stable {
+            true => Err(WaitReason::StableFirst),
             false => Ok(Transition::JoinRollout { app: view.name.clone(), generation: new, node }),
         });
         joins.push(Join { node, generation: new, next });
@@ -76,15 +74,15 @@ pub(super) fn joins(view: &View<'_>, new: GenerationId, rollout: &Rollout) -> Ve
     joins
 }
 
-fn nodes_with(view: &View<'_>, generation: GenerationId) -> BTreeSet<NodeId> {
-    let assigned = view.assigned.iter().filter(|asked| asked.generation == generation);
-    assigned.filter(|asked| asked.assignment.desired <= Desired::Serve).map(|asked| asked.node).collect()
+fn nodes_with(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeId> {
+    let assigned = view.assigned.iter().filter(|entry| entry.generation == generation);
+    assigned.filter(|entry| entry.assignment.desired <= Desired::Serve).map(|entry| entry.node).collect()
 }
 
 /// The nodes to add to `current` so that `spec` has all its replicas. Those in `preferred` are chosen first, so that
 /// both generations go to the same replacement node.
-fn missing(
-    view: &View<'_>,
+fn missing_nodes(
+    view: &AppView<'_>,
     spec: &AppSpec,
     current: &BTreeSet<NodeId>,
     preferred: &BTreeSet<NodeId>,
@@ -92,7 +90,7 @@ fn missing(
     let (mut eligible, mut placed) = (0, 0);
     for (node, member) in &view.fleet.members {
         let has_app = current.contains(node) || preferred.contains(node);
-        if placement::may_have(&spec.placement, member, has_app) && !view.observed.is_lost(*node) {
+        if placement::is_eligible(&spec.placement, member, has_app) && !view.observed.is_lost(*node) {
             eligible += 1;
             placed += usize::from(current.contains(node));
         }
@@ -104,9 +102,9 @@ fn missing(
     if placed >= replicas {
         return Vec::new();
     }
-    let around = view.around();
-    let nodes = Nodes { live: &around.live, lost: &around.lost };
-    let mut loads = around.loads.borrow_mut();
+    let inputs = view.placement_inputs();
+    let nodes = LivenessSets { live: &inputs.live, lost: &inputs.lost };
+    let mut loads = inputs.loads.borrow_mut();
     let chosen = placement::place_among(view.fleet, spec, &(current | preferred), nodes, &loads);
     let added: Vec<NodeId> =
         chosen.into_iter().filter(|node| !current.contains(node)).take(replicas - placed).collect();
@@ -115,18 +113,23 @@ fn missing(
 }
 
 /// Checks that the generation can be assigned to the node now.
-fn check(view: &View<'_>, node: NodeId, generation: GenerationId, spec: &AppSpec) -> Result<(), Why> {
+fn check_assignable(
+    view: &AppView<'_>,
+    node: NodeId,
+    generation: GenerationId,
+    spec: &AppSpec,
+) -> Result<(), WaitReason> {
     if view.fleet.supported_schema_version() < SchemaVersion::V0_3 {
-        return Err(Why::OlderMembers);
+        return Err(WaitReason::OlderMembers);
     }
     // A new leader does not know yet which nodes are alive.
-    if !view.observed.may_blame() {
-        return Err(Why::NotHeard);
+    if !view.observed.grace_period_elapsed() {
+        return Err(WaitReason::NoReportYet);
     }
     if view.fleet.assignment(node, view.name, generation).is_none() {
         view.fleet
             .choose_ports(node, spec)
-            .map_err(|rejection| Why::NoRoom { why: rejection.to_string() })?;
+            .map_err(|rejection| WaitReason::NoCapacity { reason: rejection.to_string() })?;
     }
     Ok(())
 }

@@ -19,30 +19,30 @@ use flotilla_spec::{AppName, Replicas, RolloutStrategy};
 
 use super::{
     Plan, plan, plan_apps,
-    testing::{Log, app, member, spec},
+    testing::{TestLog, app, member, spec},
 };
 use crate::{
     rollout::{
-        attention::Attention,
-        observed::{Observed, ObservedNode, Readiness},
+        dirty_set::DirtySet,
+        observed::{ObservedNode, ObservedState, Readiness},
         pace, placement,
-        window::Windows,
+        window::BakeWindows,
     },
-    simulated::{hands::Hands, rest::unrest},
+    simulated::{convergence::convergence_error, fake_proxy::FakeProxy},
 };
 
 #[cfg(test)]
 const SEEDS: u64 = 300;
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
-const TROUBLED_STEPS: u32 = 120;
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
+const FAULT_STEPS: u32 = 120;
 /// Number of steps without trouble, of one second each: several times the deadlines of an app together.
-const CALM_STEPS: u32 = 600;
+const RECOVERY_STEPS: u32 = 600;
 const APPS: [&str; 3] = ["one", "two", "three"];
 
 /// The generator SplitMix64, which is the same everywhere and for ever, so a seed stays the same run. Choices that
 /// were made beforehand come first.
 struct Random {
-    made: VecDeque<u8>,
+    scripted: VecDeque<u8>,
     state: u64,
 }
 
@@ -56,14 +56,14 @@ impl Random {
     }
 
     fn below(&mut self, limit: u64) -> u64 {
-        let made = match limit {
-            ..=256 => self.made.pop_front().map(u64::from),
+        let scripted = match limit {
+            ..=256 => self.scripted.pop_front().map(u64::from),
             _ => self
-                .made
+                .scripted
                 .pop_front()
-                .map(|high| u64::from(high) << 8 | u64::from(self.made.pop_front().unwrap_or(0))),
+                .map(|high| u64::from(high) << 8 | u64::from(self.scripted.pop_front().unwrap_or(0))),
         };
-        made.unwrap_or_else(|| self.next()) % limit
+        scripted.unwrap_or_else(|| self.next()) % limit
     }
 
     fn chance(&mut self, percent: u64) -> bool {
@@ -79,32 +79,32 @@ impl Random {
 struct Node {
     up: bool,
     /// Whether the node is cut off from the others: it serves on, and nobody hears of it.
-    cut_off: bool,
+    partitioned: bool,
     /// The fleet as far as the node has applied it.
     fleet: Fleet,
-    hands: Hands,
+    proxy: FakeProxy,
 }
 
-struct World {
+struct Simulation {
     random: Random,
-    log: Log,
+    log: TestLog,
     nodes: BTreeMap<NodeId, Node>,
     /// Reports that the leader has heard: since when without a gap, when last, and the last one.
-    heard: BTreeMap<NodeId, (u64, u64, ObservedNode)>,
-    leads_since: u64,
-    windows: Windows,
+    reports: BTreeMap<NodeId, (u64, u64, ObservedNode)>,
+    leader_since: u64,
+    windows: BakeWindows,
     /// The apps that the real coordinator would have looked at.
-    attention: Attention,
+    dirty_set: DirtySet,
     /// Windows of the real coordinator.
-    its_windows: Windows,
-    told: bool,
+    incremental_windows: BakeWindows,
+    verbose: bool,
     /// Kinds of transitions that were made.
-    seen: BTreeSet<&'static str>,
+    transition_kinds: BTreeSet<&'static str>,
 }
 
-impl World {
-    fn new(random: Random, nodes: usize, told: bool) -> Self {
-        let mut log = Log::new();
+impl Simulation {
+    fn new(random: Random, nodes: usize, verbose: bool) -> Self {
+        let mut log = TestLog::new();
         for number in 2..=nodes {
             log.apply(Change::AddMember { member: member(&format!("n{number}")) }).unwrap();
         }
@@ -114,56 +114,56 @@ impl World {
             random,
             log,
             nodes,
-            heard: BTreeMap::new(),
-            leads_since: 0,
-            windows: Windows::default(),
-            attention: Attention::default(),
-            its_windows: Windows::default(),
-            told,
-            seen: BTreeSet::new(),
+            reports: BTreeMap::new(),
+            leader_since: 0,
+            windows: BakeWindows::default(),
+            dirty_set: DirtySet::default(),
+            incremental_windows: BakeWindows::default(),
+            verbose,
+            transition_kinds: BTreeSet::new(),
         }
     }
 
-    fn tell(&self, what: impl FnOnce() -> String) {
-        if self.told {
+    fn trace(&self, message: impl FnOnce() -> String) {
+        if self.verbose {
             let second = self.log.now.0 as f64 / 1000.0;
             #[allow(clippy::print_stdout, reason = "this is what SEED is for")]
             {
-                println!("{second:>8.1} {}", what());
+                println!("{second:>8.1} {}", message());
             }
         }
     }
 
-    fn trouble(&mut self) {
+    fn inject_fault(&mut self) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         let id = self.random.pick(&ids);
         let name = app(self.random.pick(&APPS));
         match self.random.below(40) {
             0..6 => self.change_app(&name),
-            6 => self.user(Change::DeleteApp { app: name, if_version: None }),
+            6 => self.apply_as_user(Change::DeleteApp { app: name, if_version: None }),
             7 => {
                 let placed = self.placed(&name, &spec_of(&self.log.fleet, &name));
-                self.user(Change::Rollback { app: name, to: None, if_version: None, placed });
+                self.apply_as_user(Change::Rollback { app: name, to: None, if_version: None, placed });
             }
             8..10 => {
                 let availability =
                     self.random.pick(&[Availability::Active, Availability::Cordoned, Availability::Draining]);
-                self.user(Change::SetAvailability { node: id, availability });
+                self.apply_as_user(Change::SetAvailability { node: id, availability });
             }
-            10..13 => self.with(id, "dies", |node| {
+            10..13 => self.update_node(id, "dies", |node| {
                 node.up = false;
-                node.hands.restart();
+                node.proxy.restart();
             }),
-            13..18 => self.with(id, "starts", |node| node.up = true),
-            18..20 => self.with(id, "is cut off", |node| node.cut_off = true),
-            20..23 => self.with(id, "is reached again", |node| node.cut_off = false),
-            23..25 => self.with(id, "has bad targets", |node| node.hands.well = false),
-            25..28 => self.with(id, "has good targets", |node| node.hands.well = true),
-            28 => self.with(id, "has its ports taken", |node| node.hands.rejects = true),
-            29..31 => self.with(id, "has its ports back", |node| node.hands.rejects = false),
+            13..18 => self.update_node(id, "starts", |node| node.up = true),
+            18..20 => self.update_node(id, "is cut off", |node| node.partitioned = true),
+            20..23 => self.update_node(id, "is reached again", |node| node.partitioned = false),
+            23..25 => self.update_node(id, "has bad targets", |node| node.proxy.targets_healthy = false),
+            25..28 => self.update_node(id, "has good targets", |node| node.proxy.targets_healthy = true),
+            28 => self.update_node(id, "has its ports taken", |node| node.proxy.bind_fails = true),
+            29..31 => self.update_node(id, "has its ports back", |node| node.proxy.bind_fails = false),
             31..33 => self.new_leader(id),
             35..39 => {
-                let steer = self.random.pick(&[
+                let action = self.random.pick(&[
                     RolloutAction::Pause,
                     RolloutAction::Resume,
                     RolloutAction::Resume,
@@ -171,42 +171,42 @@ impl World {
                     RolloutAction::Promote { full: true },
                     RolloutAction::Abort,
                 ]);
-                self.user(Change::Steer { app: name, if_version: None, steer });
+                self.apply_as_user(Change::Steer { app: name, if_version: None, steer: action });
             }
             33 if self.nodes.len() > 3 => {
-                self.user(Change::SetAvailability { node: id, availability: Availability::Left });
+                self.apply_as_user(Change::SetAvailability { node: id, availability: Availability::Left });
                 self.nodes.remove(&id);
             }
             34 if self.nodes.len() < 6 => {
                 let member = member(&format!("m{}", self.log.now.0));
-                let answer = self.log.apply(Change::AddMember { member });
-                self.tell(|| format!("a node joins: {answer:?}"));
-                let Ok(Reply::Member { node }) = answer else { panic!("a member is answered") };
+                let result = self.log.apply(Change::AddMember { member });
+                self.trace(|| format!("a node joins: {result:?}"));
+                let Ok(Reply::Member { node }) = result else { panic!("a member is answered") };
                 self.nodes.insert(node, Node::new());
             }
             _ => {}
         }
     }
 
-    fn with(&mut self, id: NodeId, what: &str, change: impl FnOnce(&mut Node)) {
-        self.tell(|| format!("node {id} {what}"));
+    fn update_node(&mut self, id: NodeId, message: &str, change: impl FnOnce(&mut Node)) {
+        self.trace(|| format!("node {id} {message}"));
         change(self.nodes.get_mut(&id).unwrap());
     }
 
     fn new_leader(&mut self, id: NodeId) {
-        self.tell(|| format!("node {id} leads"));
+        self.trace(|| format!("node {id} leads"));
         self.log.take_control(id);
-        self.heard.clear();
-        self.leads_since = self.log.now.0;
-        self.windows = Windows::default();
-        self.attention = Attention::default();
-        self.its_windows = Windows::default();
+        self.reports.clear();
+        self.leader_since = self.log.now.0;
+        self.windows = BakeWindows::default();
+        self.dirty_set = DirtySet::default();
+        self.incremental_windows = BakeWindows::default();
     }
 
-    fn user(&mut self, change: Change) {
-        let told = format!("{change:?}");
-        let answer = self.log.apply(change);
-        self.tell(|| format!("user: {told} -> {answer:?}"));
+    fn apply_as_user(&mut self, change: Change) {
+        let description = format!("{change:?}");
+        let result = self.log.apply(change);
+        self.trace(|| format!("user: {description} -> {result:?}"));
     }
 
     fn change_app(&mut self, name: &AppName) {
@@ -231,7 +231,7 @@ impl World {
         );
         let spec = spec(name.as_str(), &listen, &tables);
         let placed = self.placed(name, &spec);
-        self.user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+        self.apply_as_user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
     }
 
     fn placed(&self, name: &AppName, spec: &flotilla_spec::AppSpec) -> Vec<NodeId> {
@@ -241,129 +241,137 @@ impl World {
         placement::place(fleet, spec, &current, &fleet.members.keys().copied().collect())
     }
 
-    fn observed(&mut self) -> Observed {
+    fn observed(&mut self) -> ObservedState {
         let now = self.log.now.0;
-        let reports = self.heard.iter().map(|(id, (since, at, observed))| {
+        let reports = self.reports.iter().map(|(id, (since, at, observed))| {
             let (age, live_for) = (Duration::from_millis(now - at), Duration::from_millis(now - since));
             (*id, ObservedNode { age, live_for, ..observed.clone() })
         });
-        let leader_for = Duration::from_millis(now - self.leads_since);
+        let leader_for = Duration::from_millis(now - self.leader_since);
         let reports = reports.collect();
         let fleet = &self.log.fleet;
-        let windows = self.windows.look(fleet, fleet.apps.keys(), &reports, self.log.now);
-        Observed { reports, windows, leader_for, silence_max: SILENCE_MAX, ..Observed::default() }
+        let windows = self.windows.update(fleet, fleet.apps.keys(), &reports, self.log.now);
+        ObservedState {
+            reports,
+            windows,
+            leader_for,
+            report_timeout: REPORT_TIMEOUT,
+            ..ObservedState::default()
+        }
     }
 
     /// Makes one step. `mishap` is how often, in percent, a node lags, a report is lost, or a leader dies with its
     /// commands.
-    fn step(&mut self, time: Duration, mishap: u64) {
-        self.log.pass(time);
+    fn step(&mut self, time: Duration, fault_percent: u64) {
+        self.log.advance_time(time);
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
-            let lags = self.random.chance(mishap);
+            let lags = self.random.chance(fault_percent);
             let pins = self.random.below(3);
             let requests = self.random.below(400);
-            let loses_report = self.random.chance(mishap);
+            let loses_report = self.random.chance(fault_percent);
             let node = self.nodes.get_mut(&id).unwrap();
             if !node.up {
                 continue;
             }
-            if !node.cut_off && !lags {
+            if !node.partitioned && !lags {
                 node.fleet = self.log.fleet.clone();
             }
-            node.hands.act(&node.fleet, id, pins);
-            node.hands.serve_clients(requests);
-            if !node.cut_off && !loses_report {
-                self.hear(id);
+            node.proxy.reconcile(&node.fleet, id, pins);
+            node.proxy.serve_clients(requests);
+            if !node.partitioned && !loses_report {
+                self.receive_report(id);
             }
         }
         let observed = self.observed();
-        let made = plan(&self.log.fleet, &observed, self.log.now);
-        self.check_some(&observed, &made);
+        let full_plan = plan(&self.log.fleet, &observed, self.log.now);
+        self.check_incremental_plan(&observed, &full_plan);
         let term = self.log.fleet.cluster.controller.term;
-        for transition in made.commands {
-            if self.random.chance(mishap / 4) {
-                self.tell(|| format!("lost: {transition:?}"));
+        for transition in full_plan.commands {
+            if self.random.chance(fault_percent / 4) {
+                self.trace(|| format!("lost: {transition:?}"));
                 return;
             }
             let before = self.log.fleet.clone();
-            check_standstill(&before, &transition);
-            let answer = self.log.apply(Change::Coordinate { term, transition: transition.clone() });
-            self.tell(|| format!("{transition:?} -> {answer:?}"));
-            self.seen.insert(kind(&transition));
+            check_paused(&before, &transition);
+            let result = self.log.apply(Change::Coordinate { term, transition: transition.clone() });
+            self.trace(|| format!("{transition:?} -> {result:?}"));
+            self.transition_kinds.insert(kind(&transition));
             check_replicas(&before, &self.log.fleet, &observed, &transition);
             check_wave(&before, &self.log.fleet, &transition);
             check_completion(&before, &observed, &transition);
         }
-        self.tell(|| {
-            let waiting = made.waiting.iter().map(|waiting| waiting.display(&self.log.fleet).to_string());
+        self.trace(|| {
+            let waiting =
+                full_plan.waiting.iter().map(|waiting| waiting.display(&self.log.fleet).to_string());
             format!("waiting: {}", waiting.collect::<Vec<_>>().join("; "))
         });
     }
 
     /// Checks that looking at some apps only leads to the same plan.
-    fn check_some(&mut self, observed: &Observed, made: &Plan) {
+    fn check_incremental_plan(&mut self, observed: &ObservedState, full_plan: &Plan) {
         let (fleet, now) = (Arc::new(self.log.fleet.clone()), self.log.now);
-        let names = self.attention.look(&fleet, observed);
+        let names = self.dirty_set.dirty_apps(&fleet, observed);
         let names = names.unwrap_or_else(|| fleet.apps.keys().cloned().collect());
         if fleet.apps.keys().any(|name| !names.contains(name)) {
-            self.seen.insert("looks at some apps");
+            self.transition_kinds.insert("looks at some apps");
         }
         assert_eq!(
-            self.its_windows.look(&fleet, &names, &observed.reports, now),
+            self.incremental_windows.update(&fleet, &names, &observed.reports, now),
             observed.windows,
             "with a look at {names:?}"
         );
-        assert_eq!(plan_apps(&fleet, observed, now, &names), *made, "with a look at {names:?}");
-        self.attention.planned(made.active.clone());
+        assert_eq!(plan_apps(&fleet, observed, now, &names), *full_plan, "with a look at {names:?}");
+        self.dirty_set.set_active(full_plan.active.clone());
     }
 
-    fn hear(&mut self, id: NodeId) {
+    fn receive_report(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         let now = self.log.now.0;
-        let last = self.heard.get(&id);
-        let gapless = last.filter(|(_, at, _)| now - at <= u64::try_from(SILENCE_MAX.as_millis()).unwrap());
+        let last = self.reports.get(&id);
+        let gapless =
+            last.filter(|(_, at, _)| now - at <= u64::try_from(REPORT_TIMEOUT.as_millis()).unwrap());
         let since = gapless.map_or(now, |(since, _, _)| *since);
         let observed = ObservedNode {
             age: Duration::ZERO,
             live_for: Duration::ZERO,
-            applied: node.fleet.index,
+            applied_index: node.fleet.index,
             stopping: false,
-            generations: node.hands.reports(&node.fleet),
-            tallies: node.hands.tallies.clone(),
+            generations: node.proxy.reports(&node.fleet),
+            stats: node.proxy.stats.clone(),
             ..ObservedNode::default()
         };
-        self.heard.insert(id, (since, now, observed));
+        self.reports.insert(id, (since, now, observed));
     }
 
     /// Ends all trouble for good.
-    fn calm(&mut self) {
-        self.tell(|| "all is calm".to_owned());
+    fn heal_and_converge(&mut self) {
+        self.trace(|| "all is calm".to_owned());
         for node in self.nodes.values_mut() {
-            (node.up, node.cut_off) = (true, false);
-            (node.hands.well, node.hands.rejects) = (true, false);
+            (node.up, node.partitioned) = (true, false);
+            (node.proxy.targets_healthy, node.proxy.bind_fails) = (true, false);
         }
         let members: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in members {
-            self.user(Change::SetAvailability { node, availability: Availability::Active });
+            self.apply_as_user(Change::SetAvailability { node, availability: Availability::Active });
         }
-        for _ in 0..CALM_STEPS {
+        for _ in 0..RECOVERY_STEPS {
             self.step(Duration::from_secs(1), 0);
-            if self.unrest().is_none() {
+            if self.convergence_error().is_none() {
                 return;
             }
         }
-        panic!("no rest: {}", self.unrest().unwrap());
+        panic!("no rest: {}", self.convergence_error().unwrap());
     }
 
-    fn unrest(&self) -> Option<String> {
-        unrest(&self.log.fleet, self.nodes.iter().map(|(id, node)| (*id, &node.hands)))
+    fn convergence_error(&self) -> Option<String> {
+        convergence_error(&self.log.fleet, self.nodes.iter().map(|(id, node)| (*id, &node.proxy)))
     }
 }
 
 impl Node {
     fn new() -> Self {
-        Self { up: true, cut_off: false, fleet: Fleet::default(), hands: Hands::default() }
+        Self { up: true, partitioned: false, fleet: Fleet::default(), proxy: FakeProxy::default() }
     }
 }
 
@@ -372,7 +380,7 @@ fn spec_of(fleet: &Fleet, name: &AppName) -> flotilla_spec::AppSpec {
 }
 
 /// Checks that a shift leaves one node that serves well as it is, if there is another one at all.
-fn check_replicas(before: &Fleet, after: &Fleet, observed: &Observed, transition: &Transition) {
+fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, transition: &Transition) {
     let Transition::Advance { app, generation, .. } = transition else { return };
     let key = (app.clone(), *generation);
     let shifting = |fleet: &Fleet| -> BTreeSet<NodeId> {
@@ -385,13 +393,14 @@ fn check_replicas(before: &Fleet, after: &Fleet, observed: &Observed, transition
     let moving: BTreeSet<NodeId> =
         shifting(after).into_iter().filter(|node| moved.contains(node) || !had_share(node)).collect();
     let live = |node: &NodeId| observed.live(*node);
-    let serves_well = |node: &NodeId| {
+    let is_healthy = |node: &NodeId| {
         let reports = live(node).into_iter().flat_map(|report| &report.generations);
-        let mut of_app = reports
-            .filter(|((name, asked), _)| name == app && after.assignment(*node, name, *asked).is_some());
+        let mut of_app = reports.filter(|((name, generation_id), _)| {
+            name == app && after.assignment(*node, name, *generation_id).is_some()
+        });
         of_app.any(|(_, report)| report.readiness == Readiness::Serving && report.is_healthy())
     };
-    let ready: BTreeSet<NodeId> = after.members.keys().copied().filter(serves_well).collect();
+    let ready: BTreeSet<NodeId> = after.members.keys().copied().filter(is_healthy).collect();
     let takes_some = moving.difference(&moved).any(|node| ready.contains(node));
     let together = match after.generations[&key].spec.rollout.strategy {
         RolloutStrategy::Rolling | RolloutStrategy::Canary => false,
@@ -419,33 +428,35 @@ fn check_wave(before: &Fleet, after: &Fleet, transition: &Transition) {
     let has_grown = count > before.rollouts[&key].steps.values().filter(unproven).count();
     let done = rollout.steps.values().filter(|step| **step == Step::Done).count();
     let wave = pace::wave_size(policy.parallelism(), rollout.steps.len(), done);
-    let most = wave.max(policy.canaries() as usize);
-    let is_one = !in_waves || !has_grown || pace::is_expedited(after, app, *generation) || count <= most;
-    assert!(is_one, "{count} nodes at once, and a wave has {most}: {rollout:?}");
+    let limit = wave.max(policy.canaries() as usize);
+    let is_within_limit =
+        !in_waves || !has_grown || pace::is_expedited(after, app, *generation) || count <= limit;
+    assert!(is_within_limit, "{count} nodes at once, and a wave has {limit}: {rollout:?}");
 }
 
 /// Checks that a completing rollout does not withdraw an app of all nodes from a node that serves it and could go on.
-fn check_completion(before: &Fleet, observed: &Observed, transition: &Transition) {
+fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Transition) {
     let Transition::Complete { app, generation } = transition else { return };
     let key = (app.clone(), *generation);
     let (rollout, spec) = (&before.rollouts[&key], &before.generations[&key].spec);
     let Some(stable) = rollout.from.filter(|_| before.replicas(spec) == Replicas::All) else { return };
     for (node, member) in &before.members {
-        let report = observed.live(*node).and_then(|seen| seen.generations.get(&(app.clone(), stable)));
+        let report =
+            observed.live(*node).and_then(|node_report| node_report.generations.get(&(app.clone(), stable)));
         let serves = report
             .is_some_and(|report| report.readiness == Readiness::Serving && report.is_healthy())
             && before.newest_serving_generation(*node, app) == Some(stable);
-        let could =
-            placement::may_have(&spec.placement, member, true) && before.choose_ports(*node, spec).is_ok();
+        let is_eligible =
+            placement::is_eligible(&spec.placement, member, true) && before.choose_ports(*node, spec).is_ok();
         assert!(
-            !serves || !could || rollout.steps.contains_key(node),
+            !serves || !is_eligible || rollout.steps.contains_key(node),
             "node {node} loses {app}: {rollout:?}"
         );
     }
 }
 
 /// Checks that a rollout that a user has paused moves only when a user says so.
-fn check_standstill(before: &Fleet, transition: &Transition) {
+fn check_paused(before: &Fleet, transition: &Transition) {
     let (Transition::Advance { app, generation, .. } | Transition::Complete { app, generation }) = transition
     else {
         return;
@@ -475,65 +486,66 @@ fn kind(transition: &Transition) -> &'static str {
 }
 
 /// Makes one run, and returns the kinds of transitions that were made.
-fn run(random: Random, told: bool) -> BTreeSet<&'static str> {
-    let mut world = World::new(random, 4, told);
-    for _ in 0..TROUBLED_STEPS {
-        world.trouble();
-        let time = Duration::from_millis(100 + world.random.below(1500));
-        world.step(time, 20);
+fn run(random: Random, verbose: bool) -> BTreeSet<&'static str> {
+    let mut simulation = Simulation::new(random, 4, verbose);
+    for _ in 0..FAULT_STEPS {
+        simulation.inject_fault();
+        let time = Duration::from_millis(100 + simulation.random.below(1500));
+        simulation.step(time, 20);
     }
-    world.calm();
-    world.seen
+    simulation.heal_and_converge();
+    simulation.transition_kinds
 }
 
 /// Makes one run whose choices are the bytes of `data`, as far as they go.
 #[allow(unreachable_pub, reason = "the door for the fuzzer is in fuzz.rs")]
 pub fn rollout_plan(data: &[u8]) {
-    let told = std::env::var_os("TOLD").is_some();
-    let _seen = run(Random { made: data.iter().copied().collect(), state: 0 }, told);
+    let verbose = std::env::var_os("TOLD").is_some();
+    let _kinds = run(Random { scripted: data.iter().copied().collect(), state: 0 }, verbose);
 }
 
 #[cfg(test)]
 fn seeded(seed: u64) -> Random {
-    Random { made: VecDeque::new(), state: seed }
+    Random { scripted: VecDeque::new(), state: seed }
 }
 
 #[test]
-fn rollouts_come_to_rest_after_any_trouble() {
+fn rollouts_converge_after_random_faults() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     if let Some(seed) = number("SEED") {
         run(seeded(seed), true);
         return;
     }
-    let mut seen = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for seed in 0..number("SEEDS").unwrap_or(SEEDS) {
         let outcome = std::panic::catch_unwind(|| run(seeded(seed), false));
         let Ok(kinds) = outcome else { panic!("run again with SEED={seed}") };
-        kinds.into_iter().for_each(|kind| *seen.entry(kind).or_insert(0) += 1);
+        kinds.into_iter().for_each(|kind| *counts.entry(kind).or_insert(0) += 1);
     }
     // This guards the simulation itself: trouble that never leads to a rollback proves nothing about one.
-    assert_eq!(seen.len(), 12, "the runs came no further than {seen:?}");
+    assert_eq!(counts.len(), 12, "the runs came no further than {counts:?}");
 }
 
 /// Rolls out a second version with default settings on healthy nodes under load. Returns how long that took, and the
 /// largest number of nodes that were in mid-shift together.
 #[cfg(test)]
 fn default_rollout(nodes: usize) -> (Duration, usize) {
-    let mut world = World::new(seeded(1), nodes, false);
+    let mut simulation = Simulation::new(seeded(1), nodes, false);
     let web = app("web");
     let mut outcome = (Duration::ZERO, 0);
     for listen in ["80", "81"] {
         // Simulated nodes fail a third of the requests of a generation whose id is divisible by four.
-        if (world.log.fleet.index + 1).is_multiple_of(4) {
-            world.log.take_control(NodeId(1));
+        if (simulation.log.fleet.index + 1).is_multiple_of(4) {
+            simulation.log.take_control(NodeId(1));
         }
         let spec = spec("web", listen, "");
-        let placed = world.placed(&web, &spec);
-        world.user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
-        let (started, mut widest) = (world.log.now, 0);
+        let placed = simulation.placed(&web, &spec);
+        simulation
+            .apply_as_user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+        let (started, mut widest) = (simulation.log.now, 0);
         loop {
-            world.step(Duration::from_millis(500), 0);
-            let (_, rollout) = world.log.fleet.newest_rollout(&web).unwrap();
+            simulation.step(Duration::from_millis(500), 0);
+            let (_, rollout) = simulation.log.fleet.newest_rollout(&web).unwrap();
             if rollout.state == RolloutState::Completed {
                 break;
             }
@@ -542,7 +554,7 @@ fn default_rollout(nodes: usize) -> (Duration, usize) {
                 rollout.steps.values().filter(|step| step.share().is_some() && **step != Step::Done);
             widest = widest.max(shifting.count());
         }
-        outcome = (world.log.now.since(started), widest);
+        outcome = (simulation.log.now.since(started), widest);
     }
     outcome
 }

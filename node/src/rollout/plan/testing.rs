@@ -9,18 +9,18 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec};
 
-pub(crate) use crate::simulated::hands::report;
+pub(crate) use crate::simulated::fake_proxy::report;
 
 use crate::rollout::observed::{GenerationReport, Readiness};
 
 #[derive(Default)]
-pub(crate) struct Log {
+pub(crate) struct TestLog {
     pub(crate) fleet: Fleet,
     index: u64,
     pub(crate) now: Timestamp,
 }
 
-impl Log {
+impl TestLog {
     pub(crate) fn new() -> Self {
         let mut log = Self::default();
         let change =
@@ -31,9 +31,9 @@ impl Log {
 
     pub(crate) fn apply(&mut self, change: Change) -> ApplyResult {
         self.index += 1;
-        let answer = self.fleet.apply(self.index, &Command { request: None, time: self.now, change });
+        let result = self.fleet.apply(self.index, &Command { request: None, time: self.now, change });
         assert_eq!(self.fleet.check(), Ok(()));
-        answer
+        result
     }
 
     pub(crate) fn take_control(&mut self, node: NodeId) {
@@ -41,7 +41,7 @@ impl Log {
         self.apply(Change::TakeControl { term, node, day_offset: WallClockOffset::default() }).unwrap();
     }
 
-    pub(crate) fn pass(&mut self, time: Duration) {
+    pub(crate) fn advance_time(&mut self, time: Duration) {
         self.now = Timestamp(self.now.0 + u64::try_from(time.as_millis()).unwrap());
     }
 }
@@ -64,20 +64,20 @@ pub(crate) fn spec(app: &str, listen: &str, tables: &str) -> AppSpec {
 }
 
 /// The report of a node that does as it is asked on one generation; `None` if it has let go of it.
-pub(crate) fn obedient(
+pub(crate) fn expected_report(
     fleet: &Fleet,
     node: NodeId,
     key: &(AppName, GenerationId),
-    asked: &Assignment,
+    assignment: &Assignment,
 ) -> Option<GenerationReport> {
-    let readiness = match asked.desired {
+    let readiness = match assignment.desired {
         Desired::Prepare => Readiness::Ready,
         Desired::Serve if share(fleet, node, key) > 0 => Readiness::Serving,
         Desired::Serve => Readiness::Ready,
         Desired::Drain => Readiness::Draining,
         Desired::Remove => return None,
     };
-    let percent = if asked.desired == Desired::Serve { share(fleet, node, key) } else { 0 };
+    let percent = if assignment.desired == Desired::Serve { share(fleet, node, key) } else { 0 };
     Some(GenerationReport { percent, ..report(fleet, key, readiness) })
 }
 

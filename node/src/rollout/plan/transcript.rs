@@ -43,53 +43,53 @@ use flotilla_spec::AppName;
 
 use super::{
     plan,
-    testing::{Log, app, member, obedient, report, spec},
+    testing::{TestLog, app, expected_report, member, report, spec},
 };
 use crate::rollout::{
-    observed::{Before, GenerationReport, Generations, NodeLoad, Observed, ObservedNode, Readiness},
+    observed::{Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness},
     placement,
-    window::Windows,
+    window::BakeWindows,
 };
 
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Most plans in a row that find something to do; with more, the plan goes in circles.
 const ROUNDS_MAX: usize = 20;
 
-struct Story {
-    log: Log,
+struct Scenario {
+    log: TestLog,
     leader_for: Duration,
-    windows: Windows,
+    windows: BakeWindows,
     nodes: BTreeMap<NodeId, Node>,
 }
 
 struct Node {
     up: bool,
     /// Whether the leader has heard of the node since it leads.
-    heard: bool,
+    has_reported: bool,
     live_for: Duration,
     silent_for: Duration,
-    applied: u64,
+    applied_index: u64,
     connections: u64,
     quiet_for: Duration,
     generations: Generations,
-    tallies: BTreeMap<(AppName, GenerationId), GenerationStats>,
-    before: BTreeMap<(AppName, GenerationId), Before>,
+    stats: BTreeMap<(AppName, GenerationId), GenerationStats>,
+    baselines: BTreeMap<(AppName, GenerationId), Baseline>,
 }
 
-impl Story {
+impl Scenario {
     fn run(&mut self, line: &str, out: &mut String) {
         let (line, detail) = line.split_once(": ").unwrap_or((line, ""));
         let words: Vec<&str> = line.split_whitespace().collect();
         match words.as_slice() {
             ["nodes", names @ ..] => {
-                self.log = Log::new();
+                self.log = TestLog::new();
                 self.add(NodeId(1));
                 self.join(&names[1..]);
                 self.log.take_control(NodeId(1));
             }
             ["join", names @ ..] => self.join(names),
             ["apply", apps @ ..] => {
-                let apps = apps.split(|word| *word == "&").map(|app| self.applied(app[0], &app[1..]));
+                let apps = apps.split(|action| *action == "&").map(|app| self.parse_app(app[0], &app[1..]));
                 let apps = apps.collect();
                 self.change(Change::ApplyApps { apps }, out);
             }
@@ -99,23 +99,27 @@ impl Story {
                 self.change(change, out);
             }
             ["delete", name] => self.change(Change::DeleteApp { app: app(name), if_version: None }, out),
-            ["obey", names @ ..] => self.obey(names),
+            ["obey", names @ ..] => self.apply_assignments(names),
             ["report", name, generation, readiness, settings @ ..] => {
                 self.report(name, generation, readiness, settings, detail);
             }
             ["traffic", name, generation, settings @ ..] => self.traffic(name, generation, settings),
             ["before", name, app, settings @ ..] => {
                 let (id, key) = (self.node(name), self.key(&format!("{app}/new")));
-                let second = |key: &str| -> u64 {
+                let per_second = |key: &str| -> u64 {
                     let value = settings.iter().find_map(|setting| setting.strip_prefix(key));
                     value.map_or(0, |value| value.parse().unwrap())
                 };
-                let requests = second("requests=") * 60;
-                let (steady, rejected) = (second("steady=") * 60, second("rejected=") * 60);
-                self.nodes.get_mut(&id).unwrap().before.insert(key, Before { requests, steady, rejected });
+                let requests = per_second("requests=") * 60;
+                let (min_rate, rejected) = (per_second("steady=") * 60, per_second("rejected=") * 60);
+                self.nodes
+                    .get_mut(&id)
+                    .unwrap()
+                    .baselines
+                    .insert(key, Baseline { requests, min_rate, rejected });
             }
-            ["steer", name, word] => {
-                let steer = match *word {
+            ["steer", name, action] => {
+                let steer = match *action {
                     "pause" => RolloutAction::Pause,
                     "resume" => RolloutAction::Resume,
                     "promote" => RolloutAction::Promote { full: false },
@@ -165,13 +169,13 @@ impl Story {
             ["leader", name] => {
                 self.log.take_control(self.node(name));
                 self.leader_for = Duration::ZERO;
-                self.windows = Windows::default();
+                self.windows = BakeWindows::default();
                 self.nodes
                     .values_mut()
-                    .for_each(|node| (node.heard, node.live_for) = (false, Duration::ZERO));
+                    .for_each(|node| (node.has_reported, node.live_for) = (false, Duration::ZERO));
             }
             ["tick", rest @ ..] => self.tick(rest, out),
-            ["asked", name] => self.asked(&app(name), out),
+            ["asked", name] => self.print_assignments(&app(name), out),
             ["events", name] => {
                 let name = app(name);
                 let events = self.log.fleet.events.iter().filter(|event| event.app.as_ref() == Some(&name));
@@ -187,20 +191,20 @@ impl Story {
     }
 
     fn add(&mut self, node: NodeId) {
-        let applied = self.log.fleet.index;
-        let silent = Node {
+        let applied_index = self.log.fleet.index;
+        let state = Node {
             up: true,
-            heard: true,
+            has_reported: true,
             live_for: Duration::ZERO,
             silent_for: Duration::ZERO,
-            applied,
+            applied_index,
             connections: 0,
             quiet_for: Duration::ZERO,
             generations: Generations::new(),
-            tallies: BTreeMap::new(),
-            before: BTreeMap::new(),
+            stats: BTreeMap::new(),
+            baselines: BTreeMap::new(),
         };
-        self.nodes.insert(node, silent);
+        self.nodes.insert(node, state);
     }
 
     fn join(&mut self, names: &[&str]) {
@@ -213,7 +217,7 @@ impl Story {
         }
     }
 
-    fn applied(&self, name: &str, settings: &[&str]) -> ApplyApp {
+    fn parse_app(&self, name: &str, settings: &[&str]) -> ApplyApp {
         let mut listen = String::new();
         let (mut rollout, mut placement) = (Vec::new(), Vec::new());
         for setting in settings {
@@ -243,7 +247,7 @@ impl Story {
     }
 
     /// Prefix that names the app, if there are several.
-    fn of(&self, app: &AppName) -> String {
+    fn app_prefix(&self, app: &AppName) -> String {
         if self.log.fleet.apps.len() > 1 { format!("{app}: ") } else { String::new() }
     }
 
@@ -253,8 +257,8 @@ impl Story {
                 for changed in apps {
                     let (outcome, version) =
                         (format!("{:?}", changed.outcome).to_lowercase(), changed.version);
-                    let of = self.of(&changed.app);
-                    writeln!(out, "{of}{outcome}: version {version}, generation {}", changed.generation)
+                    let prefix = self.app_prefix(&changed.app);
+                    writeln!(out, "{prefix}{outcome}: version {version}, generation {}", changed.generation)
                         .unwrap();
                 }
             }
@@ -263,18 +267,18 @@ impl Story {
         }
     }
 
-    fn obey(&mut self, names: &[&str]) {
+    fn apply_assignments(&mut self, names: &[&str]) {
         let named: BTreeSet<NodeId> = names.iter().map(|name| self.node(name)).collect();
         for (id, node) in self.nodes.iter_mut().filter(|(id, _)| named.is_empty() || named.contains(id)) {
             if !node.up {
                 continue;
             }
-            let asked = self.log.fleet.assignments.get(id).into_iter().flatten();
-            let reports = asked.filter_map(|(key, asked)| {
-                Some((key.clone(), Arc::new(obedient(&self.log.fleet, *id, key, asked)?)))
+            let assignment = self.log.fleet.assignments.get(id).into_iter().flatten();
+            let reports = assignment.filter_map(|(key, assignment)| {
+                Some((key.clone(), Arc::new(expected_report(&self.log.fleet, *id, key, assignment)?)))
             });
             node.generations = reports.collect();
-            node.applied = self.log.fleet.index;
+            node.applied_index = self.log.fleet.index;
         }
     }
 
@@ -283,7 +287,7 @@ impl Story {
         let fleet = &self.log.fleet;
         let key = self.key(generation);
         let node = self.nodes.get_mut(&id).unwrap();
-        node.applied = fleet.index;
+        node.applied_index = fleet.index;
         let readiness = match readiness {
             "preparing" => Readiness::Preparing,
             "ready" => Readiness::Ready,
@@ -296,7 +300,7 @@ impl Story {
         let mut report = GenerationReport { detail: detail.to_owned(), ..report(fleet, &key, readiness) };
         for setting in settings {
             match setting.split_once('=') {
-                Some(("pins", pins)) => report.pins = pins.parse().unwrap(),
+                Some(("pins", pins)) => report.in_use = pins.parse().unwrap(),
                 Some(("digest", _)) => report.digest = [0; 32],
                 _ => panic!("what is `{setting}`?"),
             }
@@ -307,22 +311,22 @@ impl Story {
     /// Adds to what a generation did on a node.
     fn traffic(&mut self, name: &str, generation: &str, settings: &[&str]) {
         let (id, key) = (self.node(name), self.key(generation));
-        let tally = self.nodes.get_mut(&id).unwrap().tallies.entry(key).or_default();
+        let stats = self.nodes.get_mut(&id).unwrap().stats.entry(key).or_default();
         for setting in settings {
             let (what, count) = setting.split_once('=').unwrap();
             let count: u64 = count.parse().unwrap();
             match what {
                 "requests" => {
-                    tally.requests += count;
-                    tally.latency[0] += count;
+                    stats.requests += count;
+                    stats.latency[0] += count;
                 }
-                "errors" => tally.errors += count,
-                "unreached" => tally.unreached += count,
-                "resets" => tally.resets += count,
-                "rejected" => tally.rejected += count,
+                "errors" => stats.errors += count,
+                "unreached" => stats.unreached += count,
+                "resets" => stats.resets += count,
+                "rejected" => stats.rejected += count,
                 "slow" => {
-                    tally.latency[0] -= count;
-                    tally.latency[12] += count;
+                    stats.latency[0] -= count;
+                    stats.latency[12] += count;
                 }
                 _ => panic!("what is `{setting}`?"),
             }
@@ -347,40 +351,41 @@ impl Story {
             let node = self.nodes.get_mut(&id).unwrap();
             (node.up, node.live_for) = (up, Duration::ZERO);
             // The last report came a moment ago, but the node counts as down at once.
-            node.silent_for = if up { Duration::ZERO } else { SILENCE_MAX + Duration::from_millis(1) };
+            node.silent_for = if up { Duration::ZERO } else { REPORT_TIMEOUT + Duration::from_millis(1) };
         }
     }
 
-    fn observed(&mut self) -> Observed {
-        let heard = self.nodes.iter().filter(|(_, node)| node.heard);
-        let reports = heard.map(|(id, node)| {
+    fn observed(&mut self) -> ObservedState {
+        let reporting = self.nodes.iter().filter(|(_, node)| node.has_reported);
+        let reports = reporting.map(|(id, node)| {
             let age = node.silent_for;
-            let (live_for, applied, generations) = (node.live_for, node.applied, node.generations.clone());
+            let (live_for, applied_index, generations) =
+                (node.live_for, node.applied_index, node.generations.clone());
             let load = Arc::new(NodeLoad { quiet_for: node.quiet_for, ..NodeLoad::default() });
             let connections = node.connections;
-            let (tallies, before) = (node.tallies.clone(), node.before.clone());
+            let (stats, baselines) = (node.stats.clone(), node.baselines.clone());
             (
                 *id,
                 ObservedNode {
                     age,
                     live_for,
-                    applied,
+                    applied_index,
                     connections,
                     load,
                     generations,
-                    tallies,
-                    before,
+                    stats,
+                    baselines,
                     ..ObservedNode::default()
                 },
             )
         });
         let reports = reports.collect();
-        Observed {
-            windows: self.windows.look(&self.log.fleet, self.log.fleet.apps.keys(), &reports, self.log.now),
+        ObservedState {
+            windows: self.windows.update(&self.log.fleet, self.log.fleet.apps.keys(), &reports, self.log.now),
             reports,
             leader_for: self.leader_for,
-            silence_max: SILENCE_MAX,
-            ..Observed::default()
+            report_timeout: REPORT_TIMEOUT,
+            ..ObservedState::default()
         }
     }
 
@@ -388,40 +393,51 @@ impl Story {
         let lost = rest.contains(&"lost");
         let time = rest.iter().find(|word| **word != "lost");
         let time = time.map_or(Duration::ZERO, |time| humantime::parse_duration(time).unwrap());
-        self.log.pass(time);
+        self.log.advance_time(time);
         self.leader_for += time;
         for node in self.nodes.values_mut() {
             node.live_for += time;
             node.quiet_for += time;
             if node.up {
-                node.heard |= self.leader_for >= Duration::from_millis(500);
+                node.has_reported |= self.leader_for >= Duration::from_millis(500);
             } else {
                 node.silent_for += time;
             }
         }
         for _ in 0..ROUNDS_MAX {
             let observed = self.observed();
-            let made = plan(&self.log.fleet, &observed, self.log.now);
-            assert_eq!(made, plan(&self.log.fleet, &observed, self.log.now), "the same input, another plan");
-            for command in &made.commands {
-                let of = command.app().map_or(String::new(), |app| self.of(app));
-                writeln!(out, "{}{of}{}", if lost { "lost: " } else { "" }, self.tell(command)).unwrap();
+            let planned = plan(&self.log.fleet, &observed, self.log.now);
+            assert_eq!(
+                planned,
+                plan(&self.log.fleet, &observed, self.log.now),
+                "the same input, another plan"
+            );
+            for command in &planned.commands {
+                let prefix = command.app().map_or(String::new(), |app| self.app_prefix(app));
+                writeln!(
+                    out,
+                    "{}{prefix}{}",
+                    if lost { "lost: " } else { "" },
+                    self.format_transition(command)
+                )
+                .unwrap();
             }
             if lost {
                 return;
             }
-            if made.commands.is_empty() {
-                for (node, why) in &made.drains {
-                    writeln!(out, "{} drains: {}", self.log.fleet.node_name(*node), why.join("; ")).unwrap();
+            if planned.commands.is_empty() {
+                for (node, reason) in &planned.drains {
+                    writeln!(out, "{} drains: {}", self.log.fleet.node_name(*node), reason.join("; "))
+                        .unwrap();
                 }
-                for waiting in &made.waiting {
-                    let of = self.of(waiting.app());
-                    writeln!(out, "{of}waiting: {}", waiting.display(&self.log.fleet)).unwrap();
+                for waiting in &planned.waiting {
+                    let prefix = self.app_prefix(waiting.app());
+                    writeln!(out, "{prefix}waiting: {}", waiting.display(&self.log.fleet)).unwrap();
                 }
                 return;
             }
             let term = self.log.fleet.cluster.controller.term;
-            for transition in made.commands {
+            for transition in planned.commands {
                 let change = Change::Coordinate { term, transition };
                 self.log.fleet.check_supported(&change).unwrap();
                 self.log.apply(change.clone()).unwrap();
@@ -431,7 +447,7 @@ impl Story {
         panic!("the plan goes in circles");
     }
 
-    fn tell(&self, command: &Transition) -> String {
+    fn format_transition(&self, command: &Transition) -> String {
         let name = |node: &NodeId| self.log.fleet.node_name(*node);
         match command {
             Transition::Advance { generation, steps, why, .. } => {
@@ -448,8 +464,8 @@ impl Story {
                     };
                     format!("{} {step}", name(node))
                 });
-                let because = if why.is_empty() { String::new() } else { format!(" ({why})") };
-                format!("advance {generation}: {}{because}", steps.collect::<Vec<_>>().join(", "))
+                let suffix = if why.is_empty() { String::new() } else { format!(" ({why})") };
+                format!("advance {generation}: {}{suffix}", steps.collect::<Vec<_>>().join(", "))
             }
             Transition::Complete { generation, .. } => format!("complete {generation}"),
             Transition::RollBack { generation, reason, .. } => format!("roll back {generation}: {reason}"),
@@ -483,82 +499,82 @@ impl Story {
         }
     }
 
-    fn asked(&self, app: &AppName, out: &mut String) {
+    fn print_assignments(&self, app: &AppName, out: &mut String) {
         let fleet = &self.log.fleet;
         for node in fleet.members.keys() {
-            let asked = fleet.assignments_of(*node, app).map(|(generation, asked)| {
+            let assignment = fleet.assignments_of(*node, app).map(|(generation, assignment)| {
                 let traffic =
                     match fleet.traffic(*node, app).map_or(0, |traffic| traffic.share_of(generation)) {
                         0 => String::new(),
                         100 => "*".to_owned(),
                         percent => format!(" {percent} %"),
                     };
-                format!("{generation} {:?}{traffic}", asked.desired).to_lowercase()
+                format!("{generation} {:?}{traffic}", assignment.desired).to_lowercase()
             });
-            let asked: Vec<String> = asked.collect();
-            if !asked.is_empty() {
-                writeln!(out, "{}: {}", fleet.node_name(*node), asked.join(", ")).unwrap();
+            let assignment: Vec<String> = assignment.collect();
+            if !assignment.is_empty() {
+                writeln!(out, "{}: {}", fleet.node_name(*node), assignment.join(", ")).unwrap();
             }
         }
     }
 }
 
 /// Tells a story anew. Lines that are not output stay as they are; output is what the plan says now.
-fn retell(text: &str) -> String {
-    let mut story = Story {
-        log: Log::default(),
+fn replay(text: &str) -> String {
+    let mut scenario = Scenario {
+        log: TestLog::default(),
         leader_for: Duration::from_secs(60),
-        windows: Windows::default(),
+        windows: BakeWindows::default(),
         nodes: BTreeMap::new(),
     };
-    let mut told = String::new();
+    let mut actual = String::new();
     let mut out = String::new();
     let mut is_output = false;
     for line in text.lines().chain([""]) {
         if line.is_empty() {
             if !out.is_empty() {
-                write!(told, "----\n{out}").unwrap();
+                write!(actual, "----\n{out}").unwrap();
                 out.clear();
             }
             is_output = false;
-            told.push('\n');
+            actual.push('\n');
         } else if line == "----" {
             is_output = true;
         } else if !is_output {
-            writeln!(told, "{line}").unwrap();
+            writeln!(actual, "{line}").unwrap();
             if !line.starts_with('#') {
-                story.run(line, &mut out);
+                scenario.run(line, &mut out);
             }
         }
     }
-    told.truncate(told.trim_end().len());
-    told.push('\n');
-    told
+    actual.truncate(actual.trim_end().len());
+    actual.push('\n');
+    actual
 }
 
 #[test]
-fn every_story_goes_as_it_is_told() {
+fn every_scenario_matches_its_transcript() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/rollout");
-    let mut stories = 0;
+    let mut scenarios = 0;
     for entry in std::fs::read_dir(&folder).unwrap() {
         let path = entry.unwrap().path();
         let text = std::fs::read_to_string(&path).unwrap();
-        let told = retell(&text);
+        let actual = replay(&text);
         if std::env::var_os("UPDATE").is_some() {
-            std::fs::write(&path, &told).unwrap();
+            std::fs::write(&path, &actual).unwrap();
         } else {
-            similar_text(&text, &told, &path);
+            assert_same_text(&text, &actual, &path);
         }
-        stories += 1;
+        scenarios += 1;
     }
-    assert!(stories >= 10, "only {stories} stories in {}", folder.display());
+    assert!(scenarios >= 10, "only {scenarios} stories in {}", folder.display());
 }
 
-fn similar_text(text: &str, told: &str, path: &std::path::Path) {
-    let differs = text.lines().zip(told.lines()).position(|(was, is)| was != is);
-    if text != told {
-        let at = differs.unwrap_or_else(|| text.lines().count().min(told.lines().count()));
-        let line = |of: &str| of.lines().nth(at).unwrap_or("(the end)").to_owned();
-        panic!("{}:{}: told `{}`, goes `{}`", path.display(), at + 1, line(text), line(told));
+fn assert_same_text(text: &str, actual: &str, path: &std::path::Path) {
+    let differs = text.lines().zip(actual.lines()).position(|(was, is)| was != is);
+    if text != actual {
+        let at = differs.unwrap_or_else(|| text.lines().count().min(actual.lines().count()));
+        let line = |prefix: &str| prefix.lines().nth(at).unwrap_or("(the end)").to_owned();
+        panic!("{}:{}: told `{}`, goes `{}`", path.display(), at + 1, line(text), line(actual));
     }
 }

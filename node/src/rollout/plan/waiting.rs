@@ -6,58 +6,58 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitStatus {
     pub(super) app: AppName,
     pub(super) generation: GenerationId,
     pub(super) node: NodeId,
-    pub(super) why: Why,
+    pub(super) reason: WaitReason,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum WaitReason {
     Down,
     /// The node went down in mid-shift, and may have been taken down by what it took.
-    Gone {
+    DownDuringShift {
         left: Duration,
     },
     /// The leader is new and has not heard from the node yet.
-    NotHeard,
+    NoReportYet,
     Preparing {
         detail: String,
     },
     /// The node compiled another spec than the fleet's.
-    OtherSpec,
+    SpecMismatch,
     /// All nodes must be ready before the first one shifts.
     OthersNotReady,
     /// The node waits for its turn: the limit of nodes that shift at a time is reached.
-    Turn,
+    WaveFull,
     /// The canaries are not done yet.
     Canaries,
     /// The node has passed its bake, but others that move together with it have not.
-    Others,
+    OthersBaking,
     /// A user has to say that the rollout goes on.
     Promotion,
     /// The app waits for its turn: the limit of apps that shift at a time is reached.
-    Budget,
+    ShiftLimit,
     /// Another app must take a host over first; otherwise nobody would serve it in between.
-    HostMoves {
+    HostHandover {
         host: String,
         to: AppName,
     },
     /// The fleet has ordered a certificate that the app cannot do without.
     Certificate {
         host: String,
-        why: String,
+        reason: String,
     },
     /// The bake is over, and there were too few requests to judge by.
     Gate {
         sampled: u64,
-        of: u64,
+        required: u64,
         left: Duration,
     },
     /// The bake is over, and the requests that used to come have stopped.
     Silent {
-        how: String,
+        description: String,
         left: Duration,
     },
     /// No other node serves the app well now.
@@ -71,142 +71,152 @@ pub(crate) enum Why {
     },
     Baking {
         left: Duration,
-        of: Duration,
+        required: Duration,
         percent: u8,
     },
     /// The bake begins again when the generation does well on the node.
-    Unwell {
+    Unhealthy {
         detail: String,
     },
-    GoingBack {
+    RollingBack {
         detail: String,
     },
     Draining {
-        pins: u64,
+        in_use: u64,
         left: Duration,
     },
     /// The generation's successor does not serve on the node yet.
     StillServing,
     Removing {
-        pins: u64,
+        in_use: u64,
     },
     /// The node gives the app back as soon as another one serves it.
-    LastToServe,
+    AwaitingReplacement,
     /// The node joins the rollout once the stable generation is healthy on it.
     StableFirst,
     /// Nodes cannot join during a rollout while some member is older than 0.3.
     OlderMembers,
-    NoRoom {
-        why: String,
+    NoCapacity {
+        reason: String,
     },
 }
 
-impl Why {
+impl WaitReason {
     /// Whether the wait is for a user, for another app or for a certificate authority, and so may last as long as it likes.
-    pub(super) fn is_of_others(&self) -> bool {
-        matches!(self, Self::Promotion | Self::HostMoves { .. } | Self::Certificate { .. })
+    pub(super) fn is_external(&self) -> bool {
+        matches!(self, Self::Promotion | Self::HostHandover { .. } | Self::Certificate { .. })
     }
 }
 
-impl Waiting {
+impl WaitStatus {
     pub(crate) fn app(&self) -> &AppName {
         &self.app
     }
 
     pub(crate) fn display<'a>(&'a self, fleet: &'a Fleet) -> impl fmt::Display + 'a {
-        Text { waiting: self, fleet }
+        WaitStatusDisplay { waiting: self, fleet }
     }
 }
 
-struct Text<'a> {
-    waiting: &'a Waiting,
+struct WaitStatusDisplay<'a> {
+    waiting: &'a WaitStatus,
     fleet: &'a Fleet,
 }
 
-impl fmt::Display for Text<'_> {
+impl fmt::Display for WaitStatusDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Waiting { generation, node, why, .. } = self.waiting;
+        let WaitStatus { generation, node, reason, .. } = self.waiting;
         write!(f, "node {}: ", self.fleet.node_name(*node))?;
-        match why {
-            Why::Down => write!(f, "down; it gets generation {generation} when it returns"),
-            Why::Gone { left } => {
-                let left = seconds(*left);
+        match reason {
+            WaitReason::Down => write!(f, "down; it gets generation {generation} when it returns"),
+            WaitReason::DownDuringShift { left } => {
+                let left = ceil_seconds(*left);
                 write!(f, "went down while it took generation {generation}, {left} s are left to return")
             }
-            Why::NotHeard => write!(f, "not heard of yet by the new leader"),
-            Why::Preparing { detail } => write!(f, "generation {generation} prepares{}", because(detail)),
-            Why::OtherSpec => write!(f, "generation {generation} was made from another spec"),
-            Why::OthersNotReady => {
+            WaitReason::NoReportYet => write!(f, "not heard of yet by the new leader"),
+            WaitReason::Preparing { detail } => {
+                write!(f, "generation {generation} prepares{}", detail_suffix(detail))
+            }
+            WaitReason::SpecMismatch => write!(f, "generation {generation} was made from another spec"),
+            WaitReason::OthersNotReady => {
                 write!(f, "generation {generation} ready, waiting for all nodes to be ready")
             }
-            Why::Turn => write!(f, "generation {generation} ready, waiting for its turn"),
-            Why::LastReplica => {
+            WaitReason::WaveFull => write!(f, "generation {generation} ready, waiting for its turn"),
+            WaitReason::LastReplica => {
                 write!(f, "generation {generation} ready, but no other node serves the app now")
             }
-            Why::NotReady { detail } => {
-                write!(f, "generation {generation} is not ready any more{}", because(detail))
+            WaitReason::NotReady { detail } => {
+                write!(f, "generation {generation} is not ready any more{}", detail_suffix(detail))
             }
-            Why::Shifting { detail } => {
-                write!(f, "generation {generation} asked to serve{}", because(detail))
+            WaitReason::Shifting { detail } => {
+                write!(f, "generation {generation} asked to serve{}", detail_suffix(detail))
             }
-            Why::Baking { left, of, percent } => {
-                let (left, of) = (seconds(*left), seconds(*of));
+            WaitReason::Baking { left, required, percent } => {
+                let (left, required) = (ceil_seconds(*left), ceil_seconds(*required));
                 let at = if *percent == 100 { "ready".to_owned() } else { format!("at {percent} %") };
-                write!(f, "generation {generation} {at}, waiting for {left} s of {of} s bake")
+                write!(f, "generation {generation} {at}, waiting for {left} s of {required} s bake")
             }
-            Why::Canaries => write!(f, "generation {generation} ready, waiting for the canaries"),
-            Why::Others => write!(f, "generation {generation} did well, waiting for the nodes beside it"),
-            Why::Promotion => {
+            WaitReason::Canaries => write!(f, "generation {generation} ready, waiting for the canaries"),
+            WaitReason::OthersBaking => {
+                write!(f, "generation {generation} did well, waiting for the nodes beside it")
+            }
+            WaitReason::Promotion => {
                 write!(f, "generation {generation} waits to be promoted: `flotilla rollout promote`")
             }
-            Why::Budget => write!(f, "generation {generation} ready, waiting until fewer apps shift"),
-            Why::HostMoves { host, to } => {
+            WaitReason::ShiftLimit => {
+                write!(f, "generation {generation} ready, waiting until fewer apps shift")
+            }
+            WaitReason::HostHandover { host, to } => {
                 write!(f, "generation {generation} ready, waiting until app `{to}` serves the host `{host}`")
             }
-            Why::Certificate { host, why } => {
-                write!(f, "generation {generation} waits for a certificate for {host}: {why}")
+            WaitReason::Certificate { host, reason } => {
+                write!(f, "generation {generation} waits for a certificate for {host}: {reason}")
             }
-            Why::Gate { sampled, of, left } => {
-                let left = seconds(*left);
-                write!(f, "gate: {sampled} of {of} requests sampled, for {left} s more at most")
+            WaitReason::Gate { sampled, required, left } => {
+                let left = ceil_seconds(*left);
+                write!(f, "gate: {sampled} of {required} requests sampled, for {left} s more at most")
             }
-            Why::Silent { how, left } => {
-                write!(f, "gate: {how}; it goes back in {} s if that lasts", seconds(*left))
+            WaitReason::Silent { description, left } => {
+                write!(f, "gate: {description}; it goes back in {} s if that lasts", ceil_seconds(*left))
             }
-            Why::Unwell { detail } => {
-                write!(f, "generation {generation} serves, and its bake begins again{}", because(detail))
+            WaitReason::Unhealthy { detail } => {
+                write!(
+                    f,
+                    "generation {generation} serves, and its bake begins again{}",
+                    detail_suffix(detail)
+                )
             }
-            Why::GoingBack { detail } => {
-                write!(f, "generation {generation} asked to serve again{}", because(detail))
+            WaitReason::RollingBack { detail } => {
+                write!(f, "generation {generation} asked to serve again{}", detail_suffix(detail))
             }
-            Why::Draining { pins, left } => {
-                let left = seconds(*left);
-                write!(f, "generation {generation} drains, {pins} in use, for {left} s at most")
+            WaitReason::Draining { in_use, left } => {
+                let left = ceil_seconds(*left);
+                write!(f, "generation {generation} drains, {in_use} in use, for {left} s at most")
             }
-            Why::StillServing => {
+            WaitReason::StillServing => {
                 write!(f, "generation {generation} serves until its successor does")
             }
-            Why::Removing { pins } => write!(f, "generation {generation} goes, {pins} in use"),
-            Why::LastToServe => {
+            WaitReason::Removing { in_use } => write!(f, "generation {generation} goes, {in_use} in use"),
+            WaitReason::AwaitingReplacement => {
                 write!(f, "gives generation {generation} back once another node serves the app")
             }
-            Why::StableFirst => {
+            WaitReason::StableFirst => {
                 write!(f, "prepares generation {generation} once the stable version is healthy on it")
             }
-            Why::OlderMembers => write!(
+            WaitReason::OlderMembers => write!(
                 f,
                 "cannot get generation {generation} during the rollout until all members run 0.3 or later"
             ),
-            Why::NoRoom { why } => write!(f, "no room for generation {generation}: {why}"),
+            WaitReason::NoCapacity { reason } => write!(f, "no room for generation {generation}: {reason}"),
         }
     }
 }
 
-fn because(detail: &str) -> String {
+fn detail_suffix(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(": {detail}") }
 }
 
 /// Whole seconds, rounded up: nothing that is waited for has 0 s left.
-pub(super) fn seconds(duration: Duration) -> u64 {
+pub(super) fn ceil_seconds(duration: Duration) -> u64 {
     duration.as_secs() + u64::from(duration.subsec_nanos() > 0)
 }

@@ -16,7 +16,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
-use crate::{rollout::pace, trust::recovery::Keyring};
+use crate::{rollout::pace, security::recovery::Keyring};
 
 mod keys;
 mod ports;
@@ -39,9 +39,9 @@ pub(super) struct Plan {
     /// The restored scales and target overrides, in words.
     pub(super) overrides: Vec<String>,
     /// What is not restored now, and may be when the restore is repeated.
-    pub(super) missing: Vec<Missing>,
+    pub(super) missing: Vec<RestoreIssue>,
     /// Differences from the backup that repeating the restore does not remove.
-    pub(super) warnings: Vec<Missing>,
+    pub(super) warnings: Vec<RestoreIssue>,
     /// Whether something is left out because the data key of the backup is not available.
     pub(super) has_undecrypted: bool,
     /// Apps that only the fleet has, which are left alone.
@@ -50,21 +50,21 @@ pub(super) struct Plan {
 
 /// Something that does not come back, and the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Missing {
-    pub(super) what: String,
-    pub(super) why: String,
+pub(super) struct RestoreIssue {
+    pub(super) item: String,
+    pub(super) reason: String,
 }
 
 /// The version of an app that a backup brings back.
-pub(super) struct Version<'a> {
+pub(super) struct RestoredVersion<'a> {
     pub(super) spec: &'a Arc<AppSpec>,
     pub(super) number: u64,
-    pub(super) past: Vec<HistoryEntry>,
+    pub(super) history: Vec<HistoryEntry>,
 }
 
 /// Finds the version that served, because it is known to work: a newer one that failed, or had not got there yet,
 /// counts as a past version.
-pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> Version<'a> {
+pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion<'a> {
     let served = app.serving.and_then(|serving| backup.generation(&app.spec.name, serving).ok());
     let newest_served = served.is_none_or(|served| served.spec == app.spec);
     let ended = app.history.iter().filter(|entry| !newest_served || entry.version < app.version);
@@ -73,16 +73,16 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> Version<'a> {
         outcome: Some(entry.outcome.unwrap_or(RolloutState::Superseded)),
         ..entry.clone()
     });
-    Version {
+    RestoredVersion {
         spec: served.map_or(&app.spec, |served| &served.spec),
         number: if newest_served { app.version } else { app.version + 1 },
-        past: past.collect(),
+        history: past.collect(),
     }
 }
 
 /// The current time on the fleet's clock and on the wall clock.
 #[derive(Clone, Copy)]
-pub(super) struct Now {
+pub(super) struct Clocks {
     pub(super) fleet: Timestamp,
     pub(super) wall: Timestamp,
 }
@@ -92,55 +92,56 @@ pub(super) fn plan(
     fleet: &Fleet,
     backup: &Fleet,
     keyring: &Keyring,
-    now: Now,
+    now: Clocks,
     place: impl FnMut(&AppSpec, BTreeSet<NodeId>) -> Result<Vec<NodeId>, String>,
 ) -> Plan {
-    let with_past = can_read_the_past(fleet);
-    let mut trial = Trial { fleet: fleet.clone(), backup, keyring, now, with_past, plan: Plan::default() };
-    trial.plan.kept = living(fleet).filter(|app| is_gone(backup, &app.spec.name)).map(name).collect();
-    trial.restore_teams();
-    trial.restore_keys();
-    trial.restore_users();
-    trial.reserve_ports();
-    let wanted = trial.wanted(place);
-    trial.restore(wanted);
-    trial.expedite();
-    trial.restore_balancers();
-    trial.report_ports();
-    trial.plan
+    let with_history = supports_history(fleet);
+    let mut planner =
+        RestorePlanner { fleet: fleet.clone(), backup, keyring, now, with_history, plan: Plan::default() };
+    planner.plan.kept = live_apps(fleet).filter(|app| is_absent(backup, &app.spec.name)).map(name).collect();
+    planner.restore_teams();
+    planner.restore_keys();
+    planner.restore_users();
+    planner.reserve_ports();
+    let wanted = planner.apps_to_restore(place);
+    planner.restore(wanted);
+    planner.expedite();
+    planner.restore_balancers();
+    planner.report_ports();
+    planner.plan
 }
 
 /// Whether apps can get their past versions back. Members of an older version would stop at the command for that.
-pub(super) fn can_read_the_past(fleet: &Fleet) -> bool {
+pub(super) fn supports_history(fleet: &Fleet) -> bool {
     fleet.supported_schema_version() >= SchemaVersion::V0_2
 }
 
-struct Trial<'a> {
+struct RestorePlanner<'a> {
     /// The fleet as it is after the changes so far.
     fleet: Fleet,
     backup: &'a Fleet,
     keyring: &'a Keyring,
-    now: Now,
-    with_past: bool,
+    now: Clocks,
+    with_history: bool,
     plan: Plan,
 }
 
-impl Trial<'_> {
-    fn wanted(
+impl RestorePlanner<'_> {
+    fn apps_to_restore(
         &mut self,
         mut place: impl FnMut(&AppSpec, BTreeSet<NodeId>) -> Result<Vec<NodeId>, String>,
     ) -> Vec<RestoreApp> {
         let mut wanted = Vec::new();
-        for app in living(self.backup) {
-            let Version { spec, number, mut past } = version_of(self.backup, app);
-            if let Some(serves) = serves_already(&self.fleet, spec) {
-                self.plan.apps.push(serves);
+        for app in live_apps(self.backup) {
+            let RestoredVersion { spec, number, mut history } = version_of(self.backup, app);
+            if let Some(unchanged) = already_serving(&self.fleet, spec) {
+                self.plan.apps.push(unchanged);
                 self.restore_overrides(app);
                 continue;
             }
             // A fleet that knows the app knows its past better.
             if self.fleet.apps.contains_key(&spec.name) {
-                past.clear();
+                history.clear();
             }
             let mut scaled = AppSpec::clone(spec);
             if let Some(replicas) = manual_scale(app) {
@@ -149,9 +150,9 @@ impl Trial<'_> {
             match self.authorize(spec).and_then(|()| place(&scaled, self.former_nodes(app))) {
                 Ok(placed) => {
                     let apply = ApplyApp { spec: AppSpec::clone(spec), if_version: None, placed };
-                    wanted.push(RestoreApp { apply, version: number, past });
+                    wanted.push(RestoreApp { apply, version: number, past: history });
                 }
-                Err(why) => self.miss(&format!("app {}", spec.name), why),
+                Err(reason) => self.add_missing(&format!("app {}", spec.name), reason),
             }
         }
         wanted
@@ -166,37 +167,37 @@ impl Trial<'_> {
 
     /// Restores many apps at once, and one by one where that is refused. An app that is refused because another one
     /// has its port or host name gets it once that one is as it was.
-    fn restore(&mut self, mut waiting: Vec<RestoreApp>) {
+    fn restore(&mut self, mut pending: Vec<RestoreApp>) {
         loop {
-            let (count, mut refused) = (waiting.len(), Vec::new());
+            let (count, mut rejected) = (pending.len(), Vec::new());
             let mut by_team = BTreeMap::<_, Vec<_>>::new();
-            for app in waiting {
+            for app in pending {
                 by_team.entry(self.team_of(&app.apply.spec)).or_default().push(app);
             }
-            for apps in by_team.into_values().flat_map(in_changes) {
+            for apps in by_team.into_values().flat_map(split_into_batches) {
                 if self.apply(apps.clone()).is_ok() {
                     continue;
                 }
                 for app in apps {
-                    if let Err(why) = self.apply(vec![app.clone()]) {
-                        refused.push((app, why));
+                    if let Err(reason) = self.apply(vec![app.clone()]) {
+                        rejected.push((app, reason));
                     }
                 }
             }
-            if refused.len() == count {
-                for (app, why) in refused {
-                    self.miss(&format!("app {}", app.apply.spec.name), why);
+            if rejected.len() == count {
+                for (app, reason) in rejected {
+                    self.add_missing(&format!("app {}", app.apply.spec.name), reason);
                 }
                 return;
             }
-            waiting = refused.into_iter().map(|(app, _)| app).collect();
+            pending = rejected.into_iter().map(|(app, _)| app).collect();
         }
     }
 
     /// Restores apps that all belong to the same team, or to none.
     fn apply(&mut self, apps: Vec<RestoreApp>) -> Result<(), String> {
         let team = apps.first().and_then(|app| self.team_of(&app.apply.spec));
-        let change = match self.with_past {
+        let change = match self.with_history {
             true => Change::RestoreApps { apps },
             false => Change::ApplyApps { apps: apps.into_iter().map(|app| app.apply).collect() },
         };
@@ -214,9 +215,9 @@ impl Trial<'_> {
     fn expedite(&mut self) {
         for changed in self.plan.apps.clone() {
             if let Some(promotion) = pace::expedite(&self.fleet, &changed)
-                && let Err(why) = self.attempt(promotion)
+                && let Err(reason) = self.attempt(promotion)
             {
-                self.miss(&format!("the promotion of app {}", changed.app), why);
+                self.add_missing(&format!("the promotion of app {}", changed.app), reason);
             }
         }
     }
@@ -238,24 +239,24 @@ impl Trial<'_> {
                 continue;
             }
             if !current.may_set_target(target) {
-                let why = "it is not restored, because the spec no longer has that target".to_owned();
-                self.warn(&format!("the override of target {target} of app {app}"), why);
+                let reason = "it is not restored, because the spec no longer has that target".to_owned();
+                self.warn(&format!("the override of target {target} of app {app}"), reason);
                 continue;
             }
             let drain =
                 setting.drained.filter(|_| drained.is_none()).map(|_| ("drain", TargetOverride::Drain));
             let weigh = setting.weight.map(|weight| ("weight", TargetOverride::Weigh(Some(weight))));
-            for (what, order) in drain.into_iter().chain(weigh) {
+            for (item, order) in drain.into_iter().chain(weigh) {
                 let change = Change::SetTarget { app: app.clone(), target: target.clone(), order };
-                self.restore_override(format!("{what} of target {target} of app {app}"), change);
+                self.restore_override(format!("{item} of target {target} of app {app}"), change);
             }
         }
     }
 
-    fn restore_override(&mut self, what: String, change: Change) {
+    fn restore_override(&mut self, item: String, change: Change) {
         match self.attempt(change) {
-            Ok(_) => self.plan.overrides.push(what),
-            Err(why) => self.miss(&what, why),
+            Ok(_) => self.plan.overrides.push(item),
+            Err(reason) => self.add_missing(&item, reason),
         }
     }
 
@@ -268,15 +269,15 @@ impl Trial<'_> {
         let deferred = deferred.map(|(name, one)| (name, &one.balancer, Some(one.node.clone())));
         let active = active.filter(|(name, ..)| !backup.deferred_balancers.contains_key(*name));
         for (name, balancer, node) in active.chain(deferred) {
-            if let Err(why) = self.restore_balancer(name, balancer, node) {
-                self.miss(&format!("balancer {name}"), why);
+            if let Err(reason) = self.restore_balancer(name, balancer, node) {
+                self.add_missing(&format!("balancer {name}"), reason);
             }
         }
     }
 
     /// `node` is the name of the node that the balancer is bound to: its id differs between clusters.
     fn restore_balancer(&mut self, name: &str, saved: &Balancer, node: Option<String>) -> Result<(), String> {
-        let is_missing = |app: &&AppName| is_gone(&self.fleet, app) && !is_gone(self.backup, app);
+        let is_missing = |app: &&AppName| is_absent(&self.fleet, app) && !is_absent(self.backup, app);
         if let Some(app) = saved.apps.iter().find(is_missing) {
             return Err(format!("it is for app {app}, which is not restored"));
         }
@@ -293,57 +294,57 @@ impl Trial<'_> {
     }
 
     fn defer_balancer(&mut self, name: &str, saved: &Balancer, node: String) -> Result<(), String> {
-        let why = format!("it becomes active when node {node} joins");
+        let reason = format!("it becomes active when node {node} joins");
         let deferred = DeferredBalancer { node, balancer: saved.clone() };
         if self.fleet.deferred_balancers.get(name) != Some(&deferred) {
             self.attempt(Change::Restore(RestoreChange::DeferBalancer { name: name.to_owned(), deferred }))
                 .map_err(|error| format!("its node is not a member, and {error}"))?;
             self.plan.balancers.push(name.to_owned());
         }
-        self.warn(&format!("balancer {name}"), why);
+        self.warn(&format!("balancer {name}"), reason);
         Ok(())
     }
 
     /// Applies a change to the copy, and adds it to the plan if it is accepted.
     fn attempt(&mut self, change: Change) -> Result<Reply, String> {
         let command = Command { request: None, time: self.now.fleet, change };
-        self.fleet.check_supported(&command.change).map_err(|why| why.to_string())?;
+        self.fleet.check_supported(&command.change).map_err(|error| error.to_string())?;
         let mut after = self.fleet.clone();
-        let reply = after.apply(self.fleet.index + 1, &command).map_err(|why| why.to_string())?;
+        let reply = after.apply(self.fleet.index + 1, &command).map_err(|error| error.to_string())?;
         self.fleet = after;
         self.plan.changes.push(command.change);
         Ok(reply)
     }
 
-    fn miss(&mut self, what: &str, why: String) {
-        self.plan.missing.push(Missing { what: what.to_owned(), why });
+    fn add_missing(&mut self, item: &str, reason: String) {
+        self.plan.missing.push(RestoreIssue { item: item.to_owned(), reason });
     }
 
-    fn warn(&mut self, what: &str, why: String) {
-        self.plan.warnings.push(Missing { what: what.to_owned(), why });
+    fn warn(&mut self, item: &str, reason: String) {
+        self.plan.warnings.push(RestoreIssue { item: item.to_owned(), reason });
     }
 }
 
-fn in_changes(apps: Vec<RestoreApp>) -> Vec<Vec<RestoreApp>> {
-    let (mut changes, mut room): (Vec<Vec<RestoreApp>>, usize) = (Vec::new(), 0);
+fn split_into_batches(apps: Vec<RestoreApp>) -> Vec<Vec<RestoreApp>> {
+    let (mut changes, mut remaining): (Vec<Vec<RestoreApp>>, usize) = (Vec::new(), 0);
     for app in apps {
         let past: usize = app.past.iter().map(|entry| entry.spec.to_json().len()).sum();
         let bytes = past + app.apply.spec.to_json().len();
-        match changes.last_mut().filter(|_| bytes <= room) {
+        match changes.last_mut().filter(|_| bytes <= remaining) {
             Some(change) => change.push(app),
             None => {
                 changes.push(vec![app]);
-                room = CHANGE_BYTES;
+                remaining = CHANGE_BYTES;
             }
         }
-        room = room.saturating_sub(bytes);
+        remaining = remaining.saturating_sub(bytes);
     }
     changes
 }
 
 /// What the fleet says about an app that serves this spec already, with nothing newer on its way; `None` for any
 /// other.
-fn serves_already(fleet: &Fleet, spec: &AppSpec) -> Option<AppChanged> {
+fn already_serving(fleet: &Fleet, spec: &AppSpec) -> Option<AppChanged> {
     let app = fleet.apps.get(&spec.name).filter(|app| !app.deleted)?;
     let serving = app.serving.filter(|serving| {
         fleet.generation(&spec.name, *serving).is_ok_and(|generation| *generation.spec == *spec)
@@ -358,11 +359,11 @@ fn serves_already(fleet: &Fleet, spec: &AppSpec) -> Option<AppChanged> {
     })
 }
 
-pub(super) fn living(fleet: &Fleet) -> impl Iterator<Item = &App> {
+pub(super) fn live_apps(fleet: &Fleet) -> impl Iterator<Item = &App> {
     fleet.apps.values().map(AsRef::as_ref).filter(|app| !app.deleted)
 }
 
-fn is_gone(fleet: &Fleet, app: &AppName) -> bool {
+fn is_absent(fleet: &Fleet, app: &AppName) -> bool {
     fleet.apps.get(app).is_none_or(|app| app.deleted)
 }
 

@@ -13,7 +13,7 @@ fn settings() -> Haproxy {
     }
 }
 
-fn service(endpoints: &[(u8, State)]) -> Service {
+fn service(endpoints: &[(u8, EndpointState)]) -> Service {
     Service {
         name: "web".to_owned(),
         app: AppName::parse("web").unwrap(),
@@ -54,13 +54,13 @@ fn backend(rows: &[&str]) -> Backends {
 }
 
 #[track_caller]
-fn check(endpoints: &[(u8, State)], has: &[&str], commands: &[&str], deletions: &[&str]) {
-    let plan = plan(&settings(), &[service(endpoints)], &backend(has), |_| Weights::OfTheFleet);
+fn check(endpoints: &[(u8, EndpointState)], existing: &[&str], commands: &[&str], deletions: &[&str]) {
+    let plan = plan(&settings(), &[service(endpoints)], &backend(existing), |_| WeightSource::Fleet);
     assert_eq!(plan.commands, commands);
     assert_eq!(plan.deletions, deletions);
 }
 
-use State::{Down, Drain, Ready, Unknown};
+use EndpointState::{Down, Drain, Ready, Unknown};
 
 const FREE: [&str; 2] = ["flotilla1 127.0.0.1:1 1 5", "flotilla2 127.0.0.1:1 1 5"];
 
@@ -85,7 +85,7 @@ fn free_slots_are_filled_and_then_servers_are_added() {
 }
 
 #[test]
-fn what_is_as_it_should_be_needs_no_command() {
+fn a_backend_that_is_in_sync_needs_no_command() {
     check(
         &[(1, Ready), (2, Drain), (3, Down), (4, Drain)],
         &[
@@ -100,7 +100,7 @@ fn what_is_as_it_should_be_needs_no_command() {
 }
 
 #[test]
-fn new_servers_come_before_those_that_go() {
+fn new_servers_are_enabled_before_old_ones_are_disabled() {
     check(
         &[(1, Drain), (2, Down), (3, Ready)],
         &["flotilla1 10.0.0.1:8080 100 0", "flotilla2 10.0.0.2:8080 100 0", "flotilla3 127.0.0.1:1 1 5"],
@@ -116,7 +116,7 @@ fn new_servers_come_before_those_that_go() {
 }
 
 #[test]
-fn a_node_that_is_gone_frees_its_slot_or_takes_its_server_with_it() {
+fn a_removed_node_frees_its_slot_or_has_its_server_deleted() {
     check(
         &[(1, Ready)],
         &[
@@ -130,12 +130,12 @@ fn a_node_that_is_gone_frees_its_slot_or_takes_its_server_with_it() {
 }
 
 #[test]
-fn servers_of_the_user_are_left_alone() {
+fn servers_without_the_prefix_are_not_changed() {
     check(&[], &["fallback 10.9.9.9:80 1 0", "static1 10.9.9.8:80 1 5"], &[], &[]);
 }
 
 #[test]
-fn what_an_operator_changed_is_put_right() {
+fn manual_changes_are_reverted() {
     check(
         &[(1, Ready), (2, Ready)],
         &["flotilla1 10.0.0.1:8080 3 8", "flotilla-n2 10.7.7.7:8080 100 0"],
@@ -149,7 +149,7 @@ fn what_an_operator_changed_is_put_right() {
 }
 
 #[test]
-fn a_new_leader_takes_nothing_away_that_it_has_not_heard_of_yet() {
+fn a_new_leader_removes_no_server_until_all_nodes_have_reported() {
     check(
         &[(1, Ready), (2, Unknown)],
         &["flotilla1 10.0.0.1:8080 100 8", "flotilla2 10.0.0.2:8080 100 0", "flotilla3 10.0.0.3:8080 100 0"],
@@ -159,11 +159,11 @@ fn a_new_leader_takes_nothing_away_that_it_has_not_heard_of_yet() {
 }
 
 #[test]
-fn a_plan_that_was_carried_out_leaves_nothing_to_do() {
+fn an_applied_plan_leaves_nothing_to_do() {
     let wanted = service(&[(1, Ready), (2, Drain)]);
     let done = backend(&["flotilla1 10.0.0.1:8080 100 0", "flotilla2 10.0.0.2:8080 100 8"]);
-    let plan = plan(&settings(), &[wanted], &done, |_| Weights::OfTheFleet);
-    assert!(plan.commands.is_empty() && plan.servers.iter().all(status::Server::is_as_wanted));
+    let plan = plan(&settings(), &[wanted], &done, |_| WeightSource::Fleet);
+    assert!(plan.commands.is_empty() && plan.servers.iter().all(status::Server::is_in_sync));
 }
 
 #[test]
@@ -177,21 +177,21 @@ fn ports_of_one_app_do_not_share_a_backend() {
 }
 
 #[test]
-fn a_backend_with_a_static_algorithm_keeps_the_weights_of_its_file() {
+fn a_backend_with_a_static_algorithm_keeps_its_configured_weights() {
     let wanted = service(&[(1, Ready), (2, Ready)]);
-    let has =
+    let existing =
         backend(&["flotilla1 10.0.0.1:8080 1 0", "flotilla2 10.0.0.2:8080 0 0", "flotilla3 127.0.0.1:1 1 5"]);
-    let plan = plan(&settings(), &[wanted], &has, |_| Weights::OfTheFile);
+    let plan = plan(&settings(), &[wanted], &existing, |_| WeightSource::ConfigFile);
     assert_eq!(plan.commands, ["set server web/flotilla2 weight 1", "set server web/flotilla2 state ready"]);
 }
 
 #[test]
-fn a_server_that_is_added_sends_a_header_where_the_nodes_take_one_and_replaces_the_one_that_does_not() {
+fn an_added_server_matches_the_proxy_protocol_mode_and_replaces_one_that_does_not() {
     let added = "add server web/flotilla-n1.proxy 10.0.0.1:8080 weight 100 check inter 1s send-proxy-v2";
-    let check = |mode, options: &str, has: &[&str], commands: &[&str], deletions: &[&str]| {
+    let check = |mode, options: &str, existing: &[&str], commands: &[&str], deletions: &[&str]| {
         let settings = Haproxy { options: options.to_owned(), ..settings() };
         let wanted = Service { proxy_protocol: mode, ..service(&[(1, Ready)]) };
-        let plan = plan(&settings, &[wanted], &backend(has), |_| Weights::OfTheFleet);
+        let plan = plan(&settings, &[wanted], &backend(existing), |_| WeightSource::Fleet);
         let enables = |command: &&String| !command.starts_with("enable");
         assert_eq!(plan.commands.iter().filter(enables).collect::<Vec<_>>(), commands);
         assert_eq!(plan.deletions, deletions);

@@ -9,12 +9,12 @@ use flotilla_raft_store::{
     TrustChange,
 };
 
-use super::Trial;
+use super::RestorePlanner;
 
 const ENCRYPTED: &str = "it is encrypted for the cluster that made the backup";
 const DIFFERS: &str = "the cluster has a different one under this name, which is kept";
 
-impl Trial<'_> {
+impl RestorePlanner<'_> {
     pub(super) fn restore_keys(&mut self) {
         self.restore_recovery_key();
         self.restore_secrets();
@@ -28,7 +28,10 @@ impl Trial<'_> {
         let is_unset = self.fleet.trust.as_ref().is_some_and(|trust| trust.recovery_recipient.is_none());
         let recipient = self.backup.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone());
         if let Some(recipient) = recipient.filter(|_| is_unset && self.keyring.has_backup_key()) {
-            self.put("recovery key".to_owned(), Change::Trust(TrustChange::SetRecoveryKey { recipient }));
+            self.restore_item(
+                "recovery key".to_owned(),
+                Change::Trust(TrustChange::SetRecoveryKey { recipient }),
+            );
         }
     }
 
@@ -44,9 +47,11 @@ impl Trial<'_> {
             match self.reseal(sealed) {
                 Some(sealed) => {
                     let change = Change::Trust(TrustChange::PutSecret { name: name.clone(), sealed });
-                    self.put(what, self.for_owner(&Object::Secret(name.clone()), change));
+                    self.restore_item(what, self.for_owner(&Object::Secret(name.clone()), change));
                 }
-                None => self.miss(&what, format!("{ENCRYPTED}; add it with `flotilla secret put {name}`")),
+                None => {
+                    self.add_missing(&what, format!("{ENCRYPTED}; add it with `flotilla secret put {name}`"))
+                }
             }
         }
     }
@@ -56,21 +61,21 @@ impl Trial<'_> {
         let Some(root) = &self.backup.root else { return };
         if let Some(current) = &self.fleet.root {
             if current.certificate != root.certificate {
-                let why =
+                let reason =
                     "the cluster already has another one, which clients must trust: see `flotilla cert ca`";
-                self.warn(WHAT, why.to_owned());
+                self.warn(WHAT, reason.to_owned());
             }
             return;
         }
         match self.reseal(&root.key) {
             Some(key) => {
                 let root = Root { certificate: root.certificate.clone(), key };
-                self.put(WHAT.to_owned(), Change::Certificate(CertificateChange::Found(root)));
+                self.restore_item(WHAT.to_owned(), Change::Certificate(CertificateChange::Found(root)));
             }
             None if self.backup.certificates.values().any(|saved| saved.origin == Origin::Internal) => {
-                let why =
+                let reason =
                     format!("{ENCRYPTED}; clients must trust a new one, which `flotilla cert ca` prints");
-                self.miss(WHAT, why);
+                self.add_missing(WHAT, reason);
             }
             None => {}
         }
@@ -95,13 +100,16 @@ impl Trial<'_> {
                         ..=CERTIFICATES_MAX => CertificateChange::Put { name: name.clone(), certificate },
                         _ => CertificateChange::PutAll { certificates: vec![(name.clone(), certificate)] },
                     };
-                    self.put(
+                    self.restore_item(
                         what,
                         self.for_owner(&Object::Certificate(name.clone()), Change::Certificate(change)),
                     );
                 }
                 None if is_imported => {
-                    self.miss(&what, format!("{ENCRYPTED}; add it with `flotilla cert import {name}`"));
+                    self.add_missing(
+                        &what,
+                        format!("{ENCRYPTED}; add it with `flotilla cert import {name}`"),
+                    );
                 }
                 // The leader orders or signs a new one.
                 None => {}
@@ -128,7 +136,10 @@ impl Trial<'_> {
         let Some(saved) = &self.backup.issuer else { return };
         let order = |change| Change::Certificate(CertificateChange::Order(change));
         if self.fleet.issuer.is_none() {
-            self.put("[acme]".to_owned(), order(OrderChange::Issuer { settings: saved.settings.clone() }));
+            self.restore_item(
+                "[acme]".to_owned(),
+                order(OrderChange::Issuer { settings: saved.settings.clone() }),
+            );
         }
         let needs_account = self.fleet.issuer.as_ref().is_some_and(|current| {
             current.account.is_empty()
@@ -139,7 +150,7 @@ impl Trial<'_> {
             && !saved.account.is_empty()
             && let Some(account) = self.reseal(&saved.account)
         {
-            self.put("ACME account".to_owned(), order(OrderChange::Account { account }));
+            self.restore_item("ACME account".to_owned(), order(OrderChange::Account { account }));
         }
     }
 
@@ -149,10 +160,10 @@ impl Trial<'_> {
         resealed
     }
 
-    pub(super) fn put(&mut self, what: String, change: Change) {
+    pub(super) fn restore_item(&mut self, what: String, change: Change) {
         match self.attempt(change) {
             Ok(_) => self.plan.keys.push(what),
-            Err(why) => self.miss(&what, why),
+            Err(reason) => self.add_missing(&what, reason),
         }
     }
 }

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use flotilla_raft_store::{App, Change, Fleet, PortsByNode, RestoreChange};
 use flotilla_spec::{AppName, Replicas};
 
-use super::{Trial, is_gone, living, serves_already, version_of};
+use super::{RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
 /// Most (app, node) pairs in one command, so that it fits into a log entry.
 const RESERVATIONS_PER_CHANGE: usize = 4_096;
 
-impl Trial<'_> {
+impl RestorePlanner<'_> {
     /// Reserves the ports of all apps before the first one is restored, so that none takes the port of another.
     pub(super) fn reserve_ports(&mut self) {
         let (mut apps, mut size) = (BTreeMap::new(), 0);
-        for app in living(self.backup) {
+        for app in live_apps(self.backup) {
             let ports = saved_ports(self.backup, app);
             if ports.is_empty()
                 || self.fleet.port_reservations.get(&app.spec.name) == Some(&ports)
-                || serves_already(&self.fleet, version_of(self.backup, app).spec).is_some()
+                || already_serving(&self.fleet, version_of(self.backup, app).spec).is_some()
             {
                 continue;
             }
@@ -35,25 +35,25 @@ impl Trial<'_> {
     }
 
     fn reserve(&mut self, apps: BTreeMap<AppName, PortsByNode>) {
-        if let Err(why) = self.attempt(Change::Restore(RestoreChange::ReservePorts { apps })) {
-            self.warn("the ports of apps with `port = 0`", format!("failed to reserve them: {why}"));
+        if let Err(reason) = self.attempt(Change::Restore(RestoreChange::ReservePorts { apps })) {
+            self.warn("the ports of apps with `port = 0`", format!("failed to reserve them: {reason}"));
         }
     }
 
     /// Compares the ports after the restore with those in the backup.
     pub(super) fn report_ports(&mut self) {
-        for app in living(self.backup) {
+        for app in live_apps(self.backup) {
             let (name, saved) = (&app.spec.name, saved_ports(self.backup, app));
             let spec = version_of(self.backup, app).spec;
-            if saved.is_empty() || is_gone(&self.fleet, name) || self.fleet.apps[name].spec != *spec {
+            if saved.is_empty() || is_absent(&self.fleet, name) || self.fleet.apps[name].spec != *spec {
                 continue;
             }
             let current = self.fleet.allocated_ports(name, self.fleet.apps[name].wanted);
             // Such an app reaches a node as soon as the node joins.
             let follows_nodes = self.fleet.replicas(spec) == Replicas::All
                 && self.fleet.port_reservations.get(name).is_some();
-            for (what, why) in differences(name, &saved, &current, follows_nodes) {
-                self.warn(&what, why);
+            for (what, reason) in differences(name, &saved, &current, follows_nodes) {
+                self.warn(&what, reason);
             }
         }
     }
@@ -69,21 +69,21 @@ fn differences(
     let mut found = Vec::new();
     for (node, ports) in saved {
         for (entry, old) in ports.iter().enumerate().filter(|(_, port)| **port != 0) {
-            let why = match current.get(node).and_then(|ports| ports.get(entry)) {
+            let reason = match current.get(node).and_then(|ports| ports.get(entry)) {
                 Some(new) if new == old => continue,
                 Some(new) => format!("it cannot be kept; the app has port {new} there"),
                 None if follows_nodes => continue,
                 None => format!("the app is not on that node; it has {}", locations(current, entry)),
             };
-            found.push((format!("port {old} of app {app} on node {node}"), why));
+            found.push((format!("port {old} of app {app} on node {node}"), reason));
         }
     }
     for (node, ports) in current.iter().filter(|(node, _)| follows_nodes && !saved.contains_key(*node)) {
         for (entry, new) in ports.iter().enumerate() {
             if saved.values().all(|ports| ports.get(entry) != Some(new)) {
-                let why =
+                let reason =
                     format!("it has port {new} there; in the backup it has {}", locations(saved, entry));
-                found.push((format!("app {app} on node {node}"), why));
+                found.push((format!("app {app} on node {node}"), reason));
             }
         }
     }

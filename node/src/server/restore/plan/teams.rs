@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use flotilla_raft_store::{Change, Object, TeamChange};
 use flotilla_spec::{AppSpec, Resource};
 
-use super::Trial;
+use super::RestorePlanner;
 use crate::teams::Scope;
 
-impl Trial<'_> {
+impl RestorePlanner<'_> {
     /// A team that the cluster already has keeps its grants: an old file must not undo a revocation.
     pub(super) fn restore_teams(&mut self) {
         for (name, saved) in self.backup.teams.iter() {
@@ -21,7 +21,7 @@ impl Trial<'_> {
                     let (grant, quotas) = (saved.grants.clone(), saved.quotas.clone());
                     let change =
                         TeamChange::Update { name: name.to_owned(), grant, revoke: BTreeSet::new(), quotas };
-                    self.put(what, Change::Team(change));
+                    self.restore_item(what, Change::Team(change));
                 }
             }
         }

@@ -1,35 +1,35 @@
 use flotilla_raft_store::{BalancerKind, Haproxy, Member, Step, Transition, WallClockOffset, codec};
 
 use super::*;
-use crate::rollout::plan::testing::{Log, app, member, spec};
+use crate::rollout::plan::testing::{TestLog, app, member, spec};
 
-const ME: NodeId = NodeId(1);
+const LOCAL_NODE: NodeId = NodeId(1);
 
 /// A fleet with one node, which carries everything.
-struct Site(Log);
+struct TestCluster(TestLog);
 
-impl Site {
+impl TestCluster {
     fn new() -> Self {
-        let mut log = Log::new();
+        let mut log = TestLog::new();
         let member = Member { binary_version: env!("CARGO_PKG_VERSION").to_owned(), ..member("n1") };
-        log.apply(Change::UpdateMember { node: ME, member }).unwrap();
-        log.take_control(ME);
+        log.apply(Change::UpdateMember { node: LOCAL_NODE, member }).unwrap();
+        log.take_control(LOCAL_NODE);
         Self(log)
     }
 
-    fn applies(&mut self, name: &str, port: &str, words: &str) -> GenerationId {
-        let spec = spec(name, port, &format!(r#","description":"{words}""#));
+    fn apply_app(&mut self, name: &str, port: &str, description: &str) -> GenerationId {
+        let spec = spec(name, port, &format!(r#","description":"{description}""#));
         self.0.apply(Change::ApplyApps { apps: vec![apply(spec)] }).unwrap();
         self.0.fleet.apps[&app(name)].wanted
     }
 
-    fn coordinates(&mut self, transition: Transition) {
+    fn coordinate(&mut self, transition: Transition) {
         let term = self.0.fleet.cluster.controller.term;
         self.0.apply(Change::Coordinate { term, transition }).unwrap();
     }
 
-    fn serves(&mut self, name: &str, port: &str, words: &str) {
-        self.applies(name, port, words);
+    fn deploy(&mut self, name: &str, port: &str, description: &str) {
+        self.apply_app(name, port, description);
         self.complete(name);
     }
 
@@ -37,18 +37,18 @@ impl Site {
         let (generation, name) = (self.0.fleet.apps[&app(name)].wanted, app(name));
         let shifting = Step::Shifting { since: self.0.now, percent: 100 };
         for step in [Step::Ready, shifting, Step::Done] {
-            let (app, steps) = (name.clone(), vec![(ME, step)]);
-            self.coordinates(Transition::Advance { app, generation, steps, why: String::new() });
+            let (app, steps) = (name.clone(), vec![(LOCAL_NODE, step)]);
+            self.coordinate(Transition::Advance { app, generation, steps, why: String::new() });
         }
-        self.coordinates(Transition::Complete { app: name, generation });
+        self.coordinate(Transition::Complete { app: name, generation });
     }
 
     fn plan(&self, backup: &Fleet) -> Plan {
-        plan(&self.0.fleet, backup, &Keyring::default(), self.now(), |_, _| Ok(vec![ME]))
+        plan(&self.0.fleet, backup, &Keyring::default(), self.now(), |_, _| Ok(vec![LOCAL_NODE]))
     }
 
-    fn now(&self) -> Now {
-        Now { fleet: self.0.now, wall: self.0.now }
+    fn now(&self) -> Clocks {
+        Clocks { fleet: self.0.now, wall: self.0.now }
     }
 
     fn join(&mut self, name: &str) -> NodeId {
@@ -60,7 +60,7 @@ impl Site {
     /// Places an app on a node, and returns its first port there.
     fn place(&mut self, name: &str, node: NodeId) -> u16 {
         let generation = self.0.fleet.apps[&app(name)].wanted;
-        self.coordinates(Transition::Place { app: app(name), generation, node });
+        self.coordinate(Transition::Place { app: app(name), generation, node });
         self.port(name, node)
     }
 
@@ -69,7 +69,7 @@ impl Site {
     }
 
     /// Makes a plan and carries it out.
-    fn restores(&mut self, backup: &Fleet) -> Plan {
+    fn restore(&mut self, backup: &Fleet) -> Plan {
         let plan = self.plan(backup);
         for change in &plan.changes {
             self.0.apply(change.clone()).unwrap();
@@ -77,13 +77,13 @@ impl Site {
         plan
     }
 
-    fn words(&self, name: &str) -> String {
+    fn description(&self, name: &str) -> String {
         self.0.fleet.apps[&app(name)].spec.description.clone()
     }
 }
 
 fn apply(spec: AppSpec) -> ApplyApp {
-    ApplyApp { spec, if_version: None, placed: vec![ME] }
+    ApplyApp { spec, if_version: None, placed: vec![LOCAL_NODE] }
 }
 
 fn outcomes(plan: &Plan) -> Vec<(&str, Outcome, u64)> {
@@ -94,17 +94,17 @@ fn outcomes(plan: &Plan) -> Vec<(&str, Outcome, u64)> {
 }
 
 #[test]
-fn into_a_new_cluster_everything_comes_back_with_its_versions() {
-    let mut old = Site::new();
-    old.serves("web", "80", "one");
-    old.serves("web", "80", "two");
+fn a_restore_into_a_new_cluster_restores_everything_with_its_versions() {
+    let mut old = TestCluster::new();
+    old.deploy("web", "80", "one");
+    old.deploy("web", "80", "two");
     // A version that failed does not come back.
-    let bad = old.applies("web", "80", "bad");
+    let bad = old.apply_app("web", "80", "bad");
     let reason = "it fails".to_owned();
-    old.coordinates(Transition::RollBack { app: app("web"), generation: bad, reason });
+    old.coordinate(Transition::RollBack { app: app("web"), generation: bad, reason });
     let missing = String::new();
-    old.coordinates(Transition::RolledBack { app: app("web"), generation: bad, missing });
-    old.serves("mail", "25", "mail");
+    old.coordinate(Transition::RolledBack { app: app("web"), generation: bad, missing });
+    old.deploy("mail", "25", "mail");
     let replicas = Some(Replicas::Count(1));
     old.0.apply(Change::ScaleApp { app: app("mail"), replicas, if_version: None }).unwrap();
     let target = old.0.fleet.apps[&app("mail")].spec.targets[0].address.clone();
@@ -114,15 +114,15 @@ fn into_a_new_cluster_everything_comes_back_with_its_versions() {
     let balancer = Balancer { apps: [app("web")].into(), min_interval: std::time::Duration::ZERO, kind };
     old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
 
-    let mut new = Site::new();
-    let plan = new.restores(&old.0.fleet);
+    let mut new = TestCluster::new();
+    let plan = new.restore(&old.0.fleet);
     assert_eq!(outcomes(&plan), [("mail", Outcome::Created, 1), ("web", Outcome::Created, 4)]);
     assert_eq!((plan.missing.as_slice(), plan.balancers.as_slice()), (&[][..], &["edge".to_owned()][..]));
-    assert_eq!(new.words("web"), "two");
+    assert_eq!(new.description("web"), "two");
     let history = &new.0.fleet.apps[&app("web")].history;
-    let told: Vec<_> = history.iter().map(|entry| (entry.version, entry.outcome)).collect();
-    let (done, back) = (Some(RolloutState::Completed), Some(RolloutState::RolledBack));
-    assert_eq!(told, [(1, done), (2, done), (3, back), (4, None)]);
+    let versions: Vec<_> = history.iter().map(|entry| (entry.version, entry.outcome)).collect();
+    let (completed, rolled_back) = (Some(RolloutState::Completed), Some(RolloutState::RolledBack));
+    assert_eq!(versions, [(1, completed), (2, completed), (3, rolled_back), (4, None)]);
     assert_eq!(new.0.fleet.apps[&app("mail")].scale.unwrap().replicas, Replicas::Count(1));
 
     assert!(new.0.fleet.apps[&app("mail")].is_drained(&target));
@@ -133,56 +133,56 @@ fn into_a_new_cluster_everything_comes_back_with_its_versions() {
 }
 
 #[test]
-fn a_restored_app_waits_for_no_promotion() {
-    let mut site = Site::new();
-    site.serves("web", "80", "one");
-    let backup = site.0.fleet.clone();
-    site.serves("web", "80", "two");
+fn a_restored_app_does_not_wait_for_promotion() {
+    let mut cluster = TestCluster::new();
+    cluster.deploy("web", "80", "one");
+    let backup = cluster.0.fleet.clone();
+    cluster.deploy("web", "80", "two");
     let is_expedited = |fleet: &Fleet| pace::is_expedited(fleet, &app("web"), fleet.apps[&app("web")].wanted);
     // The restore is interrupted after its first change, and repeated.
-    let first = site.plan(&backup).changes.remove(0);
-    site.0.apply(first).unwrap();
-    assert!(!is_expedited(&site.0.fleet));
-    assert_eq!(site.restores(&backup).missing, []);
-    assert!(is_expedited(&site.0.fleet));
-    assert_eq!(site.words("web"), "one");
+    let first = cluster.plan(&backup).changes.remove(0);
+    cluster.0.apply(first).unwrap();
+    assert!(!is_expedited(&cluster.0.fleet));
+    assert_eq!(cluster.restore(&backup).missing, []);
+    assert!(is_expedited(&cluster.0.fleet));
+    assert_eq!(cluster.description("web"), "one");
 }
 
 #[test]
-fn into_the_same_cluster_only_what_differs_moves_and_what_came_later_stays() {
-    let mut site = Site::new();
-    site.serves("web", "80", "good");
-    site.serves("mail", "25", "mail");
-    let backup = site.0.fleet.clone();
-    site.serves("web", "80", "broken");
-    site.serves("shop", "81", "new");
-    let plan = site.restores(&backup);
+fn a_restore_into_the_same_cluster_reverts_changed_apps_and_keeps_new_ones() {
+    let mut cluster = TestCluster::new();
+    cluster.deploy("web", "80", "good");
+    cluster.deploy("mail", "25", "mail");
+    let backup = cluster.0.fleet.clone();
+    cluster.deploy("web", "80", "broken");
+    cluster.deploy("shop", "81", "new");
+    let plan = cluster.restore(&backup);
     assert_eq!(outcomes(&plan), [("mail", Outcome::Unchanged, 1), ("web", Outcome::Changed, 3)]);
     assert_eq!(plan.kept, [app("shop")]);
-    assert_eq!((site.words("web").as_str(), site.words("shop").as_str()), ("good", "new"));
+    assert_eq!((cluster.description("web").as_str(), cluster.description("shop").as_str()), ("good", "new"));
 }
 
 #[test]
-fn a_port_that_another_app_took_meanwhile_comes_free_when_that_goes_back() {
-    let mut site = Site::new();
-    site.serves("a", "80", "");
-    site.serves("b", "81", "");
-    let backup = site.0.fleet.clone();
-    site.serves("b", "82", "");
-    site.serves("c", "81", "");
+fn an_app_is_not_restored_if_a_newer_app_has_taken_its_port() {
+    let mut cluster = TestCluster::new();
+    cluster.deploy("a", "80", "");
+    cluster.deploy("b", "81", "");
+    let backup = cluster.0.fleet.clone();
+    cluster.deploy("b", "82", "");
+    cluster.deploy("c", "81", "");
     // `c` is not in the backup, and stays.
-    let plan = site.plan(&backup);
-    let [Missing { what, why }] = &plan.missing[..] else { panic!("{:?}", plan.missing) };
-    assert_eq!(what, "app b");
-    assert!(why.contains("port 81 is taken on node n1 by app `c`"), "{why}");
+    let plan = cluster.plan(&backup);
+    let [RestoreIssue { item, reason }] = &plan.missing[..] else { panic!("{:?}", plan.missing) };
+    assert_eq!(item, "app b");
+    assert!(reason.contains("port 81 is taken on node n1 by app `c`"), "{reason}");
 }
 
 #[test]
-fn what_needs_a_node_that_is_not_there_yet_is_named() {
-    let mut old = Site::new();
+fn objects_that_need_a_node_that_has_not_joined_are_reported() {
+    let mut old = TestCluster::new();
     let node = NodeId(old.0.fleet.index + 1);
     old.0.apply(Change::AddMember { member: member("n2") }).unwrap();
-    old.serves("web", "80", "");
+    old.deploy("web", "80", "");
     let haproxy = Haproxy {
         address: "/run/haproxy.sock".to_owned(),
         node: Some(node),
@@ -194,20 +194,19 @@ fn what_needs_a_node_that_is_not_there_yet_is_named() {
     let balancer = Balancer { apps: BTreeSet::new(), min_interval: std::time::Duration::ZERO, kind };
     old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
 
-    let mut new = Site::new();
+    let mut new = TestCluster::new();
     let no_node = |_: &AppSpec, _| Err("no active node matches its regions and labels".to_owned());
     let plan = plan(&new.0.fleet, &old.0.fleet, &Keyring::default(), new.now(), no_node);
-    let missing: Vec<_> = plan.missing.iter().map(|missing| missing.what.as_str()).collect();
+    let missing: Vec<_> = plan.missing.iter().map(|missing| missing.item.as_str()).collect();
     assert_eq!(missing, ["app web"]);
-    assert_eq!(
-        warnings(&new.restores(&old.0.fleet)),
-        ["balancer edge: it becomes active when node n2 joins"]
-    );
+    assert_eq!(warnings(&new.restore(&old.0.fleet)), ["balancer edge: it becomes active when node n2 joins"]);
     assert!(new.0.fleet.balancers.is_empty());
     assert_eq!(codec::decode_fleet(&codec::encode_fleet(&new.0.fleet)).as_ref(), Ok(&new.0.fleet));
 
     // The node with that name has another id in the new cluster.
-    new.0.apply(Change::TakeControl { term: 9, node: ME, day_offset: WallClockOffset::default() }).unwrap();
+    new.0
+        .apply(Change::TakeControl { term: 9, node: LOCAL_NODE, day_offset: WallClockOffset::default() })
+        .unwrap();
     let id = new.join("n2");
     assert_ne!(id, node);
     let BalancerKind::Haproxy(haproxy) = &new.0.fleet.balancers["edge"].kind else { panic!("it is HAProxy") };
@@ -215,23 +214,23 @@ fn what_needs_a_node_that_is_not_there_yet_is_named() {
 }
 
 fn warnings(plan: &Plan) -> Vec<String> {
-    plan.warnings.iter().map(|Missing { what, why }| format!("{what}: {why}")).collect()
+    plan.warnings.iter().map(|RestoreIssue { item, reason }| format!("{item}: {reason}")).collect()
 }
 
 #[test]
 fn nodes_that_join_after_the_restore_get_their_own_ports_back() {
-    let mut old = Site::new();
-    old.serves("shop", "0", "");
-    old.serves("admin", "0", "");
+    let mut old = TestCluster::new();
+    old.deploy("shop", "0", "");
+    old.deploy("admin", "0", "");
     let n2 = old.join("n2");
     assert_eq!([old.place("admin", n2), old.place("shop", n2)], [20_000, 20_001], "the reverse of n1");
 
-    let mut new = Site::new();
-    assert_eq!(warnings(&new.restores(&old.0.fleet)), [""; 0]);
-    assert_eq!([new.port("shop", ME), new.port("admin", ME)], [20_000, 20_001]);
+    let mut new = TestCluster::new();
+    assert_eq!(warnings(&new.restore(&old.0.fleet)), [""; 0]);
+    assert_eq!([new.port("shop", LOCAL_NODE), new.port("admin", LOCAL_NODE)], [20_000, 20_001]);
     new.complete("shop");
     new.complete("admin");
-    new.serves("later", "0", "");
+    new.deploy("later", "0", "");
     new.0.fleet = codec::decode_fleet(&codec::encode_fleet(&new.0.fleet)).unwrap();
     let (n2, renamed) = (new.join("n2"), new.join("renamed"));
     assert_eq!(["later", "shop", "admin"].map(|name| new.place(name, n2)), [20_002, 20_001, 20_000]);
@@ -241,40 +240,40 @@ fn nodes_that_join_after_the_restore_get_their_own_ports_back() {
 
 #[test]
 fn a_port_that_cannot_be_kept_is_reported() {
-    let mut old = Site::new();
-    old.serves("shop", "0", "");
-    old.serves("admin", "0", "");
+    let mut old = TestCluster::new();
+    old.deploy("shop", "0", "");
+    old.deploy("admin", "0", "");
 
-    let mut new = Site::new();
-    new.serves("other", "0", "");
+    let mut new = TestCluster::new();
+    new.deploy("other", "0", "");
     let moved = "port 20000 of app shop on node n1: it cannot be kept; the app has port 20002 there";
-    assert_eq!(warnings(&new.restores(&old.0.fleet)), [moved]);
-    assert_eq!(new.port("admin", ME), 20_001);
+    assert_eq!(warnings(&new.restore(&old.0.fleet)), [moved]);
+    assert_eq!(new.port("admin", LOCAL_NODE), 20_001);
 
     // Members of version 0.2 do not know reservations.
-    let mut mixed = Site::new();
+    let mut mixed = TestCluster::new();
     let member = Member { binary_version: "0.2.0".to_owned(), ..member("n2") };
     mixed.0.apply(Change::AddMember { member }).unwrap();
-    let found = warnings(&mixed.restores(&old.0.fleet));
+    let found = warnings(&mixed.restore(&old.0.fleet));
     assert!(found.len() == 3 && found[0].contains("n2 runs 0.2.0"), "{found:?}");
 }
 
 #[test]
 fn an_app_that_was_given_a_fixed_port_returns_to_its_allocated_one() {
-    let mut site = Site::new();
-    site.serves("shop", "0", "");
-    let backup = site.0.fleet.clone();
-    site.serves("shop", "8080", "");
-    assert_eq!(warnings(&site.restores(&backup)), [""; 0]);
-    assert_eq!(site.port("shop", ME), 20_000);
+    let mut cluster = TestCluster::new();
+    cluster.deploy("shop", "0", "");
+    let backup = cluster.0.fleet.clone();
+    cluster.deploy("shop", "8080", "");
+    assert_eq!(warnings(&cluster.restore(&backup)), [""; 0]);
+    assert_eq!(cluster.port("shop", LOCAL_NODE), 20_000);
 }
 
 #[test]
 fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
-    let mut old = Site::new();
-    old.serves("shop", "0", "");
-    old.serves("admin", "0", "");
-    old.serves("gone", "80", "");
+    let mut old = TestCluster::new();
+    old.deploy("shop", "0", "");
+    old.deploy("admin", "0", "");
+    old.deploy("gone", "80", "");
     let target = "10.0.0.1:80".to_owned();
     for order in [TargetOverride::Drain, TargetOverride::Weigh(Some(7))] {
         old.0.apply(Change::SetTarget { app: app("shop"), target: target.clone(), order }).unwrap();
@@ -286,16 +285,19 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
     old.0.apply(Change::PutBalancer { name: "edge".to_owned(), balancer, replace: false }).unwrap();
     old.0.apply(Change::DeleteApp { app: app("gone"), if_version: None }).unwrap();
 
-    let changes = Site::new().plan(&old.0.fleet).changes;
+    let changes = TestCluster::new().plan(&old.0.fleet).changes;
     for done in 0..=changes.len() {
-        let mut new = Site::new();
+        let mut new = TestCluster::new();
         for change in &changes[..done] {
             new.0.apply(change.clone()).unwrap();
         }
-        assert_eq!(new.restores(&old.0.fleet).missing, []);
+        assert_eq!(new.restore(&old.0.fleet).missing, []);
         let n2 = new.join("n2");
         let (fleet, shop) = (&new.0.fleet, &new.0.fleet.apps[&app("shop")]);
-        assert_eq!((new.port("shop", ME), new.port("admin", ME), shop.version), (20_000, 20_001, 1));
+        assert_eq!(
+            (new.port("shop", LOCAL_NODE), new.port("admin", LOCAL_NODE), shop.version),
+            (20_000, 20_001, 1)
+        );
         assert_eq!((shop.is_drained(&target), shop.targets[&target].weight), (true, Some(7)));
         assert_eq!(manual_scale(&fleet.apps[&app("admin")]), replicas);
         assert_eq!(fleet.balancers["edge"].bound_node(), Some(n2));
@@ -303,35 +305,35 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
 }
 
 #[test]
-fn a_restore_brings_teams_back_and_holds_their_apps_to_their_grants() {
-    use crate::teams::tests::{Site as Teams, USES, spec};
+fn a_restore_recreates_teams_and_enforces_their_grants() {
+    use crate::teams::tests::{TestFleet as Teams, USES, spec};
     for (kind, fields) in USES {
         for owner in ["shop", "bank", "nobody"] {
             let mut saved = Teams::new();
             saved.deploy(Some("shop"), spec("web", fields(owner)));
-            let mut site = Site(Teams::new().0);
-            site.0.take_control(ME);
-            let plan = site.restores(&saved.0.fleet);
+            let mut cluster = TestCluster(Teams::new().0);
+            cluster.0.take_control(LOCAL_NODE);
+            let plan = cluster.restore(&saved.0.fleet);
             let expected = (owner == "shop").then_some("shop");
             assert_eq!(
-                site.0.fleet.teams.team_of_app(&app("web")),
+                cluster.0.fleet.teams.team_of_app(&app("web")),
                 expected,
                 "{kind} of {owner}: {:?}",
                 plan.missing
             );
-            assert_eq!(site.0.fleet.apps.len(), usize::from(owner == "shop"), "{kind} of {owner}");
+            assert_eq!(cluster.0.fleet.apps.len(), usize::from(owner == "shop"), "{kind} of {owner}");
         }
     }
-    let (saved, mut site) = (Teams::new().0.fleet, Site(Teams::without_teams().0));
-    site.restores(&saved);
-    assert!(site.0.fleet.teams.iter().eq(saved.teams.iter()));
+    let (saved, mut cluster) = (Teams::new().0.fleet, TestCluster(Teams::without_teams().0));
+    cluster.restore(&saved);
+    assert!(cluster.0.fleet.teams.iter().eq(saved.teams.iter()));
 }
 
 #[test]
 fn a_restored_app_does_not_get_the_secret_that_a_team_has_created_under_its_name() {
-    use crate::teams::tests::{Site as Teams, spec};
+    use crate::teams::tests::{TestFleet as Teams, spec};
     let mut saved = Teams::without_teams();
     saved.deploy(None, spec("web", serde_json::json!({ "access": { "basic": { "file": "secret:bank" } } })));
-    let plan = Site(Teams::new().0).plan(&saved.0.fleet);
-    assert!(plan.missing[0].why.contains("now belongs to team bank"), "{:?}", plan.missing);
+    let plan = TestCluster(Teams::new().0).plan(&saved.0.fleet);
+    assert!(plan.missing[0].reason.contains("now belongs to team bank"), "{:?}", plan.missing);
 }

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 use flotilla_raft_store::{Change, Invitation, Invitee, Predecessor, Timestamp, Trust, TrustChange, User};
 
-use super::Trial;
+use super::RestorePlanner;
 
 const WHAT: &str = "users";
 
-impl Trial<'_> {
+impl RestorePlanner<'_> {
     pub(super) fn restore_users(&mut self) {
         let Some(saved) = self.backup.trust.as_deref().filter(|saved| !saved.users.is_empty()) else {
             return;
@@ -26,12 +26,15 @@ impl Trial<'_> {
         }
         if !self.keyring.has_backup_key() {
             self.plan.has_undecrypted = true;
-            let why = "they are restored only with a recovery key; add them with `flotilla cluster user add`";
-            return self.warn(WHAT, why.to_owned());
+            let reason =
+                "they are restored only with a recovery key; add them with `flotilla cluster user add`";
+            return self.warn(WHAT, reason.to_owned());
         }
         let chain = match self.keyring.cross_sign(&current, saved) {
             Ok(chain) => chain,
-            Err(error) => return self.miss(WHAT, format!("failed to cross-sign the cluster CA: {error:#}")),
+            Err(error) => {
+                return self.add_missing(WHAT, format!("failed to cross-sign the cluster CA: {error:#}"));
+            }
         };
         let mut predecessors = vec![Predecessor { cluster, index, chain }];
         predecessors.extend(saved.predecessors.iter().cloned());
@@ -40,7 +43,7 @@ impl Trial<'_> {
         let names: Vec<_> = users.iter().map(|(name, user)| format!("{name} ({})", user.role)).collect();
         match self.attempt(Change::Trust(TrustChange::RestoreUsers { predecessors, users, tokens })) {
             Ok(_) => self.plan.users = names,
-            Err(why) => self.miss(WHAT, why),
+            Err(reason) => self.add_missing(WHAT, reason),
         }
     }
 
@@ -50,9 +53,9 @@ impl Trial<'_> {
         users.retain(|name, user| {
             let conflicts = current.users.get(name).is_some_and(|other| !other.has_permissions_of(user));
             if conflicts {
-                let why = "the cluster has a user of this name with other permissions, who is kept; the \
+                let reason = "the cluster has a user of this name with other permissions, who is kept; the \
                            credentials from the backup do not work";
-                self.warn(&format!("user {name}"), why.to_owned());
+                self.warn(&format!("user {name}"), reason.to_owned());
             }
             !conflicts
         });
@@ -67,16 +70,16 @@ impl Trial<'_> {
     ) -> BTreeMap<String, Invitation> {
         let mut tokens = BTreeMap::new();
         for (id, token) in saved.valid_invitations(self.backup.time) {
-            let remaining_ms = crate::trust::expiry(self.backup, token).0.saturating_sub(self.now.wall.0);
+            let remaining_ms = crate::security::expiry(self.backup, token).0.saturating_sub(self.now.wall.0);
             match &token.guest {
                 Invitee::User { name, .. } if remaining_ms > 0 && users.contains_key(name) => {
                     let until = Timestamp(self.now.fleet.0.saturating_add(remaining_ms));
                     tokens.insert(id.to_owned(), Invitation { until, ..token.clone() });
                 }
                 Invitee::Secret(_) if remaining_ms > 0 => {
-                    let why = "join tokens are not restored; give nodes that use `[join] token_file` a new one \
+                    let reason = "join tokens are not restored; give nodes that use `[join] token_file` a new one \
                                from `flotilla cluster token create`";
-                    self.warn(&format!("join token {id}"), why.to_owned());
+                    self.warn(&format!("join token {id}"), reason.to_owned());
                 }
                 Invitee::User { .. } | Invitee::Secret(_) | Invitee::Hosts(_) | Invitee::Key(_) => {}
             }

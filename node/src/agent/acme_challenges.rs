@@ -1,0 +1,163 @@
+//! Serves ACME challenge responses.
+//!
+//! The proxy answers challenges on the ports of all apps. Where no app has the port that the CA connects to, this opens
+//! it; [`challenge::ports`] decides which, and with what settings.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+
+use flotilla_proxy::{AcmeChallenges as Shown, Proxy, config as proxy};
+use flotilla_raft_store::{Fleet, NodeId, Order};
+use flotilla_spec::{ChallengeKind, Listen};
+use imbl::OrdMap;
+use rcgen::{CertificateParams, CustomExtension, KeyPair};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use sha2::{Digest as _, Sha256};
+use tracing::{info, warn};
+
+use super::translate::{self, NodeSettings};
+use crate::{certificates::challenge, security};
+
+/// Names under which the proxy has the challenge ports. No app can have them. There is one for each challenge type, so
+/// that a port which cannot be bound does not keep the other one closed.
+const HTTP_APP: &str = "@acme";
+const TLS_APP: &str = "@acme-tls";
+/// A host that no client requests, so that apps may have the same port with any others.
+const HOST: &str = "acme.invalid";
+
+type CertificateAndKey = (CertificateDer<'static>, PrivateKeyDer<'static>);
+
+/// The challenge responses and challenge ports of this node.
+#[derive(Default)]
+pub(super) struct ChallengeResponder {
+    /// The orders that the responses are for.
+    orders: OrdMap<String, Arc<Order>>,
+    /// Certificates for `tls-alpn-01`, by key authorization.
+    certificates: BTreeMap<String, CertificateAndKey>,
+    http: ChallengePorts,
+    tls: ChallengePorts,
+}
+
+/// The ports that are open only for challenges of one type.
+#[derive(Default)]
+struct ChallengePorts {
+    /// `None` before the first update: an earlier agent may have left ports open on the proxy.
+    open: Option<Vec<Listen>>,
+    /// The last error that was logged.
+    error: String,
+}
+
+impl ChallengeResponder {
+    /// Serves the challenge responses of the fleet's orders, and opens their ports. This comes before the node acts on
+    /// anything else, because the CA may connect as soon as the node reports that it has acted.
+    pub(super) async fn update(&mut self, fleet: &Fleet, me: NodeId, proxy: &Proxy, settings: &NodeSettings) {
+        if !self.orders.ptr_eq(&fleet.orders) {
+            self.orders = fleet.orders.clone();
+            if let Err(error) = self.install_responses(proxy) {
+                warn!(error = format!("{error:#}"), "failed to install the ACME challenge responses");
+            }
+        }
+        for (ports, name, kind) in
+            [(&mut self.http, HTTP_APP, ChallengeKind::Http), (&mut self.tls, TLS_APP, ChallengeKind::Tls)]
+        {
+            let wanted = challenge::ports(fleet, me, kind);
+            if ports.open.as_ref() == Some(&wanted) {
+                continue;
+            }
+            match open_ports(name, kind, &wanted, proxy, settings).await.map_err(|error| format!("{error:#}"))
+            {
+                Ok(()) => *ports = ChallengePorts { open: Some(wanted), error: String::new() },
+                Err(error) if error == ports.error => {}
+                Err(error) => {
+                    warn!(error, "failed to open the port for ACME challenges");
+                    ports.error = error;
+                }
+            }
+        }
+    }
+
+    fn install_responses(&mut self, proxy: &Proxy) -> anyhow::Result<()> {
+        let mut responses = Shown::default();
+        let mut certificates = BTreeMap::new();
+        for (host, order) in &self.orders {
+            let Some(challenge_response) = order.open.as_ref().and_then(|open| open.proof.as_ref()) else {
+                continue;
+            };
+            match challenge_response.kind {
+                ChallengeKind::Http => drop(
+                    responses
+                        .http
+                        .insert(challenge_response.token.clone(), challenge_response.answer.clone()),
+                ),
+                ChallengeKind::Tls => {
+                    let certified = match self.certificates.remove(&challenge_response.answer) {
+                        Some(cached) => cached,
+                        None => tls_alpn_certificate(host, &challenge_response.answer)?,
+                    };
+                    let (certificate, key) = &certified;
+                    responses.tls.insert(host.clone(), (certificate.clone(), key.clone_key()));
+                    certificates.insert(challenge_response.answer.clone(), certified);
+                }
+                ChallengeKind::Dns => {}
+            }
+        }
+        self.certificates = certificates;
+        Ok(proxy.set_acme_challenges(responses)?)
+    }
+}
+
+/// Opens exactly these ports under `name`. A port that an app takes over stays open without a gap.
+async fn open_ports(
+    name: &str,
+    kind: ChallengeKind,
+    ports: &[Listen],
+    proxy: &Proxy,
+    settings: &NodeSettings,
+) -> anyhow::Result<()> {
+    let previous: Vec<u64> = proxy.status_of([name]).iter().map(|status| status.generation).collect();
+    if let Some(first) = ports.first() {
+        let tls = (kind == ChallengeKind::Tls).then(self_signed_tls).transpose()?;
+        let config = |listen: &Listen| proxy::PortConfig {
+            tls: tls.clone(),
+            hosts: vec![HOST.to_owned()],
+            ..translate::port(listen, listen.port, None, settings)
+        };
+        let generation = previous.iter().max().map_or(1, |last| last + 1);
+        let app = proxy::AppConfig {
+            generation,
+            ports: ports.iter().map(config).collect(),
+            pools: BTreeMap::new(),
+            ..proxy::AppConfig::http(name, SocketAddr::new(first.address, 0), Vec::<String>::new())
+        };
+        proxy.prepare(app).await?;
+        proxy.serve(name, generation)?;
+        info!(port = first.port, proxy_protocol = ?first.proxy_protocol, "opened a port for ACME challenges");
+    }
+    for generation in previous {
+        // This fails only if the generation has been removed already.
+        let _removed = proxy.remove(name, generation, Some(Duration::ZERO));
+    }
+    Ok(())
+}
+
+/// TLS settings for a port that serves only challenges.
+fn self_signed_tls() -> anyhow::Result<proxy::TlsConfig> {
+    let key = KeyPair::generate()?;
+    let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
+    let both = certificate.pem() + &key.serialize_pem();
+    let file = security::add_file(TLS_APP, both.into_bytes());
+    Ok(proxy::TlsConfig {
+        certificates: vec![proxy::CertificateSource::Files { chain: file.clone(), key: file }],
+        alpn: vec!["h2".to_owned(), "http/1.1".to_owned()],
+        ..proxy::TlsConfig::default()
+    })
+}
+
+/// The certificate that an authority wants to see (RFC 8737 §3). `answer`: the key authorization.
+fn tls_alpn_certificate(host: &str, key_authorization: &str) -> anyhow::Result<CertificateAndKey> {
+    let key = KeyPair::generate()?;
+    let mut params = CertificateParams::new([host.to_owned()])?;
+    params.custom_extensions = vec![CustomExtension::new_acme_identifier(&Sha256::digest(key_authorization))];
+    let certificate = params.self_signed(&key)?;
+    let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
+    Ok((certificate.der().clone(), key))
+}

@@ -1,0 +1,174 @@
+//! Decides how apps are doing on this node, for those that ask: agent checks, check ports, `/readyz`. PURE.
+//!
+//! The answer follows from what runs here and what the fleet has agreed on, so it needs neither a leader nor a
+//! quorum.
+
+use std::collections::BTreeSet;
+
+use flotilla_proxy::{GenerationStatus, Phase};
+use flotilla_raft_store::{Availability, Fleet, NodeId};
+use flotilla_spec::AppName;
+use imbl::OrdMap;
+
+use crate::certificates::challenge;
+
+/// How an app is doing on this node, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AppHealth {
+    /// The app serves, and takes new sessions.
+    Ready,
+    /// The app waits for its first certificate, and needs traffic so that ACME challenges arrive.
+    Challenge,
+    /// The app still serves, but should be sent nothing new.
+    Drain,
+    /// The app serves, but none of its targets is available.
+    Down,
+}
+
+/// How each app is doing on this node. An app without an entry does not serve here.
+pub(crate) type AppHealthMap = OrdMap<AppName, AppHealth>;
+
+pub(crate) fn evaluate_app_health(
+    fleet: &Fleet,
+    me: NodeId,
+    running: &[GenerationStatus],
+    stopping: bool,
+) -> AppHealthMap {
+    let leaving = stopping || is_draining(fleet, me);
+    let mut app_health = AppHealthMap::new();
+    for generation in running {
+        let Ok(app) = AppName::parse(&generation.app) else { continue };
+        let health = match generation.phase {
+            Phase::Serving if !has_available_target(generation) => AppHealth::Down,
+            // The fleet may have taken the app back before this node has acted on it.
+            Phase::Serving if leaving || fleet.newest_serving_generation(me, &app).is_none() => {
+                AppHealth::Drain
+            }
+            Phase::Serving => AppHealth::Ready,
+            Phase::Draining => AppHealth::Drain,
+            Phase::Prepared | Phase::Removing => continue,
+        };
+        let best = app_health.entry(app).or_insert(health);
+        *best = health.min(*best);
+    }
+    app_health
+}
+
+/// Returns the apps that are in [`AppHealth::Challenge`] on this node, unless they serve here. An app that serves on
+/// other nodes is not among them: challenges arrive there, and its clients would fail here.
+pub(crate) fn awaiting_challenges(
+    fleet: &Fleet,
+    me: NodeId,
+    is_listening: impl Fn(u16) -> bool,
+) -> BTreeSet<AppName> {
+    if is_draining(fleet, me) {
+        return BTreeSet::new();
+    }
+    let serves =
+        |app| fleet.assignments.keys().any(|node| fleet.newest_serving_generation(*node, app).is_some());
+    let waiting = challenge::waiting_listeners(fleet, me).into_iter();
+    let waiting = waiting.filter(|waiting| !serves(waiting.app) && is_listening(waiting.listen.port));
+    waiting.map(|waiting| waiting.app.clone()).collect()
+}
+
+fn is_draining(fleet: &Fleet, node: NodeId) -> bool {
+    fleet.members.get(&node).is_some_and(|member| match member.availability {
+        Availability::Active | Availability::Cordoned => false,
+        Availability::Draining | Availability::Left => true,
+    })
+}
+
+/// Whether a target is available. Targets whose first check is not back yet count as available.
+fn has_available_target(generation: &GenerationStatus) -> bool {
+    let mut endpoints = generation.targets.iter().flat_map(|target| &target.endpoints).peekable();
+    endpoints.peek().is_none() || endpoints.any(|endpoint| endpoint.available != Some(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use flotilla_proxy::{EndpointStatus, TargetStatus};
+    use flotilla_raft_store::{Assignment, Change, Desired, GenerationId, Timestamp};
+
+    use super::*;
+    use crate::rollout::plan::testing::{TestLog, app};
+
+    const ME: NodeId = NodeId(1);
+
+    fn running(phase: Phase, available: Option<bool>) -> GenerationStatus {
+        let address = std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into();
+        let endpoint = EndpointStatus { address, available, last_error: None, ejected: false };
+        GenerationStatus {
+            app: Arc::from("web"),
+            generation: 7,
+            phase,
+            percent: 100,
+            digest: [0; 32],
+            ports: Vec::new(),
+            targets: vec![TargetStatus {
+                pool: "default".to_owned(),
+                target: Arc::from("10.0.0.1:80"),
+                resolution: flotilla_proxy::Resolution::Resolved,
+                endpoints: vec![endpoint],
+            }],
+            pins: 0,
+            tally: Default::default(),
+        }
+    }
+
+    #[test]
+    fn an_app_awaits_challenges_while_their_port_is_open_and_it_serves_nowhere() {
+        use challenge::tests::{HTTPS, assign, issue, set_issuer};
+        let mut fleet = Fleet::default();
+        set_issuer(&mut fleet);
+        let shop = assign(&mut fleet, "shop", &[HTTPS], Desired::Prepare);
+        assert_eq!(awaiting_challenges(&fleet, ME, |port| port == 443), BTreeSet::from([shop.clone()]));
+        assert!(awaiting_challenges(&fleet, ME, |_| false).is_empty());
+        let mut elsewhere = fleet.clone();
+        let older = Assignment {
+            desired: Desired::Serve,
+            percent: 100,
+            ports: vec![443],
+            index: 1,
+            since: Timestamp(0),
+        };
+        elsewhere.assignments.entry(NodeId(2)).or_default().insert((shop, GenerationId(0)), Arc::new(older));
+        assert!(awaiting_challenges(&elsewhere, ME, |_| true).is_empty());
+        issue(&mut fleet);
+        assert!(awaiting_challenges(&fleet, ME, |_| true).is_empty());
+    }
+
+    #[test]
+    fn an_app_has_the_health_of_its_best_generation_unless_the_node_drains() {
+        let mut fleet = TestLog::new().fleet;
+        let assignment = Assignment {
+            desired: Desired::Serve,
+            percent: 100,
+            ports: vec![],
+            index: 1,
+            since: Timestamp(0),
+        };
+        fleet.assignments.entry(ME).or_default().insert((app("web"), GenerationId(7)), Arc::new(assignment));
+        let check = |fleet: &Fleet, running: &[GenerationStatus], stopping, expected| {
+            let app_health = evaluate_app_health(fleet, ME, running, stopping);
+            assert_eq!(app_health.get(&app("web")).copied(), expected, "{running:?}");
+        };
+        let serving = running(Phase::Serving, Some(true));
+        let old = running(Phase::Draining, Some(true));
+        check(&fleet, &[], false, None);
+        check(&fleet, &[running(Phase::Prepared, Some(true))], false, None);
+        check(&fleet, std::slice::from_ref(&serving), false, Some(AppHealth::Ready));
+        check(&fleet, &[running(Phase::Serving, None)], false, Some(AppHealth::Ready));
+        check(&fleet, &[running(Phase::Serving, Some(false))], false, Some(AppHealth::Down));
+        check(&fleet, std::slice::from_ref(&serving), true, Some(AppHealth::Drain));
+        check(&fleet, std::slice::from_ref(&old), false, Some(AppHealth::Drain));
+        check(&fleet, &[old, serving.clone()], false, Some(AppHealth::Ready));
+        let mut log = TestLog::new();
+        log.apply(Change::SetAvailability { node: ME, availability: Availability::Draining }).unwrap();
+        log.fleet.assignments.clone_from(&fleet.assignments);
+        check(&log.fleet, std::slice::from_ref(&serving), false, Some(AppHealth::Drain));
+        fleet.assignments.clear();
+        check(&fleet, &[serving], false, Some(AppHealth::Drain));
+    }
+}

@@ -1,0 +1,257 @@
+//! The certificates that apps ask the fleet to order or sign, and whether an app has enough of them to start. PURE.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use flotilla_proxy::certificate::{
+    select::{Candidate, Fit, Kind, Request, Validity, rank},
+    store::wildcard_of,
+};
+use flotilla_raft_store::{Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
+use flotilla_spec::{AppName, AppSpec, Listen};
+
+/// Ends the name of an internal certificate whose host is the name of another kind of certificate. No import can have it.
+pub(super) const INTERNAL_SUFFIX: &str = "~internal";
+
+/// Hosts in lower case, each with the kind of certificate that an app asks for.
+pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
+
+/// The host of a certificate that the fleet stores under this name.
+pub(crate) fn host_of_name(name: &str) -> &str {
+    name.strip_suffix(INTERNAL_SUFFIX).unwrap_or(name)
+}
+
+/// The apps for which the fleet issues the certificate of this name.
+pub(crate) fn requested_by<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppName> {
+    let specs = fleet.apps.values().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app));
+    specs
+        .filter(|spec| required_hosts(spec).any(|(host, _)| host == host_of_name(name)))
+        .map(|spec| &spec.name)
+}
+
+/// Who issues the certificates of a listener; `None` if the fleet does not.
+pub(crate) fn origin_of(listen: &Listen) -> Option<Origin> {
+    let tls = listen.tls.as_ref()?;
+    match (tls.acme, tls.internal) {
+        (true, _) => Some(Origin::Ordered),
+        (false, true) => Some(Origin::Internal),
+        (false, false) => None,
+    }
+}
+
+/// The hosts of a listener, as certificates name them: IPv6 addresses have no brackets.
+pub(crate) fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
+    listen.hosts.iter().map(|host| host.trim_end_matches('.').trim_matches(['[', ']']).to_ascii_lowercase())
+}
+
+/// The name of an app in the client certificate that it presents to its targets.
+pub(crate) fn client_identity(app: &AppName) -> String {
+    format!("{app}.app.internal")
+}
+
+/// The hosts that the fleet gets certificates for: one group for each listener, and one for the app's identity.
+pub(super) fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
+    let listeners = spec
+        .listen
+        .iter()
+        .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
+    let has_identity = spec.upstream.tls.as_ref().is_some_and(|tls| tls.enabled && tls.internal);
+    listeners.chain(has_identity.then(|| (vec![client_identity(&spec.name)], Origin::Internal)))
+}
+
+pub(super) fn required_hosts(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> + '_ {
+    host_groups(spec).flat_map(|(hosts, origin)| hosts.into_iter().map(move |host| (host, origin)))
+}
+
+/// What all apps need, as they serve and as they are to serve.
+pub(super) fn for_fleet(fleet: &Fleet) -> DesiredCertificates {
+    let apps = fleet.apps.values().filter(|app| !app.deleted);
+    apps.flat_map(|app| fleet.specs_in_use(app)).flat_map(|spec| required_hosts(spec)).collect()
+}
+
+pub(crate) fn request_of(origin: Origin) -> Request {
+    match origin {
+        Origin::Imported => Request::Any,
+        Origin::Ordered => Request::Acme,
+        Origin::Internal => Request::Internal,
+    }
+}
+
+pub(crate) fn kind_of(origin: Origin) -> Kind {
+    match origin {
+        Origin::Imported => Kind::Imported,
+        Origin::Ordered => Kind::Acme,
+        Origin::Internal => Kind::Internal,
+    }
+}
+
+/// The certificates of any kind that are stored for a host: each with its name, and whether it is a wildcard above it.
+fn stored_certificates<'a>(
+    fleet: &'a Fleet,
+    host: &str,
+) -> impl Iterator<Item = (&'a str, &'a Arc<Certificate>, bool)> + use<'a> {
+    let patterns = [(Some(host.to_owned()), false), (wildcard_of(host), true)];
+    let names = patterns.into_iter().filter_map(|(name, is_wildcard)| Some((name?, is_wildcard)));
+    let names = names
+        .flat_map(|(name, is_wildcard)| [(name.clone() + INTERNAL_SUFFIX, is_wildcard), (name, is_wildcard)]);
+    names.filter_map(|(name, is_wildcard)| {
+        let (name, certificate) = fleet.certificates.get_key_value(&name)?;
+        Some((name.as_str(), certificate, is_wildcard))
+    })
+}
+
+/// The stored certificates that could serve a host, whatever their dates: each with its name, and how it fits.
+pub(super) fn candidates<'a>(
+    fleet: &'a Fleet,
+    host: &str,
+    origin: Origin,
+) -> impl Iterator<Item = (&'a str, &'a Arc<Certificate>, Fit)> + use<'a> {
+    stored_certificates(fleet, host).filter_map(move |(name, certificate, is_wildcard)| {
+        let (kind, validity) = (kind_of(certificate.origin), Validity::Valid);
+        let candidate = Candidate { kind, validity, is_wildcard, is_named_for_host: true, is_removed: false };
+        Some((name, certificate, rank(request_of(origin), candidate)?.fit))
+    })
+}
+
+/// A certificate for the host of the kind that is asked for.
+pub(super) fn certificate<'a>(fleet: &'a Fleet, host: &str, origin: Origin) -> Option<&'a Arc<Certificate>> {
+    candidates(fleet, host, origin)
+        .find(|(_, _, fit)| *fit == Fit::Requested)
+        .map(|(_, certificate, _)| certificate)
+}
+
+/// The hosts of an app that have no certificate yet.
+pub(crate) fn without_certificate<'a>(
+    fleet: &'a Fleet,
+    spec: &'a AppSpec,
+) -> impl Iterator<Item = (String, Origin)> + 'a {
+    required_hosts(spec).filter(|(host, origin)| certificate(fleet, host, *origin).is_none())
+}
+
+/// The first host that a new version of an app waits for. It waits until each listener has a certificate, and each host
+/// has one or has failed to get one: one dead name does not hold the others up.
+pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Origin)> {
+    host_groups(spec).find_map(|(hosts, origin)| {
+        let has_certificate = |host: &&String| certificate(fleet, host, origin).is_some();
+        let has_any = hosts.iter().any(|host| has_certificate(&host));
+        let can_skip = |host: &str| has_any && failed_at(fleet, host, origin).is_some();
+        let first = hosts.iter().find(|host| !has_certificate(host) && !can_skip(host))?;
+        Some((first.clone(), origin))
+    })
+}
+
+/// The host that keeps a generation from being prepared on a node.
+pub(crate) fn blocking_host(
+    fleet: &Fleet,
+    node: NodeId,
+    key: &(AppName, GenerationId),
+) -> Option<(String, Origin)> {
+    let (spec, (app, generation)) = (&fleet.generations.get(key)?.spec, key);
+    let has_served = fleet.apps.get(app).is_some_and(|app| app.serving == Some(*generation))
+        || fleet
+            .assignment(node, app, *generation)
+            .is_some_and(|assignment| assignment.desired == Desired::Serve);
+    if has_served && can_resume(fleet, spec) { None } else { first_missing(fleet, spec) }
+}
+
+/// Whether each listener of an app has a certificate of any kind. That is enough to restart a version that has served:
+/// version 0.2 served with any kind. Hosts without the kind that they ask for wait, while the other hosts and ports serve.
+fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
+    host_groups(spec)
+        .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))
+}
+
+/// When the wait of an app for its certificates last made progress.
+pub(crate) fn last_progress_at(fleet: &Fleet, spec: &AppSpec) -> Timestamp {
+    let times = required_hosts(spec).filter_map(|(host, origin)| {
+        certificate(fleet, &host, origin)
+            .map(|existing| existing.since)
+            .or_else(|| failed_at(fleet, &host, origin))
+    });
+    times.max().unwrap_or_default()
+}
+
+fn failed_at(fleet: &Fleet, host: &str, origin: Origin) -> Option<Timestamp> {
+    fleet.orders.get(host).filter(|_| origin == Origin::Ordered)?.first_failed_at
+}
+
+/// Why a host has no certificate yet.
+pub(crate) fn missing_reason(fleet: &Fleet, host: &str, origin: Origin) -> String {
+    if origin == Origin::Internal {
+        return "the fleet is about to sign it".to_owned();
+    }
+    match (fleet.orders.get(host), &fleet.issuer) {
+        (Some(order), _) if !order.problem.is_empty() => order.problem.clone(),
+        (Some(_), Some(issuer)) => format!("it is ordered from {}", issuer.settings.directory),
+        (None, Some(_)) => "it is to be ordered".to_owned(),
+        (_, None) => "no CA is configured to order it from: write `[acme]` into a spec".to_owned(),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use flotilla_raft_store::{App, Blob, Order};
+    use flotilla_spec::{Format, parse};
+
+    use super::*;
+
+    /// Gives the fleet the app of this file.
+    pub(in crate::certificates) fn add_app(fleet: &mut Fleet, text: &str) {
+        let spec = Arc::new(parse(text, Format::Toml).unwrap().remove(0));
+        let app = App {
+            targets: Default::default(),
+            version: 1,
+            wanted: GenerationId(1),
+            serving: None,
+            history: Default::default(),
+            deleted: false,
+            scale: None,
+            spec: spec.clone(),
+        };
+        fleet.apps.insert(spec.name.clone(), Arc::new(app));
+    }
+
+    /// A fleet with one app that orders certificates for these hosts.
+    pub(in crate::certificates) fn fleet(hosts: &[&str]) -> Fleet {
+        let mut fleet = Fleet::default();
+        let text = format!(
+            "[[app]]\nname = \"web\"\nlisten = [\"https:443\"]\nhosts = {hosts:?}\ntls = {{ acme = true }}\ntargets = [\"a:1\"]"
+        );
+        add_app(&mut fleet, &text);
+        fleet
+    }
+
+    pub(in crate::certificates) fn add_certificate(fleet: &mut Fleet, name: &str, origin: Origin) {
+        let certificate =
+            Certificate { chain: String::new(), key: Blob::default(), origin, since: Timestamp(5) };
+        fleet.certificates.insert(name.to_owned(), Arc::new(certificate));
+    }
+
+    #[test]
+    fn an_app_waits_for_the_requested_kind_of_certificate_but_not_for_a_failed_host() {
+        let mut fleet = fleet(&["A.shop.example", "b.shop.example", "dead.example"]);
+        let spec = fleet.apps.values().next().unwrap().spec.clone();
+        let waits_for = |fleet: &Fleet| first_missing(fleet, &spec).map(|(host, _)| host);
+        let failed = Order { first_failed_at: Some(Timestamp(9)), ..Order::default() };
+        for host in ["a.shop.example", "dead.example"] {
+            fleet.orders.insert(host.to_owned(), Arc::new(failed.clone()));
+        }
+        assert!(!can_resume(&fleet, &spec));
+        add_certificate(&mut fleet, "*.shop.example", Origin::Internal);
+        assert_eq!(waits_for(&fleet).unwrap(), "a.shop.example");
+        assert!(can_resume(&fleet, &spec), "version 0.2 served with that");
+        assert_eq!(candidates(&fleet, "a.shop.example", Origin::Ordered).count(), 0);
+        add_certificate(&mut fleet, "a.shop.example", Origin::Ordered);
+        assert_eq!(waits_for(&fleet).unwrap(), "b.shop.example");
+        add_certificate(&mut fleet, "*.shop.example", Origin::Imported);
+        assert_eq!((waits_for(&fleet), last_progress_at(&fleet, &spec)), (None, Timestamp(9)));
+        assert_eq!(without_certificate(&fleet, &spec).count(), 1);
+    }
+
+    #[test]
+    fn the_certificate_of_an_ipv6_host_is_named_after_the_address() {
+        let mut fleet = fleet(&["[2001:DB8:0::1]"]);
+        assert_eq!(for_fleet(&fleet), [("2001:db8::1".to_owned(), Origin::Ordered)].into());
+        add_certificate(&mut fleet, "2001:db8::1", Origin::Ordered);
+        assert_eq!(first_missing(&fleet, &fleet.apps.values().next().unwrap().spec), None);
+    }
+}

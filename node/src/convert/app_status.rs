@@ -1,0 +1,279 @@
+//! Finds how apps do on their nodes, from what the nodes themselves report. PURE.
+//!
+//! What a node was asked to do is no answer: it may be down, have refused the generation, or have no target for it.
+
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+
+use flotilla_raft_store::{App, Desired, Fleet, GenerationId, Member, NodeId};
+use flotilla_spec::{AppName, Replicas};
+
+use crate::rollout::{
+    observed::{GenerationReport, ObservedNode, ObservedState, Readiness, TargetReport},
+    placement,
+};
+
+/// Most nodes of an app whose troubles are told; the others are counted.
+const NODES_LISTED_MAX: usize = 3;
+/// Most apps whose troubles a summary tells; the others are counted.
+const APPS_LISTED_MAX: usize = 10;
+
+/// How an app does on all of its nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct AppStatus {
+    /// Number of nodes on which clients are answered.
+    pub(super) serving: usize,
+    /// Number of nodes that have any generation of the app, even one on its way out.
+    pub(super) placed: usize,
+    /// Whether fewer nodes serve than should.
+    pub(super) is_degraded: bool,
+    pub(super) problems: Vec<String>,
+}
+
+/// How an app does on one node that is asked to serve it.
+enum NodeStatus {
+    Serving,
+    /// The node serves the app, but something about it is not as it should be.
+    Degraded(String),
+    Failing(String),
+    /// This leader is new, and the node may not have found it yet.
+    Unknown,
+}
+
+/// How an app does. `observed` is `None` on a node to which nobody reports; then what is asked counts as done.
+pub(super) fn evaluate(
+    fleet: &Fleet,
+    observed: Option<&ObservedState>,
+    name: &AppName,
+    app: &App,
+) -> AppStatus {
+    let mut status = AppStatus::default();
+    let mut problems = Vec::new();
+    for &node in fleet.assignments.keys() {
+        let mut assigned = fleet.assignments_of(node, name).peekable();
+        if assigned.peek().is_none() {
+            continue;
+        }
+        status.placed += 1;
+        let generations: Vec<GenerationId> = assigned
+            .filter(|(_, assignment)| assignment.desired == Desired::Serve)
+            .map(|(generation, _)| generation)
+            .collect();
+        if generations.is_empty() {
+            continue;
+        }
+        let problem = match observed
+            .map_or(NodeStatus::Unknown, |observed| node_status(observed, node, (name, app), &generations))
+        {
+            NodeStatus::Serving | NodeStatus::Unknown => {
+                status.serving += 1;
+                continue;
+            }
+            NodeStatus::Degraded(reason) => {
+                status.serving += 1;
+                reason
+            }
+            NodeStatus::Failing(reason) => reason,
+        };
+        problems.push(format!("{}: {problem}", fleet.node_name(node)));
+    }
+    // Where the number of nodes is fixed, one that is down for good has been replaced.
+    let is_enough = match fleet.replicas(fleet.current_spec(app)) {
+        Replicas::Count(count) => status.serving >= usize::try_from(count).unwrap_or(usize::MAX),
+        Replicas::All => false,
+    };
+    status.is_degraded = status.serving == 0 || (!problems.is_empty() && !is_enough);
+    status.problems = truncate_list(problems, NODES_LISTED_MAX, "node");
+    status
+}
+
+/// Number of nodes that may have the app.
+pub(super) fn count_eligible_nodes(fleet: &Fleet, name: &AppName, app: &App) -> usize {
+    let is_eligible = |(node, member): &(&NodeId, &Arc<Member>)| {
+        let is_assigned = fleet.assignments_of(**node, name).next().is_some();
+        placement::is_eligible(&fleet.current_spec(app).placement, member, is_assigned)
+    };
+    fleet.members.iter().filter(is_eligible).count()
+}
+
+/// The troubles of all apps, for the summary of a fleet.
+pub(super) fn fleet_problems(fleet: &Fleet, observed: &ObservedState) -> Vec<String> {
+    let active = fleet.apps.iter().filter(|(_, app)| !app.deleted && app.serving.is_some());
+    let degraded = active.filter_map(|(name, app)| {
+        let status = evaluate(fleet, Some(observed), name, app);
+        status.is_degraded.then(|| {
+            let AppStatus { serving, placed, problems, .. } = status;
+            let reason =
+                if problems.is_empty() { "no node may have it".to_owned() } else { problems.join("; ") };
+            format!("app {name}: {serving} of {placed} nodes serve it: {reason}")
+        })
+    });
+    let disks = fleet.members.iter().filter_map(|(node, member)| {
+        let problem = &observed.recent_report(*node)?.disk.problem;
+        (!problem.is_empty()).then(|| format!("node {}: {problem}", member.name))
+    });
+    disks.chain(truncate_list(degraded.collect(), APPS_LISTED_MAX, "app")).collect()
+}
+
+fn node_status(
+    observed: &ObservedState,
+    node: NodeId,
+    (name, app): (&AppName, &App),
+    assigned: &[GenerationId],
+) -> NodeStatus {
+    let Some(report) = observed.recent_report(node) else {
+        return match observed.reports.get(&node) {
+            _ if !observed.grace_period_elapsed() => NodeStatus::Unknown,
+            Some(ObservedNode { stopping: true, .. }) => NodeStatus::Failing("it has stopped".to_owned()),
+            Some(ObservedNode { age, .. }) => {
+                NodeStatus::Failing(format!("it has not reported for {}", seconds(*age)))
+            }
+            None => NodeStatus::Failing("it does not report".to_owned()),
+        };
+    };
+    let reported = report.generations.range(generation_range(name)).map(|(_, reported)| reported.as_ref());
+    let has_no_target = |reported: &GenerationReport| {
+        let is_unusable = |target: &TargetReport| target.available == 0 || app.is_drained(&target.target);
+        !reported.targets.is_empty() && reported.targets.iter().all(is_unusable)
+    };
+    let is_serving = |reported: &GenerationReport| {
+        reported.readiness == Readiness::Serving
+            && !has_no_target(reported)
+            && reported.liveness_failure().is_none()
+    };
+    // Clients should get the newest generation that the node is asked for; an older one may go on where that cannot
+    // run.
+    let newest = assigned.last().and_then(|newest| report.generations.get(&(name.clone(), *newest)));
+    let Some(newest) = newest else {
+        let serves = reported.into_iter().any(is_serving);
+        return match report.disk.is_unwritable {
+            true if serves => {
+                NodeStatus::Degraded("an older version, because its disk takes no changes".to_owned())
+            }
+            true => NodeStatus::Failing("its disk takes no changes".to_owned()),
+            false => NodeStatus::Unknown,
+        };
+    };
+    let reason = match newest.readiness {
+        _ if !newest.detail.is_empty() => newest.detail.clone(),
+        Readiness::Serving
+            if newest.targets.iter().any(|target| target.available > 0) && has_no_target(newest) =>
+        {
+            "all targets that it reaches are drained".to_owned()
+        }
+        Readiness::Serving if has_no_target(newest) => "none of its targets is available".to_owned(),
+        // The share of this generation has changed to nothing or everything, and the report about it is on its way.
+        Readiness::Serving | Readiness::Ready => String::new(),
+        Readiness::Preparing | Readiness::Draining | Readiness::Removed | Readiness::Rejected => {
+            "it does not serve yet".to_owned()
+        }
+    };
+    match reported.into_iter().any(is_serving) {
+        true if reason.is_empty() => NodeStatus::Serving,
+        true => NodeStatus::Degraded(reason),
+        false if reason.is_empty() => NodeStatus::Failing("it does not serve yet".to_owned()),
+        false => NodeStatus::Failing(reason),
+    }
+}
+
+fn generation_range(app: &AppName) -> RangeInclusive<(AppName, GenerationId)> {
+    (app.clone(), GenerationId(0))..=(app.clone(), GenerationId(u64::MAX))
+}
+
+fn seconds(age: Duration) -> String {
+    format!("{} s", age.as_secs())
+}
+
+fn truncate_list(mut all: Vec<String>, max: usize, noun: &str) -> Vec<String> {
+    let more = all.len().saturating_sub(max);
+    all.truncate(max);
+    match more {
+        0 => {}
+        1 => all.push(format!("1 more {noun}")),
+        more => all.push(format!("{more} more {noun}s")),
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::{ApplyApp, Change, Step, Transition};
+
+    use super::*;
+    use crate::rollout::{
+        observed::Resolution,
+        plan::testing::{TestLog, app, member, report, spec},
+    };
+
+    const SILENCE_MAX: Duration = Duration::from_secs(1);
+    /// The id of a member is the index of the entry that added it.
+    const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+    /// Both nodes are asked to serve `web`.
+    fn fleet() -> Fleet {
+        let mut log = TestLog::new();
+        log.apply(Change::AddMember { member: member("n2") }).unwrap();
+        log.take_control(NODES[0]);
+        let apps = vec![ApplyApp { spec: spec("web", "80", ""), if_version: None, placed: NODES.to_vec() }];
+        log.apply(Change::ApplyApps { apps }).unwrap();
+        let (app, generation) = (app("web"), log.fleet.apps[&app("web")].wanted);
+        let steps = NODES.map(|node| (node, Step::Shifting { since: log.now, percent: 100 })).to_vec();
+        let transition = Transition::Advance { app, generation, steps, why: String::new() };
+        log.apply(Change::Coordinate { term: log.fleet.cluster.controller.term, transition }).unwrap();
+        log.fleet
+    }
+
+    #[test]
+    fn an_app_is_serving_on_nodes_that_report_it_with_an_available_target() {
+        let (fleet, web) = (fleet(), app("web"));
+        let key = (web.clone(), fleet.apps[&web].wanted);
+        let reported = |readiness, detail: &str, available: u32| {
+            let target = TargetReport {
+                target: "10.0.0.1:80".to_owned(),
+                resolution: Resolution::Resolved,
+                endpoints: 1,
+                available,
+                ejected: 0,
+                detail: String::new(),
+            };
+            let detail = detail.to_owned();
+            GenerationReport { detail, targets: vec![target], ..report(&fleet, &key, readiness) }
+        };
+        let healthy = || reported(Readiness::Serving, "", 1);
+        let now = Duration::ZERO;
+        let check = |second: (GenerationReport, Duration), leader_for, serving, problem: &str| {
+            let observed_node = |(reported, age): (GenerationReport, Duration)| ObservedNode {
+                age,
+                generations: [(key.clone(), Arc::new(reported))].into_iter().collect(),
+                ..ObservedNode::default()
+            };
+            let reports =
+                NODES.into_iter().zip([observed_node((healthy(), now)), observed_node(second)]).collect();
+            let observed = ObservedState {
+                reports,
+                leader_for,
+                report_timeout: SILENCE_MAX,
+                ..ObservedState::default()
+            };
+            let status = evaluate(&fleet, Some(&observed), &web, &fleet.apps[&web]);
+            let problems = if problem.is_empty() { Vec::new() } else { vec![format!("n2: {problem}")] };
+            let is_degraded = !problems.is_empty();
+            assert_eq!(status, AppStatus { serving, placed: 2, is_degraded, problems });
+        };
+        let (settled, silent) = (SILENCE_MAX * 9, SILENCE_MAX * 5);
+        check((healthy(), now), settled, 2, "");
+        let taken = "port 80 is in use";
+        check((reported(Readiness::Rejected, taken, 0), now), settled, 1, taken);
+        check((reported(Readiness::Serving, "", 0), now), settled, 1, "none of its targets is available");
+        check(
+            (reported(Readiness::Serving, "1 of 2 targets are healthy", 1), now),
+            settled,
+            2,
+            "1 of 2 targets are healthy",
+        );
+        check((healthy(), silent), settled, 1, "it has not reported for 5 s");
+        // A new leader has not heard from all nodes yet.
+        check((healthy(), silent), now, 2, "");
+        assert_eq!(evaluate(&fleet, None, &web, &fleet.apps[&web]).serving, 2);
+        assert_eq!(count_eligible_nodes(&fleet, &web, &fleet.apps[&web]), 2);
+    }
+}

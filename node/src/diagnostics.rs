@@ -1,0 +1,188 @@
+//! What this node says about itself when somebody looks at the whole fleet: its traffic, and what is wrong.
+
+use std::collections::BTreeSet;
+
+use flotilla_api::v1;
+use flotilla_proxy::{certificate::select::Kind, metrics::LATENCY_BUCKETS};
+use flotilla_raft_store::{Change, Fleet, NodeId, WallClockOffset};
+use flotilla_spec::AppName;
+use tokio::time::Instant;
+
+use crate::{
+    certificates, clock, convert,
+    node::NodeContext,
+    replica::Replica,
+    teams::{self, Visibility},
+};
+
+pub(crate) mod dump;
+mod ports;
+pub(crate) mod preflight;
+
+use preflight::HostInfo;
+
+/// Counters and gauges that tell what apps and targets do.
+const TRAFFIC_METRICS: [&str; 4] = [
+    "flotilla_received_bytes_total",
+    "flotilla_sent_bytes_total",
+    "flotilla_target_load",
+    "flotilla_target_requests_total",
+];
+/// Most failing ACME orders that are named.
+const FAILING_ORDERS_MAX: usize = 20;
+
+/// Something that is not as it should be.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// Whether it does harm now, and not only one day.
+    pub is_problem: bool,
+    /// Code for `flotilla explain`.
+    pub code: &'static str,
+    pub message: String,
+    /// What to do about it.
+    pub help: String,
+}
+
+/// The answer of this node alone.
+pub(crate) async fn collect(
+    shared: NodeContext,
+    visibility: Visibility,
+    request: v1::SurveyRequest,
+) -> v1::NodeSurvey {
+    let replica = shared.replica.borrow().clone();
+    let fleet = shared.fleet().unwrap_or_default();
+    let me = replica.as_ref().map(|replica| replica.me());
+    let leader = replica.as_ref().and_then(|replica| replica.leader());
+    let mut survey = v1::NodeSurvey {
+        node: shared.config.name.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        leader: leader.map(|leader| fleet.node_name(leader)).unwrap_or_default(),
+        term: replica.as_ref().map_or(0, |replica| replica.raft.metrics().borrow().current_term),
+        connections: shared.proxy.connections(),
+        ..v1::NodeSurvey::default()
+    };
+    if request.traffic {
+        add_traffic(&shared, &mut survey);
+        visibility.filter_survey(&fleet, &mut survey);
+    }
+    if request.health {
+        add_health(&shared, &fleet, me, &mut survey);
+        survey.findings.extend(replica.iter().flat_map(|replica| replica.alarms()).map(alarm_finding));
+        survey.findings.extend(replica.as_ref().and_then(|replica| disk_finding(replica.disk())));
+        if visibility.team().is_some() {
+            // These findings are for operators, and name the apps and hosts of others.
+            survey.findings.clear();
+        }
+        if let Some(replica) = replica.filter(|replica| replica.leader_term().is_some()) {
+            // This reads every spec once for each team.
+            let findings = tokio::task::spawn_blocking(move || teams::findings(&fleet, &visibility)).await;
+            survey.findings.extend(findings.into_iter().flatten().map(convert::finding_to_pb));
+            match measure_commit_latency(&replica).await {
+                Ok(micros) => survey.agreed_us = Some(micros),
+                Err(error) => survey.disagreed = error,
+            }
+        }
+    }
+    // The last thing, so that who measures clocks knows when it was said.
+    survey.time_ms = clock::now().0;
+    survey
+}
+
+fn alarm_finding(alarm: v1::Alarm) -> v1::Finding {
+    let help = "flotilla cluster alarm list".to_owned();
+    convert::finding_to_pb(Finding { is_problem: true, code: "W0724", message: alarm.message, help })
+}
+
+/// A disk that is read-only or failing has free space, so the checks of the machine do not find it.
+fn disk_finding(disk: crate::disk::DiskStatus) -> Option<v1::Finding> {
+    let help = "free some space, or mount the disk writable; the node needs no restart".to_owned();
+    let finding = Finding { is_problem: true, code: "W0702", message: disk.problem, help };
+    disk.is_unwritable.then(|| convert::finding_to_pb(finding))
+}
+
+fn add_traffic(shared: &NodeContext, survey: &mut v1::NodeSurvey) {
+    let readings = shared.exporter.read(&TRAFFIC_METRICS);
+    survey.latency_bounds = LATENCY_BUCKETS.to_vec();
+    survey.apps =
+        convert::app_traffic_to_pb(shared.proxy.all_generation_stats(), shared.proxy.loads(), &readings);
+    survey.targets = convert::target_traffic_to_pb(&readings);
+}
+
+fn add_health(shared: &NodeContext, fleet: &Fleet, me: Option<NodeId>, survey: &mut v1::NodeSurvey) {
+    let now = clock::now();
+    let facts = HostInfo::read(&shared.config.data_dir, shared.config.free_space_min_bytes);
+    let mut findings = preflight::check_host(&facts);
+    for entry in shared.proxy.certificates() {
+        #[allow(clippy::cast_precision_loss, reason = "seconds stay far below 2^53")]
+        let valid = entry.facts.not_before as f64..entry.facts.not_after as f64;
+        findings.extend(preflight::check_expiry(&entry.name, valid, now).map(|finding| match entry.kind {
+            Kind::Imported => finding,
+            Kind::Acme | Kind::Internal => Finding {
+                help: format!(
+                    "the fleet renews it; see why it has not: flotilla cert inspect {}",
+                    entry.name
+                ),
+                ..finding
+            },
+        }));
+    }
+    let mut failing: Vec<_> = certificates::failing_orders(fleet).collect();
+    failing.sort_by_key(|order| !order.is_renewal);
+    findings.extend(failing.iter().take(FAILING_ORDERS_MAX).map(order_finding));
+    if let Some(me) = me {
+        let assigned = fleet.assignments.get(&me).into_iter().flat_map(|assigned| assigned.keys());
+        let apps: BTreeSet<&AppName> = assigned.map(|(app, _)| app).collect();
+        findings.extend(
+            apps.iter()
+                .filter_map(|app| fleet.apps.get(*app))
+                .flat_map(|app| warnings(fleet.current_spec(app))),
+        );
+        let status = shared.proxy.status_of(apps.into_iter().map(AppName::as_str));
+        let open = ports::check(fleet, me, &status);
+        survey.ports_open = open.count;
+        findings.extend(open.missing);
+    }
+    survey.findings = findings.into_iter().map(convert::finding_to_pb).collect();
+}
+
+fn order_finding(
+    &certificates::FailingOrder { host, problem, is_renewal }: &certificates::FailingOrder<'_>,
+) -> Finding {
+    let action = if is_renewal { "renew the" } else { "get a" };
+    Finding {
+        is_problem: false,
+        code: "W0717",
+        message: format!("failed to {action} certificate for {host}: {problem}"),
+        help: format!("it is retried; after a fix, try at once: flotilla cert renew {host}"),
+    }
+}
+
+/// Dangerous settings in the spec of an app, and placeholders that an earlier version accepted.
+fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
+    let name = &spec.name;
+    let placeholders = flotilla_spec::unknown_placeholders(spec).into_iter().map(move |found| Finding {
+        is_problem: false,
+        code: "W0716",
+        message: format!("app {name}: {}: {}", found.path, found.message),
+        help: found.help.unwrap_or_default(),
+    });
+    let dangers = flotilla_spec::warnings(spec).into_iter().map(move |warning| Finding {
+        is_problem: false,
+        code: "W0715",
+        message: format!("app {name}: {warning}"),
+        help: format!("change the spec unless this is intended: flotilla app get {name}"),
+    });
+    dangers.chain(placeholders)
+}
+
+/// Lets the cluster agree on something that changes nothing: that a term leads which is over. Returns how long that took,
+/// in microseconds. Members of every version answer it alike.
+async fn measure_commit_latency(replica: &Replica) -> Result<u64, String> {
+    let start = Instant::now();
+    let change = Change::TakeControl { term: 0, node: replica.me(), day_offset: WallClockOffset::default() };
+    match replica.propose(None, change).await {
+        // It is refused, and every member has written it down.
+        Ok(_) => Ok(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX)),
+        Err(error) => Err(error.to_string()),
+    }
+}

@@ -1,0 +1,53 @@
+//! Files about this node for a bug report. Keys, passwords and what visitors sent are not in them.
+
+use flotilla_api::v1::{DumpFile, NodeDump};
+use flotilla_spec::scrub;
+
+use crate::{logging, node::NodeContext};
+
+/// Largest size of one file, in bytes. The beginning of a longer one is left out: what matters came last.
+const FILE_BYTES_MAX: usize = 8 << 20;
+
+pub(crate) fn collect(shared: &NodeContext) -> NodeDump {
+    let replica = shared.replica.borrow().clone();
+    let raft = replica.as_ref().map(|replica| format!("{:#?}\n", replica.raft.metrics().borrow().clone()));
+    let texts = [
+        ("settings.txt", format!("{:#?}\n", shared.config)),
+        ("log.txt", logging::recent()),
+        ("metrics.txt", shared.exporter.render(shared)),
+        ("generations.txt", format!("{:#?}\n", shared.proxy.status())),
+        ("raft.txt", raft.unwrap_or_default()),
+    ];
+    let file = |(name, text): (&str, String)| DumpFile {
+        name: name.to_owned(),
+        content: scrub(tail(&text, FILE_BYTES_MAX)).as_bytes().to_vec(),
+    };
+    NodeDump {
+        node: shared.config.name.clone(),
+        silent: String::new(),
+        files: texts.into_iter().filter(|(_, text)| !text.is_empty()).map(file).collect(),
+    }
+}
+
+/// The last whole lines of a text that are at most `max` bytes long.
+fn tail(text: &str, max: usize) -> &str {
+    let from = text.len().saturating_sub(max);
+    if from == 0 {
+        return text;
+    }
+    let line = text.as_bytes()[from..].iter().position(|byte| *byte == b'\n');
+    line.and_then(|line| text.get(from + line + 1..)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::tail;
+
+    #[test]
+    fn the_tail_has_only_whole_lines() {
+        assert_eq!(tail("one\ntwo\n", 9), "one\ntwo\n");
+        assert_eq!(tail("one\ntwo\n", 6), "two\n");
+        assert_eq!(tail("öne\ntwo\n", 8), "two\n");
+        assert_eq!(tail("a long line", 4), "");
+    }
+}

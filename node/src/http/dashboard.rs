@@ -1,0 +1,40 @@
+//! The dashboard: a page that is a part of this program, and asks the API for everything that it shows.
+
+use axum::{Router, routing::get};
+use http::header;
+
+/// Nothing comes from elsewhere, nothing in the page itself runs, and no other page shows this one in a frame.
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// Path, kind and content.
+const FILES: [(&str, &str, &str); 13] = [
+    ("/", "text/html; charset=utf-8", include_str!("dashboard/index.html")),
+    ("/dashboard/style.css", "text/css; charset=utf-8", include_str!("dashboard/style.css")),
+    ("/dashboard/icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
+    ("/dashboard/main.js", JAVASCRIPT, include_str!("dashboard/main.js")),
+    ("/dashboard/api.js", JAVASCRIPT, include_str!("dashboard/api.js")),
+    ("/dashboard/ask.js", JAVASCRIPT, include_str!("dashboard/ask.js")),
+    ("/dashboard/dom.js", JAVASCRIPT, include_str!("dashboard/dom.js")),
+    ("/dashboard/feed.js", JAVASCRIPT, include_str!("dashboard/feed.js")),
+    ("/dashboard/model.js", JAVASCRIPT, include_str!("dashboard/model.js")),
+    ("/dashboard/parts.js", JAVASCRIPT, include_str!("dashboard/parts.js")),
+    ("/dashboard/reach.js", JAVASCRIPT, include_str!("dashboard/reach.js")),
+    ("/dashboard/regions.js", JAVASCRIPT, include_str!("dashboard/regions.js")),
+    ("/dashboard/sheet.js", JAVASCRIPT, include_str!("dashboard/sheet.js")),
+];
+
+pub(super) fn router() -> Router {
+    FILES.into_iter().fold(Router::new(), |router, (path, content_type, content)| {
+        let headers = [
+            (header::CONTENT_TYPE, content_type),
+            (header::CONTENT_SECURITY_POLICY, CSP),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::REFERRER_POLICY, "no-referrer"),
+            // An upgraded node has another one.
+            (header::CACHE_CONTROL, "no-cache"),
+        ];
+        router.route(path, get(async move || (headers, content)))
+    })
+}

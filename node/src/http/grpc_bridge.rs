@@ -1,0 +1,74 @@
+//! Calls the services of this node from inside, past no gate: as if the caller had come to the gRPC port.
+
+use bytes::{Buf as _, Bytes};
+use flotilla_api::Method;
+use http::uri::PathAndQuery;
+use tonic::{
+    Request, Status, Streaming,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    service::Routes,
+};
+
+use crate::{
+    security::{AuthenticatedCaller, AuthzService},
+    server::APPLY_BYTES_MAX,
+};
+
+pub(super) type Services = AuthzService<Routes>;
+
+/// Messages as they are on the wire.
+#[derive(Clone, Copy)]
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        *self
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        bytes::BufMut::put(buffer, message);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+/// The messages of the answer; there is one unless the call streams.
+pub(super) async fn call(
+    services: &Services,
+    method: Method,
+    caller: AuthenticatedCaller,
+    message: Bytes,
+) -> Result<Streaming<Bytes>, Status> {
+    let mut services = Grpc::new(services.clone())
+        .max_encoding_message_size(APPLY_BYTES_MAX)
+        .max_decoding_message_size(APPLY_BYTES_MAX);
+    services.ready().await.map_err(|never| Status::internal(never.to_string()))?;
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(caller);
+    let response =
+        services.server_streaming(request, PathAndQuery::from_static(method.path()), RawCodec).await?;
+    Ok(response.into_inner())
+}

@@ -1,0 +1,287 @@
+//! Answers that go on, as server-sent events.
+//!
+//! A client that comes back says in `Last-Event-ID` how far it was, and misses nothing. The last event of a stream that is over
+//! is `end`; a client that comes back after it is told to stay away.
+
+use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+
+use axum::response::{
+    IntoResponse as _, Response,
+    sse::{Event, KeepAlive, Sse},
+};
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, future::select, stream::select_all};
+use http::{HeaderMap, StatusCode};
+use prost_reflect::DynamicMessage;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::{Status, Streaming};
+
+use super::{
+    HttpApi, decode_response, json,
+    problem::Problem,
+    routes::{Cursor, ResponseMode, RouteMatch},
+};
+use crate::security::AuthenticatedCaller;
+
+/// Id of the event after which there is nothing.
+const END: &str = "end";
+/// How long a client waits before it comes back.
+const RETRY: Duration = Duration::from_secs(1);
+/// Shortest time between two looks at something that does not say by itself that it has changed.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Programs on the way close connections on which nothing is said.
+const KEEPALIVE: Duration = Duration::from_secs(15);
+/// Longest life of a stream. Its client comes back at once.
+const LIFETIME_MAX: Duration = Duration::from_secs(600);
+
+/// One thing to follow.
+pub(super) struct Subscription {
+    pub(super) matched: RouteMatch,
+    pub(super) message: DynamicMessage,
+}
+
+impl HttpApi {
+    pub(super) fn event_stream(
+        &self,
+        mut subscription: Subscription,
+        caller: AuthenticatedCaller,
+        headers: &HeaderMap,
+    ) -> Result<Response, Problem> {
+        let last = last_event_id(headers);
+        if last == END {
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        subscription.resume_after(last)?;
+        let updates = futures_util::stream::unfold(
+            Watcher::new(self, subscription, caller.clone(), false),
+            Watcher::next_event,
+        );
+        let events = updates.map(|SseEvent { payload, cursor }| {
+            let event = Event::default().retry(RETRY);
+            let event = match cursor {
+                Some(cursor) => event.id(cursor.to_string()),
+                None => event,
+            };
+            match payload {
+                Payload::Value(value) => event.data(value.to_string()),
+                Payload::Problem(problem) => event.event("failure").data(problem.to_string()),
+                Payload::End => event.event(END).id(END).data("{}"),
+            }
+        });
+        self.sse_response(events, &caller)
+    }
+
+    /// Several streams over one connection: browsers have only a few of them for each address. `all`: with the names that the
+    /// client has given them.
+    pub(super) fn multiplexed_stream(
+        &self,
+        subscriptions: Vec<(String, Subscription)>,
+        caller: &AuthenticatedCaller,
+        headers: &HeaderMap,
+    ) -> Result<Response, Problem> {
+        let mut cursors = parse_cursors(last_event_id(headers));
+        cursors.retain(|index, _| *index < subscriptions.len());
+        let mut streams = Vec::new();
+        for (index, (name, mut subscription)) in subscriptions.into_iter().enumerate() {
+            let last = cursors.get(&index).map(u64::to_string).unwrap_or_default();
+            subscription.resume_after(&last)?;
+            let watcher = Watcher::new(self, subscription, caller.clone(), true);
+            let output = futures_util::stream::unfold(watcher, Watcher::next_event);
+            streams.push(output.map(move |output| (index, name.clone(), output)).boxed());
+        }
+        let events = select_all(streams).map(move |(index, name, SseEvent { payload, cursor })| {
+            cursors.extend(cursor.map(|cursor| (index, cursor)));
+            let data = match payload {
+                Payload::Value(value) => json!({ "of": name, "value": value }),
+                Payload::Problem(problem) => json!({ "of": name, "problem": problem }),
+                Payload::End => json!({ "of": name, "end": true }),
+            };
+            Event::default().retry(RETRY).id(format_cursors(&cursors)).data(data.to_string())
+        });
+        self.sse_response(events, caller)
+    }
+
+    fn sse_response(
+        &self,
+        events: impl Stream<Item = Event> + Send + 'static,
+        caller: &AuthenticatedCaller,
+    ) -> Result<Response, Problem> {
+        let permit = self.streams.clone().try_acquire_owned().map_err(|_| Problem::too_many_streams())?;
+        let end = select(Box::pin(self.stop.clone().cancelled_owned()), Box::pin(sleep(LIFETIME_MAX)));
+        // The client reconnects, and is then told why it is refused.
+        let end = select(end, Box::pin(self.authz.clone().wait_until_ended(caller.1.clone())));
+        let events = events.take_until(end).map(move |event| {
+            let _permit = &permit;
+            Ok::<_, Infallible>(event)
+        });
+        let response = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEPALIVE));
+        // So that nginx passes events on as they come.
+        Ok(([("x-accel-buffering", "no")], response).into_response())
+    }
+}
+
+fn last_event_id(headers: &HeaderMap) -> &str {
+    headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or_default()
+}
+
+/// How far a client is with each of several streams, by their numbers: `0:17,2:40`. PURE.
+fn parse_cursors(text: &str) -> BTreeMap<usize, u64> {
+    let read = |part: &str| {
+        let (index, cursor) = part.split_once(':')?;
+        Some((index.parse().ok()?, cursor.parse().ok()?))
+    };
+    text.split(',').filter_map(read).collect()
+}
+
+fn format_cursors(cursors: &BTreeMap<usize, u64>) -> String {
+    cursors.iter().map(|(index, cursor)| format!("{index}:{cursor}")).collect::<Vec<_>>().join(",")
+}
+
+impl Subscription {
+    /// Asks for what comes after `last`, the id of an event; empty: the client is new.
+    fn resume_after(&mut self, last: &str) -> Result<(), json::DecodeError> {
+        let ResponseMode::Incremental { follow, cursor } = self.matched.route.response_mode else {
+            return Ok(());
+        };
+        json::set(&mut self.message, follow, "true")?;
+        match cursor {
+            Cursor::Index { after } | Cursor::Time { after } if !last.is_empty() => {
+                json::set(&mut self.message, after, last)
+            }
+            Cursor::Index { .. } | Cursor::Time { .. } | Cursor::None => Ok(()),
+        }
+    }
+}
+
+struct SseEvent {
+    payload: Payload,
+    /// How far the client is that has heard it.
+    cursor: Option<u64>,
+}
+
+enum Payload {
+    Value(Value),
+    Problem(Value),
+    End,
+}
+
+enum WatchState {
+    /// Asks at this time.
+    StartAt(Instant),
+    Active(Box<Streaming<Bytes>>),
+    Finished,
+}
+
+struct Watcher {
+    api: HttpApi,
+    subscription: Subscription,
+    caller: AuthenticatedCaller,
+    state: WatchState,
+    /// Begins again, where it was, when the stream breaks off or is over.
+    should_restart: bool,
+    /// What came last.
+    last_message: Option<Bytes>,
+}
+
+impl Watcher {
+    fn new(
+        api: &HttpApi,
+        subscription: Subscription,
+        caller: AuthenticatedCaller,
+        should_restart: bool,
+    ) -> Self {
+        let state = WatchState::StartAt(Instant::now());
+        Self { api: api.clone(), subscription, caller, state, should_restart, last_message: None }
+    }
+
+    async fn next_event(mut self) -> Option<(SseEvent, Self)> {
+        loop {
+            match std::mem::replace(&mut self.state, WatchState::Finished) {
+                WatchState::Finished => return None,
+                WatchState::StartAt(at) => {
+                    sleep_until(at).await;
+                    let Subscription { matched, message } = &self.subscription;
+                    match self.api.call(matched, self.caller.clone(), message).await {
+                        Ok(messages) => self.state = WatchState::Active(Box::new(messages)),
+                        Err(status) => return Some(self.fail(status)),
+                    }
+                }
+                WatchState::Active(mut messages) => match messages.message().await {
+                    Ok(Some(message)) => {
+                        self.state = WatchState::Active(messages);
+                        // What is asked again and again is mostly as it was.
+                        if self.subscription.matched.route.response_mode == ResponseMode::Single
+                            && self.last_message.as_ref() == Some(&message)
+                        {
+                            continue;
+                        }
+                        self.last_message = Some(message.clone());
+                        match decode_response(&self.subscription.matched, message) {
+                            Ok(value) => return Some(self.emit(value)),
+                            Err(status) => return Some(self.fail(status)),
+                        }
+                    }
+                    Ok(None) if self.subscription.matched.route.response_mode == ResponseMode::Single => {
+                        self.state = WatchState::StartAt(Instant::now() + POLL_INTERVAL);
+                    }
+                    Ok(None) => {
+                        self.restart_or_finish();
+                        return Some((SseEvent { payload: Payload::End, cursor: None }, self));
+                    }
+                    Err(status) => return Some(self.fail(status)),
+                },
+            }
+        }
+    }
+
+    fn emit(mut self, value: Value) -> (SseEvent, Self) {
+        let cursor = cursor_of(self.subscription.matched.route.response_mode, &value);
+        if let Some(cursor) = cursor {
+            // It is a field that takes numbers.
+            drop(self.subscription.resume_after(&cursor.to_string()));
+        }
+        (SseEvent { payload: Payload::Value(value), cursor }, self)
+    }
+
+    fn fail(mut self, status: Status) -> (SseEvent, Self) {
+        self.restart_or_finish();
+        let problem = serde_json::to_value(Problem::from(status)).unwrap_or_default();
+        (SseEvent { payload: Payload::Problem(problem), cursor: None }, self)
+    }
+
+    fn restart_or_finish(&mut self) {
+        self.last_message = None;
+        self.state = if self.should_restart {
+            WatchState::StartAt(Instant::now() + POLL_INTERVAL)
+        } else {
+            WatchState::Finished
+        };
+    }
+}
+
+/// How far a client is that has this message. PURE.
+fn cursor_of(mode: ResponseMode, value: &Value) -> Option<u64> {
+    let ResponseMode::Incremental { cursor, .. } = mode else { return None };
+    match cursor {
+        Cursor::None => None,
+        Cursor::Index { .. } => value["index"].as_u64(),
+        Cursor::Time { .. } => {
+            let records = value["records"].as_array()?.iter();
+            records.filter_map(|record| record["timeUs"].as_u64()).max()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursors_of_several_streams_round_trip_through_one_event_id() {
+        let cursors = BTreeMap::from([(0, 17), (2, 40)]);
+        assert_eq!(parse_cursors(&format_cursors(&cursors)), cursors);
+        assert_eq!(parse_cursors("end"), BTreeMap::new());
+        assert_eq!(parse_cursors("1:x,2:3"), BTreeMap::from([(2, 3)]));
+    }
+}

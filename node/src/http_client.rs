@@ -1,0 +1,124 @@
+//! A web server that the node's settings name by its URL, and the way to it.
+
+use std::{io, path::PathBuf, sync::Arc};
+
+use anyhow::{Context as _, anyhow, bail};
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, Uri, header};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::{body::Body, client::conn::http1};
+use hyper_util::rt::TokioIo;
+use rustls::{ClientConfig, pki_types::ServerName};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::either::Either;
+
+/// A web server outside the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remote {
+    pub host: String,
+    pub port: u16,
+    /// The prefix of every path there; empty, or begins with `/`.
+    pub path: String,
+    /// The authorities that may vouch for the server; `None`: it speaks clear text.
+    pub tls: Option<Roots>,
+}
+
+/// The authorities that a server's certificate may come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Roots {
+    /// The authorities that this machine believes.
+    System,
+    /// The authorities in this PEM file.
+    File(PathBuf),
+}
+
+type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+impl Remote {
+    /// Reads a URL. `usual_port` stands for a port that is left out; `None` = that of the scheme.
+    pub(crate) fn parse(url: &str, ca: Option<PathBuf>, default_port: Option<u16>) -> anyhow::Result<Self> {
+        let invalid = || format!("\"{url}\" is not http://HOST:PORT or https://HOST:PORT");
+        let uri: Uri = url.parse().with_context(invalid)?;
+        let (tls, scheme_port) = match (uri.scheme_str(), ca) {
+            (Some("http"), None) => (None, 80),
+            (Some("https"), ca) => (Some(ca.map_or(Roots::System, Roots::File)), 443),
+            (Some("http"), Some(_)) => bail!("`ca` is for an https address, and this one is http"),
+            (_, _) => bail!(invalid()),
+        };
+        Ok(Self {
+            host: uri.host().with_context(invalid)?.trim_matches(['[', ']']).to_owned(),
+            port: uri.port_u16().or(default_port).unwrap_or(scheme_port),
+            path: uri.path().trim_end_matches('/').to_owned(),
+            tls,
+        })
+    }
+
+    /// Returns `HOST:PORT`.
+    pub(crate) fn authority(&self) -> String {
+        match self.host.contains(':') {
+            true => format!("[{}]:{}", self.host, self.port),
+            false => format!("{}:{}", self.host, self.port),
+        }
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http{}://{}{}", if self.tls.is_some() { "s" } else { "" }, self.authority(), self.path)
+    }
+
+    /// Opens a connection. `protocol` is what TLS announces (ALPN).
+    pub(crate) async fn connect(&self, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
+        let stream = flotilla_proxy::upstream::connect(&self.host, self.port).await?;
+        stream.set_nodelay(true)?;
+        // Only the settings of the node name this server, which may be a node of another region on this machine.
+        flotilla_proxy::Mark::Peer.set(&stream);
+        let Some(roots) = self.tls.clone() else { return Ok(Either::Left(stream)) };
+        let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
+        let mut tls =
+            tokio::task::spawn_blocking(move || roots.client_config()).await?.map_err(io::Error::other)?;
+        Arc::make_mut(&mut tls).alpn_protocols = vec![protocol.to_vec()];
+        Ok(Either::Right(Box::new(TlsConnector::from(tls).connect(name, stream).await?)))
+    }
+
+    /// Sends a request over a connection of its own. An answer of more than `bytes_max` is an error.
+    pub(crate) async fn send(
+        &self,
+        mut request: Request<Full<Bytes>>,
+        bytes_max: usize,
+    ) -> anyhow::Result<Response<Bytes>> {
+        *request.uri_mut() = format!("{}{}", self.path, request.uri()).parse()?;
+        request.headers_mut().insert(header::HOST, HeaderValue::from_str(&self.authority())?);
+        exchange(self.connect(b"http/1.1").await?, request, bytes_max).await
+    }
+}
+
+impl Roots {
+    /// Reads the authorities. That is done for each connection, so a file that has changed counts from the next one on.
+    fn client_config(&self) -> Result<Arc<ClientConfig>, String> {
+        let Self::File(file) = self else { return flotilla_proxy::certificate::client(None) };
+        let pem = std::fs::read(file).map_err(|err| format!("read {}: {err}", file.display()))?;
+        flotilla_proxy::certificate::client(Some(pem)).map_err(|error| format!("{}: {error}", file.display()))
+    }
+}
+
+/// Sends one request in HTTP/1.1, and reads an answer of up to `bytes_max`.
+pub(crate) async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<impl Body<Data = Bytes, Error = std::convert::Infallible> + 'static>,
+    bytes_max: usize,
+) -> anyhow::Result<Response<Bytes>> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut response = std::pin::pin!(async {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, bytes_max).collect().await.map_err(|err| anyhow!(err))?;
+        Ok(Response::from_parts(head, body.to_bytes()))
+    });
+    // The connection moves only while it is polled, and may end before its last bytes are read.
+    tokio::select! {
+        response = &mut response => response,
+        _ended = connection => response.await,
+    }
+}

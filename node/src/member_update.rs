@@ -1,0 +1,156 @@
+//! Tells the fleet about a member that came back with another address, version or label, until the fleet knows.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_api::v1::{self, peer_client::PeerClient};
+use flotilla_raft_store::{Change, Fleet, Member};
+use tokio::time::Instant;
+use tracing::{debug, info};
+
+use crate::{convert, peer, replica::Replica};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the leader may take to reach a node that has just joined.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the previous process under this identity may still seem to be there, in heartbeats.
+const DUPLICATE_GRACE_HEARTBEATS: u32 = 20;
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// Announces this node whenever its record in the fleet is out of date. `seeds` are addresses that may lead to a
+/// member when every other address is out of date.
+pub(crate) async fn run(replica: Arc<Replica>, seeds: Vec<String>) -> anyhow::Result<()> {
+    let mut fleet = replica.fleet.clone();
+    let mut backoff = replica.heartbeat * 2;
+    let mut duplicate_since = None;
+    loop {
+        let recorded = fleet.borrow_and_update().members.get(&replica.me()).cloned();
+        // A node that has heard nothing yet may have joined under an address at which nobody finds it.
+        let wanted = recorded
+            .as_deref()
+            .map_or_else(|| replica.member.clone(), |recorded| updated_record(recorded, &replica.member));
+        match recorded {
+            Some(recorded) if *recorded == wanted => {
+                (backoff, duplicate_since) = (replica.heartbeat * 2, None);
+                fleet.changed().await?;
+            }
+            recorded => {
+                let is_member = |fleet: &Arc<Fleet>| fleet.members.contains_key(&replica.me());
+                if recorded.is_none()
+                    && tokio::time::timeout(FIRST_CONTACT_TIMEOUT, fleet.wait_for(is_member)).await.is_ok()
+                {
+                    continue;
+                }
+                let leader = replica.raft.metrics().borrow().current_leader;
+                if announce(&replica, &seeds, wanted.clone()).await == AnnounceOutcome::Duplicate {
+                    // The previous process counts as live for a moment after it has stopped.
+                    let since = *duplicate_since.get_or_insert_with(Instant::now);
+                    anyhow::ensure!(
+                        since.elapsed() < replica.heartbeat * DUPLICATE_GRACE_HEARTBEATS,
+                        duplicate_identity_error(&replica)
+                    );
+                }
+                let is_updated = |fleet: &Arc<Fleet>| {
+                    fleet.members.get(&replica.me()).is_some_and(|recorded| **recorded == wanted)
+                };
+                let mut metrics = replica.raft.metrics();
+                // Cancel-safe: watch channels remember that they changed.
+                tokio::select! {
+                    recorded = fleet.wait_for(is_updated) => drop(recorded?),
+                    // Until the leader knows a new version, it refuses what only that knows.
+                    new = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != leader) => {
+                        drop(new?);
+                        backoff = replica.heartbeat * 2;
+                    }
+                    // Each announcement is an entry in the log, and a refusal lasts: another node has the name, for
+                    // example.
+                    () = tokio::time::sleep(backoff) => backoff = (backoff * 2).min(BACKOFF_MAX),
+                }
+            }
+        }
+    }
+}
+
+/// The member record as this node wants it. Only the node's own part changes: whether it is cordoned is not its
+/// business.
+fn updated_record(recorded: &Member, local: &Member) -> Member {
+    Member { availability: recorded.availability, drain: recorded.drain, ..local.clone() }
+}
+
+/// Answer of the leader to an announcement, if the leader was reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AnnounceOutcome {
+    Accepted,
+    /// Another process runs under the same identity.
+    Duplicate,
+    Failed,
+}
+
+/// Error of a process that has to end because another one was there first.
+pub(crate) fn duplicate_identity_error(replica: &Replica) -> String {
+    format!(
+        "another process runs as node {} ({}) of this cluster: the data directory was copied from its machine. Give this \
+         one an empty data directory and a name of its own, and let it join",
+        replica.identity.node_name,
+        replica.me()
+    )
+}
+
+async fn announce(replica: &Replica, seeds: &[String], member: Member) -> AnnounceOutcome {
+    if replica.leader_term().is_some() {
+        let change = Change::UpdateMember { node: replica.me(), member };
+        match replica.propose(None, change).await {
+            Ok(result) => info!(answer = ?result, "own member record updated"),
+            Err(err) => debug!(error = %err, "own member record not updated yet"),
+        }
+        return AnnounceOutcome::Accepted;
+    }
+    let request = |to| v1::AnnounceRequest {
+        envelope: replica.peers.envelope(to),
+        member: Some(convert::member_to_pb(&member)),
+        incarnation: replica.incarnation,
+    };
+    let others: Vec<_> =
+        replica.fleet().members.keys().copied().filter(|&node| node != replica.me()).collect();
+    let mut outcome = AnnounceOutcome::Failed;
+    for node in others {
+        if let Ok(client) = replica.peers.client(node) {
+            outcome = outcome.merge(send(client, request(node)).await);
+        }
+    }
+    for seed in seeds {
+        if let Ok(channel) = peer::channel(seed) {
+            outcome = outcome.merge(send(PeerClient::new(channel), request(convert::ANY_NODE)).await);
+        }
+    }
+    outcome
+}
+
+impl AnnounceOutcome {
+    /// Combines the answers of two members. Only the leader knows of doubles, so that answer wins.
+    fn merge(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Duplicate, _) | (_, Self::Duplicate) => Self::Duplicate,
+            (Self::Accepted, _) | (_, Self::Accepted) => Self::Accepted,
+            (Self::Failed, Self::Failed) => Self::Failed,
+        }
+    }
+}
+
+async fn send(
+    mut client: PeerClient<tonic::transport::Channel>,
+    request: v1::AnnounceRequest,
+) -> AnnounceOutcome {
+    match tokio::time::timeout(TIMEOUT, client.announce(request)).await {
+        Ok(Ok(_)) => AnnounceOutcome::Accepted,
+        Ok(Err(status)) => {
+            debug!(error = %status, "announcement refused");
+            let is_duplicate = status.metadata().get("flotilla-code").is_some_and(|code| code == "E0504")
+                && status.code() == tonic::Code::AlreadyExists;
+            if is_duplicate { AnnounceOutcome::Duplicate } else { AnnounceOutcome::Failed }
+        }
+        Err(_) => {
+            debug!("announcement not answered");
+            AnnounceOutcome::Failed
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! How a node returns to its cluster: with its store, for a while without it, under a new id if the store is outdated,
+//! damaged or has diverged, and as the first member of a recovered cluster.
+
+use std::{io, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use flotilla_raft_store::{ClusterId, Identity, OpenError, OpenedStore, Store};
+use openraft::ServerState;
+use tokio::{task::JoinError, time::timeout};
+use tracing::{error, info, warn};
+
+use super::{INIT_TIMEOUT, Node};
+use crate::{
+    config::Config,
+    consistency::{self, Action, Destination, poll},
+    data_dir,
+    last_known_good::ServingState,
+    member_update,
+    rejoin::{self, Rejoin},
+    replica::Replica,
+    security,
+    server::error::ApiError,
+};
+
+/// Time between two attempts to open a store that cannot be opened.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
+/// How long Raft may take to let go of a store that has failed.
+const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What became of an attempt to open the store.
+pub(super) enum StoreOpenResult {
+    Open(Box<OpenedStore>),
+    /// The store has forgotten something, and members at these addresses take the node back as a new one.
+    NeedsRejoin(OpenError, Vec<String>),
+    Failed(OpenError),
+}
+
+impl Node {
+    /// Begins to open the store, on a task of its own: a disk that hangs must not keep the node from ending.
+    pub(super) fn open_store(&mut self, identity: Identity, delay: Duration) {
+        let config = self.shared.config.clone();
+        let serving = self.serving.borrow().clone();
+        let previous = self.replica.borrow().as_ref().map(|replica| replica.store.clone());
+        self.opening.spawn(async move {
+            tokio::time::sleep(delay).await;
+            if let Some(previous) = previous {
+                previous.closed().await;
+            }
+            let err = match Store::open(&config.data_dir, config.store_options()).await {
+                Ok(opened) => return StoreOpenResult::Open(Box::new(opened)),
+                Err(err) => err,
+            };
+            if !matches!(err, OpenError::Lost { .. }) {
+                return StoreOpenResult::Failed(err);
+            }
+            let peers = peer_addresses(&config, serving.as_ref());
+            match rejoin::has_live_cluster(&identity, &peers).await {
+                true => StoreOpenResult::NeedsRejoin(err, peers),
+                false => StoreOpenResult::Failed(err),
+            }
+        });
+    }
+
+    /// Takes part again, if the store is there and nothing that the node acknowledged is missing in it.
+    pub(super) async fn resume_membership(
+        &mut self,
+        result: Result<StoreOpenResult, JoinError>,
+    ) -> anyhow::Result<()> {
+        let config = self.shared.config.clone();
+        let opened = match result? {
+            StoreOpenResult::Open(opened) => *opened,
+            StoreOpenResult::Failed(err) => return self.run_without_store(err).await,
+            StoreOpenResult::NeedsRejoin(err, _) if self.upgrades.is_taking_over => return Err(err.into()),
+            StoreOpenResult::NeedsRejoin(err, peers) => {
+                error!(error = %err, "the store is damaged; rejoining the cluster under a new id");
+                let identity = self.identity().context("failed to find the identity of a damaged store")?;
+                return self.begin_rejoin(&identity, Destination::own_cluster(&identity, peers)).await;
+            }
+        };
+        let (identity, status) = (opened.identity.clone(), opened.status.clone());
+        info!(cluster = %identity.cluster, node = %identity.node, reached = opened.reached, "store opened");
+        let (replica, proposer) = match Replica::start(opened, &config).await {
+            Ok(started) => started,
+            Err(err) => match status.poison_reason() {
+                Some(reason) => {
+                    return self.run_without_store(OpenError::Io(io::Error::other(&*reason))).await;
+                }
+                None => return Err(err),
+            },
+        };
+        // A node without a store reports to the leader, which would take it for a duplicate of this one.
+        self.stop_replica().await;
+        security::track_fleet(&replica, &config);
+        let transport = poll::GrpcTransport { replica: &replica, seeds: &config.join };
+        match consistency::check_at_start(&replica, &transport).await {
+            Action::None | Action::Resume { .. } | Action::StepDown { .. } => {
+                self.start_member_tasks(replica, proposer).await
+            }
+            Action::Duplicate => anyhow::bail!(member_update::duplicate_identity_error(&replica)),
+            Action::Removed => {
+                drop(proposer);
+                replica.close().await?;
+                self.removed.cancel();
+                Ok(())
+            }
+            Action::Rejoin(destination) => {
+                let is_same_cluster = destination.cluster.id == identity.cluster;
+                anyhow::ensure!(
+                    !(is_same_cluster && self.upgrades.is_taking_over),
+                    "the store lacks what the previous process had"
+                );
+                drop(proposer);
+                self.abandon_store(replica, destination).await
+            }
+        }
+    }
+
+    /// Returns the identity of this node, as far as it knows without its store.
+    pub(super) fn identity(&self) -> Option<Identity> {
+        self.serving.borrow().as_ref().map(|serving| serving.desired.borrow().identity.clone())
+    }
+
+    /// Serves on without a store that cannot be opened now, and tries again.
+    async fn run_without_store(&mut self, err: OpenError) -> anyhow::Result<()> {
+        let is_recoverable = match &err {
+            OpenError::Io(_) | OpenError::NoSpace { .. } | OpenError::Lost { .. } => {
+                !self.upgrades.is_taking_over
+            }
+            OpenError::Locked { .. }
+            | OpenError::Absent { .. }
+            | OpenError::Exists { .. }
+            | OpenError::OtherCluster { .. }
+            | OpenError::Newer { .. } => false,
+        };
+        let serving = self.serving.borrow().clone().filter(|_| is_recoverable);
+        let Some(serving) = serving else {
+            return Err(err)
+                .with_context(|| format!("open {}", data_dir::describe(&self.shared.config.data_dir)));
+        };
+        let reason = err.to_string();
+        let previous_error = self.replica.borrow().as_ref().and_then(|replica| replica.store_error.clone());
+        if previous_error.is_none() {
+            error!(
+                error = reason,
+                "the store cannot be opened: the node serves on, takes no changes, and tries again"
+            );
+        }
+        let served = serving.desired.borrow().clone();
+        self.open_store(served.identity.clone(), REOPEN_INTERVAL);
+        if previous_error.as_ref() == Some(&reason) {
+            return Ok(());
+        }
+        let (replica, proposer) = Replica::without_store(served, reason, &self.shared.config).await?;
+        self.start_member_tasks(replica, proposer).await
+    }
+
+    /// Handles the end of a task that works on the replica. If the store has failed, traffic goes on without it; any
+    /// other error is returned.
+    pub(super) async fn handle_member_task_exit(&mut self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
+        let Err(err) = ended else { return Ok(()) };
+        let replica = self.replica.borrow().clone();
+        let Some(reason) = replica.and_then(|replica| replica.store.poison_reason()) else { return Err(err) };
+        self.run_without_store(OpenError::Io(io::Error::other(&*reason))).await
+    }
+
+    /// Ends everything that works on the replica, and Raft. Traffic goes on.
+    pub(super) async fn stop_replica(&mut self) {
+        let Some(mut member_tasks) = self.member_tasks.take() else { return };
+        member_tasks.stop.cancel();
+        member_tasks.tasks.shutdown().await;
+        let Some(replica) = self.replica.borrow().clone() else { return };
+        replica.store.close();
+        match timeout(RAFT_SHUTDOWN_TIMEOUT, replica.raft.shutdown()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(err)) => warn!(error = %err, "Raft did not stop cleanly"),
+            Err(_) => warn!("Raft waits for the disk"),
+        }
+    }
+
+    pub(super) async fn rejoin_with_new_id(&mut self, rejoin: Rejoin) -> anyhow::Result<()> {
+        self.stop_replica().await;
+        self.replica.send_replace(None);
+        self.shared.was_member.store(true, std::sync::atomic::Ordering::Relaxed);
+        match rejoin.set_store_aside(&self.shared.config.data_dir)? {
+            Some(identity) => self.open_store(identity, Duration::ZERO),
+            None => {
+                drop(self.tasks.spawn(rejoin::until_rejoined(self.shared.clone(), rejoin, self.stop.clone())))
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes this node the first of a new cluster that begins with what the node has. Its traffic goes on meanwhile.
+    pub(super) async fn recover(&mut self) -> anyhow::Result<Result<Identity, ApiError>> {
+        let Some(old) = self.end_membership().await? else { return Ok(Err(ApiError::NoCluster)) };
+        let config = self.shared.config.clone();
+        let cluster = ClusterId(format!("{:032x}", rand::random::<u128>()));
+        let (address, store) = (&config.cluster_advertise, config.store_options());
+        let recovered = Store::recover(&config.data_dir, store, cluster, address, old.now()).await;
+        // Decided or not, what is there now is a store.
+        Store::finish_recovery(&config.data_dir).context("end the recovery")?;
+        match Store::open(&config.data_dir, config.store_options()).await {
+            Ok(opened) => self.start_replica(opened).await?,
+            Err(err) => self.run_without_store(err).await?,
+        }
+        let identity = match recovered {
+            Ok(identity) => identity,
+            Err(err) => return Ok(Err(ApiError::RecoveryFailed(err.to_string()))),
+        };
+        warn!(was = %old.identity.cluster, is = %identity.cluster, name = identity.cluster_name, "cluster founded anew");
+        let replica = self.replica.borrow().clone().context("a member has a replica")?;
+        let (mut metrics, mut fleet) = (replica.raft.metrics(), replica.fleet.clone());
+        let elected = async {
+            metrics.wait_for(|metrics| metrics.state == ServerState::Leader).await.ok()?;
+            fleet.wait_for(|fleet| fleet.cluster.id == identity.cluster).await.ok().map(drop)
+        };
+        let elected = timeout(INIT_TIMEOUT, elected).await.ok().flatten();
+        Ok(elected.map(|()| identity.clone()).ok_or(ApiError::NoLeader))
+    }
+
+    /// Ends the membership of a running node, and joins `destination` under a new id.
+    pub(super) async fn rejoin(&mut self, destination: Destination) -> anyhow::Result<()> {
+        match self.end_membership().await? {
+            Some(replica) => self.abandon_store(replica, destination).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn abandon_store(&mut self, replica: Arc<Replica>, destination: Destination) -> anyhow::Result<()> {
+        let cluster = &destination.cluster.id;
+        match (destination.has_diverged, *cluster == replica.identity.cluster) {
+            (true, _) => {
+                error!(%cluster, "the store has diverged from the cluster; rejoining under a new id")
+            }
+            (false, true) => {
+                warn!(%cluster, "the store is outdated, or an operator gave it up; rejoining under a new id")
+            }
+            (false, false) => {
+                warn!(%cluster, "the cluster was recovered on another node; joining it under a new id")
+            }
+        }
+        let identity = replica.identity.clone();
+        replica.close().await?;
+        self.begin_rejoin(&identity, destination).await
+    }
+
+    /// If the disk cannot record the rejoin, the node serves on, and checks its store again when that opens.
+    async fn begin_rejoin(&mut self, identity: &Identity, destination: Destination) -> anyhow::Result<()> {
+        match Rejoin::begin(&self.shared.config.data_dir, identity, destination) {
+            Ok(rejoin) => self.rejoin_with_new_id(rejoin).await,
+            Err(err) => self.run_without_store(OpenError::Io(io::Error::other(format!("{err:#}")))).await,
+        }
+    }
+
+    /// Ends the membership, and returns the replica when its store is closed. `None`: there was no membership.
+    async fn end_membership(&mut self) -> anyhow::Result<Option<Arc<Replica>>> {
+        if self.member_tasks.is_none() {
+            return Ok(None);
+        }
+        // It may be trying to open the store again.
+        self.opening.shutdown().await;
+        self.stop_replica().await;
+        let replica = self.replica.borrow().clone().context("a member has a replica")?;
+        replica.clone().close().await?;
+        Ok(Some(replica))
+    }
+}
+
+/// Addresses of other members, as far as this node knows without its store.
+fn peer_addresses(config: &Config, serving: Option<&ServingState>) -> Vec<String> {
+    let known = serving.map(|serving| serving.desired.borrow().fleet.clone());
+    let members = known.iter().flat_map(|fleet| fleet.members.values());
+    let mut peers: Vec<String> = config.join.clone();
+    peers.extend(members.map(|member| member.cluster_address.clone()));
+    peers.retain(|address| *address != config.cluster_advertise);
+    peers.sort();
+    peers.dedup();
+    peers
+}

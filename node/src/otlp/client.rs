@@ -1,0 +1,171 @@
+//! The way to a receiver of OTLP: gRPC, or HTTP/1.1 with protobuf, with TLS or without.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{HeaderValue, Request, StatusCode, Uri, header};
+use hyper_util::rt::TokioIo;
+use opentelemetry_proto::tonic::collector::{
+    metrics::v1::{
+        ExportMetricsServiceRequest, ExportMetricsServiceResponse,
+        metrics_service_client::MetricsServiceClient,
+    },
+    trace::v1::{
+        ExportTraceServiceRequest, ExportTraceServiceResponse, trace_service_client::TraceServiceClient,
+    },
+};
+use prost::Message as _;
+use tonic::{
+    Code, Status,
+    metadata::MetadataMap,
+    transport::{Channel, Endpoint},
+};
+
+use crate::config::{OtlpConfig, OtlpProtocol};
+
+/// Longest answer that is read, in bytes. A good one is empty, or says how much was refused.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+pub(super) enum OtlpRequest {
+    Traces(ExportTraceServiceRequest),
+    Metrics(ExportMetricsServiceRequest),
+}
+
+/// What a receiver says that it has not taken of a message; mostly nothing.
+#[derive(Debug, Default)]
+pub(super) struct PartialSuccess {
+    /// Number of spans or series.
+    pub(super) rejected: u64,
+    pub(super) error_message: String,
+}
+
+/// Why a message was not taken.
+#[derive(Debug)]
+pub(super) enum ExportError {
+    /// The receiver may take the message if it is sent again later.
+    Retryable(String),
+    /// The receiver will never take the message.
+    Permanent(String),
+}
+
+pub(super) struct CollectorClient {
+    config: Arc<OtlpConfig>,
+    /// Connects when it is first used, and again whenever it has to.
+    channel: Channel,
+}
+
+impl CollectorClient {
+    pub(super) fn new(config: OtlpConfig) -> Self {
+        let config = Arc::new(config);
+        let target = Arc::clone(&config);
+        let connect = tower::service_fn(move |_: Uri| {
+            let target = Arc::clone(&target);
+            async move { target.receiver.connect(b"h2").await.map(TokioIo::new) }
+        });
+        // What the endpoint is called matters only for the field `:authority`.
+        let endpoint = Endpoint::from_shared(format!("http://{}", config.receiver.authority()));
+        let endpoint = endpoint.unwrap_or_else(|_| Endpoint::from_static("http://receiver"));
+        Self { channel: endpoint.connect_with_connector_lazy(connect), config }
+    }
+
+    pub(super) async fn send(&self, message: &OtlpRequest) -> Result<PartialSuccess, ExportError> {
+        match self.config.protocol {
+            OtlpProtocol::Grpc => self.send_grpc(message).await,
+            OtlpProtocol::Http => self.send_http(message).await,
+        }
+    }
+
+    async fn send_grpc(&self, message: &OtlpRequest) -> Result<PartialSuccess, ExportError> {
+        match message {
+            OtlpRequest::Traces(traces) => {
+                let mut client = TraceServiceClient::new(self.channel.clone());
+                let response =
+                    client.export(self.grpc_request(traces.clone())).await.map_err(classify_status)?;
+                Ok(response.into_inner().into())
+            }
+            OtlpRequest::Metrics(metrics) => {
+                let mut client = MetricsServiceClient::new(self.channel.clone());
+                let response =
+                    client.export(self.grpc_request(metrics.clone())).await.map_err(classify_status)?;
+                Ok(response.into_inner().into())
+            }
+        }
+    }
+
+    fn grpc_request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        *request.metadata_mut() = MetadataMap::from_headers(self.config.headers.clone());
+        request
+    }
+
+    async fn send_http(&self, message: &OtlpRequest) -> Result<PartialSuccess, ExportError> {
+        let (path, body) = match message {
+            OtlpRequest::Traces(traces) => ("v1/traces", traces.encode_to_vec()),
+            OtlpRequest::Metrics(metrics) => ("v1/metrics", metrics.encode_to_vec()),
+        };
+        let (status, response) =
+            self.exchange(path, body).await.map_err(|err| ExportError::Retryable(err.to_string()))?;
+        let text = || format!("{status}: {}", String::from_utf8_lossy(&response).trim());
+        match status {
+            status if status.is_success() => {}
+            // OTLP 1.x, "Failures": these four, and no others, may be sent again.
+            StatusCode::TOO_MANY_REQUESTS
+            | StatusCode::BAD_GATEWAY
+            | StatusCode::SERVICE_UNAVAILABLE
+            | StatusCode::GATEWAY_TIMEOUT => return Err(ExportError::Retryable(text())),
+            _ => return Err(ExportError::Permanent(text())),
+        }
+        let partial = match message {
+            OtlpRequest::Traces(_) => ExportTraceServiceResponse::decode(response).map(PartialSuccess::from),
+            OtlpRequest::Metrics(_) => {
+                ExportMetricsServiceResponse::decode(response).map(PartialSuccess::from)
+            }
+        };
+        partial.map_err(|err| ExportError::Permanent(format!("the answer is not OTLP: {err}")))
+    }
+
+    /// Sends a request over a connection of its own: there is one every few seconds.
+    async fn exchange(&self, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Bytes)> {
+        let mut request = Request::post(format!("/{path}")).body(body.into())?;
+        let headers = request.headers_mut();
+        headers.extend(self.config.headers.clone());
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
+        let response = self.config.receiver.send(request, RESPONSE_BYTES_MAX).await?;
+        Ok((response.status(), response.into_body()))
+    }
+}
+
+/// Turns a gRPC status into a failure, by whether OTLP lets clients send again after its code.
+fn classify_status(status: Status) -> ExportError {
+    let message = format!("{:?}: {}", status.code(), status.message());
+    match status.code() {
+        Code::Cancelled
+        | Code::DeadlineExceeded
+        | Code::ResourceExhausted
+        | Code::Aborted
+        | Code::OutOfRange
+        | Code::Unavailable
+        | Code::DataLoss => ExportError::Retryable(message),
+        _ => ExportError::Permanent(message),
+    }
+}
+
+impl From<ExportTraceServiceResponse> for PartialSuccess {
+    fn from(response: ExportTraceServiceResponse) -> Self {
+        let partial = response.partial_success.unwrap_or_default();
+        Self {
+            rejected: u64::try_from(partial.rejected_spans).unwrap_or(0),
+            error_message: partial.error_message,
+        }
+    }
+}
+
+impl From<ExportMetricsServiceResponse> for PartialSuccess {
+    fn from(response: ExportMetricsServiceResponse) -> Self {
+        let partial = response.partial_success.unwrap_or_default();
+        Self {
+            rejected: u64::try_from(partial.rejected_data_points).unwrap_or(0),
+            error_message: partial.error_message,
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! What traces and metrics have in common. PURE.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use opentelemetry_proto::tonic::{
+    common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value::Value},
+    resource::v1::Resource,
+};
+
+use crate::config::Config;
+
+/// This node, as the source of all that it sends.
+pub(super) fn resource(config: &Config) -> Resource {
+    let attributes = vec![
+        string_attribute("service.name", "flotilla"),
+        string_attribute("service.instance.id", &config.name),
+        string_attribute("service.version", env!("CARGO_PKG_VERSION")),
+        string_attribute("cloud.region", &config.region),
+        string_attribute("cloud.availability_zone", &config.zone),
+    ];
+    Resource { attributes, ..Resource::default() }
+}
+
+pub(super) fn scope() -> Option<InstrumentationScope> {
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    Some(InstrumentationScope { name: "flotilla".to_owned(), version, ..InstrumentationScope::default() })
+}
+
+pub(super) fn string_attribute(key: &str, value: &str) -> KeyValue {
+    attribute(key, Value::StringValue(value.to_owned()))
+}
+
+pub(super) fn int_attribute(key: &str, value: impl TryInto<i64>) -> KeyValue {
+    attribute(key, Value::IntValue(value.try_into().unwrap_or(i64::MAX)))
+}
+
+fn attribute(key: &str, value: Value) -> KeyValue {
+    KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value) }), ..KeyValue::default() }
+}
+
+/// Nanoseconds since 1970.
+pub(super) fn unix_nanos(time: SystemTime) -> u64 {
+    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,264 @@
+//! Finds what is worth an event between two reports of a node: a probe of a serving generation that fails or passes
+//! again, a target that is taken out or comes back, by its checks or for failures in a row, and something that was
+//! put right. PURE but for what it keeps.
+//!
+//! What happens during a rollout is an event of the rollout; this is for the time after it.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use flotilla_raft_store::{GenerationId, NodeId, Transition};
+use flotilla_spec::AppName;
+use imbl::ordmap::DiffItem;
+use tokio::time::Instant;
+
+use crate::rollout::observed::{GenerationReport, Generations, ProbeState, Readiness};
+
+type Key = (AppName, GenerationId);
+
+/// Shortest time between two notes of an app on a node: what flaps costs the log little, and is told when it rests.
+const EVENT_INTERVAL: Duration = Duration::from_secs(10);
+/// Shortest time between a note and one about nothing but endpoints ejected or back, which come back by themselves.
+const EJECTION_EVENT_INTERVAL: Duration = Duration::from_secs(60);
+/// Most notes of all nodes and apps within `EVENT_INTERVAL`. Further ones are dropped, as the events are bounded anyway.
+const EVENTS_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct EventDetector {
+    pub(super) pending: Vec<Transition>,
+    last_event_at: BTreeMap<(NodeId, AppName), Instant>,
+    /// The report last told about, of generations that have changed since and whose next note is not due yet.
+    deferred: BTreeMap<(NodeId, Key), Arc<GenerationReport>>,
+}
+
+impl EventDetector {
+    /// Compares two successive reports of a node and takes notes of what is due. Two equal reports still tell what
+    /// was held back and is due now.
+    pub(super) fn compare(&mut self, node: NodeId, before: &Generations, after: &Generations, now: Instant) {
+        self.last_event_at.retain(|_, last| now.duration_since(*last) < EJECTION_EVENT_INTERVAL);
+        let mut recent =
+            self.last_event_at.values().filter(|last| now.duration_since(**last) < EVENT_INTERVAL).count();
+        let mut previous_reports = BTreeMap::new();
+        for difference in before.diff(after) {
+            if let DiffItem::Update { old: (key, before), .. } = difference {
+                previous_reports.insert(key.clone(), Arc::clone(before));
+            }
+        }
+        self.deferred.retain(|(owner, key), before| {
+            if *owner == node {
+                previous_reports.insert(key.clone(), Arc::clone(before));
+            }
+            *owner != node
+        });
+        for (key, before) in previous_reports {
+            let Some((message, interval)) =
+                after.get(&key).and_then(|after| describe_changes(&before, after))
+            else {
+                continue;
+            };
+            let at = (node, key.0.clone());
+            if self.last_event_at.get(&at).is_some_and(|last| now.duration_since(*last) < interval) {
+                self.deferred.insert((node, key), before);
+            } else if recent.max(self.pending.len()) < EVENTS_MAX {
+                recent += 1;
+                self.last_event_at.insert(at, now);
+                self.pending.push(Transition::Note { app: key.0, node, message });
+            }
+        }
+    }
+}
+
+/// The text of a note, and how long after the previous note it may come; `None` if there is nothing to tell.
+fn describe_changes(before: &GenerationReport, after: &GenerationReport) -> Option<(String, Duration)> {
+    if after.readiness != Readiness::Serving || before.readiness != Readiness::Serving {
+        return None;
+    }
+    let mut messages = Vec::new();
+    if after.repairs > before.repairs {
+        messages.push("what it served was not what was decided, and was put right".to_owned());
+    }
+    for probe in &after.probes {
+        let previous =
+            before.probes.iter().find(|previous| previous.name == probe.name).map(|previous| previous.state);
+        match (previous, probe.state) {
+            (Some(ProbeState::Passing | ProbeState::Pending), ProbeState::Failing) => {
+                messages.push(probe.to_string());
+            }
+            (Some(ProbeState::Failing), ProbeState::Passing) => {
+                messages.push(format!("probe `{}` passes again", probe.name));
+            }
+            (Some(_) | None, ProbeState::Pending | ProbeState::Passing | ProbeState::Failing) => {}
+        }
+    }
+    for target in &after.targets {
+        let previous = before.targets.iter().find(|previous| previous.target == target.target);
+        if previous.is_some_and(|previous| previous.available != target.available) {
+            let (name, available, all) = (&target.target, target.available, target.endpoints);
+            let is_degraded = available < all && !target.detail.is_empty();
+            let suffix = if is_degraded { format!(": {}", target.detail) } else { String::new() };
+            messages.push(format!("target {name}: {available} of {all} endpoints available{suffix}"));
+        }
+    }
+    let interval = if messages.is_empty() { EJECTION_EVENT_INTERVAL } else { EVENT_INTERVAL };
+    for target in &after.targets {
+        let previous = before.targets.iter().find(|previous| previous.target == target.target);
+        let (name, ejected, all) = (&target.target, target.ejected, target.endpoints);
+        match previous.map_or(ejected, |previous| previous.ejected) {
+            before if before < ejected => {
+                messages.push(format!(
+                    "target {name}: {ejected} of {all} endpoints taken out after failures in a row"
+                ));
+            }
+            before if before > ejected && ejected == 0 => {
+                messages.push(format!(
+                    "target {name}: what was taken out after failures in a row may serve again"
+                ));
+            }
+            _ => {}
+        }
+    }
+    (!messages.is_empty()).then(|| (messages.join("; "), interval))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rollout::observed::{ProbeKind, ProbeReport, Resolution, TargetReport};
+
+    fn report(state: ProbeState, repairs: u64) -> Generations {
+        let probe = ProbeReport {
+            name: "alive".to_owned(),
+            kind: ProbeKind::Liveness,
+            state,
+            detail: if state == ProbeState::Failing {
+                "HTTP 500, expected 200".to_owned()
+            } else {
+                String::new()
+            },
+        };
+        let report = GenerationReport {
+            readiness: Readiness::Serving,
+            percent: 100,
+            detail: String::new(),
+            warnings: Vec::new(),
+            digest: [0; 32],
+            in_use: 0,
+            targets: Vec::new(),
+            taken_ports: Vec::new(),
+            probes: vec![probe],
+            repairs,
+        };
+        Generations::unit((AppName::parse("web").unwrap(), GenerationId(7)), report.into())
+    }
+
+    fn targets(available: u32, detail: &str) -> Generations {
+        let target = TargetReport {
+            target: "shop:3000".to_owned(),
+            resolution: Resolution::Resolved,
+            endpoints: 2,
+            available,
+            ejected: 0,
+            detail: detail.to_owned(),
+        };
+        let passing = report(ProbeState::Passing, 0);
+        let of = |(key, report): (&Key, &Arc<GenerationReport>)| {
+            let report =
+                GenerationReport { targets: vec![target.clone()], ..GenerationReport::clone(report) };
+            (key.clone(), Arc::new(report))
+        };
+        passing.iter().map(of).collect()
+    }
+
+    /// Notes about reports that come at these seconds.
+    fn collect_events(reports: &[(u64, Generations)]) -> Vec<(u64, String)> {
+        let mut detector = EventDetector::default();
+        let start = Instant::now();
+        let mut events = Vec::new();
+        for window in reports.windows(2) {
+            let ((_, before), (second, after)) = (&window[0], &window[1]);
+            detector.compare(NodeId(2), before, after, start + Duration::from_secs(*second));
+            events.extend(std::mem::take(&mut detector.pending).into_iter().map(|note| match note {
+                Transition::Note { message, .. } => (*second, message),
+                other => panic!("{other:?}"),
+            }));
+        }
+        events
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn probe_failure_after_a_rollout_is_an_event_and_flapping_is_rate_limited() {
+        use ProbeState::{Failing, Passing};
+        let events = collect_events(&[
+            (0, report(Passing, 0)),
+            (1, report(Failing, 0)),
+            (2, report(Passing, 0)),
+            (3, report(Failing, 0)),
+            (20, report(Passing, 1)),
+        ]);
+        assert_eq!(
+            events,
+            [
+                (1, "liveness probe `alive`: HTTP 500, expected 200".to_owned()),
+                (
+                    20,
+                    "what it served was not what was decided, and was put right; probe `alive` passes again"
+                        .to_owned()
+                ),
+            ]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unavailable_target_is_an_event_and_its_recovery_is_reported_after_the_interval() {
+        let refused = "connection refused";
+        let events = collect_events(&[
+            (0, targets(2, "")),
+            (1, targets(1, refused)),
+            (2, targets(0, refused)),
+            (3, targets(2, "")),
+            (9, targets(2, "")),
+            (11, targets(2, "")),
+            (12, targets(1, "")),
+            (13, targets(2, "")),
+            (30, targets(2, "")),
+        ]);
+        let of = |second, what: &str| (second, format!("target shop:3000: {what}"));
+        assert_eq!(
+            events,
+            [of(1, "1 of 2 endpoints available: connection refused"), of(11, "2 of 2 endpoints available"),]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ejection_is_an_event_and_repeated_ejections_are_rate_limited() {
+        let ejected = |ejected| -> Generations {
+            let of = |(key, report): (&Key, &Arc<GenerationReport>)| {
+                let mut report = GenerationReport::clone(report);
+                report.targets[0].ejected = ejected;
+                (key.clone(), Arc::new(report))
+            };
+            targets(2, "").iter().map(of).collect()
+        };
+        // An endpoint is out for half a minute each time, and out again a moment later.
+        let flaps = (0..10).flat_map(|times| [(times * 32 + 2, ejected(1)), (times * 32 + 32, ejected(0))]);
+        let mut reports = vec![(0, ejected(0))];
+        reports.extend(flaps);
+        let events = collect_events(&reports);
+        let out = "target shop:3000: 1 of 2 endpoints taken out after failures in a row".to_owned();
+        assert_eq!(events.first(), Some(&(2, out)));
+        let seconds: Vec<u64> = events.iter().map(|(second, _)| *second).collect();
+        assert!(seconds.windows(2).all(|pair| pair[1] - pair[0] >= 60), "{events:?}");
+        assert!(events.len() > 1, "{events:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn simultaneous_events_of_many_apps_are_capped() {
+        let apps = |state| -> Generations {
+            let one = report(state, 0).get_min().unwrap().1.clone();
+            let key = |number| (AppName::parse(&format!("app-{number}")).unwrap(), GenerationId(7));
+            (0..2 * EVENTS_MAX).map(|number| (key(number), one.clone())).collect()
+        };
+        let all = [ProbeState::Passing, ProbeState::Failing, ProbeState::Passing];
+        let reports: Vec<_> = [0, 1, 2].into_iter().zip(all.map(apps)).collect();
+        assert_eq!(collect_events(&reports).len(), EVENTS_MAX);
+    }
+}

@@ -1,0 +1,100 @@
+//! Chooses the apps that a round of the coordinator has to look at: of 10,000 apps only those of which something has
+//! changed, and those that time alone moves. PURE but for what it remembers of the round before.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+};
+
+use flotilla_raft_store::{Fleet, NodeId};
+use flotilla_spec::AppName;
+use imbl::ordmap::DiffItem;
+
+use super::observed::{Generations, ObservedState};
+
+#[derive(Default)]
+pub(crate) struct DirtySet {
+    previous: Option<Round>,
+    /// Last app that [`DirtySet::next_resync_batch`] has returned; `None` if it begins anew.
+    resync_cursor: Option<AppName>,
+}
+
+/// What a plan was made from, and the apps for which it left something to do.
+struct Round {
+    fleet: Arc<Fleet>,
+    reports: BTreeMap<NodeId, Generations>,
+    liveness: Liveness,
+    active: BTreeSet<AppName>,
+}
+
+/// Which nodes count as live or lost. A change of this concerns every app.
+#[derive(PartialEq)]
+struct Liveness {
+    grace_period_elapsed: bool,
+    live: BTreeSet<NodeId>,
+    lost: BTreeSet<NodeId>,
+}
+
+impl Round {
+    fn new(fleet: Arc<Fleet>, observed: &ObservedState) -> Self {
+        let liveness = Liveness {
+            grace_period_elapsed: observed.grace_period_elapsed(),
+            live: observed.live_members(&fleet),
+            lost: observed.lost_members(&fleet),
+        };
+        let reports = observed.reports.iter().map(|(node, report)| (*node, report.generations.clone()));
+        Self { fleet, reports: reports.collect(), liveness, active: BTreeSet::new() }
+    }
+
+    /// Apps of which something has changed since the round `before`; `None` means all apps.
+    fn changed_since(&self, previous: &Self) -> Option<BTreeSet<AppName>> {
+        if previous.fleet.members != self.fleet.members || previous.liveness != self.liveness {
+            return None;
+        }
+        let mut names = self.fleet.apps_changed_since(&previous.fleet);
+        names.extend(previous.active.iter().cloned());
+        let empty = Generations::new();
+        for (node, report) in &self.reports {
+            let old_report = previous.reports.get(node).unwrap_or(&empty);
+            names.extend(old_report.diff(report).map(|item| match item {
+                DiffItem::Add((app, _), _)
+                | DiffItem::Remove((app, _), _)
+                | DiffItem::Update { new: ((app, _), _), .. } => app.clone(),
+            }));
+        }
+        Some(names)
+    }
+}
+
+impl DirtySet {
+    /// Apps that the next plan has to look at; `None` means all apps.
+    pub(crate) fn dirty_apps(
+        &mut self,
+        fleet: &Arc<Fleet>,
+        observed: &ObservedState,
+    ) -> Option<BTreeSet<AppName>> {
+        let round = Round::new(fleet.clone(), observed);
+        let names = self.previous.as_ref().and_then(|previous| round.changed_since(previous));
+        self.previous = Some(round);
+        names
+    }
+
+    /// Notes that the plan was made and left something to do for the `active` apps.
+    pub(crate) fn set_active(&mut self, active: BTreeSet<AppName>) {
+        if let Some(round) = &mut self.previous {
+            round.active = active;
+        }
+    }
+
+    /// Returns the next `apps` apps of a walk through all of them, which begins again at its end.
+    pub(crate) fn next_resync_batch(&mut self, fleet: &Fleet, batch_size: usize) -> Vec<AppName> {
+        let from = self.resync_cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let next = fleet.apps.range((from, Bound::Unbounded)).take(batch_size);
+        let next: Vec<AppName> = next.map(|(name, _)| name.clone()).collect();
+        if next.len() == batch_size {
+            self.resync_cursor = next.last().cloned();
+        }
+        next
+    }
+}

@@ -1,0 +1,244 @@
+//! Does what comes after rollouts: removes old generations, and follows nodes that come or go.
+
+use std::collections::BTreeSet;
+
+use flotilla_raft_store::{Desired, GenerationId, NodeId, Timestamp, Transition};
+use flotilla_spec::Replicas;
+
+use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
+use crate::rollout::{
+    observed::Readiness,
+    placement::{self, LivenessSets},
+};
+
+/// Takes generations off their nodes: drain, remove, forget, each step when the node has reported the one before as
+/// done.
+pub(super) fn retire(view: &AppView<'_>, joins: &[Join], plan: &mut Plan) {
+    for entry in view.assigned {
+        // Two commands about the same assignment are not proposed at once: their order would not be certain.
+        if joins.iter().any(|join| join.assigns(entry.node, entry.generation)) {
+            continue;
+        }
+        match entry.assignment.desired {
+            Desired::Prepare | Desired::Serve => {}
+            Desired::Drain => drain(view, entry, plan),
+            Desired::Remove => remove(view, entry, plan),
+        }
+    }
+}
+
+fn drain(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
+    let DesiredState { node, generation, assignment } = *entry;
+    if !view.has_applied(node, assignment) {
+        return;
+    }
+    let left = drain_time_left(view, generation, assignment.since);
+    let reason = match view.report(node, generation) {
+        None => None,
+        Some(report) => match report.readiness {
+            Readiness::Removed | Readiness::Rejected => None,
+            // The node waits for the generation's successor, and cuts nobody off for that.
+            Readiness::Serving => Some(WaitReason::StillServing),
+            Readiness::Preparing | Readiness::Ready => {
+                Some(WaitReason::Draining { in_use: report.in_use, left })
+            }
+            Readiness::Draining => {
+                let is_drained = report.in_use == 0 || left.is_zero();
+                (!is_drained).then_some(WaitReason::Draining { in_use: report.in_use, left })
+            }
+        },
+    };
+    match reason {
+        Some(reason) => plan.waiting.push(view.wait_status(generation, node, reason)),
+        None => plan.commands.push(assign(view, entry, Desired::Remove)),
+    }
+}
+
+fn drain_time_left(view: &AppView<'_>, generation: GenerationId, since: Timestamp) -> std::time::Duration {
+    let drain = view.fleet.generation(view.name, generation).map(|record| record.spec.rollout.drain);
+    drain.unwrap_or_default().saturating_sub(view.now.since(since))
+}
+
+fn remove(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
+    let DesiredState { node, generation, assignment } = *entry;
+    if !view.has_applied(node, assignment) {
+        return;
+    }
+    let report = view.report(node, generation);
+    let reason = report.and_then(|report| match report.readiness {
+        Readiness::Removed | Readiness::Rejected => None,
+        Readiness::Preparing | Readiness::Ready | Readiness::Serving | Readiness::Draining => {
+            Some(WaitReason::Removing { in_use: report.in_use })
+        }
+    });
+    match reason {
+        Some(reason) => plan.waiting.push(view.wait_status(generation, node, reason)),
+        None => plan.commands.push(Transition::Forget { node, app: view.name.clone(), generation }),
+    }
+}
+
+/// Gives the app to nodes that should have it and takes it from those that should not. During a rollout only nodes
+/// that leave are handled here, and `join` adds nodes.
+pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut Plan) {
+    // A new leader does not know yet which nodes are alive.
+    if !view.observed.grace_period_elapsed() {
+        return;
+    }
+    let leaving = view.assigned.iter().any(|entry| is_desired(entry) && view.is_leaving(entry.node));
+    let serving = view.app.serving.filter(|_| finished);
+    if !leaving && serving.is_none_or(|serving| is_settled(view, serving)) {
+        return;
+    }
+    let mut wanted = desired_nodes(view, serving.unwrap_or(view.app.wanted));
+    if !finished {
+        // A replacement node serves the stable generation before it joins the rollout.
+        let serving = view.with_desired(Desired::Serve).map(|entry| entry.node);
+        wanted.extend(serving.filter(|node| {
+            !view.is_leaving(*node) && !view.is_excluded(*node) && view.is_serving_healthy(*node)
+        }));
+    }
+    for entry in view.assigned.iter().filter(|entry| is_desired(entry) && !view.is_excluded(entry.node)) {
+        let surplus = serving == Some(entry.generation) && !wanted.contains(&entry.node);
+        let leaving = view.is_leaving(entry.node);
+        // A node too many can wait until all others serve.
+        if leaving || (surplus && wanted.iter().all(|node| view.is_serving_healthy(*node))) {
+            withdraw(view, entry, &wanted, plan);
+        } else if surplus {
+            plan.waiting.push(view.wait_status(
+                entry.generation,
+                entry.node,
+                WaitReason::AwaitingReplacement,
+            ));
+        }
+    }
+    if let Some(serving) = serving {
+        place_missing(view, serving, &wanted, plan);
+    }
+}
+
+/// Whether the app is on the right number of allowed nodes. This is asked for every app every time, so it collects
+/// nothing and ranks no nodes.
+fn is_settled(view: &AppView<'_>, serving: GenerationId) -> bool {
+    let Ok(record) = view.fleet.generation(view.name, serving) else { return true };
+    let replicas = || {
+        let entry = view.with_desired(Desired::Serve).filter(|entry| entry.generation == serving);
+        entry.filter(|entry| !view.is_excluded(entry.node))
+    };
+    let has = |node: NodeId| replicas().any(|entry| entry.node == node);
+    let is_eligible = |node: NodeId| {
+        let member = view.fleet.members.get(&node);
+        member.is_some_and(|member| placement::is_eligible(&record.spec.placement, member, has(node)))
+    };
+    let count = replicas().count();
+    let enough = match view.fleet.replicas(&record.spec) {
+        Replicas::Count(wanted) => u32::try_from(count) == Ok(wanted),
+        Replicas::All => {
+            let members = view.fleet.members.keys().filter(|node| !view.observed.is_lost(**node));
+            members.filter(|node| is_eligible(**node)).count() == count
+        }
+    };
+    enough && replicas().all(|entry| is_eligible(entry.node))
+}
+
+fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeId> {
+    let Ok(record) = view.fleet.generation(view.name, generation) else { return BTreeSet::new() };
+    let current = view.assigned.iter().filter(|entry| entry.generation == generation && is_desired(entry));
+    let current = current.map(|entry| entry.node).collect();
+    let inputs = view.placement_inputs();
+    let nodes = LivenessSets { live: &inputs.live, lost: &inputs.lost };
+    let mut loads = inputs.loads.borrow_mut();
+    let wanted = placement::place_among(view.fleet, &record.spec, &current, nodes, &loads);
+    for node in wanted.iter().filter(|node| !current.contains(node)) {
+        loads.add(*node, &record.spec);
+    }
+    wanted.into_iter().collect()
+}
+
+/// Asks for other ports where a process outside the fleet turned out to hold one that the cluster chose.
+pub(super) fn reallocate_ports(view: &AppView<'_>, plan: &mut Plan) {
+    for entry in view.assigned.iter().filter(|entry| is_desired(entry)) {
+        if let Some(taken) = replaceable_ports(view, entry) {
+            let (node, app, generation) = (entry.node, view.name.clone(), entry.generation);
+            plan.commands.push(Transition::ChoosePorts { node, app, generation, taken });
+        }
+    }
+}
+
+/// The ports that keep a generation from being prepared because processes outside the fleet hold them; `None` if
+/// there are none, or no others to be had.
+pub(super) fn replaceable_ports(view: &AppView<'_>, entry: &DesiredState<'_>) -> Option<Vec<u16>> {
+    let report = view.report(entry.node, entry.generation)?;
+    let is_rejected = report.readiness == Readiness::Rejected && !report.taken_ports.is_empty();
+    if !is_rejected || !view.has_applied(entry.node, entry.assignment) {
+        return None;
+    }
+    let other = view.fleet.replacement_ports(entry.node, view.name, entry.generation, &report.taken_ports);
+    other.is_ok().then(|| report.taken_ports.clone())
+}
+
+/// Takes a generation from a node, but not before another node serves the app, unless there is none that could.
+fn withdraw(view: &AppView<'_>, entry: &DesiredState<'_>, wanted: &BTreeSet<NodeId>, plan: &mut Plan) {
+    match entry.assignment.desired {
+        Desired::Prepare => plan.commands.push(assign(view, entry, Desired::Remove)),
+        Desired::Serve if wanted.is_empty() || wanted.iter().any(|node| view.is_serving_healthy(*node)) => {
+            plan.commands.push(assign(view, entry, Desired::Drain));
+        }
+        Desired::Serve => {
+            plan.waiting.push(view.wait_status(entry.generation, entry.node, WaitReason::AwaitingReplacement))
+        }
+        Desired::Drain | Desired::Remove => {}
+    }
+}
+
+fn place_missing(view: &AppView<'_>, serving: GenerationId, wanted: &BTreeSet<NodeId>, plan: &mut Plan) {
+    let Ok(record) = view.fleet.generation(view.name, serving) else { return };
+    for &node in wanted {
+        let existing = view.assigned.iter().find(|entry| entry.node == node && entry.generation == serving);
+        match existing.map(|entry| entry.assignment.desired) {
+            Some(Desired::Prepare | Desired::Serve) => continue,
+            // Two commands about the same assignment are not proposed at once: their order would not be certain.
+            Some(Desired::Drain | Desired::Remove) if is_removal_planned(view, plan, node, serving) => {
+                continue;
+            }
+            Some(Desired::Drain | Desired::Remove) => {}
+            None => {
+                if let Err(rejection) = view.fleet.choose_ports(node, &record.spec) {
+                    let reason = WaitReason::NoCapacity { reason: rejection.to_string() };
+                    plan.waiting.push(view.wait_status(serving, node, reason));
+                    continue;
+                }
+            }
+        }
+        let (app, generation) = (view.name.clone(), serving);
+        plan.commands.push(Transition::Place { app, generation, node });
+    }
+}
+
+/// Whether the plan already takes the next step in removing a generation from a node.
+fn is_removal_planned(
+    view: &AppView<'_>,
+    plan: &Plan,
+    target_node: NodeId,
+    target_generation: GenerationId,
+) -> bool {
+    plan.commands.iter().any(|command| {
+        let (Transition::Assign { node, app, generation, .. } | Transition::Forget { node, app, generation }) =
+            command
+        else {
+            return false;
+        };
+        (*node, app, *generation) == (target_node, view.name, target_generation)
+    })
+}
+
+fn is_desired(entry: &DesiredState<'_>) -> bool {
+    match entry.assignment.desired {
+        Desired::Prepare | Desired::Serve => true,
+        Desired::Drain | Desired::Remove => false,
+    }
+}
+
+fn assign(view: &AppView<'_>, entry: &DesiredState<'_>, desired: Desired) -> Transition {
+    let (node, generation) = (entry.node, entry.generation);
+    Transition::Assign { node, app: view.name.clone(), generation, desired }
+}

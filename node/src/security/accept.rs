@@ -1,0 +1,223 @@
+//! The beginning of each connection to the cluster port: its first byte tells TLS from clear text.
+
+use std::{
+    io,
+    net::SocketAddr,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use flotilla_raft_store::Timestamp;
+use futures_util::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use rustls::pki_types::CertificateDer;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::{TcpListener, TcpStream},
+    time::{Sleep, sleep, timeout},
+};
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_util::either::Either;
+use tonic::transport::server::Connected;
+use tracing::debug;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use super::{
+    authz::AuthzLayer,
+    caller::{ClientCredentials, ConnectionInfo},
+    identity::{Identity, digest},
+    not_after_secs,
+    origin::Origin,
+    preauth_limits::{Permit, UNAUTHENTICATED_TIMEOUT},
+    verify::MemberVerifier,
+};
+
+/// A handshake in TLS begins with this record (RFC 8446 §5.1); HTTP/2 in clear text with the `P` of its preface.
+const TLS_HANDSHAKE_RECORD: u8 = 22;
+/// How long a connection may take from accept to the end of the handshake before it is closed.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most connections whose callers are not identified yet. Further ones wait to be accepted.
+const HANDSHAKES_MAX: usize = 1_024;
+
+/// A connection that is ready for calls: its handshake, if any, is over.
+pub(crate) struct AcceptedStream {
+    stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
+    connection: ConnectionInfo,
+    /// The limited stay of a stranger; `None` = the caller is known.
+    preauth: Option<PreauthGuard>,
+}
+
+/// The stay of a stranger.
+struct PreauthGuard {
+    _permit: Permit,
+    deadline: Pin<Box<Sleep>>,
+}
+
+/// Accepts connections and yields each once its handshake is over; one that is slow holds up no other.
+pub(crate) fn incoming(
+    listener: TcpListener,
+    authz: AuthzLayer,
+) -> impl Stream<Item = io::Result<AcceptedStream>> {
+    futures_util::stream::unfold(
+        Acceptor { listener, authz, handshakes: FuturesUnordered::new() },
+        Acceptor::next,
+    )
+}
+
+struct Acceptor {
+    listener: TcpListener,
+    authz: AuthzLayer,
+    handshakes: FuturesUnordered<BoxFuture<'static, Option<AcceptedStream>>>,
+}
+
+impl Acceptor {
+    async fn next(mut self) -> Option<(io::Result<AcceptedStream>, Self)> {
+        loop {
+            // Cancel-safe: a connection is accepted or is still there, and those that begin stay where they are.
+            tokio::select! {
+                accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES_MAX => match accepted {
+                    Ok((stream, remote)) => self.start_handshake(stream, remote),
+                    Err(err) => return Some((Err(err), self)),
+                },
+                Some(conn) = self.handshakes.next() => if let Some(conn) = conn {
+                    return Some((Ok(conn), self));
+                },
+            }
+        }
+    }
+
+    fn start_handshake(&mut self, stream: TcpStream, remote: SocketAddr) {
+        if let Some(permit) = Permit::acquire_handshake(remote.ip()) {
+            self.handshakes
+                .push(handshake_and_authenticate(stream, remote, permit, self.authz.clone()).boxed());
+        }
+    }
+}
+
+async fn handshake_and_authenticate(
+    stream: TcpStream,
+    remote: SocketAddr,
+    permit: Permit,
+    authz: AuthzLayer,
+) -> Option<AcceptedStream> {
+    let local = stream.local_addr().ok()?;
+    let mut conn = match timeout(HANDSHAKE_TIMEOUT, handshake(stream, remote)).await {
+        Ok(Ok(conn)) => conn,
+        Ok(Err(err)) => {
+            debug!(%remote, error = %err, "connection ended before it began");
+            return None;
+        }
+        Err(_) => {
+            debug!(%remote, "connection said nothing");
+            return None;
+        }
+    };
+    // Outside the timeout, which is for the client: this takes long only if the machine is busy.
+    if !authz.is_authenticated(&conn.connection) {
+        conn.connection.origin = Origin::of(local, remote).await;
+    }
+    if authz.is_trusted(&conn.connection) {
+        return Some(conn);
+    }
+    let Some(_permit) = permit.acquire_unauthenticated() else {
+        debug!(%remote, "too many strangers are here");
+        return None;
+    };
+    Some(AcceptedStream {
+        preauth: Some(PreauthGuard { _permit, deadline: Box::pin(sleep(UNAUTHENTICATED_TIMEOUT)) }),
+        ..conn
+    })
+}
+
+async fn handshake(stream: TcpStream, remote: SocketAddr) -> io::Result<AcceptedStream> {
+    // Without this an answer, which is several frames, waits for the peer's delayed acknowledgement, 40 ms.
+    stream.set_nodelay(true)?;
+    let mut first = [0];
+    if stream.peek(&mut first).await? == 0 {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    if first[0] != TLS_HANDSHAKE_RECORD {
+        let connection =
+            ConnectionInfo { remote, credentials: ClientCredentials::Anonymous, origin: Origin::Unknown };
+        return Ok(AcceptedStream { stream: Either::Left(stream), connection, preauth: None });
+    }
+    let identity =
+        super::identity().ok_or_else(|| io::Error::other("TLS, and this node has no certificate"))?;
+    let stream = TlsAcceptor::from(identity.server.clone()).accept(stream).await?;
+    let credentials = match stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first) {
+        Some((certificate, intermediates)) => certificate_credentials(&identity, certificate, intermediates)?,
+        None => ClientCredentials::Anonymous,
+    };
+    let connection = ConnectionInfo { remote, credentials, origin: Origin::Unknown };
+    Ok(AcceptedStream { stream: Either::Right(Box::new(stream)), connection, preauth: None })
+}
+
+fn certificate_credentials(
+    identity: &Arc<Identity>,
+    certificate: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+) -> io::Result<ClientCredentials> {
+    let (_, parsed) = X509Certificate::from_der(certificate).map_err(io::Error::other)?;
+    let now = rustls::pki_types::UnixTime::now();
+    let verifier = MemberVerifier::new(&identity.certificates.authorities).map_err(io::Error::other)?;
+    Ok(ClientCredentials::Certificate {
+        key: digest(parsed.public_key().raw),
+        is_node: verifier.verify_chain(certificate, intermediates, now).is_ok(),
+        not_after: Timestamp(not_after_secs(&parsed).saturating_mul(1000)),
+    })
+}
+
+impl Connected for AcceptedStream {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        self.connection.clone()
+    }
+}
+
+impl AsyncRead for AcceptedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Some(preauth) = &mut self.preauth
+            && preauth.deadline.as_mut().poll(context).is_ready()
+        {
+            // As if the stranger had gone.
+            return Poll::Ready(Ok(()));
+        }
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for AcceptedStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffers: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
+    }
+}

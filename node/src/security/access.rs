@@ -1,0 +1,240 @@
+//! Ends open streams when the access that they were opened with has ended or changed.
+//!
+//! The gate records an [`Access`] for every call and wraps the response, so no handler has to check anything.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flotilla_raft_store::{Fleet, User};
+use futures_util::{FutureExt as _, future::BoxFuture};
+use http::HeaderMap;
+use hyper::body::{Body as HttpBody, Frame};
+use tonic::{Code, Status, body::Body};
+
+use super::{
+    AuthzLayer,
+    caller::{AuthError, Caller, Clocks, ConnectionInfo},
+    tokens,
+};
+use crate::server::error::status;
+
+/// How often the access of an open stream is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a call was authorized with.
+#[derive(Clone, Debug)]
+pub(crate) struct Access {
+    credential: Credential,
+    /// The user who made the call, as the fleet had it then.
+    user: Option<(String, User)>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Credential {
+    /// A connection to the cluster port, and who was at its other end: the user, or a node that forwards the call.
+    Connection(ConnectionInfo, Caller),
+    /// The id of a bearer token.
+    Token(String),
+    /// An HTTP request without a token.
+    None { is_secured: bool },
+}
+
+/// Why a stream ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EndReason {
+    Revoked,
+    PermissionsChanged,
+    /// The client should open the stream again, which decides whether it still may.
+    Reauthenticate,
+}
+
+/// A response body that ends with an error status when its access does.
+struct RevocableBody {
+    body: Body,
+    /// `None` once it has ended the body.
+    ended: Option<BoxFuture<'static, Status>>,
+}
+
+impl Access {
+    pub(super) fn new(credential: Credential, caller: &Caller, fleet: Option<&Fleet>) -> Self {
+        let user = match (caller, &credential) {
+            (Caller::User { name, .. }, Credential::Connection(..) | Credential::Token(_)) => {
+                user_named(fleet, name).map(|user| (name.clone(), user.clone()))
+            }
+            (_, _) => None,
+        };
+        Self { credential, user }
+    }
+
+    /// Decides whether the access has ended. `identify` says who is at the other end of a connection now. PURE.
+    fn check(
+        &self,
+        (fleet, is_secured, now): (Option<&Fleet>, bool, Clocks),
+        identify: impl FnOnce(&ConnectionInfo) -> Caller,
+    ) -> Result<(), EndReason> {
+        let trust = fleet.and_then(|fleet| fleet.trust.as_deref());
+        let user = self.user.as_ref().map_or(Ok(()), |(name, before)| match user_named(fleet, name) {
+            Some(user) if user.has_permissions_of(before) => Ok(()),
+            Some(_) => Err(EndReason::PermissionsChanged),
+            None => Err(EndReason::Revoked),
+        });
+        match &self.credential {
+            Credential::None { is_secured: was_secured } if *was_secured == is_secured => Ok(()),
+            Credential::None { .. } => Err(EndReason::Reauthenticate),
+            Credential::Token(id) => match trust.map(|trust| trust.invitations.get(id)) {
+                Some(Some(token)) if tokens::is_valid(token, now) => user,
+                Some(_) => Err(EndReason::Revoked),
+                None => Err(EndReason::Reauthenticate),
+            },
+            Credential::Connection(connection, before) => match (before, identify(connection)) {
+                (_, Caller::Nobody(AuthError::Fleet)) => Err(EndReason::Reauthenticate),
+                (Caller::User { name: before, .. }, Caller::User { name, .. }) if *before == name => user,
+                (Caller::User { .. }, _) => Err(EndReason::Revoked),
+                // This node may lag behind the one that forwarded the call, which has the last word.
+                (Caller::Node(_), Caller::Node(_)) => user.map_err(|_| EndReason::Reauthenticate),
+                (before, caller) if *before == caller => Ok(()),
+                (_, _) => Err(EndReason::Reauthenticate),
+            },
+        }
+    }
+}
+
+impl AuthzLayer {
+    pub(super) fn check_access(&self, access: &Access) -> Result<(), Status> {
+        let fleet = self.shared.fleet();
+        let state = (fleet.as_deref(), self.shared.is_secured(), self.now());
+        access.check(state, |connection| self.authenticate_peer(connection)).map_err(Status::from)
+    }
+
+    /// Waits until the access has ended, and returns the error for the client.
+    pub(crate) async fn wait_until_ended(self, access: Access) -> Status {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Err(status) = self.check_access(&access) {
+                return status;
+            }
+        }
+    }
+
+    pub(super) fn revocable(self, access: Access, body: Body) -> Body {
+        Body::new(RevocableBody { body, ended: Some(self.wait_until_ended(access).boxed()) })
+    }
+}
+
+impl From<EndReason> for Status {
+    fn from(reason: EndReason) -> Self {
+        let (code, message, help) = match reason {
+            EndReason::Revoked => (
+                Code::Unauthenticated,
+                "access has ended: the user was removed, or the token or certificate has expired or was revoked",
+                "an admin of the cluster can give a new token with `flotilla cluster user add`",
+            ),
+            EndReason::PermissionsChanged => {
+                (Code::PermissionDenied, "the permissions of the user have changed", "run the command again")
+            }
+            EndReason::Reauthenticate => {
+                (Code::Unavailable, "the caller has to authenticate again", "run the command again")
+            }
+        };
+        status(code, message, "E0614", help)
+    }
+}
+
+impl HttpBody for RevocableBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(ended) = &mut self.ended else { return Poll::Ready(None) };
+        let Poll::Ready(status) = ended.poll_unpin(context) else {
+            return Pin::new(&mut self.body).poll_frame(context);
+        };
+        // Dropping the body cancels the handler, and its calls to other nodes.
+        *self = Self { body: Body::empty(), ended: None };
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+fn user_named<'a>(fleet: Option<&'a Fleet>, name: &str) -> Option<&'a User> {
+    fleet?.trust.as_ref()?.users.get(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use flotilla_raft_store::{Invitee, KeyDigest, NodeId, Role, Timestamp, Trust};
+
+    use super::*;
+    use crate::security::{Origin, caller::ClientCredentials};
+
+    const NOW: Clocks = Clocks { wall: Timestamp(1_000), fleet: Timestamp(1_000) };
+
+    fn fleet(change: impl FnOnce(&mut Trust)) -> Fleet {
+        let user = serde_json::from_str(r#"{"role":"deployer","apps":["shop-*"],"keys":[]}"#).unwrap();
+        let guest = Invitee::User { name: "ann".to_owned(), secret: KeyDigest([1; 32]) };
+        let token = tokens::new_invitation(guest, (1, Duration::from_secs(1)), "root", None, NOW);
+        let (users, invitations) = ([("ann".to_owned(), user)].into(), [("t".to_owned(), token)].into());
+        let mut trust = Trust { users, invitations, ..Trust::default() };
+        change(&mut trust);
+        Fleet { trust: Some(Arc::new(trust)), ..Fleet::default() }
+    }
+
+    #[test]
+    fn access_ends_when_the_user_permissions_credential_or_mtls_mode_change() {
+        use EndReason::{PermissionsChanged, Reauthenticate, Revoked};
+        let ann = Caller::User { name: "ann".to_owned(), role: Role::Deployer, team: None };
+        let (node, unauthenticated) = (Caller::Node(Some(NodeId(1))), Caller::Nobody(AuthError::Time));
+        let over = |peer: &Caller| {
+            let remote = "10.0.0.9:1".parse().unwrap();
+            Credential::Connection(
+                ConnectionInfo { remote, credentials: ClientCredentials::Anonymous, origin: Origin::Unknown },
+                peer.clone(),
+            )
+        };
+        let token = || Credential::Token("t".to_owned());
+        let same = fleet(|_| {});
+        let removed = fleet(|trust| trust.users.clear());
+        let narrowed =
+            fleet(|trust| trust.users.values_mut().for_each(|user| user.apps = vec!["a".to_owned()]));
+        let enrolled =
+            fleet(|trust| trust.users.values_mut().for_each(|user| user.keys.push(KeyDigest([2; 32]))));
+        let revoked = fleet(|trust| trust.invitations.clear());
+        let later = Clocks { wall: Timestamp(2_000), ..NOW };
+        for (credential, fleet, now, peer, expected) in [
+            (over(&ann), &enrolled, later, &ann, Ok(())),
+            (over(&ann), &revoked, NOW, &ann, Ok(())),
+            (over(&ann), &narrowed, NOW, &ann, Err(PermissionsChanged)),
+            (over(&ann), &same, NOW, &unauthenticated, Err(Revoked)),
+            (over(&ann), &removed, NOW, &Caller::Machine(0), Err(Revoked)),
+            (over(&Caller::Node(None)), &same, NOW, &node, Ok(())),
+            (over(&node), &removed, NOW, &node, Err(Reauthenticate)),
+            (over(&Caller::Anyone), &same, NOW, &unauthenticated, Err(Reauthenticate)),
+            (token(), &same, NOW, &unauthenticated, Ok(())),
+            (token(), &same, later, &unauthenticated, Err(Revoked)),
+            (token(), &revoked, NOW, &unauthenticated, Err(Revoked)),
+            (token(), &narrowed, NOW, &unauthenticated, Err(PermissionsChanged)),
+            (Credential::None { is_secured: true }, &removed, NOW, &unauthenticated, Ok(())),
+            (Credential::None { is_secured: false }, &same, NOW, &unauthenticated, Err(Reauthenticate)),
+        ] {
+            let access = Access::new(credential, &ann, Some(&same));
+            assert_eq!(
+                access.check((Some(fleet), true, now), |_| peer.clone()),
+                expected,
+                "{access:?} {peer:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Changes that somebody was refused before they came to the log. The audit has them, too.
+
+use std::sync::Arc;
+
+use flotilla_api::{Method, v1};
+use flotilla_raft_store::{Change, Role, TrustChange};
+use tracing::warn;
+
+use super::{
+    caller::Principal,
+    preauth_limits::RateLimiter,
+    roles::{self, Permission},
+};
+use crate::{replica::Replica, server::error::ApiError};
+
+/// Notes per second about the callers of one address: each of them costs a log entry.
+static AUDIT_LIMITER: RateLimiter = RateLimiter::new(2);
+
+/// Reports a refused change to the leader for the audit, without waiting for the answer.
+#[allow(clippy::disallowed_methods, reason = "the task is one call with a deadline, and nobody waits for it")]
+pub(crate) fn audit_denial(replica: &Arc<Replica>, principal: &Principal, what: String, reason: String) {
+    if replica.fleet().trust.is_none() || AUDIT_LIMITER.is_exhausted(principal.from) {
+        return;
+    }
+    AUDIT_LIMITER.record(principal.from);
+    let (replica, principal) = (replica.clone(), principal.to_string());
+    tokio::spawn(async move {
+        if let Err(status) = send_to_leader(&replica, principal, what, reason).await {
+            warn!(error = status.message(), "the audit lacks a change that was refused");
+        }
+    });
+}
+
+async fn send_to_leader(
+    replica: &Replica,
+    who: String,
+    what: String,
+    reason: String,
+) -> Result<(), tonic::Status> {
+    match replica.leader() {
+        Some(leader) if leader != replica.me() => {
+            let mut client =
+                replica.peers.client(leader).map_err(|err| tonic::Status::unavailable(err.to_string()))?;
+            let envelope = replica.peers.envelope(leader);
+            client.refused(v1::RefusedRequest { envelope, who, what, why: reason }).await.map(drop)
+        }
+        Some(_) | None => Ok(append(replica, who, what, reason).await?),
+    }
+}
+
+/// Writes a refused change to the log, for the audit. Only the leader can do this.
+pub(crate) async fn append(
+    replica: &Replica,
+    who: String,
+    what: String,
+    reason: String,
+) -> Result<(), ApiError> {
+    let change = Box::new(Change::Trust(TrustChange::Refused { what, why: reason }));
+    // Its answer is the refusal.
+    replica.propose(None, Change::By { who, change }).await.map(drop)
+}
+
+/// What a call would have changed, in words; `None` for one that changes nothing. PURE.
+pub(super) fn describe_change(method: Method) -> Option<String> {
+    let changes = match roles::permission_for(method) {
+        Permission::Role(role) => role > Role::Viewer && !matches!(method, Method::ClusterWatchAudit),
+        Permission::Public | Permission::Member | Permission::MemberOrFormer => false,
+    };
+    let name = method.path().rsplit('/').next().unwrap_or_default();
+    let is_read = name.starts_with("List") || name == "Backup";
+    (changes && !is_read).then(|| {
+        let mut words = String::new();
+        for letter in name.chars() {
+            if letter.is_ascii_uppercase() && !words.is_empty() {
+                words.push(' ');
+            }
+            words.push(letter.to_ascii_lowercase());
+        }
+        words
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_mutating_calls_have_a_description() {
+        for (method, change) in [
+            (Method::FleetApplyApps, Some("apply apps")),
+            (Method::FleetSetNode, Some("set node")),
+            (Method::ClusterPutUser, Some("put user")),
+            (Method::FleetListApps, None),
+            (Method::ClusterListSecrets, None),
+            (Method::ClusterWatchAudit, None),
+            (Method::PeerReport, None),
+        ] {
+            assert_eq!(describe_change(method).as_deref(), change);
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Decides in front of all services whether a call may go on, by who calls and what is called.
+
+use std::{
+    net::IpAddr,
+    task::{Context, Poll},
+};
+
+use flotilla_api::Method;
+use flotilla_raft_store::Invitee;
+use futures_util::{
+    FutureExt as _,
+    future::{Either, Map, Ready, ready},
+};
+use http::{HeaderValue, Request, Response};
+use http_body_util::Limited;
+use tonic::{Code, Status, body::Body, metadata::AsciiMetadataValue};
+use tower::{Layer, Service};
+use tracing::info;
+
+use super::{
+    Origin,
+    access::{Access, Credential},
+    audit_denied::{audit_denial, describe_change},
+    caller::{AuthError, Caller, ClientCredentials, Clocks, ConnectionInfo, Principal, authenticate},
+    http_auth::AuthenticatedCaller,
+    identity::digest,
+    preauth_limits::RateLimiter,
+    roles::{self, DenyReason, Permission},
+    tokens,
+};
+use crate::{
+    clock, metrics,
+    node::NodeContext,
+    server::error::{ApiError, status},
+};
+
+/// The metadata key that names the first caller, in calls that a node passes on.
+const CALLER_HEADER: &str = "flotilla-caller";
+/// Calls of one address per second that strangers may make: to be let in, or to get a certificate.
+static PREAUTH_LIMITER: RateLimiter = RateLimiter::new(20);
+/// Largest call of a stranger, in bytes. That of a node with a hundred labels has a few KiB.
+const PREAUTH_BODY_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Clone)]
+pub(crate) struct AuthzLayer {
+    pub(crate) shared: NodeContext,
+}
+
+#[derive(Clone)]
+pub(crate) struct AuthzService<S> {
+    inner: S,
+    authz: AuthzLayer,
+}
+
+impl<S> Layer<S> for AuthzLayer {
+    type Service = AuthzService<S>;
+
+    fn layer(&self, inner: S) -> AuthzService<S> {
+        AuthzService { inner, authz: self.clone() }
+    }
+}
+
+/// Marks a call from an address that is over its rate limit. It may proceed if it carries a valid token.
+#[derive(Clone, Copy)]
+struct OverLimit(IpAddr);
+
+type ResponseHook<E> = Box<dyn FnOnce(Result<Response<Body>, E>) -> Result<Response<Body>, E> + Send>;
+
+impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>> for AuthzService<S> {
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<Map<S::Future, ResponseHook<S::Error>>, Ready<Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let method = Method::from_path(request.uri().path()).filter(|method| roles::is_user_facing(*method));
+        match self.authz.check(&mut request) {
+            Ok(access) => {
+                let hook = response_hook(method.map(|method| (method, self.authz.clone(), access)));
+                Either::Left(self.inner.call(request).map(hook))
+            }
+            Err(status) => {
+                method.inspect(|method| metrics::record_admin_request(*method, status.code()));
+                Either::Right(ready(Ok(status.into_http())))
+            }
+        }
+    }
+}
+
+/// Counts the response to a call of a user when it begins, and ties it to the user's access.
+fn response_hook<E>(call: Option<(Method, AuthzLayer, Access)>) -> ResponseHook<E> {
+    Box::new(move |response| {
+        let Some((method, authz, access)) = call else { return response };
+        let response = response?;
+        // Only a refusal says so before its end.
+        metrics::record_admin_request(
+            method,
+            Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code()),
+        );
+        Ok(response.map(|body| authz.revocable(access, body)))
+    })
+}
+
+impl AuthzLayer {
+    /// Whether the caller on this connection may do more than ask to be let in.
+    pub(super) fn is_trusted(&self, connection: &ConnectionInfo) -> bool {
+        match self.authenticate_peer(connection) {
+            Caller::Anyone
+            | Caller::Machine(_)
+            | Caller::Node(_)
+            | Caller::User { .. }
+            | Caller::Returning(_) => true,
+            Caller::Left(_) | Caller::Nobody(_) => false,
+        }
+    }
+
+    /// Whether the certificate of a connection identifies a node or a user.
+    pub(super) fn is_authenticated(&self, connection: &ConnectionInfo) -> bool {
+        !matches!(self.authenticate_peer(connection), Caller::Anyone | Caller::Nobody(_))
+    }
+
+    /// Identifies the other end of a connection, by the fleet that this node has now.
+    pub(super) fn authenticate_peer(&self, connection: &ConnectionInfo) -> Caller {
+        let fleet = self.shared.fleet();
+        let caller = authenticate(connection, self.shared.is_secured(), fleet.as_deref(), self.now());
+        if !matches!(caller, Caller::Left(_) | Caller::Returning(_)) {
+            return caller;
+        }
+        // The history that this node has given up may have removed the node that leads it now.
+        self.shared
+            .fleet_after_rejoin()
+            .map_or(caller, |fleet| authenticate(connection, true, Some(&fleet), self.now()))
+    }
+
+    pub(super) fn now(&self) -> Clocks {
+        let fleet = self.shared.replica.borrow().as_ref().map_or_else(clock::now, |replica| replica.now());
+        Clocks { wall: clock::now(), fleet }
+    }
+
+    /// Refuses a call that its caller may not make; otherwise stores the caller in the extensions of the request.
+    fn check(&self, request: &mut Request<Body>) -> Result<Access, Box<Status>> {
+        let AuthenticatedCaller(principal, access) =
+            match request.extensions_mut().remove::<AuthenticatedCaller>() {
+                // An HTTP stream makes many calls with what it was opened with.
+                Some(authenticated) => self.check_access(&authenticated.1).map(|()| authenticated)?,
+                None => self.identify(request)?,
+            };
+        // A path that no service has is refused as one that nobody may call, so strangers learn nothing from it.
+        let permission = roles::permission_for_path(request.uri().path());
+        if permission == Permission::Public && matches!(principal.caller, Caller::Nobody(_)) {
+            apply_preauth_limits(request, principal.from)?;
+        }
+        self.authorize(&principal, request.uri().path(), permission)?;
+        request.extensions_mut().insert(principal);
+        Ok(access)
+    }
+
+    /// Identifies the caller by the connection or, if another node passes the call on, by whom that node names.
+    fn identify(&self, request: &mut Request<Body>) -> Result<AuthenticatedCaller, Box<Status>> {
+        let connection = request.extensions().get::<ConnectionInfo>().cloned();
+        let connection =
+            connection.ok_or_else(|| Box::new(Status::internal("a call without a connection")))?;
+        let peer = self.authenticate_peer(&connection);
+        if connection.origin == Origin::Proxied {
+            reject_proxied(&peer, Method::from_path(request.uri().path()))?;
+        }
+        let principal = match (&peer, request.headers_mut().remove(CALLER_HEADER)) {
+            // A member says for whom it asks. What others say of themselves is nothing.
+            (Caller::Node(_), Some(forwarded)) => parse_caller(&forwarded).ok_or_else(|| {
+                Box::new(Status::unavailable("failed to parse the caller of a forwarded call"))
+            })?,
+            // In an open cluster nodes cannot be told from other callers, who must not pass for a local program.
+            (Caller::Anyone, Some(forwarded)) => parse_caller(&forwarded)
+                .filter(|forwarded| !matches!(forwarded.caller, Caller::Machine(_)))
+                .map_or_else(
+                    || principal_of(&connection, Caller::Anyone),
+                    |forwarded| Principal { is_here: false, ..forwarded },
+                ),
+            (_, _) => principal_of(&connection, peer.clone()),
+        };
+        let fleet = self.shared.fleet();
+        let access =
+            Access::new(Credential::Connection(connection, peer), &principal.caller, fleet.as_deref());
+        Ok(AuthenticatedCaller(principal, access))
+    }
+
+    pub(super) fn authorize(
+        &self,
+        principal: &Principal,
+        call: &str,
+        permission: Permission,
+    ) -> Result<(), Box<Status>> {
+        let permission = roles::permission_for_caller(&principal.caller, Method::from_path(call), permission);
+        let Err(denied) = permission.and_then(|permission| roles::check(&principal.caller, permission))
+        else {
+            return Ok(());
+        };
+        if matches!(denied, DenyReason::Role { .. } | DenyReason::ConfinedToTeam | DenyReason::Removed) {
+            info!(who = %principal, call, "call refused");
+        }
+        let fleet = self.shared.fleet();
+        let cluster = fleet.map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
+        let error = denial_status(&cluster, denied);
+        if let (DenyReason::Role { .. } | DenyReason::ConfinedToTeam, Some(change), Some(replica)) =
+            (denied, Method::from_path(call).and_then(describe_change), self.shared.replica.borrow().as_ref())
+        {
+            audit_denial(replica, principal, change, error.message().to_owned());
+        }
+        Err(Box::new(error))
+    }
+}
+
+/// Refuses the calls for which reaching the port, or coming from this machine's address, would be enough.
+fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Status>> {
+    match (peer, method) {
+        (Caller::Anyone, Some(_)) | (_, Some(Method::ClusterAdmit)) => Err(Box::new(status(
+            Code::PermissionDenied,
+            "this call came through an app on the node's own machine, and is not accepted that way",
+            "E0615",
+            "connect to the cluster port directly",
+        ))),
+        (_, _) => Ok(()),
+    }
+}
+
+/// Limits the rate and the size of a stranger's calls.
+fn apply_preauth_limits(request: &mut Request<Body>, from: IpAddr) -> Result<(), Box<Status>> {
+    if PREAUTH_LIMITER.is_exhausted(from) {
+        if !matches!(
+            Method::from_path(request.uri().path()),
+            Some(Method::ClusterAdmit | Method::ClusterEnrol)
+        ) {
+            return Err(Box::new(rate_limited(from)));
+        }
+        request.extensions_mut().insert(OverLimit(from));
+    }
+    PREAUTH_LIMITER.record(from);
+    let body = std::mem::replace(request.body_mut(), Body::empty());
+    *request.body_mut() = Body::new(Limited::new(body, PREAUTH_BODY_BYTES_MAX));
+    Ok(())
+}
+
+/// Applies the rate limit to a call that has a token in its message. A valid token is exempt, so that one client cannot
+/// lock out others with the same address.
+pub(crate) fn check_rate_limit<T>(
+    shared: &NodeContext,
+    request: &tonic::Request<T>,
+    secret: &[u8],
+) -> Result<(), Status> {
+    let Some(&OverLimit(from)) = request.extensions().get() else { return Ok(()) };
+    let (hash, now) = (digest(secret), AuthzLayer { shared: shared.clone() }.now());
+    let trust = shared.fleet().and_then(|fleet| fleet.trust.clone()).unwrap_or_default();
+    let is_valid = trust.invitations.values().any(|invitation| match &invitation.guest {
+        Invitee::Secret(secret) | Invitee::User { secret, .. } => {
+            *secret == hash && tokens::is_valid(invitation, now)
+        }
+        Invitee::Hosts(_) | Invitee::Key(_) => false,
+    });
+    if is_valid { Ok(()) } else { Err(rate_limited(from)) }
+}
+
+fn rate_limited(from: IpAddr) -> Status {
+    let message = format!("too many calls come from {from} without a certificate");
+    status(Code::Unavailable, &message, "E0610", "try again in a second")
+}
+
+fn principal_of(connection: &ConnectionInfo, caller: Caller) -> Principal {
+    let is_here =
+        connection.credentials == ClientCredentials::Anonymous && connection.origin.user().is_some();
+    Principal { caller, from: connection.remote.ip().to_canonical(), is_here, key: connection.key() }
+}
+
+fn parse_caller(value: &HeaderValue) -> Option<Principal> {
+    serde_json::from_slice(value.as_bytes()).ok()
+}
+
+/// Parses the metadata in which another node names the first caller, and drops the result; for fuzzing.
+#[cfg(any(test, fuzzing))]
+pub(crate) fn fuzz_caller_header(bytes: &[u8]) {
+    drop(HeaderValue::from_bytes(bytes).map(|value| parse_caller(&value)));
+}
+
+/// Names the first caller in the metadata of a request that is passed on to another node.
+pub(crate) fn propagate_caller<T>(request: &mut tonic::Request<T>) {
+    let value =
+        request.extensions().get::<Principal>().and_then(|principal| serde_json::to_string(principal).ok());
+    if let Some(value) = value.and_then(|value| AsciiMetadataValue::try_from(value).ok()) {
+        request.metadata_mut().insert(CALLER_HEADER, value);
+    }
+}
+
+/// Words a refusal: what is missing, and who can give it. All is in one sentence, as most programs show nothing else.
+fn denial_status(cluster: &str, denied: DenyReason) -> Status {
+    use tonic::Code::{PermissionDenied, Unauthenticated};
+    const CERTIFICATE_HINT: &str = "`flotilla cluster user add` gives a token, and `flotilla context add` gets the certificate for it; on \
+                         a node's own machine root and its user need none";
+    let prefix = format!("cluster{cluster} is closed");
+    match denied {
+        DenyReason::Unauthenticated(AuthError::Certificate) => status(
+            Unauthenticated,
+            &format!("{prefix}: this call needs a certificate, which an admin of the cluster can give"),
+            "E0601",
+            CERTIFICATE_HINT,
+        ),
+        DenyReason::Unauthenticated(AuthError::Ownership(user)) => status(
+            Unauthenticated,
+            &format!(
+                "{prefix}: user {user} of this machine needs a certificate, which an admin of the cluster can give, or to be root"
+            ),
+            "E0601",
+            CERTIFICATE_HINT,
+        ),
+        DenyReason::Unauthenticated(AuthError::KnownKey) => status(
+            Unauthenticated,
+            &format!(
+                "{prefix}: it does not know the certificate of this call, which is of another cluster or was taken away; an \
+                 admin of the cluster can give a new one"
+            ),
+            "E0602",
+            CERTIFICATE_HINT,
+        ),
+        DenyReason::Unauthenticated(AuthError::Fleet) => ApiError::Starting.into(),
+        DenyReason::Unauthenticated(AuthError::Time) => status(
+            Unauthenticated,
+            &format!(
+                "{prefix}: the certificate of this call has expired; an admin of the cluster can give a new one"
+            ),
+            "E0603",
+            CERTIFICATE_HINT,
+        ),
+        DenyReason::Unauthenticated(AuthError::Token) => status(
+            Unauthenticated,
+            &format!(
+                "{prefix}: this request needs the token of a user, `Authorization: Bearer TOKEN`, which an admin of the \
+                 cluster can give"
+            ),
+            "E0704",
+            "`flotilla cluster user add NAME --role viewer` prints one",
+        ),
+        DenyReason::Unauthenticated(AuthError::Presence) => status(
+            Unauthenticated,
+            &format!(
+                "cluster{cluster} is open, so it has no users, and this port answers only programs on the machine of the node"
+            ),
+            "E0705",
+            "`flotilla cluster secure` closes the cluster; `public = true` in [admin] of node.toml shows it to whoever \
+             reaches the port",
+        ),
+        DenyReason::Role { has, needs } => {
+            let needed = match needs {
+                Permission::Role(role) => format!("the role {role}"),
+                Permission::Public | Permission::Member | Permission::MemberOrFormer => {
+                    "to be a node".to_owned()
+                }
+            };
+            let message = format!(
+                "this needs {needed}, and the caller is {has}; an admin of the cluster can change that"
+            );
+            status(PermissionDenied, &message, "E0604", CERTIFICATE_HINT)
+        }
+        DenyReason::ConfinedToTeam => status(
+            PermissionDenied,
+            "this concerns the whole fleet, and the caller is confined to a team",
+            "E0604",
+            "a user outside teams can do it; `flotilla team list` shows your team",
+        ),
+        DenyReason::Removed => status(
+            PermissionDenied,
+            &format!(
+                "cluster{cluster} has removed this node; it comes back with an empty data directory, as a new one"
+            ),
+            "E0605",
+            "`flotilla cluster join`, from where somebody has a certificate, lets it in again",
+        ),
+    }
+}

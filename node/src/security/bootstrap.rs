@@ -1,0 +1,109 @@
+//! What a closed cluster begins with: its authority, its nodes, and the one who made it.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use flotilla_raft_store::{Blob, ClusterId, Invitee, NodeId, NodeKey, Role, Timestamp, Trust, User, host_of};
+
+use super::{
+    ca::{self, CertSubject, PublicKey, Signer},
+    caller::Clocks,
+    exchange_public_key,
+    identity::{self, Certificates, Identity, NodeSecret},
+    node_key,
+    seal::DataKey,
+    set_identity, tokens,
+};
+use crate::{clock, config::Config, replica::FIRST_NODE};
+
+/// File with what the first node of a closed cluster will write as its first command, in case it ends before that.
+const BOOTSTRAP_FILE: &str = "founding.json";
+/// The user that a cluster begins with.
+const FIRST_USER: &str = "admin";
+
+/// The user who makes a closed cluster, and how long the nodes that its first node names may join.
+pub(crate) struct BootstrapAdmin {
+    /// Public key of the founder (SubjectPublicKeyInfo); `None` = the founder is on this machine and needs no
+    /// certificate.
+    pub(crate) key: Option<Vec<u8>>,
+    pub(crate) join_window: Duration,
+}
+
+/// What the founder gets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BootstrapResult {
+    pub(crate) ca_certificate: Vec<u8>,
+    pub(crate) certificate: Vec<u8>,
+    /// The addresses that may join without a token.
+    pub(crate) invited: Vec<String>,
+}
+
+/// Makes an authority for these nodes, and a certificate for the one who asked.
+pub(super) fn initial_trust(
+    cluster: &ClusterId,
+    data_key: &DataKey,
+    nodes: BTreeMap<NodeId, NodeKey>,
+    admin: Option<&[u8]>,
+    now: Timestamp,
+) -> anyhow::Result<(Trust, BootstrapResult)> {
+    let authorities = vec![ca::generate(cluster, data_key, now)?];
+    let mut trust = Trust { authorities, nodes, ..Trust::default() };
+    let mut result = BootstrapResult {
+        ca_certificate: trust.authorities[0].certificate.0.clone(),
+        ..BootstrapResult::default()
+    };
+    if let Some(key) = admin {
+        let public = PublicKey::parse(key).context("read the key of the one who asks")?;
+        result.certificate =
+            Signer::of(&trust, data_key)?.sign(CertSubject::User(FIRST_USER), &public, now)?;
+        let user =
+            User { role: Role::Admin, apps: Vec::new(), team: None, keys: vec![identity::digest(key)] };
+        trust.users.insert(FIRST_USER.to_owned(), user);
+    }
+    Ok((trust, result))
+}
+
+/// Makes the authority of a new cluster, and this node its first member. What the fleet has to know of it is kept until it
+/// is in the log.
+pub(crate) fn bootstrap_cluster(
+    config: &Config,
+    cluster: &ClusterId,
+    admin: &BootstrapAdmin,
+) -> anyhow::Result<BootstrapResult> {
+    let now = clock::now();
+    let data_key = DataKey::generate();
+    let secret = Arc::new(NodeSecret::load_or_generate(&config.data_dir)?);
+    let nodes =
+        BTreeMap::from([(FIRST_NODE, node_key(&secret.digest(), &exchange_public_key(&secret), &data_key)?)]);
+    let (mut trust, mut result) = initial_trust(cluster, &data_key, nodes, admin.key.as_deref(), now)?;
+    if !admin.join_window.is_zero() {
+        let others = config.join.iter().filter(|address| **address != config.cluster_advertise);
+        result.invited = others.cloned().collect();
+    }
+    if !result.invited.is_empty() {
+        let invitee = Invitee::Hosts(result.invited.iter().map(|address| host_of(address)).collect());
+        let limits = (u32::try_from(result.invited.len()).unwrap_or(u32::MAX), admin.join_window);
+        let invitation =
+            tokens::new_invitation(invitee, limits, "`cluster init`", None, Clocks { wall: now, fleet: now });
+        trust.invitations.insert("init".to_owned(), invitation);
+    }
+    let public = PublicKey::parse(&secret.public_key()).context("read its own key")?;
+    let own = Signer::of(&trust, &data_key)?.sign(CertSubject::Node(&config.name), &public, now)?;
+    let certificates = Certificates {
+        own: Blob(own),
+        authorities: vec![Blob(result.ca_certificate.clone())],
+        cross: Blob::default(),
+        predecessors: Vec::new(),
+    };
+    let identity = Identity::new(secret, certificates)?;
+    identity::write(&config.data_dir, BOOTSTRAP_FILE, &serde_json::to_vec(&trust)?)?;
+    identity.save(&config.data_dir)?;
+    set_identity(identity);
+    Ok(result)
+}
+
+/// Reads the keys, users and invitations for the first command of the cluster; `None` = the cluster is open.
+pub(crate) fn read_bootstrap_trust(config: &Config) -> anyhow::Result<Option<Trust>> {
+    let text = identity::read(&config.data_dir, BOOTSTRAP_FILE)?;
+    text.map(|text| serde_json::from_slice(&text).context("read what the cluster begins with")).transpose()
+}

@@ -1,0 +1,276 @@
+//! Who is at the other end of a connection.
+
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+};
+
+use flotilla_raft_store::{Fleet, Invitee, KeyDigest, NodeId, Role, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::{KeyStatus, Origin, key_status_in};
+use crate::{clock, replica::Replica};
+
+/// Where a connection to the cluster port comes from, and what the caller showed.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectionInfo {
+    pub(super) remote: SocketAddr,
+    pub(super) credentials: ClientCredentials,
+    /// Not looked up if the certificate identifies the caller.
+    pub(super) origin: Origin,
+}
+
+impl ConnectionInfo {
+    pub(super) fn key(&self) -> Option<KeyDigest> {
+        match self.credentials {
+            ClientCredentials::Certificate { key, .. } => Some(key),
+            ClientCredentials::Anonymous => None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientCredentials {
+    /// The caller showed a certificate, and has proven to own its key.
+    Certificate {
+        key: KeyDigest,
+        /// Whether an authority of the cluster has signed the certificate for a node, and it has not expired.
+        is_node: bool,
+        not_after: Timestamp,
+    },
+    /// The caller showed no certificate.
+    Anonymous,
+}
+
+/// The sender of a request, whichever node was asked. This travels with requests that nodes pass on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Principal {
+    pub(crate) caller: Caller,
+    pub(crate) from: IpAddr,
+    /// Whether the call comes from the machine of the node.
+    pub(crate) is_here: bool,
+    pub(crate) key: Option<KeyDigest>,
+}
+
+/// Names the caller for the audit and for logs: `ann from 10.0.0.9`.
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.caller {
+            Caller::Anyone => f.write_str("somebody")?,
+            Caller::Machine(0) => f.write_str("root")?,
+            Caller::Machine(user) => write!(f, "uid {user}")?,
+            Caller::Node(Some(node)) | Caller::Returning(node) | Caller::Left(node) => {
+                write!(f, "node {node}")?
+            }
+            Caller::Node(None) => f.write_str("a new node")?,
+            Caller::User { name, .. } => f.write_str(name)?,
+            Caller::Nobody(_) => f.write_str("a stranger")?,
+        }
+        write!(f, " from {}", self.from)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Caller {
+    /// Any caller while the cluster is open or there is none yet: callers are not identified.
+    Anyone,
+    /// Root or the user of the node, by uid, on the node's own machine. Both could read the node's key anyway.
+    Machine(u32),
+    /// A member of the cluster; `None` = one that this node has not heard of yet.
+    Node(Option<NodeId>),
+    User {
+        name: String,
+        role: Role,
+        /// The team to which the user is confined.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        team: Option<String>,
+    },
+    /// A node that left to come back as another one.
+    Returning(NodeId),
+    /// A node that was taken out.
+    Left(NodeId),
+    /// A caller who is not recognised, with the reason.
+    Nobody(AuthError),
+}
+
+impl Caller {
+    /// The role whose calls the caller may make; `None` = the caller has no role.
+    pub(crate) fn role(&self) -> Option<Role> {
+        match self {
+            Self::Anyone | Self::Machine(_) | Self::Node(_) => Some(Role::Admin),
+            Self::User { role, team: None, .. } => Some(*role),
+            Self::User { role, team: Some(_), .. } => Some(Role::Deployer.min(*role)),
+            Self::Returning(_) | Self::Left(_) | Self::Nobody(_) => None,
+        }
+    }
+}
+
+/// What keeps somebody out. Nodes of version 0.2 read it in forwarded calls, and take a variant that they do not know for
+/// a call of the forwarding node itself: add none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AuthError {
+    /// The caller showed no certificate.
+    Certificate,
+    /// The caller showed no certificate, and is the local user with this uid: neither root nor the node's user.
+    Ownership(u32),
+    /// The cluster does not know the caller's key: it belongs to another cluster, or was removed.
+    KnownKey,
+    /// The caller's certificate has expired.
+    Time,
+    /// This node has yet to learn whom the cluster knows; the caller may lack nothing.
+    Fleet,
+    /// The caller came over HTTP without a token.
+    Token,
+    /// The caller came over HTTP from another machine to an open cluster, which has no users.
+    Presence,
+}
+
+/// The current time on both clocks: certificates end by the time of day, and invitations by whichever clock
+/// says so first.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Clocks {
+    pub(super) wall: Timestamp,
+    pub(super) fleet: Timestamp,
+}
+
+impl Clocks {
+    pub(super) fn read(replica: &Replica) -> Self {
+        Self { wall: clock::now(), fleet: replica.now() }
+    }
+}
+
+/// Whether a user of this machine could read the node's key anyway.
+pub(super) fn is_privileged(uid: u32) -> bool {
+    uid == 0 || uid == rustix::process::geteuid().as_raw()
+}
+
+/// Decides who is at the other end of a connection. `fleet` is `None` while this node has none. PURE.
+pub(super) fn authenticate(
+    connection: &ConnectionInfo,
+    is_secured: bool,
+    fleet: Option<&Fleet>,
+    now: Clocks,
+) -> Caller {
+    if !is_secured {
+        return Caller::Anyone;
+    }
+    match connection.credentials {
+        ClientCredentials::Anonymous => match connection.origin.user() {
+            Some(uid) if is_privileged(uid) => Caller::Machine(uid),
+            Some(uid) => Caller::Nobody(AuthError::Ownership(uid)),
+            None => Caller::Nobody(AuthError::Certificate),
+        },
+        ClientCredentials::Certificate { key, is_node, not_after } => {
+            let status = fleet.map_or(KeyStatus::Unknown, |fleet| key_status_in(fleet, &key));
+            match status {
+                KeyStatus::Member(node) => Caller::Node(Some(node)),
+                KeyStatus::Left(node)
+                    if fleet.is_some_and(|fleet| {
+                        fleet.has_rejoin_invitation(node) || may_rejoin(fleet, &key, now.fleet)
+                    }) =>
+                {
+                    Caller::Returning(node)
+                }
+                KeyStatus::Left(node) => Caller::Left(node),
+                KeyStatus::Unknown if is_node => Caller::Node(None),
+                KeyStatus::Unknown => {
+                    match (authenticate_user(fleet, &key, not_after, now.wall), connection.origin) {
+                        // A stale certificate must not be worse than none.
+                        (Caller::Nobody(AuthError::Time | AuthError::KnownKey), Origin::Program(uid))
+                            if is_privileged(uid) =>
+                        {
+                            Caller::Machine(uid)
+                        }
+                        (caller, _) => caller,
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn authenticate_user(fleet: Option<&Fleet>, key: &KeyDigest, not_after: Timestamp, now: Timestamp) -> Caller {
+    let registered = fleet.and_then(|fleet| fleet.trust.as_ref()?.user_of(key));
+    match registered {
+        Some(_) if not_after <= now => Caller::Nobody(AuthError::Time),
+        Some((name, user)) => {
+            Caller::User { name: name.to_owned(), role: user.role, team: user.team.clone() }
+        }
+        None if fleet.is_none_or(|fleet| fleet.trust.is_none()) => Caller::Nobody(AuthError::Fleet),
+        None => Caller::Nobody(AuthError::KnownKey),
+    }
+}
+
+pub(super) fn may_rejoin(fleet: &Fleet, key: &KeyDigest, now: Timestamp) -> bool {
+    let Some(trust) = &fleet.trust else { return false };
+    trust.valid_invitations(now).any(|(_, invitation)| invitation.guest == Invitee::Key(*key))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    fn connection(credentials: ClientCredentials) -> ConnectionInfo {
+        ConnectionInfo { remote: "10.0.0.9:1234".parse().unwrap(), credentials, origin: Origin::Unknown }
+    }
+
+    #[test]
+    fn an_insecure_cluster_requires_no_authentication() {
+        let anonymous = connection(ClientCredentials::Anonymous);
+        assert_eq!(authenticate(&anonymous, false, None, Clocks::default()), Caller::Anyone);
+        assert_eq!(
+            authenticate(&anonymous, true, None, Clocks::default()),
+            Caller::Nobody(AuthError::Certificate)
+        );
+    }
+
+    #[test]
+    fn local_root_and_the_user_of_the_node_need_no_certificate() {
+        let node_uid = rustix::process::geteuid().as_raw();
+        for (origin, caller) in [
+            (Origin::Program(0), Caller::Machine(0)),
+            (Origin::Program(node_uid), Caller::Machine(node_uid)),
+            (Origin::Peer(node_uid), Caller::Machine(node_uid)),
+            (Origin::Program(node_uid + 4711), Caller::Nobody(AuthError::Ownership(node_uid + 4711))),
+            (Origin::Proxied, Caller::Nobody(AuthError::Certificate)),
+            (Origin::Unmarked, Caller::Nobody(AuthError::Certificate)),
+        ] {
+            let connection = ConnectionInfo { origin, ..connection(ClientCredentials::Anonymous) };
+            assert_eq!(authenticate(&connection, true, None, Clocks::default()), caller);
+        }
+    }
+
+    #[test]
+    fn a_stale_certificate_locks_out_everybody_but_root_and_the_user_of_the_node() {
+        let node_uid = rustix::process::geteuid().as_raw();
+        let fleet = Fleet { trust: Some(Arc::default()), ..Fleet::default() };
+        let credentials = ClientCredentials::Certificate {
+            key: KeyDigest([7; 32]),
+            is_node: false,
+            not_after: Timestamp(1),
+        };
+        for (origin, caller) in [
+            (Origin::Program(0), Caller::Machine(0)),
+            (Origin::Program(node_uid + 4711), Caller::Nobody(AuthError::KnownKey)),
+            (Origin::Peer(node_uid), Caller::Nobody(AuthError::KnownKey)),
+            (Origin::Proxied, Caller::Nobody(AuthError::KnownKey)),
+        ] {
+            let connection = ConnectionInfo { origin, ..connection(credentials) };
+            assert_eq!(authenticate(&connection, true, Some(&fleet), Clocks::default()), caller);
+        }
+    }
+
+    #[test]
+    fn a_node_without_cluster_state_does_not_report_a_certificate_as_unknown() {
+        let key = KeyDigest([7; 32]);
+        let credentials = ClientCredentials::Certificate { key, is_node: false, not_after: Timestamp(1) };
+        let caller_in =
+            |fleet: Option<&Fleet>| authenticate(&connection(credentials), true, fleet, Clocks::default());
+        assert_eq!(caller_in(None), Caller::Nobody(AuthError::Fleet));
+        assert_eq!(caller_in(Some(&Fleet::default())), Caller::Nobody(AuthError::Fleet));
+        let known = Fleet { trust: Some(Arc::default()), ..Fleet::default() };
+        assert_eq!(caller_in(Some(&known)), Caller::Nobody(AuthError::KnownKey));
+    }
+}

@@ -1,0 +1,195 @@
+//! How an open cluster is closed while it serves.
+//!
+//! First the fleet gets an authority, and each node makes itself a certificate; from then on nodes call each other over
+//! TLS where they can, and still refuse no caller. Once all of them are reached over TLS, they always use it. Once all
+//! of them know that, no connection in clear text is left between them, and the cluster is closed. Until then the
+//! closing can be called off.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use flotilla_api::v1::{self, peer_client::PeerClient};
+use flotilla_raft_store::{
+    Availability, Blob, Change, Fleet, Member, NewDataKey, NodeId, SchemaVersion, TrustChange,
+};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::{
+    bootstrap::{BootstrapResult, initial_trust},
+    ca::{self, Signer},
+    caller::Clocks,
+    data_key,
+    identity::digest,
+    join_tokens::internal_error,
+    node_key,
+    seal::DataKey,
+    tokens,
+    users::require_mtls,
+};
+use crate::{
+    clock,
+    config::Config,
+    peer,
+    replica::Replica,
+    server::error::{ApiError, status},
+};
+
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a node answers that is asked for its key.
+pub(crate) fn handle_identify(config: &Config) -> Result<v1::NodePublicKey, Status> {
+    super::public_keys(config).map_err(internal_error)
+}
+
+fn current_members(fleet: &Fleet) -> impl Iterator<Item = (NodeId, &Member)> {
+    let members = fleet.members.iter().map(|(node, member)| (*node, member.as_ref()));
+    members.filter(|(_, member)| member.availability != Availability::Left)
+}
+
+/// Gives every member a certificate. Nobody is refused yet.
+pub(crate) async fn begin_mtls(
+    replica: &Replica,
+    config: &Config,
+    admin_key: Option<&[u8]>,
+) -> Result<(Change, BootstrapResult), Status> {
+    let fleet = replica.fleet();
+    if fleet.trust.as_ref().is_some_and(|trust| !trust.is_open) {
+        return Err(failed_precondition("the cluster is closed already"));
+    }
+    let data_key = DataKey::generate();
+    let requests = current_members(&fleet).map(|(node, member)| async move {
+        (node, member.name.clone(), public_key_of(replica, config, node).await)
+    });
+    let mut nodes = BTreeMap::new();
+    for (node, name, key) in join_all(requests).await {
+        let key = key.map_err(|reason| {
+            failed_precondition(&format!("node {name} does not say its key ({reason}): bring it back, or take it out with `flotilla node remove`"))
+        })?;
+        let wrapped =
+            node_key(&digest(&key.public_key), &Blob(key.exchange), &data_key).map_err(internal_error)?;
+        nodes.insert(node, wrapped);
+    }
+    let (mut trust, result) = initial_trust(&fleet.cluster.id, &data_key, nodes, admin_key, clock::now())
+        .map_err(internal_error)?;
+    trust.is_open = true;
+    Ok((Change::Trust(TrustChange::Secure { trust: Box::new(trust) }), result))
+}
+
+async fn public_key_of(
+    replica: &Replica,
+    config: &Config,
+    node: NodeId,
+) -> Result<v1::NodePublicKey, String> {
+    if node == replica.me() {
+        return handle_identify(config).map_err(|status| status.message().to_owned());
+    }
+    let client = replica.peers.client(node).map_err(|err| err.to_string())?;
+    fetch_public_key(client, replica, node).await
+}
+
+async fn fetch_public_key(
+    mut client: PeerClient<tonic::transport::Channel>,
+    replica: &Replica,
+    node: NodeId,
+) -> Result<v1::NodePublicKey, String> {
+    let request = v1::IdentifyRequest { envelope: replica.peers.envelope(node) };
+    match tokio::time::timeout(PEER_TIMEOUT, client.identify(request)).await {
+        Ok(Ok(key)) => Ok(key.into_inner()),
+        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
+            Err("it is older than version 0.2: upgrade it".to_owned())
+        }
+        Ok(Err(status)) => Err(status.message().to_owned()),
+        Err(_) => Err("no answer".to_owned()),
+    }
+}
+
+/// Members that are not reached over TLS, and why.
+pub(crate) async fn unreachable_over_tls(replica: &Replica) -> Result<Vec<String>, Status> {
+    let fleet = replica.fleet();
+    match &fleet.trust {
+        None => {
+            return Err(failed_precondition(
+                "nodes have no certificates yet: `flotilla cluster secure` begins with that",
+            ));
+        }
+        Some(trust) if !trust.is_open => return Ok(Vec::new()),
+        Some(_) => {}
+    }
+    let Some(identity) = super::identity() else {
+        return Ok(vec!["this node makes its certificate".to_owned()]);
+    };
+    let others = current_members(&fleet).filter(|(node, _)| *node != replica.me());
+    let identity = &identity;
+    let attempts = others.map(|(node, member)| async move {
+        let channel = peer::channel_with_tls(&member.cluster_address, Some(identity.client.clone()));
+        let result = match channel {
+            Ok(channel) => fetch_public_key(PeerClient::new(channel), replica, node).await.map(drop),
+            Err(err) => Err(err.to_string()),
+        };
+        result.err().map(|reason| format!("node {} is not reached over TLS: {reason}", member.name))
+    });
+    Ok(join_all(attempts).await.into_iter().flatten().collect())
+}
+
+/// Waits a while for all members to apply the log as far as this node, and returns a line for each that has not.
+pub(crate) async fn lagging_members(replica: &Replica) -> Vec<String> {
+    let index = replica.fleet().index;
+    let deadline = Instant::now() + PEER_TIMEOUT;
+    loop {
+        let has_applied =
+            |node| replica.reports.last_report(node).is_some_and(|(_, report)| report.applied >= index);
+        let fleet = replica.fleet();
+        let others = current_members(&fleet).filter(|(node, _)| *node != replica.me() && !has_applied(*node));
+        let waiting: Vec<_> =
+            others.map(|(_, member)| format!("node {} has not heard of it", member.name)).collect();
+        if waiting.is_empty() || Instant::now() >= deadline {
+            return waiting;
+        }
+        sleep(replica.heartbeat / 2).await;
+    }
+}
+
+/// Prepares the change that calls the closing of the cluster off. Fails unless the cluster is being closed.
+pub(crate) fn cancel_mtls(replica: &Replica) -> Result<Change, Status> {
+    match &replica.fleet().trust {
+        Some(trust) if trust.is_open => Ok(Change::Trust(TrustChange::Reopen)),
+        Some(_) => Err(failed_precondition("the cluster is closed, and stays so")),
+        None => Err(failed_precondition("the cluster is open")),
+    }
+}
+
+fn failed_precondition(reason: &str) -> Status {
+    status(
+        tonic::Code::FailedPrecondition,
+        reason,
+        "E0611",
+        "`flotilla cluster status` shows where it stands",
+    )
+}
+
+/// Makes a new authority and a new data key, or has the authority before it believed no more. Members make themselves new
+/// certificates either way.
+pub(crate) fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> {
+    let fleet = replica.fleet();
+    let trust = require_mtls(fleet.trust.as_deref())?;
+    if finish {
+        let keeps_tokens = fleet.supported_schema_version() >= SchemaVersion::V0_3
+            && tokens::any_pins_old_ca(trust, Clocks::read(replica));
+        let change = if keeps_tokens { TrustChange::RetireAuthority } else { TrustChange::DropAuthorities };
+        return Ok(Change::Trust(change));
+    }
+    let identity = super::identity().ok_or(ApiError::Starting)?;
+    let build = || {
+        let data_key = data_key(&fleet, &identity)?;
+        let signer = Signer::of(trust, &data_key)?;
+        let (data_key, sealed_previous) = data_key.rotate();
+        let members = trust.nodes.iter().filter(|(_, key)| !key.data_key.is_empty());
+        let wrapped = members.map(|(node, key)| anyhow::Ok((*node, data_key.wrap(&key.exchange)?)));
+        let wrapped = wrapped.collect::<Result<_, _>>()?;
+        let authority = ca::rotate(&fleet.cluster.id, &data_key, &signer, clock::now())?;
+        let data_key = Some(NewDataKey { wrapped, before: sealed_previous });
+        anyhow::Ok(TrustChange::AddAuthority { authority, data_key })
+    };
+    Ok(Change::Trust(build().map_err(internal_error)?))
+}

@@ -1,0 +1,242 @@
+//! How nodes get into a closed cluster: by an invitation, or brought by somebody who may.
+
+use std::{net::IpAddr, time::Duration};
+
+use flotilla_api::v1;
+use flotilla_raft_store::{
+    Blob, Change, Fleet, Invitation, Invitee, KeyDigest, Member, NodeId, NodeKey, ReplaceMember, Role, Trust,
+    TrustChange,
+};
+use tonic::Status;
+
+use super::{
+    add_duration,
+    ca::{CertSubject, PublicKey, Signer},
+    caller::{Caller, Clocks, Principal},
+    data_key,
+    identity::digest,
+    node_key, tokens,
+    users::verify_token,
+};
+use crate::{
+    clock, rejoin,
+    replica::Replica,
+    server::error::{ApiError, rejected, status},
+};
+
+/// How long a node may take to come back as another one.
+const REJOIN_TTL: Duration = Duration::from_secs(24 * 3600);
+/// How long the lookup of an invited host name may take. A name that is not resolved in time invites nobody.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How a node comes in.
+pub(crate) struct Admission {
+    pub(crate) change: Change,
+    key: Option<PublicKey>,
+}
+
+/// Prepares the change that adds `member` to an open or a closed cluster. `who` is the node that asks.
+pub(crate) async fn prepare_admission(
+    replica: &Replica,
+    (member, rejoining): (Member, Option<v1::Rejoining>),
+    (key, secret): (Option<v1::NodePublicKey>, &[u8]),
+    principal: Option<&Principal>,
+) -> Result<Admission, Status> {
+    let fleet = replica.fleet();
+    if fleet.cluster.id.0.is_empty() {
+        // Its first command, which says whether it is closed, is on its way.
+        return Err(ApiError::Starting.into());
+    }
+    let Some(trust) = &fleet.trust else {
+        return Ok(Admission { change: insecure_admission(&fleet, member, rejoining), key: None });
+    };
+    let Some(v1::NodePublicKey { public_key, exchange }) = key else {
+        let version = &member.binary_version;
+        return Err(status(
+            tonic::Code::FailedPrecondition,
+            &format!(
+                "cluster {} is closed, and node {} runs {version}, which has no key to be known by: upgrade it first",
+                fleet.cluster.name, member.name
+            ),
+            "E0606",
+            "nodes from 0.2 on make their keys themselves",
+        ));
+    };
+    let public = PublicKey::parse(&public_key).ok_or_else(|| Status::invalid_argument("this is no key"))?;
+    let former = rejoin::replaced_id(&fleet, &member.name, Some(&digest(&public_key)), rejoining.as_ref());
+    let principal = principal.ok_or_else(|| Status::internal("a call without a caller"))?;
+    let invitation = match former {
+        // A public key is no secret, so the caller has to be that member, or to have the right to add any.
+        Some(former) if fleet.member(former).is_ok() && !may_add_nodes(&principal.caller) => {
+            return Err(Status::permission_denied("only a member itself can replace its id"));
+        }
+        // It was admitted, and has not received the answer: the fleet answers its request as before.
+        None if fleet.member_of(&digest(&public_key)).is_some() => None,
+        Some(_) | None => find_invitation(replica, &fleet, trust, (&member, secret), principal).await?,
+    };
+    let key = super::identity()
+        .ok_or_else(|| ApiError::Starting.into())
+        .and_then(|identity| data_key(&fleet, &identity).map_err(internal_error))
+        .and_then(|data_key| {
+            node_key(&digest(&public_key), &Blob(exchange), &data_key).map_err(internal_error)
+        })?;
+    let change = match former {
+        Some(former) => replacement(former, (member, rejoining), Some(key), invitation),
+        None => Change::AdmitMember { member, key, invitation },
+    };
+    Ok(Admission { change, key: Some(public) })
+}
+
+/// The change that adds `member` to an open cluster. PURE.
+pub(crate) fn insecure_admission(fleet: &Fleet, member: Member, rejoining: Option<v1::Rejoining>) -> Change {
+    match rejoin::replaced_id(fleet, &member.name, None, rejoining.as_ref()) {
+        Some(former) => replacement(former, (member, rejoining), None, None),
+        None => Change::AddMember { member },
+    }
+}
+
+fn replacement(
+    former: NodeId,
+    (member, rejoining): (Member, Option<v1::Rejoining>),
+    key: Option<NodeKey>,
+    invitation: Option<String>,
+) -> Change {
+    let diverged_store = rejoining.and_then(|rejoining| rejoining.diverged_store);
+    Change::ReplaceMember(Box::new(ReplaceMember { former, member, key, invitation, diverged_store }))
+}
+
+fn may_add_nodes(caller: &Caller) -> bool {
+    caller.role() == Some(Role::Admin)
+}
+
+/// Finds the name of the invitation that lets a node in; `None` = the caller needs none. Fails if none fits.
+async fn find_invitation(
+    replica: &Replica,
+    fleet: &Fleet,
+    trust: &Trust,
+    (member, secret): (&Member, &[u8]),
+    principal: &Principal,
+) -> Result<Option<String>, Status> {
+    if may_add_nodes(&principal.caller) {
+        return Ok(None);
+    }
+    let matches_secret =
+        |invitee: &Invitee, hash: &KeyDigest| matches!(invitee, Invitee::Secret(secret) if secret == hash);
+    // A token that was used long ago is still in the settings of a node that returns after a recovery.
+    let token_error = match (!secret.is_empty())
+        .then(|| verify_token(trust, (secret, principal.from), Clocks::read(replica), matches_secret))
+    {
+        Some(Ok(name)) => return Ok(Some(name)),
+        Some(Err(status)) if fleet.expected_member(&member.name).is_none() => return Err(status),
+        result => result.and_then(Result::err),
+    };
+    for (name, invitation) in tokens::valid_invitations(trust, Clocks::read(replica)) {
+        let is_match = match &invitation.guest {
+            Invitee::Key(key) => principal.key == Some(*key),
+            Invitee::Hosts(hosts) => matches_any_host(principal.from, hosts).await,
+            Invitee::Secret(_) | Invitee::User { .. } => false,
+        };
+        if is_match {
+            return Ok(Some(name.to_owned()));
+        }
+    }
+    if let Some(status) = token_error {
+        return Err(status);
+    }
+    Err(status(
+        tonic::Code::PermissionDenied,
+        &format!(
+            "cluster {} is closed, and nobody has invited node {} at {}: an admin of the cluster lets it in with \
+             `flotilla --addr {} cluster join {}`, or gives it a token",
+            fleet.cluster.name,
+            member.name,
+            principal.from,
+            member.cluster_address,
+            fleet.members.values().next().map_or("MEMBER", |peer| peer.cluster_address.as_str()),
+        ),
+        "E0607",
+        "`cluster init` invites the nodes of its own [join] addresses, for ten minutes",
+    ))
+}
+
+async fn matches_any_host(from: IpAddr, hosts: &[String]) -> bool {
+    for host in hosts {
+        let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host.as_str(), 0)));
+        if let Ok(Ok(mut addresses)) = lookup.await
+            && addresses.any(|address| address.ip().to_canonical() == from)
+        {
+            return true;
+        }
+    }
+    false
+}
+
+impl Admission {
+    /// What the node has to be told once it is a member.
+    pub(crate) fn reply(&self, replica: &Replica, node: NodeId) -> Result<v1::AdmitReply, Status> {
+        let fleet = replica.fleet();
+        let mut reply = v1::AdmitReply {
+            cluster_id: replica.identity.cluster.0.clone(),
+            cluster_name: fleet.cluster.name.clone(),
+            node: node.0,
+            ..v1::AdmitReply::default()
+        };
+        if let (Some(trust), Some(key)) = (&fleet.trust, &self.key) {
+            let identity = super::identity().ok_or(ApiError::Starting)?;
+            let sign = || {
+                let signer = Signer::of(trust, &data_key(&fleet, &identity)?)?;
+                signer.sign(CertSubject::Node(&fleet.node_name(node)), key, clock::now())
+            };
+            reply.certificate = sign().map_err(internal_error)?;
+            reply.authorities = trust.authorities.iter().map(|ca| ca.certificate.0.clone()).collect();
+        }
+        Ok(reply)
+    }
+}
+
+/// Invites the key of a node that removes itself, so that it can come back as a new member.
+pub(crate) async fn allow_rejoin(
+    replica: &Replica,
+    principal: Option<&Principal>,
+    removed: NodeId,
+) -> Result<(), Status> {
+    let Some(Principal { caller: Caller::Node(Some(node)), key: Some(key), .. }) = principal else {
+        return Ok(());
+    };
+    if *node != removed {
+        return Ok(());
+    }
+    let by = format!("node {}, itself before", replica.fleet().node_name(removed));
+    // On the fleet's clock alone: a member must not be lost because the fleet was off.
+    let invitation =
+        Invitation { guest: Invitee::Key(*key), until: add_duration(replica.now(), REJOIN_TTL), uses: 1, by };
+    invite(replica, format!("return-{removed}"), invitation).await
+}
+
+/// Invites nodes that call from these hosts.
+pub(crate) async fn invite_hosts(
+    replica: &Replica,
+    principal: Option<&Principal>,
+    hosts: Vec<String>,
+    ttl: Duration,
+) -> Result<(), Status> {
+    let by = principal.map_or_else(String::new, ToString::to_string);
+    let hosts = match principal {
+        Some(principal) if hosts.is_empty() => vec![principal.from.to_string()],
+        Some(_) | None => hosts,
+    };
+    let uses = u32::try_from(hosts.len()).unwrap_or(u32::MAX);
+    let invitation =
+        tokens::new_invitation(Invitee::Hosts(hosts), (uses, ttl), &by, None, Clocks::read(replica));
+    invite(replica, format!("hosts-{:08x}", rand::random::<u32>()), invitation).await
+}
+
+async fn invite(replica: &Replica, name: String, invitation: Invitation) -> Result<(), Status> {
+    let result = replica.propose(None, Change::Trust(TrustChange::Invite { name, invitation })).await?;
+    result.map(drop).map_err(|rejection| rejected(&rejection))
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "it is for map_err")]
+pub(super) fn internal_error(err: anyhow::Error) -> Status {
+    Status::internal(format!("{err:#}"))
+}

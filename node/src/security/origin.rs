@@ -1,0 +1,93 @@
+//! Decides whether a connection comes from a program on this machine, which may act as its user.
+//!
+//! The uid of the client socket is not enough: a node opens connections to wherever a spec says, and relays what anybody
+//! sends. So a socket counts as its user's only if no node process holds it ([`processes`]). That covers every connection
+//! of this process, of the one it took over from, of other nodes and of their command probes, in every version.
+//!
+//! [`Mark`]s add two things. They identify proxied connections of nodes that cannot be inspected, because those run as
+//! another user or in another container. And they let a node's own calls to another node opt in to its user's rights.
+
+use std::net::SocketAddr;
+
+use flotilla_proxy::Mark;
+use tokio::sync::Semaphore;
+
+use super::{
+    peer_cred::{ClientSocket, client_socket},
+    processes,
+};
+
+/// Limits the threads that search the process table. Further connections wait.
+static SEARCHES: Semaphore = Semaphore::const_new(4);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// Another machine, or a socket that has been closed.
+    Unknown,
+    /// A program of this user on this machine, which is not a node.
+    Program(u32),
+    /// A node of this user on this machine, calling on its own behalf.
+    Peer(u32),
+    /// A data plane on this machine.
+    Proxied,
+    /// A node on this machine that has not said why it connects, such as one of version 0.2.
+    Unmarked,
+}
+
+impl Origin {
+    pub(super) async fn of(local: SocketAddr, remote: SocketAddr) -> Self {
+        let Some(socket) = client_socket(local, remote).await else { return Self::Unknown };
+        let ClientSocket { uid, inode, mark } = socket;
+        match mark {
+            Some(Mark::Proxied) => return Self::Proxied,
+            Some(Mark::Peer) => return Self::Peer(uid),
+            None => {}
+        }
+        let permit = SEARCHES.acquire().await;
+        let search = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            processes::is_held_by_node(uid, inode)
+        });
+        match search.await {
+            // A node may have sent a request and closed the socket before the search got there.
+            Ok(Ok(false)) if client_socket(local, remote).await == Some(socket) => Self::Program(uid),
+            Ok(Ok(false)) => Self::Unknown,
+            Ok(Ok(true) | Err(_)) | Err(_) => Self::Unmarked,
+        }
+    }
+
+    /// The user of this machine on whose behalf the connection was opened.
+    pub(super) fn user(self) -> Option<u32> {
+        match self {
+            Self::Program(uid) | Self::Peer(uid) => Some(uid),
+            Self::Unknown | Self::Proxied | Self::Unmarked => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_server_reads_the_mark_of_the_client_socket() {
+        let uid = rustix::process::geteuid().as_raw();
+        for address in ["127.0.0.1:0", "[::1]:0"] {
+            // The machine may have no IPv6.
+            let Ok(listener) = TcpListener::bind(address).await else { continue };
+            let local = listener.local_addr().unwrap();
+            for (mark, expected) in [
+                (None, Origin::Program(uid)),
+                (Some(Mark::Proxied), Origin::Proxied),
+                (Some(Mark::Peer), Origin::Peer(uid)),
+            ] {
+                let client = TcpStream::connect(local).await.unwrap();
+                mark.inspect(|mark| mark.set(&client));
+                let (_server, remote) = listener.accept().await.unwrap();
+                assert_eq!(Origin::of(local, remote).await, expected, "{address}");
+            }
+        }
+    }
+}

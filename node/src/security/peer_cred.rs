@@ -1,0 +1,211 @@
+//! Who has the other end of a connection on this machine. The kernel knows, as ident does (RFC 1413).
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    os::fd::AsRawFd as _,
+    path::Path,
+};
+
+use flotilla_proxy::Mark;
+use nix::{
+    libc,
+    sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket},
+};
+
+/// Length of a netlink header, and of a question about one connection with it (sock_diag(7)).
+const HEADER_LEN: usize = 16;
+const REQUEST_LEN: usize = HEADER_LEN + 56;
+/// Type of the questions and answers about connections, `SOCK_DIAG_BY_FAMILY`.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const ESTABLISHED: u8 = 1;
+/// Length of a reply up to its attributes.
+const RESPONSE_LEN: usize = HEADER_LEN + 72;
+/// The attribute with socket options, `INET_DIAG_SOCKOPT`.
+const INET_DIAG_SOCKOPT: u16 = 22;
+
+/// The client's end of a connection within this machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ClientSocket {
+    pub(super) uid: u32,
+    pub(super) inode: u32,
+    pub(super) mark: Option<Mark>,
+}
+
+/// The other end of a connection, if it is on this machine and still open.
+pub(super) async fn client_socket(local: SocketAddr, remote: SocketAddr) -> Option<ClientSocket> {
+    let (local, remote) = (canonical(local), canonical(remote));
+    // Only a first guess, so that the kernel is not asked about everybody: a machine with several addresses may call one of
+    // them from another.
+    if UdpSocket::bind((remote.ip(), 0)).is_err() {
+        return None;
+    }
+    if let Ok(owner) = query_sock_diag(remote, local) {
+        return owner;
+    }
+    tokio::task::spawn_blocking(move || scan_proc_net(remote, local)).await.ok().flatten()
+}
+
+/// Turns an IPv4-mapped address, as a socket of both families reports it, into an IPv4 address.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Asks the kernel for the socket at `own` that is connected to `other`. The error says that it cannot be asked.
+fn query_sock_diag(source: SocketAddr, destination: SocketAddr) -> io::Result<Option<ClientSocket>> {
+    let netlink = socket(
+        AddressFamily::Netlink,
+        SockType::Datagram,
+        SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
+        SockProtocol::NetlinkSockDiag,
+    )?;
+    send(netlink.as_raw_fd(), &encode_request(source, destination), MsgFlags::empty())?;
+    let mut response = [0; 512];
+    // The kernel answers within the call that asks.
+    let length = recv(netlink.as_raw_fd(), &mut response, MsgFlags::empty())?;
+    parse_response(&response[..length])
+}
+
+/// Builds the netlink request for the socket at `own` that is connected to `other`. PURE.
+fn encode_request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
+    let family = if source.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let mut request = Vec::with_capacity(REQUEST_LEN);
+    // Its length, its type, that it is a question, and two numbers that one question does not need.
+    request.extend(u32::try_from(REQUEST_LEN).unwrap_or_default().to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(1_u16.to_ne_bytes());
+    request.extend([0; 8]);
+    request.extend([
+        u8::try_from(family).unwrap_or_default(),
+        u8::try_from(libc::IPPROTO_TCP).unwrap_or_default(),
+        0,
+        0,
+    ]);
+    request.extend((1_u32 << ESTABLISHED).to_ne_bytes());
+    request.extend(source.port().to_be_bytes());
+    request.extend(destination.port().to_be_bytes());
+    for address in [source.ip(), destination.ip()] {
+        match address {
+            IpAddr::V4(address) => request.extend([&address.octets()[..], &[0; 12]].concat()),
+            IpAddr::V6(address) => request.extend(address.octets()),
+        }
+    }
+    // Any interface, and no cookie.
+    request.extend([0; 4]);
+    request.extend([0xff; 8]);
+    request
+}
+
+/// The owner in an answer; `None`: there is no such connection, or it has been closed and belongs to nobody any more. PURE.
+fn parse_response(response: &[u8]) -> io::Result<Option<ClientSocket>> {
+    let number = |offset: usize| {
+        response.get(offset..offset + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes)
+    };
+    let kind = response.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
+    if kind != Some(SOCK_DIAG_BY_FAMILY) {
+        // An error, with its number.
+        let error = number(HEADER_LEN).map_or(0, |error| error.cast_signed().wrapping_neg());
+        return if error == libc::ENOENT { Ok(None) } else { Err(io::Error::from_raw_os_error(error)) };
+    }
+    let (owner, inode) = (number(HEADER_LEN + 64), number(HEADER_LEN + 68));
+    let is_open = response.get(HEADER_LEN + 1) == Some(&ESTABLISHED) && inode.is_some_and(|inode| inode != 0);
+    let options = attribute(response.get(RESPONSE_LEN..).unwrap_or_default(), INET_DIAG_SOCKOPT)
+        .and_then(<[u8]>::first);
+    let mark = options.and_then(|options| Mark::from_diag_options(*options));
+    Ok(owner.zip(inode).filter(|_| is_open).map(|(uid, inode)| ClientSocket { uid, inode, mark }))
+}
+
+/// The payload of a netlink attribute: each has a length, a type, and padding to four bytes (rtnetlink(3)). PURE.
+fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let &[a, b, c, d] = attributes.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        let payload = attributes.get(4..length)?;
+        if u16::from_ne_bytes([c, d]) == wanted {
+            return Some(payload);
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+/// Looks into the tables of all connections, where the kernel cannot be asked for one. Those of a busy machine are so long that this
+/// takes seconds.
+fn scan_proc_net(source: SocketAddr, destination: SocketAddr) -> Option<ClientSocket> {
+    ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().find_map(|table| {
+        let table = std::fs::read_to_string(Path::new(table)).ok()?;
+        table.lines().find_map(|line| parse_proc_line(line, source, destination))
+    })
+}
+
+/// Reads the uid from a line of `/proc/net/tcp` (proc(5)), if the line is about the socket at `own` that is connected
+/// to `other`. A socket that has been closed belongs to nobody any more, though the table says 0.
+fn parse_proc_line(line: &str, source: SocketAddr, destination: SocketAddr) -> Option<ClientSocket> {
+    const ESTABLISHED: &str = "01";
+    let mut fields = line.split_ascii_whitespace().skip(1);
+    let is_address = |field: &str, address| parse_address(field) == Some(address);
+    if !is_address(fields.next()?, source)
+        || !is_address(fields.next()?, destination)
+        || fields.next()? != ESTABLISHED
+    {
+        return None;
+    }
+    let uid = fields.nth(3)?.parse().ok()?;
+    let inode = fields.nth(1)?.parse().ok()?;
+    (inode != 0).then_some(ClientSocket { uid, inode, mark: None })
+}
+
+/// Parses `0100007F:1CE8`: the address in words of the machine's byte order, the port in hexadecimal.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
+    let port = u16::from_str_radix(port, 16).ok()?;
+    let words = (0..address.len()).step_by(8).map(|start| {
+        let word = address.get(start..start + 8)?;
+        u32::from_str_radix(word, 16).ok().map(u32::to_ne_bytes)
+    });
+    let bytes = words.collect::<Option<Vec<_>>>()?.concat();
+    let ip = match bytes.len() {
+        4 => IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?),
+        _ => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
+    };
+    Some(canonical(SocketAddr::new(ip, port)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_owner_of_a_client_socket_is_found_until_it_is_closed() {
+        for address in ["127.0.0.1:0", "127.0.0.7:0", "[::1]:0", "[::]:0"] {
+            // Where there is no IPv6 there is nothing to find out.
+            let Ok(listener) = TcpListener::bind(address).await else { continue };
+            let port = listener.local_addr().unwrap().port();
+            let to = if address.starts_with("[::]") {
+                "127.0.0.1".parse().unwrap()
+            } else {
+                listener.local_addr().unwrap().ip()
+            };
+            let client = TcpStream::connect((to, port)).await.unwrap();
+            let (server, remote) = listener.accept().await.unwrap();
+            let local = server.local_addr().unwrap();
+            let found = client_socket(local, remote).await;
+            assert_eq!(
+                found.map(|socket| socket.uid),
+                Some(rustix::process::geteuid().as_raw()),
+                "{address}"
+            );
+            let (source, destination) = (canonical(remote), canonical(local));
+            assert_eq!(
+                (query_sock_diag(source, destination).unwrap(), scan_proc_net(source, destination)),
+                (found, found),
+                "{address}"
+            );
+            drop(client);
+            assert_eq!(client_socket(local, remote).await, None, "{address}: it belongs to nobody");
+        }
+        let elsewhere = "10.1.2.3:4567".parse().unwrap();
+        assert_eq!(client_socket("127.0.0.1:7400".parse().unwrap(), elsewhere).await, None);
+    }
+}

@@ -1,0 +1,167 @@
+//! What callers may use of this node before it is known who they are: so many connections, for so long, and so many calls.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr},
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// Most connections of one address whose callers are not identified yet. Further ones are closed, so whoever opens many
+/// keeps nobody else out.
+const HANDSHAKES_PER_SOURCE_MAX: usize = 32;
+/// Most connections of one address whose callers have turned out to be strangers. Further ones are closed.
+const UNAUTHENTICATED_PER_SOURCE_MAX: usize = 32;
+/// Most connections of strangers from all addresses together. Members and users do not count against it.
+const UNAUTHENTICATED_MAX: usize = 1_024;
+/// How long a connection of a stranger lasts: long enough to be let in.
+pub(super) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
+/// Most addresses that are counted apart within one second. The others share one count.
+const SOURCES_MAX: usize = 4_096;
+
+/// Number of connections at one stage.
+#[derive(Debug)]
+struct ConnectionCounts {
+    total: usize,
+    by_source: BTreeMap<IpAddr, usize>,
+}
+
+static HANDSHAKES: Mutex<ConnectionCounts> =
+    Mutex::new(ConnectionCounts { total: 0, by_source: BTreeMap::new() });
+static UNAUTHENTICATED: Mutex<ConnectionCounts> =
+    Mutex::new(ConnectionCounts { total: 0, by_source: BTreeMap::new() });
+
+/// The place of one connection among those of its address. Others can have it once this is dropped.
+#[derive(Debug)]
+pub(super) struct Permit {
+    source: IpAddr,
+    counts: &'static Mutex<ConnectionCounts>,
+}
+
+impl Permit {
+    /// Takes a place for a new connection; `None` = its address has too many connections.
+    pub(super) fn acquire_handshake(from: IpAddr) -> Option<Self> {
+        Self::acquire(source(from), &HANDSHAKES, (HANDSHAKES_PER_SOURCE_MAX, usize::MAX))
+    }
+
+    /// Takes a place for a caller who has turned out to be a stranger; `None` = there are too many strangers.
+    pub(super) fn acquire_unauthenticated(&self) -> Option<Self> {
+        Self::acquire(self.source, &UNAUTHENTICATED, (UNAUTHENTICATED_PER_SOURCE_MAX, UNAUTHENTICATED_MAX))
+    }
+
+    fn acquire(
+        source: IpAddr,
+        counts: &'static Mutex<ConnectionCounts>,
+        (source_max, total_max): (usize, usize),
+    ) -> Option<Self> {
+        let mut guard = counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = guard.by_source.get(&source).copied().unwrap_or(0);
+        if count >= source_max || guard.total >= total_max {
+            return None;
+        }
+        guard.by_source.insert(source, count + 1);
+        guard.total += 1;
+        Some(Self { source, counts })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut guard = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        guard.total -= 1;
+        if let Some(count) = guard.by_source.get_mut(&self.source) {
+            *count -= 1;
+            if *count == 0 {
+                guard.by_source.remove(&self.source);
+            }
+        }
+    }
+}
+
+/// Counts what each address does within one second.
+#[derive(Debug)]
+pub(super) struct RateLimiter {
+    per_second: u32,
+    window: Mutex<Option<(Instant, BTreeMap<IpAddr, u32>)>>,
+}
+
+impl RateLimiter {
+    pub(super) const fn new(per_second: u32) -> Self {
+        Self { per_second, window: Mutex::new(None) }
+    }
+
+    /// Whether the address has had its share of this second.
+    pub(super) fn is_exhausted(&self, from: IpAddr) -> bool {
+        self.with_count(from, |count| *count >= self.per_second)
+    }
+
+    pub(super) fn record(&self, from: IpAddr) {
+        self.with_count(from, |count| *count = count.saturating_add(1));
+    }
+
+    fn with_count<T>(&self, from: IpAddr, access: impl FnOnce(&mut u32) -> T) -> T {
+        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        if window.as_ref().is_some_and(|(since, _)| since.elapsed() >= Duration::from_secs(1)) {
+            *window = None;
+        }
+        let (_, counts) = window.get_or_insert_with(|| (Instant::now(), BTreeMap::new()));
+        let mut source = source(from);
+        if counts.len() >= SOURCES_MAX && !counts.contains_key(&source) {
+            source = Ipv6Addr::UNSPECIFIED.into();
+        }
+        access(counts.entry(source).or_default())
+    }
+}
+
+/// The address under which a caller is counted. Whoever has one IPv6 address has all of its /64 (RFC 4291 §2.5.4).
+fn source(from: IpAddr) -> IpAddr {
+    match from.to_canonical() {
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+        ip @ IpAddr::V4(_) => ip,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn permits_are_limited_per_address_and_released_on_drop() {
+        let (one, same, other) = (address("2001:db8::1"), address("2001:db8::2"), address("2001:db8:0:1::1"));
+        let mut permits: Vec<_> =
+            (0..HANDSHAKES_PER_SOURCE_MAX).map(|_| Permit::acquire_handshake(one).unwrap()).collect();
+        assert!(Permit::acquire_handshake(same).is_none(), "it is the same network");
+        assert!(Permit::acquire_handshake(other).is_some());
+        let unauthenticated: Vec<_> = (0..UNAUTHENTICATED_PER_SOURCE_MAX)
+            .map(|_| permits[0].acquire_unauthenticated().unwrap())
+            .collect();
+        assert!(permits[0].acquire_unauthenticated().is_none());
+        permits.pop();
+        assert!(
+            Permit::acquire_handshake(same).is_some(),
+            "those who stay keep nobody from saying who he is"
+        );
+        drop(unauthenticated);
+        assert!(permits[0].acquire_unauthenticated().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_rate_limit_applies_per_address_and_resets_every_second() {
+        let limiter = RateLimiter::new(2);
+        let (one, other) = (address("192.0.2.1"), address("192.0.2.2"));
+        for _ in 0..2 {
+            assert!(!limiter.is_exhausted(one));
+            limiter.record(one);
+        }
+        assert!(limiter.is_exhausted(one));
+        assert!(!limiter.is_exhausted(other));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(!limiter.is_exhausted(one));
+    }
+}

@@ -1,0 +1,130 @@
+//! The recovery key, which lets a new cluster decrypt the secrets and private keys in a backup.
+//!
+//! The cluster stores only the public half, an age recipient. Every backup carries the current data key encrypted to
+//! it, so a key rotation needs no further step. The private half never reaches a node: the command line decrypts the
+//! data key and sends that, and the restore encrypts everything again with the data key of the new cluster.
+
+use age::x25519::Recipient;
+use anyhow::Context as _;
+use flotilla_api::backup::BackupKey;
+use flotilla_raft_store::{Blob, Change, Fleet, Trust, TrustChange};
+use rustls::crypto::aws_lc_rs::kx_group::X25519;
+use tonic::{Code, Status};
+
+use super::{DataKey, ca, data_key, identity};
+use crate::{
+    clock,
+    server::error::{ApiError, status},
+};
+
+/// The recipient that backups are encrypted to; `None` if no recovery key is set. Fails in an open cluster.
+pub(crate) fn recipient(fleet: &Fleet) -> Result<Option<&str>, Status> {
+    Ok(require_secured(fleet)?.recovery_recipient.as_deref())
+}
+
+/// Prepares the change that sets the recovery key.
+pub(crate) fn set_recipient(fleet: &Fleet, text: &str) -> Result<Change, Status> {
+    require_secured(fleet)?;
+    // The text is not quoted: it may be the private half.
+    let invalid = || {
+        let help = "`age-keygen -y KEYFILE` prints the recipient of a key; it starts with age1";
+        status(Code::InvalidArgument, "the recovery key is not a valid age X25519 recipient", "E0530", help)
+    };
+    let recipient: Recipient = text.trim().parse().map_err(|_| invalid())?;
+    if !is_usable(&recipient) {
+        return Err(invalid());
+    }
+    Ok(Change::Trust(TrustChange::SetRecoveryKey { recipient: recipient.to_string() }))
+}
+
+/// Whether a key exchange with the recipient succeeds. age accepts low-order points (RFC 7748 §6.1) and panics when it
+/// encrypts to one, which would break every later backup.
+fn is_usable(recipient: &Recipient) -> bool {
+    // age does not expose the point, so it is taken from the Bech32 form (BIP 173): 5 bits per character after `age1`.
+    const ALPHABET: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
+    let text = recipient.to_string();
+    let values = text.chars().skip("age1".len()).filter_map(|character| ALPHABET.find(character));
+    let bits: Vec<bool> =
+        values.flat_map(|value| (0..5).rev().map(move |bit| (value >> bit) & 1 == 1)).collect();
+    let byte = |bits: &[bool]| bits.iter().fold(0_u8, |byte, bit| (byte << 1) | u8::from(*bit));
+    let point: Vec<u8> = bits.chunks(8).take(32).map(byte).collect();
+    X25519.start().and_then(|exchange| exchange.complete(&point)).is_ok()
+}
+
+/// The data key of `fleet` as an age file for `recipient`, bound to `body`, the encoded fleet of a backup.
+pub(crate) fn encrypt_data_key(fleet: &Fleet, recipient: &str, body: &[u8]) -> anyhow::Result<Vec<u8>> {
+    let recipient: Recipient = recipient.parse().map_err(anyhow::Error::msg)?;
+    let identity = identity().context("this node has no certificate yet")?;
+    let key = BackupKey::new(data_key(fleet, &identity)?.newest(), body);
+    Ok(age::encrypt(&recipient, &key.to_bytes())?)
+}
+
+fn require_secured(fleet: &Fleet) -> Result<&Trust, Status> {
+    fleet.trust.as_deref().filter(|trust| !trust.is_open).ok_or_else(|| {
+        let message = "this cluster is open (no mTLS), so it stores no keys and cannot use a recovery key";
+        status(Code::FailedPrecondition, message, "E0530", "run `flotilla cluster secure` first")
+    })
+}
+
+/// The data keys that are available to a restore.
+#[derive(Default)]
+pub(crate) struct Keyring {
+    /// The data key of this cluster; `None` if it is open.
+    cluster: Option<DataKey>,
+    /// The data key of the backup; `None` without a recovery key.
+    backup: Option<DataKey>,
+}
+
+impl Keyring {
+    /// `key` is the decrypted key of `backup`, if the caller has the recovery key.
+    pub(crate) fn new(fleet: &Fleet, backup: &Fleet, key: Option<&BackupKey>) -> Result<Self, Status> {
+        if key.is_none() && require_secured(fleet).is_err() {
+            return Ok(Self::default());
+        }
+        require_secured(fleet)?;
+        let identity = identity().ok_or(ApiError::Starting)?;
+        let cluster = data_key(fleet, &identity).map_err(super::join_tokens::internal_error)?;
+        let former = backup.trust.as_ref().map_or(&[][..], |trust| &trust.former_keys);
+        let backup = key.map(|key| DataKey::with_former(key.data_key(), former)).transpose();
+        let backup = backup.map_err(|_| ApiError::InvalidBackup("does not match its data key".to_owned()))?;
+        Ok(Self { cluster: Some(cluster), backup })
+    }
+
+    pub(crate) fn has_backup_key(&self) -> bool {
+        self.backup.is_some()
+    }
+
+    /// Whether this cluster wrote the backup, possibly under another id before a `cluster recover`.
+    pub(crate) fn is_same_cluster(&self, backup: &Trust) -> bool {
+        let decrypts = |key: &DataKey| backup.authorities.iter().any(|ca| key.open(&ca.key).is_ok());
+        self.cluster.as_ref().is_some_and(decrypts)
+    }
+
+    /// A sealed value of the backup, sealed for this cluster; `None` if it cannot be decrypted.
+    pub(crate) fn reseal(&self, sealed: &Blob) -> Option<Blob> {
+        Some(self.cluster.as_ref()?.seal(&self.open(sealed)?))
+    }
+
+    /// Whether two sealed values are known to have different contents.
+    pub(crate) fn differ(&self, one: &Blob, other: &Blob) -> bool {
+        one != other && self.open(one).zip(self.open(other)).is_some_and(|(one, other)| one != other)
+    }
+
+    /// The certificates with which a client that trusts a cluster CA of `backup` can verify the nodes of this cluster.
+    /// The first one is this cluster's CA, cross-signed by the newest CA of the backup.
+    pub(crate) fn cross_sign(&self, current: &Trust, backup: &Trust) -> anyhow::Result<Vec<Blob>> {
+        let keys = self.cluster.as_ref().zip(self.backup.as_ref());
+        let (cluster_key, backup_key) = keys.context("the recovery key is missing")?;
+        let newest = current.authorities.last().context("the cluster has no CA")?;
+        let signer = ca::Signer::of(backup, backup_key)?;
+        let mut chain = vec![ca::cross_sign(newest, cluster_key, &signer, clock::now())?];
+        // Tokens pin a CA certificate, and the cross certificates serve clients that missed a CA rotation.
+        let backup_cas = backup.authorities.iter().rev().flat_map(|ca| [&ca.certificate, &ca.cross]);
+        chain.extend(backup_cas.filter(|certificate| !certificate.is_empty()).cloned());
+        Ok(chain)
+    }
+
+    fn open(&self, sealed: &Blob) -> Option<Vec<u8>> {
+        self.cluster.iter().chain(&self.backup).find_map(|key| key.open(sealed).ok())
+    }
+}

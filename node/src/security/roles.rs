@@ -1,0 +1,250 @@
+//! What each call needs: one table over all of them. A new call does not compile until it is in here.
+
+use flotilla_api::Method;
+use flotilla_raft_store::Role;
+
+use super::caller::{AuthError, Caller};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Permission {
+    /// Anybody may make the call; its service checks the caller where that is needed.
+    Public,
+    /// The caller must have at least this role.
+    Role(Role),
+    /// The call is one that members make to each other.
+    Member,
+    /// The call is for members, and for former members, which have to hear that they were removed.
+    MemberOrFormer,
+}
+
+/// What the call at `path` needs. Health checks need nothing, because load balancers have no certificate; reflection is
+/// for whoever may use the protocol.
+pub(super) fn permission_for_path(path: &str) -> Permission {
+    let service = path.rsplit_once('/').map(|(service, _)| service);
+    match (Method::from_path(path), service) {
+        (Some(method), _) => permission_for(method),
+        (None, Some("/grpc.health.v1.Health")) => Permission::Public,
+        (
+            None,
+            Some("/grpc.reflection.v1.ServerReflection" | "/grpc.reflection.v1alpha.ServerReflection"),
+        ) => Permission::Role(Role::Viewer),
+        // No service has it.
+        (None, _) => Permission::Member,
+    }
+}
+
+/// Whether people and programs make this call, and not members among themselves.
+pub(super) fn is_user_facing(method: Method) -> bool {
+    match permission_for(method) {
+        Permission::Role(_) => true,
+        Permission::Public | Permission::Member | Permission::MemberOrFormer => false,
+    }
+}
+
+pub(super) fn permission_for(method: Method) -> Permission {
+    match method {
+        Method::FleetListApps
+        | Method::FleetDescribeApp
+        | Method::FleetPlanApps
+        | Method::FleetListPorts
+        | Method::FleetListRollouts
+        | Method::FleetWatchRollout
+        | Method::FleetWatchEvents
+        | Method::FleetWatchLogs
+        | Method::FleetWatchTraffic
+        | Method::FleetListBalancers
+        | Method::FleetExport
+        | Method::FleetListNodes
+        | Method::CertificatesListCertificates
+        | Method::FleetListTargets
+        | Method::CertificatesShowRoot
+        | Method::ClusterShowRecoveryKey
+        | Method::FleetSurvey
+        | Method::TeamsListTeams
+        | Method::FleetClusterStatus => Permission::Role(Role::Viewer),
+        Method::FleetApplyApps
+        | Method::FleetPutModule
+        | Method::FleetDeleteApp
+        | Method::FleetRollbackApp
+        | Method::FleetSteerRollout
+        | Method::FleetScaleApp
+        | Method::FleetTellEvent
+        | Method::FleetSetTarget => Permission::Role(Role::Deployer),
+        Method::FleetPutBalancer
+        | Method::FleetRemoveBalancer
+        | Method::FleetSetNode
+        | Method::FleetDump
+        | Method::ClusterWatchAudit
+        | Method::ClusterListLostChanges
+        | Method::ClusterClearAlarms
+        | Method::CertificatesImportCertificate
+        | Method::CertificatesRemoveCertificate
+        | Method::CertificatesRenewCertificate
+        | Method::CertificatesNameIssuer
+        | Method::ClusterPutSecret
+        | Method::ClusterListSecrets
+        | Method::ClusterRemoveSecret => Permission::Role(Role::Operator),
+        // A node can do everything, so who lets one in could, too; and a backup has the secrets of all specs.
+        Method::ClusterInit
+        | Method::ClusterJoin
+        | Method::ClusterInvite
+        | Method::ClusterBackup
+        | Method::ClusterRestore
+        | Method::ClusterSetRecoveryKey
+        | Method::ClusterRecover
+        | Method::ClusterRejoin
+        | Method::ClusterCreateToken
+        | Method::ClusterListTokens
+        | Method::ClusterRevokeToken
+        | Method::ClusterPutUser
+        | Method::ClusterSecure
+        | Method::ClusterRotate
+        | Method::ClusterListUsers
+        | Method::TeamsUpdateTeam
+        | Method::TeamsRemoveTeam
+        | Method::TeamsAssignToTeam
+        | Method::ClusterRemoveUser => Permission::Role(Role::Admin),
+        Method::ClusterAdmit | Method::ClusterDraw | Method::ClusterEnrol => Permission::Public,
+        Method::PeerAppendEntries
+        | Method::PeerVote
+        | Method::PeerCanvass
+        | Method::PeerTakeOver
+        | Method::PeerInstallSnapshot
+        | Method::PeerReport
+        | Method::PeerAnnounce
+        | Method::PeerBalance
+        | Method::PeerIdentify
+        | Method::PeerRefused => Permission::Member,
+        Method::PeerRecall => Permission::MemberOrFormer,
+    }
+}
+
+/// The calls that members of a team may make, by the role that they need. Each of these limits its reply or its change to the
+/// caller's team; all other calls concern the whole fleet, and are refused.
+const TEAM_METHODS: [(Role, &[Method]); 2] = [
+    (
+        Role::Viewer,
+        &[
+            Method::FleetListApps,
+            Method::FleetDescribeApp,
+            Method::FleetPlanApps,
+            Method::FleetListPorts,
+            Method::FleetListRollouts,
+            Method::FleetWatchRollout,
+            Method::FleetWatchEvents,
+            Method::FleetWatchLogs,
+            Method::FleetWatchTraffic,
+            Method::FleetListTargets,
+            Method::FleetListNodes,
+            Method::FleetSurvey,
+            Method::FleetClusterStatus,
+            Method::CertificatesListCertificates,
+            Method::CertificatesShowRoot,
+            Method::TeamsListTeams,
+        ],
+    ),
+    (
+        Role::Deployer,
+        &[
+            Method::FleetApplyApps,
+            Method::FleetPutModule,
+            Method::FleetDeleteApp,
+            Method::FleetRollbackApp,
+            Method::FleetSteerRollout,
+            Method::FleetScaleApp,
+            Method::FleetTellEvent,
+            Method::FleetSetTarget,
+            Method::CertificatesImportCertificate,
+            Method::CertificatesRemoveCertificate,
+            Method::CertificatesRenewCertificate,
+            Method::ClusterPutSecret,
+            Method::ClusterListSecrets,
+            Method::ClusterRemoveSecret,
+        ],
+    ),
+];
+
+/// What a call needs from this caller. `need` is what it needs from callers outside teams.
+pub(super) fn permission_for_caller(
+    caller: &Caller,
+    method: Option<Method>,
+    permission: Permission,
+) -> Result<Permission, DenyReason> {
+    let (Caller::User { team: Some(_), .. }, Some(method), Permission::Role(_)) =
+        (caller, method, permission)
+    else {
+        return Ok(permission);
+    };
+    let found = TEAM_METHODS.iter().find(|(_, methods)| methods.contains(&method));
+    found.map(|(role, _)| Permission::Role(*role)).ok_or(DenyReason::ConfinedToTeam)
+}
+
+/// Why a caller may not make a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DenyReason {
+    Unauthenticated(AuthError),
+    Role {
+        has: Role,
+        needs: Permission,
+    },
+    /// The call concerns the whole fleet, and the caller is confined to a team.
+    ConfinedToTeam,
+    Removed,
+}
+
+/// Checks that `caller` has what a call needs. PURE.
+pub(super) fn check(caller: &Caller, permission: Permission) -> Result<(), DenyReason> {
+    match (caller, permission) {
+        (_, Permission::Public) | (Caller::Anyone | Caller::Machine(_) | Caller::Node(_), _) => Ok(()),
+        (Caller::User { role, .. }, Permission::Role(needed)) if *role >= needed => Ok(()),
+        (
+            Caller::User { role, .. },
+            Permission::Role(_) | Permission::Member | Permission::MemberOrFormer,
+        ) => Err(DenyReason::Role { has: *role, needs: permission }),
+        // A node that lags may not know yet that its leader has returned, and can only learn it from that leader.
+        (
+            Caller::Returning(_),
+            Permission::Role(Role::Viewer) | Permission::Member | Permission::MemberOrFormer,
+        )
+        | (Caller::Left(_), Permission::MemberOrFormer) => Ok(()),
+        (Caller::Returning(_) | Caller::Left(_), _) => Err(DenyReason::Removed),
+        (Caller::Nobody(error), _) => Err(DenyReason::Unauthenticated(*error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn an_unauthenticated_client_may_only_join_bootstrap_or_enrol() {
+        let anonymous = Caller::Nobody(AuthError::Certificate);
+        let allowed: Vec<_> =
+            Method::ALL.iter().filter(|method| check(&anonymous, permission_for(**method)).is_ok()).collect();
+        assert_eq!(allowed, [&Method::ClusterAdmit, &Method::ClusterDraw, &Method::ClusterEnrol]);
+    }
+
+    #[test]
+    fn each_role_allows_more_methods_than_the_one_below() {
+        let allowed = |role| {
+            let user = Caller::User { name: "ann".to_owned(), role, team: None };
+            let is_allowed = |method: &&Method| check(&user, permission_for(**method)).is_ok();
+            Method::ALL.iter().filter(is_allowed).count()
+        };
+        let counts = [Role::Viewer, Role::Deployer, Role::Operator, Role::Admin].map(allowed);
+        assert!(counts.is_sorted_by(|fewer, more| fewer < more), "{counts:?}");
+    }
+
+    #[test]
+    fn users_and_removed_nodes_cannot_act_as_members() {
+        let admin = Caller::User { name: "ann".to_owned(), role: Role::Admin, team: None };
+        for method in Method::ALL.iter().filter(|method| method.path().starts_with("/flotilla.v1.Peer/")) {
+            assert!(check(&admin, permission_for(*method)).is_err(), "{method:?}");
+            let is_allowed = check(&Caller::Left(NodeId(3)), permission_for(*method)).is_ok();
+            assert_eq!(is_allowed, *method == Method::PeerRecall, "{method:?}");
+            assert_eq!(check(&Caller::Returning(NodeId(3)), permission_for(*method)), Ok(()), "{method:?}");
+        }
+    }
+}

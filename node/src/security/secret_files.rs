@@ -1,0 +1,212 @@
+//! Decrypts the secrets and certificates of the fleet for the data plane: secrets into an in-memory directory, where it
+//! reads them like files, and certificates into a store. Nothing here touches a disk, so it works on one that is full or
+//! read-only.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
+};
+
+use anyhow::Context as _;
+use flotilla_proxy::{
+    certificate::store::{Entry, Store},
+    files::{self, MemoryDirectory},
+};
+use flotilla_raft_store::{Blob, Certificate, Fleet, Trust};
+use imbl::{OrdMap, ordmap::DiffItem};
+use tracing::{info, warn};
+
+use super::{DataKey, PREFIX, data_key};
+use crate::certificates;
+
+/// The directory of the secrets. A spec cannot name a real file in it: every such path refers to a secret.
+pub(crate) const SECRETS_DIR: &str = PREFIX;
+
+/// The files belong to the process, like the proxy that reads them: they outlive its agents and its store.
+static DECRYPTED: LazyLock<Mutex<DecryptedState>> = LazyLock::new(|| {
+    Mutex::new(DecryptedState {
+        source: None,
+        secrets: Directory::create(SECRETS_DIR.into()),
+        certificates: Certificates::new(),
+    })
+});
+static STORE: LazyLock<Store> = LazyLock::new(Store::default);
+
+type Certificates = OrdMap<String, Arc<Certificate>>;
+
+struct DecryptedState {
+    /// What was decrypted last, successfully or not.
+    source: Option<(Arc<Trust>, Certificates)>,
+    secrets: Directory,
+    /// The certificates that [`STORE`] has.
+    certificates: Certificates,
+}
+
+/// Decrypted files by name, each with the encrypted value that it came from.
+struct Directory {
+    files: MemoryDirectory,
+    sources: BTreeMap<String, Blob>,
+}
+
+/// A private directory in which content is validated before the fleet stores it.
+pub(super) struct StagingDir(MemoryDirectory);
+
+/// The fleet's certificates with their keys.
+pub(crate) fn certificate_store() -> Store {
+    STORE.clone()
+}
+
+/// Makes the secrets and certificates of the fleet available to the data plane. The agent calls this before it acts on the
+/// fleet. A file that cannot be decrypted keeps its previous content and does not affect the others.
+pub(crate) fn decrypt_secrets(fleet: &Fleet) {
+    let Some(trust) = &fleet.trust else { return };
+    let mut state = lock_state();
+    let is_same = state.source.as_ref().is_some_and(|(last_trust, certificates)| {
+        Arc::ptr_eq(last_trust, trust) && certificates.ptr_eq(&fleet.certificates)
+    });
+    if is_same {
+        return;
+    }
+    // A node of a cluster that is being closed gets its certificate a moment later; the next call tries again.
+    let Some(identity) = super::identity() else { return };
+    state.source = Some((trust.clone(), fleet.certificates.clone()));
+    let key = data_key(fleet, &identity).map_err(|error| format!("{error:#}"));
+    let key = || -> anyhow::Result<&DataKey> { key.as_ref().map_err(|error| anyhow::anyhow!("{error}")) };
+
+    let secrets = trust.secrets.iter().map(|(name, sealed)| (name.clone(), sealed));
+    state.secrets.update(secrets.collect(), |sealed| Ok(key()?.open(sealed)?));
+    update_store(&mut state.certificates, &fleet.certificates, |sealed| Ok(key()?.open(sealed)?));
+}
+
+/// Makes [`STORE`], which has `stored`, hold the `wanted` certificates. Those that fail are tried again with the next change.
+fn update_store(
+    stored: &mut Certificates,
+    desired: &Certificates,
+    decrypt: impl Fn(&Blob) -> anyhow::Result<Vec<u8>>,
+) {
+    let (before, mut errors) = (std::mem::replace(stored, desired.clone()), Vec::new());
+    for change in before.diff(desired) {
+        let (name, certificate) = match change {
+            DiffItem::Add(name, certificate) | DiffItem::Update { new: (name, certificate), .. } => {
+                (name, certificate)
+            }
+            DiffItem::Remove(name, _) => {
+                STORE.remove(name, certificates::now());
+                continue;
+            }
+        };
+        let entry = decrypt(&certificate.key).and_then(|key| {
+            let entry = Entry::new(name, certificates::kind_of(certificate.origin), &certificate.chain, &key);
+            entry.context("failed to parse the chain")
+        });
+        match entry {
+            Ok(entry) => STORE.insert(entry),
+            Err(error) => {
+                stored.remove(name);
+                stored.extend(before.get(name).map(|old| (name.clone(), old.clone())));
+                errors.push(error.context(name.clone()));
+            }
+        }
+    }
+    if let Some(first) = errors.first() {
+        warn!(count = errors.len(), error = format!("{first:#}"), "failed to decrypt certificates");
+    }
+}
+
+/// Adds a file that this node has made for itself, and returns its path. `name` must not be valid for a secret.
+pub(crate) fn add_file(name: &str, content: Vec<u8>) -> PathBuf {
+    lock_state().secrets.files.write(name, content)
+}
+
+/// Checks that the data plane can load a certificate in the form in which nodes will provide it.
+pub(crate) fn check_certificate(chain: &str, key: &[u8]) -> Result<(), String> {
+    let staging = StagingDir::new();
+    let file = staging.write("certificate", [chain.as_bytes(), key].concat());
+    files::validate_certificate(&file)
+        .map_err(|reason| reason.replace(&*file.to_string_lossy(), "the certificate"))
+}
+
+/// Removes the links to secrets that processes of version 0.2 left in `secrets/PID` of the data directory.
+pub(crate) fn remove_stale_links(data_dir: &Path) {
+    let root = data_dir.join("secrets");
+    for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
+        let pid = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
+        // During an upgrade the previous process still uses its own.
+        if pid.is_some_and(|pid| pid == std::process::id() || !Path::new(&format!("/proc/{pid}")).exists()) {
+            drop(fs::remove_dir_all(entry.path()));
+        }
+    }
+    drop(fs::remove_dir(root));
+}
+
+fn lock_state() -> MutexGuard<'static, DecryptedState> {
+    DECRYPTED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Directory {
+    fn create(path: PathBuf) -> Self {
+        let files = MemoryDirectory::create(path).expect("only this module uses the path, once");
+        Self { files, sources: BTreeMap::new() }
+    }
+
+    /// Makes the directory hold exactly the files in `wanted`, and decrypts those that have changed.
+    fn update(
+        &mut self,
+        desired: BTreeMap<String, &Blob>,
+        decrypt: impl Fn(&Blob) -> anyhow::Result<Vec<u8>>,
+    ) {
+        let (mut decrypted, mut failed, mut first_error) = (0, 0, None);
+        for (name, source) in &desired {
+            if self.sources.get(name) == Some(*source) {
+                continue;
+            }
+            match decrypt(source).with_context(|| name.clone()) {
+                Ok(content) => {
+                    self.files.write(name, content);
+                    self.sources.insert(name.clone(), Blob::clone(source));
+                    decrypted += 1;
+                }
+                Err(error) => {
+                    failed += 1;
+                    first_error.get_or_insert(error);
+                }
+            }
+        }
+        self.sources.retain(|name, _| {
+            let is_desired = desired.contains_key(name);
+            if !is_desired {
+                self.files.remove(name);
+            }
+            is_desired
+        });
+        let directory = self.files.path().display();
+        if decrypted > 0 {
+            info!(%directory, count = decrypted, "secrets decrypted");
+        }
+        if let Some(error) = first_error {
+            warn!(%directory, count = failed, error = format!("{error:#}"), "failed to decrypt secrets");
+        }
+    }
+}
+
+impl StagingDir {
+    pub(super) fn new() -> Self {
+        let path = format!("{PREFIX}staging-{:032x}", rand::random::<u128>());
+        Self(MemoryDirectory::create(path).expect("the path is random"))
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    pub(super) fn write(&self, name: &str, content: Vec<u8>) -> PathBuf {
+        self.0.write(name, content)
+    }
+
+    /// Rewrites the staged paths in a message as specs name them: `secret:NAME`.
+    pub(super) fn describe(&self, message: &str) -> String {
+        message.replace(&format!("{}/", self.path().display()), PREFIX)
+    }
+}

@@ -1,0 +1,146 @@
+//! Validates changes of the fleet's secrets. A secret takes effect on all nodes at once, without a rollout, so a change
+//! that would keep an app from starting is rejected here. `unsealed` provides the secrets to the data plane.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use flotilla_api::v1;
+use flotilla_proxy::files;
+use flotilla_raft_store::{Change, Fleet, GenerationId, TrustChange};
+use flotilla_spec::{AppSpec, secrets};
+use tonic::Status;
+
+use super::{DataKey, data_key, join_tokens::internal_error, secret_files::StagingDir, users::require_mtls};
+use crate::{
+    agent::translate::{NodeSettings, translate},
+    certificates,
+    replica::Replica,
+    server::error::{ApiError, status},
+    wasm_modules::FilterModules,
+};
+
+/// Prefix with which specs name a secret.
+pub(crate) const PREFIX: &str = "secret:";
+/// Largest secret, in bytes. A chain with its key has a few KiB, a list of passwords rarely more.
+const SECRET_BYTES_MAX: usize = 256 << 10;
+
+/// Prepares a new secret, or new content for one. Fails if something that uses the secret cannot load the content.
+pub(crate) async fn put_secret(fleet: Arc<Fleet>, request: v1::PutSecretRequest) -> Result<Change, Status> {
+    // Thousands of apps may use the secret.
+    let task = tokio::task::spawn_blocking(move || seal_checked(&fleet, request));
+    task.await.map_err(|error| internal_error(error.into()))?
+}
+
+fn seal_checked(fleet: &Fleet, request: v1::PutSecretRequest) -> Result<Change, Status> {
+    require_mtls(fleet.trust.as_deref())?;
+    let v1::PutSecretRequest { name, content, .. } = request;
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if name.is_empty() || name.len() > 64 || name.starts_with('.') || !name.bytes().all(is_valid) {
+        return Err(invalid(
+            "the name of a secret has 1 to 64 letters, digits, `-`, `_` or `.`, and begins with none of the last",
+        ));
+    }
+    if content.is_empty() || content.len() > SECRET_BYTES_MAX {
+        return Err(invalid(&format!(
+            "a secret has 1 to {SECRET_BYTES_MAX} bytes, and this one {}",
+            content.len()
+        )));
+    }
+    let identity = super::identity().ok_or(ApiError::Starting)?;
+    let key = data_key(fleet, &identity).map_err(internal_error)?;
+    check_content(fleet, &key, &name, &content).map_err(|reason| {
+        let help = match reason.contains("is not the key of") {
+            true => "nothing was changed; to replace a certificate and a key that are separate secrets, first put the old \
+                     and the new key together in the key's secret, then the new certificate",
+            false => "nothing was changed; correct the content, or put it under a new name and apply the app with that",
+        };
+        status(tonic::Code::InvalidArgument, &reason, "E0612", help)
+    })?;
+    Ok(Change::Trust(TrustChange::PutSecret { name, sealed: key.seal(&content) }))
+}
+
+/// Loads `content` as each user of the secret `name` would.
+fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Result<(), String> {
+    if let Some(issuer) = &fleet.issuer {
+        certificates::check_secret(&issuer.settings, name, content)
+            .map_err(|reason| format!("`[acme]` cannot use the new content of secret `{name}` {reason}"))?;
+    }
+    let specs: Vec<_> = specs_using(fleet, name).collect();
+    let staging = StagingDir::new();
+    // A certificate and its key may be separate secrets.
+    for other in specs.iter().flat_map(|spec| secrets(spec)).collect::<BTreeSet<_>>() {
+        let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(&other));
+        if let Some(content) = sealed.and_then(|sealed| key.open(sealed).ok()) {
+            staging.write(&other, content);
+        }
+    }
+    let file = staging.write(name, content.to_vec());
+    let settings = NodeSettings {
+        traffic_address: None,
+        certificates: "certificates".into(),
+        store: Default::default(),
+        secrets: staging.path().to_owned(),
+        logs: "logs".into(),
+        node: "".into(),
+    };
+    for spec in specs {
+        let config =
+            translate(spec, GenerationId(0), &vec![0; spec.listen.len()], &FilterModules::new(), &settings);
+        files::validate(&config, &file).map_err(|reason| {
+            format!(
+                "app {} cannot use the new content of secret `{name}` {}",
+                spec.name,
+                staging.describe(&reason)
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// The specs that name a secret, among the generations that serve or are being rolled out.
+fn specs_using<'a>(fleet: &'a Fleet, name: &'a str) -> impl Iterator<Item = &'a AppSpec> {
+    let specs = fleet.live_generations().map(|(_, generation)| &*generation.spec);
+    specs.filter(move |spec| secrets(spec).contains(name))
+}
+
+/// Prepares the removal of a secret. Fails if an app uses it: the app's nodes could not start again without it.
+pub(crate) fn remove_secret(replica: &Replica, name: String) -> Result<Change, Status> {
+    let fleet = replica.fleet();
+    require_mtls(fleet.trust.as_deref())?;
+    let current = fleet.apps.values().flat_map(|app| fleet.specs_in_use(app)).map(|spec| &**spec);
+    if let Some(spec) = current.chain(specs_using(&fleet, &name)).find(|spec| secrets(spec).contains(&name)) {
+        return Err(status(
+            tonic::Code::FailedPrecondition,
+            &format!("app {} uses secret `{name}`", spec.name),
+            "E0612",
+            "apply the app without it first, and wait for the rollout",
+        ));
+    }
+    Ok(Change::Trust(TrustChange::RemoveSecret { name }))
+}
+
+pub(crate) fn list_secrets(replica: &Replica) -> Result<Vec<String>, Status> {
+    Ok(require_mtls(replica.fleet().trust.as_deref())?.secrets.keys().cloned().collect())
+}
+
+fn invalid(reason: &str) -> Status {
+    status(tonic::Code::InvalidArgument, reason, "E0612", "see `flotilla secret put --help`")
+}
+
+/// Fails if a spec names a secret that the fleet does not have.
+pub(crate) fn check_secrets(fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
+    let none = BTreeMap::new();
+    let stored = fleet.trust.as_ref().map_or(&none, |trust| &trust.secrets);
+    let referenced = secrets(spec);
+    match referenced.iter().find(|name| !stored.contains_key(*name)) {
+        None => Ok(()),
+        Some(name) => Err(status(
+            tonic::Code::FailedPrecondition,
+            &format!("there is no secret `{name}`"),
+            "E0612",
+            "`flotilla secret put NAME -f FILE` makes it, in a closed cluster",
+        )),
+    }
+}

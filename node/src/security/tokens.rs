@@ -1,0 +1,99 @@
+//! When invitations and tokens expire, and which CA a token pins. PURE.
+//!
+//! [`Invitation::until`] is on the fleet's clock, which stands still while no node runs. So an invitation also records its
+//! calendar expiry, as a note at the end of [`Invitation::by`]: `ann from 10.0.0.9 (until 2027-01-31T12:00:00.000Z, CA
+//! 1f3a9c07)`. Version 0.2 keeps that text and shows it, whereas a new field would shut its nodes out of the cluster.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use flotilla_api::Token;
+use flotilla_raft_store::{Blob, Fleet, Invitation, Invitee, Timestamp, Trust};
+
+use super::{add_duration, caller::Clocks};
+
+const UNTIL: &str = " (until ";
+const PIN: &str = ", CA ";
+
+/// The parts of [`Invitation::by`]. Invitations of version 0.2 have only an issuer.
+pub(super) struct IssuerNote<'a> {
+    pub(super) issuer: &'a str,
+    expires: Option<Timestamp>,
+    /// See [`Token::pin_of`].
+    pub(super) pin: Option<&'a str>,
+}
+
+impl<'a> IssuerNote<'a> {
+    pub(super) fn of(invitation: &'a Invitation) -> Self {
+        let parse = || {
+            let (issuer, rest) = invitation.by.strip_suffix(')')?.rsplit_once(UNTIL)?;
+            let (time, pin) = rest.split_once(PIN).map_or((rest, None), |(time, pin)| (time, Some(pin)));
+            let since_epoch = humantime::parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?;
+            Some(Self { issuer, expires: Some(add_duration(Timestamp(0), since_epoch)), pin })
+        };
+        parse().unwrap_or(Self { issuer: &invitation.by, expires: None, pin: None })
+    }
+}
+
+/// An invitation that is valid for `ttl` from now. `authority` is the CA certificate that its token pins, if it has one.
+pub(super) fn new_invitation(
+    invitee: Invitee,
+    (uses, ttl): (u32, Duration),
+    issuer: &str,
+    ca: Option<&Blob>,
+    now: Clocks,
+) -> Invitation {
+    // RFC 3339 ends with the year 9999.
+    const LATEST_MS: u64 = 253_402_300_799_999;
+    let expires = UNIX_EPOCH + Duration::from_millis(add_duration(now.wall, ttl).0.min(LATEST_MS));
+    let pin = ca.map(|ca| format!("{PIN}{}", Token::pin_of(&ca.0))).unwrap_or_default();
+    let by = format!("{issuer}{UNTIL}{}{pin})", humantime::format_rfc3339_millis(expires));
+    Invitation { guest: invitee, until: add_duration(now.fleet, ttl), uses, by }
+}
+
+/// The calendar time at which an invitation of this fleet expires.
+pub(crate) fn expiry(fleet: &Fleet, invitation: &Invitation) -> Timestamp {
+    IssuerNote::of(invitation).expires.unwrap_or_else(|| fleet.wall_time(invitation.until))
+}
+
+pub(super) fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
+    let is_unexpired = IssuerNote::of(invitation).expires.is_none_or(|expires| now.wall < expires);
+    invitation.uses > 0 && now.fleet < invitation.until && is_unexpired
+}
+
+/// The invitations that can be used now, by id.
+pub(super) fn valid_invitations(trust: &Trust, now: Clocks) -> impl Iterator<Item = (&str, &Invitation)> {
+    trust.valid_invitations(now.fleet).filter(move |(_, invitation)| is_valid(invitation, now))
+}
+
+/// Whether a valid token may pin another CA than the newest.
+pub(super) fn any_pins_old_ca(trust: &Trust, now: Clocks) -> bool {
+    let newest = trust.authorities.last().map(|newest| Token::pin_of(&newest.certificate.0));
+    valid_invitations(trust, now).any(|(_, invitation)| match invitation.guest {
+        Invitee::Secret(_) | Invitee::User { .. } => IssuerNote::of(invitation).pin != newest.as_deref(),
+        Invitee::Hosts(_) | Invitee::Key(_) => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::KeyDigest;
+
+    use super::*;
+
+    #[test]
+    fn a_token_expires_by_the_wall_clock_even_if_the_fleet_clock_was_stopped() {
+        let at = |wall, fleet| Clocks { wall: Timestamp(wall), fleet: Timestamp(fleet) };
+        let (invitee, ca) = (Invitee::Secret(KeyDigest([1; 32])), Blob(vec![1]));
+        let token =
+            new_invitation(invitee, (1, Duration::from_secs(1)), "ann from ::1", Some(&ca), at(5_123, 100));
+        let note = IssuerNote::of(&token);
+        assert_eq!((note.issuer, note.pin), ("ann from ::1", Some(&*Token::pin_of(&ca.0))));
+        assert_eq!(expiry(&Fleet::default(), &token), Timestamp(6_123));
+        assert!(is_valid(&token, at(6_122, 1_099)));
+        assert!(!is_valid(&token, at(6_123, 100)), "the fleet was off");
+        assert!(!is_valid(&token, at(0, 1_100)), "the wall clock was set back");
+        let legacy = Invitation { by: "ann from ::1".to_owned(), ..token };
+        assert!(is_valid(&legacy, at(6_123, 100)));
+        assert_eq!(expiry(&Fleet::default(), &legacy), Timestamp(1_100));
+    }
+}

@@ -1,0 +1,235 @@
+//! Users and tokens of a closed cluster: who gives access, and how it is taken up.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
+
+use flotilla_api::{Token, v1};
+use flotilla_raft_store::{Change, Invitation, Invitee, KeyDigest, Role, Trust, TrustChange};
+use tonic::Status;
+
+use super::{
+    ca::{CertSubject, PublicKey, Signer},
+    caller::{Caller, Clocks, Principal},
+    data_key,
+    identity::digest,
+    join_tokens::internal_error,
+    preauth_limits::RateLimiter,
+    tokens::{self, IssuerNote},
+};
+use crate::{
+    clock,
+    replica::Replica,
+    server::error::{ApiError, status},
+};
+
+/// Longest life of a token. A request for more is refused.
+const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3600);
+/// Wrong tokens per second from one address, after which further wrong ones get a rate limit error.
+static BAD_TOKEN_LIMITER: RateLimiter = RateLimiter::new(10);
+
+/// A new token, and the change that adds its invitation to the fleet.
+pub(crate) struct IssuedToken {
+    pub(crate) token: String,
+    pub(crate) change: Change,
+}
+
+/// Makes a token with which `user` gets a certificate or, if that is `None`, with which nodes join.
+pub(crate) fn issue_token(
+    replica: &Replica,
+    user: Option<&str>,
+    (uses, ttl): (u32, Duration),
+    principal: Option<&Principal>,
+) -> Result<IssuedToken, Status> {
+    let fleet = replica.fleet();
+    let trust = require_mtls(fleet.trust.as_deref())?;
+    if ttl > TOKEN_TTL_MAX {
+        let reason = "a token is valid for at most 10 years";
+        return Err(status(tonic::Code::InvalidArgument, reason, "E0610", "use a shorter `--ttl`"));
+    }
+    let ca = trust.authorities.last().ok_or_else(|| Status::internal("the cluster has no authority"))?;
+    let token = Token::new(&ca.certificate.0, rand::random());
+    let secret = digest(&token.secret());
+    let invitee = match user {
+        Some(name) => Invitee::User { name: name.to_owned(), secret },
+        None => Invitee::Secret(secret),
+    };
+    let by = principal.map_or_else(String::new, ToString::to_string);
+    let name = format!("token-{:08x}", rand::random::<u32>());
+    let invitation =
+        tokens::new_invitation(invitee, (uses, ttl), &by, Some(&ca.certificate), Clocks::read(replica));
+    Ok(IssuedToken {
+        token: token.to_string(),
+        change: Change::Trust(TrustChange::Invite { name, invitation }),
+    })
+}
+
+pub(super) fn require_mtls(trust: Option<&Trust>) -> Result<&Trust, Status> {
+    trust.filter(|trust| !trust.is_open).ok_or_else(|| {
+        status(
+            tonic::Code::FailedPrecondition,
+            "this cluster is open: it asks nobody who they are, so nobody needs to be let in",
+            "E0608",
+            "`flotilla cluster status` says whether a cluster is open",
+        )
+    })
+}
+
+pub(crate) fn put_user(user: v1::User) -> Result<(String, Change), Status> {
+    let v1::User { name, role, apps, team, .. } = user;
+    let invalid = |reason: &str| {
+        status(tonic::Code::InvalidArgument, reason, "E0609", "see `flotilla cluster user add --help`")
+    };
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
+    if name.is_empty() || name.len() > 64 || !name.bytes().all(is_valid) {
+        return Err(invalid("the name of a user has 1 to 64 letters, digits, `-`, `_`, `.` or `@`"));
+    }
+    let role = match role.as_str() {
+        "viewer" => Role::Viewer,
+        "deployer" => Role::Deployer,
+        "operator" => Role::Operator,
+        "admin" => Role::Admin,
+        _ => return Err(invalid("a role is viewer, deployer, operator or admin")),
+    };
+    if !apps.is_empty() && role != Role::Deployer {
+        return Err(invalid("only a deployer can be limited to apps: the others see or steer all of them"));
+    }
+    if apps.len() > 64 || apps.iter().any(|app| app.is_empty() || app.len() > 256) {
+        return Err(invalid("a user is limited to at most 64 apps, names or labels"));
+    }
+    if !team.is_empty() && role == Role::Admin {
+        return Err(invalid("an admin cannot be confined to a team: give the user the role deployer"));
+    }
+    let change = Change::Trust(TrustChange::PutUser { name: name.clone(), role, apps });
+    Ok((name, change.in_team(Some(team.as_str()).filter(|team| !team.is_empty()), 0)))
+}
+
+pub(crate) fn list_users(replica: &Replica) -> Result<Vec<v1::User>, Status> {
+    let fleet = replica.fleet();
+    let users = require_mtls(fleet.trust.as_deref())?.users.iter();
+    let to_pb = |(name, user): (&String, &flotilla_raft_store::User)| v1::User {
+        name: name.clone(),
+        role: user.role.to_string(),
+        apps: user.apps.clone(),
+        team: user.team.clone().unwrap_or_default(),
+        keys: u32::try_from(user.keys.len()).unwrap_or(u32::MAX),
+    };
+    Ok(users.map(to_pb).collect())
+}
+
+pub(crate) fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
+    let fleet = replica.fleet();
+    let trust = require_mtls(fleet.trust.as_deref())?;
+    let invitation = tokens::valid_invitations(trust, Clocks::read(replica));
+    let mut pins: Vec<_> = trust.authorities.iter().map(|ca| Token::pin_of(&ca.certificate.0)).collect();
+    pins.extend(super::identity().ok_or(ApiError::Starting)?.verifying_pins());
+    let is_stale = |token: &Invitation| {
+        IssuerNote::of(token).pin.is_some_and(|pin| pins.iter().all(|valid_pin| valid_pin != pin))
+    };
+    let to_pb = |(id, invitation): (&str, &Invitation)| v1::Invitation {
+        id: id.to_owned(),
+        guest: match &invitation.guest {
+            Invitee::Hosts(hosts) => format!("nodes at {}", hosts.join(", ")),
+            Invitee::Key(_) => "a node that comes back".to_owned(),
+            Invitee::Secret(_) if is_stale(invitation) => {
+                "ended by a CA rotation: nodes with the token".to_owned()
+            }
+            // As a bearer token it needs no CA.
+            Invitee::User { name, .. } if is_stale(invitation) => {
+                format!("ended by a CA rotation, except for the HTTP API: user {name}")
+            }
+            Invitee::Secret(_) => "nodes with the token".to_owned(),
+            Invitee::User { name, .. } => format!("user {name}"),
+        },
+        uses: if is_stale(invitation) { 0 } else { invitation.uses },
+        until_ms: tokens::expiry(&fleet, invitation).0,
+        by: IssuerNote::of(invitation).issuer.to_owned(),
+    };
+    Ok(invitation.map(to_pb).collect())
+}
+
+/// Finds the name of the open invitation that a secret belongs to. Only wrong secrets are rate limited: many clients
+/// may share the address of a proxy, and 128 random bits cannot be guessed.
+pub(super) fn verify_token(
+    trust: &Trust,
+    (secret, from): (&[u8], IpAddr),
+    now: Clocks,
+    matches_secret: impl Fn(&Invitee, &KeyDigest) -> bool,
+) -> Result<String, Status> {
+    let hash = digest(secret);
+    let mut matching =
+        trust.invitations.iter().filter(|(_, invitation)| matches_secret(&invitation.guest, &hash));
+    if let Some((name, _)) = matching.find(|(_, invitation)| tokens::is_valid(invitation, now)) {
+        return Ok(name.clone());
+    }
+    if BAD_TOKEN_LIMITER.is_exhausted(from) {
+        return Err(status(
+            tonic::Code::Unavailable,
+            &format!("too many wrong tokens come from {from}"),
+            "E0610",
+            "try again in a second",
+        ));
+    }
+    BAD_TOKEN_LIMITER.record(from);
+    Err(status(
+        tonic::Code::PermissionDenied,
+        "the token has expired, was used or was revoked; an admin of the cluster can give a new one",
+        "E0610",
+        "for a node `flotilla cluster token create`, for a user `flotilla cluster user add`",
+    ))
+}
+
+/// What has to be decided before a user gets a certificate.
+pub(crate) struct Enrolment {
+    user: String,
+    key: PublicKey,
+    /// The change that adds the user's key; `None` = the fleet knows the key already.
+    pub(crate) change: Option<Change>,
+}
+
+pub(crate) fn enrol(
+    replica: &Replica,
+    request: &v1::EnrolRequest,
+    principal: Option<&Principal>,
+) -> Result<Enrolment, Status> {
+    let fleet = replica.fleet();
+    let trust = require_mtls(fleet.trust.as_deref())?;
+    let key =
+        PublicKey::parse(&request.public_key).ok_or_else(|| Status::invalid_argument("this is no key"))?;
+    let public = digest(&request.public_key);
+    if let Some(Principal { caller: Caller::User { name, .. }, key: Some(presented), .. }) = principal
+        && *presented == public
+    {
+        return Ok(Enrolment { user: name.clone(), key, change: None });
+    }
+    let matches_secret = |invitee: &Invitee, hash: &KeyDigest| matches!(invitee, Invitee::User { secret, .. } if secret == hash);
+    let from = principal.map_or(Ipv4Addr::UNSPECIFIED.into(), |principal| principal.from);
+    let invitation = verify_token(trust, (&request.secret, from), Clocks::read(replica), matches_secret)?;
+    let Invitee::User { name: user, .. } = trust.invitations[&invitation].guest.clone() else {
+        return Err(Status::internal("an invitation of a user is none"));
+    };
+    let change = TrustChange::AddKey { user: user.clone(), key: public, invitation };
+    Ok(Enrolment { user, key, change: Some(Change::Trust(change)) })
+}
+
+impl Enrolment {
+    pub(crate) fn reply(self, replica: &Replica) -> Result<v1::EnrolReply, Status> {
+        let fleet = replica.fleet();
+        let trust = require_mtls(fleet.trust.as_deref())?;
+        let identity = super::identity().ok_or(ApiError::Starting)?;
+        let sign = || {
+            let signer = Signer::of(trust, &data_key(&fleet, &identity)?)?;
+            signer.sign(CertSubject::User(&self.user), &self.key, clock::now())
+        };
+        let certificate = sign().map_err(internal_error)?;
+        Ok(v1::EnrolReply {
+            cluster_id: fleet.cluster.id.0.clone(),
+            cluster_name: fleet.cluster.name.clone(),
+            authority: trust.authorities.last().map(|ca| ca.certificate.0.clone()).unwrap_or_default(),
+            certificate,
+            addresses: fleet.members.values().map(|member| member.cluster_address.clone()).collect(),
+            user: self.user,
+        })
+    }
+}

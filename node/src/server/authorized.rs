@@ -1,0 +1,98 @@
+//! A request that the leader carries out for a caller: what the caller may change, and who it was, for the audit.
+
+use std::{ops::Deref, sync::Arc};
+
+use flotilla_raft_store::{ApplyResult, Change, Fleet, RequestId};
+use flotilla_spec::AppName;
+use tonic::{Request, Status};
+
+use super::error::ApiError;
+use crate::{
+    replica::Replica,
+    security::{self, Caller, Principal},
+    teams::{Denial, Scope, Visibility},
+};
+
+#[derive(Clone)]
+pub(super) struct CallerContext {
+    replica: Arc<Replica>,
+    pub(super) principal: Option<Principal>,
+}
+
+/// Proof that a caller may make a change, with the state against which that was checked.
+pub(super) struct Authorization {
+    pub(super) fleet: Arc<Fleet>,
+    scope: Scope,
+}
+
+impl Deref for CallerContext {
+    type Target = Arc<Replica>;
+
+    fn deref(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+}
+
+impl CallerContext {
+    pub(super) fn new<T>(replica: Arc<Replica>, request: &Request<T>) -> Self {
+        Self { replica, principal: request.extensions().get::<Principal>().cloned() }
+    }
+
+    /// The replica itself, to propose changes without naming the caller: those too early or too late for the audit.
+    pub(super) fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// Proposes a change like [`Replica::propose`]; in a closed cluster the audit records who asked for it.
+    pub(super) async fn propose(
+        &self,
+        mut request: Option<RequestId>,
+        change: Change,
+    ) -> Result<ApplyResult, ApiError> {
+        // Users choose their client names independently of each other. No user has a `/` in the name.
+        if let (Some(id), Some(Principal { caller: Caller::User { name, .. }, .. })) =
+            (&mut request, &self.principal)
+        {
+            id.client = format!("{name}/{}", id.client);
+        }
+        // Members of version 0.1 do not know this command, and there are none in closed clusters.
+        let change = match &self.principal {
+            Some(principal) if self.fleet().trust.is_some() => {
+                Change::By { who: principal.to_string(), change: Box::new(change) }
+            }
+            Some(_) | None => change,
+        };
+        self.replica.propose(request, change).await
+    }
+
+    pub(super) fn visibility(&self) -> Visibility {
+        Visibility::of(self.principal.as_ref())
+    }
+
+    /// Runs a check of what the caller may do. A denial is written to the audit log, with `what` as the change.
+    pub(super) fn authorize(
+        &self,
+        action: &str,
+        check: impl FnOnce(&Scope, &Fleet) -> Result<(), Denial>,
+    ) -> Result<Authorization, Status> {
+        let fleet = self.fleet();
+        let checked = Scope::of(&fleet, self.principal.as_ref())
+            .and_then(|scope| check(&scope, &fleet).map(|()| scope));
+        if let (Err(denial), Some(principal)) = (&checked, &self.principal) {
+            security::audit_denial(&self.replica, principal, action.to_owned(), denial.message.clone());
+        }
+        Ok(Authorization { scope: checked?, fleet })
+    }
+
+    /// Checks that the caller may change an app in a way that leaves its spec as it is.
+    pub(super) fn check_app(&self, app: &AppName) -> Result<(), Status> {
+        self.authorize(&format!("change {app}"), |scope, fleet| scope.check_app(fleet, app, None)).map(drop)
+    }
+}
+
+impl Authorization {
+    /// Makes the change one of the caller's team, if the caller is in one.
+    pub(super) fn bind(&self, change: Change) -> Change {
+        change.in_team(self.scope.team(), self.fleet.index)
+    }
+}

@@ -1,0 +1,151 @@
+//! Questions that every node answers for itself. The node that is asked first asks all others, and passes the answers on
+//! as they come.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_api::v1::{DumpRequest, NodeDump, NodeSurvey, SurveyRequest, fleet_client::FleetClient};
+use flotilla_raft_store::{Availability, Member, NodeId};
+use futures_util::{
+    Stream, StreamExt as _,
+    future::BoxFuture,
+    stream::{self, FuturesUnordered},
+};
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Request, Status, Streaming, transport::Channel};
+
+use super::{error::ApiError, fleet, forward};
+use crate::{
+    clock, diagnostics, node::NodeContext, peer::channel::PeerChannel, replica::Replica, teams::Visibility,
+};
+
+/// How long another node may take to say how it is, and to send what it has for a bug report.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
+const DUMP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An answer of a node, or the reason why there is none.
+pub(super) trait NodeResponse: Sized + Send + 'static {
+    type Question: Clone + Send + Sync + 'static;
+    const WITHIN: Duration;
+
+    fn unavailable(node: String, reason: String) -> Self;
+    fn local(shared: NodeContext, request: &Request<Self::Question>) -> BoxFuture<'static, Self>;
+    fn send(
+        client: FleetClient<Channel>,
+        request: Request<Self::Question>,
+    ) -> BoxFuture<'static, Result<Streaming<Self>, Status>>;
+    /// Called with the time on this machine when the node was asked, and how long its answer took.
+    fn with_timing(self, sent_ms: u64, round_trip: Duration) -> Self;
+}
+
+impl NodeResponse for NodeSurvey {
+    type Question = SurveyRequest;
+    const WITHIN: Duration = SURVEY_TIMEOUT;
+
+    fn unavailable(node: String, silent: String) -> Self {
+        Self { node, silent, ..Self::default() }
+    }
+
+    fn local(shared: NodeContext, request: &Request<SurveyRequest>) -> BoxFuture<'static, Self> {
+        Box::pin(diagnostics::collect(shared, Visibility::of_request(request), request.get_ref().clone()))
+    }
+
+    fn send(
+        mut client: FleetClient<Channel>,
+        request: Request<SurveyRequest>,
+    ) -> BoxFuture<'static, Result<Streaming<Self>, Status>> {
+        Box::pin(async move { Ok(client.survey(request).await?.into_inner()) })
+    }
+
+    /// The node looked at its clock some time between the question and the answer.
+    fn with_timing(self, sent_ms: u64, round_trip: Duration) -> Self {
+        let half = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX).div_ceil(2);
+        let ahead = i128::from(self.time_ms) - i128::from(sent_ms.saturating_add(half));
+        let clock_ahead_ms = i64::try_from(ahead).unwrap_or(i64::MAX);
+        Self { clock_ahead_ms, clock_error_ms: half, ..self }
+    }
+}
+
+impl NodeResponse for NodeDump {
+    type Question = DumpRequest;
+    const WITHIN: Duration = DUMP_TIMEOUT;
+
+    fn unavailable(node: String, silent: String) -> Self {
+        Self { node, silent, files: Vec::new() }
+    }
+
+    fn local(shared: NodeContext, _: &Request<DumpRequest>) -> BoxFuture<'static, Self> {
+        // Rendering takes long with thousands of apps, and others wait for this thread.
+        let task = tokio::task::spawn_blocking(move || diagnostics::dump::collect(&shared));
+        Box::pin(async { task.await.unwrap_or_default() })
+    }
+
+    fn send(
+        mut client: FleetClient<Channel>,
+        request: Request<DumpRequest>,
+    ) -> BoxFuture<'static, Result<Streaming<Self>, Status>> {
+        Box::pin(async move { Ok(client.dump(request).await?.into_inner()) })
+    }
+
+    fn with_timing(self, _: u64, _: Duration) -> Self {
+        self
+    }
+}
+
+/// The answers of all nodes, or of one if it is named, each as soon as it is there.
+pub(super) fn query_all<A: NodeResponse>(
+    shared: &NodeContext,
+    request: &Request<A::Question>,
+    node: &str,
+) -> Result<impl Stream<Item = Result<A, Status>> + Send + use<A>, Status> {
+    let replica = shared.replica()?;
+    let fleet = replica.fleet();
+    let is_selected = |member: &Member| {
+        member.availability != Availability::Left && (node.is_empty() || member.name == node)
+    };
+    let responses = FuturesUnordered::<BoxFuture<'static, A>>::new();
+    for (id, member) in fleet.members.iter().filter(|(_, member)| is_selected(member)) {
+        if *id == replica.me() {
+            responses.push(A::local(shared.clone(), request));
+        } else {
+            let forwarded = forward::mark(fleet::clone_request(request));
+            responses.push(Box::pin(query_peer(replica.clone(), *id, Member::clone(member), forwarded)));
+        }
+    }
+    if responses.is_empty() {
+        return Err(ApiError::NoSuchNode(node.to_owned()).into());
+    }
+    Ok(responses.map(Ok))
+}
+
+/// The answer of this node and no other.
+pub(super) fn query_local<A: NodeResponse>(
+    shared: &NodeContext,
+    request: &Request<A::Question>,
+) -> impl Stream<Item = Result<A, Status>> + Send + use<A> {
+    stream::once(A::local(shared.clone(), request)).map(Ok)
+}
+
+async fn query_peer<A: NodeResponse>(
+    replica: Arc<Replica>,
+    node: NodeId,
+    member: Member,
+    request: Request<A::Question>,
+) -> A {
+    let Member { name, binary_version, .. } = member;
+    let (sent_ms, start) = (clock::now().0, Instant::now());
+    let response = async {
+        let channel = replica
+            .peers
+            .channel(node, PeerChannel::Forwarded)
+            .map_err(|err| Status::unavailable(err.to_string()))?;
+        A::send(fleet::client(channel), request).await?.message().await
+    };
+    let reason = match timeout(A::WITHIN, response).await {
+        Ok(Ok(Some(response))) => return response.with_timing(sent_ms, start.elapsed()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            format!("it runs {binary_version}, which cannot be asked that")
+        }
+        Ok(Err(_) | Ok(None)) | Err(_) => "it does not answer".to_owned(),
+    };
+    A::unavailable(name, reason)
+}

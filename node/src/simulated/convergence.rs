@@ -1,0 +1,67 @@
+//! What must be the case once all trouble is over.
+
+use flotilla_raft_store::{Fleet, GenerationState, NodeId, Promotion, RolloutState};
+use flotilla_spec::AppName;
+
+use super::fake_proxy::FakeProxy;
+use crate::rollout::pace;
+
+/// What does waits for ever, and so does who waits for it.
+fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
+    let Some((generation, rollout)) = fleet.newest_rollout(name) else { return false };
+    let policy = &fleet.generations[&(name.clone(), generation)].spec.rollout;
+    let needs_promotion = !policy.auto_promote
+        && rollout.promotion == Promotion::AsSpecified
+        && !pace::is_expedited(fleet, name, generation);
+    let is_blocked = match rollout.state {
+        RolloutState::Progressing => needs_promotion,
+        RolloutState::Paused => true,
+        RolloutState::RollingBack
+        | RolloutState::RolledBack
+        | RolloutState::Completed
+        | RolloutState::Failed
+        | RolloutState::Superseded => false,
+    };
+    let has_started = rollout.steps.values().any(|step| step.share().is_some());
+    is_blocked
+        || (!has_started
+            && fleet.next_host_owners(name).keys().any(|next_owner| waits_for_a_user(fleet, next_owner)))
+}
+
+/// What is not yet as it should be in the end.
+pub(crate) fn convergence_error<'a>(
+    fleet: &Fleet,
+    nodes: impl Iterator<Item = (NodeId, &'a FakeProxy)> + Clone,
+) -> Option<String> {
+    for (name, app) in &fleet.apps {
+        let (generation, rollout) = fleet.newest_rollout(name)?;
+        if rollout.state == RolloutState::Progressing && waits_for_a_user(fleet, name) {
+            continue;
+        }
+        let is_settled = rollout.state.is_finished() || rollout.state == RolloutState::Paused;
+        if app.deleted || !is_settled {
+            return Some(format!("{name}: deleted {}, {generation} is {:?}", app.deleted, rollout.state));
+        }
+        for (id, proxy) in nodes.clone() {
+            let serving = proxy.serving_generation(name);
+            if serving != fleet.newest_serving_generation(id, name) {
+                return Some(format!("{name}: node {id} serves {serving:?}"));
+            }
+            // A rollout that stopped where it stood may stand on two generations, and a first one
+            // that failed may leave what it superseded.
+            if app.serving.is_none() || rollout.state == RolloutState::Paused {
+                continue;
+            }
+            let assigned: Vec<_> = fleet.assignments_of(id, name).map(|(generation, _)| generation).collect();
+            if assigned.iter().any(|generation| Some(*generation) != app.serving) {
+                return Some(format!("{name}: node {id} is asked for {assigned:?}"));
+            }
+        }
+        for (generation, record) in fleet.generations_of(name) {
+            if record.state == GenerationState::Draining {
+                return Some(format!("{name}: {generation} drains"));
+            }
+        }
+    }
+    None
+}

@@ -1,0 +1,122 @@
+//! Modules of filters on their way through the fleet: packed in its state, unpacked for the proxy, and let go by the leader
+//! when nobody needs them.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use flotilla_proxy::config::FilterModule;
+use flotilla_raft_store::{Change, Fleet, Module, ModulePart};
+use flotilla_spec::{AppSpec, ModuleDigest};
+use sha2::{Digest as _, Sha256};
+use tracing::{info, warn};
+
+use crate::replica::Replica;
+
+/// Level of zstd. Higher ones take many times as long and save little of a module.
+const ZSTD_LEVEL: i32 = 3;
+/// How often the leader looks for modules that nobody needs.
+const GC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The code of filters as the proxy takes it.
+pub(crate) type FilterModules = BTreeMap<ModuleDigest, FilterModule>;
+
+pub(crate) fn compress(code: &[u8]) -> anyhow::Result<ModulePart> {
+    let packed = zstd::bulk::compress(code, ZSTD_LEVEL).context("pack a part of a module")?;
+    Ok(ModulePart { size: code.len() as u64, packed: packed.into() })
+}
+
+/// The code of a module. The error says why it is not what its digest says. PURE, and takes a tenth of a second for the
+/// largest.
+pub(crate) fn decompress(digest: ModuleDigest, module: &Module) -> Result<Bytes, String> {
+    let mut code = Vec::with_capacity(usize::try_from(module.size).unwrap_or_default());
+    for part in &module.parts {
+        let size = usize::try_from(part.size).unwrap_or_default();
+        let decompressed = zstd::bulk::decompress(&part.packed, size);
+        code.extend(decompressed.map_err(|err| format!("module {digest} cannot be unpacked: {err}"))?);
+    }
+    match <[u8; 32]>::from(Sha256::digest(&code)) == digest.0 {
+        true => Ok(code.into()),
+        false => Err(format!("what was brought as module {digest} is something else: its digest differs")),
+    }
+}
+
+/// The code that an agent has unpacked. Generations that have the same module share it.
+#[derive(Default)]
+pub(crate) struct ModuleCache(FilterModules);
+
+impl ModuleCache {
+    /// The code for the filters of a spec; the error says what is missing.
+    pub(crate) async fn load(&mut self, fleet: &Fleet, spec: &AppSpec) -> Result<FilterModules, String> {
+        // What no generation has any more.
+        self.0.retain(|_, module| !module.is_unique());
+        let mut modules = FilterModules::new();
+        for filter in &spec.filter {
+            let Some(digest) = filter.module() else { continue };
+            let missing = || format!("filter {}: module {digest} is not on this node", filter.name);
+            let packed = fleet.modules.get(&digest).cloned().ok_or_else(missing)?;
+            let module = match self.0.get(&digest) {
+                Some(cached) => cached.clone(),
+                None => {
+                    let task = tokio::task::spawn_blocking(move || {
+                        decompress(digest, &packed).map(FilterModule::new)
+                    });
+                    let module = task.await.map_err(|err| err.to_string())??;
+                    self.0.insert(digest, module.clone());
+                    module
+                }
+            };
+            modules.insert(digest, module);
+        }
+        Ok(modules)
+    }
+}
+
+/// Lets modules go that no app has and nobody is about to apply. Every node runs this; it acts while the node leads.
+pub(crate) async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
+    let mut ticker = tokio::time::interval(GC_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticker.tick().await;
+        if replica.leader_term().is_none() {
+            continue;
+        }
+        for (module, change) in replica.fleet().expired_modules(replica.now()) {
+            match replica.propose(None, Change::Module { module, change }).await {
+                Ok(Ok(_)) => info!(%module, "module forgotten: no app has it"),
+                // Somebody has just asked for it.
+                Ok(Err(_)) => {}
+                Err(error) => warn!(%module, %error, "a module that no app has stays for now"),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn a_module_round_trips_and_corruption_is_detected() {
+        let code: Vec<u8> = (0..300_000_u32).flat_map(|number| (number / 7).to_le_bytes()).collect();
+        let parts = code.chunks(128 << 10).map(|part| Arc::new(compress(part).unwrap()));
+        let mut module = Module {
+            size: code.len() as u64,
+            parts: parts.collect(),
+            is_whole: true,
+            begun: 1,
+            since: Timestamp(1),
+        };
+        let packed: usize = module.parts.iter().map(|part| part.packed.len()).sum();
+        assert!(packed < code.len() / 2, "{packed}");
+        let digest = ModuleDigest::of(&code);
+        assert_eq!(decompress(digest, &module).unwrap(), code);
+        let last = module.parts.pop_back().unwrap();
+        assert!(decompress(digest, &module).unwrap_err().contains("its digest differs"));
+        let truncated = ModulePart { size: last.size, packed: last.packed.slice(..last.packed.len() / 2) };
+        module.parts.push_back(Arc::new(truncated));
+        assert!(decompress(digest, &module).unwrap_err().contains("cannot be unpacked"));
+    }
+}
