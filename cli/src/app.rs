@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 mod delete;
 mod describe;
+pub(crate) mod failed_apply;
 pub(crate) mod get;
 mod history;
 mod list;
@@ -13,21 +14,20 @@ pub(crate) mod prune;
 mod rollback;
 mod scale;
 pub(crate) mod schema;
-pub(crate) mod served;
 mod validate;
 
 use clap::Subcommand;
 use flotilla_api::v1::{AppDescription, DescribeAppRequest, ListAppsRequest};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     convert,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum AppCommand {
     Validate(validate::Args),
     Schema(schema::Args),
     Convert(convert::Args),
@@ -43,29 +43,29 @@ pub(crate) enum Verb {
     Ports(ports::Args),
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Validate(args) => validate::run(&args, shell),
-        Verb::Schema(args) => schema::run(&args, shell),
-        Verb::Convert(args) => convert::run(&args, shell),
-        Verb::Apply(args) => shell.block_on(apply::run(args, shell)),
-        Verb::Plan(args) => shell.block_on(plan::run(args, shell)),
-        Verb::List(args) => shell.block_on(list::run(args, shell)),
-        Verb::Describe(args) => shell.block_on(describe::run(args, shell)),
-        Verb::History(args) => shell.block_on(history::run(args, shell)),
-        Verb::Get(args) => shell.block_on(get::run(args, shell)),
-        Verb::Scale(args) => shell.block_on(scale::run(args, shell)),
-        Verb::Rollback(args) => shell.block_on(rollback::run(args, shell)),
-        Verb::Delete(args) => shell.block_on(delete::run(args, shell)),
-        Verb::Ports(args) => shell.block_on(ports::run(args, shell)),
+pub(crate) fn run(command: AppCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        AppCommand::Validate(args) => validate::run(&args, globals),
+        AppCommand::Schema(args) => schema::run(&args, globals),
+        AppCommand::Convert(args) => convert::run(&args, globals),
+        AppCommand::Apply(args) => globals.block_on(apply::run(args, globals)),
+        AppCommand::Plan(args) => globals.block_on(plan::run(args, globals)),
+        AppCommand::List(args) => globals.block_on(list::run(args, globals)),
+        AppCommand::Describe(args) => globals.block_on(describe::run(args, globals)),
+        AppCommand::History(args) => globals.block_on(history::run(args, globals)),
+        AppCommand::Get(args) => globals.block_on(get::run(args, globals)),
+        AppCommand::Scale(args) => globals.block_on(scale::run(args, globals)),
+        AppCommand::Rollback(args) => globals.block_on(rollback::run(args, globals)),
+        AppCommand::Delete(args) => globals.block_on(delete::run(args, globals)),
+        AppCommand::Ports(args) => globals.block_on(ports::run(args, globals)),
     }
 }
 
 /// Asks for everything that the fleet knows about one app. The failure for an unknown app suggests another name.
 async fn describe(client: &Client, app: &str) -> Result<AppDescription, Failure> {
     let request = DescribeAppRequest { app: app.to_owned() };
-    let described = client.read(async |channel| fleet(channel).describe_app(request.clone()).await).await;
-    match described {
+    let result = client.read(async |channel| fleet(channel).describe_app(request.clone()).await).await;
+    match result {
         Ok(description) => Ok(description),
         Err(failure) => Err(with_suggestion(client, app, failure).await),
     }
@@ -76,8 +76,8 @@ pub(crate) async fn with_suggestion(client: &Client, app: &str, failure: Failure
     if failure.exit != Exit::NotFound {
         return failure;
     }
-    let asked = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
-    let Ok(reply) = asked else { return failure };
+    let result = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
+    let Ok(reply) = result else { return failure };
     let names: Vec<&str> = reply.apps.iter().map(|app| app.name.as_str()).collect();
     match suggestion(app, &names) {
         Some(help) => failure.help(help),
@@ -97,8 +97,8 @@ fn suggestion(app: &str, names: &[&str]) -> Option<String> {
     }
     let nearest = names.iter().map(|name| (strsim::damerau_levenshtein(app, name), name)).min()?;
     // One typing mistake per three letters is allowed.
-    if let (mistakes, name) = nearest
-        && mistakes <= app.chars().count() / 3
+    if let (distance, name) = nearest
+        && distance <= app.chars().count() / 3
     {
         return Some(format!("did you mean `{name}`?"));
     }
@@ -116,14 +116,14 @@ mod tests {
     use super::suggestion;
 
     #[test]
-    fn a_name_that_is_nearly_right_is_suggested_and_otherwise_all_are_listed() {
-        for (typed, names, help) in [
+    fn a_similar_name_is_suggested_and_otherwise_all_names_are_listed() {
+        for (input, names, help) in [
             ("wbe", &["mail", "web"][..], Some("did you mean `web`?")),
             ("shop", &["mail", "web"], Some("there are: mail, web")),
             ("web", &["mail", "web"], None),
             ("web", &[], Some("the fleet has no apps yet: `flotilla app apply -f FILE` makes one")),
         ] {
-            assert_eq!(suggestion(typed, names).as_deref(), help, "{typed} in {names:?}");
+            assert_eq!(suggestion(input, names).as_deref(), help, "{input} in {names:?}");
         }
         let many: Vec<String> = (0..12).map(|number| format!("app-{number}")).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();

@@ -15,7 +15,7 @@ use crate::{
     debug, dev, events,
     exit::{Exit, Failure},
     explain, lb, logs, man, node,
-    output::{ColorChoice, Output, To, ToParser, Typed},
+    output::{ColorChoice, Output, OutputArg, OutputTarget, OutputTargetParser},
     proxy,
     regions::Region,
     rollout, secret, sync, tap, target, team, top,
@@ -43,14 +43,14 @@ Exit codes:
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) globals: Globals,
+    pub(crate) globals: RawGlobalArgs,
     #[command(subcommand)]
-    pub(crate) verb: Verb,
+    pub(crate) verb: CliCommand,
 }
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
-pub(crate) struct Globals {
+pub(crate) struct RawGlobalArgs {
     /// Nodes to ask, comma-separated, tried in order [default: those of the context, else 127.0.0.1:7400]
     #[arg(long, global = true, env = "FLOTILLA_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
     addr: Option<Vec<String>>,
@@ -59,8 +59,8 @@ pub(crate) struct Globals {
     #[arg(long, global = true, env = "FLOTILLA_CONTEXT", value_name = "NAME")]
     context: Option<String>,
     /// Output format; `wide` is a table with more columns, `yaml` and `toml` are for `app get` only, `short` is for `check`
-    #[arg(short, long, global = true, value_parser = ToParser, value_name = "FORMAT", default_value = "table")]
-    output: To,
+    #[arg(short, long, global = true, value_parser = OutputTargetParser, value_name = "FORMAT", default_value = "table")]
+    output: OutputTarget,
     /// Print only answers and errors, no progress and no hints
     #[arg(short, long, global = true)]
     quiet: bool,
@@ -79,7 +79,7 @@ pub(crate) struct Globals {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CliCommand {
     Dev(dev::Args),
     /// Run a node, and list, drain or remove the nodes of a cluster
     #[command(
@@ -88,7 +88,7 @@ pub(crate) enum Verb {
   flotilla node run -f /etc/flotilla/node.toml
   flotilla node list --watch"
     )]
-    Node(node::Verb),
+    Node(node::NodeCommand),
     Proxy(proxy::Args),
     /// Make a cluster, add nodes to it and show its health
     #[command(
@@ -98,7 +98,7 @@ pub(crate) enum Verb {
   flotilla --addr 10.0.0.2 cluster join 10.0.0.1
   flotilla cluster status"
     )]
-    Cluster(cluster::Verb),
+    Cluster(cluster::ClusterCommand),
     /// Manage the apps that the fleet serves
     #[command(
         subcommand,
@@ -107,7 +107,7 @@ pub(crate) enum Verb {
   flotilla app apply -f web.toml
   flotilla app rollback web"
     )]
-    App(app::Verb),
+    App(app::AppCommand),
     /// Follow and steer the rollouts of apps
     #[command(
         subcommand,
@@ -116,7 +116,7 @@ pub(crate) enum Verb {
   flotilla rollout status web --watch
   flotilla rollout events web"
     )]
-    Rollout(rollout::Verb),
+    Rollout(rollout::RolloutCommand),
     /// Take single targets of apps out for repairs, and weigh them
     #[command(
         subcommand,
@@ -124,7 +124,7 @@ pub(crate) enum Verb {
   flotilla target list web
   flotilla target drain web 10.0.0.11:3000"
     )]
-    Target(target::Verb),
+    Target(target::TargetCommand),
     Sync(sync::Args),
     /// Keep load balancers outside the fleet informed of where apps serve
     #[command(
@@ -133,7 +133,7 @@ pub(crate) enum Verb {
   flotilla balancer list
   flotilla balancer add haproxy edge --address 10.0.0.9:9999 --app web"
     )]
-    Balancer(balancer::Verb),
+    Balancer(balancer::BalancerCommand),
     /// Export configuration for a load balancer that the fleet cannot reach itself
     #[command(
         subcommand,
@@ -141,7 +141,7 @@ pub(crate) enum Verb {
   flotilla lb export haproxy > haproxy.cfg
   flotilla lb export nginx --servers-only --file /etc/nginx/flotilla.conf --watch --exec 'nginx -s reload'"
     )]
-    Lb(lb::Verb),
+    Lb(lb::LbCommand),
     Top(top::Args),
     Tap(tap::Args),
     Check(check::Args),
@@ -155,7 +155,7 @@ pub(crate) enum Verb {
   flotilla secret put shop -f shop.pem       then, in a spec: certificate = \"secret:shop\"
   flotilla secret list"
     )]
-    Secret(secret::Verb),
+    Secret(secret::SecretCommand),
     /// Manage teams that share the fleet: their grants, quotas and apps
     #[command(
         subcommand,
@@ -163,7 +163,7 @@ pub(crate) enum Verb {
   flotilla team add shop --host '*.shop.example' --port 443 --target-net 10.1.0.0/16 --max-apps 50
   flotilla cluster user add ann --role deployer --team shop"
     )]
-    Team(Box<team::Verb>),
+    Team(Box<team::TeamCommand>),
     /// Manage the certificates that all nodes serve with
     #[command(
         subcommand,
@@ -171,7 +171,7 @@ pub(crate) enum Verb {
   flotilla cert import shop.example --cert shop.pem --key shop.key
   flotilla cert list"
     )]
-    Cert(cert::Verb),
+    Cert(cert::CertCommand),
     /// Manage your certificates for closed clusters
     #[command(
         subcommand,
@@ -179,7 +179,7 @@ pub(crate) enum Verb {
   flotilla context list
   flotilla context export fra | ssh laptop flotilla context add fra"
     )]
-    Context(context::Verb),
+    Context(context::ContextCommand),
     /// Send test traffic through a proxy and count the answers; `flotilla ping` is short for `flotilla bench ping`
     #[command(
         subcommand,
@@ -187,7 +187,7 @@ pub(crate) enum Verb {
   flotilla bench ping http://localhost:8080
   flotilla bench balance http://localhost:8080 -n 300"
     )]
-    Bench(bench::Verb),
+    Bench(bench::BenchCommand),
     #[command(hide = true)]
     Ping(bench::PingArgs),
     #[command(hide = true)]
@@ -200,7 +200,7 @@ pub(crate) enum Verb {
         after_help = "Examples:
   flotilla debug dump -o report.tar.gz"
     )]
-    Debug(debug::Verb),
+    Debug(debug::DebugCommand),
     Completion(completion::Args),
     #[command(name = "__complete", hide = true)]
     Complete(complete::Args),
@@ -213,62 +213,63 @@ pub(crate) enum Verb {
 }
 
 /// Address of the node on this machine.
-const LOCAL: &str = "127.0.0.1:7400";
+const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
 
 /// The global flags, resolved, which every verb receives.
 #[derive(Clone, Debug)]
-pub(crate) struct Shell {
+pub(crate) struct GlobalArgs {
     pub(crate) output: Output,
     addresses: Vec<String>,
     /// The clusters of `--context`, with the addresses of their nodes, if it names several.
     regions: Vec<(String, Vec<String>)>,
     /// File that `-o` names instead of a format.
-    pub(crate) file: Option<PathBuf>,
+    pub(crate) output_file: Option<PathBuf>,
     /// One was named that is not there.
     pub(crate) unknown_context: Option<String>,
     timeout: Option<Duration>,
     pub(crate) verbose: u8,
-    /// The value of `-o` as typed. [`Shell::output`] has it resolved to a table or JSON.
-    pub(crate) typed: Typed,
+    /// The value of `-o` as typed. [`GlobalArgs::output`] has it resolved to a table or JSON.
+    pub(crate) output_arg: OutputArg,
 }
 
-impl Globals {
-    pub(crate) fn shell(&self) -> Shell {
-        let wanted = self.context.clone().filter(|name| !name.is_empty());
-        let several = wanted.as_deref().filter(|name| *name == "all" || name.contains(','));
-        let is_several = several.is_some();
-        let (regions, missing) = several.map(|names| regions(names, Contexts::load())).unwrap_or_default();
-        let (addresses, unknown_context) = match (&self.addr, wanted.or_else(store::current)) {
+impl RawGlobalArgs {
+    pub(crate) fn resolve(&self) -> GlobalArgs {
+        let requested = self.context.clone().filter(|name| !name.is_empty());
+        let multiple = requested.as_deref().filter(|name| *name == "all" || name.contains(','));
+        let is_multiple = multiple.is_some();
+        let (regions, missing) =
+            multiple.map(|names| resolve_regions(names, Contexts::load())).unwrap_or_default();
+        let (addresses, unknown_context) = match (&self.addr, requested.or_else(store::current)) {
             // Each of them has addresses of its own.
-            _ if is_several => (Vec::new(), missing),
-            (Some(typed), _) => (typed.clone(), None),
-            (None, None) => (vec![LOCAL.to_owned()], None),
+            _ if is_multiple => (Vec::new(), missing),
+            (Some(output_arg), _) => (output_arg.clone(), None),
+            (None, None) => (vec![DEFAULT_ADDRESS.to_owned()], None),
             (None, Some(name)) => match Contexts::load().all.into_iter().find(|(known, _)| *known == name) {
                 Some((_, context)) => (context.addresses, None),
                 None => (Vec::new(), Some(name)),
             },
         };
-        let (typed, file) = match &self.output {
-            To::Format(typed) => (*typed, None),
-            To::File(file) => (Typed::default(), Some(file.clone())),
+        let (output_arg, output_file) = match &self.output {
+            OutputTarget::Format(output_arg) => (*output_arg, None),
+            OutputTarget::File(output_file) => (OutputArg::default(), Some(output_file.clone())),
         };
-        Shell {
+        GlobalArgs {
             unknown_context,
-            output: Output::new(typed.format(), self.quiet, !self.no_headers, self.color),
-            addresses: complete_addresses(&addresses),
+            output: Output::new(output_arg.format(), self.quiet, !self.no_headers, self.color),
+            addresses: normalize_addresses(&addresses),
             regions,
-            file,
+            output_file,
             timeout: self.timeout,
             verbose: self.verbose,
-            typed,
+            output_arg,
         }
     }
 }
 
 /// The clusters that a list of names stands for, and the first name that is not known. PURE.
-fn regions(names: &str, contexts: Contexts) -> (Vec<(String, Vec<String>)>, Option<String>) {
+fn resolve_regions(names: &str, contexts: Contexts) -> (Vec<(String, Vec<String>)>, Option<String>) {
     let known =
-        contexts.all.into_iter().map(|(name, context)| (name, complete_addresses(&context.addresses)));
+        contexts.all.into_iter().map(|(name, context)| (name, normalize_addresses(&context.addresses)));
     let known: Vec<_> = known.collect();
     if names == "all" {
         let missing = known.is_empty().then(|| names.to_owned());
@@ -285,13 +286,18 @@ fn regions(names: &str, contexts: Contexts) -> (Vec<(String, Vec<String>)>, Opti
     (regions, None)
 }
 
-fn complete_addresses(typed: &[String]) -> Vec<String> {
-    typed.iter().map(|address| address.trim()).filter(|address| !address.is_empty()).map(with_port).collect()
+fn normalize_addresses(addresses: &[String]) -> Vec<String> {
+    addresses
+        .iter()
+        .map(|address| address.trim())
+        .filter(|address| !address.is_empty())
+        .map(with_default_port)
+        .collect()
 }
 
-impl Shell {
+impl GlobalArgs {
     pub(crate) fn client(&self) -> Client {
-        Client::new(&self.addresses).with_timeout(self.answer_within())
+        Client::new(&self.addresses).with_timeout(self.request_timeout())
     }
 
     /// Whether the command is about several clusters.
@@ -301,13 +307,13 @@ impl Shell {
 
     /// The clusters that the command is about, each with a shell for it alone.
     pub(crate) fn regions(&self) -> Vec<Region> {
-        let alone = || Self { regions: Vec::new(), ..self.clone() };
+        let without_regions = || Self { regions: Vec::new(), ..self.clone() };
         if self.regions.is_empty() {
-            return vec![Region { name: String::new(), shell: alone() }];
+            return vec![Region { name: String::new(), globals: without_regions() }];
         }
         let region = |(name, addresses): &(String, Vec<String>)| Region {
             name: name.clone(),
-            shell: Self { addresses: addresses.clone(), ..alone() },
+            globals: Self { addresses: addresses.clone(), ..without_regions() },
         };
         self.regions.iter().map(region).collect()
     }
@@ -318,11 +324,11 @@ impl Shell {
             output,
             addresses: Vec::new(),
             regions: Vec::new(),
-            file: None,
+            output_file: None,
             unknown_context: None,
             timeout: None,
             verbose: 0,
-            typed: Typed::Table,
+            output_arg: OutputArg::Table,
         }
     }
 
@@ -332,7 +338,7 @@ impl Shell {
 
     /// Checks that at most one node is named, for a request to one node and no other. `which` says in the failure which
     /// node to name.
-    pub(crate) fn one_address(&self, which: &str) -> Result<(), Failure> {
+    pub(crate) fn require_single_address(&self, which: &str) -> Result<(), Failure> {
         match self.addresses.len() {
             0 | 1 => Ok(()),
             count => Err(Failure::usage(format!(
@@ -343,43 +349,43 @@ impl Shell {
     }
 
     /// How long to wait for one answer: `--timeout`, or 30 s without it.
-    pub(crate) fn answer_within(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
     }
 
     /// How long to wait for a rollout: `--timeout`, or 10 min without it.
-    pub(crate) fn rollout_within(&self) -> Duration {
+    pub(crate) fn rollout_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(600))
     }
 
     /// Runs a verb that talks to nodes to its end, on a runtime with a single thread.
     pub(crate) fn block_on(
         &self,
-        verb: impl Future<Output = Result<Exit, Failure>>,
+        command: impl Future<Output = Result<Exit, Failure>>,
     ) -> Result<Exit, Failure> {
         self.log_to_stderr();
-        run(Box::pin(verb))
+        run_boxed(Box::pin(command))
     }
 
     /// Logs to stderr as `-v` asks for: `-v` shows what the client tries, `-vv` what its libraries do.
     fn log_to_stderr(&self) {
         match self.verbose {
             0 => {}
-            1 => self.log("flotilla_cli=debug"),
-            _ => self.log("debug"),
+            1 => self.init_logging("flotilla_cli=debug"),
+            _ => self.init_logging("debug"),
         }
     }
 
     /// Logs to stderr even without `-v`, for a verb that keeps running and has no other way to say what it does.
     pub(crate) fn log_to_stderr_always(&self) {
         match (self.output.quiet, self.verbose) {
-            (true, _) => self.log("warn"),
-            (false, 0) => self.log("info"),
-            (false, _) => self.log("debug"),
+            (true, _) => self.init_logging("warn"),
+            (false, 0) => self.init_logging("info"),
+            (false, _) => self.init_logging("debug"),
         }
     }
 
-    pub(crate) fn log(&self, level: &str) {
+    pub(crate) fn init_logging(&self, level: &str) {
         // A logger that is installed already, as in a test, serves as well.
         drop(
             tracing_subscriber::fmt()
@@ -393,7 +399,7 @@ impl Shell {
 
 /// Completes the address of a node: adds the gRPC port 7400 if there is none, and strips `http://` and trailing
 /// slashes.
-pub(crate) fn with_port(address: &str) -> String {
+pub(crate) fn with_default_port(address: &str) -> String {
     let address = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
     let has_port = address.rsplit_once(':').is_some_and(|(host, port)| {
         port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']'))
@@ -406,13 +412,13 @@ pub(crate) fn with_port(address: &str) -> String {
 }
 
 /// On the heap, so that a runtime is compiled once and not for each verb.
-fn run(verb: Pin<Box<dyn Future<Output = Result<Exit, Failure>> + '_>>) -> Result<Exit, Failure> {
-    let verb = async {
-        let outcome = verb.await;
+fn run_boxed(command: Pin<Box<dyn Future<Output = Result<Exit, Failure>> + '_>>) -> Result<Exit, Failure> {
+    let command = async {
+        let outcome = command.await;
         context::key::renew().await;
         outcome
     };
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(verb)
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
 }
 
 #[cfg(test)]
@@ -422,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tree_of_verbs_is_consistent() {
+    fn the_command_tree_is_consistent() {
         Cli::command().debug_assert();
     }
 
@@ -442,18 +448,18 @@ mod tests {
         };
         let named = |names: &str| {
             let contexts = Contexts { all: ["ams", "fra", "sin"].map(context).into() };
-            let (regions, missing) = regions(names, contexts);
+            let (regions, missing) = resolve_regions(names, contexts);
             (regions.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(" "), missing)
         };
         assert_eq!(named("all"), ("ams fra sin".to_owned(), None));
         assert_eq!(named("sin, ams,sin"), ("sin ams".to_owned(), None));
         assert_eq!(named("fra,syd"), (String::new(), Some("syd".to_owned())));
-        assert_eq!(regions("all", Contexts::default()).1.as_deref(), Some("all"));
+        assert_eq!(resolve_regions("all", Contexts::default()).1.as_deref(), Some("all"));
     }
 
     #[test]
     fn an_address_without_a_port_means_the_grpc_port() {
-        for (typed, meant) in [
+        for (input, expected) in [
             ("10.0.0.7", "10.0.0.7:7400"),
             ("n1.example:9", "n1.example:9"),
             ("::1", "[::1]:7400"),
@@ -461,7 +467,7 @@ mod tests {
             ("[::1]:9", "[::1]:9"),
             ("http://n1.example:7400/", "n1.example:7400"),
         ] {
-            assert_eq!(with_port(typed), meant);
+            assert_eq!(with_default_port(input), expected);
         }
     }
 }

@@ -7,16 +7,16 @@ use tokio::time::{Duration, sleep};
 use tonic::{Response, Status};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    humanize::{local_time, rfc3339},
     json,
-    output::{Format, line},
-    view::{moment, rfc3339},
+    output::{Format, json_line},
 };
 
 /// How long to wait before a watch that broke off is begun again.
-const RETRY: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Show who changed what, from where, and whether it was done
 ///
@@ -31,9 +31,9 @@ pub(crate) struct Args {
     follow: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut request = WatchAuditRequest { after: 0, follow: args.follow };
-    let mut client = shell.client();
+    let mut client = globals.client();
     if !args.follow {
         let reply = client.read(async |channel| {
             let mut stream = cluster(channel).watch_audit(request).await?.into_inner();
@@ -41,32 +41,33 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
             reply.map(Response::new).ok_or_else(|| Status::unavailable("the answer broke off"))
         });
         let entries = reply.await?.entries;
-        shell.output.emit(
+        globals.output.emit(
             "AuditList",
-            || json!({ "items": json::list(&entries, one) }),
-            |_| lines(&entries),
+            || json!({ "items": json::list(&entries, entry_json) }),
+            |_| render(&entries),
         )?;
         return Ok(Exit::Done);
     }
-    client.learn().await;
+    client.discover_nodes().await;
     loop {
         let mut stream = client.read(async |channel| cluster(channel).watch_audit(request).await).await?;
         // One that breaks is opened again, after what it has told.
         while let Some(reply) = crate::exit::next_message(&mut stream).await? {
-            match shell.output.format {
-                Format::Json => {
-                    reply.entries.iter().for_each(|entry| println!("{}", line("Audit", one(entry))))
-                }
+            match globals.output.format {
+                Format::Json => reply
+                    .entries
+                    .iter()
+                    .for_each(|entry| println!("{}", json_line("Audit", entry_json(entry)))),
                 Format::Table | Format::Wide if reply.entries.is_empty() => {}
-                Format::Table | Format::Wide => println!("{}", lines(&reply.entries)),
+                Format::Table | Format::Wide => println!("{}", render(&reply.entries)),
             }
             request.after = reply.index;
         }
-        sleep(RETRY).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
-fn one(entry: &AuditEntry) -> Value {
+fn entry_json(entry: &AuditEntry) -> Value {
     json!({
         "revision": entry.index,
         "time": rfc3339(entry.time_ms),
@@ -76,11 +77,17 @@ fn one(entry: &AuditEntry) -> Value {
     })
 }
 
-fn lines(entries: &[AuditEntry]) -> String {
+fn render(entries: &[AuditEntry]) -> String {
     let zone = TimeZone::system();
     let line = |entry: &AuditEntry| {
         let outcome = if entry.refusal.is_empty() { "done" } else { &entry.refusal };
-        format!("{}  {}  {}: {}: {outcome}", moment(entry.time_ms, &zone), entry.index, entry.who, entry.what)
+        format!(
+            "{}  {}  {}: {}: {outcome}",
+            local_time(entry.time_ms, &zone),
+            entry.index,
+            entry.who,
+            entry.what
+        )
     };
     entries.iter().map(line).collect::<Vec<_>>().join("\n")
 }

@@ -8,12 +8,12 @@ mod remove;
 use clap::Subcommand;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum BalancerCommand {
     List(list::Args),
     Describe(describe::Args),
     /// Start telling a load balancer where apps serve
@@ -26,15 +26,15 @@ pub(crate) enum Verb {
   flotilla balancer add agent-check edge-agents --port 7402
   flotilla balancer add tcp-check web-check --port 7410 --app web"
     )]
-    Add(add::Verb),
+    Add(add::AddCommand),
     Remove(remove::Args),
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::List(args) => shell.block_on(list::run(args, shell)),
-        Verb::Describe(args) => shell.block_on(describe::run(args, shell)),
-        Verb::Add(verb) => shell.block_on(add::run(verb, shell)),
-        Verb::Remove(args) => shell.block_on(remove::run(args, shell)),
+pub(crate) fn run(command: BalancerCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        BalancerCommand::List(args) => globals.block_on(list::run(args, globals)),
+        BalancerCommand::Describe(args) => globals.block_on(describe::run(args, globals)),
+        BalancerCommand::Add(command) => globals.block_on(add::run(command, globals)),
+        BalancerCommand::Remove(args) => globals.block_on(remove::run(args, globals)),
     }
 }

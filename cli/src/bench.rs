@@ -21,15 +21,15 @@ use tokio_util::sync::CancellationToken;
 use self::{
     address::{Address, Family},
     exchange::{Http, Protocol},
-    load::{Load, Tally},
+    load::{Load, LoadStats},
 };
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum BenchCommand {
     Ping(PingArgs),
     Balance(BalanceArgs),
     Simulate(SimulateArgs),
@@ -42,7 +42,7 @@ pub(crate) enum Verb {
   flotilla bench ping http://localhost:8080/healthz")]
 pub(crate) struct PingArgs {
     #[command(flatten)]
-    at: At,
+    at: ConnectArgs,
     /// Number of exchanges
     #[arg(short, default_value = "10", value_name = "COUNT")]
     n: NonZeroU64,
@@ -61,7 +61,7 @@ pub(crate) struct PingArgs {
   flotilla bench balance http://localhost:8080")]
 pub(crate) struct BalanceArgs {
     #[command(flatten)]
-    at: At,
+    at: ConnectArgs,
     /// Number of connections
     #[arg(short, default_value = "300", value_name = "COUNT")]
     n: NonZeroU64,
@@ -78,7 +78,7 @@ pub(crate) struct BalanceArgs {
   flotilla bench simulate http://localhost:8080 --rate 500 --duration 5s")]
 pub(crate) struct SimulateArgs {
     #[command(flatten)]
-    at: At,
+    at: ConnectArgs,
     /// Number of clients at the same time
     #[arg(short, long = "connections", default_value = "50", value_name = "COUNT")]
     c: NonZeroU32,
@@ -104,7 +104,7 @@ pub(crate) struct SimulateArgs {
 
 /// The address to connect to, and the protocol to speak there.
 #[derive(Debug, clap::Args)]
-struct At {
+struct ConnectArgs {
     /// Address to connect to: host:port, `[v6]:port` or http://host:port/path
     #[arg(value_name = "ADDR", value_parser = Address::parse)]
     address: Address,
@@ -119,29 +119,29 @@ struct At {
     v6: bool,
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Ping(args) => shell.block_on(args.run(shell)),
-        Verb::Balance(args) => shell.block_on(args.run(shell)),
-        Verb::Simulate(args) => shell.block_on(args.run(shell)),
+pub(crate) fn run(command: BenchCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        BenchCommand::Ping(args) => globals.block_on(args.run(globals)),
+        BenchCommand::Balance(args) => globals.block_on(args.run(globals)),
+        BenchCommand::Simulate(args) => globals.block_on(args.run(globals)),
     }
 }
 
 impl PingArgs {
-    pub(crate) async fn run(self, shell: &Shell) -> Result<Exit, Failure> {
+    pub(crate) async fn run(self, globals: &GlobalArgs) -> Result<Exit, Failure> {
         let protocol = self.at.protocol(Some(self.size), false).without_body();
         let load = Load {
             exchanges: Some(self.n.get()),
             is_reconnecting: true,
-            ..self.at.load(protocol, shell).await?
+            ..self.at.base_load(protocol, globals).await?
         };
-        let (exit, _) = finish("Ping", &self.at, load, shell).await?;
+        let (exit, _) = run_and_report("Ping", &self.at, load, globals).await?;
         Ok(exit)
     }
 }
 
 impl BalanceArgs {
-    pub(crate) async fn run(self, shell: &Shell) -> Result<Exit, Failure> {
+    pub(crate) async fn run(self, globals: &GlobalArgs) -> Result<Exit, Failure> {
         /// Clients at the same time: enough to be quick, few enough that a policy that counts connections sees them
         /// come and go.
         const CONNECTIONS: u32 = 10;
@@ -150,18 +150,18 @@ impl BalanceArgs {
             connections: CONNECTIONS,
             exchanges: Some(self.n.get()),
             is_reconnecting: true,
-            ..self.at.load(protocol, shell).await?
+            ..self.at.base_load(protocol, globals).await?
         };
-        let (exit, tally) = finish("Balance", &self.at, load, shell).await?;
-        if let Some(hint) = report::hint(&tally) {
-            shell.output.note(hint);
+        let (exit, stats) = run_and_report("Balance", &self.at, load, globals).await?;
+        if let Some(hint) = report::hint(&stats) {
+            globals.output.note(hint);
         }
         Ok(exit)
     }
 }
 
 impl SimulateArgs {
-    pub(crate) async fn run(self, shell: &Shell) -> Result<Exit, Failure> {
+    pub(crate) async fn run(self, globals: &GlobalArgs) -> Result<Exit, Failure> {
         const EXCHANGES: NonZeroU64 = NonZeroU64::new(10_000).expect("not zero");
         const SIZE: NonZeroU32 = NonZeroU32::new(64).expect("not zero");
         let size = if self.at.is_http() { self.size } else { self.size.or(Some(SIZE)) };
@@ -173,17 +173,17 @@ impl SimulateArgs {
             duration: self.duration,
             rate: self.rate.map(NonZeroU32::get),
             is_reconnecting: self.reconnect,
-            ..self.at.load(protocol, shell).await?
+            ..self.at.base_load(protocol, globals).await?
         };
-        let (exit, tally) = finish("Simulation", &self.at, load, shell).await?;
-        if let Some(hint) = report::hint(&tally).filter(|_| self.identify) {
-            shell.output.note(hint);
+        let (exit, stats) = run_and_report("Simulation", &self.at, load, globals).await?;
+        if let Some(hint) = report::hint(&stats).filter(|_| self.identify) {
+            globals.output.note(hint);
         }
         Ok(exit)
     }
 }
 
-impl At {
+impl ConnectArgs {
     fn is_http(&self) -> bool {
         self.http || self.address.path.is_some()
     }
@@ -208,7 +208,7 @@ impl At {
     }
 
     /// A load of one client that goes on for ever; the verbs set its bounds.
-    async fn load(&self, protocol: Protocol, shell: &Shell) -> Result<Load, Failure> {
+    async fn base_load(&self, protocol: Protocol, globals: &GlobalArgs) -> Result<Load, Failure> {
         Ok(Load {
             addresses: self.address.resolve(self.family()).await?,
             protocol,
@@ -217,7 +217,7 @@ impl At {
             duration: None,
             rate: None,
             is_reconnecting: false,
-            timeout: shell.answer_within(),
+            timeout: globals.request_timeout(),
         })
     }
 }
@@ -233,28 +233,33 @@ impl Protocol {
 }
 
 /// Runs a load to its end or to Ctrl-C, and shows the counts that there are then.
-async fn finish(kind: &str, at: &At, load: Load, shell: &Shell) -> Result<(Exit, Tally), Failure> {
+async fn run_and_report(
+    kind: &str,
+    connect: &ConnectArgs,
+    load: Load,
+    globals: &GlobalArgs,
+) -> Result<(Exit, LoadStats), Failure> {
     let stop = CancellationToken::new();
     let running = load::run(load, stop.clone());
     tokio::pin!(running);
     // Both arms are pinned or cancel-safe: the load goes on after the signal, until its clients notice.
-    let (tally, is_interrupted): (Tally, bool) = tokio::select! {
-        tally = &mut running => (tally, false),
+    let (stats, is_interrupted): (LoadStats, bool) = tokio::select! {
+        stats = &mut running => (stats, false),
         Ok(()) = signal::ctrl_c() => {
             stop.cancel();
             (running.await, true)
         }
     };
-    let output = &shell.output;
+    let output = &globals.output;
     output.emit(
         kind,
-        || report::document(&at.address.to_string(), &tally),
-        |style| report::render(&tally, output.headers, style),
+        || report::document(&connect.address.to_string(), &stats),
+        |style| report::render(&stats, output.headers, style),
     )?;
-    let exit = match (is_interrupted, tally.failed()) {
+    let exit = match (is_interrupted, stats.failed()) {
         (true, _) => Exit::Interrupted,
         (false, 0) => Exit::Done,
         (false, _) => Exit::Failed,
     };
-    Ok((exit, tally))
+    Ok((exit, stats))
 }

@@ -10,17 +10,17 @@ use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, certificates},
     exit::{Exit, Failure},
+    humanize::{local_time, printable, rfc3339},
     json,
     output::Style,
     table,
-    view::{moment, printable, rfc3339},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CertCommand {
     Import(ImportArgs),
     /// List the certificates, and for each host which one is served and why
     #[command(after_help = "Examples:
@@ -81,57 +81,61 @@ pub(crate) struct ImportArgs {
     key: Option<String>,
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Import(args) => import(args, shell).await?,
-        Verb::List => {
+pub(crate) async fn run(command: CertCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        CertCommand::Import(args) => import(args, globals).await?,
+        CertCommand::List => {
             let ListCertificatesReply { certificates, hosts } =
-                list(shell, ListCertificatesRequest::default()).await?;
-            shell.output.emit(
+                list(globals, ListCertificatesRequest::default()).await?;
+            globals.output.emit(
                 "CertificateList",
-                || json!({ "items": json::list(&certificates, of), "hosts": json::list(&hosts, host_json) }),
+                || json!({ "items": json::list(&certificates, certificate_json), "hosts": json::list(&hosts, host_json) }),
                 |style| {
-                    let table = render(style, shell.output.headers, &certificates);
+                    let table = render(style, globals.output.headers, &certificates);
                     // Without headings, a script expects the rows of one table.
-                    match shell.output.headers && !hosts.is_empty() {
+                    match globals.output.headers && !hosts.is_empty() {
                         true => format!("{table}\n\n{}", render_hosts(style, &hosts).trim_end()),
                         false => table,
                     }
                 },
             )?;
         }
-        Verb::Inspect { name, pem } => {
+        CertCommand::Inspect { name, pem } => {
             let request = ListCertificatesRequest { name, ..Default::default() };
-            let known = list(shell, request).await?.certificates.pop().unwrap_or_default();
+            let certificate = list(globals, request).await?.certificates.pop().unwrap_or_default();
             if pem {
-                shell.output.print(&known.chain)?;
+                globals.output.print(&certificate.chain)?;
             } else {
-                shell.output.emit("Certificate", || of(&known), |_| describe(&known))?;
+                globals.output.emit(
+                    "Certificate",
+                    || certificate_json(&certificate),
+                    |_| describe(&certificate),
+                )?;
             }
         }
-        Verb::Ca => {
+        CertCommand::Ca => {
             let call = async |channel| certificates(channel).show_root(RootRequest {}).await;
-            let root = shell.client().read(call).await?.certificate;
-            shell.output.emit("Authority", || json!({ "certificate": root }), |_| root.clone())?;
+            let root = globals.client().read(call).await?.certificate;
+            globals.output.emit("Authority", || json!({ "certificate": root }), |_| root.clone())?;
         }
-        Verb::Renew { name } => {
-            let client = shell.client();
+        CertCommand::Renew { name } => {
+            let client = globals.client();
             let request = RenewCertificateRequest { request: Some(client.request_id()), name: name.clone() };
             let call = async |channel| certificates(channel).renew_certificate(request.clone()).await;
-            client.write(shell.answer_within(), call).await?;
-            shell.output.emit(
+            client.write(globals.request_timeout(), call).await?;
+            globals.output.emit(
                 "CertificateOrdered",
                 || json!({ "name": name }),
                 |_| format!("a certificate for {name} is ordered; `flotilla cert list` shows how far it is"),
             )?;
         }
-        Verb::Remove { name, force } => {
-            let client = shell.client();
+        CertCommand::Remove { name, force } => {
+            let client = globals.client();
             let request =
                 RemoveCertificateRequest { request: Some(client.request_id()), name: name.clone(), force };
             let call = async |channel| certificates(channel).remove_certificate(request.clone()).await;
-            client.write(shell.answer_within(), call).await?;
-            shell.output.emit(
+            client.write(globals.request_timeout(), call).await?;
+            globals.output.emit(
                 "CertificateRemoved",
                 || json!({ "name": name }),
                 |style| format!("{} certificate {name} is gone", style.green("✓")),
@@ -141,36 +145,40 @@ pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-async fn import(args: ImportArgs, shell: &Shell) -> Result<(), Failure> {
+async fn import(args: ImportArgs, globals: &GlobalArgs) -> Result<(), Failure> {
     let ImportArgs { name, cert, key } = args;
-    let client = shell.client();
+    let client = globals.client();
     let chain = crate::secret::read(&cert)?;
     let key = key.as_deref().map(crate::secret::read).transpose()?.unwrap_or_default();
     let request = ImportCertificateRequest { request: Some(client.request_id()), name, chain, key };
     let call = async |channel| certificates(channel).import_certificate(request.clone()).await;
-    let reply = client.write(shell.answer_within(), call).await?;
+    let reply = client.write(globals.request_timeout(), call).await?;
     reply
         .warnings
         .iter()
-        .for_each(|warning| shell.output.complain(&format!("warning: {}", printable(warning))));
-    let known = reply.certificate.unwrap_or_default();
-    shell.output.emit(
+        .for_each(|warning| globals.output.eprint(&format!("warning: {}", printable(warning))));
+    let certificate = reply.certificate.unwrap_or_default();
+    globals.output.emit(
         "Certificate",
-        || of(&known),
+        || certificate_json(&certificate),
         |style| {
-            let until = moment(known.not_after_ms, &TimeZone::system());
-            let hosts = known.hosts.join(", ");
-            format!("{} every node has {}, good for {hosts} until {until}", style.green("✓"), known.name)
+            let until = local_time(certificate.not_after_ms, &TimeZone::system());
+            let hosts = certificate.hosts.join(", ");
+            format!(
+                "{} every node has {}, good for {hosts} until {until}",
+                style.green("✓"),
+                certificate.name
+            )
         },
     )
 }
 
 pub(crate) async fn list(
-    shell: &Shell,
+    globals: &GlobalArgs,
     request: ListCertificatesRequest,
 ) -> Result<ListCertificatesReply, Failure> {
     let call = async |channel| certificates(channel).list_certificates(request.clone()).await;
-    shell.client().read(call).await
+    globals.client().read(call).await
 }
 
 pub(crate) fn host_json(host: &HostCertificate) -> Value {
@@ -198,31 +206,31 @@ pub(crate) fn render_hosts(style: Style, hosts: &[HostCertificate]) -> String {
     table::render(style, Some(&["HOST", "APP", "CERTIFICATE", "WHY"]), rows.collect())
 }
 
-fn of(known: &Certificate) -> Value {
+fn certificate_json(certificate: &Certificate) -> Value {
     json!({
-        "name": known.name,
-        "hosts": known.hosts,
-        "issuer": known.issuer,
-        "serial": known.serial,
-        "notBefore": (known.not_after_ms != 0).then(|| rfc3339(known.not_before_ms)),
-        "notAfter": (known.not_after_ms != 0).then(|| rfc3339(known.not_after_ms)),
-        "origin": known.origin,
-        "apps": known.apps,
-        "problem": known.problem,
+        "name": certificate.name,
+        "hosts": certificate.hosts,
+        "issuer": certificate.issuer,
+        "serial": certificate.serial,
+        "notBefore": (certificate.not_after_ms != 0).then(|| rfc3339(certificate.not_before_ms)),
+        "notAfter": (certificate.not_after_ms != 0).then(|| rfc3339(certificate.not_after_ms)),
+        "origin": certificate.origin,
+        "apps": certificate.apps,
+        "problem": certificate.problem,
     })
 }
 
-fn render(style: Style, headers: bool, known: &[Certificate]) -> String {
+fn render(style: Style, headers: bool, listed: &[Certificate]) -> String {
     let zone = TimeZone::system();
-    let rows = known.iter().map(|known| {
+    let rows = listed.iter().map(|listed| {
         vec![
-            table::text(&known.name),
-            table::text(table::or_dash(&known.hosts.join(", "))),
-            table::text(table::or_dash(&known.issuer)),
-            table::text(until(known, &zone)),
-            table::text(&known.origin),
-            table::text(table::or_dash(&known.apps.join(", "))),
-            table::text(table::or_dash(&known.problem)),
+            table::text(&listed.name),
+            table::text(table::or_dash(&listed.hosts.join(", "))),
+            table::text(table::or_dash(&listed.issuer)),
+            table::text(format_expiry(listed, &zone)),
+            table::text(&listed.origin),
+            table::text(table::or_dash(&listed.apps.join(", "))),
+            table::text(table::or_dash(&listed.problem)),
         ]
     });
     let head = ["NAME", "HOSTS", "ISSUER", "EXPIRES", "ORIGIN", "APPS", "LAST ERROR"];
@@ -230,30 +238,34 @@ fn render(style: Style, headers: bool, known: &[Certificate]) -> String {
 }
 
 /// When it expires; a certificate that is on its way has no such time yet.
-fn until(known: &Certificate, zone: &TimeZone) -> String {
-    if known.not_after_ms == 0 { "on its way".to_owned() } else { moment(known.not_after_ms, zone) }
+fn format_expiry(certificate: &Certificate, zone: &TimeZone) -> String {
+    if certificate.not_after_ms == 0 {
+        "on its way".to_owned()
+    } else {
+        local_time(certificate.not_after_ms, zone)
+    }
 }
 
 /// Names the authority that certificates are ordered from, as `[acme]` of a spec says.
-pub(crate) async fn name_issuer(shell: &Shell, client: &Client, acme: &Acme) -> Result<(), Failure> {
+pub(crate) async fn set_issuer(globals: &GlobalArgs, client: &Client, acme: &Acme) -> Result<(), Failure> {
     let settings = serde_json::to_vec(acme).map_err(|error| Failure::usage(error.to_string()))?;
     let request = NameIssuerRequest { request: Some(client.request_id()), settings };
     let call = async |channel| certificates(channel).name_issuer(request.clone()).await;
-    client.write(shell.answer_within(), call).await.map(drop)
+    client.write(globals.request_timeout(), call).await.map(drop)
 }
 
-fn describe(known: &Certificate) -> String {
+fn describe(certificate: &Certificate) -> String {
     let zone = TimeZone::system();
     let lines = [
-        ("name", known.name.clone()),
-        ("hosts", known.hosts.join(", ")),
-        ("issuer", known.issuer.clone()),
-        ("serial", known.serial.clone()),
-        ("valid from", moment(known.not_before_ms, &zone)),
-        ("valid until", until(known, &zone)),
-        ("origin", known.origin.clone()),
-        ("apps", table::or_dash(&known.apps.join(", "))),
-        ("last error", table::or_dash(&known.problem)),
+        ("name", certificate.name.clone()),
+        ("hosts", certificate.hosts.join(", ")),
+        ("issuer", certificate.issuer.clone()),
+        ("serial", certificate.serial.clone()),
+        ("valid from", local_time(certificate.not_before_ms, &zone)),
+        ("valid until", format_expiry(certificate, &zone)),
+        ("origin", certificate.origin.clone()),
+        ("apps", table::or_dash(&certificate.apps.join(", "))),
+        ("last error", table::or_dash(&certificate.problem)),
     ];
-    lines.map(|(what, is)| format!("{what:<12} {is}")).join("\n")
+    lines.map(|(label, value)| format!("{label:<12} {value}")).join("\n")
 }

@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
-    output::{Style, Typed},
-    view::plural,
+    humanize::plural,
+    output::{OutputArg, Style},
 };
 
-mod judge;
+mod rules;
 
 /// Pause between two looks of `--wait`.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Check the cluster, its data plane and the machines of its nodes
 ///
@@ -49,7 +49,7 @@ pub(crate) struct Args {
 
 /// Everything that is known about a fleet when it is judged.
 #[derive(Debug, Default)]
-struct Seen {
+struct FleetSnapshot {
     surveys: Vec<NodeSurvey>,
     apps: Vec<App>,
     targets: Vec<Target>,
@@ -76,14 +76,14 @@ pub(crate) struct Check {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    Well,
+    Pass,
     Warning,
     Problem,
 }
 
 impl Check {
-    pub(crate) fn well(message: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Well, code: String::new(), message: message.into(), help: String::new() }
+    pub(crate) fn pass(message: impl Into<String>) -> Self {
+        Self { verdict: Verdict::Pass, code: String::new(), message: message.into(), help: String::new() }
     }
 
     pub(crate) fn warning(code: &str, message: impl Into<String>, help: &str) -> Self {
@@ -106,47 +106,47 @@ impl From<&Finding> for Check {
     }
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let deadline = Instant::now() + args.wait.unwrap_or_default();
     loop {
-        let seen = look(&client, args.local).await;
-        let is_last = Instant::now() + POLL > deadline;
-        match seen {
-            Ok(seen) => {
-                let sections = judge::judge(&seen);
+        let snapshot = fetch_snapshot(&client, args.local).await;
+        let is_last = Instant::now() + POLL_INTERVAL > deadline;
+        match snapshot {
+            Ok(snapshot) => {
+                let sections = rules::evaluate(&snapshot);
                 if is_last || count(&sections, Verdict::Problem) == 0 {
-                    return tell(&sections, shell);
+                    return print_report(&sections, globals);
                 }
             }
             Err(failure) if is_last => return Err(failure),
             Err(_) => {}
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(client: &Client, is_local: bool) -> Result<Seen, Failure> {
+async fn fetch_snapshot(client: &Client, is_local: bool) -> Result<FleetSnapshot, Failure> {
     let request = SurveyRequest { health: true, only_here: is_local, ..SurveyRequest::default() };
     let mut stream = client.read(async |channel| fleet(channel).survey(request.clone()).await).await?;
-    let mut seen = Seen { is_local, ..Seen::default() };
+    let mut snapshot = FleetSnapshot { is_local, ..FleetSnapshot::default() };
     while let Some(survey) = stream.message().await? {
-        seen.surveys.push(survey);
+        snapshot.surveys.push(survey);
     }
-    seen.surveys.sort_by(|one, other| one.node.cmp(&other.node));
+    snapshot.surveys.sort_by(|one, other| one.node.cmp(&other.node));
     if !is_local {
         let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
         let request = ListTargetsRequest::default();
         let targets = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await?;
-        (seen.apps, seen.targets, seen.now_ms) = (apps.apps, targets.targets, targets.now_ms);
+        (snapshot.apps, snapshot.targets, snapshot.now_ms) = (apps.apps, targets.targets, targets.now_ms);
     }
-    Ok(seen)
+    Ok(snapshot)
 }
 
 /// Prints what was found, and says by the exit code whether it is well.
-pub(crate) fn tell(sections: &[Section], shell: &Shell) -> Result<Exit, Failure> {
-    let is_short = shell.typed == Typed::Short;
-    shell.output.emit("Check", || document(sections), |style| render(sections, style, is_short))?;
+pub(crate) fn print_report(sections: &[Section], globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let is_short = globals.output_arg == OutputArg::Short;
+    globals.output.emit("Check", || document(sections), |style| render(sections, style, is_short))?;
     Ok(if count(sections, Verdict::Problem) == 0 { Exit::Done } else { Exit::Failed })
 }
 
@@ -157,12 +157,12 @@ fn count(sections: &[Section], verdict: Verdict) -> usize {
 fn document(sections: &[Section]) -> Value {
     let check = |check: &Check| {
         let verdict = match check.verdict {
-            Verdict::Well => "ok",
+            Verdict::Pass => "ok",
             Verdict::Warning => "warning",
             Verdict::Problem => "problem",
         };
-        let some = |text: &String| (!text.is_empty()).then(|| text.clone());
-        json!({ "result": verdict, "code": some(&check.code), "message": check.message, "help": some(&check.help) })
+        let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
+        json!({ "result": verdict, "code": non_empty(&check.code), "message": check.message, "help": non_empty(&check.help) })
     };
     let section = |section: &Section| json!({ "name": section.name, "checks": section.checks.iter().map(check).collect::<Vec<_>>() });
     json!({
@@ -182,8 +182,8 @@ fn render(sections: &[Section], style: Style, is_short: bool) -> String {
         }
         for Check { verdict, code, message, help } in checks {
             let mark = match verdict {
-                Verdict::Well if is_short => continue,
-                Verdict::Well => style.green("√"),
+                Verdict::Pass if is_short => continue,
+                Verdict::Pass => style.green("√"),
                 Verdict::Warning => style.yellow("‼"),
                 Verdict::Problem => style.red("×"),
             };
@@ -210,9 +210,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_has_its_remedy_and_in_short_nothing_else_is_said() {
+    fn failed_checks_have_hints_and_short_output_shows_only_failed_checks() {
         let checks = vec![
-            Check::well("a leader is known by all 3 nodes (n2, term 7)"),
+            Check::pass("a leader is known by all 3 nodes (n2, term 7)"),
             Check::problem("W0712", "no node reaches a:1", "flotilla target list web"),
             Check::warning("W0703", "a small backlog", "sysctl"),
         ];

@@ -33,11 +33,11 @@ use crate::{
     exit::{self, Exit, Failure},
 };
 
+mod diagnose;
 pub(crate) mod dial;
-mod stranger;
 
+use diagnose::WrongService;
 use dial::{Dialer, SLOW_HANDSHAKE};
-use stranger::Stranger;
 
 /// How long a TLS handshake may take before the next node is tried. Slow nodes get more time if no other one responds.
 const FAILOVER_AFTER: Duration = Duration::from_secs(2);
@@ -66,7 +66,7 @@ pub(crate) type Certificates = CertificatesClient<Channel>;
 
 /// A call that keeps its answer for whoever makes it. Without the type of the answer, what is decided here about nodes and time is
 /// compiled once, and not eighty times.
-type Call<'a> = dyn Fn(Channel) -> Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>> + 'a;
+type ErasedCall<'a> = dyn Fn(Channel) -> Pin<Box<dyn Future<Output = Result<(), Status>> + 'a>> + 'a;
 
 /// Asks a fleet, through whichever of its nodes answers.
 pub(crate) struct Client {
@@ -75,14 +75,14 @@ pub(crate) struct Client {
     /// Index of the node that is asked first: the one that answered last.
     preferred: AtomicUsize,
     /// Random name of this process in request ids.
-    name: String,
+    client_id: String,
     sequence: AtomicU64,
     /// How long a read waits for a slow TLS handshake.
     timeout: Duration,
 }
 
 /// An open stream, and the index of the node that it comes from.
-pub(crate) struct Opened<T> {
+pub(crate) struct OpenedStream<T> {
     pub(crate) node: usize,
     pub(crate) stream: T,
 }
@@ -93,45 +93,45 @@ struct Node {
     /// Connection to the node. It is made at the first use and reconnects by itself after that.
     channel: OnceCell<Channel>,
     /// Connection with the certificate that the user got after the first one was made: the cluster was closed meanwhile.
-    certified: OnceCell<Channel>,
+    authenticated_channel: OnceCell<Channel>,
 }
 
 /// Why a node gave no answer for now.
-enum Silence {
+enum Unavailable {
     /// There is no connection, so the call was never made. Holds the reason.
-    Unreached(String),
+    ConnectFailed(String),
     /// The call was made and its fate is unknown, or the node asks to come back later.
     Transient(Status),
     /// The node belongs to no cluster, or not yet.
-    Alone(Status),
+    NoCluster(Status),
     /// Something else than the API of a node answers at the address.
-    Stranger(Stranger),
+    WrongService(WrongService),
 }
 
 impl Client {
     /// A client for the nodes at `addresses`, which are tried in their order. Connects to none of them yet. Without any
     /// address, every question is a usage error.
     pub(crate) fn new(addresses: &[String]) -> Self {
-        Self::with(addresses, Dialer::new(Contexts::load()))
+        Self::with_dialer(addresses, Dialer::new(Contexts::load()))
     }
 
     /// A client for a node that is told which cluster to belong to, and may belong to it by now.
-    pub(crate) fn to_newcomer(addresses: &[String]) -> Self {
-        Self::with(addresses, Dialer::to_newcomer(Contexts::load()))
+    pub(crate) fn for_joining_node(addresses: &[String]) -> Self {
+        Self::with_dialer(addresses, Dialer::for_joining_node(Contexts::load()))
     }
 
     /// A client for a user who has a token and no certificate. It asks only nodes of the token's cluster.
     pub(crate) fn with_token(addresses: &[String], token: &Token) -> Result<Self, Failure> {
         let dialer = Dialer::with_token(token).map_err(Failure::usage)?;
-        Ok(Self::with(addresses, dialer))
+        Ok(Self::with_dialer(addresses, dialer))
     }
 
-    fn with(addresses: &[String], dialer: Dialer) -> Self {
+    fn with_dialer(addresses: &[String], dialer: Dialer) -> Self {
         Self {
             nodes: addresses.iter().map(|address| Node::new(address, &dialer)).collect(),
             dialer,
             preferred: AtomicUsize::new(0),
-            name: format!("{:016x}", rand::random::<u64>()),
+            client_id: format!("{:016x}", rand::random::<u64>()),
             sequence: AtomicU64::new(0),
             timeout: ATTEMPT_TIMEOUT,
         }
@@ -142,14 +142,17 @@ impl Client {
         Self { timeout, ..self }
     }
 
-    /// Address of the first node, which [`Client::once`] asks; empty without any.
+    /// Address of the first node, which [`Client::call_first_node`] asks; empty without any.
     pub(crate) fn first_address(&self) -> &str {
         self.nodes.first().map_or("", |node| node.address.as_str())
     }
 
     /// A new id for a write, which the fleet carries out once however often it arrives. Ids of one process rise.
     pub(crate) fn request_id(&self) -> RequestId {
-        RequestId { client: self.name.clone(), sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1 }
+        RequestId {
+            client: self.client_id.clone(),
+            sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
+        }
     }
 
     /// Asks each node once, until one answers.
@@ -157,13 +160,13 @@ impl Client {
         &self,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        keep(&call, async |call| self.read_kept(call).await).await
+        with_erased_call(&call, async |call| self.read_erased(call).await).await
     }
 
-    async fn read_kept(&self, call: &Call<'_>) -> Result<(), Failure> {
-        match self.round(ATTEMPT_TIMEOUT, Instant::now() + self.timeout, call).await? {
+    async fn read_erased(&self, call: &ErasedCall<'_>) -> Result<(), Failure> {
+        match self.try_each_node(ATTEMPT_TIMEOUT, Instant::now() + self.timeout, call).await? {
             Ok(()) => Ok(()),
-            Err(silences) => Err(unanswered(&silences).await),
+            Err(errors) => Err(unavailable_failure(&errors).await),
         }
     }
 
@@ -175,50 +178,50 @@ impl Client {
         limit: Duration,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        keep(&call, async |call| self.write_kept(limit, call).await).await
+        with_erased_call(&call, async |call| self.write_erased(limit, call).await).await
     }
 
-    async fn write_kept(&self, limit: Duration, call: &Call<'_>) -> Result<(), Failure> {
+    async fn write_erased(&self, limit: Duration, call: &ErasedCall<'_>) -> Result<(), Failure> {
         let deadline = Instant::now() + limit;
-        let mut pause = RETRY_FIRST;
+        let mut backoff = RETRY_FIRST;
         let mut reached = false;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let silences = match self.round(left.min(ATTEMPT_TIMEOUT), deadline, call).await? {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let errors = match self.try_each_node(remaining.min(ATTEMPT_TIMEOUT), deadline, call).await? {
                 Ok(()) => return Ok(()),
-                Err(silences) => silences,
+                Err(errors) => errors,
             };
-            reached |= silences.iter().any(|(_, silence)| matches!(silence, Silence::Transient(_)));
+            reached |= errors.iter().any(|(_, error)| matches!(error, Unavailable::Transient(_)));
             if !reached {
-                return Err(unanswered(&silences).await);
+                return Err(unavailable_failure(&errors).await);
             }
-            if Instant::now() + pause >= deadline {
-                return Err(unanswered(&silences).await.help(
+            if Instant::now() + backoff >= deadline {
+                return Err(unavailable_failure(&errors).await.help(
                     "it is not known whether the change was made: look before you repeat it, for example \
                      with `flotilla app list`",
                 ));
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(RETRY_MAX);
         }
     }
 
     /// Asks only the first node, for what must not happen at two nodes, and again only if it has done nothing yet.
-    pub(crate) async fn once<T>(
+    pub(crate) async fn call_first_node<T>(
         &self,
         limit: Duration,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        keep(&call, async |call| self.once_kept(limit, call).await).await
+        with_erased_call(&call, async |call| self.call_first_node_erased(limit, call).await).await
     }
 
-    async fn once_kept(&self, limit: Duration, call: &Call<'_>) -> Result<(), Failure> {
-        let node = self.nodes.first().ok_or_else(no_address)?;
+    async fn call_first_node_erased(&self, limit: Duration, call: &ErasedCall<'_>) -> Result<(), Failure> {
+        let node = self.nodes.first().ok_or_else(no_address_failure)?;
         let deadline = Instant::now() + limit;
-        let silence = loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match node.ask(left, left, call).await {
-                Err(reason) => break Silence::Unreached(reason),
+        let error = loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match node.send(remaining, remaining, call).await {
+                Err(reason) => break Unavailable::ConnectFailed(reason),
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(status))
                     if exit::server_code(&status) == Some(STARTING)
@@ -226,48 +229,49 @@ impl Client {
                 {
                     sleep(RETRY_FIRST).await;
                 }
-                Ok(Err(status)) => break Silence::Transient(status),
+                Ok(Err(status)) => break Unavailable::Transient(status),
             }
         };
-        Err(match silence {
-            Silence::Transient(status) if exit::server_code(&status).is_some() => status.into(),
-            silence => unanswered(&[(node.address.clone(), silence)]).await,
+        Err(match error {
+            Unavailable::Transient(status) if exit::server_code(&status).is_some() => status.into(),
+            error => unavailable_failure(&[(node.address.clone(), error)]).await,
         })
     }
 
     /// Opens a stream at the preferred node. After a failure the next call asks the next node.
-    pub(crate) async fn open<T>(
+    pub(crate) async fn open_stream<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<Response<T>, Status>,
-    ) -> Result<Opened<T>, Status> {
+    ) -> Result<OpenedStream<T>, Status> {
         if self.nodes.is_empty() {
             return Err(Status::invalid_argument(NO_ADDRESS));
         }
         let node = self.preferred.load(Ordering::Relaxed) % self.nodes.len();
         let Node { address, .. } = &self.nodes[node];
-        let handshake = self.first_handshake(Instant::now() + self.timeout);
-        let opened =
-            keep(&call, async |call| match self.nodes[node].ask(ATTEMPT_TIMEOUT, handshake, call).await {
+        let handshake = self.handshake_timeout(Instant::now() + self.timeout);
+        let opened = with_erased_call(&call, async |call| {
+            match self.nodes[node].send(ATTEMPT_TIMEOUT, handshake, call).await {
                 Err(reason) => Err(Status::unavailable(format!("{address}: {reason}"))),
-                Ok(answer) => answer,
-            })
-            .await;
+                Ok(result) => result,
+            }
+        })
+        .await;
         if opened.is_err() {
-            self.avoid(node);
+            self.fail_over_from(node);
         }
-        Ok(Opened { node, stream: opened? })
+        Ok(OpenedStream { node, stream: opened? })
     }
 
     /// Makes the node after this one the first to be asked, because a stream of this one broke.
-    pub(crate) fn avoid(&self, node: usize) {
+    pub(crate) fn fail_over_from(&self, node: usize) {
         self.preferred.store((node + 1) % self.nodes.len(), Ordering::Relaxed);
     }
 
     /// Learns the addresses of the other nodes, to ask them when those that the user gave are silent. An address that
     /// cannot be reached from here costs a connect timeout, nothing more.
-    pub(crate) async fn learn(&mut self) {
-        let asked = self.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
-        let Ok(reply) = asked else { return };
+    pub(crate) async fn discover_nodes(&mut self) {
+        let result = self.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
+        let Ok(reply) = result else { return };
         for node in reply.nodes {
             if !node.cluster_address.is_empty()
                 && self.nodes.iter().all(|known| known.address != node.cluster_address)
@@ -278,51 +282,51 @@ impl Client {
     }
 
     /// How long the first TLS handshake with a node may take: briefly, if there is another node to fail over to.
-    fn first_handshake(&self, deadline: Instant) -> Duration {
+    fn handshake_timeout(&self, deadline: Instant) -> Duration {
         if self.nodes.len() > 1 { FAILOVER_AFTER } else { deadline.saturating_duration_since(Instant::now()) }
     }
 
     /// Asks each node once, until one answers. If none does and some were only slow to connect, waits for those until
     /// `deadline`. The inner error says why each of them is silent; the outer error is an answer that asking again would
     /// not change.
-    async fn round(
+    async fn try_each_node(
         &self,
         limit: Duration,
         deadline: Instant,
-        call: &Call<'_>,
-    ) -> Result<Result<(), Vec<(String, Silence)>>, Failure> {
+        call: &ErasedCall<'_>,
+    ) -> Result<Result<(), Vec<(String, Unavailable)>>, Failure> {
         if self.nodes.is_empty() {
-            return Err(no_address());
+            return Err(no_address_failure());
         }
         let first = self.preferred.load(Ordering::Relaxed);
-        let (mut silences, mut slow) = (Vec::new(), Vec::new());
+        let (mut errors, mut slow) = (Vec::new(), Vec::new());
         for offset in 0..self.nodes.len() {
             let index = (first + offset) % self.nodes.len();
-            let Some(silence) = self.try_node(index, limit, self.first_handshake(deadline), call).await?
+            let Some(error) = self.try_node(index, limit, self.handshake_timeout(deadline), call).await?
             else {
                 return Ok(Ok(()));
             };
-            if matches!(&silence, Silence::Unreached(reason) if reason == SLOW_HANDSHAKE) {
+            if matches!(&error, Unavailable::ConnectFailed(reason) if reason == SLOW_HANDSHAKE) {
                 slow.push((offset, index));
             }
-            silences.push((self.nodes[index].address.clone(), silence));
+            errors.push((self.nodes[index].address.clone(), error));
         }
-        let left = deadline.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         // A node that responded may have a leader soon, and a retry there beats waiting for one that may be frozen.
-        let has_response = silences.iter().any(|(_, silence)| matches!(silence, Silence::Transient(_)));
-        if slow.is_empty() || has_response || left.is_zero() {
-            return Ok(Err(silences));
+        let has_response = errors.iter().any(|(_, error)| matches!(error, Unavailable::Transient(_)));
+        if slow.is_empty() || has_response || remaining.is_zero() {
+            return Ok(Err(errors));
         }
         let connecting = slow.into_iter().map(|(offset, index)| {
-            Box::pin(async move { self.nodes[index].channel(left).await.map(|_| (offset, index)) })
+            Box::pin(async move { self.nodes[index].channel(remaining).await.map(|_| (offset, index)) })
         });
         if let Ok((offset, index)) = select_ok(connecting).await.map(|(winner, _)| winner) {
-            match self.try_node(index, limit, left, call).await? {
+            match self.try_node(index, limit, remaining, call).await? {
                 None => return Ok(Ok(())),
-                Some(silence) => silences[offset].1 = silence,
+                Some(error) => errors[offset].1 = error,
             }
         }
-        Ok(Err(silences))
+        Ok(Err(errors))
     }
 
     /// Makes the call at one node; `None` if it succeeded.
@@ -331,63 +335,69 @@ impl Client {
         index: usize,
         limit: Duration,
         handshake: Duration,
-        call: &Call<'_>,
-    ) -> Result<Option<Silence>, Failure> {
+        call: &ErasedCall<'_>,
+    ) -> Result<Option<Unavailable>, Failure> {
         let node = &self.nodes[index];
-        let silence = match node.ask(limit, handshake, call).await {
-            Err(reason) => Silence::Unreached(reason),
+        let error = match node.send(limit, handshake, call).await {
+            Err(reason) => Unavailable::ConnectFailed(reason),
             Ok(Ok(())) => {
                 self.preferred.store(index, Ordering::Relaxed);
                 return Ok(None);
             }
-            Ok(Err(status)) if exit::is_transient(&status) => Silence::Transient(status),
-            Ok(Err(status)) if exit::server_code(&status) == Some(NO_CLUSTER) => Silence::Alone(status),
+            Ok(Err(status)) if exit::is_transient(&status) => Unavailable::Transient(status),
+            Ok(Err(status)) if exit::server_code(&status) == Some(NO_CLUSTER) => {
+                Unavailable::NoCluster(status)
+            }
             Ok(Err(status)) if exit::server_code(&status).is_some() => return Err(status.into()),
-            Ok(Err(status)) => match stranger::at(&node.address).await {
-                Some(stranger) => Silence::Stranger(stranger),
+            Ok(Err(status)) => match diagnose::identify(&node.address).await {
+                Some(service) => Unavailable::WrongService(service),
                 None => return Err(status.into()),
             },
         };
-        debug!(address = node.address, reason = %silence.reason(), "no answer");
-        Ok(Some(silence))
+        debug!(address = node.address, reason = %error.reason(), "no answer");
+        Ok(Some(error))
     }
 }
 
 impl Node {
     fn new(address: &str, dialer: &Dialer) -> Self {
-        let (channel, certified) = (OnceCell::new(), OnceCell::new());
-        Self { address: address.to_owned(), dialer: dialer.clone(), channel, certified }
+        let (channel, authenticated_channel) = (OnceCell::new(), OnceCell::new());
+        Self { address: address.to_owned(), dialer: dialer.clone(), channel, authenticated_channel }
     }
 
     /// The connection to the node. If there is none yet, its TLS handshake may take `handshake`.
     async fn channel(&self, handshake: Duration) -> Result<Channel, String> {
-        let known = if self.certified.initialized() { &self.certified } else { &self.channel };
+        let known = if self.authenticated_channel.initialized() {
+            &self.authenticated_channel
+        } else {
+            &self.channel
+        };
         known.get_or_try_init(|| self.connect(&self.dialer, handshake)).await.cloned()
     }
 
     /// The outer error says why the node is not reached.
-    async fn ask(
+    async fn send(
         &self,
         limit: Duration,
         handshake: Duration,
-        call: &Call<'_>,
+        call: &ErasedCall<'_>,
     ) -> Result<Result<(), Status>, String> {
-        let is_certified = self.certified.initialized();
-        let answer = attempt(limit, call, self.channel(handshake).await?).await;
+        let is_authenticated = self.authenticated_channel.initialized();
+        let result = attempt(limit, call, self.channel(handshake).await?).await;
         // Nothing was done for somebody whom the node does not know, so it may be asked again.
-        let is_unknown = matches!(&answer, Err(status) if status.code() == Code::Unauthenticated);
-        if is_certified || !is_unknown {
-            return Ok(answer);
+        let is_rejected = matches!(&result, Err(status) if status.code() == Code::Unauthenticated);
+        if is_authenticated || !is_rejected {
+            return Ok(result);
         }
-        if let Err(why) = self.take_token_up().await {
-            return Ok(answer.map_err(|status| {
-                let message = format!("{}\n  and with the token: {why}", status.message());
+        if let Err(reason) = self.enrol_with_token().await {
+            return Ok(result.map_err(|status| {
+                let message = format!("{}\n  and with the token: {reason}", status.message());
                 Status::with_metadata(status.code(), message, status.metadata().clone())
             }));
         }
-        let Some(dialer) = self.dialer.with_certificate_for(&self.address) else { return Ok(answer) };
+        let Some(dialer) = self.dialer.with_certificate_for(&self.address) else { return Ok(result) };
         let channel = self
-            .certified
+            .authenticated_channel
             .get_or_try_init(|| self.connect(&dialer, handshake.max(ATTEMPT_TIMEOUT)))
             .await?
             .clone();
@@ -395,14 +405,14 @@ impl Node {
     }
 
     /// A program that has a token, and no certificate yet, gets one now.
-    async fn take_token_up(&self) -> Result<(), String> {
+    async fn enrol_with_token(&self) -> Result<(), String> {
         let has_certificate = self.dialer.with_certificate_for(&self.address).is_some();
         let Some(file) = context::token_file().filter(|_| !has_certificate) else { return Ok(()) };
         let addresses = [self.address.clone()];
-        let taken_up = context::take_up(&file, None, &addresses, ATTEMPT_TIMEOUT);
+        let enrolment = context::redeem_token(&file, None, &addresses, ATTEMPT_TIMEOUT);
         // On the heap: it asks a node in its turn.
-        let taken_up: Pin<Box<dyn Future<Output = _>>> = Box::pin(taken_up);
-        taken_up.await.map(drop).map_err(|failure| failure.message)
+        let enrolment: Pin<Box<dyn Future<Output = _>>> = Box::pin(enrolment);
+        enrolment.await.map(drop).map_err(|failure| failure.message)
     }
 
     async fn connect(&self, dialer: &Dialer, handshake: Duration) -> Result<Channel, String> {
@@ -413,17 +423,17 @@ impl Node {
             .keep_alive_while_idle(true);
         let dialer = dialer.clone();
         let handshake = handshake.max(FAILOVER_AFTER);
-        let connector = tower::service_fn(move |to| dialer.clone().connect(to, handshake));
+        let connector = tower::service_fn(move |uri| dialer.clone().connect(uri, handshake));
         endpoint.connect_with_connector(connector).await.map_err(|err| root_cause(&err))
     }
 }
 
-impl Silence {
+impl Unavailable {
     fn reason(&self) -> &str {
         match self {
-            Self::Unreached(reason) => reason,
-            Self::Transient(status) | Self::Alone(status) => status.message(),
-            Self::Stranger(stranger) => stranger.name(),
+            Self::ConnectFailed(reason) => reason,
+            Self::Transient(status) | Self::NoCluster(status) => status.message(),
+            Self::WrongService(service) => service.description(),
         }
     }
 }
@@ -441,63 +451,66 @@ pub(crate) fn certificates(channel: Channel) -> Certificates {
 }
 
 /// Lets `ask` make a call without knowing what it answers, and returns the answer.
-async fn keep<T, E>(
+async fn with_erased_call<T, E>(
     call: &impl AsyncFn(Channel) -> Result<Response<T>, Status>,
-    ask: impl AsyncFnOnce(&Call<'_>) -> Result<(), E>,
+    send: impl AsyncFnOnce(&ErasedCall<'_>) -> Result<(), E>,
 ) -> Result<T, E> {
-    let answer = Cell::new(None);
-    let kept = &answer;
-    ask(&|channel| {
+    let response = Cell::new(None);
+    let slot = &response;
+    send(&|channel| {
         Box::pin(async move {
-            kept.set(Some(call(channel).await?.into_inner()));
+            slot.set(Some(call(channel).await?.into_inner()));
             Ok(())
         })
     })
     .await?;
-    Ok(answer.take().expect("a call that went well has left its answer"))
+    Ok(response.take().expect("a call that went well has left its answer"))
 }
 
-async fn attempt(limit: Duration, call: &Call<'_>, channel: Channel) -> Result<(), Status> {
+async fn attempt(limit: Duration, call: &ErasedCall<'_>, channel: Channel) -> Result<(), Status> {
     match timeout(limit, call(channel)).await {
-        Ok(answered) => answered,
+        Ok(result) => result,
         Err(_) => Err(Status::deadline_exceeded(format!("no answer within {limit:.1?}"))),
     }
 }
 
-fn no_address() -> Failure {
+fn no_address_failure() -> Failure {
     Failure::usage(NO_ADDRESS)
         .help("name a node, as in `--addr 10.0.0.1:7400`; without both it is the one on this machine, 127.0.0.1:7400")
 }
 
 /// Makes one failure of the reasons why all nodes are silent. The word of a node that was reached weighs more than a
 /// connection that was refused.
-async fn unanswered(silences: &[(String, Silence)]) -> Failure {
-    let said = silences.iter().find_map(|(_, silence)| match silence {
-        Silence::Transient(status) if exit::server_code(status).is_some() => Some(status.clone()),
-        Silence::Transient(_) | Silence::Alone(_) | Silence::Unreached(_) | Silence::Stranger(_) => None,
+async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
+    let node_status = errors.iter().find_map(|(_, error)| match error {
+        Unavailable::Transient(status) if exit::server_code(status).is_some() => Some(status.clone()),
+        Unavailable::Transient(_)
+        | Unavailable::NoCluster(_)
+        | Unavailable::ConnectFailed(_)
+        | Unavailable::WrongService(_) => None,
     });
-    let alone = || {
-        silences.iter().find_map(|(_, silence)| match silence {
-            Silence::Alone(status) => Some(status.clone()),
-            Silence::Transient(_) | Silence::Unreached(_) | Silence::Stranger(_) => None,
+    let no_cluster = || {
+        errors.iter().find_map(|(_, error)| match error {
+            Unavailable::NoCluster(status) => Some(status.clone()),
+            Unavailable::Transient(_) | Unavailable::ConnectFailed(_) | Unavailable::WrongService(_) => None,
         })
     };
-    let said = said.or_else(alone);
-    if let Some(status) = said {
+    let node_status = node_status.or_else(no_cluster);
+    if let Some(status) = node_status {
         return status.into();
     }
-    let addresses: Vec<&str> = silences.iter().map(|(address, _)| address.as_str()).collect();
+    let addresses: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
     let mut message = format!("no node answers at {}", addresses.join(", "));
     let mut admin = None;
-    for (address, silence) in silences {
-        let stranger = match silence {
-            Silence::Stranger(stranger) => Some(*stranger),
-            Silence::Transient(_) => stranger::at(address).await,
-            Silence::Alone(_) | Silence::Unreached(_) => None,
+    for (address, error) in errors {
+        let service = match error {
+            Unavailable::WrongService(service) => Some(*service),
+            Unavailable::Transient(_) => diagnose::identify(address).await,
+            Unavailable::NoCluster(_) | Unavailable::ConnectFailed(_) => None,
         };
-        admin = admin.or((stranger == Some(Stranger::Admin)).then_some(address));
+        admin = admin.or((service == Some(WrongService::AdminPort)).then_some(address));
         message +=
-            &format!("\n  {address}: {}", stranger.map_or(silence.reason(), |stranger| stranger.name()));
+            &format!("\n  {address}: {}", service.map_or(error.reason(), |service| service.description()));
     }
     let help = match admin.and_then(|address| address.rsplit_once(':')) {
         Some((host, _)) => format!("ask the port of [cluster] listen instead: --addr {host}:7400"),

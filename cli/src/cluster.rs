@@ -2,8 +2,8 @@
 
 mod alarm;
 mod backup;
+mod backup_file;
 mod ca;
-mod file;
 mod init;
 mod join;
 mod recover;
@@ -20,12 +20,12 @@ mod vote;
 use clap::Subcommand;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum ClusterCommand {
     Init(init::Args),
     Join(join::Args),
     /// Look after the authority that signs the certificates of a closed cluster
@@ -34,7 +34,7 @@ pub(crate) enum Verb {
         after_help = "Examples:
   flotilla cluster ca rotate"
     )]
-    Ca(ca::Verb),
+    Ca(ca::CaCommand),
     Secure(secure::Args),
     Status(status::Args),
     Backup(backup::Args),
@@ -46,7 +46,7 @@ pub(crate) enum Verb {
         after_help = "Examples:
   flotilla cluster recovery-key create fra.key"
     )]
-    RecoveryKey(recovery_key::Verb),
+    RecoveryKey(recovery_key::RecoveryKeyCommand),
     Recover(recover::Args),
     Rejoin(rejoin::Args),
     /// List and clear alarms about replicas that disagree
@@ -55,7 +55,7 @@ pub(crate) enum Verb {
         after_help = "Examples:
   flotilla cluster alarm list"
     )]
-    Alarm(alarm::Verb),
+    Alarm(alarm::AlarmCommand),
     Promote(vote::Promote),
     Demote(vote::Demote),
     TransferLeader(vote::TransferLeader),
@@ -65,34 +65,34 @@ pub(crate) enum Verb {
         after_help = "Examples:
   flotilla cluster token create > join.token"
     )]
-    Token(token::Verb),
+    Token(token::TokenCommand),
     /// Say who may do what in a closed cluster
     #[command(
         subcommand,
         after_help = "Examples:
   flotilla cluster user add ann --role deployer"
     )]
-    User(user::Verb),
+    User(user::UserCommand),
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Init(args) => shell.block_on(init::run(args, shell)),
-        Verb::Ca(verb) => shell.block_on(ca::run(verb, shell)),
-        Verb::Join(args) => shell.block_on(join::run(args, shell)),
-        Verb::Secure(args) => shell.block_on(secure::run(args, shell)),
-        Verb::Status(args) => shell.block_on(status::run(args, shell)),
-        Verb::Backup(args) => shell.block_on(backup::run(args, shell)),
-        Verb::Verify(args) => verify::run(&args, shell),
-        Verb::Restore(args) => shell.block_on(restore::run(args, shell)),
-        Verb::RecoveryKey(verb) => shell.block_on(recovery_key::run(verb, shell)),
-        Verb::Recover(args) => shell.block_on(recover::run(args, shell)),
-        Verb::Rejoin(args) => shell.block_on(rejoin::run(args, shell)),
-        Verb::Alarm(verb) => shell.block_on(alarm::run(verb, shell)),
-        Verb::Promote(args) => shell.block_on(vote::promote(args, shell)),
-        Verb::Demote(args) => shell.block_on(vote::demote(args, shell)),
-        Verb::TransferLeader(args) => shell.block_on(vote::transfer_leader(args, shell)),
-        Verb::Token(verb) => shell.block_on(token::run(verb, shell)),
-        Verb::User(verb) => shell.block_on(user::run(verb, shell)),
+pub(crate) fn run(command: ClusterCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        ClusterCommand::Init(args) => globals.block_on(init::run(args, globals)),
+        ClusterCommand::Ca(command) => globals.block_on(ca::run(command, globals)),
+        ClusterCommand::Join(args) => globals.block_on(join::run(args, globals)),
+        ClusterCommand::Secure(args) => globals.block_on(secure::run(args, globals)),
+        ClusterCommand::Status(args) => globals.block_on(status::run(args, globals)),
+        ClusterCommand::Backup(args) => globals.block_on(backup::run(args, globals)),
+        ClusterCommand::Verify(args) => verify::run(&args, globals),
+        ClusterCommand::Restore(args) => globals.block_on(restore::run(args, globals)),
+        ClusterCommand::RecoveryKey(command) => globals.block_on(recovery_key::run(command, globals)),
+        ClusterCommand::Recover(args) => globals.block_on(recover::run(args, globals)),
+        ClusterCommand::Rejoin(args) => globals.block_on(rejoin::run(args, globals)),
+        ClusterCommand::Alarm(command) => globals.block_on(alarm::run(command, globals)),
+        ClusterCommand::Promote(args) => globals.block_on(vote::promote(args, globals)),
+        ClusterCommand::Demote(args) => globals.block_on(vote::demote(args, globals)),
+        ClusterCommand::TransferLeader(args) => globals.block_on(vote::transfer_leader(args, globals)),
+        ClusterCommand::Token(command) => globals.block_on(token::run(command, globals)),
+        ClusterCommand::User(command) => globals.block_on(user::run(command, globals)),
     }
 }

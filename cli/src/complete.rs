@@ -10,14 +10,14 @@ use flotilla_api::v1::{ListAppsRequest, ListNodesRequest, ListTargetsRequest};
 use tokio::time::timeout;
 
 use crate::{
-    args::{Cli, Shell},
+    args::{Cli, GlobalArgs},
     client::{Client, fleet},
     context::store::Contexts,
     exit::{Exit, Failure},
 };
 
 /// How long a shell waits for names after a press of the key.
-const WITHIN: Duration = Duration::from_millis(1500);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -28,7 +28,7 @@ pub(crate) struct Args {
 
 /// What the word at the cursor names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Wanted {
+enum NameKind {
     App,
     Node,
     /// A target of this app.
@@ -36,41 +36,43 @@ enum Wanted {
     Context,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let begun = args.words.last().cloned().unwrap_or_default();
-    let names = match wanted(&Cli::command(), &args.words) {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let prefix = args.words.last().cloned().unwrap_or_default();
+    let names = match name_kind_at_cursor(&Cli::command(), &args.words) {
         None => Vec::new(),
-        Some(Wanted::Context) => Contexts::load().all.into_iter().map(|(name, _)| name).collect(),
-        Some(wanted) => timeout(WITHIN, names(&shell.client(), wanted)).await.unwrap_or_default(),
+        Some(NameKind::Context) => Contexts::load().all.into_iter().map(|(name, _)| name).collect(),
+        Some(kind) => timeout(LOOKUP_TIMEOUT, fetch_names(&globals.client(), kind)).await.unwrap_or_default(),
     };
-    let fitting: Vec<String> = names.into_iter().filter(|name| name.starts_with(&begun)).collect();
-    shell.output.print(&fitting.join("\n"))?;
+    let matching: Vec<String> = names.into_iter().filter(|name| name.starts_with(&prefix)).collect();
+    globals.output.print(&matching.join("\n"))?;
     Ok(Exit::Done)
 }
 
-async fn names(client: &Client, wanted: Wanted) -> Vec<String> {
-    match wanted {
-        Wanted::App => {
-            let asked = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
-            asked.map(|reply| reply.apps.into_iter().map(|app| app.name).collect()).unwrap_or_default()
+async fn fetch_names(client: &Client, kind: NameKind) -> Vec<String> {
+    match kind {
+        NameKind::App => {
+            let result =
+                client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
+            result.map(|reply| reply.apps.into_iter().map(|app| app.name).collect()).unwrap_or_default()
         }
-        Wanted::Node => {
-            let asked =
+        NameKind::Node => {
+            let result =
                 client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
-            asked.map(|reply| reply.nodes.into_iter().map(|node| node.name).collect()).unwrap_or_default()
+            result.map(|reply| reply.nodes.into_iter().map(|node| node.name).collect()).unwrap_or_default()
         }
-        Wanted::Target(app) => {
+        NameKind::Target(app) => {
             let request = ListTargetsRequest { app, troubled: false };
-            let asked = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await;
+            let result =
+                client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await;
             let name = |target: flotilla_api::v1::Target| target.target;
-            asked.map(|reply| reply.targets.into_iter().map(name).collect()).unwrap_or_default()
+            result.map(|reply| reply.targets.into_iter().map(name).collect()).unwrap_or_default()
         }
-        Wanted::Context => Vec::new(),
+        NameKind::Context => Vec::new(),
     }
 }
 
 /// Finds what the last word names. The arguments of all verbs call the same thing by the same name. PURE.
-fn wanted(root: &Command, words: &[String]) -> Option<Wanted> {
+fn name_kind_at_cursor(root: &Command, words: &[String]) -> Option<NameKind> {
     let (last, before) = words.split_last()?;
     let mut command = root;
     let mut positional: Vec<&str> = Vec::new();
@@ -81,9 +83,9 @@ fn wanted(root: &Command, words: &[String]) -> Option<Wanted> {
             continue;
         }
         if word.starts_with('-') {
-            option = value_of(root, command, word);
-        } else if let Some(verb) = command.find_subcommand(word).filter(|_| positional.is_empty()) {
-            command = verb;
+            option = option_expecting_value(root, command, word);
+        } else if let Some(subcommand) = command.find_subcommand(word).filter(|_| positional.is_empty()) {
+            command = subcommand;
         } else {
             positional.push(word);
         }
@@ -94,23 +96,23 @@ fn wanted(root: &Command, words: &[String]) -> Option<Wanted> {
         None => command.get_positionals().nth(positional.len())?.get_id().as_str(),
     };
     match name {
-        "app" => Some(Wanted::App),
-        "node" => Some(Wanted::Node),
-        "target" => Some(Wanted::Target((*positional.first()?).to_owned())),
-        "context" => Some(Wanted::Context),
-        "name" if command.get_name() == "use" || command.get_name() == "export" => Some(Wanted::Context),
+        "app" => Some(NameKind::App),
+        "node" => Some(NameKind::Node),
+        "target" => Some(NameKind::Target((*positional.first()?).to_owned())),
+        "context" => Some(NameKind::Context),
+        "name" if command.get_name() == "use" || command.get_name() == "export" => Some(NameKind::Context),
         _ => None,
     }
 }
 
 /// The name of an option whose value is the next word; `None` if it takes none, or has it already.
-fn value_of<'a>(root: &'a Command, command: &'a Command, word: &str) -> Option<&'a str> {
-    let is_it = |known: &&clap::Arg| match word.strip_prefix("--") {
-        Some(long) => known.get_long() == Some(long),
-        None => known.get_short().is_some_and(|short| word.strip_prefix('-') == Some(&short.to_string())),
+fn option_expecting_value<'a>(root: &'a Command, command: &'a Command, word: &str) -> Option<&'a str> {
+    let is_match = |arg: &&clap::Arg| match word.strip_prefix("--") {
+        Some(long) => arg.get_long() == Some(long),
+        None => arg.get_short().is_some_and(|short| word.strip_prefix('-') == Some(&short.to_string())),
     };
-    let known = command.get_arguments().chain(root.get_arguments()).find(is_it)?;
-    known.get_action().takes_values().then(|| known.get_id().as_str())
+    let arg = command.get_arguments().chain(root.get_arguments()).find(is_match)?;
+    arg.get_action().takes_values().then(|| arg.get_id().as_str())
 }
 
 #[cfg(test)]
@@ -118,30 +120,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_belongs_at_the_cursor_follows_from_the_tree_of_verbs() {
+    fn the_kind_of_name_at_the_cursor_follows_from_the_command_tree() {
         let mut root = Cli::command();
         root.build();
         for (line, expected) in [
-            ("app describe ", Some(Wanted::App)),
-            ("app describe we", Some(Wanted::App)),
+            ("app describe ", Some(NameKind::App)),
+            ("app describe we", Some(NameKind::App)),
             ("app describe web ", None),
-            ("--addr 10.0.0.1 app describe ", Some(Wanted::App)),
-            ("-q app scale ", Some(Wanted::App)),
+            ("--addr 10.0.0.1 app describe ", Some(NameKind::App)),
+            ("-q app scale ", Some(NameKind::App)),
             ("app ", None),
-            ("node drain n", Some(Wanted::Node)),
-            ("logs web --node ", Some(Wanted::Node)),
-            ("logs --node n1 ", Some(Wanted::App)),
-            ("target drain ", Some(Wanted::App)),
-            ("target drain web 10.", Some(Wanted::Target("web".to_owned()))),
-            ("--context f", Some(Wanted::Context)),
-            ("context use ", Some(Wanted::Context)),
-            ("tap --status 5xx ", Some(Wanted::App)),
+            ("node drain n", Some(NameKind::Node)),
+            ("logs web --node ", Some(NameKind::Node)),
+            ("logs --node n1 ", Some(NameKind::App)),
+            ("target drain ", Some(NameKind::App)),
+            ("target drain web 10.", Some(NameKind::Target("web".to_owned()))),
+            ("--context f", Some(NameKind::Context)),
+            ("context use ", Some(NameKind::Context)),
+            ("tap --status 5xx ", Some(NameKind::App)),
             ("app apply -f ", None),
             ("app describe --wa", None),
             ("nonsense ", None),
         ] {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(wanted(&root, &words), expected, "{line}");
+            assert_eq!(name_kind_at_cursor(&root, &words), expected, "{line}");
         }
     }
 }

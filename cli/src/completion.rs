@@ -7,7 +7,7 @@ use clap::CommandFactory as _;
 use clap_complete::Shell as Dialect;
 
 use crate::{
-    args::{Cli, Shell},
+    args::{Cli, GlobalArgs},
     exit::{Exit, Failure},
 };
 
@@ -67,22 +67,22 @@ end
 complete -c flotilla -n 'count (__flotilla_names) >/dev/null' -f -a '(__flotilla_names)'
 "#;
 
-pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.dialect, &mut Cli::command(), "flotilla", &mut script);
     let script = String::from_utf8_lossy(&script);
-    let whole = match args.dialect {
+    let full_script = match args.dialect {
         Dialect::Bash => format!("{script}{BASH}"),
-        Dialect::Zsh => zsh(&script),
+        Dialect::Zsh => patch_zsh_script(&script),
         Dialect::Fish => format!("{script}{FISH}"),
         _ => script.into_owned(),
     };
-    shell.output.print(&whole)?;
+    globals.output.print(&full_script)?;
     Ok(Exit::Done)
 }
 
 /// Takes the place of the end of clap's script, which calls its function: that has another name here.
-fn zsh(script: &str) -> String {
+fn patch_zsh_script(script: &str) -> String {
     let functions = script.split("\nif [ \"$funcstack[1]\"").next().unwrap_or(script);
     let renamed = functions.replacen("\n_flotilla() {", "\n_flotilla_verbs() {", 1);
     format!("{renamed}\n{ZSH}")

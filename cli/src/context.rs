@@ -13,21 +13,21 @@ use flotilla_api::{
 use serde_json::json;
 
 use self::{
-    key::{Granted, UserKey},
-    store::{Contexts, directory, is_name, no_home, parse, path, text},
+    key::{IssuedCredentials, UserKey},
+    store::{Contexts, directory, is_valid_name, no_home_error, parse, path, to_toml},
 };
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, cluster},
     exit::{Exit, Failure},
     table,
 };
 
 /// Environment variable.
-const TOKEN_FILE: &str = "FLOTILLA_TOKEN_FILE";
+const TOKEN_FILE_ENV: &str = "FLOTILLA_TOKEN_FILE";
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum ContextCommand {
     /// List your contexts
     #[command(after_help = "Examples:
   flotilla context list")]
@@ -58,7 +58,7 @@ Whoever has it can do what you can: send it over nothing that others read.")]
         /// Name that the context gets on this machine
         name: String,
         /// File with the token; the key is made here, and a node of --addr gives the certificate
-        #[arg(long, env = TOKEN_FILE, value_name = "FILE", conflicts_with = "file")]
+        #[arg(long, env = TOKEN_FILE_ENV, value_name = "FILE", conflicts_with = "file")]
         token_file: Option<String>,
         /// File with the exported context; - is the standard input
         #[arg(short, long, default_value = "-")]
@@ -73,25 +73,27 @@ Whoever has it can do what you can: send it over nothing that others read.")]
     },
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::List => list(shell)?,
-        Verb::Use { name } => {
+pub(crate) fn run(command: ContextCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        ContextCommand::List => list(globals)?,
+        ContextCommand::Use { name } => {
             if let Some(name) = &name {
                 find(name)?;
             }
-            store::choose(name.as_deref())?;
+            store::set_current(name.as_deref())?;
         }
-        Verb::Export { name } => print!("{}", text(&find(&name)?)),
-        Verb::Add { name, token_file: Some(file), .. } => return shell.block_on(enrol(name, file, shell)),
-        Verb::Add { name, token_file: None, file } => add(&name, &file, shell)?,
-        Verb::Remove { name } => {
+        ContextCommand::Export { name } => print!("{}", to_toml(&find(&name)?)),
+        ContextCommand::Add { name, token_file: Some(file), .. } => {
+            return globals.block_on(enrol(name, file, globals));
+        }
+        ContextCommand::Add { name, token_file: None, file } => add(&name, &file, globals)?,
+        ContextCommand::Remove { name } => {
             find(&name)?;
-            std::fs::remove_file(path(&directory().ok_or_else(no_home)?, &name))?;
+            std::fs::remove_file(path(&directory().ok_or_else(no_home_error)?, &name))?;
             if store::current().as_ref() == Some(&name) {
-                store::choose(None)?;
+                store::set_current(None)?;
             }
-            shell.output.note(format!(
+            globals.output.note(format!(
                 "{name} is forgotten here; its certificate still holds where it was copied to"
             ));
         }
@@ -99,58 +101,61 @@ pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-fn list(shell: &Shell) -> Result<(), Failure> {
+fn list(globals: &GlobalArgs) -> Result<(), Failure> {
     let (contexts, current) = (Contexts::load().all, store::current());
-    shell.output.emit(
+    globals.output.emit(
         "Contexts",
         || {
-            let one = |(name, context): &(String, store::Context)| {
+            let context_json = |(name, context): &(String, store::Context)| {
                 json!({ "name": name, "cluster": context.cluster, "user": context.user, "addresses": context.addresses })
             };
-            json!({ "contexts": contexts.iter().map(one).collect::<Vec<_>>() })
+            json!({ "contexts": contexts.iter().map(context_json).collect::<Vec<_>>() })
         },
         |style| {
             let rows = contexts.iter().map(|(name, context)| {
-                let is_used = if current.as_ref() == Some(name) { "*" } else { "" };
-                vec![table::text(is_used), table::text(name), table::text(&context.user), table::text(context.addresses.join(", "))]
+                let current_marker = if current.as_ref() == Some(name) { "*" } else { "" };
+                vec![table::text(current_marker), table::text(name), table::text(&context.user), table::text(context.addresses.join(", "))]
             });
             let head = ["", "NAME", "USER", "ADDRESSES"];
-            table::render(style, shell.output.headers.then_some(&head[..]), rows.collect()).trim_end().to_owned()
+            table::render(style, globals.output.headers.then_some(&head[..]), rows.collect()).trim_end().to_owned()
         },
     )
 }
 
-fn add(name: &str, file: &str, shell: &Shell) -> Result<(), Failure> {
-    if !is_name(name) {
+fn add(name: &str, file: &str, globals: &GlobalArgs) -> Result<(), Failure> {
+    if !is_valid_name(name) {
         return Err(Failure::usage(format!(
             "`{name}` is no name for a context: letters, digits, `-`, `_` and `.` are"
         )));
     }
-    let mut written = String::new();
+    let mut contents = String::new();
     match file {
-        "-" => drop(std::io::stdin().read_to_string(&mut written)?),
+        "-" => drop(std::io::stdin().read_to_string(&mut contents)?),
         file => {
-            written = std::fs::read_to_string(file).map_err(|err| Failure::usage(format!("{file}: {err}")))?
+            contents =
+                std::fs::read_to_string(file).map_err(|err| Failure::usage(format!("{file}: {err}")))?
         }
     }
-    let context = parse(&written).map_err(|why| {
-        Failure::usage(format!("this is no context: {why}")).help("`flotilla context export NAME` prints one")
+    let context = parse(&contents).map_err(|reason| {
+        Failure::usage(format!("this is no context: {reason}"))
+            .help("`flotilla context export NAME` prints one")
     })?;
-    let name = Contexts::load().keep(name, &context)?;
-    shell
+    let name = Contexts::load().save(name, &context)?;
+    globals
         .output
         .note(format!("kept as {name}: `flotilla --addr {} cluster status`", context.addresses.join(",")));
     Ok(())
 }
 
-async fn enrol(name: String, file: String, shell: &Shell) -> Result<Exit, Failure> {
-    let (kept, reply) = take_up(&file, Some(&name), shell.addresses(), shell.answer_within()).await?;
-    shell.output.emit(
+async fn enrol(name: String, file: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let (saved_name, reply) =
+        redeem_token(&file, Some(&name), globals.addresses(), globals.request_timeout()).await?;
+    globals.output.emit(
         "ContextAdded",
-        || json!({ "name": kept, "user": reply.user }),
+        || json!({ "name": saved_name, "user": reply.user }),
         |style| {
             format!(
-                "{} you are {} of cluster {}, kept as context {kept}",
+                "{} you are {} of cluster {}, kept as context {saved_name}",
                 style.green("✓"),
                 reply.user,
                 reply.cluster_name
@@ -162,45 +167,45 @@ async fn enrol(name: String, file: String, shell: &Shell) -> Result<Exit, Failur
 
 /// File with the token of a program, which gets its certificate when it first needs one.
 pub(crate) fn token_file() -> Option<String> {
-    std::env::var(TOKEN_FILE).ok().filter(|file| !file.is_empty())
+    std::env::var(TOKEN_FILE_ENV).ok().filter(|file| !file.is_empty())
 }
 
 /// Makes a key here, and gets a certificate for it by the token in `file`. Returns the name under which it is kept: `name`, or that
 /// of the cluster.
-pub(crate) async fn take_up(
+pub(crate) async fn redeem_token(
     file: &str,
     name: Option<&str>,
     addresses: &[String],
-    within: Duration,
+    timeout: Duration,
 ) -> Result<(String, EnrolReply), Failure> {
     let text = std::fs::read_to_string(file).map_err(|err| Failure::usage(format!("{file}: {err}")))?;
     let token: Token = text.parse().map_err(|err| Failure::usage(format!("{file}: {err}")))?;
     let key = UserKey::generate()?;
-    let request = EnrolRequest { secret: token.secret(), public_key: key.public() };
+    let request = EnrolRequest { secret: token.secret(), public_key: key.public_key_der() };
     let client = Client::with_token(addresses, &token)?;
     let call = async |channel| cluster(channel).enrol(request.clone()).await;
     // Once: a token may be good for one answer only.
-    let reply = client.once(within, call).await?;
+    let reply = client.call_first_node(timeout, call).await?;
     let mut addresses = vec![client.first_address().to_owned()];
     addresses.extend(reply.addresses.iter().filter(|address| *address != client.first_address()).cloned());
-    let kept = key.keep(&Granted {
+    let saved_name = key.save_context(&IssuedCredentials {
         cluster: &reply.cluster_id,
         name: name.unwrap_or(&reply.cluster_name),
         user: &reply.user,
-        is_open: false,
+        is_insecure: false,
         addresses,
-        authority: &reply.authority,
+        ca_certificate: &reply.authority,
         certificate: &reply.certificate,
     })?;
-    Ok((kept, reply))
+    Ok((saved_name, reply))
 }
 
 fn find(name: &str) -> Result<store::Context, Failure> {
     let found = Contexts::load().all.into_iter().find(|(known, _)| known == name);
-    found.map(|(_, context)| context).ok_or_else(|| unknown(name))
+    found.map(|(_, context)| context).ok_or_else(|| not_found(name))
 }
 
-pub(crate) fn unknown(name: &str) -> Failure {
+pub(crate) fn not_found(name: &str) -> Failure {
     Failure::new(Exit::NotFound, format!("there is no context `{name}`"))
         .help("`flotilla context list` shows them")
 }

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
@@ -29,52 +29,52 @@ use crate::{
 pub(crate) struct Args {
     /// Proxy that the file was written for
     #[arg(long, value_enum)]
-    from: Source,
+    from: SourceProxy,
     /// Configuration of that proxy
     file: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Source {
+enum SourceProxy {
     Fproxy,
 }
 
 #[derive(Debug, PartialEq)]
-struct Converted {
+struct Conversion {
     apps: Vec<AppSpec>,
     /// What is different from the old configuration, and why.
     notes: Vec<String>,
     /// Mistakes in the specs that have to be corrected by hand.
-    mistakes: Vec<String>,
+    errors: Vec<String>,
 }
 
-pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let name = args.file.display();
     let bytes = fs::read(&args.file).map_err(|error| Failure::usage(format!("read {name}: {error}")))?;
-    let text = decode_text(&bytes).map_err(|refused| mistake(&name.to_string(), refused))?;
+    let text = decode_text(&bytes).map_err(|diagnostic| diagnostic_failure(&name.to_string(), diagnostic))?;
     let converted = match args.from {
-        Source::Fproxy => fproxy(&text),
+        SourceProxy::Fproxy => convert_fproxy(&text),
     }
     .map_err(|error| match parse(&text, Format::Json) {
         // The parser of specs says more about a file that is not JSON at all.
-        Err(mut mistakes) if error.is_syntax() => mistake(&name.to_string(), mistakes.remove(0)),
+        Err(mut errors) if error.is_syntax() => diagnostic_failure(&name.to_string(), errors.remove(0)),
         Ok(_) | Err(_) => Failure::usage(format!("{name} is not a configuration of fproxy: {error}")),
     })?;
-    shell.output.print(&file_to_toml(&converted.apps))?;
+    globals.output.print(&file_to_toml(&converted.apps))?;
     for note in &converted.notes {
-        shell.output.note(format!("note: {note}"));
+        globals.output.note(format!("note: {note}"));
     }
-    match converted.mistakes.as_slice() {
+    match converted.errors.as_slice() {
         [] => Ok(Exit::Done),
-        mistakes => Err(mistakes.iter().fold(
+        errors => Err(errors.iter().fold(
             Failure::new(Exit::Failed, "the specs need a correction before they can be applied"),
-            |failure, mistake| failure.help(mistake.clone()),
+            |failure, message| failure.help(message.clone()),
         )),
     }
 }
 
-fn mistake(name: &str, mistake: Diagnostic) -> Failure {
-    let Diagnostic { code, message, help, line, column, span: _ } = mistake;
+fn diagnostic_failure(name: &str, diagnostic: Diagnostic) -> Failure {
+    let Diagnostic { code, message, help, line, column, span: _ } = diagnostic;
     let failure = Failure::usage(format!("{name}:{line}:{column}: {message}")).code(code);
     help.into_iter().fold(failure, Failure::help)
 }
@@ -97,10 +97,10 @@ struct FproxyApp {
     rest: BTreeMap<String, Value>,
 }
 
-fn fproxy(text: &str) -> Result<Converted, serde_json::Error> {
+fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
     let Fproxy { apps: old, rest } = serde_json::from_str(text)?;
     let mut apps = Vec::new();
-    let mut notes: Vec<_> = rest.keys().map(|key| left_out(key, "")).collect();
+    let mut notes: Vec<_> = rest.keys().map(|key| unsupported_key_note(key, "")).collect();
     let mut taken = BTreeSet::new();
     for FproxyApp { name: old_name, ports, targets, rest } in old {
         let name = app_name(&old_name, &taken);
@@ -109,7 +109,7 @@ fn fproxy(text: &str) -> Result<Converted, serde_json::Error> {
                 "app `{old_name}` is `{name}` now: a name is a DNS label, and there is one of each"
             ));
         }
-        notes.extend(rest.keys().map(|key| left_out(key, &format!(" of app `{name}`"))));
+        notes.extend(rest.keys().map(|key| unsupported_key_note(key, &format!(" of app `{name}`"))));
         taken.insert(name.clone());
         apps.push(AppSpec {
             name,
@@ -146,21 +146,21 @@ fn fproxy(text: &str) -> Result<Converted, serde_json::Error> {
             rollout: Default::default(),
         });
     }
-    let within = apps
+    let violations = apps
         .iter()
         .enumerate()
         .flat_map(|(index, app)| validate(app).into_iter().map(move |violation| (index, violation)));
-    let mistakes = within
+    let errors = violations
         .chain(conflicts(&apps))
         .map(|(index, violation)| {
             format!("app `{}`, `{}`: {}", apps[index].name, violation.path, violation.message)
         })
         .collect();
-    Ok(Converted { apps, notes, mistakes })
+    Ok(Conversion { apps, notes, errors })
 }
 
-fn left_out(key: &str, place: &str) -> String {
-    format!("`{key}`{place} has no counterpart and was left out")
+fn unsupported_key_note(key: &str, location: &str) -> String {
+    format!("`{key}`{location} has no counterpart and was left out")
 }
 
 /// The name of the converted app: the DNS label closest to `name` that is not taken yet.
@@ -195,12 +195,12 @@ mod tests {
 
     use super::*;
 
-    const SEED: &str = include_str!("../testdata/fproxy.json");
+    const SAMPLE_CONFIG: &str = include_str!("../testdata/fproxy.json");
 
     #[test]
-    fn the_configuration_that_fproxy_came_with_becomes_three_apps_on_twelve_ports() {
-        let Converted { apps, notes, mistakes } = fproxy(SEED).unwrap();
-        assert_eq!((notes, mistakes), (vec![], vec![]));
+    fn the_fproxy_sample_config_becomes_three_apps_on_twelve_ports() {
+        let Conversion { apps, notes, errors } = convert_fproxy(SAMPLE_CONFIG).unwrap();
+        assert_eq!((notes, errors), (vec![], vec![]));
         assert_eq!(
             apps.iter().map(|app| app.name.as_str()).collect::<Vec<_>>(),
             ["five-thousand", "six-thousand", "seven-thousand"]
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(apps.iter().map(|app| app.targets.len()).sum::<usize>(), 7);
         assert_eq!(parse(&file_to_toml(&apps), Format::Toml).unwrap(), apps);
         // The same file is a spec as it is.
-        assert_eq!(parse(SEED, Format::Json).unwrap(), apps);
+        assert_eq!(parse(SAMPLE_CONFIG, Format::Json).unwrap(), apps);
     }
 
     #[test]
@@ -235,12 +235,12 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_over_is_said() {
+    fn unconvertible_settings_are_reported() {
         let text = r#"{ "Debug": true, "Apps": [
             { "Name": "a_b", "Ports": [80, 80], "Targets": ["nohost"], "Sticky": 1 },
             { "Name": "c", "Ports": [80], "Targets": [] }
         ] }"#;
-        let Converted { apps, notes, mistakes } = fproxy(text).unwrap();
+        let Conversion { apps, notes, errors } = convert_fproxy(text).unwrap();
         assert_eq!(apps.len(), 2);
         assert_eq!(
             notes,
@@ -251,7 +251,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            mistakes,
+            errors,
             [
                 "app `a-b`, `listen[1].port`: port 80 is listed twice for the same address",
                 "app `a-b`, `targets[0].address`: `nohost` is not a target: it has no port",

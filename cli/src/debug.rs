@@ -5,17 +5,17 @@ mod dump;
 use clap::Subcommand;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum DebugCommand {
     Dump(dump::Args),
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Dump(args) => shell.block_on(dump::run(args, shell)),
+pub(crate) fn run(command: DebugCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        DebugCommand::Dump(args) => globals.block_on(dump::run(args, globals)),
     }
 }

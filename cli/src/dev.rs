@@ -4,12 +4,12 @@
 //! a fleet differs from a real one only in that its nodes share the disks, the network and the fate of one machine.
 
 mod banner;
+mod bootstrap;
 mod child;
 mod demo;
-mod form;
 mod layout;
 mod open;
-mod orphan;
+mod parent_death;
 mod port_owner;
 
 use std::{
@@ -24,10 +24,10 @@ use tokio::{
     time::Instant,
 };
 
-use self::{banner::Banner, child::Children, demo::Targets, form::form, layout::Layout};
+use self::{banner::Banner, bootstrap::form_cluster, child::Children, demo::Targets, layout::Layout};
 use crate::{
     app::apply::apply,
-    args::Shell,
+    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
     spec_file,
@@ -36,9 +36,9 @@ use crate::{
 /// How long each step of the start may take: the nodes form a cluster, and the demo app serves.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two checks of something that comes up in milliseconds.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Error code for a fleet that did not start. The logs of its nodes say why, and are kept.
-const NOT_UP: &str = "E0508";
+const STARTUP_FAILED: &str = "E0508";
 /// Most nodes that `flotilla dev` starts.
 const NODES_MAX: u8 = 9;
 
@@ -83,37 +83,40 @@ pub(crate) struct Args {
     log_level: Option<String>,
 }
 
-pub(crate) fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    shell.block_on(start(args, shell))
+pub(crate) fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    globals.block_on(start(args, globals))
 }
 
-async fn start(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+async fn start(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    let own = args
+    let user_specs = args
         .app
         .as_ref()
-        .map(|file| spec_file::read_all(std::slice::from_ref(file), &shell.output))
+        .map(|file| spec_file::read_all(std::slice::from_ref(file), &globals.output))
         .transpose()?;
-    let home = Home::open(args.data_dir.as_deref())?;
-    let layout =
-        Layout::new(args.nodes, args.api_port, !args.one_address && layout::has_many_addresses(args.nodes));
+    let data_dir = DataDir::open(args.data_dir.as_deref())?;
+    let layout = Layout::new(
+        args.nodes,
+        args.api_port,
+        !args.one_address && layout::can_bind_distinct_addresses(args.nodes),
+    );
     let demo_port = (!args.no_demo && args.app.is_none()).then_some(args.port);
     layout.check_free(demo_port)?;
-    let mut children = Children::start(&layout, home.path(), args.log_level.as_deref())?;
+    let mut children = Children::start(&layout, data_dir.path(), args.log_level.as_deref())?;
 
     // Cancel-safe: only requests are dropped here; the child processes are stopped below.
     let outcome = tokio::select! {
-        served = serve(&args, own, shell, &layout, &home, &mut children) => served,
+        result = serve(&args, user_specs, globals, &layout, &data_dir, &mut children) => result,
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
         _ = hangup.recv() => Ok(()),
     };
-    shell.output.note("stopping");
+    globals.output.note("stopping");
     children.stop().await;
-    if outcome.as_ref().is_err_and(|failure| failure.code.as_deref() == Some(NOT_UP)) {
-        home.keep();
+    if outcome.as_ref().is_err_and(|failure| failure.code.as_deref() == Some(STARTUP_FAILED)) {
+        data_dir.persist();
     }
     outcome.map(|()| Exit::Done)
 }
@@ -121,69 +124,75 @@ async fn start(args: Args, shell: &Shell) -> Result<Exit, Failure> {
 /// Forms the cluster, prints the banner, and restarts nodes that end. Returns only with a failure.
 async fn serve(
     args: &Args,
-    own: Option<Specs>,
-    shell: &Shell,
+    user_specs: Option<Specs>,
+    globals: &GlobalArgs,
     layout: &Layout,
-    home: &Home,
+    data_dir: &DataDir,
     children: &mut Children,
 ) -> Result<(), Failure> {
     let started = Instant::now();
     // A node that ends while it starts fails the command at once: asking it again would not help.
     let status = tokio::select! {
-        formed = form(layout) => formed?,
-        failure = children.first_death() => return Err(failure),
+        formed = form_cluster(layout) => formed?,
+        failure = children.wait_for_first_exit() => return Err(failure),
     };
-    let formed_in = started.elapsed();
+    let bootstrap_time = started.elapsed();
 
     let mut client = Client::new(&layout.addresses());
     let targets = Targets::start().await?;
-    let demo = match (&own, args.no_demo) {
-        (None, false) => Some(demo::start(&client, layout, &targets, args.port, home.path()).await?),
+    let demo = match (&user_specs, args.no_demo) {
+        (None, false) => Some(demo::start(&client, layout, &targets, args.port, data_dir.path()).await?),
         (Some(_), _) | (None, true) => None,
     };
-    let banner =
-        Banner { layout, status: &status, pids: children.pids(), formed_in, demo, kept: home.kept() };
-    shell.output.emit("Dev", || banner.json(), |style| banner.render(style))?;
+    let banner = Banner {
+        layout,
+        status: &status,
+        pids: children.pids(),
+        bootstrap_time,
+        demo,
+        persistent_dir: data_dir.persistent_path(),
+    };
+    globals.output.emit("Dev", || banner.json(), |style| banner.render(style))?;
 
-    let dashboard = layout.dashboard();
+    let dashboard = layout.dashboard_url();
     if args.open
-        && let Err(why) = open::open(&dashboard).await
+        && let Err(error) = open::open(&dashboard).await
     {
-        shell.output.note(format!("the dashboard is at {dashboard}, and was not opened: {why}"));
+        globals.output.note(format!("the dashboard is at {dashboard}, and was not opened: {error}"));
     }
 
     // The fleet keeps running even if the user's app does not come to serve.
-    let apply_own = async {
-        if let Some(specs) = own
-            && let Err(failure) = apply(shell, &mut client, &specs).await
+    let apply_user_specs = async {
+        if let Some(specs) = user_specs
+            && let Err(failure) = apply(globals, &mut client, &specs).await
         {
-            shell.output.error(&failure);
+            globals.output.error(&failure);
         }
         std::future::pending().await
     };
     tokio::select! {
-        failed = children.keep_alive(shell) => failed,
-        never = apply_own => never,
+        failed = children.supervise(globals) => failed,
+        never = apply_user_specs => never,
     }
 }
 
-fn not_up(message: &str) -> Failure {
-    Failure::new(Exit::Failed, message).code(NOT_UP)
+fn startup_failure(message: &str) -> Failure {
+    Failure::new(Exit::Failed, message).code(STARTUP_FAILED)
 }
 
 /// Directory of the nodes' data, which is removed at the end or kept for the next start.
-enum Home {
+enum DataDir {
     Temporary(TempDir),
-    Kept(PathBuf),
+    Persistent(PathBuf),
 }
 
-impl Home {
-    fn open(kept: Option<&Path>) -> Result<Self, Failure> {
-        match kept {
+impl DataDir {
+    fn open(path: Option<&Path>) -> Result<Self, Failure> {
+        match path {
             None => Ok(Self::Temporary(tempfile::Builder::new().prefix("flotilla-dev-").tempdir()?)),
             Some(dir) => {
                 std::fs::create_dir_all(dir)?;
-                Ok(Self::Kept(dir.canonicalize()?))
+                Ok(Self::Persistent(dir.canonicalize()?))
             }
         }
     }
@@ -191,22 +200,22 @@ impl Home {
     fn path(&self) -> &Path {
         match self {
             Self::Temporary(dir) => dir.path(),
-            Self::Kept(dir) => dir,
+            Self::Persistent(dir) => dir,
         }
     }
 
     /// Keeps a temporary directory after the end, for the logs in it.
-    fn keep(self) {
+    fn persist(self) {
         if let Self::Temporary(dir) = self {
             drop(dir.keep());
         }
     }
 
     /// The directory if it is kept for the next start; `None` if it is temporary.
-    fn kept(&self) -> Option<&Path> {
+    fn persistent_path(&self) -> Option<&Path> {
         match self {
             Self::Temporary(_) => None,
-            Self::Kept(dir) => Some(dir),
+            Self::Persistent(dir) => Some(dir),
         }
     }
 }

@@ -10,17 +10,17 @@ use tonic::{Response, Status};
 
 use crate::{
     app::with_suggestion,
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    humanize::local_time,
     json,
-    output::{Format, Output, line},
+    output::{Format, Output, json_line},
     table::{self, number, or_dash, text},
-    view::moment,
 };
 
 /// Pause before a watch that broke is opened again.
-const RETRY: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Show what happened in the fleet and why: elections, placements, rollouts, drains, scaling and repairs
 ///
@@ -33,7 +33,7 @@ const RETRY: Duration = Duration::from_secs(1);
   flotilla rollout events web           of one app")]
 pub(crate) struct Args {
     #[command(flatten)]
-    which: Which,
+    which: EventOptions,
 }
 
 /// Show what happened to an app: each step of its rollouts, and what decided it
@@ -41,15 +41,15 @@ pub(crate) struct Args {
 #[command(after_help = "Examples:
   flotilla rollout events web
   flotilla rollout events web -f --since 10m")]
-pub(crate) struct OfApp {
+pub(crate) struct AppEventsArgs {
     /// Name of the app
     app: String,
     #[command(flatten)]
-    which: Which,
+    which: EventOptions,
 }
 
 #[derive(Debug, clap::Args)]
-struct Which {
+struct EventOptions {
     /// Keep running and show new events as they happen
     #[arg(short, long)]
     follow: bool,
@@ -58,49 +58,49 @@ struct Which {
     since: Option<Duration>,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    show(String::new(), &args.which, shell).await
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    show(String::new(), &args.which, globals).await
 }
 
-pub(crate) async fn of_app(args: OfApp, shell: &Shell) -> Result<Exit, Failure> {
-    show(args.app, &args.which, shell).await
+pub(crate) async fn run_for_app(args: AppEventsArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    show(args.app, &args.which, globals).await
 }
 
-async fn show(app: String, which: &Which, shell: &Shell) -> Result<Exit, Failure> {
-    let since_ms = which.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-    let request = WatchEventsRequest { app, after: 0, since_ms, follow: which.follow };
-    if which.follow {
-        return follow(request, shell).await;
+async fn show(app: String, options: &EventOptions, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let since_ms = options.since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
+    let request = WatchEventsRequest { app, after: 0, since_ms, follow: options.follow };
+    if options.follow {
+        return follow(request, globals).await;
     }
-    let client = shell.client();
-    let asked = client.read(async |channel| {
+    let client = globals.client();
+    let response = client.read(async |channel| {
         let mut stream = fleet(channel).watch_events(request.clone()).await?.into_inner();
         let reply = stream.message().await?;
         reply.map(Response::new).ok_or_else(|| Status::unavailable("the answer broke off"))
     });
-    let reply = match asked.await {
+    let reply = match response.await {
         Ok(reply) => reply,
         Err(failure) => return Err(with_suggestion(&client, &request.app, failure).await),
     };
     let EventsReply { events, forgotten, .. } = &reply;
     if *forgotten {
-        shell.output.note("events before these have been forgotten: the fleet keeps the last 1,000");
+        globals.output.note("events before these have been forgotten: the fleet keeps the last 1,000");
     }
-    shell.output.emit(
+    globals.output.emit(
         "EventList",
         || json!({ "items": json::list(events, json::event), "forgotten": forgotten }),
-        |_| Lines::new(shell.output).render(events, &TimeZone::system()),
+        |_| EventTable::new(globals.output).render(events, &TimeZone::system()),
     )?;
     Ok(Exit::Done)
 }
 
 /// Prints events as they happen, until the command is interrupted. If the node that sends them dies, another one goes
 /// on.
-async fn follow(mut request: WatchEventsRequest, shell: &Shell) -> Result<Exit, Failure> {
-    let mut client = shell.client();
-    client.learn().await;
-    let mut lines = Lines::new(shell.output);
-    let mut answered = false;
+async fn follow(mut request: WatchEventsRequest, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let mut client = globals.client();
+    client.discover_nodes().await;
+    let mut event_table = EventTable::new(globals.output);
+    let mut has_received = false;
     loop {
         let opened = client.read(async |channel| fleet(channel).watch_events(request.clone()).await).await;
         match opened {
@@ -108,50 +108,52 @@ async fn follow(mut request: WatchEventsRequest, shell: &Shell) -> Result<Exit, 
                 // A stream that breaks is opened again, and goes on after the last event that was shown.
                 while let Some(reply) = crate::exit::next_message(&mut stream).await? {
                     if reply.forgotten {
-                        shell.output.note(if answered {
+                        globals.output.note(if has_received {
                             "events have been forgotten before they were told"
                         } else {
                             "events before these have been forgotten: the fleet keeps the last 1,000"
                         });
                     }
-                    let shown = match shell.output.format {
+                    let rendered = match globals.output.format {
                         Format::Json => reply
                             .events
                             .iter()
-                            .map(|event| line("Event", json::event(event)) + "\n")
+                            .map(|event| json_line("Event", json::event(event)) + "\n")
                             .collect::<String>(),
-                        Format::Table | Format::Wide => lines.render(&reply.events, &TimeZone::system()),
+                        Format::Table | Format::Wide => {
+                            event_table.render(&reply.events, &TimeZone::system())
+                        }
                     };
-                    shell.output.print(&shown)?;
+                    globals.output.print(&rendered)?;
                     (request.after, request.since_ms) = (reply.index.max(request.after), None);
-                    answered = true;
+                    has_received = true;
                 }
             }
-            Err(failure) if answered && matches!(failure.exit, Exit::Unreachable | Exit::NoLeader) => {}
+            Err(failure) if has_received && matches!(failure.exit, Exit::Unreachable | Exit::NoLeader) => {}
             Err(failure) => return Err(with_suggestion(&client, &request.app, failure).await),
         }
-        sleep(RETRY).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Renders one table that comes in parts.
-struct Lines {
+struct EventTable {
     output: Output,
     /// Whether the names of the columns are still to come, with the first part.
-    headers: bool,
+    needs_headers: bool,
     /// Widths of the longest name of an app and of a node so far, in bytes.
     widths: (usize, usize),
 }
 
-impl Lines {
+impl EventTable {
     fn new(output: Output) -> Self {
-        Self { output, headers: output.headers, widths: (0, 0) }
+        Self { output, needs_headers: output.headers, widths: (0, 0) }
     }
 
     fn render(&mut self, events: &[Event], zone: &TimeZone) -> String {
         const COLUMNS: [&str; 3] = ["TIME", "APP", "EVENT"];
         const WIDE: [&str; 5] = ["INDEX", "TIME", "APP", "NODE", "EVENT"];
-        let headers = std::mem::take(&mut self.headers);
+        let headers = std::mem::take(&mut self.needs_headers);
         if events.is_empty() && !headers {
             return String::new();
         }
@@ -162,7 +164,7 @@ impl Lines {
         let is_wide = self.output.format == Format::Wide;
         let (app, node) = self.widths;
         let row = |event: &Event| {
-            let time = text(moment(event.time_ms, zone));
+            let time = text(local_time(event.time_ms, zone));
             let app = text(format!("{:app$}", or_dash(&event.app)));
             let message = text(&event.message);
             if !is_wide {
@@ -187,23 +189,23 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_a_table_that_is_followed_have_the_same_columns() {
+    fn batches_of_a_followed_table_have_the_same_columns() {
         let first =
             [event(1, "", "n1", "node n1 leads (term 1)"), event(2, "mail-relay", "", "version 1 accepted")];
         let second = [event(3, "web", "n2", "node n2 gives generation 7 back")];
-        let mut lines = Lines::new(Output::new(Format::Table, false, true, ColorChoice::Never));
+        let mut event_table = EventTable::new(Output::new(Format::Table, false, true, ColorChoice::Never));
         assert_eq!(
-            lines.render(&first, &TimeZone::UTC),
+            event_table.render(&first, &TimeZone::UTC),
             "TIME                 APP         EVENT\n\
              1970-01-01 00:00:01  -           node n1 leads (term 1)\n\
              1970-01-01 00:00:02  mail-relay  version 1 accepted\n"
         );
-        assert_eq!(lines.render(&[], &TimeZone::UTC), "");
+        assert_eq!(event_table.render(&[], &TimeZone::UTC), "");
         assert_eq!(
-            lines.render(&second, &TimeZone::UTC),
+            event_table.render(&second, &TimeZone::UTC),
             "1970-01-01 00:00:03  web         node n2 gives generation 7 back\n"
         );
-        let mut wide = Lines::new(Output::new(Format::Wide, false, false, ColorChoice::Never));
+        let mut wide = EventTable::new(Output::new(Format::Wide, false, false, ColorChoice::Never));
         assert_eq!(
             wide.render(&second, &TimeZone::UTC),
             "3  1970-01-01 00:00:03  web  n2  node n2 gives generation 7 back\n"

@@ -90,11 +90,11 @@ impl Failure {
     }
 
     pub(crate) fn render(&self, style: Style) -> String {
-        let head = match &self.code {
+        let prefix = match &self.code {
             Some(code) => format!("error[{code}]"),
             None => "error".to_owned(),
         };
-        let mut text = format!("{}: {}\n", style.red(&style.bold(&head)), self.message);
+        let mut text = format!("{}: {}\n", style.red(&style.bold(&prefix)), self.message);
         for help in &self.help {
             text += &format!("  {} {}\n", style.bold("help:"), help.trim_end().replace('\n', "\n        "));
         }
@@ -127,8 +127,8 @@ impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         let code = server_code(&status).map(str::to_owned);
         Self {
-            exit: exit_of(&status),
-            message: message_of(&status),
+            exit: exit_for_status(&status),
+            message: status_message(&status),
             help: server_help(&status).into_iter().collect(),
             code,
         }
@@ -142,7 +142,7 @@ pub(crate) fn server_code(status: &Status) -> Option<&str> {
 
 /// Whether the call may succeed at another node, or at the same one in a while.
 pub(crate) fn is_transient(status: &Status) -> bool {
-    matches!(exit_of(status), Exit::Unreachable | Exit::NoLeader)
+    matches!(exit_for_status(status), Exit::Unreachable | Exit::NoLeader)
 }
 
 /// Whether the node itself refuses, and any other node would refuse as well.
@@ -159,7 +159,7 @@ pub(crate) async fn next_message<T>(stream: &mut tonic::Streaming<T>) -> Result<
     }
 }
 
-fn exit_of(status: &Status) -> Exit {
+fn exit_for_status(status: &Status) -> Exit {
     match status.code() {
         Code::Ok => Exit::Done,
         Code::InvalidArgument | Code::OutOfRange => Exit::Usage,
@@ -182,7 +182,7 @@ fn exit_of(status: &Status) -> Exit {
     }
 }
 
-fn message_of(status: &Status) -> String {
+fn status_message(status: &Status) -> String {
     match status.message() {
         "" => format!("the node answered `{}`", status.code()),
         message => message.to_owned(),
@@ -267,21 +267,21 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_of_a_node_is_shown_with_its_code() {
-        let mut refused = status(Code::AlreadyExists, Some("E0201"));
-        refused.metadata_mut().insert(HELP_KEY, MetadataValue::from_static("pick%20another%3A 100%"));
-        assert_eq!(Failure::from(refused).to_string(), "error[E0201]: no\n  help: pick another: 100%");
+    fn the_help_text_of_a_node_is_shown_with_its_error_code() {
+        let mut error = status(Code::AlreadyExists, Some("E0201"));
+        error.metadata_mut().insert(HELP_KEY, MetadataValue::from_static("pick%20another%3A 100%"));
+        assert_eq!(Failure::from(error).to_string(), "error[E0201]: no\n  help: pick another: 100%");
     }
 
     #[test]
-    fn advice_in_a_binary_key_is_utf_8() {
-        let mut refused = status(Code::NotFound, None);
-        refused.metadata_mut().insert_bin(HELP_KEY_BINARY, MetadataValue::from_bytes("→ `web`".as_bytes()));
-        assert_eq!(Failure::from(refused).help, ["→ `web`"]);
+    fn help_text_in_binary_metadata_is_utf_8() {
+        let mut error = status(Code::NotFound, None);
+        error.metadata_mut().insert_bin(HELP_KEY_BINARY, MetadataValue::from_bytes("→ `web`".as_bytes()));
+        assert_eq!(Failure::from(error).help, ["→ `web`"]);
     }
 
     #[test]
-    fn a_closed_pipe_is_silent_and_no_failure() {
+    fn a_broken_pipe_exits_silently_with_success() {
         let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert!(failure.is_silent());
         assert_eq!(failure.exit, Exit::Done);

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use crate::{
-    args::Shell,
-    codes::{CODES, Explained},
+    args::GlobalArgs,
+    codes::{CODES, CodeExplanation},
     exit::{Exit, Failure},
     output::Style,
 };
@@ -19,14 +19,14 @@ pub(crate) struct Args {
     code: Option<String>,
 }
 
-pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let Some(code) = &args.code else {
-        let all: Vec<Page> = pages().collect();
-        let one = |page: &Page| format!("{}  {}", page.code, page.title);
-        shell.output.emit(
+        let all: Vec<CodePage> = pages().collect();
+        let summary_line = |page: &CodePage| format!("{}  {}", page.code, page.title);
+        globals.output.emit(
             "CodeList",
-            || all.iter().map(document).collect(),
-            |_| all.iter().map(one).collect::<Vec<_>>().join("\n"),
+            || all.iter().map(to_json).collect(),
+            |_| all.iter().map(summary_line).collect::<Vec<_>>().join("\n"),
         )?;
         return Ok(Exit::Done);
     };
@@ -34,38 +34,38 @@ pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
         Failure::new(Exit::NotFound, format!("there is no error code `{code}`"))
             .help("`flotilla explain` lists them all")
     })?;
-    shell.output.emit("Code", || document(&page), |style| render(&page, style))?;
+    globals.output.emit("Code", || to_json(&page), |style| render(&page, style))?;
     Ok(Exit::Done)
 }
 
-pub(crate) struct Page {
+pub(crate) struct CodePage {
     pub(crate) code: String,
     pub(crate) title: &'static str,
     pub(crate) text: &'static str,
 }
 
 /// All error codes in order. Those of specs (E01xx) come after the first code of nodes, E0100.
-pub(crate) fn pages() -> impl Iterator<Item = Page> {
-    let of_nodes = |explained: &Explained| Page {
-        code: explained.code.to_owned(),
-        title: explained.title,
-        text: explained.text,
+pub(crate) fn pages() -> impl Iterator<Item = CodePage> {
+    let to_page = |entry: &CodeExplanation| CodePage {
+        code: entry.code.to_owned(),
+        title: entry.title,
+        text: entry.text,
     };
-    let of_specs = (101..200).filter_map(|number| {
+    let spec_pages = (101..200).filter_map(|number| {
         let code = format!("E{number:04}");
         let text = flotilla_spec::explain(&code)?;
         // The title is the first sentence of the text.
         let title = text.split_once(['.', ':']).map_or(text, |(first, _)| first);
-        Some(Page { code, title, text })
+        Some(CodePage { code, title, text })
     });
-    CODES.iter().take(1).map(of_nodes).chain(of_specs).chain(CODES.iter().skip(1).map(of_nodes))
+    CODES.iter().take(1).map(to_page).chain(spec_pages).chain(CODES.iter().skip(1).map(to_page))
 }
 
-fn document(page: &Page) -> serde_json::Value {
+fn to_json(page: &CodePage) -> serde_json::Value {
     json!({ "code": page.code, "title": page.title, "text": page.text })
 }
 
-fn render(page: &Page, style: Style) -> String {
+fn render(page: &CodePage, style: Style) -> String {
     format!("{}\n\n{}", style.bold(&format!("{}: {}", page.code, page.title)), page.text)
 }
 
@@ -76,11 +76,11 @@ mod tests {
     use super::*;
 
     /// Codes that stand as texts of their own in the sources below a folder.
-    fn codes(folder: &Path, found: &mut BTreeSet<String>) {
-        for entry in fs::read_dir(folder).unwrap() {
+    fn collect_codes(dir: &Path, found: &mut BTreeSet<String>) {
+        for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() && !path.ends_with("target") {
-                codes(&path, found);
+                collect_codes(&path, found);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let source = fs::read_to_string(&path).unwrap();
                 let is_code = |text: &&str| {
@@ -97,11 +97,11 @@ mod tests {
     fn every_code_that_is_printed_is_explained() {
         let project = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let mut printed = BTreeSet::new();
-        for folder in ["cli/src", "node/src", "node/spec/src"] {
-            codes(&project.join(folder), &mut printed);
+        for dir in ["cli/src", "node/src", "node/spec/src"] {
+            collect_codes(&project.join(dir), &mut printed);
         }
-        let explained: BTreeSet<String> = pages().map(|page| page.code).collect();
-        let missing: Vec<_> = printed.difference(&explained).collect();
+        let documented: BTreeSet<String> = pages().map(|page| page.code).collect();
+        let missing: Vec<_> = printed.difference(&documented).collect();
         assert!(printed.len() > 60, "{printed:?}");
         assert!(missing.is_empty(), "say in codes.rs what these mean: {missing:?}");
     }

@@ -17,13 +17,13 @@ use tokio::{
 };
 use tonic::Code;
 
-pub(crate) use self::render::{body, head, versions};
+pub(crate) use self::render::{render_progress, render_summary, versions};
 use self::{
-    render::{Ending, behind, ending, is_ready, verdict},
-    screen::Screen,
+    render::{RolloutOutcome, is_ready, pending_nodes, render_result, rollout_outcome},
+    screen::ProgressDisplay,
 };
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{self, Exit, Failure},
     output::{Format, Output},
@@ -32,13 +32,13 @@ use crate::{
 /// Most rollouts that are watched at the same time; the others wait for their turn.
 const WATCHES_MAX: usize = 64;
 /// Pause before a watch that broke is opened again.
-const REOPEN_PAUSE: Duration = Duration::from_millis(300);
+const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 /// How long "not found" is no failure: a node that has just been asked may not have applied the change yet.
 const NOT_FOUND_GRACE: Duration = Duration::from_secs(5);
 
 /// A rollout to follow, identified by the generation that it leads to.
 #[derive(Clone, Debug)]
-pub(crate) struct Followed {
+pub(crate) struct RolloutRef {
     pub(crate) app: String,
     /// Generation that the rollout leads to; 0 = the newest.
     pub(crate) generation: u64,
@@ -46,21 +46,21 @@ pub(crate) struct Followed {
 
 /// How far to follow a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Until {
+pub(crate) enum WaitUntil {
     /// The rollout is followed until every live node has the generation ready.
     Ready,
     /// The rollout is followed until it has finished, whichever way it ended.
     Finished,
 }
 
-impl Until {
+impl WaitUntil {
     fn is_met(self, rollout: &Rollout) -> bool {
         rollout.finished || (self == Self::Ready && is_ready(rollout))
     }
 }
 
 /// How the rollouts that were followed have ended.
-pub(crate) struct Followings {
+pub(crate) struct WatchResult {
     /// The rollouts, in the order in which they finished.
     pub(crate) rollouts: Vec<Rollout>,
     pub(crate) exit: Exit,
@@ -68,80 +68,92 @@ pub(crate) struct Followings {
 
 /// Shows the progress of each rollout and how it ended. Ctrl-C ends only the watching; the rollouts go on.
 pub(crate) async fn follow(
-    shell: &Shell,
+    globals: &GlobalArgs,
     client: &mut Client,
-    followed: Vec<Followed>,
-    until: Until,
-) -> Result<Followings, Failure> {
+    rollout_refs: Vec<RolloutRef>,
+    until: WaitUntil,
+) -> Result<WatchResult, Failure> {
     let mut interrupt = signal(SignalKind::interrupt())?;
-    client.learn().await;
-    let screen = Screen::new(&shell.output);
-    let names: Vec<String> = followed.iter().map(|one| one.app.clone()).collect();
+    client.discover_nodes().await;
+    let screen = ProgressDisplay::new(&globals.output);
+    let names: Vec<String> = rollout_refs.iter().map(|rollout_ref| rollout_ref.app.clone()).collect();
     let started = Instant::now();
-    let deadline = started + shell.rollout_within();
+    let deadline = started + globals.rollout_timeout();
 
     let client = &*client;
-    let mut watches =
-        stream::iter(
-            followed.into_iter().map(|one| {
-                let screen = &screen;
-                async move {
-                    (watch(client, |rollout| screen.show(rollout), &one, until, deadline).await, one.app)
-                }
-            }),
-        )
-        .buffer_unordered(WATCHES_MAX);
+    let mut watches = stream::iter(rollout_refs.into_iter().map(|rollout_ref| {
+        let screen = &screen;
+        async move {
+            (
+                watch(client, |rollout| screen.update(rollout), &rollout_ref, until, deadline).await,
+                rollout_ref.app,
+            )
+        }
+    }))
+    .buffer_unordered(WATCHES_MAX);
 
-    let mut followings = Followings { rollouts: Vec::new(), exit: Exit::Done };
+    let mut result = WatchResult { rollouts: Vec::new(), exit: Exit::Done };
     loop {
         // Both are cancel-safe: the stream keeps its futures, and signals are kept until received.
         let next = tokio::select! {
             next = watches.next() => next,
             _ = interrupt.recv() => {
                 screen.clear();
-                shell.output.note(detached(&names));
-                return Ok(Followings { exit: Exit::Interrupted, ..followings });
+                globals.output.note(detached_message(&names));
+                return Ok(WatchResult { exit: Exit::Interrupted, ..result });
             }
         };
-        let Some((watched, app)) = next else { break };
-        let rollout = match watched {
+        let Some((outcome, app)) = next else { break };
+        let rollout = match outcome {
             Ok(rollout) => rollout,
             Err(failure) => {
                 screen.clear();
-                return Err(failure.help(format!("the rollout goes on: `{}`", reattach(&[app]))));
+                return Err(failure.help(format!("the rollout goes on: `{}`", reattach_command(&[app]))));
             }
         };
-        screen.finished(&rollout.app, || say(&shell.output, &rollout, started.elapsed()))?;
-        if rollout.finished && ending(&rollout) != Ending::Serves {
-            followings.exit = Exit::Failed;
+        screen.finish(&rollout.app, || print_result(&globals.output, &rollout, started.elapsed()))?;
+        if rollout.finished && rollout_outcome(&rollout) != RolloutOutcome::Completed {
+            result.exit = Exit::Failed;
         }
-        followings.rollouts.push(rollout);
+        result.rollouts.push(rollout);
     }
-    Ok(followings)
+    Ok(result)
 }
 
 /// Waits until a rollout has finished, without showing its progress.
-pub(crate) async fn finished(client: &Client, one: &Followed, deadline: Instant) -> Result<Rollout, Failure> {
-    watch(client, |_| {}, one, Until::Finished, deadline).await
+pub(crate) async fn wait_until_finished(
+    client: &Client,
+    rollout_ref: &RolloutRef,
+    deadline: Instant,
+) -> Result<Rollout, Failure> {
+    watch(client, |_| {}, rollout_ref, WaitUntil::Finished, deadline).await
 }
 
 /// Prints how a rollout ended. Success is an answer for stdout, unless that is for JSON; anything else goes to stderr.
-fn say(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result<(), Failure> {
+fn print_result(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result<(), Failure> {
     if !rollout.finished {
         let (app, version) = (&rollout.app, rollout.to_version);
         output.note(format!(
             "✓ {app} {version} is ready on every live node; it goes on: {}",
-            reattach(std::slice::from_ref(app))
+            reattach_command(std::slice::from_ref(app))
         ));
         return Ok(());
     }
-    match (ending(rollout), output.format) {
-        (Ending::Serves, Format::Table | Format::Wide) => {
-            output.print(&verdict(rollout, elapsed, output.stdout))?;
+    match (rollout_outcome(rollout), output.format) {
+        (RolloutOutcome::Completed, Format::Table | Format::Wide) => {
+            output.print(&render_result(rollout, elapsed, output.stdout))?;
         }
-        (Ending::Serves, Format::Json) => output.note(verdict(rollout, elapsed, output.stderr)),
-        (Ending::RolledBack | Ending::Paused | Ending::Failed | Ending::Superseded, _) => {
-            output.complain(&verdict(rollout, elapsed, output.stderr));
+        (RolloutOutcome::Completed, Format::Json) => {
+            output.note(render_result(rollout, elapsed, output.stderr))
+        }
+        (
+            RolloutOutcome::RolledBack
+            | RolloutOutcome::Paused
+            | RolloutOutcome::Failed
+            | RolloutOutcome::Superseded,
+            _,
+        ) => {
+            output.eprint(&render_result(rollout, elapsed, output.stderr));
         }
     }
     Ok(())
@@ -150,25 +162,27 @@ fn say(output: &Output, rollout: &Rollout, elapsed: Duration) -> Result<(), Fail
 /// Watches a rollout until `until` is met, and asks another node when one stops answering. Fails at `deadline`.
 async fn watch(
     client: &Client,
-    show: impl Fn(&Rollout),
-    one: &Followed,
-    until: Until,
+    on_update: impl Fn(&Rollout),
+    rollout_ref: &RolloutRef,
+    until: WaitUntil,
     deadline: Instant,
 ) -> Result<Rollout, Failure> {
     let mut not_found_since = None;
     let mut last: Option<Rollout> = None;
     loop {
-        let request = WatchRolloutRequest { app: one.app.clone(), generation: one.generation };
-        let opened = client.open(async |channel| fleet(channel).watch_rollout(request.clone()).await).await;
-        let broken = match opened {
+        let request =
+            WatchRolloutRequest { app: rollout_ref.app.clone(), generation: rollout_ref.generation };
+        let opened =
+            client.open_stream(async |channel| fleet(channel).watch_rollout(request.clone()).await).await;
+        let error = match opened {
             Err(status) => Some(status),
             Ok(mut opened) => {
-                let broken = loop {
+                let error = loop {
                     match timeout_at(deadline, opened.stream.message()).await {
-                        Err(_) => return Err(unfinished(&one.app, last.as_ref())),
+                        Err(_) => return Err(timeout_error(&rollout_ref.app, last.as_ref())),
                         Ok(Ok(Some(rollout))) => {
                             not_found_since = None;
-                            show(&rollout);
+                            on_update(&rollout);
                             if until.is_met(&rollout) {
                                 return Ok(rollout);
                             }
@@ -178,11 +192,11 @@ async fn watch(
                         Ok(Err(status)) => break Some(status),
                     }
                 };
-                client.avoid(opened.node);
-                broken
+                client.fail_over_from(opened.node);
+                error
             }
         };
-        match broken {
+        match error {
             Some(status) if status.code() == Code::NotFound => {
                 let since = *not_found_since.get_or_insert_with(Instant::now);
                 if since.elapsed() > NOT_FOUND_GRACE {
@@ -192,27 +206,27 @@ async fn watch(
             Some(status) if exit::is_final(&status) => return Err(status.into()),
             Some(_) | None => {}
         }
-        if Instant::now() + REOPEN_PAUSE > deadline {
-            return Err(unfinished(&one.app, last.as_ref()));
+        if Instant::now() + RECONNECT_DELAY > deadline {
+            return Err(timeout_error(&rollout_ref.app, last.as_ref()));
         }
-        sleep(REOPEN_PAUSE).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
-fn unfinished(app: &str, last: Option<&Rollout>) -> Failure {
-    let behind = last.map(behind).filter(|behind| !behind.is_empty());
-    let behind = behind.map_or(String::new(), |behind| format!("; behind: {behind}"));
+fn timeout_error(app: &str, last: Option<&Rollout>) -> Failure {
+    let pending = last.map(pending_nodes).filter(|pending| !pending.is_empty());
+    let pending = pending.map_or(String::new(), |pending| format!("; behind: {pending}"));
     Failure::new(
         Exit::Unreachable,
-        format!("the rollout of `{app}` has not finished within --timeout{behind}"),
+        format!("the rollout of `{app}` has not finished within --timeout{pending}"),
     )
 }
 
-fn detached(apps: &[String]) -> String {
-    format!("detached; the rollout goes on. Watch it again with: {}", reattach(apps))
+fn detached_message(apps: &[String]) -> String {
+    format!("detached; the rollout goes on. Watch it again with: {}", reattach_command(apps))
 }
 
-fn reattach(apps: &[String]) -> String {
+fn reattach_command(apps: &[String]) -> String {
     match apps {
         [app] => format!("flotilla rollout status {app} --watch"),
         _ => "flotilla rollout status --watch".to_owned(),

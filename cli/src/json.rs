@@ -8,7 +8,7 @@ use flotilla_api::v1::{
 };
 use serde_json::{Value, json};
 
-use crate::view::rfc3339;
+use crate::humanize::rfc3339;
 
 pub(crate) fn app(app: &App) -> Value {
     json!({
@@ -16,8 +16,8 @@ pub(crate) fn app(app: &App) -> Value {
         "team": Some(&app.team).filter(|team| !team.is_empty()),
         "version": app.version,
         "wanted": app.wanted,
-        "serving": id(app.serving),
-        "servingVersion": id(app.serving_version),
+        "serving": nonzero_id(app.serving),
+        "servingVersion": nonzero_id(app.serving_version),
         "failedApply": app.failed_apply.as_ref().map(|failed| json!({
             "version": failed.version,
             "reason": failed.reason,
@@ -64,7 +64,7 @@ fn target_setting(setting: &TargetSetting) -> Value {
 }
 
 pub(crate) fn balancer(balancer: &Balancer) -> Value {
-    let mut whole = json!({
+    let mut object = json!({
         "name": balancer.name,
         "apps": balancer.apps,
         "minIntervalMs": balancer.min_interval_ms,
@@ -88,19 +88,19 @@ pub(crate) fn balancer(balancer: &Balancer) -> Value {
         Some(Kind::Nginx(nginx)) => ("nginx", json!({ "node": nginx.node })),
         None => ("unknown", Value::Null),
     };
-    whole["balancer"] = json!(kind);
-    whole[kind] = settings;
-    whole
+    object["balancer"] = json!(kind);
+    object[kind] = settings;
+    object
 }
 
 pub(crate) fn balancer_status(status: &BalancerStatus) -> Value {
-    let mut whole = status.balancer.as_ref().map_or(json!({}), balancer);
-    whole["state"] = json!(status.state);
-    whole["problems"] = json!(status.problems);
-    whole["pushes"] = json!(status.pushes);
-    whole["pushedAgeMs"] = json!(status.pushed_age_ms);
-    whole["observedAgeMs"] = json!(status.observed_age_ms);
-    whole["servers"] = list(&status.servers, |server| {
+    let mut object = status.balancer.as_ref().map_or(json!({}), balancer);
+    object["state"] = json!(status.state);
+    object["problems"] = json!(status.problems);
+    object["pushes"] = json!(status.pushes);
+    object["pushedAgeMs"] = json!(status.pushed_age_ms);
+    object["observedAgeMs"] = json!(status.observed_age_ms);
+    object["servers"] = list(&status.servers, |server| {
         json!({
             "service": server.service,
             "app": server.app,
@@ -110,7 +110,7 @@ pub(crate) fn balancer_status(status: &BalancerStatus) -> Value {
             "seen": server.seen,
         })
     });
-    whole["clients"] = list(&status.clients, |client| {
+    object["clients"] = list(&status.clients, |client| {
         json!({
             "id": client.id,
             "through": client.by,
@@ -120,7 +120,7 @@ pub(crate) fn balancer_status(status: &BalancerStatus) -> Value {
             "refused": client.error,
         })
     });
-    whole
+    object
 }
 
 pub(crate) fn description(description: &AppDescription) -> Value {
@@ -176,7 +176,7 @@ pub(crate) fn plan(plan: &AppPlan) -> Value {
     json!({
         "app": plan.app,
         "outcome": outcome(plan.outcome()),
-        "versionBefore": id(plan.version_before),
+        "versionBefore": nonzero_id(plan.version_before),
         "versionAfter": plan.version_after,
         "changes": list(&plan.changes, |change| json!({
             "field": change.field,
@@ -230,10 +230,10 @@ pub(crate) fn event(event: &Event) -> Value {
 pub(crate) fn rollout(rollout: &Rollout) -> Value {
     json!({
         "app": rollout.app,
-        "from": id(rollout.from),
+        "from": nonzero_id(rollout.from),
         "to": rollout.to,
-        "fromVersion": id(rollout.from_version),
-        "toVersion": id(rollout.to_version),
+        "fromVersion": nonzero_id(rollout.from_version),
+        "toVersion": nonzero_id(rollout.to_version),
         "state": rollout.state,
         "finished": rollout.finished,
         "reason": rollout.reason,
@@ -304,7 +304,7 @@ pub(crate) fn cluster(status: &ClusterStatusReply) -> Value {
         "answeredBy": status.answered_by,
         "troubles": status.troubles,
         "alarms": list(&status.alarms, alarm),
-        "trust": or_open(&status.trust),
+        "trust": trust_or_default(&status.trust),
     })
 }
 
@@ -314,12 +314,12 @@ pub(crate) fn alarm(alarm: &flotilla_api::v1::Alarm) -> Value {
 }
 
 /// Whether a cluster is `open` or `closed`. Nodes of version 0.1 leave that out, and are open.
-fn or_open(trust: &str) -> &str {
+fn trust_or_default(trust: &str) -> &str {
     if trust.is_empty() { "open" } else { trust }
 }
 
-pub(crate) fn list<T>(items: &[T], one: impl Fn(&T) -> Value) -> Value {
-    items.iter().map(one).collect()
+pub(crate) fn list<T>(items: &[T], to_json: impl Fn(&T) -> Value) -> Value {
+    items.iter().map(to_json).collect()
 }
 
 pub(crate) fn outcome(outcome: Outcome) -> &'static str {
@@ -333,7 +333,7 @@ pub(crate) fn outcome(outcome: Outcome) -> &'static str {
 }
 
 /// An id or version, or `None` for 0, which is how the protocol writes "none". Both count from 1.
-fn id(id: u64) -> Option<u64> {
+fn nonzero_id(id: u64) -> Option<u64> {
     (id != 0).then_some(id)
 }
 

@@ -11,16 +11,16 @@ use flotilla_api::v1::{ExportRequest, export_request};
 use tokio::{process::Command, time::sleep};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
 };
 
 /// Pause before a watch that broke is opened again.
-const RETRY: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum LbCommand {
     Export(Args),
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum Verb {
   flotilla lb export prometheus-sd --file nodes.json")]
 pub(crate) struct Args {
     /// Program that the configuration is for
-    format: Format,
+    format: ExportFormat,
     /// Export only this app; may be repeated
     #[arg(long = "app", value_name = "APP")]
     apps: Vec<String>,
@@ -55,7 +55,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Format {
+enum ExportFormat {
     /// haproxy.cfg
     Haproxy,
     /// nginx.conf, with the stream module
@@ -68,19 +68,19 @@ enum Format {
     PrometheusSd,
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Export(args) => shell.block_on(export(args, shell)),
+pub(crate) fn run(command: LbCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        LbCommand::Export(args) => globals.block_on(export(args, globals)),
     }
 }
 
-async fn export(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+async fn export(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let format = match args.format {
-        Format::Haproxy => export_request::Format::Haproxy,
-        Format::Nginx => export_request::Format::Nginx,
-        Format::Envoy => export_request::Format::Envoy,
-        Format::Json => export_request::Format::Json,
-        Format::PrometheusSd => export_request::Format::PrometheusSd,
+        ExportFormat::Haproxy => export_request::Format::Haproxy,
+        ExportFormat::Nginx => export_request::Format::Nginx,
+        ExportFormat::Envoy => export_request::Format::Envoy,
+        ExportFormat::Json => export_request::Format::Json,
+        ExportFormat::PrometheusSd => export_request::Format::PrometheusSd,
     };
     let request = ExportRequest {
         format: format.into(),
@@ -88,53 +88,53 @@ async fn export(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         servers_only: args.servers_only,
         watch: args.watch,
     };
-    let client = shell.client();
+    let client = globals.client();
     if !args.watch {
-        let mut answer = client.read(async |channel| fleet(channel).export(request.clone()).await).await?;
-        if let Some(export) = answer.message().await? {
-            export.notes.iter().for_each(|note| shell.output.note(note));
-            put(&args, shell, &export.text).await?;
+        let mut stream = client.read(async |channel| fleet(channel).export(request.clone()).await).await?;
+        if let Some(export) = stream.message().await? {
+            export.notes.iter().for_each(|note| globals.output.note(note));
+            write_export(&args, globals, &export.text).await?;
         }
         return Ok(Exit::Done);
     }
     let mut last = None;
     let mut notes = Vec::new();
     loop {
-        let opened = client.open(async |channel| fleet(channel).export(request.clone()).await).await;
-        let broken = match opened {
+        let opened = client.open_stream(async |channel| fleet(channel).export(request.clone()).await).await;
+        let error = match opened {
             Ok(mut opened) => loop {
                 match opened.stream.message().await {
                     Ok(Some(export)) => {
                         if notes != export.notes {
-                            export.notes.iter().for_each(|note| shell.output.note(note));
+                            export.notes.iter().for_each(|note| globals.output.note(note));
                             notes = export.notes;
                         }
                         if last.as_ref() != Some(&export.text) {
-                            put(&args, shell, &export.text).await?;
+                            write_export(&args, globals, &export.text).await?;
                             last = Some(export.text);
                         }
                     }
                     Ok(None) => break None,
                     Err(status) => {
-                        client.avoid(opened.node);
+                        client.fail_over_from(opened.node);
                         break Some(status);
                     }
                 }
             },
             Err(status) => Some(status),
         };
-        match broken {
+        match error {
             Some(status) if !crate::exit::is_transient(&status) => return Err(status.into()),
-            Some(_) | None => sleep(RETRY).await,
+            Some(_) | None => sleep(RECONNECT_DELAY).await,
         }
     }
 }
 
-async fn put(args: &Args, shell: &Shell, text: &str) -> Result<(), Failure> {
-    let Some(file) = &args.file else { return shell.output.print(text) };
-    write(file, text)
+async fn write_export(args: &Args, globals: &GlobalArgs, text: &str) -> Result<(), Failure> {
+    let Some(file) = &args.file else { return globals.output.print(text) };
+    write_atomically(file, text)
         .map_err(|err| Failure::new(Exit::Failed, format!("write {}: {err}", file.display())))?;
-    shell.output.note(format!("wrote {}", file.display()));
+    globals.output.note(format!("wrote {}", file.display()));
     if let Some(command) = &args.exec {
         let status = Command::new("sh").arg("-c").arg(command).status().await?;
         if !status.success() {
@@ -142,14 +142,14 @@ async fn put(args: &Args, shell: &Shell, text: &str) -> Result<(), Failure> {
             if !args.watch {
                 return Err(Failure::new(Exit::Failed, failure));
             }
-            shell.output.complain(&failure);
+            globals.output.eprint(&failure);
         }
     }
     Ok(())
 }
 
 /// Replaces the file in one step, so that nobody reads half of it.
-fn write(file: &Path, text: &str) -> std::io::Result<()> {
+fn write_atomically(file: &Path, text: &str) -> std::io::Result<()> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".new");
     std::fs::write(&temporary, text)?;

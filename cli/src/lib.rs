@@ -50,12 +50,12 @@ mod version;
 mod codes;
 mod exit;
 mod follow;
+mod humanize;
 mod json;
 mod output;
 #[cfg(test)]
 mod reference;
 mod table;
-mod view;
 mod watch;
 
 use std::{borrow::Cow, process::ExitCode};
@@ -64,9 +64,9 @@ use clap::Parser;
 use flotilla_spec::mask;
 
 use crate::{
-    args::{Cli, Shell, Verb},
+    args::{Cli, CliCommand, GlobalArgs},
     exit::{Exit, Failure},
-    output::Typed,
+    output::OutputArg,
 };
 
 pub use node::{Extensions, proxy as data_plane};
@@ -81,105 +81,108 @@ pub fn main_with(extensions: Extensions) -> ExitCode {
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(answer) => {
+        Err(error) => {
             // clap's message may quote only a part of an argument, too little to recognise a private key in it. So the
             // arguments themselves are searched for one.
             let has_key =
                 std::env::args_os().any(|text| matches!(mask(&text.to_string_lossy()), Cow::Owned(_)));
             if has_key {
-                let said = answer.render().to_string();
-                eprintln!("{}\na private key is in there: name the file that it is in", mask(&said));
+                let message = error.render().to_string();
+                eprintln!("{}\na private key is in there: name the file that it is in", mask(&message));
             } else {
                 // Prints help and usage errors alike. A reader that went away is no failure.
-                drop(answer.print());
+                drop(error.print());
             }
-            return ExitCode::from(u8::try_from(answer.exit_code()).unwrap_or(Exit::Usage as u8));
+            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8));
         }
     };
-    let shell = cli.globals.shell();
-    match run(cli.verb, &shell) {
+    let globals = cli.globals.resolve();
+    match run(cli.verb, &globals) {
         Ok(exit) => exit.into(),
         Err(failure) => {
             if !failure.is_silent() {
-                shell.output.error(&failure);
+                globals.output.error(&failure);
             }
             failure.exit.into()
         }
     }
 }
 
-fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    if shell.typed.is_for_specs()
-        && !matches!(verb, Verb::App(app::Verb::Get(_)) | Verb::Node(node::Verb::Diff(_)))
+fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    if globals.output_arg.is_for_specs()
+        && !matches!(
+            command,
+            CliCommand::App(app::AppCommand::Get(_)) | CliCommand::Node(node::NodeCommand::Diff(_))
+        )
     {
         return Err(
             Failure::usage("only `app get` and `node diff` answer in YAML and TOML").help("write `-o json`")
         );
     }
-    if shell.typed == Typed::Short && !matches!(verb, Verb::Check(_)) {
+    if globals.output_arg == OutputArg::Short && !matches!(command, CliCommand::Check(_)) {
         return Err(Failure::usage("only `check` answers in short").help("write `-o table`"));
     }
-    if let Some(file) = &shell.file
-        && !matches!(verb, Verb::Debug(_))
+    if let Some(file) = &globals.output_file
+        && !matches!(command, CliCommand::Debug(_))
     {
         let message = format!("`{}` is no format of output", file.display());
         return Err(
             Failure::usage(message).help("write one of table, wide and json, and `> FILE` after the command")
         );
     }
-    if shell.has_regions() && !is_for_regions(&verb) {
+    if globals.has_regions() && !supports_multiple_regions(&command) {
         return Err(Failure::usage("--context names several clusters, and this is for one")
             .help("`app apply`, `app list`, `node list`, `cluster status` and `top` take several"));
     }
-    if let Some(name) = &shell.unknown_context
-        && !matches!(verb, Verb::Context(_))
+    if let Some(name) = &globals.unknown_context
+        && !matches!(command, CliCommand::Context(_))
     {
-        return Err(context::unknown(name));
+        return Err(context::not_found(name));
     }
-    match verb {
-        Verb::Dev(args) => dev::run(args, shell),
-        Verb::Node(verb) => node::run(verb, shell),
-        Verb::Proxy(args) => proxy::run(args, shell),
-        Verb::Cluster(verb) => cluster::run(verb, shell),
-        Verb::App(verb) => app::run(verb, shell),
-        Verb::Rollout(verb) => rollout::run(verb, shell),
-        Verb::Target(verb) => target::run(verb, shell),
-        Verb::Sync(args) => shell.block_on(sync::run(args, shell)),
-        Verb::Balancer(verb) => balancer::run(verb, shell),
-        Verb::Lb(verb) => lb::run(verb, shell),
-        Verb::Cert(verb) => shell.block_on(cert::run(verb, shell)),
-        Verb::Team(verb) => shell.block_on(team::run(*verb, shell)),
-        Verb::Secret(verb) => shell.block_on(secret::run(verb, shell)),
-        Verb::Audit(args) => shell.block_on(audit::run(args, shell)),
-        Verb::Context(verb) => context::run(verb, shell),
-        Verb::Top(args) => shell.block_on(top::run(args, shell)),
-        Verb::Tap(args) => shell.block_on(tap::run(args, shell)),
-        Verb::Check(args) if args.pre => node::check_first(&args, shell),
-        Verb::Check(args) => shell.block_on(check::run(args, shell)),
-        Verb::Debug(verb) => debug::run(verb, shell),
-        Verb::Complete(args) => shell.block_on(complete::run(args, shell)),
-        Verb::Logs(args) => shell.block_on(logs::run(args, shell)),
-        Verb::Events(args) => shell.block_on(events::run(args, shell)),
-        Verb::Bench(verb) => bench::run(verb, shell),
-        Verb::Ping(args) => bench::run(bench::Verb::Ping(args), shell),
-        Verb::Balance(args) => bench::run(bench::Verb::Balance(args), shell),
-        Verb::Simulate(args) => bench::run(bench::Verb::Simulate(args), shell),
-        Verb::Completion(args) => completion::run(&args, shell),
-        Verb::Man(args) => man::run(&args, shell),
-        Verb::Explain(args) => explain::run(&args, shell),
-        Verb::Version => version::run(shell),
+    match command {
+        CliCommand::Dev(args) => dev::run(args, globals),
+        CliCommand::Node(command) => node::run(command, globals),
+        CliCommand::Proxy(args) => proxy::run(args, globals),
+        CliCommand::Cluster(command) => cluster::run(command, globals),
+        CliCommand::App(command) => app::run(command, globals),
+        CliCommand::Rollout(command) => rollout::run(command, globals),
+        CliCommand::Target(command) => target::run(command, globals),
+        CliCommand::Sync(args) => globals.block_on(sync::run(args, globals)),
+        CliCommand::Balancer(command) => balancer::run(command, globals),
+        CliCommand::Lb(command) => lb::run(command, globals),
+        CliCommand::Cert(command) => globals.block_on(cert::run(command, globals)),
+        CliCommand::Team(command) => globals.block_on(team::run(*command, globals)),
+        CliCommand::Secret(command) => globals.block_on(secret::run(command, globals)),
+        CliCommand::Audit(args) => globals.block_on(audit::run(args, globals)),
+        CliCommand::Context(command) => context::run(command, globals),
+        CliCommand::Top(args) => globals.block_on(top::run(args, globals)),
+        CliCommand::Tap(args) => globals.block_on(tap::run(args, globals)),
+        CliCommand::Check(args) if args.pre => node::run_preflight(&args, globals),
+        CliCommand::Check(args) => globals.block_on(check::run(args, globals)),
+        CliCommand::Debug(command) => debug::run(command, globals),
+        CliCommand::Complete(args) => globals.block_on(complete::run(args, globals)),
+        CliCommand::Logs(args) => globals.block_on(logs::run(args, globals)),
+        CliCommand::Events(args) => globals.block_on(events::run(args, globals)),
+        CliCommand::Bench(command) => bench::run(command, globals),
+        CliCommand::Ping(args) => bench::run(bench::BenchCommand::Ping(args), globals),
+        CliCommand::Balance(args) => bench::run(bench::BenchCommand::Balance(args), globals),
+        CliCommand::Simulate(args) => bench::run(bench::BenchCommand::Simulate(args), globals),
+        CliCommand::Completion(args) => completion::run(&args, globals),
+        CliCommand::Man(args) => man::run(&args, globals),
+        CliCommand::Explain(args) => explain::run(&args, globals),
+        CliCommand::Version => version::run(globals),
     }
 }
 
 /// Whether a verb can be about several clusters at once.
-fn is_for_regions(verb: &Verb) -> bool {
+fn supports_multiple_regions(command: &CliCommand) -> bool {
     matches!(
-        verb,
-        Verb::App(app::Verb::Apply(_) | app::Verb::List(_))
-            | Verb::Node(node::Verb::List(_))
-            | Verb::Cluster(cluster::Verb::Status(_))
-            | Verb::Context(_)
-            | Verb::Complete(_)
-            | Verb::Top(_)
+        command,
+        CliCommand::App(app::AppCommand::Apply(_) | app::AppCommand::List(_))
+            | CliCommand::Node(node::NodeCommand::List(_))
+            | CliCommand::Cluster(cluster::ClusterCommand::Status(_))
+            | CliCommand::Context(_)
+            | CliCommand::Complete(_)
+            | CliCommand::Top(_)
     )
 }

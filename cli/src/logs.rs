@@ -9,16 +9,16 @@ use tokio::time::sleep;
 
 use crate::{
     app::with_suggestion,
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
-    output::{Format, Output, line},
+    humanize::{local_time, plural, rfc3339},
+    output::{Format, Output, json_line},
     table::{self, number, or_dash, text},
-    view::{moment, plural, rfc3339},
 };
 
 /// Pause before a watch that broke is opened again.
-const RETRY: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Show requests and sessions of all nodes, and what happened to their app meanwhile
 ///
@@ -42,7 +42,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// Show only requests with this status, such as 404, 5xx or 400-499
-    #[arg(long, value_name = "STATUS", value_parser = statuses)]
+    #[arg(long, value_name = "STATUS", value_parser = parse_status_range)]
     status: Option<(u32, u32)>,
     /// Show only requests whose path begins like this
     #[arg(long, value_name = "PATH")]
@@ -52,13 +52,13 @@ pub(crate) struct Args {
     slow: Option<Duration>,
 }
 
-pub(crate) fn statuses(typed: &str) -> Result<(u32, u32), String> {
+pub(crate) fn parse_status_range(input: &str) -> Result<(u32, u32), String> {
     let status = |text: &str| text.parse().ok().filter(|status| (100..=599).contains(status));
-    let class = typed.strip_suffix("xx").and_then(|class| class.parse::<u32>().ok());
-    let range = match (class, typed.split_once('-')) {
+    let class = input.strip_suffix("xx").and_then(|class| class.parse::<u32>().ok());
+    let range = match (class, input.split_once('-')) {
         (Some(class @ 1..=5), _) => Some((class * 100, class * 100 + 99)),
-        (_, Some((least, most))) => status(least).zip(status(most)),
-        (_, None) => status(typed).map(|status| (status, status)),
+        (_, Some((min, max))) => status(min).zip(status(max)),
+        (_, None) => status(input).map(|status| (status, status)),
     };
     range.ok_or_else(|| "write a status such as 404, 5xx or 400-499".to_owned())
 }
@@ -82,17 +82,17 @@ impl Args {
     }
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    show(args.request(), shell).await
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    show(args.request(), globals).await
 }
 
 /// Shows the records that are asked for.
-pub(crate) async fn show(mut request: WatchLogsRequest, shell: &Shell) -> Result<Exit, Failure> {
-    let mut client = shell.client();
+pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let mut client = globals.client();
     if request.follow {
-        client.learn().await;
+        client.discover_nodes().await;
     }
-    let (mut lines, mut is_answered, mut has_requests) = (Lines::new(shell.output), false, false);
+    let (mut log_table, mut has_received, mut has_requests) = (LogTable::new(globals.output), false, false);
     loop {
         match client.read(async |channel| fleet(channel).watch_logs(request.clone()).await).await {
             Ok(mut stream) => {
@@ -109,8 +109,8 @@ pub(crate) async fn show(mut request: WatchLogsRequest, shell: &Shell) -> Result
                         }
                     });
                     has_requests |= reply.records.iter().any(|record| record.kind() != Kind::Event);
-                    tell(&reply, &mut lines, shell)?;
-                    is_answered = true;
+                    print_batch(&reply, &mut log_table, globals)?;
+                    has_received = true;
                 };
                 match end {
                     Ok(_) if !request.follow => break,
@@ -121,38 +121,40 @@ pub(crate) async fn show(mut request: WatchLogsRequest, shell: &Shell) -> Result
                     Ok(_) | Err(_) => request.since_ms = Some(0),
                 }
             }
-            Err(failure) if is_answered && matches!(failure.exit, Exit::Unreachable | Exit::NoLeader) => {}
+            Err(failure) if has_received && matches!(failure.exit, Exit::Unreachable | Exit::NoLeader) => {}
             Err(failure) => return Err(with_suggestion(&client, &request.app, failure).await),
         }
-        sleep(RETRY).await;
+        sleep(RECONNECT_DELAY).await;
     }
     if !has_requests {
-        shell
+        globals
             .output
             .note("no requests are kept that fit: apps without `[app.log]` are recorded only while -f runs");
     }
     Ok(Exit::Done)
 }
 
-fn tell(reply: &LogsReply, lines: &mut Lines, shell: &Shell) -> Result<(), Failure> {
+fn print_batch(reply: &LogsReply, log_table: &mut LogTable, globals: &GlobalArgs) -> Result<(), Failure> {
     for node in &reply.silent {
-        shell.output.note(format!("nothing from {node}"));
+        globals.output.note(format!("nothing from {node}"));
     }
     if reply.lost > 0 {
         let lost = usize::try_from(reply.lost).unwrap_or(usize::MAX);
-        shell
+        globals
             .output
             .note(format!("{} lost: there were too many for this connection", plural(lost, "record")));
     }
     if reply.passed_over > 0 {
-        let more = usize::try_from(reply.passed_over).unwrap_or(usize::MAX);
-        shell.output.note(format!("{} more passed by; --max-rps shows more", plural(more, "request")));
+        let skipped = usize::try_from(reply.passed_over).unwrap_or(usize::MAX);
+        globals.output.note(format!("{} more passed by; --max-rps shows more", plural(skipped, "request")));
     }
-    let shown = match shell.output.format {
-        Format::Json => reply.records.iter().map(|record| line("LogRecord", json(record)) + "\n").collect(),
-        Format::Table | Format::Wide => lines.render(&reply.records, &TimeZone::system()),
+    let rendered = match globals.output.format {
+        Format::Json => {
+            reply.records.iter().map(|record| json_line("LogRecord", json(record)) + "\n").collect()
+        }
+        Format::Table | Format::Wide => log_table.render(&reply.records, &TimeZone::system()),
     };
-    shell.output.print(&shown)
+    globals.output.print(&rendered)
 }
 
 /// A record with the names that lines of access logs have.
@@ -162,7 +164,7 @@ pub(crate) fn json(record: &LogRecord) -> Value {
         return json!({ "time": time, "app": record.app, "node": record.node, "event": record.message });
     }
     let millis = |micros: u64| json!(std::time::Duration::from_micros(micros).as_secs_f64() * 1000.0);
-    let mut whole = json!({
+    let mut object = json!({
         "time": time,
         "app": record.app,
         "generation": record.generation,
@@ -187,32 +189,32 @@ pub(crate) fn json(record: &LogRecord) -> Value {
         ("trace_id", &record.trace_id),
     ];
     for (name, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
-        whole[name] = json!(text);
+        object[name] = json!(text);
     }
     if record.status > 0 {
-        whole["status"] = json!(record.status);
+        object["status"] = json!(record.status);
     }
     if let Some(first_byte) = record.first_byte_us {
-        whole["first_byte_ms"] = millis(first_byte);
+        object["first_byte_ms"] = millis(first_byte);
     }
     if !record.headers.is_empty() {
-        whole["headers"] = json!(record.headers);
+        object["headers"] = json!(record.headers);
     }
-    whole
+    object
 }
 
 /// Renders one table that comes in parts.
-struct Lines {
+struct LogTable {
     output: Output,
     /// Whether the names of the columns are still to come, with the first part.
-    headers: bool,
+    needs_headers: bool,
     /// Widths of the columns with names so far, in characters: node, app, client.
     widths: [usize; 3],
 }
 
-impl Lines {
+impl LogTable {
     fn new(output: Output) -> Self {
-        Self { output, headers: output.headers, widths: [0; 3] }
+        Self { output, needs_headers: output.headers, widths: [0; 3] }
     }
 
     fn render(&mut self, records: &[LogRecord], zone: &TimeZone) -> String {
@@ -220,7 +222,7 @@ impl Lines {
         if records.is_empty() {
             return String::new();
         }
-        let headers = std::mem::take(&mut self.headers);
+        let headers = std::mem::take(&mut self.needs_headers);
         for LogRecord { node, app, client, .. } in records {
             for (width, name) in self.widths.iter_mut().zip([node, app, client]) {
                 *width = (*width).max(name.len());
@@ -228,18 +230,19 @@ impl Lines {
         }
         let [node, app, client] = self.widths;
         let row = |record: &LogRecord| {
-            let time = format!("{}.{:03}", moment(record.time_us / 1000, zone), record.time_us / 1000 % 1000);
+            let time =
+                format!("{}.{:03}", local_time(record.time_us / 1000, zone), record.time_us / 1000 % 1000);
             let is_event = record.kind() == Kind::Event;
             let status = if record.status == 0 { "-".to_owned() } else { record.status.to_string() };
-            let took = if is_event { "-".to_owned() } else { took(record.took_us) };
+            let duration = if is_event { "-".to_owned() } else { format_duration(record.took_us) };
             vec![
                 text(time),
                 text(format!("{:node$}", or_dash(&record.node))),
                 text(format!("{:app$}", or_dash(&record.app))),
                 text(format!("{:client$}", or_dash(&record.client))),
                 number(format!("{status:>6}")),
-                number(format!("{took:>8}")),
-                text(what(record)),
+                number(format!("{duration:>8}")),
+                text(describe_record(record)),
             ]
         };
         let rows = records.iter().map(row).collect();
@@ -248,20 +251,20 @@ impl Lines {
 }
 
 /// What happened, in words. Control characters, which a client may have sent, do not reach the terminal.
-fn what(record: &LogRecord) -> String {
+fn describe_record(record: &LogRecord) -> String {
     let LogRecord { method, host, path, target, end, message, port, .. } = record;
-    let asked = match record.kind() {
+    let subject = match record.kind() {
         Kind::Event => message.clone(),
         Kind::Session => format!("TCP :{port}"),
         Kind::Request if method.is_empty() => "no request".to_owned(),
         Kind::Request => format!("{method} {host}{path}"),
     };
     let to = if target.is_empty() { String::new() } else { format!(" -> {target}") };
-    let why = if end.is_empty() || end == "done" { String::new() } else { format!(" ({end})") };
-    format!("{asked}{to}{why}").replace(char::is_control, "\u{fffd}")
+    let end_reason = if end.is_empty() || end == "done" { String::new() } else { format!(" ({end})") };
+    format!("{subject}{to}{end_reason}").replace(char::is_control, "\u{fffd}")
 }
 
-fn took(micros: u64) -> String {
+fn format_duration(micros: u64) -> String {
     match micros {
         0..1_000 => format!("{micros}µs"),
         1_000..10_000 => format!("{}.{}ms", micros / 1000, micros / 100 % 10),
@@ -277,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_status_is_a_number_a_class_or_a_range() {
-        for (typed, range) in [
+        for (input, range) in [
             ("404", Some((404, 404))),
             ("5xx", Some((500, 599))),
             ("400-499", Some((400, 499))),
@@ -286,7 +289,7 @@ mod tests {
             ("400-", None),
             ("ok", None),
         ] {
-            assert_eq!(statuses(typed).ok(), range, "{typed}");
+            assert_eq!(parse_status_range(input).ok(), range, "{input}");
         }
     }
 
@@ -313,13 +316,13 @@ mod tests {
             message: "version 2 accepted\u{1b}[31m".into(),
             ..LogRecord::default()
         };
-        let mut lines = Lines::new(Output::new(Format::Table, false, true, ColorChoice::Never));
-        let shown = lines.render(&[request, event], &TimeZone::UTC);
+        let mut log_table = LogTable::new(Output::new(Format::Table, false, true, ColorChoice::Never));
+        let rendered = log_table.render(&[request, event], &TimeZone::UTC);
         let expected = "\
 TIME                     NODE  APP  CLIENT       STATUS      TOOK  WHAT
 1970-01-01 00:00:01.234  n1    web  203.0.113.7     504    1500ms  GET example.com/cart -> 10.0.0.11:3000 (target_timeout)
 1970-01-01 00:00:02.000  -     web  -                 -         -  version 2 accepted\u{fffd}[31m
 ";
-        assert_eq!(shown, expected);
+        assert_eq!(rendered, expected);
     }
 }

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use clap::CommandFactory as _;
 
 use crate::{
-    args::{Cli, Shell},
+    args::{Cli, GlobalArgs},
     exit::{Exit, Failure},
 };
 
@@ -19,12 +19,12 @@ pub(crate) struct Args {
     directory: PathBuf,
 }
 
-pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
-    let wrote = fs::create_dir_all(&args.directory)
+pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let result = fs::create_dir_all(&args.directory)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), &args.directory));
-    wrote.map_err(|err| {
+    result.map_err(|err| {
         Failure::new(Exit::Failed, format!("cannot write into {}: {err}", args.directory.display()))
     })?;
-    shell.output.note(format!("✓ the manual is in {}", args.directory.display()));
+    globals.output.note(format!("✓ the manual is in {}", args.directory.display()));
     Ok(Exit::Done)
 }

@@ -27,18 +27,18 @@ use flotilla_node::{
 pub use flotilla_node::{Extensions, proxy};
 
 use crate::{
-    args::Shell,
-    check::{Check, Section, tell},
+    args::GlobalArgs,
+    check::{Check, Section, print_report},
     exit::{Exit, Failure},
 };
 
 /// Bytes that a node wants free on its disk unless its file says otherwise.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 /// How long a member may take to answer a connection.
-const REACHED_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum NodeCommand {
     Run(Box<RunArgs>),
     Check(check::Args),
     List(list::Args),
@@ -75,7 +75,7 @@ pub(crate) struct RunArgs {
     #[arg(long, env = "FLOTILLA_ZONE")]
     zone: Option<String>,
     /// Label of the node, which `placement.require` can ask for; may be repeated
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
     /// Where the node keeps what the cluster agreed on [default: /var/lib/flotilla]
     #[arg(long, env = "FLOTILLA_DATA_DIR", value_name = "DIR")]
@@ -105,34 +105,34 @@ pub(crate) struct RunArgs {
     #[arg(long, env = "FLOTILLA_LOG", value_name = "FILTER")]
     log_level: Option<String>,
     #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, value_name = "FORMAT")]
-    log_format: Option<LogForm>,
+    log_format: Option<LogFormatArg>,
     /// Started by a running node, to take over from it
     #[arg(long, hide = true)]
     take_over: bool,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum LogForm {
+enum LogFormatArg {
     Text,
     Json,
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Run(args) => run_node(*args),
-        Verb::Check(args) => {
+pub(crate) fn run(command: NodeCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        NodeCommand::Run(args) => run_node(*args),
+        NodeCommand::Check(args) => {
             let CheckReport { summary, problems, notes } = flotilla_node::check(&args.file);
-            check::tell(&args, &check::Found { summary, problems, notes }, shell)
+            check::print_report(&args, &check::CheckReport { summary, problems, notes }, globals)
         }
-        Verb::List(args) => shell.block_on(list::run(args, shell)),
-        Verb::Cordon(args) => shell.block_on(cordon::run(args, shell)),
-        Verb::Uncordon(args) => shell.block_on(uncordon::run(args, shell)),
-        Verb::Drain(args) => shell.block_on(drain::run(args, shell)),
-        Verb::Diff(args) => shell.block_on(diff::run(args, shell)),
-        Verb::Undrain(args) => shell.block_on(undrain::run(args, shell)),
-        Verb::Remove(args) => shell.block_on(remove::run(args, shell)),
-        Verb::Upgrade(args) => upgrade::run(&args, shell),
-        Verb::Keep => {
+        NodeCommand::List(args) => globals.block_on(list::run(args, globals)),
+        NodeCommand::Cordon(args) => globals.block_on(cordon::run(args, globals)),
+        NodeCommand::Uncordon(args) => globals.block_on(uncordon::run(args, globals)),
+        NodeCommand::Drain(args) => globals.block_on(drain::run(args, globals)),
+        NodeCommand::Diff(args) => globals.block_on(diff::run(args, globals)),
+        NodeCommand::Undrain(args) => globals.block_on(undrain::run(args, globals)),
+        NodeCommand::Remove(args) => globals.block_on(remove::run(args, globals)),
+        NodeCommand::Upgrade(args) => upgrade::run(&args, globals),
+        NodeCommand::Keep => {
             flotilla_node::supervise()?;
             Ok(Exit::Done)
         }
@@ -140,7 +140,7 @@ pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
 }
 
 /// Checks this machine before a node runs on it: `flotilla check --pre`.
-pub(crate) fn check_first(args: &crate::check::Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) fn run_preflight(args: &crate::check::Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut sections = Vec::new();
     let mut file = ConfigFile::default();
     if let Some(path) = &args.file {
@@ -150,18 +150,18 @@ pub(crate) fn check_first(args: &crate::check::Args, shell: &Shell) -> Result<Ex
             .map(|problem| Check::problem("W0730", problem, "flotilla node check -f FILE"))
             .collect();
         if checks.is_empty() {
-            checks.push(Check::well(summary));
+            checks.push(Check::pass(summary));
         }
         sections.push(Section { name: path.display().to_string(), checks });
         file = ConfigFile::read(path).unwrap_or_default();
         if !file.join.addresses.is_empty() {
-            let checks = file.join.addresses.iter().map(|member| reach(member)).collect();
+            let checks = file.join.addresses.iter().map(|member| check_reachable(member)).collect();
             sections.push(Section { name: "members to join".to_owned(), checks });
         }
     }
     let free_min = file.limits.free_space_min_bytes.unwrap_or(FREE_BYTES_MIN);
-    let found = flotilla_node::check_host(&flotilla_node::HostInfo::read(&file.data_dir(), free_min));
-    let mut checks: Vec<Check> = found
+    let findings = flotilla_node::check_host(&flotilla_node::HostInfo::read(&file.data_dir(), free_min));
+    let mut checks: Vec<Check> = findings
         .iter()
         .map(|Finding { is_problem, code, message, help }| match is_problem {
             true => Check::problem(code, message, help),
@@ -169,18 +169,18 @@ pub(crate) fn check_first(args: &crate::check::Args, shell: &Shell) -> Result<Ex
         })
         .collect();
     if checks.is_empty() {
-        checks.push(Check::well("open files, disk and kernel settings will do"));
+        checks.push(Check::pass("open files, disk and kernel settings will do"));
     }
     sections.push(Section { name: "this machine".to_owned(), checks });
-    tell(&sections, shell)
+    print_report(&sections, globals)
 }
 
 /// Whether a member of the cluster can be reached from here.
-fn reach(member: &str) -> Check {
+fn check_reachable(member: &str) -> Check {
     let connected = member.to_socket_addrs().and_then(|addresses| {
         let mut last = Err(io::Error::other("it has no address"));
         for address in addresses {
-            last = TcpStream::connect_timeout(&address, REACHED_WITHIN);
+            last = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
             if last.is_ok() {
                 break;
             }
@@ -188,10 +188,12 @@ fn reach(member: &str) -> Check {
         last
     });
     match connected {
-        Ok(_) => Check::well(format!("{member} is reached")),
-        Err(why) => {
-            Check::problem("W0731", format!("{member} is not reached: {why}"), "open port 7400 between nodes")
-        }
+        Ok(_) => Check::pass(format!("{member} is reached")),
+        Err(error) => Check::problem(
+            "W0731",
+            format!("{member} is not reached: {error}"),
+            "open port 7400 between nodes",
+        ),
     }
 }
 
@@ -212,9 +214,9 @@ fn run_node(args: RunArgs) -> Result<Exit, Failure> {
 
 /// Flags and environment over the file.
 fn merge(mut file: ConfigFile, args: RunArgs) -> ConfigFile {
-    fn set<T>(field: &mut Option<T>, typed: Option<T>) {
-        if typed.is_some() {
-            *field = typed;
+    fn set<T>(field: &mut Option<T>, flag: Option<T>) {
+        if flag.is_some() {
+            *field = flag;
         }
     }
     set(&mut file.name, args.name);
@@ -234,15 +236,15 @@ fn merge(mut file: ConfigFile, args: RunArgs) -> ConfigFile {
     set(&mut file.log.level, args.log_level);
     set(
         &mut file.log.format,
-        args.log_format.map(|form| match form {
-            LogForm::Text => LogFormat::Text,
-            LogForm::Json => LogFormat::Json,
+        args.log_format.map(|format| match format {
+            LogFormatArg::Text => LogFormat::Text,
+            LogFormatArg::Json => LogFormat::Json,
         }),
     );
     file
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
+fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err("KEY=VALUE is expected".to_owned()),
@@ -254,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flag_overrules_the_file_and_leaves_the_rest() {
+    fn a_flag_overrides_only_its_own_setting_in_the_file() {
         let mut file = ConfigFile {
             name: Some("file".to_owned()),
             zone: Some("a".to_owned()),
@@ -264,7 +266,7 @@ mod tests {
         file.join.addresses = vec!["10.0.0.1:7400".to_owned()];
         let args = RunArgs {
             name: Some("flag".to_owned()),
-            labels: vec![label("rack=2").unwrap()],
+            labels: vec![parse_label("rack=2").unwrap()],
             admin_listen: Some("127.0.0.1:9".to_owned()),
             ..RunArgs::default()
         };
@@ -277,6 +279,6 @@ mod tests {
         );
         assert_eq!(merged.admin.listen.as_deref(), Some("127.0.0.1:9"));
         assert_eq!(merged.join.addresses, ["10.0.0.1:7400"]);
-        assert_eq!(label("novalue"), Err("KEY=VALUE is expected".to_owned()));
+        assert_eq!(parse_label("novalue"), Err("KEY=VALUE is expected".to_owned()));
     }
 }

@@ -32,7 +32,7 @@ pub(crate) enum Format {
 
 /// Values of `-o`. YAML and TOML are for app specs only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Typed {
+pub(crate) enum OutputArg {
     #[default]
     Table,
     Wide,
@@ -52,28 +52,33 @@ pub(crate) enum ColorChoice {
 
 /// The value of `-o`: a format, or for `debug dump` the file to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum To {
-    Format(Typed),
+pub(crate) enum OutputTarget {
+    Format(OutputArg),
     File(PathBuf),
 }
 
 /// Reads the value of `-o`. What has a `.` or a `/` in it, or is `-`, is a file; help and completion list the formats.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ToParser;
+pub(crate) struct OutputTargetParser;
 
-impl TypedValueParser for ToParser {
-    type Value = To;
+impl TypedValueParser for OutputTargetParser {
+    type Value = OutputTarget;
 
-    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<To, clap::Error> {
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<OutputTarget, clap::Error> {
         let text = value.to_string_lossy();
         if text == "-" || text.contains(['.', '/']) {
-            return Ok(To::File(value.into()));
+            return Ok(OutputTarget::File(value.into()));
         }
-        EnumValueParser::<Typed>::new().parse_ref(command, arg, value).map(To::Format)
+        EnumValueParser::<OutputArg>::new().parse_ref(command, arg, value).map(OutputTarget::Format)
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
-        Some(Box::new(Typed::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
+        Some(Box::new(OutputArg::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
     }
 }
 
@@ -96,7 +101,7 @@ pub(crate) struct Output {
     pub(crate) stderr: Style,
 }
 
-impl Typed {
+impl OutputArg {
     pub(crate) fn format(self) -> Format {
         match self {
             Self::Table | Self::Yaml | Self::Toml | Self::Short => Format::Table,
@@ -118,8 +123,8 @@ impl Output {
             format,
             quiet,
             headers,
-            stdout: decide(choice, io::stdout().is_terminal(), no_color, dumb),
-            stderr: decide(choice, io::stderr().is_terminal(), no_color, dumb),
+            stdout: choose_style(choice, io::stdout().is_terminal(), no_color, dumb),
+            stderr: choose_style(choice, io::stderr().is_terminal(), no_color, dumb),
         }
     }
 
@@ -159,14 +164,14 @@ impl Output {
     }
 
     /// Prints a problem to stderr, even with `--quiet`.
-    pub(crate) fn complain(&self, text: &str) {
+    pub(crate) fn eprint(&self, text: &str) {
         to_stderr(text);
     }
 
     /// Prints why the verb failed to stderr, with `-o json` as one line of JSON.
     pub(crate) fn error(&self, failure: &Failure) {
         match self.format {
-            Format::Json => to_stderr(&line("Error", failure.json())),
+            Format::Json => to_stderr(&json_line("Error", failure.json())),
             Format::Table | Format::Wide => to_stderr(&failure.render(self.stderr)),
         }
     }
@@ -203,7 +208,7 @@ impl Style {
 
 /// Decides how text on a stream may look. `NO_COLOR` (no-color.org) and `TERM=dumb` take colour from a terminal;
 /// `--color` overrules both. A stream that is not a terminal is never animated.
-fn decide(choice: ColorChoice, terminal: bool, no_color: bool, dumb: bool) -> Style {
+fn choose_style(choice: ColorChoice, terminal: bool, no_color: bool, dumb: bool) -> Style {
     let color = match choice {
         ColorChoice::Always => true,
         ColorChoice::Never => false,
@@ -221,17 +226,17 @@ pub(crate) fn document(kind: &str, body: Value) -> String {
 }
 
 /// A JSON document as [`document`] makes it, but on one line, for streams of documents.
-pub(crate) fn line(kind: &str, body: Value) -> String {
+pub(crate) fn json_line(kind: &str, body: Value) -> String {
     envelope(kind, body).to_string()
 }
 
 fn envelope(kind: &str, body: Value) -> Value {
-    let mut whole = json!({ "apiVersion": API_VERSION, "kind": kind });
+    let mut object = json!({ "apiVersion": API_VERSION, "kind": kind });
     match body {
-        Value::Object(fields) => whole.as_object_mut().expect("made as an object").extend(fields),
-        items => whole["items"] = items,
+        Value::Object(fields) => object.as_object_mut().expect("made as an object").extend(fields),
+        items => object["items"] = items,
     }
-    whole
+    object
 }
 
 /// Writes `text` to stderr with private keys masked, because it may repeat an argument or an answer that has one in it.
@@ -248,10 +253,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colour_needs_a_terminal_that_can_and_a_user_who_wants() {
+    fn colour_depends_on_the_terminal_the_environment_and_the_flag() {
         use ColorChoice::{Always, Auto, Never};
         let check = |choice, terminal, no_color, dumb, color, animate| {
-            let style = decide(choice, terminal, no_color, dumb);
+            let style = choose_style(choice, terminal, no_color, dumb);
             assert_eq!(
                 style,
                 Style { color, animate },
@@ -269,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_names_its_version_and_kind_and_keeps_the_fields() {
+    fn a_document_has_api_version_kind_and_the_body_fields() {
         let document: Value = serde_json::from_str(&document("AppList", json!({ "items": [] }))).unwrap();
         assert_eq!(document, json!({ "apiVersion": "flotilla/v1", "kind": "AppList", "items": [] }));
     }

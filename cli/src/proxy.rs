@@ -10,15 +10,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
-    spec_file::Files,
+    spec_file::SpecFiles,
 };
 
 /// How often to check whether a file was changed, added or taken away.
-const LOOK: Duration = Duration::from_millis(500);
+const FILE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long sessions may go on after SIGTERM or SIGINT.
-const DRAIN: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run the data plane alone until SIGTERM or SIGINT
 ///
@@ -116,32 +116,32 @@ impl Scheme {
         }
     }
 
-    fn is_secure(self) -> bool {
+    fn uses_tls(self) -> bool {
         matches!(self, Scheme::Https | Scheme::Tls)
     }
 }
 
-pub(crate) fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let control = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     match &args.log_level {
-        Some(filter) if !shell.output.quiet => shell.log(filter),
-        Some(_) | None => shell.log_to_stderr_always(),
+        Some(filter) if !globals.output.quiet => globals.init_logging(filter),
+        Some(_) | None => globals.log_to_stderr_always(),
     }
-    control.block_on(serve(args, shell))
+    control.block_on(serve(args, globals))
 }
 
-async fn serve(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    let mut look = tokio::time::interval(LOOK);
-    let mut files = Files::new(args.file.clone());
+    let mut poll = tokio::time::interval(FILE_POLL_INTERVAL);
+    let mut files = SpecFiles::new(args.file.clone());
     // Taken before the files are read, so that a change meanwhile is seen at the next check.
-    let mut seen = files.stamps();
+    let mut last_stamps = files.stamps();
     let Specs { apps, modules, .. } = match args.file.is_empty() {
-        false => files.read_all(&shell.output)?,
+        false => files.read_all(&globals.output)?,
         true => Specs {
-            apps: args.listeners.0.iter().map(Listener::app).collect::<Result<_, _>>()?,
+            apps: args.listeners.0.iter().map(Listener::to_app_spec).collect::<Result<_, _>>()?,
             ..Specs::default()
         },
     };
@@ -159,14 +159,14 @@ async fn serve(args: Args, shell: &Shell) -> Result<Exit, Failure> {
             _ = terminate.recv() => break,
             _ = interrupt.recv() => break,
             _ = hangup.recv() => true,
-            _ = look.tick() => false,
+            _ = poll.tick() => false,
         };
-        let now = files.stamps();
-        if args.file.is_empty() || (now == seen && !forced) {
+        let stamps = files.stamps();
+        if args.file.is_empty() || (stamps == last_stamps && !forced) {
             continue;
         }
-        seen = now;
-        let Specs { apps, modules, .. } = match files.read_all(&shell.output) {
+        last_stamps = stamps;
+        let Specs { apps, modules, .. } = match files.read_all(&globals.output) {
             Ok(specs) => specs,
             // `read` has already printed the mistakes in the files themselves.
             Err(failure) => {
@@ -189,7 +189,7 @@ async fn serve(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         }
     }
     info!("stopping");
-    proxy.stop(DRAIN).await;
+    proxy.stop(DRAIN_TIMEOUT).await;
     Ok(Exit::Done)
 }
 
@@ -219,14 +219,14 @@ impl Args {
 }
 
 impl Listener {
-    fn app(&self) -> Result<AppSpec, Failure> {
+    fn to_app_spec(&self) -> Result<AppSpec, Failure> {
         let Self { scheme, address, targets, certificates, keys } = self;
         let mut listen = json!({
             "port": address.port(),
             "address": address.ip().to_string(),
             "protocol": scheme.protocol(),
         });
-        if scheme.is_secure() {
+        if scheme.uses_tls() {
             let files = certificates.iter().zip(keys).map(|(cert, key)| json!({ "cert": cert, "key": key }));
             listen["tls"] = json!({ "certificate": files.collect::<Vec<_>>() });
         }
@@ -246,10 +246,10 @@ impl Listener {
         }
     }
 
-    fn parse(typed: &str) -> Result<Self, String> {
-        let (protocol, address) = typed
+    fn parse(input: &str) -> Result<Self, String> {
+        let (protocol, address) = input
             .split_once(':')
-            .ok_or_else(|| format!("`{typed}` is not PROTO:ADDR:PORT, as in http:0.0.0.0:80"))?;
+            .ok_or_else(|| format!("`{input}` is not PROTO:ADDR:PORT, as in http:0.0.0.0:80"))?;
         let scheme = Scheme::ALL.iter().find(|(name, _)| *name == protocol).map(|(_, scheme)| *scheme);
         let scheme = scheme
             .ok_or_else(|| format!("`{protocol}` is not a protocol: use http, https, h2c, tcp or tls"))?;
@@ -310,18 +310,18 @@ impl clap::Args for Listeners {
 
 impl FromArgMatches for Listeners {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let invalid = |why: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{why}\n"));
-        let typed = |id: &str| -> Vec<(usize, String)> {
+        let invalid = |reason: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{reason}\n"));
+        let indexed_values = |id: &str| -> Vec<(usize, String)> {
             let indices = matches.indices_of(id).into_iter().flatten();
             indices.zip(matches.get_many::<String>(id).into_iter().flatten().cloned()).collect()
         };
         let mut listeners = Vec::new();
-        for (at, listen) in typed("listen") {
-            listeners.push((at, Listener::parse(&listen).map_err(invalid)?));
+        for (index, listen) in indexed_values("listen") {
+            listeners.push((index, Listener::parse(&listen).map_err(invalid)?));
         }
         for flag in ["to", "cert", "key"] {
-            for (at, value) in typed(flag) {
-                let Some((_, listener)) = listeners.iter_mut().rev().find(|(begins, _)| *begins < at) else {
+            for (index, value) in indexed_values(flag) {
+                let Some((_, listener)) = listeners.iter_mut().rev().find(|(start, _)| *start < index) else {
                     return Err(invalid(format!("--{flag} {value} comes before the first --listen")));
                 };
                 match flag {
@@ -332,16 +332,17 @@ impl FromArgMatches for Listeners {
             }
         }
         for (_, Listener { scheme, address, targets, certificates, keys }) in &listeners {
-            let what = format!("--listen {}:{address}", scheme.name());
+            let listen_flag = format!("--listen {}:{address}", scheme.name());
             if targets.is_empty() {
-                return Err(invalid(format!("{what} has no --to")));
+                return Err(invalid(format!("{listen_flag} has no --to")));
             }
             if certificates.len() != keys.len() {
-                return Err(invalid(format!("{what}: every --cert has its --key")));
+                return Err(invalid(format!("{listen_flag}: every --cert has its --key")));
             }
-            if scheme.is_secure() == certificates.is_empty() {
-                let why = if scheme.is_secure() { "needs --cert and --key" } else { "has no use for --cert" };
-                return Err(invalid(format!("{what} {why}")));
+            if scheme.uses_tls() == certificates.is_empty() {
+                let reason =
+                    if scheme.uses_tls() { "needs --cert and --key" } else { "has no use for --cert" };
+                return Err(invalid(format!("{listen_flag} {reason}")));
             }
         }
         Ok(Self(listeners.into_iter().map(|(_, listener)| listener).collect()))
@@ -360,15 +361,15 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Typed {
+    struct TestCli {
         #[command(flatten)]
         args: Args,
     }
 
-    fn check(typed: &str) -> Result<String, String> {
-        let typed = Typed::try_parse_from(std::iter::once("proxy").chain(typed.split_whitespace()));
-        let typed = typed.map_err(|err| err.to_string())?;
-        let listeners = typed.args.listeners.0.iter().map(|listener| {
+    fn check(input: &str) -> Result<String, String> {
+        let input = TestCli::try_parse_from(std::iter::once("proxy").chain(input.split_whitespace()));
+        let input = input.map_err(|err| err.to_string())?;
+        let listeners = input.args.listeners.0.iter().map(|listener| {
             let keys = listener.certificates.iter().zip(&listener.keys);
             let keys: String = keys.map(|(cert, key)| format!(" {cert}+{key}")).collect();
             format!("{} {}{keys} -> {}", listener.scheme.name(), listener.address, listener.targets.join(" "))
@@ -388,7 +389,7 @@ mod tests {
                 .unwrap(),
             "https 127.0.0.1:443 a+b c+d -> x:1, h2c [::]:1 -> y:2"
         );
-        for (typed, why) in [
+        for (input, expected) in [
             ("", "required"),
             ("--listen http:127.0.0.1:80", "--to"),
             ("--to a:1 --listen http:127.0.0.1:80", "comes before"),
@@ -401,8 +402,8 @@ mod tests {
             ("--listen http:80 --to a:1", "is not ADDR:PORT"),
             ("-f web.toml --listen http:127.0.0.1:80 --to a:1", "cannot be used with"),
         ] {
-            let error = check(typed).expect_err(typed);
-            assert!(error.contains(why), "{typed}: {error}");
+            let error = check(input).expect_err(input);
+            assert!(error.contains(expected), "{input}: {error}");
         }
     }
 }

@@ -21,44 +21,44 @@ const MARKER: &str =
     "<!-- Generated below this line: UPDATE=1 cargo test --workspace --lib -- the_page_of -->\n";
 
 /// Returns the path of a file in the repository.
-fn project(path: &str) -> PathBuf {
+fn repo_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
 /// Checks that the page has `generated` below its marker.
 #[track_caller]
 fn check_page(name: &str, generated: &str) {
-    let written = fs::read_to_string(project(name)).unwrap();
+    let written = fs::read_to_string(repo_path(name)).unwrap();
     let (head, _) = written.split_once(MARKER).unwrap_or_else(|| panic!("{name} lacks the line {MARKER}"));
     let page = format!("{head}{MARKER}\n{}\n", generated.trim());
     if std::env::var_os("UPDATE").is_some() {
-        return fs::write(project(name), page).unwrap();
+        return fs::write(repo_path(name), page).unwrap();
     }
-    let differs = page.lines().zip(written.lines()).find(|(now, then)| now != then);
+    let first_difference = page.lines().zip(written.lines()).find(|(expected, actual)| expected != actual);
     assert!(
         page == written,
-        "{name} is out of date at {differs:?}: run `UPDATE=1 cargo test --workspace --lib -- the_page_of`"
+        "{name} is out of date at {first_difference:?}: run `UPDATE=1 cargo test --workspace --lib -- the_page_of`"
     );
 }
 
-fn page() -> String {
+fn cli_page() -> String {
     let mut cli = Cli::command().disable_help_subcommand(true);
     cli.build();
     let mut text = String::new();
-    table_of_commands(&cli, &mut text);
+    write_command_table(&cli, &mut text);
     text.push_str("## Options of all commands\n\n");
     let global: Vec<&Arg> = cli.get_arguments().filter(|arg| arg.is_global_set()).collect();
-    table_of_arguments(&global, &mut text);
+    write_argument_table(&global, &mut text);
     if let Some(after) = cli.get_after_help() {
-        after_help(&after.to_string(), &mut text);
+        write_after_help(&after.to_string(), &mut text);
     }
-    for command in visible(&cli) {
-        describe(command, "##", &mut text);
+    for command in visible_subcommands(&cli) {
+        write_command(command, "##", &mut text);
     }
     text
 }
 
-fn visible(command: &Command) -> impl Iterator<Item = &Command> {
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
@@ -66,12 +66,12 @@ fn full_name(command: &Command) -> &str {
     command.get_bin_name().unwrap_or_else(|| command.get_name())
 }
 
-fn describe(command: &Command, heading: &str, text: &mut String) {
+fn write_command(command: &Command, heading: &str, text: &mut String) {
     let _infallible = write!(text, "{heading} {}\n\n", full_name(command));
     let about = command.get_long_about().or(command.get_about()).map(ToString::to_string);
     let _infallible = write!(text, "{}\n\n", about.unwrap_or_default());
     if command.has_subcommands() {
-        table_of_commands(command, text);
+        write_command_table(command, text);
     } else {
         let usage = command.clone().render_usage().to_string();
         let usage = usage.trim_start_matches("Usage: ").split_whitespace().collect::<Vec<_>>().join(" ");
@@ -80,19 +80,19 @@ fn describe(command: &Command, heading: &str, text: &mut String) {
     let own = |arg: &&Arg| !arg.is_global_set() && !arg.is_hide_set() && arg.get_id() != "help";
     let own: Vec<&Arg> = command.get_arguments().filter(own).collect();
     if !own.is_empty() {
-        table_of_arguments(&own, text);
+        write_argument_table(&own, text);
     }
     if let Some(after) = command.get_after_help() {
-        after_help(&after.to_string(), text);
+        write_after_help(&after.to_string(), text);
     }
-    for command in visible(command) {
-        describe(command, "###", text);
+    for command in visible_subcommands(command) {
+        write_command(command, "###", text);
     }
 }
 
-fn table_of_commands(command: &Command, text: &mut String) {
+fn write_command_table(command: &Command, text: &mut String) {
     text.push_str("| Command | Description |\n|---|---|\n");
-    for command in visible(command) {
+    for command in visible_subcommands(command) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let name = full_name(command);
         let _infallible = writeln!(text, "| [{name}](#{}) | {} |", name.replace(' ', "-"), cell(&about));
@@ -100,28 +100,28 @@ fn table_of_commands(command: &Command, text: &mut String) {
     text.push('\n');
 }
 
-fn table_of_arguments(arguments: &[&Arg], text: &mut String) {
+fn write_argument_table(arguments: &[&Arg], text: &mut String) {
     text.push_str("| Argument | Description |\n|---|---|\n");
     for argument in arguments {
         let help = argument.get_long_help().or(argument.get_help()).map(ToString::to_string);
-        let mut said = cell(&help.unwrap_or_default());
+        let mut description = cell(&help.unwrap_or_default());
         for note in notes(argument) {
-            said.push_str(if said.is_empty() { "" } else { "; " });
-            said.push_str(&note);
+            description.push_str(if description.is_empty() { "" } else { "; " });
+            description.push_str(&note);
         }
-        let _infallible = writeln!(text, "| `{}` | {said} |", cell(&typed(argument)));
+        let _infallible = writeln!(text, "| `{}` | {description} |", cell(&argument_syntax(argument)));
     }
     text.push('\n');
 }
 
 /// An argument as people type it: `-f, --file <FILE>`.
-fn typed(argument: &Arg) -> String {
+fn argument_syntax(argument: &Arg) -> String {
     let short = argument.get_short().map(|short| format!("-{short}"));
     let long = argument.get_long().map(|long| format!("--{long}"));
     let flags: Vec<String> = short.into_iter().chain(long).collect();
     // What clap prints of one argument begins with its long flag, or its short one.
-    let shown = argument.to_string();
-    let value = shown.find(['<', '[', ' ', '=']).map_or("", |at| &shown[at..]);
+    let rendered = argument.to_string();
+    let value = rendered.find(['<', '[', ' ', '=']).map_or("", |at| &rendered[at..]);
     format!("{}{value}", flags.join(", "))
 }
 
@@ -157,7 +157,7 @@ fn cell(text: &str) -> String {
 }
 
 /// Examples become commands with comments, so that they can be copied; what follows them stays as it is.
-fn after_help(after: &str, text: &mut String) {
+fn write_after_help(after: &str, text: &mut String) {
     for part in after.split("\n\n") {
         let (title, lines) = part.split_once('\n').unwrap_or(("", part));
         let is_examples = title == "Examples:";
@@ -181,6 +181,6 @@ fn after_help(after: &str, text: &mut String) {
 }
 
 #[test]
-fn the_page_of_commands_says_what_the_program_says() {
-    check_page("docs/cli.md", &page());
+fn the_page_of_commands_matches_the_help_output() {
+    check_page("docs/cli.md", &cli_page());
 }

@@ -7,11 +7,11 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
     output::Output,
-    table::{self, Field, text},
-    watch::{Answer, watch},
+    table::{self, TableCell, text},
+    watch::{CommandOutput, watch},
 };
 
 /// One of the clusters that a command is for.
@@ -19,51 +19,51 @@ use crate::{
 pub(crate) struct Region {
     /// Name of its context; empty when the command is for one cluster.
     pub(crate) name: String,
-    pub(crate) shell: Shell,
+    pub(crate) globals: GlobalArgs,
 }
 
 /// What one region answers, in the parts that a table of several regions is made of.
-pub(crate) struct Part {
+pub(crate) struct RegionOutput {
     /// Lines about the region as a whole, above the table; each ends with a line break, here and in `tail`.
-    pub(crate) head: String,
+    pub(crate) header: String,
     pub(crate) columns: Vec<&'static str>,
-    pub(crate) rows: Vec<Vec<Field>>,
-    pub(crate) tail: String,
+    pub(crate) rows: Vec<Vec<TableCell>>,
+    pub(crate) footer: String,
     pub(crate) json: Value,
     /// How the command would end if it was about this region alone.
     pub(crate) exit: Exit,
 }
 
-type Answered<'a> = (&'a Region, Result<Part, Failure>);
+type RegionResult<'a> = (&'a Region, Result<RegionOutput, Failure>);
 
 /// Asks all regions at the same time and shows them side by side. The first region with a problem decides the exit code.
 pub(crate) async fn show(
-    shell: &Shell,
+    globals: &GlobalArgs,
     kind: &'static str,
     is_watched: bool,
-    ask: impl AsyncFn(&Region) -> Result<Part, Failure>,
+    fetch: impl AsyncFn(&Region) -> Result<RegionOutput, Failure>,
 ) -> Result<Exit, Failure> {
-    let regions = shell.regions();
-    let ask = &ask;
-    let all = || join_all(regions.iter().map(|region| async move { (region, ask(region).await) }));
+    let regions = globals.regions();
+    let fetch = &fetch;
+    let fetch_all = || join_all(regions.iter().map(|region| async move { (region, fetch(region).await) }));
     if is_watched {
-        let answer = async || {
-            let answered = all().await;
-            let text = render(&answered, &shell.output) + &failures(&answered, &shell.output);
-            Ok(Answer { kind, json: document(&answered), text })
+        let poll = async || {
+            let results = fetch_all().await;
+            let text = render(&results, &globals.output) + &render_failures(&results, &globals.output);
+            Ok(CommandOutput { kind, json: document(&results), text })
         };
-        return watch(&shell.output, answer).await;
+        return watch(&globals.output, poll).await;
     }
-    let answered = all().await;
-    shell.output.emit(kind, || document(&answered), |_| render(&answered, &shell.output))?;
-    for line in failures(&answered, &shell.output).lines() {
-        shell.output.complain(line);
+    let results = fetch_all().await;
+    globals.output.emit(kind, || document(&results), |_| render(&results, &globals.output))?;
+    for line in render_failures(&results, &globals.output).lines() {
+        globals.output.eprint(line);
     }
-    Ok(exit_of(&answered))
+    Ok(combined_exit(&results))
 }
 
-fn exit_of(answered: &[Answered<'_>]) -> Exit {
-    let exits = answered.iter().map(|(_, part)| match part {
+fn combined_exit(results: &[RegionResult<'_>]) -> Exit {
+    let exits = results.iter().map(|(_, part)| match part {
         Ok(part) => part.exit,
         Err(failure) => failure.exit,
     });
@@ -71,20 +71,20 @@ fn exit_of(answered: &[Answered<'_>]) -> Exit {
 }
 
 /// One table of all regions, with their names in the first column.
-fn render(answered: &[Answered<'_>], output: &Output) -> String {
-    let parts = || answered.iter().filter_map(|(region, part)| Some((region, part.as_ref().ok()?)));
-    let lines = |of: fn(&Part) -> &str| parts().map(|(_, part)| of(part)).collect::<String>();
+fn render(results: &[RegionResult<'_>], output: &Output) -> String {
+    let parts = || results.iter().filter_map(|(region, part)| Some((region, part.as_ref().ok()?)));
+    let lines = |select: fn(&RegionOutput) -> &str| parts().map(|(_, part)| select(part)).collect::<String>();
     let Some((_, first)) = parts().next() else { return String::new() };
     let columns: Vec<&str> = ["REGION"].into_iter().chain(first.columns.iter().copied()).collect();
     let rows = parts().flat_map(|(region, part)| {
         part.rows.iter().map(move |row| [text(&region.name)].into_iter().chain(row.iter().cloned()).collect())
     });
     let table = table::render(output.stdout, output.headers.then_some(&columns[..]), rows.collect());
-    lines(|part| &part.head) + &table + &lines(|part| &part.tail)
+    lines(|part| &part.header) + &table + &lines(|part| &part.footer)
 }
 
-fn failures(answered: &[Answered<'_>], output: &Output) -> String {
-    let failed = answered.iter().filter_map(|(region, part)| Some((region, part.as_ref().err()?)));
+fn render_failures(results: &[RegionResult<'_>], output: &Output) -> String {
+    let failed = results.iter().filter_map(|(region, part)| Some((region, part.as_ref().err()?)));
     let line = |(region, failure): (&&Region, &Failure)| {
         format!("{} {}: {}\n", output.stderr.red("✗"), region.name, failure.message)
     };
@@ -92,53 +92,54 @@ fn failures(answered: &[Answered<'_>], output: &Output) -> String {
 }
 
 /// The ordinary document of each region, with its name, or why there is none.
-fn document(answered: &[Answered<'_>]) -> Value {
-    let one = |(region, part): &Answered<'_>| {
-        let mut whole = match part {
+fn document(results: &[RegionResult<'_>]) -> Value {
+    let region_json = |(region, part): &RegionResult<'_>| {
+        let mut object = match part {
             Ok(part) => part.json.clone(),
             Err(failure) => json!({ "error": failure.json() }),
         };
-        whole["region"] = json!(region.name);
-        whole
+        object["region"] = json!(region.name);
+        object
     };
-    json!({ "regions": answered.iter().map(one).collect::<Vec<_>>() })
+    json!({ "regions": results.iter().map(region_json).collect::<Vec<_>>() })
 }
 
 /// Does something in one region after the other, and stops at the first where it does not succeed: the others stay as
 /// they are. `again` is the command that goes on.
-pub(crate) async fn in_waves(
-    shell: &Shell,
-    again: &str,
-    act: impl AsyncFn(&Region) -> Result<Exit, Failure>,
+pub(crate) async fn run_sequentially(
+    globals: &GlobalArgs,
+    resume_command: &str,
+    action: impl AsyncFn(&Region) -> Result<Exit, Failure>,
 ) -> Result<Exit, Failure> {
-    let regions = shell.regions();
-    let names = |of: &[Region]| of.iter().map(|region| region.name.as_str()).collect::<Vec<_>>().join(",");
+    let regions = globals.regions();
+    let names =
+        |list: &[Region]| list.iter().map(|region| region.name.as_str()).collect::<Vec<_>>().join(",");
     for (index, region) in regions.iter().enumerate() {
-        shell.output.note(format!("region {} ({} of {})", region.name, index + 1, regions.len()));
-        let ended = match act(region).await {
+        globals.output.note(format!("region {} ({} of {})", region.name, index + 1, regions.len()));
+        let exit_code = match action(region).await {
             Ok(Exit::Done) => continue,
             Ok(exit) => exit,
             Err(failure) => {
-                shell.output.error(&failure);
+                globals.output.error(&failure);
                 failure.exit
             }
         };
-        let (done, left) = (&regions[..index], &regions[index + 1..]);
-        let mut said =
-            format!("{} {} stopped this", shell.output.stderr.red("✗"), names(slice::from_ref(region)));
+        let (done, remaining) = (&regions[..index], &regions[index + 1..]);
+        let mut message =
+            format!("{} {} stopped this", globals.output.stderr.red("✗"), names(slice::from_ref(region)));
         if !done.is_empty() {
-            said += &format!("; changed: {}", names(done));
+            message += &format!("; changed: {}", names(done));
         }
-        if !left.is_empty() {
-            said += &format!("; as before: {}", names(left));
+        if !remaining.is_empty() {
+            message += &format!("; as before: {}", names(remaining));
         }
-        shell.output.complain(&said);
-        shell.output.complain(&format!(
-            "  go on, when {} is well, with: flotilla --context {} {again}",
+        globals.output.eprint(&message);
+        globals.output.eprint(&format!(
+            "  go on, when {} is well, with: flotilla --context {} {resume_command}",
             region.name,
             names(&regions[index..])
         ));
-        return Ok(ended);
+        return Ok(exit_code);
     }
     Ok(Exit::Done)
 }
@@ -149,25 +150,25 @@ mod tests {
     use crate::output::{ColorChoice, Format};
 
     #[test]
-    fn a_region_that_is_silent_does_not_hide_the_others_and_decides_the_exit_code() {
+    fn an_unreachable_region_sets_the_exit_code_and_does_not_hide_the_others() {
         let output = Output::new(Format::Table, false, true, ColorChoice::Never);
-        let region = |name: &str| Region { name: name.to_owned(), shell: Shell::for_tests(output) };
-        let part = |node: &str| Part {
-            head: format!("{node} leads\n"),
+        let region = |name: &str| Region { name: name.to_owned(), globals: GlobalArgs::for_tests(output) };
+        let part = |node: &str| RegionOutput {
+            header: format!("{node} leads\n"),
             columns: vec!["NODE"],
             rows: vec![vec![text(node)]],
-            tail: String::new(),
+            footer: String::new(),
             json: json!({ "items": [node] }),
             exit: Exit::Done,
         };
         let regions = [region("ams"), region("fra"), region("sin")];
-        let silent = Failure::new(Exit::Unreachable, "no node answers");
-        let answered: Vec<_> = regions.iter().zip([Ok(part("a1")), Err(silent), Ok(part("s1"))]).collect();
+        let failure = Failure::new(Exit::Unreachable, "no node answers");
+        let results: Vec<_> = regions.iter().zip([Ok(part("a1")), Err(failure), Ok(part("s1"))]).collect();
         let table = "a1 leads\ns1 leads\nREGION  NODE\nams     a1\nsin     s1\n";
-        assert_eq!(render(&answered, &output), table);
-        assert_eq!(failures(&answered, &output), "✗ fra: no node answers\n");
-        assert_eq!(exit_of(&answered), Exit::Unreachable);
-        let document = document(&answered);
+        assert_eq!(render(&results, &output), table);
+        assert_eq!(render_failures(&results, &output), "✗ fra: no node answers\n");
+        assert_eq!(combined_exit(&results), Exit::Unreachable);
+        let document = document(&results);
         assert_eq!(document["regions"][0], json!({ "items": ["a1"], "region": "ams" }));
         assert_eq!(document["regions"][1]["error"]["exit"], 3);
     }

@@ -1,40 +1,40 @@
 //! `flotilla rollout …`: lists, follows and steers the rollouts of apps.
 
+mod control;
 mod list;
 mod status;
-mod steer;
 
 use clap::Subcommand;
 use flotilla_api::v1::steer_rollout_request::Word;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     events,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum RolloutCommand {
     List(list::Args),
     Status(status::Args),
-    Pause(steer::Pause),
-    Resume(steer::Resume),
-    Promote(steer::Promote),
-    Abort(steer::Abort),
-    Events(events::OfApp),
+    Pause(control::PauseArgs),
+    Resume(control::ResumeArgs),
+    Promote(control::PromoteArgs),
+    Abort(control::AbortArgs),
+    Events(events::AppEventsArgs),
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::List(args) => shell.block_on(list::run(args, shell)),
-        Verb::Status(args) => shell.block_on(status::run(args, shell)),
-        Verb::Pause(args) => shell.block_on(steer::run(args.target, Word::Pause, shell)),
-        Verb::Resume(args) => shell.block_on(steer::run(args.target, Word::Resume, shell)),
-        Verb::Promote(args) => {
-            let word = if args.full { Word::PromoteInFull } else { Word::Promote };
-            shell.block_on(steer::run(args.target, word, shell))
+pub(crate) fn run(command: RolloutCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        RolloutCommand::List(args) => globals.block_on(list::run(args, globals)),
+        RolloutCommand::Status(args) => globals.block_on(status::run(args, globals)),
+        RolloutCommand::Pause(args) => globals.block_on(control::run(args.target, Word::Pause, globals)),
+        RolloutCommand::Resume(args) => globals.block_on(control::run(args.target, Word::Resume, globals)),
+        RolloutCommand::Promote(args) => {
+            let action = if args.full { Word::PromoteInFull } else { Word::Promote };
+            globals.block_on(control::run(args.target, action, globals))
         }
-        Verb::Abort(args) => shell.block_on(steer::run(args.target, Word::Abort, shell)),
-        Verb::Events(args) => shell.block_on(events::of_app(args, shell)),
+        RolloutCommand::Abort(args) => globals.block_on(control::run(args.target, Word::Abort, globals)),
+        RolloutCommand::Events(args) => globals.block_on(events::run_for_app(args, globals)),
     }
 }

@@ -7,13 +7,13 @@ use flotilla_api::v1::{ListSecretsRequest, PutSecretRequest, RemoveSecretRequest
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum SecretCommand {
     /// Add or replace a secret; apps that use it take the new one by themselves
     #[command(after_help = "Examples:
   flotilla secret put shop -f shop.pem
@@ -38,34 +38,34 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
-    match verb {
-        Verb::Put { name, file } => {
+pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
+    match command {
+        SecretCommand::Put { name, file } => {
             let content = read(&file)?;
             let request =
                 PutSecretRequest { request: Some(client.request_id()), name: name.clone(), content };
             let call = async |channel| cluster(channel).put_secret(request.clone()).await;
-            let team = client.write(shell.answer_within(), call).await?.team;
+            let team = client.write(globals.request_timeout(), call).await?.team;
             if !team.is_empty() {
-                shell.output.note(format!("secret {name} belongs to team {team}, whose apps can use it"));
+                globals.output.note(format!("secret {name} belongs to team {team}, whose apps can use it"));
             }
-            shell.output.emit(
+            globals.output.emit(
                 "SecretPut",
                 || json!({ "name": name }),
                 |style| format!("{} the fleet has it: specs name it as secret:{name}", style.green("✓")),
             )?;
         }
-        Verb::List => {
+        SecretCommand::List => {
             let call = async |channel| cluster(channel).list_secrets(ListSecretsRequest {}).await;
             let names = client.read(call).await?.names;
-            shell.output.emit("SecretList", || json!({ "items": names }), |_| names.join("\n"))?;
+            globals.output.emit("SecretList", || json!({ "items": names }), |_| names.join("\n"))?;
         }
-        Verb::Remove { name } => {
+        SecretCommand::Remove { name } => {
             let request = RemoveSecretRequest { request: Some(client.request_id()), name: name.clone() };
             let call = async |channel| cluster(channel).remove_secret(request.clone()).await;
-            client.write(shell.answer_within(), call).await?;
-            shell.output.emit(
+            client.write(globals.request_timeout(), call).await?;
+            globals.output.emit(
                 "SecretRemoved",
                 || json!({ "name": name }),
                 |style| format!("{} secret {name} is gone", style.green("✓")),

@@ -17,30 +17,30 @@ use tokio::{
 use crate::{
     app::{
         apply::{self, Wait},
-        modules, plan, prune, served,
+        failed_apply, modules, plan, prune,
     },
-    args::Shell,
+    args::GlobalArgs,
     cert,
     client::{Client, fleet},
     exit::{Exit, Failure},
-    spec_file::Files,
-    view::plural,
+    humanize::plural,
+    spec_file::SpecFiles,
 };
 
-mod folder;
+mod scan;
 mod watch;
 
-use folder::Seen;
-use watch::Watch;
+use scan::Snapshot;
+use watch::DirWatcher;
 
 /// Label by which an app says which sync has brought it.
-const LABEL: &str = "synced-from";
+const OWNER_LABEL: &str = "synced-from";
 /// Longest name of a sync, in bytes. Events begin with it.
 const NAME_BYTES_MAX: usize = 63;
 /// Pause before a fleet that does not answer is asked again.
-const RETRY_SOON: Duration = Duration::from_secs(5);
+const RETRY_DELAY_UNAVAILABLE: Duration = Duration::from_secs(5);
 /// Pause before something is tried again that the fleet has refused: another app may have let the port go.
-const RETRY_LATER: Duration = Duration::from_secs(60);
+const RETRY_DELAY_REJECTED: Duration = Duration::from_secs(60);
 
 /// Keep the apps of a fleet like a folder of specs
 ///
@@ -70,125 +70,125 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let is_name = |name: &String| {
-        let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-        (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_part)
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let is_valid_name = |name: &String| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+        (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
     };
-    if let Some(name) = args.name.as_ref().filter(|name| !is_name(name)) {
+    if let Some(name) = args.name.as_ref().filter(|name| !is_valid_name(name)) {
         return Err(Failure::usage(format!("`{name}` is no name for a sync"))
             .help("write up to 63 letters, digits, `-`, `_` and `.`"));
     }
     if args.prune {
-        prune::check_folders(&args.folders)?;
+        prune::check_directories(&args.folders)?;
     }
-    let sync = Sync { args, shell };
-    if sync.args.once || sync.args.dry_run {
-        let seen = folder::look(&sync.args.folders);
-        return sync.bring(&mut shell.client(), &seen).await;
+    let syncer = Syncer { args, shell: globals };
+    if syncer.args.once || syncer.args.dry_run {
+        let snapshot = scan::take_snapshot(&syncer.args.folders);
+        return syncer.sync_once(&mut globals.client(), &snapshot).await;
     }
-    let (mut interrupt, mut end) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     // All are cancel-safe: a change that was sent is carried out or not, and the next start looks what became of it.
     tokio::select! {
-        ended = sync.keep() => ended,
+        result = syncer.run_forever() => result,
         _ = interrupt.recv() => Ok(Exit::Interrupted),
-        _ = end.recv() => Ok(Exit::Done),
+        _ = terminate.recv() => Ok(Exit::Done),
     }
 }
 
-struct Sync<'a> {
+struct Syncer<'a> {
     args: Args,
-    shell: &'a Shell,
+    shell: &'a GlobalArgs,
 }
 
-impl Sync<'_> {
+impl Syncer<'_> {
     /// Follows the folder for ever.
-    async fn keep(&self) -> Result<Exit, Failure> {
+    async fn run_forever(&self) -> Result<Exit, Failure> {
         let folders = &self.args.folders;
-        let watch = Watch::new(folders);
+        let watch = DirWatcher::new(folders);
         let mut client = self.shell.client();
-        client.learn().await;
-        let mut told = String::new();
+        client.discover_nodes().await;
+        let mut last_error = String::new();
         loop {
-            let seen = folder::settled(folders).await;
+            let snapshot = scan::wait_until_stable(folders).await;
             // A change in the meantime makes whatever is still awaited pointless.
-            let brought = tokio::select! {
-                brought = self.bring(&mut client, &seen) => brought,
-                () = watch.until_other_than(&seen) => continue,
+            let result = tokio::select! {
+                result = self.sync_once(&mut client, &snapshot) => result,
+                () = watch.wait_for_change(&snapshot) => continue,
             };
-            let again = match brought {
+            let retry_delay = match result {
                 Ok(_) => {
-                    if !told.is_empty() {
-                        self.tell(&client, "all is in order again").await;
-                        told.clear();
+                    if !last_error.is_empty() {
+                        self.record_event(&client, "all is in order again").await;
+                        last_error.clear();
                     }
                     None
                 }
                 Err(failure) => {
-                    if told != failure.message {
+                    if last_error != failure.message {
                         self.shell.output.error(&failure);
-                        self.tell(&client, &format!("nothing is changed: {}", failure.message)).await;
-                        told.clone_from(&failure.message);
+                        self.record_event(&client, &format!("nothing is changed: {}", failure.message)).await;
+                        last_error.clone_from(&failure.message);
                     }
-                    let is_soon = matches!(failure.exit, Exit::Unreachable | Exit::NoLeader);
-                    Some(if is_soon { RETRY_SOON } else { RETRY_LATER })
+                    let is_unavailable = matches!(failure.exit, Exit::Unreachable | Exit::NoLeader);
+                    Some(if is_unavailable { RETRY_DELAY_UNAVAILABLE } else { RETRY_DELAY_REJECTED })
                 }
             };
             let pause = async {
-                match again {
+                match retry_delay {
                     Some(pause) => sleep(pause).await,
                     None => pending().await,
                 }
             };
             tokio::select! {
-                () = watch.until_other_than(&seen) => {}
+                () = watch.wait_for_change(&snapshot) => {}
                 () = pause => {}
             }
         }
     }
 
     /// Brings the folder, which is in the state `seen`, to the fleet.
-    async fn bring(&self, client: &mut Client, seen: &Seen) -> Result<Exit, Failure> {
+    async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
-        seen.as_ref().map_err(|why| Failure::usage(why.clone()))?;
-        let Specs { apps: mut specs, acme, modules } = Files::new(folders.clone()).read_told()?;
+        snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
+        let Specs { apps: mut specs, acme, modules } = SpecFiles::new(folders.clone()).read_all_quiet()?;
         if let Some(name) = name {
-            specs.iter_mut().try_for_each(|spec| label(spec, name))?;
+            specs.iter_mut().try_for_each(|spec| add_owner_label(spec, name))?;
         }
         let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
         check_owners(&specs, &listed.apps, name.as_deref())?;
-        let gone = match name.as_deref().filter(|_| *prune) {
-            Some(name) => gone(&specs, &listed.apps, name),
+        let prunable = match name.as_deref().filter(|_| *prune) {
+            Some(name) => prunable_apps(&specs, &listed.apps, name),
             None => Vec::new(),
         };
         if *dry_run {
             if !specs.is_empty() {
-                plan::show(client, self.shell, folders, apply::changes(&specs, None)?, &modules).await?;
+                plan::show(client, self.shell, folders, apply::app_changes(&specs, None)?, &modules).await?;
             }
             if *prune {
-                self.shell.output.note(prune::deletions(&gone));
+                self.shell.output.note(prune::render_deletions(&prunable));
             }
             return Ok(Exit::Done);
         }
         let names: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
         let synced = listed.apps.iter().filter(|app| names.contains(app.name.as_str()));
-        served::warn_of_failed_applies(&self.shell.output, synced);
+        failed_apply::warn_of_failed_applies(&self.shell.output, synced);
         if let Some(acme) = &acme {
-            cert::name_issuer(self.shell, client, acme).await?;
+            cert::set_issuer(self.shell, client, acme).await?;
             if specs.is_empty() {
                 return Ok(Exit::Done);
             }
         }
-        modules::bring(self.shell, client, &modules).await?;
-        let apps = apply::send(self.shell, client, apply::changes(&specs, None)?).await?.apps;
-        if *once || !gone.is_empty() {
-            let exit = apply::finish(self.shell, client, &apps, Wait::Serving).await?;
-            if exit != Exit::Done || gone.is_empty() {
+        modules::upload(self.shell, client, &modules).await?;
+        let apps = apply::send(self.shell, client, apply::app_changes(&specs, None)?).await?.apps;
+        if *once || !prunable.is_empty() {
+            let exit = apply::wait_and_report(self.shell, client, &apps, Wait::Serving).await?;
+            if exit != Exit::Done || prunable.is_empty() {
                 return Ok(exit);
             }
-            check_rest(&specs, &listed.apps, &gone, name.as_deref())?;
-            if folder::look(folders) == *seen {
-                prune::delete(gone, client, self.shell).await?;
+            check_not_pruning_all(&specs, &listed.apps, &prunable, name.as_deref())?;
+            if scan::take_snapshot(folders) == *snapshot {
+                prune::delete(prunable, client, self.shell).await?;
             }
             return Ok(exit);
         }
@@ -198,11 +198,11 @@ impl Sync<'_> {
             self.shell.output.note(format!("= {} as in the folder", plural(apps.len(), "app")));
             return Ok(Exit::Done);
         }
-        apply::finish(self.shell, client, &changed, Wait::Committed).await
+        apply::wait_and_report(self.shell, client, &changed, Wait::Committed).await
     }
 
     /// Makes an event of a message. If the fleet cannot take it, it has at least been printed.
-    async fn tell(&self, client: &Client, message: &str) {
+    async fn record_event(&self, client: &Client, message: &str) {
         let Args { name, folders, .. } = &self.args;
         let folder = || Path::new(&folders[0]).file_name().unwrap_or_default().to_string_lossy().into_owned();
         let source = name.clone().unwrap_or_else(folder);
@@ -210,18 +210,20 @@ impl Sync<'_> {
             if source.is_empty() || source.len() > NAME_BYTES_MAX { "a folder".to_owned() } else { source };
         let request =
             TellEventRequest { request: Some(client.request_id()), source, message: message.to_owned() };
-        let told = client.read(async |channel| fleet(channel).tell_event(request.clone()).await).await;
-        if let Err(failure) = told {
+        let result = client.read(async |channel| fleet(channel).tell_event(request.clone()).await).await;
+        if let Err(failure) = result {
             tracing::debug!(%failure, "no event of it");
         }
     }
 }
 
-fn label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
-    match spec.labels.insert(LABEL.to_owned(), name.to_owned()) {
+fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
+    match spec.labels.insert(OWNER_LABEL.to_owned(), name.to_owned()) {
         Some(other) if other != name => {
-            let message =
-                format!("app `{}` has the label `{LABEL} = \"{other}\"`, which a sync writes", spec.name);
+            let message = format!(
+                "app `{}` has the label `{OWNER_LABEL} = \"{other}\"`, which a sync writes",
+                spec.name
+            );
             Err(Failure::usage(message).help("take it out of the file"))
         }
         Some(_) | None => Ok(()),
@@ -230,9 +232,9 @@ fn label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
 
 /// Checks that no app of the folder was brought by another sync: the two would take it from each other at every change.
 fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(), Failure> {
-    let wanted: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
-    let other = apps.iter().filter(|app| wanted.contains(app.name.as_str())).find_map(|app| {
-        let owner = app.labels.get(LABEL)?;
+    let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
+    let other = apps.iter().filter(|app| desired.contains(app.name.as_str())).find_map(|app| {
+        let owner = app.labels.get(OWNER_LABEL)?;
         (Some(owner.as_str()) != name).then_some((&app.name, owner))
     });
     match other {
@@ -246,24 +248,30 @@ fn check_owners(specs: &[AppSpec], apps: &[App], name: Option<&str>) -> Result<(
 }
 
 /// The apps that this sync has brought and that the folder does not have any more.
-fn gone(specs: &[AppSpec], apps: &[App], name: &str) -> Vec<App> {
-    let wanted: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
-    let is_gone =
-        |app: &&App| is_of(app, name) && app.state != "deleting" && !wanted.contains(app.name.as_str());
-    apps.iter().filter(is_gone).cloned().collect()
+fn prunable_apps(specs: &[AppSpec], apps: &[App], name: &str) -> Vec<App> {
+    let desired: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
+    let is_prunable = |app: &&App| {
+        is_owned_by(app, name) && app.state != "deleting" && !desired.contains(app.name.as_str())
+    };
+    apps.iter().filter(is_prunable).cloned().collect()
 }
 
-fn is_of(app: &App, name: &str) -> bool {
-    !app.is_out_of_scope && app.labels.get(LABEL).is_some_and(|owner| owner == name)
+fn is_owned_by(app: &App, name: &str) -> bool {
+    !app.is_out_of_scope && app.labels.get(OWNER_LABEL).is_some_and(|owner| owner == name)
 }
 
 /// Refuses to delete every app that this sync has brought: that looks like another folder in the place of the right one.
-fn check_rest(specs: &[AppSpec], apps: &[App], gone: &[App], name: Option<&str>) -> Result<(), Failure> {
+fn check_not_pruning_all(
+    specs: &[AppSpec],
+    apps: &[App],
+    prunable: &[App],
+    name: Option<&str>,
+) -> Result<(), Failure> {
     let stays = |app: &&App| specs.iter().any(|spec| spec.name.as_str() == app.name);
-    if apps.iter().filter(|app| name.is_some_and(|name| is_of(app, name))).any(|app| stays(&app)) {
+    if apps.iter().filter(|app| name.is_some_and(|name| is_owned_by(app, name))).any(|app| stays(&app)) {
         return Ok(());
     }
-    let names = gone.iter().map(|app| app.name.as_str()).collect::<Vec<_>>().join(" ");
+    let names = prunable.iter().map(|app| app.name.as_str()).collect::<Vec<_>>().join(" ");
     let message = format!(
         "the folder has none of the apps that came from it before, so these are not deleted: {names}"
     );
@@ -286,21 +294,21 @@ mod tests {
 
     fn app(name: &str, owner: &str) -> App {
         let labels =
-            [(LABEL.to_owned(), owner.to_owned())].into_iter().filter(|(_, owner)| !owner.is_empty());
+            [(OWNER_LABEL.to_owned(), owner.to_owned())].into_iter().filter(|(_, owner)| !owner.is_empty());
         App { name: name.to_owned(), labels: labels.collect(), ..App::default() }
     }
 
     #[test]
-    fn only_what_a_sync_has_brought_itself_is_deleted_by_it_and_never_all_of_that() {
+    fn a_sync_prunes_only_its_own_apps_and_never_all_of_them() {
         let fleet = [app("web", "shop"), app("old", "shop"), app("mail", "office"), app("db", "")];
-        let gone_with = |names: &[&str]| {
-            let gone = gone(&specs(names), &fleet, "shop");
-            let may = check_rest(&specs(names), &fleet, &gone, Some("shop")).is_ok();
-            (gone.into_iter().map(|app| app.name).collect::<Vec<_>>(), may)
+        let prune_with = |names: &[&str]| {
+            let prunable = prunable_apps(&specs(names), &fleet, "shop");
+            let is_allowed = check_not_pruning_all(&specs(names), &fleet, &prunable, Some("shop")).is_ok();
+            (prunable.into_iter().map(|app| app.name).collect::<Vec<_>>(), is_allowed)
         };
-        assert_eq!(gone_with(&["web", "old"]), (vec![], true));
-        assert_eq!(gone_with(&["web", "new"]), (vec!["old".to_owned()], true));
-        assert_eq!(gone_with(&["other"]), (vec!["web".to_owned(), "old".to_owned()], false));
+        assert_eq!(prune_with(&["web", "old"]), (vec![], true));
+        assert_eq!(prune_with(&["web", "new"]), (vec!["old".to_owned()], true));
+        assert_eq!(prune_with(&["other"]), (vec!["web".to_owned(), "old".to_owned()], false));
     }
 
     #[test]
@@ -314,8 +322,8 @@ mod tests {
             assert_eq!(check(&["db", "web"], name).unwrap_err(), "app `web` comes from the sync `shop`");
         }
         let mut spec = specs(&["web"]).remove(0);
-        label(&mut spec, "shop").unwrap();
-        assert_eq!(spec.labels[LABEL], "shop");
-        assert!(label(&mut spec, "office").unwrap_err().message.contains("which a sync writes"));
+        add_owner_label(&mut spec, "shop").unwrap();
+        assert_eq!(spec.labels[OWNER_LABEL], "shop");
+        assert!(add_owner_label(&mut spec, "office").unwrap_err().message.contains("which a sync writes"));
     }
 }

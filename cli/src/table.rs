@@ -6,29 +6,29 @@ use crate::output::Style;
 
 /// One cell of a table. Numbers are aligned to the right.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Field {
+pub(crate) struct TableCell {
     text: String,
     color: Option<Color>,
-    number: bool,
+    is_numeric: bool,
 }
 
-pub(crate) fn text(text: impl Into<String>) -> Field {
-    Field { text: text.into(), color: None, number: false }
+pub(crate) fn text(text: impl Into<String>) -> TableCell {
+    TableCell { text: text.into(), color: None, is_numeric: false }
 }
 
-pub(crate) fn number(text: impl Into<String>) -> Field {
-    Field { text: text.into(), color: None, number: true }
+pub(crate) fn number(text: impl Into<String>) -> TableCell {
+    TableCell { text: text.into(), color: None, is_numeric: true }
 }
 
 /// A cell with the state of an app, a node or a rollout, in the colour of its meaning.
-pub(crate) fn state(state: &str) -> Field {
+pub(crate) fn state(state: &str) -> TableCell {
     // "unreachable for 3m12s" is as red as "unreachable".
-    let word = state.split_once(" for ").map_or(state, |(word, _)| word);
-    Field { text: or_dash(state), color: color_of(word), number: false }
+    let base_state = state.split_once(" for ").map_or(state, |(base_state, _)| base_state);
+    TableCell { text: or_dash(state), color: state_color(base_state), is_numeric: false }
 }
 
 /// Renders a table. `columns` are the names in its first line; `None` leaves that line out, for `--no-headers`.
-pub(crate) fn render(style: Style, columns: Option<&[&str]>, rows: Vec<Vec<Field>>) -> String {
+pub(crate) fn render(style: Style, columns: Option<&[&str]>, rows: Vec<Vec<TableCell>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     // comfy-table would look at stdout by itself, but `output.rs` has decided about colour already.
@@ -37,13 +37,14 @@ pub(crate) fn render(style: Style, columns: Option<&[&str]>, rows: Vec<Vec<Field
         table.enforce_styling();
     }
     if let Some(columns) = columns {
-        let numbers = |index: usize| rows.first().is_some_and(|row: &Vec<Field>| row[index].number);
+        let is_numeric =
+            |index: usize| rows.first().is_some_and(|row: &Vec<TableCell>| row[index].is_numeric);
         table.set_header(
-            columns.iter().enumerate().map(|(index, name)| aligned(Cell::new(*name), numbers(index))),
+            columns.iter().enumerate().map(|(index, name)| aligned(Cell::new(*name), is_numeric(index))),
         );
     }
     for row in rows {
-        table.add_row(row.into_iter().map(Field::cell));
+        table.add_row(row.into_iter().map(TableCell::into_cell));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
@@ -57,9 +58,9 @@ pub(crate) fn or_dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
-impl Field {
-    fn cell(self) -> Cell {
-        let cell = aligned(Cell::new(self.text), self.number);
+impl TableCell {
+    fn into_cell(self) -> Cell {
+        let cell = aligned(Cell::new(self.text), self.is_numeric);
         match self.color {
             Some(color) => cell.fg(color),
             None => cell,
@@ -67,11 +68,11 @@ impl Field {
     }
 }
 
-fn aligned(cell: Cell, number: bool) -> Cell {
-    cell.set_alignment(if number { CellAlignment::Right } else { CellAlignment::Left })
+fn aligned(cell: Cell, is_numeric: bool) -> Cell {
+    cell.set_alignment(if is_numeric { CellAlignment::Right } else { CellAlignment::Left })
 }
 
-fn color_of(state: &str) -> Option<Color> {
+fn state_color(state: &str) -> Option<Color> {
     match state {
         "serving" | "ready" | "healthy" | "completed" | "done" => Some(Color::Green),
         "down" | "failed" | "rejected" | "unreachable" | "no quorum" | "rolled back" => Some(Color::Red),
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_and_lines_end_with_their_text() {
+    fn columns_are_aligned_and_lines_have_no_trailing_spaces() {
         let rows = vec![
             vec![text("web"), number("12"), state("serving")],
             vec![text("mail-relay"), number("7"), state("")],

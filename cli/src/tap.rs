@@ -3,9 +3,9 @@
 use flotilla_api::v1::WatchLogsRequest;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
-    logs::{self, statuses},
+    logs::{self, parse_status_range},
 };
 
 /// Show live requests and sessions of an app, on all nodes
@@ -26,7 +26,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "PATH")]
     path: Option<String>,
     /// Show only requests with this status, such as 404, 5xx or 400-499
-    #[arg(long, value_name = "STATUS", value_parser = statuses)]
+    #[arg(long, value_name = "STATUS", value_parser = parse_status_range)]
     status: Option<(u32, u32)>,
     /// Show only what this node serves
     #[arg(long, value_name = "NAME")]
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     max_rps: u32,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let (status_min, status_max) = args.status.unwrap_or((0, 0));
     let request = WatchLogsRequest {
         app: args.app,
@@ -52,5 +52,5 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         without_events: true,
         after_us: 0,
     };
-    logs::show(request, shell).await
+    logs::show(request, globals).await
 }

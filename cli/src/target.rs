@@ -6,23 +6,23 @@ mod set;
 use clap::Subcommand;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum TargetCommand {
     List(list::Args),
     Drain(set::DrainArgs),
     Undrain(set::UndrainArgs),
     Weight(set::WeightArgs),
 }
 
-pub(crate) fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::List(args) => shell.block_on(list::run(args, shell)),
-        Verb::Drain(args) => shell.block_on(set::drain(args, shell)),
-        Verb::Undrain(args) => shell.block_on(set::undrain(args, shell)),
-        Verb::Weight(args) => shell.block_on(set::weight(args, shell)),
+pub(crate) fn run(command: TargetCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        TargetCommand::List(args) => globals.block_on(list::run(args, globals)),
+        TargetCommand::Drain(args) => globals.block_on(set::drain(args, globals)),
+        TargetCommand::Undrain(args) => globals.block_on(set::undrain(args, globals)),
+        TargetCommand::Weight(args) => globals.block_on(set::weight(args, globals)),
     }
 }

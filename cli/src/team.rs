@@ -9,7 +9,7 @@ use serde_json::json;
 
 use self::flags::{GrantArgs, ObjectArgs, QuotaArgs};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
     json,
@@ -19,7 +19,7 @@ mod flags;
 mod render;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum TeamCommand {
     /// Create a team; if it exists, add the grants and set the quotas
     #[command(after_help = "Examples:
   flotilla team add shop --host '*.shop.example' --port 443 --target-net 10.1.0.0/16 --max-apps 50")]
@@ -87,29 +87,31 @@ impl From<UpdateArgs> for UpdateTeamRequest {
     }
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
-    let team = match verb {
-        Verb::Add(args) => update(shell, &client, UpdateTeamRequest { create: true, ..args.into() }).await?,
-        Verb::Grant(args) => update(shell, &client, args.into()).await?,
-        Verb::Revoke { name, grants, force } => {
+pub(crate) async fn run(command: TeamCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
+    let team = match command {
+        TeamCommand::Add(args) => {
+            update(globals, &client, UpdateTeamRequest { create: true, ..args.into() }).await?
+        }
+        TeamCommand::Grant(args) => update(globals, &client, args.into()).await?,
+        TeamCommand::Revoke { name, grants, force } => {
             update(
-                shell,
+                globals,
                 &client,
                 UpdateTeamRequest { name, revoke: grants.into(), force, ..Default::default() },
             )
             .await?
         }
-        Verb::Assign(objects) => assign(shell, &client, objects.into()).await?,
-        Verb::Release(objects) => {
-            assign(shell, &client, AssignToTeamRequest { release: true, ..objects.into() }).await?
+        TeamCommand::Assign(objects) => assign(globals, &client, objects.into()).await?,
+        TeamCommand::Release(objects) => {
+            assign(globals, &client, AssignToTeamRequest { release: true, ..objects.into() }).await?
         }
-        Verb::Describe { name } => describe(&client, &name).await?,
-        Verb::List => return list(shell, &client).await,
-        Verb::Remove { name } => return remove(shell, &client, name).await,
+        TeamCommand::Describe { name } => describe(&client, &name).await?,
+        TeamCommand::List => return list(globals, &client).await,
+        TeamCommand::Remove { name } => return remove(globals, &client, name).await,
     };
-    team.warnings.iter().for_each(|warning| shell.output.complain(&format!("warning: {warning}")));
-    shell.output.emit("Team", || render::json(&team), |_| render::describe(&team))?;
+    team.warnings.iter().for_each(|warning| globals.output.eprint(&format!("warning: {warning}")));
+    globals.output.emit("Team", || render::json(&team), |_| render::describe(&team))?;
     Ok(Exit::Done)
 }
 
@@ -129,39 +131,43 @@ async fn fetch(client: &Client, name: &str) -> Result<Vec<Team>, Failure> {
     Ok(client.read(call).await?.teams)
 }
 
-async fn update(shell: &Shell, client: &Client, request: UpdateTeamRequest) -> Result<Team, Failure> {
+async fn update(globals: &GlobalArgs, client: &Client, request: UpdateTeamRequest) -> Result<Team, Failure> {
     let request = UpdateTeamRequest { request: Some(client.request_id()), ..request };
     client
-        .write(shell.answer_within(), async |channel| {
+        .write(globals.request_timeout(), async |channel| {
             TeamsClient::new(channel).update_team(request.clone()).await
         })
         .await
 }
 
-async fn assign(shell: &Shell, client: &Client, request: AssignToTeamRequest) -> Result<Team, Failure> {
+async fn assign(
+    globals: &GlobalArgs,
+    client: &Client,
+    request: AssignToTeamRequest,
+) -> Result<Team, Failure> {
     let request = AssignToTeamRequest { request: Some(client.request_id()), ..request };
     let call = async |channel| TeamsClient::new(channel).assign_to_team(request.clone()).await;
-    client.write(shell.answer_within(), call).await
+    client.write(globals.request_timeout(), call).await
 }
 
-async fn list(shell: &Shell, client: &Client) -> Result<Exit, Failure> {
+async fn list(globals: &GlobalArgs, client: &Client) -> Result<Exit, Failure> {
     let teams = fetch(client, "").await?;
-    shell.output.emit(
+    globals.output.emit(
         "TeamList",
         || json!({ "items": json::list(&teams, render::json) }),
-        |style| render::table(style, shell.output.headers, &teams),
+        |style| render::table(style, globals.output.headers, &teams),
     )?;
     Ok(Exit::Done)
 }
 
-async fn remove(shell: &Shell, client: &Client, name: String) -> Result<Exit, Failure> {
+async fn remove(globals: &GlobalArgs, client: &Client, name: String) -> Result<Exit, Failure> {
     let request = RemoveTeamRequest { request: Some(client.request_id()), name: name.clone() };
     client
-        .write(shell.answer_within(), async |channel| {
+        .write(globals.request_timeout(), async |channel| {
             TeamsClient::new(channel).remove_team(request.clone()).await
         })
         .await?;
-    shell.output.emit(
+    globals.output.emit(
         "TeamRemoved",
         || json!({ "name": name }),
         |style| format!("{} removed team {name}", style.green("✓")),

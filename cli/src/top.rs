@@ -10,22 +10,22 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
-    output::{Format, line},
+    output::{Format, json_line},
     regions::Region,
-    table::{self, Field, text},
-    watch::HOME_AND_ERASE,
+    table::{self, TableCell, text},
+    watch::CLEAR_SCREEN,
 };
 
 mod rates;
 mod rows;
 
 /// Time between the first two questions of a display that goes on, so that it does not begin with a long pause.
-const FIRST: Duration = Duration::from_secs(1);
+const FIRST_WINDOW: Duration = Duration::from_secs(1);
 /// Lines of a terminal that are not for rows: columns, what is left out, and the line of the cursor.
-const LINES_AROUND: usize = 3;
+const RESERVED_LINES: usize = 3;
 
 /// Show what apps, nodes or targets do now: rates, errors, latency, connections
 ///
@@ -39,7 +39,7 @@ const LINES_AROUND: usize = 3;
 pub(crate) struct Args {
     /// What the rows of the table show
     #[arg(value_enum, default_value = "apps")]
-    what: What,
+    what: TopView,
     /// Print one table and end
     #[arg(long)]
     once: bool,
@@ -49,7 +49,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum What {
+pub(crate) enum TopView {
     Apps,
     Nodes,
     Targets,
@@ -67,32 +67,32 @@ struct Sample {
 /// One line of the table, as text and as JSON, with its rate for the order.
 struct Row {
     rate: f64,
-    fields: Vec<Field>,
+    cells: Vec<TableCell>,
     json: Value,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if args.window.is_zero() {
         return Err(Failure::usage("--window must not be zero: rates are measured over it"));
     }
-    let regions: Vec<(Region, Client)> = shell
+    let regions: Vec<(Region, Client)> = globals
         .regions()
         .into_iter()
         .map(|region| {
-            let client = region.shell.client();
+            let client = region.globals.client();
             (region, client)
         })
         .collect();
-    let look = || join_all(regions.iter().map(|(_, client)| sample(client, args.what)));
-    let mut before = look().await;
+    let sample_all = || join_all(regions.iter().map(|(_, client)| sample(client, args.what)));
+    let mut before = sample_all().await;
     if let [Err(failure)] = &before[..] {
         return Err(failure.clone());
     }
-    let mut next = Instant::now() + if args.once { args.window } else { args.window.min(FIRST) };
+    let mut next = Instant::now() + if args.once { args.window } else { args.window.min(FIRST_WINDOW) };
     loop {
         sleep_until(next).await;
-        let now = look().await;
-        let exit = show(&args, shell, &regions, &before, &now)?;
+        let now = sample_all().await;
+        let exit = show(&args, globals, &regions, &before, &now)?;
         if args.once {
             return Ok(exit);
         }
@@ -101,7 +101,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     }
 }
 
-async fn sample(client: &Client, what: What) -> Result<Sample, Failure> {
+async fn sample(client: &Client, view: TopView) -> Result<Sample, Failure> {
     let request = SurveyRequest { traffic: true, ..SurveyRequest::default() };
     let mut stream = client.read(async |channel| fleet(channel).survey(request.clone()).await).await?;
     let mut sample = Sample::default();
@@ -109,50 +109,51 @@ async fn sample(client: &Client, what: What) -> Result<Sample, Failure> {
         sample.surveys.push(survey);
     }
     // What is asked besides only adds to the rates, and a fleet without a leader may not know it.
-    if what == What::Apps {
-        let asked = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
-        sample.apps = asked.map(|reply| reply.apps).unwrap_or_default();
+    if view == TopView::Apps {
+        let result = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
+        sample.apps = result.map(|reply| reply.apps).unwrap_or_default();
     }
-    if what == What::Nodes {
-        let asked = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
-        sample.nodes = asked.map(|reply| reply.nodes).unwrap_or_default();
+    if view == TopView::Nodes {
+        let result = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await;
+        sample.nodes = result.map(|reply| reply.nodes).unwrap_or_default();
     } else {
         let request = ListTargetsRequest::default();
-        let asked = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await;
-        sample.targets = asked.map(|reply| reply.targets).unwrap_or_default();
+        let result = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await;
+        sample.targets = result.map(|reply| reply.targets).unwrap_or_default();
     }
     Ok(sample)
 }
 
-type Seen = [Result<Sample, Failure>];
+type RegionSamples = [Result<Sample, Failure>];
 
 fn show(
     args: &Args,
-    shell: &Shell,
+    globals: &GlobalArgs,
     regions: &[(Region, Client)],
-    before: &Seen,
-    now: &Seen,
+    before: &RegionSamples,
+    now: &RegionSamples,
 ) -> Result<Exit, Failure> {
-    let output = &shell.output;
+    let output = &globals.output;
     let has_regions = regions.len() > 1;
-    let (mut rows, mut troubles, mut exit) = (Vec::new(), Vec::new(), Exit::Done);
+    let (mut rows, mut problems, mut exit) = (Vec::new(), Vec::new(), Exit::Done);
     for (((region, _), before), now) in regions.iter().zip(before).zip(now) {
         let prefix = if has_regions { format!("{}: ", region.name) } else { String::new() };
         let now = match now {
             Ok(now) => now,
             Err(failure) => {
-                troubles.push(format!("{prefix}{}", failure.message));
+                problems.push(format!("{prefix}{}", failure.message));
                 exit = if exit == Exit::Done { failure.exit } else { exit };
                 continue;
             }
         };
-        let silent = now.surveys.iter().filter(|survey| !survey.silent.is_empty());
-        troubles
-            .extend(silent.map(|survey| format!("{prefix}nothing from {}: {}", survey.node, survey.silent)));
-        let nothing = Sample::default();
-        for mut row in rows::of(args.what, before.as_ref().unwrap_or(&nothing), now) {
+        let unavailable = now.surveys.iter().filter(|survey| !survey.silent.is_empty());
+        problems.extend(
+            unavailable.map(|survey| format!("{prefix}nothing from {}: {}", survey.node, survey.silent)),
+        );
+        let empty = Sample::default();
+        for mut row in rows::build(args.what, before.as_ref().unwrap_or(&empty), now) {
             if has_regions {
-                row.fields.insert(0, text(&region.name));
+                row.cells.insert(0, text(&region.name));
                 row.json["region"] = json!(region.name);
             }
             rows.push(row);
@@ -161,34 +162,35 @@ fn show(
     rows.sort_by(|one, other| other.rate.total_cmp(&one.rate));
     if output.format == Format::Json {
         let items: Vec<Value> = rows.into_iter().map(|row| row.json).collect();
-        let document = json!({ "items": items, "troubles": troubles });
-        let kind = rows::kind(args.what);
+        let document = json!({ "items": items, "troubles": problems });
+        let kind = rows::json_kind(args.what);
         match args.once {
             true => output.emit(kind, || document, |_| String::new())?,
-            false => output.print(&line(kind, document))?,
+            false => output.print(&json_line(kind, document))?,
         }
         return Ok(exit);
     }
-    let room = match output.stdout.animate && !args.once {
+    let max_rows = match output.stdout.animate && !args.once {
         true => console::Term::stdout().size_checked().map(|(lines, _)| usize::from(lines)),
         false => None,
     };
-    let room = room.map_or(usize::MAX, |lines| lines.saturating_sub(LINES_AROUND + troubles.len()).max(1));
-    let more = rows.len().saturating_sub(room);
-    rows.truncate(room);
+    let max_rows =
+        max_rows.map_or(usize::MAX, |lines| lines.saturating_sub(RESERVED_LINES + problems.len()).max(1));
+    let hidden = rows.len().saturating_sub(max_rows);
+    rows.truncate(max_rows);
     let columns: Vec<&str> =
         has_regions.then_some("REGION").into_iter().chain(rows::columns(args.what).iter().copied()).collect();
-    let fields = rows.into_iter().map(|row| row.fields).collect();
-    let mut shown = table::render(output.stdout, output.headers.then_some(&columns[..]), fields);
-    if more > 0 {
-        shown += &format!("and {more} more: flotilla top --once shows all\n");
+    let cells = rows.into_iter().map(|row| row.cells).collect();
+    let mut rendered = table::render(output.stdout, output.headers.then_some(&columns[..]), cells);
+    if hidden > 0 {
+        rendered += &format!("and {hidden} more: flotilla top --once shows all\n");
     }
     if args.once || !output.stdout.animate {
-        output.print(&shown)?;
-        troubles.iter().for_each(|trouble| output.note(format!("! {trouble}")));
+        output.print(&rendered)?;
+        problems.iter().for_each(|problem| output.note(format!("! {problem}")));
     } else {
-        let troubles = troubles.iter().map(|trouble| format!("{} {trouble}\n", output.stdout.yellow("!")));
-        output.print(&format!("{HOME_AND_ERASE}{shown}{}", troubles.collect::<String>()))?;
+        let problems = problems.iter().map(|problem| format!("{} {problem}\n", output.stdout.yellow("!")));
+        output.print(&format!("{CLEAR_SCREEN}{rendered}{}", problems.collect::<String>()))?;
     }
     Ok(exit)
 }

@@ -3,12 +3,12 @@
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
-pub(crate) fn run(shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) fn run(globals: &GlobalArgs) -> Result<Exit, Failure> {
     let version = env!("CARGO_PKG_VERSION");
-    shell.output.emit("Version", || json!({ "version": version }), |_| format!("flotilla {version}"))?;
+    globals.output.emit("Version", || json!({ "version": version }), |_| format!("flotilla {version}"))?;
     Ok(Exit::Done)
 }

@@ -7,21 +7,21 @@ use tokio::time::sleep;
 
 use crate::{
     exit::{Exit, Failure},
-    output::{Format, Output, line},
+    output::{Format, Output, json_line},
 };
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// ECMA-48: cursor home, erase to the end of the page.
-pub(crate) const HOME_AND_ERASE: &str = "\x1b[H\x1b[J";
+pub(crate) const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 /// One answer, as JSON and as text.
-pub(crate) struct Answer {
+pub(crate) struct CommandOutput {
     pub(crate) kind: &'static str,
     pub(crate) json: Value,
     pub(crate) text: String,
 }
 
-impl Answer {
+impl CommandOutput {
     pub(crate) fn print(self, output: &Output) -> Result<Exit, Failure> {
         output.emit(self.kind, || self.json, |_| self.text)?;
         Ok(Exit::Done)
@@ -33,22 +33,22 @@ impl Answer {
 /// errors are shown like answers.
 pub(crate) async fn watch(
     output: &Output,
-    ask: impl AsyncFn() -> Result<Answer, Failure>,
+    fetch: impl AsyncFn() -> Result<CommandOutput, Failure>,
 ) -> Result<Exit, Failure> {
-    let mut shown = String::new();
+    let mut previous = String::new();
     loop {
-        let text = match ask().await {
-            Ok(answer) if output.format == Format::Json => line(answer.kind, answer.json),
-            Ok(answer) => answer.text,
-            Err(failure) if shown.is_empty() => return Err(failure),
-            Err(failure) if output.format == Format::Json => line("Error", failure.json()),
+        let text = match fetch().await {
+            Ok(result) if output.format == Format::Json => json_line(result.kind, result.json),
+            Ok(result) => result.text,
+            Err(failure) if previous.is_empty() => return Err(failure),
+            Err(failure) if output.format == Format::Json => json_line("Error", failure.json()),
             Err(failure) => failure.render(output.stdout),
         };
-        if text != shown {
+        if text != previous {
             let erase = output.stdout.animate && output.format != Format::Json;
-            output.print(&format!("{}{text}", if erase { HOME_AND_ERASE } else { "" }))?;
-            shown = text;
+            output.print(&format!("{}{text}", if erase { CLEAR_SCREEN } else { "" }))?;
+            previous = text;
         }
-        sleep(INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -36,7 +36,7 @@ fn stderr(output: &Output) -> String {
 }
 
 /// Every verb below `path`, as its help lists them.
-fn verbs(path: &[String]) -> Vec<Vec<String>> {
+fn subcommands(path: &[String]) -> Vec<Vec<String>> {
     let mut args: Vec<&str> = path.iter().map(String::as_str).collect();
     args.push("--help");
     let help = stdout(&run(&args));
@@ -49,18 +49,18 @@ fn verbs(path: &[String]) -> Vec<Vec<String>> {
             .filter(|line| !line.starts_with(' '))
             .and_then(|line| line.split(' ').next());
         if let Some(name) = name.filter(|name| *name != "help") {
-            found.extend(verbs(&[path, &[name.to_owned()]].concat()));
+            found.extend(subcommands(&[path, &[name.to_owned()]].concat()));
         }
     }
     found
 }
 
 #[test]
-fn the_help_of_every_verb_has_an_example() {
-    let verbs = verbs(&[]);
-    assert!(verbs.len() > 20, "{verbs:?}");
-    for verb in verbs {
-        let mut args: Vec<&str> = verb.iter().map(String::as_str).collect();
+fn the_help_of_every_subcommand_has_an_example() {
+    let paths = subcommands(&[]);
+    assert!(paths.len() > 20, "{paths:?}");
+    for subcommand in paths {
+        let mut args: Vec<&str> = subcommand.iter().map(String::as_str).collect();
         args.push("--help");
         let output = run(&args);
         assert_eq!(output.status.code(), Some(0), "{args:?}");
@@ -69,7 +69,7 @@ fn the_help_of_every_verb_has_an_example() {
 }
 
 #[test]
-fn what_cannot_be_parsed_is_a_usage_error_with_a_suggestion() {
+fn invalid_arguments_are_a_usage_error_with_a_suggestion() {
     for (args, suggestion) in [
         (&["app", "aply"][..], "'apply'"),
         (&["app", "list", "--no-header"], "--no-headers"),
@@ -82,7 +82,7 @@ fn what_cannot_be_parsed_is_a_usage_error_with_a_suggestion() {
 }
 
 #[test]
-fn a_fleet_that_is_not_there_is_exit_3_with_the_address_and_what_to_do() {
+fn an_unreachable_fleet_is_exit_3_with_the_address_and_a_hint() {
     // Bound and closed: nobody listens there.
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     for args in
@@ -90,10 +90,10 @@ fn a_fleet_that_is_not_there_is_exit_3_with_the_address_and_what_to_do() {
     {
         let output = run(&[args, &["--addr", &address]].concat());
         assert_eq!(output.status.code(), Some(3), "{args:?}: {}", stderr(&output));
-        let said = stderr(&output);
-        assert!(said.starts_with(&format!("error[E0400]: no node answers at {address}\n")), "{said}");
-        assert!(said.contains("connection refused"), "{said}");
-        assert!(said.contains("flotilla dev"), "{said}");
+        let message = stderr(&output);
+        assert!(message.starts_with(&format!("error[E0400]: no node answers at {address}\n")), "{message}");
+        assert!(message.contains("connection refused"), "{message}");
+        assert!(message.contains("flotilla dev"), "{message}");
         assert_eq!(stdout(&output), "");
     }
 }
@@ -101,14 +101,14 @@ fn a_fleet_that_is_not_there_is_exit_3_with_the_address_and_what_to_do() {
 #[test]
 fn with_json_an_error_is_one_line_of_json_on_stderr() {
     let output = run(&["app", "list", "--addr", "127.0.0.1:1", "-o", "json"]);
-    let said: Value = serde_json::from_str(stderr(&output).trim()).unwrap();
-    assert_eq!(said["kind"], "Error");
-    assert_eq!(said["code"], "E0400");
-    assert_eq!(said["exit"], 3);
+    let message: Value = serde_json::from_str(stderr(&output).trim()).unwrap();
+    assert_eq!(message["kind"], "Error");
+    assert_eq!(message["code"], "E0400");
+    assert_eq!(message["exit"], 3);
 }
 
 #[test]
-fn the_address_comes_from_the_environment_unless_a_flag_says_otherwise() {
+fn the_address_flag_overrides_the_environment() {
     let from_env = flotilla(&["app", "list"]).env("FLOTILLA_ADDR", "127.0.0.1:1").output().unwrap();
     assert!(stderr(&from_env).contains("127.0.0.1:1:"), "{}", stderr(&from_env));
     let from_flag =
@@ -117,7 +117,7 @@ fn the_address_comes_from_the_environment_unless_a_flag_says_otherwise() {
 }
 
 #[test]
-fn completions_of_every_shell_know_the_verbs() {
+fn completions_for_every_shell_include_the_subcommands() {
     for shell in ["bash", "zsh", "fish"] {
         let output = run(&["completion", shell]);
         assert_eq!(output.status.code(), Some(0));
@@ -139,7 +139,7 @@ fn every_code_is_listed_and_explained() {
 }
 
 #[test]
-fn the_version_is_data() {
+fn the_version_is_printed_to_stdout_as_text_or_json() {
     assert_eq!(stdout(&run(&["version"])), format!("flotilla {}\n", env!("CARGO_PKG_VERSION")));
     let json: Value = serde_json::from_slice(&run(&["version", "-o", "json"]).stdout).unwrap();
     assert_eq!(json["apiVersion"], "flotilla/v1");
@@ -147,7 +147,7 @@ fn the_version_is_data() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_panic() {
+fn a_closed_stdout_pipe_causes_no_panic() {
     for args in [&["completion", "zsh"][..], &["explain"], &["--help"]] {
         let mut child = flotilla(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         drop(child.stdout.take());
@@ -158,7 +158,7 @@ fn a_reader_that_goes_away_is_no_panic() {
 }
 
 #[test]
-fn colour_appears_where_it_is_wanted_and_nowhere_else() {
+fn colour_is_off_for_pipes_unless_the_flag_enables_it() {
     let error = |args: &[&str], env: Option<(&str, &str)>| {
         let mut command = flotilla(&[&["app", "list", "--addr", "127.0.0.1:1"], args].concat());
         command.envs(env);
@@ -172,7 +172,7 @@ fn colour_appears_where_it_is_wanted_and_nowhere_else() {
 }
 
 #[test]
-fn a_node_with_settings_that_cannot_work_says_which() {
+fn a_node_with_invalid_settings_names_them_in_the_error() {
     let output = run(&["node", "run", "--cluster-listen", ":7400", "--data-dir", "/nonexistent"]);
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     assert!(stderr(&output).contains("advertise"), "{}", stderr(&output));
@@ -182,7 +182,7 @@ fn a_node_with_settings_that_cannot_work_says_which() {
 }
 
 #[test]
-fn an_empty_address_is_named_and_needed_only_by_who_asks_a_fleet() {
+fn an_empty_address_is_an_error_only_for_commands_that_contact_a_fleet() {
     for empty in ["", " ", ","] {
         let output = flotilla(&["app", "list"]).env("FLOTILLA_ADDR", empty).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
@@ -195,31 +195,31 @@ fn an_empty_address_is_named_and_needed_only_by_who_asks_a_fleet() {
 }
 
 /// Answers every connection with the same.
-fn server(answer: &'static str) -> String {
+fn server(response: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let _asked = stream.read(&mut [0; 1024]);
-            let _gone = stream.write_all(answer.as_bytes());
+            let _request = stream.read(&mut [0; 1024]);
+            let _written = stream.write_all(response.as_bytes());
         }
     });
     address
 }
 
 #[test]
-fn the_admin_port_of_a_node_and_other_servers_are_called_what_they_are() {
+fn the_error_identifies_an_admin_port_or_another_http_server() {
     let admin = server("HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nok\n");
     let web = server("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n");
-    for (address, said) in [
+    for (address, message) in [
         (&admin, "this is the admin port of a node"),
         (&admin, "--addr 127.0.0.1:7400"),
         (&web, "an HTTP server answers there, which is no node"),
     ] {
-        for verb in [&["app", "list"][..], &["events"]] {
-            let output = flotilla(&[verb, &["--addr", address]].concat()).output().unwrap();
-            assert_eq!(output.status.code(), Some(3), "{verb:?}: {}", stderr(&output));
-            assert!(stderr(&output).contains(said), "{verb:?}: {}", stderr(&output));
+        for subcommand in [&["app", "list"][..], &["events"]] {
+            let output = flotilla(&[subcommand, &["--addr", address]].concat()).output().unwrap();
+            assert_eq!(output.status.code(), Some(3), "{subcommand:?}: {}", stderr(&output));
+            assert!(stderr(&output).contains(message), "{subcommand:?}: {}", stderr(&output));
         }
     }
 }

@@ -27,30 +27,30 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A debug build on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Dev {
+struct DevFleet {
     process: Child,
-    temporary: TempDir,
+    temp_dir: TempDir,
     api: String,
     banner: Value,
     /// The logs of the command and of its nodes. They stay readable after the command has deleted them.
     logs: Vec<File>,
 }
 
-impl Dev {
+impl DevFleet {
     fn start(args: &[&str]) -> Self {
         Self::start_at(free_port(12), args)
     }
 
     fn start_at(api_port: u16, args: &[&str]) -> Self {
-        let temporary = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let port = free_port(1);
         let stderr = tempfile::NamedTempFile::new().unwrap();
         let mut process = flotilla(&["dev", "-o", "json"])
             .args(["--api-port", &api_port.to_string(), "--port", &port.to_string()])
             .args(args)
-            .env("TMPDIR", temporary.path())
+            .env("TMPDIR", temp_dir.path())
             .stdout(Stdio::piped())
             .stderr(stderr.reopen().unwrap())
             .spawn()
@@ -64,9 +64,9 @@ impl Dev {
         }
         let banner = serde_json::from_str(&text)
             .unwrap_or_else(|_| panic!("no banner: {text}{}", fs::read_to_string(&stderr).unwrap()));
-        let mut logs = node_logs(temporary.path());
+        let mut logs = node_logs(temp_dir.path());
         logs.push(stderr.into_file());
-        Self { process, temporary, api: format!("127.0.0.1:{api_port}"), banner, logs }
+        Self { process, temp_dir, api: format!("127.0.0.1:{api_port}"), banner, logs }
     }
 
     fn pids(&self) -> Vec<i32> {
@@ -85,7 +85,7 @@ impl Dev {
         serde_json::from_value(self.banner["demo"]["addresses"].clone()).unwrap()
     }
 
-    fn ask(&self, args: &[&str]) -> (Option<i32>, String) {
+    fn cli(&self, args: &[&str]) -> (Option<i32>, String) {
         let output = flotilla(args).env("FLOTILLA_ADDR", &self.api).output().unwrap();
         flotilla_panics::check_output(&String::from_utf8_lossy(&output.stderr));
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
@@ -96,7 +96,7 @@ impl Dev {
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevFleet {
     fn drop(&mut self) {
         // Its nodes die with it.
         drop(self.process.kill());
@@ -136,9 +136,9 @@ fn get(address: SocketAddr) -> Option<String> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(2)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\nhost: demo\r\nconnection: close\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    Some(answer.strip_prefix("HTTP/1.1 200")?.split_once("hello from ")?.1.trim().to_owned())
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    Some(response.strip_prefix("HTTP/1.1 200")?.split_once("hello from ")?.1.trim().to_owned())
 }
 
 fn is_alive(pid: i32) -> bool {
@@ -151,7 +151,7 @@ fn is_alive(pid: i32) -> bool {
 fn assert_eventually(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < PATIENCE, "{what}");
+        assert!(started.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -161,22 +161,22 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_fleet_comes_up_serves_changes_and_leaves_nothing_behind() {
-    let mut dev = Dev::start(&[]);
+fn a_fleet_starts_serves_applies_a_change_and_cleans_up() {
+    let mut dev = DevFleet::start(&[]);
     let addresses = dev.addresses();
     assert_eq!(addresses.len(), 3);
     for address in &addresses {
         assert!(get(*address).unwrap().starts_with("target-"), "{address}");
     }
-    let (code, status) = dev.ask(&["cluster", "status"]);
+    let (code, status) = dev.cli(&["cluster", "status"]);
     assert_eq!(code, Some(0), "{status}");
     assert!(status.contains("3/3 voters"), "{status}");
 
     // What the banner says to try.
     let next = dev.banner["demo"]["next"].as_str().unwrap();
-    let (code, verdict) = dev.ask(&["app", "apply", "-f", next]);
-    assert_eq!(code, Some(0), "{verdict}");
-    assert!(verdict.starts_with("✓ hello is at version 2 on 3 nodes"), "{verdict}");
+    let (code, output) = dev.cli(&["app", "apply", "-f", next]);
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.starts_with("✓ hello is at version 2 on 3 nodes"), "{output}");
     for address in addresses.iter().flat_map(|address| [address; 6]) {
         assert_ne!(get(*address).unwrap(), "target-1");
     }
@@ -185,41 +185,41 @@ fn a_fleet_comes_up_serves_changes_and_leaves_nothing_behind() {
     dev.signal(Signal::SIGINT);
     assert_eq!(dev.process.wait().unwrap().code(), Some(0));
     assert!(pids.iter().all(|pid| !is_alive(*pid)));
-    assert_eq!(entries(dev.temporary.path()), [] as [PathBuf; 0]);
+    assert_eq!(entries(dev.temp_dir.path()), [] as [PathBuf; 0]);
 }
 
 #[test]
-fn a_leader_that_is_killed_comes_back_and_the_others_serve_meanwhile() {
-    let dev = Dev::start(&[]);
+fn a_killed_leader_is_restarted_while_the_other_nodes_keep_serving() {
+    let dev = DevFleet::start(&[]);
     let (killed, pids) = (dev.leader_pid(), dev.pids());
     kill(Pid::from_raw(killed), Signal::SIGKILL).unwrap();
     for (address, _) in dev.addresses().iter().zip(&pids).filter(|(_, pid)| **pid != killed) {
         assert!(get(*address).is_some(), "{address}");
     }
-    let others_lead = || {
+    let has_new_leader = || {
         let addresses = ["127.0.0.2", "127.0.0.3"].map(|ip| dev.api.replace("127.0.0.1", ip)).join(",");
-        let (code, status) = dev.ask(&["cluster", "status", "--addr", &addresses]);
+        let (code, status) = dev.cli(&["cluster", "status", "--addr", &addresses]);
         code == Some(0) && !status.contains("(term 1)")
     };
-    assert_eventually("another node leads", others_lead);
+    assert_eventually("another node leads", has_new_leader);
     assert_eventually("every node serves again", || {
         dev.addresses().iter().all(|address| get(*address).is_some())
     });
     assert_eventually("every voter is heard again", || {
-        dev.ask(&["cluster", "status"]).1.contains("3/3 voters")
+        dev.cli(&["cluster", "status"]).1.contains("3/3 voters")
     });
 }
 
 #[test]
-fn an_app_of_the_users_own_takes_the_place_of_the_demo_and_may_fail_without_the_fleet() {
+fn a_custom_app_replaces_the_demo_and_its_failure_does_not_stop_the_fleet() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("own.toml");
     let own = "[[app]]\nname = \"own\"\nlisten = [0]\ntargets = [\"127.0.0.1:1\"]\n";
     fs::write(&file, format!("{own}[app.rollout]\nhealthy_deadline = \"1s\"\n")).unwrap();
-    let dev = Dev::start(&["--nodes", "1", "--app", file.to_str().unwrap()]);
+    let dev = DevFleet::start(&["--nodes", "1", "--app", file.to_str().unwrap()]);
     assert_eq!(dev.banner["demo"], Value::Null);
-    assert_eventually("it failed", || dev.ask(&["app", "list", "--no-headers"]).1.contains("failed"));
-    assert_eq!(dev.ask(&["cluster", "status"]).0, Some(0));
+    assert_eventually("it failed", || dev.cli(&["app", "list", "--no-headers"]).1.contains("failed"));
+    assert_eq!(dev.cli(&["cluster", "status"]).0, Some(0));
 
     fs::write(&file, "[[app]]").unwrap();
     let refused = flotilla(&["dev", "--app", file.to_str().unwrap()]).output().unwrap();
@@ -227,8 +227,8 @@ fn an_app_of_the_users_own_takes_the_place_of_the_demo_and_may_fail_without_the_
 }
 
 #[test]
-fn nodes_that_share_an_address_have_ports_of_their_own() {
-    let dev = Dev::start(&["--one-address", "--nodes", "2"]);
+fn nodes_that_share_an_address_use_different_ports() {
+    let dev = DevFleet::start(&["--one-address", "--nodes", "2"]);
     let addresses = dev.addresses();
     assert_eq!(addresses.len(), 2);
     for address in &addresses {
@@ -239,7 +239,7 @@ fn nodes_that_share_an_address_have_ports_of_their_own() {
 
 #[test]
 fn no_node_outlives_a_parent_that_is_killed() {
-    let mut dev = Dev::start(&["--no-demo", "--nodes", "2"]);
+    let mut dev = DevFleet::start(&["--no-demo", "--nodes", "2"]);
     let pids = dev.pids();
     dev.process.kill().unwrap();
     dev.process.wait().unwrap();
@@ -247,22 +247,22 @@ fn no_node_outlives_a_parent_that_is_killed() {
 }
 
 #[test]
-fn a_fleet_that_is_kept_goes_on_where_it_was() {
-    let kept = tempfile::tempdir().unwrap();
-    let dir = kept.path().to_str().unwrap();
-    let cluster = |dev: &Dev| -> Value {
-        serde_json::from_str::<Value>(&dev.ask(&["cluster", "status", "-o", "json"]).1).unwrap()["id"].clone()
+fn a_fleet_with_a_data_dir_resumes_after_a_restart() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let dir = data_dir.path().to_str().unwrap();
+    let cluster = |dev: &DevFleet| -> Value {
+        serde_json::from_str::<Value>(&dev.cli(&["cluster", "status", "-o", "json"]).1).unwrap()["id"].clone()
     };
     let api_port = free_port(12);
     let first = {
-        let mut dev = Dev::start_at(api_port, &["--data-dir", dir, "--nodes", "1"]);
+        let mut dev = DevFleet::start_at(api_port, &["--data-dir", dir, "--nodes", "1"]);
         let id = cluster(&dev);
         dev.signal(Signal::SIGTERM);
         assert_eq!(dev.process.wait().unwrap().code(), Some(0));
         id
     };
     assert_ne!(first, Value::Null);
-    let dev = Dev::start_at(api_port, &["--data-dir", dir, "--nodes", "1", "--no-demo"]);
+    let dev = DevFleet::start_at(api_port, &["--data-dir", dir, "--nodes", "1", "--no-demo"]);
     assert_eq!(cluster(&dev), first);
-    assert!(dev.ask(&["app", "list"]).1.contains("hello"));
+    assert!(dev.cli(&["app", "list"]).1.contains("hello"));
 }

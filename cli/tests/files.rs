@@ -39,47 +39,47 @@ fn offline(args: &[&str], stdin: &[u8]) -> Output {
     output
 }
 
-fn said(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-fn one(name: &str, port: u16) -> String {
+fn app_spec(name: &str, port: u16) -> String {
     format!("[[app]]\nname = \"{name}\"\nlisten = [{port}]\ntargets = [\"a:1\"]\n")
 }
 
 /// The names of the apps that `app validate` finds.
-fn names(args: &[&str]) -> Vec<String> {
+fn app_names(args: &[&str]) -> Vec<String> {
     let output = offline(&[&["app", "validate", "-o", "json"], args].concat(), b"");
-    assert_eq!(output.status.code(), Some(0), "{args:?}: {}", said(&output));
+    assert_eq!(output.status.code(), Some(0), "{args:?}: {}", stderr(&output));
     let found: Value = serde_json::from_slice(&output.stdout).unwrap();
     found["apps"].as_array().unwrap().iter().map(|app| app["name"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
-fn several_files_and_folders_are_read_as_one() {
+fn multiple_files_and_directories_are_merged() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     fs::create_dir(path("apps")).unwrap();
-    fs::write(path("apps/B.TOML"), one("b", 2)).unwrap();
-    fs::write(path("apps/a.toml"), format!("\u{feff}{}", one("a", 1)).replace('\n', "\r\n")).unwrap();
+    fs::write(path("apps/B.TOML"), app_spec("b", 2)).unwrap();
+    fs::write(path("apps/a.toml"), format!("\u{feff}{}", app_spec("a", 1)).replace('\n', "\r\n")).unwrap();
     fs::write(path("apps/a.toml~"), "what an editor keeps").unwrap();
     fs::write(path("c.yml"), "app: [{ name: c, listen: [3], targets: [a:1] }]").unwrap();
-    assert_eq!(names(&["-f", &path("apps"), "-f", &path("c.yml")]), ["b", "a", "c"]);
-    assert_eq!(names(&["-f", &path("apps/a.toml"), "-f", &path("apps")]), ["a", "b"]);
+    assert_eq!(app_names(&["-f", &path("apps"), "-f", &path("c.yml")]), ["b", "a", "c"]);
+    assert_eq!(app_names(&["-f", &path("apps/a.toml"), "-f", &path("apps")]), ["a", "b"]);
 
-    fs::write(path("apps/z-old.toml"), one("a", 1)).unwrap();
+    fs::write(path("apps/z-old.toml"), app_spec("a", 1)).unwrap();
     let output = offline(&["app", "validate", "-f", &path("apps")], b"");
     assert_eq!(output.status.code(), Some(2));
-    assert!(said(&output).contains("another app is named `a` too"), "{}", said(&output));
+    assert!(stderr(&output).contains("another app is named `a` too"), "{}", stderr(&output));
     assert!(
-        said(&output).contains(&format!("the first one is in {}, line 2", path("apps/a.toml"))),
+        stderr(&output).contains(&format!("the first one is in {}, line 2", path("apps/a.toml"))),
         "{}",
-        said(&output)
+        stderr(&output)
     );
 }
 
 #[test]
-fn what_another_proxy_had_is_converted_however_it_was_saved() {
+fn the_config_of_another_proxy_is_converted_from_utf_8_and_utf_16() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("config.json").display().to_string();
     let text = "\u{feff}{\"Apps\":[{\"Name\":\"web\",\"Ports\":[80],\"Targets\":[\"a:1\"]}]}";
@@ -87,18 +87,18 @@ fn what_another_proxy_had_is_converted_however_it_was_saved() {
     for bytes in [text.as_bytes(), &wide] {
         fs::write(&file, bytes).unwrap();
         let output = offline(&["app", "convert", "--from", "fproxy", &file], b"");
-        assert_eq!(output.status.code(), Some(0), "{}", said(&output));
+        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
         let specs = offline(&["app", "validate", "-f", "-"], &output.stdout);
-        assert_eq!(specs.status.code(), Some(0), "{}", said(&specs));
+        assert_eq!(specs.status.code(), Some(0), "{}", stderr(&specs));
     }
     fs::write(&file, "{\"Apps\":[],}").unwrap();
     let output = offline(&["app", "convert", "--from", "fproxy", &file], b"");
-    assert!(said(&output).contains("config.json:1:12: "), "{}", said(&output));
-    assert!(said(&output).contains("take away the comma"), "{}", said(&output));
+    assert!(stderr(&output).contains("config.json:1:12: "), "{}", stderr(&output));
+    assert!(stderr(&output).contains("take away the comma"), "{}", stderr(&output));
 }
 
 #[test]
-fn a_log_level_that_is_none_is_refused_wherever_it_is_said() {
+fn an_invalid_log_level_is_rejected_in_files_and_flags() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.toml").display().to_string();
     fs::write(&file, "[cluster]\nlisten = \"127.0.0.1:1\"\n[log]\nlevel = \"loud\"\n").unwrap();
@@ -112,7 +112,7 @@ fn a_log_level_that_is_none_is_refused_wherever_it_is_said() {
         let output = offline(args, b"");
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         let list = "`loud` is not a log level: write one of off, error, warn, info, debug, trace";
-        assert!(said(&output).contains(list), "{args:?}: {}", said(&output));
+        assert!(stderr(&output).contains(list), "{args:?}: {}", stderr(&output));
     }
 }
 
@@ -143,7 +143,7 @@ fn free_port() -> u16 {
 }
 
 /// An app that answers everything itself.
-fn answers(name: &str, port: u16, status: u16) -> String {
+fn direct_response_app(name: &str, port: u16, status: u16) -> String {
     format!(
         "[[app]]\nname = \"{name}\"\nlisten = [\"http:127.0.0.1:{port}\"]\ntargets = [\"127.0.0.1:1\"]\ncheck = \"none\"\n\
          [[app.route]]\nname = \"all\"\nrespond = {{ status = {status} }}\n"
@@ -154,54 +154,54 @@ fn status(port: u16) -> Option<u16> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    answer.split(' ').nth(1)?.parse().ok()
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    response.split(' ').nth(1)?.parse().ok()
 }
 
 #[track_caller]
-fn wait(mut is_so: impl FnMut() -> bool, what: &str) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "{what}");
+fn wait_until(mut condition: impl FnMut() -> bool, what: &str) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(30), "{what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[track_caller]
-fn becomes(port: u16, expected: u16) {
-    wait(|| status(port) == Some(expected), &format!("port {port} answers {expected}"));
+fn wait_for_status(port: u16, expected: u16) {
+    wait_until(|| status(port) == Some(expected), &format!("port {port} answers {expected}"));
 }
 
 #[test]
-fn a_folder_that_is_served_takes_what_is_changed_added_and_taken_away() {
+fn a_proxy_reloads_changed_added_and_removed_files_in_its_directory() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| fs::write(Path::new(dir.path()).join(name), text).unwrap();
     let (first, second) = (free_port(), free_port());
-    write("a.toml", &answers("a", first, 201));
+    write("a.toml", &direct_response_app("a", first, 201));
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
     let proxy = Proxy::start(command.args(["proxy", "--workers", "1", "-f"]).arg(dir.path()));
-    becomes(first, 201);
-    write("a.toml", &answers("a", first, 202));
-    becomes(first, 202);
-    write("B.TOML", &answers("b", second, 203));
-    becomes(second, 203);
+    wait_for_status(first, 201);
+    write("a.toml", &direct_response_app("a", first, 202));
+    wait_for_status(first, 202);
+    write("B.TOML", &direct_response_app("b", second, 203));
+    wait_for_status(second, 203);
     fs::remove_file(dir.path().join("B.TOML")).unwrap();
     // Its port stays open for a while, for those who were told of it.
     let log_has = |text: &str| proxy.log().matches(text).count();
-    wait(|| log_has("removed=[b]") == 1, "the app goes with its file");
+    wait_until(|| log_has("removed=[b]") == 1, "the app goes with its file");
     // A mistake changes nothing, and is told again when somebody asks for it.
     write("a.toml", "[[app]]\nnme = 1\n");
-    wait(|| log_has("unknown field `nme`") == 1, "the mistake is told");
+    wait_until(|| log_has("unknown field `nme`") == 1, "the mistake is told");
     kill(Pid::from_raw(proxy.0.id().try_into().unwrap()), Signal::SIGHUP).unwrap();
-    wait(|| log_has("unknown field `nme`") == 2, "and told again");
+    wait_until(|| log_has("unknown field `nme`") == 2, "and told again");
     assert_eq!(status(first), Some(202));
 }
 
 #[test]
-fn a_proxy_serves_a_crowd_although_its_shell_allows_few_open_files() {
+fn a_proxy_serves_many_clients_despite_a_low_soft_limit_on_open_files() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
-    fs::write(dir.path().join("a.toml"), answers("a", port, 204)).unwrap();
+    fs::write(dir.path().join("a.toml"), direct_response_app("a", port, 204)).unwrap();
     let mut shell = Command::new("sh");
     shell.args([
         "-c",
@@ -209,18 +209,18 @@ fn a_proxy_serves_a_crowd_although_its_shell_allows_few_open_files() {
         env!("CARGO_BIN_EXE_flotilla"),
     ]);
     let _proxy = Proxy::start(shell.arg(dir.path()));
-    becomes(port, 204);
-    let ask = |mut client: &TcpStream, requests: usize| {
+    wait_for_status(port, 204);
+    let send_requests = |mut client: &TcpStream, requests: usize| {
         client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         client.write_all(&b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(requests)).unwrap();
         let lines = BufReader::new(client).lines().map(Result::unwrap);
         assert_eq!(lines.filter(String::is_empty).take(requests).count(), requests);
     };
     // The later ones are parked after their first response, unless a second request has come with the first.
-    let crowd = (0..600).map(|number| {
+    let clients = (0..600).map(|number| {
         let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        ask(&client, 1 + number % 2);
+        send_requests(&client, 1 + number % 2);
         client
     });
-    crowd.collect::<Vec<_>>().iter().for_each(|client| ask(client, 1));
+    clients.collect::<Vec<_>>().iter().for_each(|client| send_requests(client, 1));
 }

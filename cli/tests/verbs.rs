@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use fake_fleet::{FakeFleet, Says, flotilla, queue, refusal, run};
+use fake_fleet::{FakeFleet, Script, api_error, flotilla, queue, run};
 use flotilla_api::v1::{app_changed::Outcome, *};
 use nix::{
     sys::signal::{Signal, kill},
@@ -66,21 +66,21 @@ fn app(name: &str) -> App {
 }
 
 #[tokio::test]
-async fn each_refusal_of_a_node_has_its_exit_code_and_is_shown_with_its_advice() {
+async fn each_api_error_has_its_exit_code_and_is_printed_with_its_hint() {
     for (status, code) in [
-        (refusal(Code::InvalidArgument, "E0100", "bad spec"), 2),
-        (refusal(Code::NotFound, "E0301", "there is no app `web`"), 6),
-        (refusal(Code::Aborted, "E0302", "app `web` is at version 14, not 12"), 5),
-        (refusal(Code::FailedPrecondition, "E0201", "port 8080 is taken"), 1),
-        (refusal(Code::AlreadyExists, "E0503", "the name is taken"), 1),
+        (api_error(Code::InvalidArgument, "E0100", "bad spec"), 2),
+        (api_error(Code::NotFound, "E0301", "there is no app `web`"), 6),
+        (api_error(Code::Aborted, "E0302", "app `web` is at version 14, not 12"), 5),
+        (api_error(Code::FailedPrecondition, "E0201", "port 8080 is taken"), 1),
+        (api_error(Code::AlreadyExists, "E0503", "the name is taken"), 1),
     ] {
         let message =
             format!("error[{}]: {}\n  help: what to do?\n", flotilla_code(&status), status.message());
-        let fleet = FakeFleet::start(Says { apply: queue([Err(status)]), ..Says::default() }).await;
+        let fleet = FakeFleet::start(Script { apply: queue([Err(status)]), ..Script::default() }).await;
         let (_dir, file) = spec();
-        let ran = run(&[&fleet], &["app", "apply", "-f", &file]).await;
-        assert_eq!((ran.code, ran.stderr), (Some(code), message));
-        assert_eq!(ran.stdout, "");
+        let output = run(&[&fleet], &["app", "apply", "-f", &file]).await;
+        assert_eq!((output.code, output.stderr), (Some(code), message));
+        assert_eq!(output.stdout, "");
     }
 }
 
@@ -89,15 +89,22 @@ fn flotilla_code(status: &Status) -> String {
 }
 
 #[tokio::test]
-async fn a_write_is_repeated_under_its_request_id_until_there_is_a_leader() {
-    let no_leader = || Err(refusal(Code::Unavailable, "E0401", "no leader is known"));
-    let says =
-        Says { apply: queue([no_leader(), no_leader(), Ok(changed(Outcome::Changed))]), ..Says::default() };
-    let fleet = FakeFleet::start(says).await;
+async fn a_write_is_retried_with_the_same_request_id_until_there_is_a_leader() {
+    let no_leader = || Err(api_error(Code::Unavailable, "E0401", "no leader is known"));
+    let script = Script {
+        apply: queue([no_leader(), no_leader(), Ok(changed(Outcome::Changed))]),
+        ..Script::default()
+    };
+    let fleet = FakeFleet::start(script).await;
     let (_dir, file) = spec();
-    let ran = run(&[&fleet], &["app", "apply", "-f", &file, "--no-wait"]).await;
-    assert_eq!((ran.code, ran.stdout.as_str()), (Some(0), "✓ web changed: version 13\n"), "{}", ran.stderr);
-    let writes = fleet.says.writes.lock().unwrap();
+    let output = run(&[&fleet], &["app", "apply", "-f", &file, "--no-wait"]).await;
+    assert_eq!(
+        (output.code, output.stdout.as_str()),
+        (Some(0), "✓ web changed: version 13\n"),
+        "{}",
+        output.stderr
+    );
+    let writes = fleet.script.writes.lock().unwrap();
     assert_eq!(writes.len(), 3);
     assert!(
         writes.iter().all(|id| *id == writes[0] && !id.client.is_empty() && id.sequence > 0),
@@ -107,45 +114,45 @@ async fn a_write_is_repeated_under_its_request_id_until_there_is_a_leader() {
 
 #[tokio::test]
 async fn without_a_leader_within_the_timeout_the_exit_code_is_4() {
-    let no_leader = || Err(refusal(Code::Unavailable, "E0401", "no leader is known"));
+    let no_leader = || Err(api_error(Code::Unavailable, "E0401", "no leader is known"));
     let fleet =
-        FakeFleet::start(Says { apply: queue((0..100).map(|_| no_leader())), ..Says::default() }).await;
+        FakeFleet::start(Script { apply: queue((0..100).map(|_| no_leader())), ..Script::default() }).await;
     let (_dir, file) = spec();
-    let ran = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "300ms"]).await;
-    assert_eq!(ran.code, Some(4), "{}", ran.stderr);
-    assert!(ran.stderr.starts_with("error[E0401]: no leader is known\n"), "{}", ran.stderr);
+    let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "300ms"]).await;
+    assert_eq!(output.code, Some(4), "{}", output.stderr);
+    assert!(output.stderr.starts_with("error[E0401]: no leader is known\n"), "{}", output.stderr);
 }
 
 #[tokio::test]
-async fn the_next_address_is_asked_when_the_first_is_silent() {
-    let silent =
-        FakeFleet::start(Says { list: queue([Err(Status::unavailable("stopping"))]), ..Says::default() });
-    let silent = silent.await;
+async fn the_next_address_is_tried_when_the_first_is_unavailable() {
+    let unavailable =
+        FakeFleet::start(Script { list: queue([Err(Status::unavailable("stopping"))]), ..Script::default() });
+    let unavailable = unavailable.await;
     let apps = ListAppsReply { apps: vec![app("web")], index: 1 };
-    let fleet = FakeFleet::start(Says { list: queue([Ok(apps)]), ..Says::default() }).await;
-    let ran = run(&[&silent, &fleet], &["app", "list", "--no-headers"]).await;
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
-    assert!(ran.stdout.starts_with("web"), "{}", ran.stdout);
+    let fleet = FakeFleet::start(Script { list: queue([Ok(apps)]), ..Script::default() }).await;
+    let output = run(&[&unavailable, &fleet], &["app", "list", "--no-headers"]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert!(output.stdout.starts_with("web"), "{}", output.stdout);
 }
 
 #[tokio::test]
-async fn a_rollout_that_completes_is_followed_line_by_line_to_its_verdict() {
-    let says = Says {
+async fn a_successful_rollout_prints_each_phase_and_the_result() {
+    let script = Script {
         apply: queue([Ok(changed(Outcome::Changed))]),
         watches: queue([vec![
             Ok(rollout("progressing", "preparing")),
             Ok(rollout("progressing", "shifting")),
             Ok(rollout("completed", "done")),
         ]]),
-        ..Says::default()
+        ..Script::default()
     };
-    let fleet = FakeFleet::start(says).await;
+    let fleet = FakeFleet::start(script).await;
     let (_dir, file) = spec();
-    let ran = run(&[&fleet], &["app", "apply", "-f", &file]).await;
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
-    assert_eq!(ran.stdout, "✓ web is at version 13 on 1 node (0:00). Undo: flotilla app rollback web\n");
+    let output = run(&[&fleet], &["app", "apply", "-f", &file]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert_eq!(output.stdout, "✓ web is at version 13 on 1 node (0:00). Undo: flotilla app rollback web\n");
     let phases: Vec<&str> =
-        ran.stderr.lines().filter_map(|line| Some(line.split_once(" phase=")?.1)).collect();
+        output.stderr.lines().filter_map(|line| Some(line.split_once(" phase=")?.1)).collect();
     assert_eq!(
         phases,
         [
@@ -159,25 +166,25 @@ async fn a_rollout_that_completes_is_followed_line_by_line_to_its_verdict() {
 }
 
 #[tokio::test]
-async fn a_broken_watch_goes_on_at_another_node_and_is_no_failure() {
-    let first = FakeFleet::start(Says {
+async fn a_broken_watch_resumes_on_another_node_without_an_error() {
+    let first = FakeFleet::start(Script {
         apply: queue([Ok(changed(Outcome::Changed))]),
         watches: queue([vec![
             Ok(rollout("progressing", "preparing")),
             Err(Status::unknown("h2 protocol error: broken")),
         ]]),
-        ..Says::default()
+        ..Script::default()
     })
     .await;
-    let second = FakeFleet::start(Says {
+    let second = FakeFleet::start(Script {
         watches: queue([vec![Ok(rollout("completed", "done"))]]),
-        ..Says::default()
+        ..Script::default()
     })
     .await;
     let (_dir, file) = spec();
-    let ran = run(&[&first, &second], &["app", "apply", "-f", &file, "-o", "json"]).await;
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
-    let document: Value = serde_json::from_str(&ran.stdout).unwrap();
+    let output = run(&[&first, &second], &["app", "apply", "-f", &file, "-o", "json"]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    let document: Value = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(document["kind"], "AppsApplied");
     assert_eq!(document["apps"][0]["outcome"], "changed");
     assert_eq!(document["apps"][0]["rollout"]["state"], "completed");
@@ -187,49 +194,49 @@ async fn a_broken_watch_goes_on_at_another_node_and_is_no_failure() {
 async fn a_rollback_is_exit_1_with_its_reasons() {
     let mut failed = rollout("rolled back", "failed");
     failed.reason = "n1: connection refused by 127.0.0.1:3000".to_owned();
-    let says = Says {
+    let script = Script {
         apply: queue([Ok(changed(Outcome::Changed))]),
         watches: queue([vec![Ok(failed)]]),
-        ..Says::default()
+        ..Script::default()
     };
-    let fleet = FakeFleet::start(says).await;
+    let fleet = FakeFleet::start(script).await;
     let (_dir, file) = spec();
-    let ran = run(&[&fleet], &["app", "apply", "-q", "-f", &file]).await;
-    assert_eq!(ran.code, Some(1));
+    let output = run(&[&fleet], &["app", "apply", "-q", "-f", &file]).await;
+    assert_eq!(output.code, Some(1));
     assert!(
-        ran.stderr.starts_with("✗ web 13 rolled back to 12 after 0:00\n  n1: connection refused"),
+        output.stderr.starts_with("✗ web 13 rolled back to 12 after 0:00\n  n1: connection refused"),
         "{}",
-        ran.stderr
+        output.stderr
     );
-    assert_eq!(ran.stdout, "");
+    assert_eq!(output.stdout, "");
 }
 
 #[tokio::test]
-async fn a_rollout_that_takes_longer_than_the_timeout_is_not_called_a_failure_of_the_rollout() {
-    let says = Says {
+async fn a_timeout_while_watching_is_not_reported_as_a_failed_rollout() {
+    let script = Script {
         apply: queue([Ok(changed(Outcome::Changed))]),
         watches: queue([vec![Ok(rollout("progressing", "preparing"))]]),
-        ..Says::default()
+        ..Script::default()
     };
-    let fleet = FakeFleet::start(says).await;
+    let fleet = FakeFleet::start(script).await;
     let (_dir, file) = spec();
-    let ran = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "500ms"]).await;
-    assert_eq!(ran.code, Some(3), "{}", ran.stderr);
+    let output = run(&[&fleet], &["app", "apply", "-f", &file, "--timeout", "500ms"]).await;
+    assert_eq!(output.code, Some(3), "{}", output.stderr);
     assert!(
-        ran.stderr.contains("help: the rollout goes on: `flotilla rollout status web --watch`"),
+        output.stderr.contains("help: the rollout goes on: `flotilla rollout status web --watch`"),
         "{}",
-        ran.stderr
+        output.stderr
     );
 }
 
 #[tokio::test]
-async fn ctrl_c_detaches_and_says_how_to_come_back() {
-    let says = Says {
+async fn ctrl_c_detaches_and_prints_how_to_reattach() {
+    let script = Script {
         apply: queue([Ok(changed(Outcome::Changed))]),
         watches: queue([vec![Ok(rollout("progressing", "preparing"))]]),
-        ..Says::default()
+        ..Script::default()
     };
-    let fleet = FakeFleet::start(says).await;
+    let fleet = FakeFleet::start(script).await;
     let (_dir, file) = spec();
     let mut child = flotilla(&[&fleet], &["app", "apply", "-f", &file]).spawn().unwrap();
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
@@ -237,28 +244,28 @@ async fn ctrl_c_detaches_and_says_how_to_come_back() {
     assert!(line.contains("phase=preparing"), "{line}");
     kill(Pid::from_raw(child.id().unwrap().try_into().unwrap()), Signal::SIGINT).unwrap();
     assert_eq!(child.wait().await.unwrap().code(), Some(130));
-    let mut said = String::new();
+    let mut last_line = String::new();
     while let Some(line) = lines.next_line().await.unwrap() {
-        said = line;
+        last_line = line;
     }
     assert_eq!(
-        said,
+        last_line,
         "detached; the rollout goes on. Watch it again with: flotilla rollout status web --watch"
     );
 }
 
 #[tokio::test]
 async fn an_unchanged_app_that_serves_is_not_waited_for() {
-    let says = Says {
+    let script = Script {
         apply: queue([Ok(changed(Outcome::Unchanged))]),
         watches: queue([vec![Ok(rollout("completed", "done"))]]),
-        ..Says::default()
+        ..Script::default()
     };
-    let fleet = FakeFleet::start(says).await;
+    let fleet = FakeFleet::start(script).await;
     let (_dir, file) = spec();
-    let ran = run(&[&fleet], &["app", "apply", "-f", &file]).await;
-    assert_eq!((ran.code, ran.stdout.as_str()), (Some(0), ""));
-    assert_eq!(ran.stderr, "= web is unchanged and serves (version 13)\n");
+    let output = run(&[&fleet], &["app", "apply", "-f", &file]).await;
+    assert_eq!((output.code, output.stdout.as_str()), (Some(0), ""));
+    assert_eq!(output.stderr, "= web is unchanged and serves (version 13)\n");
 }
 
 fn events(index: u64, messages: &[&str], forgotten: bool) -> EventsReply {
@@ -273,13 +280,13 @@ fn events(index: u64, messages: &[&str], forgotten: bool) -> EventsReply {
 }
 
 #[tokio::test]
-async fn events_are_a_document_and_what_was_forgotten_is_said() {
-    let says =
-        Says { events: queue([vec![Ok(events(5, &["generation 5 serves"], true))]]), ..Says::default() };
-    let fleet = FakeFleet::start(says).await;
-    let ran = run(&[&fleet], &["rollout", "events", "web", "--since", "1h", "-o", "json"]).await;
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
-    let document: Value = serde_json::from_str(&ran.stdout).unwrap();
+async fn events_are_printed_as_json_with_a_notice_about_discarded_ones() {
+    let script =
+        Script { events: queue([vec![Ok(events(5, &["generation 5 serves"], true))]]), ..Script::default() };
+    let fleet = FakeFleet::start(script).await;
+    let output = run(&[&fleet], &["rollout", "events", "web", "--since", "1h", "-o", "json"]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    let document: Value = serde_json::from_str(&output.stdout).unwrap();
     let event = serde_json::json!({
         "index": 5,
         "time": "2025-06-01T12:00:00.123Z",
@@ -289,26 +296,26 @@ async fn events_are_a_document_and_what_was_forgotten_is_said() {
     });
     assert_eq!(document["kind"], "EventList");
     assert_eq!(document["items"], serde_json::json!([event]));
-    assert!(ran.stderr.contains("have been forgotten"), "{}", ran.stderr);
-    let asked = fleet.says.events_asked.lock().unwrap();
-    let wanted =
+    assert!(output.stderr.contains("have been forgotten"), "{}", output.stderr);
+    let requests = fleet.script.event_requests.lock().unwrap();
+    let expected =
         WatchEventsRequest { app: "web".to_owned(), after: 0, since_ms: Some(3_600_000), follow: false };
-    assert_eq!(*asked, [wanted]);
+    assert_eq!(*requests, [expected]);
 }
 
 #[tokio::test]
-async fn events_that_are_followed_go_on_at_another_node_where_they_broke_off() {
-    let first = FakeFleet::start(Says {
+async fn following_events_resumes_on_another_node_after_the_last_index() {
+    let first = FakeFleet::start(Script {
         events: queue([vec![
             Ok(events(5, &["version 1 accepted", "generation 5 serves"], false)),
             Err(Status::unknown("h2 protocol error: broken")),
         ]]),
-        ..Says::default()
+        ..Script::default()
     })
     .await;
-    let second = FakeFleet::start(Says {
+    let second = FakeFleet::start(Script {
         events: queue([vec![Ok(events(9, &["node n2 leads (term 2)"], false))]]),
-        ..Says::default()
+        ..Script::default()
     })
     .await;
     let mut child =
@@ -319,37 +326,37 @@ async fn events_that_are_followed_go_on_at_another_node_where_they_broke_off() {
         assert_eq!((event["kind"].as_str(), event["message"].as_str()), (Some("Event"), Some(expected)));
     }
     child.kill().await.unwrap();
-    let asked = second.says.events_asked.lock().unwrap();
+    let requests = second.script.event_requests.lock().unwrap();
     let wanted = WatchEventsRequest { app: String::new(), after: 5, since_ms: None, follow: true };
-    assert_eq!(asked[0], wanted);
+    assert_eq!(requests[0], wanted);
 }
 
 #[tokio::test]
-async fn a_name_that_is_not_there_is_exit_6_with_the_one_that_was_meant() {
-    let not_found = refusal(Code::NotFound, "E0301", "there is no app `wbe`");
+async fn an_unknown_name_is_exit_6_with_a_suggestion() {
+    let not_found = api_error(Code::NotFound, "E0301", "there is no app `wbe`");
     let apps = ListAppsReply { apps: vec![app("mail"), app("web")], index: 1 };
-    let says = Says { describe: queue([Err(not_found)]), list: queue([Ok(apps)]), ..Says::default() };
-    let fleet = FakeFleet::start(says).await;
-    let ran = run(&[&fleet], &["app", "describe", "wbe"]).await;
-    assert_eq!(ran.code, Some(6));
+    let script = Script { describe: queue([Err(not_found)]), list: queue([Ok(apps)]), ..Script::default() };
+    let fleet = FakeFleet::start(script).await;
+    let output = run(&[&fleet], &["app", "describe", "wbe"]).await;
+    assert_eq!(output.code, Some(6));
     assert_eq!(
-        ran.stderr,
+        output.stderr,
         "error[E0301]: there is no app `wbe`\n  help: what to do?\n  help: did you mean `web`?\n"
     );
 }
 
 #[tokio::test]
-async fn nothing_is_deleted_without_a_yes() {
+async fn nothing_is_deleted_without_confirmation() {
     let description = || Ok(AppDescription { app: Some(app("web")), ..AppDescription::default() });
-    let fleet = FakeFleet::start(Says { describe: queue([description()]), ..Says::default() }).await;
-    let ran = run(&[&fleet], &["app", "delete", "web"]).await;
-    assert_eq!(ran.code, Some(2));
-    assert!(ran.stderr.contains("flotilla app delete web --yes"), "{}", ran.stderr);
-    assert!(fleet.says.writes.lock().unwrap().is_empty());
+    let fleet = FakeFleet::start(Script { describe: queue([description()]), ..Script::default() }).await;
+    let output = run(&[&fleet], &["app", "delete", "web"]).await;
+    assert_eq!(output.code, Some(2));
+    assert!(output.stderr.contains("flotilla app delete web --yes"), "{}", output.stderr);
+    assert!(fleet.script.writes.lock().unwrap().is_empty());
 }
 
 /// `(0:02)` becomes `(T)`.
-fn without_clock(text: &str) -> String {
+fn mask_elapsed_time(text: &str) -> String {
     match (text.find('('), text.find(')')) {
         (Some(from), Some(to)) => format!("{}(T{}", &text[..from], &text[to..]),
         (_, _) => text.to_owned(),
@@ -362,7 +369,7 @@ async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
         let app = App { state: "deleting".to_owned(), nodes_placed: 2, ..app("web") };
         Ok(ListAppsReply { apps: vec![app], index: 1 })
     };
-    let asked = |desired: [&str; 2]| {
+    let described = |desired: [&str; 2]| {
         let on = |(node, desired): (&str, &str)| NodeGeneration {
             node: node.to_owned(),
             desired: desired.to_owned(),
@@ -372,7 +379,7 @@ async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
         Ok(AppDescription { app: Some(app("web")), nodes, ..AppDescription::default() })
     };
     let gone = || Ok(ListAppsReply { apps: vec![app("mail")], index: 2 });
-    let late = || Ok(ListAppsReply { apps: vec![App { wanted: 41, ..app("web") }], index: 1 });
+    let stale = || Ok(ListAppsReply { apps: vec![App { wanted: 41, ..app("web") }], index: 1 });
     let draining = "app=web phase=deleting draining on n1, n2\napp=web phase=deleting draining on n2\n";
     let closing = "app=web phase=deleting closing its ports\n";
     for (wait, out, err) in [
@@ -386,25 +393,30 @@ async fn a_delete_waits_for_the_sessions_and_with_closed_for_the_ports() {
             version: 13,
             generation: 41,
         };
-        let says = Says {
+        let script = Script {
             delete: queue([Ok(deleted)]),
-            list: queue([late(), deleting(), deleting(), deleting(), gone()]),
+            list: queue([stale(), deleting(), deleting(), deleting(), gone()]),
             describe: queue([
-                asked(["drain", "drain"]),
-                asked(["remove", "drain"]),
-                asked(["remove", "remove"]),
+                described(["drain", "drain"]),
+                described(["remove", "drain"]),
+                described(["remove", "remove"]),
             ]),
-            ..Says::default()
+            ..Script::default()
         };
-        let fleet = FakeFleet::start(says).await;
-        let ran = run(&[&fleet], &["app", "delete", "web", "--yes", wait]).await;
-        assert_eq!((ran.code, without_clock(&ran.stdout)), (Some(0), out.to_owned()), "{}", ran.stderr);
-        assert_eq!(ran.stderr, err, "{wait}");
+        let fleet = FakeFleet::start(script).await;
+        let output = run(&[&fleet], &["app", "delete", "web", "--yes", wait]).await;
+        assert_eq!(
+            (output.code, mask_elapsed_time(&output.stdout)),
+            (Some(0), out.to_owned()),
+            "{}",
+            output.stderr
+        );
+        assert_eq!(output.stderr, err, "{wait}");
     }
 }
 
 #[tokio::test]
-async fn a_plan_with_changes_is_exit_10_when_a_script_asks() {
+async fn a_plan_with_changes_is_exit_10_with_the_exit_code_flag() {
     let plan = |outcome: Outcome| PlanAppsReply {
         apps: vec![AppPlan {
             app: "web".to_owned(),
@@ -422,15 +434,15 @@ async fn a_plan_with_changes_is_exit_10_when_a_script_asks() {
         (Outcome::Changed, &["app", "plan", "-f", &file], 0),
         (Outcome::Changed, &["app", "apply", "--dry-run", "-f", &file], 0),
     ] {
-        let fleet = FakeFleet::start(Says { plan: queue([Ok(plan(outcome))]), ..Says::default() }).await;
-        let ran = run(&[&fleet], args).await;
-        assert_eq!(ran.code, Some(code), "{outcome:?} {args:?}: {}", ran.stderr);
-        assert!(fleet.says.writes.lock().unwrap().is_empty());
+        let fleet = FakeFleet::start(Script { plan: queue([Ok(plan(outcome))]), ..Script::default() }).await;
+        let output = run(&[&fleet], args).await;
+        assert_eq!(output.code, Some(code), "{outcome:?} {args:?}: {}", output.stderr);
+        assert!(fleet.script.writes.lock().unwrap().is_empty());
     }
 }
 
 #[tokio::test]
-async fn a_cluster_whose_leader_does_not_answer_is_shown_and_exit_4() {
+async fn the_status_of_a_cluster_without_a_reachable_leader_is_printed_with_exit_4() {
     let status = |leader: u64, answered_by: &str| ClusterStatusReply {
         name: "fra".to_owned(),
         leader,
@@ -453,9 +465,14 @@ async fn a_cluster_whose_leader_does_not_answer_is_shown_and_exit_4() {
         (status(2, "n1"), 4, "fra   leader n2 does not answer n1 (term 7)   3 voters   commit 9"),
         (status(0, "n1"), 4, "fra   n1 knows no leader (term 7)   3 voters   commit 9"),
     ] {
-        let fleet = FakeFleet::start(Says { status: queue([Ok(status)]), ..Says::default() }).await;
-        let ran = run(&[&fleet], &["cluster", "status"]).await;
-        assert_eq!((ran.code, ran.stdout.lines().next()), (Some(code), Some(head)), "{}", ran.stderr);
+        let fleet = FakeFleet::start(Script { status: queue([Ok(status)]), ..Script::default() }).await;
+        let output = run(&[&fleet], &["cluster", "status"]).await;
+        assert_eq!(
+            (output.code, output.stdout.lines().next()),
+            (Some(code), Some(head)),
+            "{}",
+            output.stderr
+        );
     }
 }
 
@@ -466,8 +483,8 @@ async fn the_schema_is_a_spec_and_overwrites_nothing() {
     let path = file.to_str().unwrap();
     assert_eq!(run(&[], &["app", "schema", "--file", path]).await.code, Some(0));
     assert_eq!(run(&[], &["app", "schema"]).await.stdout, fs::read_to_string(&file).unwrap());
-    let ran = run(&[], &["app", "validate", "-f", path]).await;
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
+    let output = run(&[], &["app", "validate", "-f", path]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
     fs::write(&file, "mine").unwrap();
     assert_eq!(run(&[], &["app", "schema", "--file", path]).await.code, Some(1));
     assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
@@ -475,36 +492,37 @@ async fn the_schema_is_a_spec_and_overwrites_nothing() {
 
 #[tokio::test]
 async fn an_invalid_spec_never_reaches_the_fleet() {
-    let fleet = FakeFleet::start(Says::default()).await;
+    let fleet = FakeFleet::start(Script::default()).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("web.toml");
     fs::write(&file, "[[app]]\nname = \"web\"\nbalanse = \"p2c\"\n").unwrap();
-    let ran = run(&[&fleet], &["app", "apply", "-f", file.to_str().unwrap()]).await;
-    assert_eq!(ran.code, Some(2));
-    assert!(ran.stderr.contains("unknown field `balanse`"), "{}", ran.stderr);
-    assert!(fleet.says.writes.lock().unwrap().is_empty());
+    let output = run(&[&fleet], &["app", "apply", "-f", file.to_str().unwrap()]).await;
+    assert_eq!(output.code, Some(2));
+    assert!(output.stderr.contains("unknown field `balanse`"), "{}", output.stderr);
+    assert!(fleet.script.writes.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn a_node_that_accepts_and_never_answers_does_not_hold_a_question_up_for_long() {
-    let mute = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+async fn a_node_that_accepts_but_never_responds_does_not_delay_a_read_for_long() {
+    let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let apps = ListAppsReply { apps: vec![app("web")], index: 1 };
-    let fleet = FakeFleet::start(Says { list: queue([Ok(apps)]), ..Says::default() }).await;
-    let addresses = format!("{},{}", mute.local_addr().unwrap(), fleet.address);
+    let fleet = FakeFleet::start(Script { list: queue([Ok(apps)]), ..Script::default() }).await;
+    let addresses = format!("{},{}", unresponsive.local_addr().unwrap(), fleet.address);
     let started = Instant::now();
-    let ran = run(&[], &["app", "list", "--addr", &addresses]).await;
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
+    let output = run(&[], &["app", "list", "--addr", &addresses]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
     assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn what_get_prints_is_what_apply_reads_in_every_format() {
+async fn the_output_of_get_is_valid_input_for_apply_in_every_format() {
     let spec = r#"{"name":"web","description":"a: \"b\" # c","labels":{"on":"no","v":"1.20"},"listen":["http:8080",{"port":8081,"protocol":"http","hosts":["shop.example"]}],"targets":["127.0.0.1:3001",{"address":"127.0.0.1:3002","weight":50}],"retry":{"attempts":2,"on":["connect",503]},"route":[{"name":"tea","match":{"path":"/tea"},"respond":{"status":418,"body":"short and stout\n"}}]}"#;
     let description = || AppDescription { spec: spec.into(), ..AppDescription::default() };
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("printed").display().to_string();
     for format in ["json", "yaml", "toml", "table"] {
-        let fleet = FakeFleet::start(Says { describe: queue([Ok(description())]), ..Says::default() }).await;
+        let fleet =
+            FakeFleet::start(Script { describe: queue([Ok(description())]), ..Script::default() }).await;
         let printed = run(&[&fleet], &["app", "get", "web", "-o", format]).await;
         assert_eq!(printed.code, Some(0), "{format}: {}", printed.stderr);
         if format == "json" {

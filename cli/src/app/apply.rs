@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use super::{modules, plan, prune};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     cert,
     client::{Client, fleet},
     exit::{Exit, Failure},
-    follow::{Followed, Until, follow},
+    follow::{RolloutRef, WaitUntil, follow},
     json, regions, spec_file,
 };
 
@@ -65,50 +65,54 @@ pub(crate) enum Wait {
     Committed,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if args.prune {
-        prune::check_folders(&args.file)?;
+        prune::check_directories(&args.file)?;
     }
-    let specs = spec_file::read_all(&args.file, &shell.output)?;
+    let specs = spec_file::read_all(&args.file, &globals.output)?;
     // A plan has the warnings itself.
     if !args.dry_run {
-        spec_file::warn(&specs.apps, &shell.output);
+        spec_file::warn(&specs.apps, &globals.output);
     }
-    if !shell.has_regions() {
-        return run_in(&args, shell, &specs).await;
+    if !globals.has_regions() {
+        return apply_to_cluster(&args, globals, &specs).await;
     }
     let files: String = args.file.iter().map(|file| format!(" -f {file}")).collect();
-    let again = format!("app apply{files}");
-    regions::in_waves(shell, &again, async |region| run_in(&args, &region.shell, &specs).await).await
+    let resume_command = format!("app apply{files}");
+    regions::run_sequentially(globals, &resume_command, async |region| {
+        apply_to_cluster(&args, &region.globals, &specs).await
+    })
+    .await
 }
 
 /// Applies the specs to one cluster.
-async fn run_in(args: &Args, shell: &Shell, specs: &Specs) -> Result<Exit, Failure> {
-    let mut client = shell.client();
+async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &Specs) -> Result<Exit, Failure> {
+    let mut client = globals.client();
     if let Some(acme) = specs.acme.as_ref().filter(|_| !args.dry_run) {
-        cert::name_issuer(shell, &client, acme).await?;
+        cert::set_issuer(globals, &client, acme).await?;
         if specs.apps.is_empty() {
-            shell.output.note(format!("certificates are ordered from {}", acme.directory));
+            globals.output.note(format!("certificates are ordered from {}", acme.directory));
             return Ok(Exit::Done);
         }
     }
-    let changes = changes(&specs.apps, args.if_version)?;
+    let changes = app_changes(&specs.apps, args.if_version)?;
     if args.prune {
-        return apply_and_prune(args, shell, &mut client, specs, changes).await;
+        return apply_and_prune(args, globals, &mut client, specs, changes).await;
     }
     if args.dry_run {
-        plan::show(&client, shell, &args.file, changes, &specs.modules).await?;
+        plan::show(&client, globals, &args.file, changes, &specs.modules).await?;
         return Ok(Exit::Done);
     }
 
-    modules::bring(shell, &client, &specs.modules).await?;
-    let reply = send(shell, &client, changes).await?;
-    finish(shell, &mut client, &reply.apps, if args.no_wait { Wait::Committed } else { args.wait }).await
+    modules::upload(globals, &client, &specs.modules).await?;
+    let reply = send(globals, &client, changes).await?;
+    wait_and_report(globals, &mut client, &reply.apps, if args.no_wait { Wait::Committed } else { args.wait })
+        .await
 }
 
 async fn apply_and_prune(
     args: &Args,
-    shell: &Shell,
+    globals: &GlobalArgs,
     client: &mut Client,
     specs: &Specs,
     changes: Vec<AppChange>,
@@ -116,77 +120,79 @@ async fn apply_and_prune(
     if args.wait != Wait::Serving {
         return Err(Failure::usage("--prune deletes only when the rest serves, so it cannot wait for less"));
     }
-    let pruning = prune::plan(client, shell, specs, changes.clone(), args.dry_run).await?;
+    let pruning = prune::plan(client, globals, specs, changes.clone(), args.dry_run).await?;
     if args.dry_run {
         return Ok(Exit::Done);
     }
-    pruning.confirm(shell, args.yes)?;
-    modules::bring(shell, client, &specs.modules).await?;
-    let reply = send(shell, client, changes).await?;
-    let (exit, rollouts) = wait(shell, client, &reply.apps, Until::Finished).await?;
+    pruning.confirm(globals, args.yes)?;
+    modules::upload(globals, client, &specs.modules).await?;
+    let reply = send(globals, client, changes).await?;
+    let (exit, rollouts) = wait(globals, client, &reply.apps, WaitUntil::Finished).await?;
     let mut apps = reply.apps;
     if exit == Exit::Done {
-        apps.extend(pruning.delete(client, shell).await?);
+        apps.extend(pruning.delete(client, globals).await?);
     } else if !pruning.is_empty() {
-        shell.output.complain("nothing was deleted, because not all of the others serve");
+        globals.output.eprint("nothing was deleted, because not all of the others serve");
     }
-    shell.output.json("AppsApplied", || applied(&apps, &rollouts))?;
+    globals.output.json("AppsApplied", || applied_json(&apps, &rollouts))?;
     Ok(exit)
 }
 
 /// Says what became of apps that were changed, when they are as far as is waited for.
-pub(crate) async fn finish(
-    shell: &Shell,
+pub(crate) async fn wait_and_report(
+    globals: &GlobalArgs,
     client: &mut Client,
     apps: &[AppChanged],
     until: Wait,
 ) -> Result<Exit, Failure> {
     let until = match until {
-        Wait::Committed => return accepted(shell, apps),
-        Wait::Ready => Until::Ready,
-        Wait::Serving => Until::Finished,
+        Wait::Committed => return report_accepted(globals, apps),
+        Wait::Ready => WaitUntil::Ready,
+        Wait::Serving => WaitUntil::Finished,
     };
-    let (exit, rollouts) = wait(shell, client, apps, until).await?;
-    shell.output.json("AppsApplied", || applied(apps, &rollouts))?;
+    let (exit, rollouts) = wait(globals, client, apps, until).await?;
+    globals.output.json("AppsApplied", || applied_json(apps, &rollouts))?;
     Ok(exit)
 }
 
 /// Applies specs to the fleet of `client` and waits until they serve, as the verb does.
-pub(crate) async fn apply(shell: &Shell, client: &mut Client, specs: &Specs) -> Result<Exit, Failure> {
-    modules::bring(shell, client, &specs.modules).await?;
-    let reply = send(shell, client, changes(&specs.apps, None)?).await?;
-    finish(shell, client, &reply.apps, Wait::Serving).await
+pub(crate) async fn apply(globals: &GlobalArgs, client: &mut Client, specs: &Specs) -> Result<Exit, Failure> {
+    modules::upload(globals, client, &specs.modules).await?;
+    let reply = send(globals, client, app_changes(&specs.apps, None)?).await?;
+    wait_and_report(globals, client, &reply.apps, Wait::Serving).await
 }
 
 pub(crate) async fn send(
-    shell: &Shell,
+    globals: &GlobalArgs,
     client: &Client,
     apps: Vec<AppChange>,
 ) -> Result<ApplyAppsReply, Failure> {
     let request = ApplyAppsRequest { request: Some(client.request_id()), apps };
     client
-        .write(shell.answer_within(), async |channel| fleet(channel).apply_apps(request.clone()).await)
+        .write(globals.request_timeout(), async |channel| fleet(channel).apply_apps(request.clone()).await)
         .await
 }
 
 async fn wait(
-    shell: &Shell,
+    globals: &GlobalArgs,
     client: &mut Client,
     apps: &[AppChanged],
-    until: Until,
+    until: WaitUntil,
 ) -> Result<(Exit, Vec<Rollout>), Failure> {
-    let (serving, moving) = split(client, apps).await;
+    let (serving, rolling_out) = partition_by_serving(client, apps).await;
     for app in &serving {
-        shell.output.note(format!("= {} is unchanged and serves (version {})", app.app, app.version));
+        globals.output.note(format!("= {} is unchanged and serves (version {})", app.app, app.version));
     }
-    let followed =
-        moving.iter().map(|app| Followed { app: app.app.clone(), generation: app.generation }).collect();
-    let followings = follow(shell, client, followed, until).await?;
-    Ok((followings.exit, followings.rollouts))
+    let followed = rolling_out
+        .iter()
+        .map(|app| RolloutRef { app: app.app.clone(), generation: app.generation })
+        .collect();
+    let result = follow(globals, client, followed, until).await?;
+    Ok((result.exit, result.rollouts))
 }
 
 /// Specs as the fleet takes them.
-pub(crate) fn changes(specs: &[AppSpec], if_version: Option<u64>) -> Result<Vec<AppChange>, Failure> {
+pub(crate) fn app_changes(specs: &[AppSpec], if_version: Option<u64>) -> Result<Vec<AppChange>, Failure> {
     if if_version.is_some() && specs.len() != 1 {
         let message = format!("--if-version is about one app, and there are {}", specs.len());
         return Err(Failure::usage(message).help("apply the app from a file of its own"));
@@ -197,47 +203,51 @@ pub(crate) fn changes(specs: &[AppSpec], if_version: Option<u64>) -> Result<Vec<
     Ok(specs.iter().map(|spec| AppChange { spec: spec.to_json(), if_version }).collect())
 }
 
-fn accepted(shell: &Shell, apps: &[AppChanged]) -> Result<Exit, Failure> {
+fn report_accepted(globals: &GlobalArgs, apps: &[AppChanged]) -> Result<Exit, Failure> {
     let text = |app: &AppChanged| match app.outcome() {
         Outcome::Unchanged => format!("= {} is unchanged (version {})", app.app, app.version),
         Outcome::Unspecified | Outcome::Created | Outcome::Changed | Outcome::Deleted => {
             format!("✓ {} {}: version {}", app.app, json::outcome(app.outcome()), app.version)
         }
     };
-    shell.output.emit(
+    globals.output.emit(
         "AppsApplied",
-        || applied(apps, &[]),
+        || applied_json(apps, &[]),
         |_| apps.iter().map(text).collect::<Vec<_>>().join("\n"),
     )?;
-    shell.output.note("the rollout goes on by itself; watch it with: flotilla rollout status --watch");
+    globals.output.note("the rollout goes on by itself; watch it with: flotilla rollout status --watch");
     Ok(Exit::Done)
 }
 
 /// Apps that serve what was asked for already, and apps that have a way to go. An unchanged app
 /// may still be on its way from an earlier apply.
-async fn split<'a>(client: &Client, apps: &'a [AppChanged]) -> (Vec<&'a AppChanged>, Vec<&'a AppChanged>) {
-    let (mut serving, mut moving) = (Vec::new(), Vec::new());
+async fn partition_by_serving<'a>(
+    client: &Client,
+    apps: &'a [AppChanged],
+) -> (Vec<&'a AppChanged>, Vec<&'a AppChanged>) {
+    let (mut serving, mut rolling_out) = (Vec::new(), Vec::new());
     for app in apps {
-        let serves =
-            app.outcome() == Outcome::Unchanged && state(client, app).await.as_deref() == Some("completed");
-        if serves { serving.push(app) } else { moving.push(app) }
+        let is_serving = app.outcome() == Outcome::Unchanged
+            && rollout_state(client, app).await.as_deref() == Some("completed");
+        if is_serving { serving.push(app) } else { rolling_out.push(app) }
     }
-    (serving, moving)
+    (serving, rolling_out)
 }
 
-async fn state(client: &Client, app: &AppChanged) -> Option<String> {
+async fn rollout_state(client: &Client, app: &AppChanged) -> Option<String> {
     let request = WatchRolloutRequest { app: app.app.clone(), generation: app.generation };
-    let opened = client.open(async |channel| fleet(channel).watch_rollout(request.clone()).await).await;
+    let opened =
+        client.open_stream(async |channel| fleet(channel).watch_rollout(request.clone()).await).await;
     let rollout = opened.ok()?.stream.message().await.ok()??;
     Some(rollout.state)
 }
 
-fn applied(apps: &[AppChanged], rollouts: &[Rollout]) -> Value {
-    let one = |app: &AppChanged| {
+fn applied_json(apps: &[AppChanged], rollouts: &[Rollout]) -> Value {
+    let app_json = |app: &AppChanged| {
         let mut object = json::changed(app);
         let rollout = rollouts.iter().find(|rollout| rollout.app == app.app);
         object["rollout"] = rollout.map(json::rollout).unwrap_or_default();
         object
     };
-    json!({ "apps": json::list(apps, one) })
+    json!({ "apps": json::list(apps, app_json) })
 }

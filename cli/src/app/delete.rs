@@ -13,14 +13,14 @@ use tokio::time::{Instant, sleep};
 
 use super::{describe, with_suggestion};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    humanize::{clock_time, plural},
     json,
-    view::{clock, plural},
 };
 
-const POLL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Delete an app and free its ports
 ///
@@ -57,20 +57,20 @@ enum Wait {
     Committed,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     if !args.yes {
-        confirm(&client, shell, &args.app).await?;
+        confirm(&client, globals, &args.app).await?;
     }
     let request = DeleteAppRequest {
         request: Some(client.request_id()),
         app: args.app.clone(),
         if_version: args.if_version,
     };
-    let written = client
-        .write(shell.answer_within(), async |channel| fleet(channel).delete_app(request.clone()).await)
+    let result = client
+        .write(globals.request_timeout(), async |channel| fleet(channel).delete_app(request.clone()).await)
         .await;
-    let changed = match written {
+    let changed = match result {
         Ok(changed) => changed,
         Err(failure) => return Err(with_suggestion(&client, &args.app, failure).await),
     };
@@ -78,36 +78,36 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         format!("✓ {} is being deleted; its sessions may finish", args.app)
     } else {
         let started = Instant::now();
-        let left = tokio::select! {
-            left = wait_for(args.wait, &client, shell, &changed) => left?,
+        let remaining = tokio::select! {
+            remaining = wait_for(args.wait, &client, globals, &changed) => remaining?,
             _ = tokio::signal::ctrl_c() => {
-                shell.output.note("detached; the deletion goes on. Look with: flotilla app list");
+                globals.output.note("detached; the deletion goes on. Look with: flotilla app list");
                 return Ok(Exit::Interrupted);
             }
         };
-        left.verdict(&args.app, &clock(started.elapsed()))
+        remaining.summary(&args.app, &clock_time(started.elapsed()))
     };
-    shell.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
+    globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
     Ok(Exit::Done)
 }
 
-async fn confirm(client: &Client, shell: &Shell, app: &str) -> Result<(), Failure> {
+async fn confirm(client: &Client, globals: &GlobalArgs, app: &str) -> Result<(), Failure> {
     let description = describe(client, app).await?;
     let described = description.app.unwrap_or_default();
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(format!("deleting `{app}` needs --yes when nobody can be asked"))
             .help(format!("flotilla app delete {app} --yes")));
     }
-    shell.output.complain(&format!(
+    globals.output.eprint(&format!(
         "This deletes `{app}` (version {}, {}) from {} and forgets its history.",
         described.version,
         described.listen.join(", "),
         plural(described.nodes_placed as usize, "node")
     ));
-    shell.output.complain("Delete it? [y/N]");
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
-    match answer.trim() {
+    globals.output.eprint("Delete it? [y/N]");
+    let mut input = String::new();
+    io::stdin().lock().read_line(&mut input)?;
+    match input.trim() {
         "y" | "Y" | "yes" => Ok(()),
         _ => Err(Failure::new(Exit::Failed, "nothing was deleted")),
     }
@@ -115,74 +115,80 @@ async fn confirm(client: &Client, shell: &Shell, app: &str) -> Result<(), Failur
 
 /// Waits until the deletion is as far as `wait` asks, and prints its progress. The deletion goes on even while no node
 /// answers, so errors only cost time.
-async fn wait_for(wait: Wait, client: &Client, shell: &Shell, deleted: &AppChanged) -> Result<Left, Failure> {
+async fn wait_for(
+    wait: Wait,
+    client: &Client,
+    globals: &GlobalArgs,
+    deleted: &AppChanged,
+) -> Result<RemainingNodes, Failure> {
     let app = &deleted.app;
-    let deadline = Instant::now() + shell.rollout_within();
-    let mut said = String::new();
+    let deadline = Instant::now() + globals.rollout_timeout();
+    let mut last_progress = String::new();
     loop {
-        let left = look(client, deleted).await;
-        if let Some(left) = left {
-            if left.is_enough(wait) {
-                return Ok(left);
+        let remaining = poll_remaining_nodes(client, deleted).await;
+        if let Some(remaining) = remaining {
+            if remaining.satisfies(wait) {
+                return Ok(remaining);
             }
-            let progress = left.progress();
-            if progress != said {
-                shell.output.note(format!("app={app} phase=deleting {progress}"));
-                said = progress;
+            let progress = remaining.progress();
+            if progress != last_progress {
+                globals.output.note(format!("app={app} phase=deleting {progress}"));
+                last_progress = progress;
             }
         }
-        if Instant::now() + POLL > deadline {
-            let said = if said.is_empty() { String::new() } else { format!(": {said}") };
-            let failure = format!("`{app}` is not deleted within --timeout{said}");
+        if Instant::now() + POLL_INTERVAL > deadline {
+            let last_progress =
+                if last_progress.is_empty() { String::new() } else { format!(": {last_progress}") };
+            let failure = format!("`{app}` is not deleted within --timeout{last_progress}");
             return Err(
                 Failure::new(Exit::Unreachable, failure).help("the deletion goes on: `flotilla app list`")
             );
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Asks which nodes still have something of the app. `None` if no node answers, or one that has not applied the
 /// deletion yet.
-async fn look(client: &Client, deleted: &AppChanged) -> Option<Left> {
+async fn poll_remaining_nodes(client: &Client, deleted: &AppChanged) -> Option<RemainingNodes> {
     let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await.ok()?;
-    let known = apps.apps.iter().find(|known| known.name == deleted.app);
-    match known.map(|known| is_still(known, deleted)) {
+    let listed = apps.apps.iter().find(|listed| listed.name == deleted.app);
+    match listed.map(|listed| delete_state(listed, deleted)) {
         // A new app may have the name, which is free as soon as the deleted app is gone.
-        None | Some(Still::Another) => return Some(Left::default()),
-        Some(Still::NotKnown) => return None,
-        Some(Still::Leaving) => {}
+        None | Some(DeleteState::Recreated) => return Some(RemainingNodes::default()),
+        Some(DeleteState::NotApplied) => return None,
+        Some(DeleteState::Deleting) => {}
     }
     let nodes =
         client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await.ok()?;
     let described = describe(client, &deleted.app).await.ok()?;
-    Some(Left::of(&described.nodes, &nodes.nodes))
+    Some(RemainingNodes::new(&described.nodes, &nodes.nodes))
 }
 
 /// What an app with the name of the deleted one is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Still {
+enum DeleteState {
     /// The deleted app, which nodes are still giving up.
-    Leaving,
+    Deleting,
     /// A new app with the same name.
-    Another,
+    Recreated,
     /// The app before its deletion, which the node that answered has not applied yet.
-    NotKnown,
+    NotApplied,
 }
 
-fn is_still(known: &App, deleted: &AppChanged) -> Still {
-    if known.state == "deleting" {
-        Still::Leaving
-    } else if known.wanted > deleted.generation {
-        Still::Another
+fn delete_state(listed: &App, deleted: &AppChanged) -> DeleteState {
+    if listed.state == "deleting" {
+        DeleteState::Deleting
+    } else if listed.wanted > deleted.generation {
+        DeleteState::Recreated
     } else {
-        Still::NotKnown
+        DeleteState::NotApplied
     }
 }
 
 /// Nodes that still have something of an app that was deleted.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Left {
+struct RemainingNodes {
     /// Nodes where sessions may still finish.
     draining: BTreeSet<String>,
     /// Nodes where only ports are left, which close by themselves.
@@ -191,23 +197,23 @@ struct Left {
     down: BTreeSet<String>,
 }
 
-impl Left {
-    fn of(generations: &[NodeGeneration], nodes: &[Node]) -> Self {
+impl RemainingNodes {
+    fn new(generations: &[NodeGeneration], nodes: &[Node]) -> Self {
         let is_down = |name: &str| nodes.iter().any(|node| node.name == name && node.state == "unreachable");
-        let mut left = Self::default();
+        let mut remaining = Self::default();
         for generation in generations {
             let node = generation.node.clone();
             match generation.desired.as_str() {
-                _ if is_down(&node) => left.down.insert(node),
-                "remove" => left.closing.insert(node),
-                _ => left.draining.insert(node),
+                _ if is_down(&node) => remaining.down.insert(node),
+                "remove" => remaining.closing.insert(node),
+                _ => remaining.draining.insert(node),
             };
         }
-        left.closing.retain(|node| !left.draining.contains(node));
-        left
+        remaining.closing.retain(|node| !remaining.draining.contains(node));
+        remaining
     }
 
-    fn is_enough(&self, wait: Wait) -> bool {
+    fn satisfies(&self, wait: Wait) -> bool {
         self.draining.is_empty() && (self.closing.is_empty() || wait != Wait::Closed)
     }
 
@@ -215,22 +221,22 @@ impl Left {
         if self.draining.is_empty() {
             return "closing its ports".to_owned();
         }
-        format!("draining on {}", names(&self.draining))
+        format!("draining on {}", join_names(&self.draining))
     }
 
-    fn verdict(&self, app: &str, took: &str) -> String {
-        let mut text = format!("✓ {app} is deleted ({took})");
+    fn summary(&self, app: &str, elapsed: &str) -> String {
+        let mut text = format!("✓ {app} is deleted ({elapsed})");
         if !self.closing.is_empty() {
             text += "; its ports are closing";
         }
         if !self.down.is_empty() {
-            text += &format!("\n! down, and to give it back when there again: {}", names(&self.down));
+            text += &format!("\n! down, and to give it back when there again: {}", join_names(&self.down));
         }
         text
     }
 }
 
-fn names(nodes: &BTreeSet<String>) -> String {
+fn join_names(nodes: &BTreeSet<String>) -> String {
     nodes.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
@@ -239,9 +245,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_of_an_app_says_whether_it_is_enough() {
+    fn remaining_nodes_determine_which_wait_conditions_are_met() {
         // Each entry of `given`: a node, what it is asked to do, and whether it is down.
-        let check = |given: &[(&str, &str, bool)], enough: &[Wait], progress: &str, verdict: &str| {
+        let check = |given: &[(&str, &str, bool)], expected_met: &[Wait], progress: &str, summary: &str| {
             let generation = |(node, desired, _): &(&str, &str, bool)| NodeGeneration {
                 node: (*node).to_owned(),
                 desired: (*desired).to_owned(),
@@ -253,11 +259,15 @@ mod tests {
                 ..Node::default()
             };
             let generations: Vec<_> = given.iter().map(generation).collect();
-            let left = Left::of(&generations, &given.iter().map(node).collect::<Vec<_>>());
-            let is: Vec<_> =
-                [Wait::Drained, Wait::Closed].into_iter().filter(|wait| left.is_enough(*wait)).collect();
-            assert_eq!((is.as_slice(), left.progress().as_str()), (enough, progress), "{given:?}");
-            assert_eq!(left.verdict("web", "0:02"), verdict, "{given:?}");
+            let remaining = RemainingNodes::new(&generations, &given.iter().map(node).collect::<Vec<_>>());
+            let met: Vec<_> =
+                [Wait::Drained, Wait::Closed].into_iter().filter(|wait| remaining.satisfies(*wait)).collect();
+            assert_eq!(
+                (met.as_slice(), remaining.progress().as_str()),
+                (expected_met, progress),
+                "{given:?}"
+            );
+            assert_eq!(remaining.summary("web", "0:02"), summary, "{given:?}");
         };
         let closing = "closing its ports";
         let closes = "✓ web is deleted (0:02); its ports are closing";
@@ -284,15 +294,15 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_from_before_the_deletion_and_a_new_app_of_the_same_name_are_told_from_it() {
+    fn a_deleting_app_is_distinguished_from_a_stale_response_and_from_a_recreated_app() {
         let deleted = AppChanged { generation: 7, ..AppChanged::default() };
-        for (state, wanted, still) in [
-            ("deleting", 7, Still::Leaving),
-            ("serving", 7, Still::NotKnown),
-            ("rolling out", 9, Still::Another),
+        for (state, wanted, expected) in [
+            ("deleting", 7, DeleteState::Deleting),
+            ("serving", 7, DeleteState::NotApplied),
+            ("rolling out", 9, DeleteState::Recreated),
         ] {
-            let known = App { state: state.to_owned(), wanted, ..App::default() };
-            assert_eq!(is_still(&known, &deleted), still, "{state} {wanted}");
+            let listed = App { state: state.to_owned(), wanted, ..App::default() };
+            assert_eq!(delete_state(&listed, &deleted), expected, "{state} {wanted}");
         }
     }
 }

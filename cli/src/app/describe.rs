@@ -4,15 +4,16 @@ use flotilla_api::v1::{
     App, AppDescription, HostCertificate, ListCertificatesRequest, NodeGeneration, Rollout,
 };
 
-use super::{describe, history, served};
+use super::{describe, failed_apply, history};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     cert,
     exit::{Exit, Failure},
-    follow, json,
+    follow,
+    humanize::printable,
+    json,
     output::Style,
     table::{self, or_dash, state, text},
-    view::printable,
 };
 
 /// Show one app and its state on each node
@@ -25,11 +26,11 @@ pub(crate) struct Args {
     app: String,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let description = describe(&shell.client(), &args.app).await?;
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let description = describe(&globals.client(), &args.app).await?;
     let zone = jiff::tz::TimeZone::system();
-    let hosts = certificates(&description, shell).await;
-    shell.output.emit(
+    let hosts = host_certificates(&description, globals).await;
+    globals.output.emit(
         "App",
         || {
             let mut value = json::description(&description);
@@ -45,13 +46,13 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
 }
 
 /// The certificate of each host. The rest of the description is of use without them, so a failure is only a note.
-async fn certificates(description: &AppDescription, shell: &Shell) -> Vec<HostCertificate> {
+async fn host_certificates(description: &AppDescription, globals: &GlobalArgs) -> Vec<HostCertificate> {
     let has_tls =
         |app: &&App| app.listen.iter().any(|listen| listen.starts_with("https") || listen.starts_with("tls"));
     let Some(app) = description.app.as_ref().filter(has_tls) else { return Vec::new() };
     let request = ListCertificatesRequest { app: app.name.clone(), ..Default::default() };
-    cert::list(shell, request).await.map(|reply| reply.hosts).unwrap_or_else(|_| {
-        shell.output.note("failed to read the app's certificates; `flotilla cert list` says why");
+    cert::list(globals, request).await.map(|reply| reply.hosts).unwrap_or_else(|_| {
+        globals.output.note("failed to read the app's certificates; `flotilla cert list` says why");
         Vec::new()
     })
 }
@@ -59,27 +60,31 @@ async fn certificates(description: &AppDescription, shell: &Shell) -> Vec<HostCe
 fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone) -> String {
     let app = description.app.clone().unwrap_or_default();
     let serving = if app.serving == 0 { "none".to_owned() } else { app.serving.to_string() };
-    let facts = vec![
-        vec![text("version"), text(served::version(&app))],
+    let summary_rows = vec![
+        vec![text("version"), text(failed_apply::format_version(&app))],
         vec![text("state"), state(&app.state)],
         vec![text("generation"), text(format!("wanted {}, serving {serving}", app.wanted))],
         vec![text("listen"), text(app.listen.join(", "))],
-        vec![text("targets"), text(targets_of(&app))],
+        vec![text("targets"), text(targets_summary(&app))],
         vec![text("policy"), text(&app.policy)],
-        vec![text("nodes"), text(nodes_of(&app))],
+        vec![text("nodes"), text(nodes_summary(&app))],
         vec![text("digest"), text(or_dash(description.digest.get(..12).unwrap_or(&description.digest)))],
     ];
-    let mut parts = vec![format!("{}\n{}", style.bold(&app.name), table::render(style, None, facts))];
+    let mut parts = vec![format!("{}\n{}", style.bold(&app.name), table::render(style, None, summary_rows))];
 
     if !description.nodes.is_empty() {
-        parts.push(nodes(&description.nodes, style));
+        parts.push(render_nodes(&description.nodes, style));
     }
     if let Some(failed) = &app.failed_apply {
         parts.push(format!("{} {}\n", style.yellow("!"), printable(&failed.message)));
     }
     match &description.rollout {
         Some(rollout) if !rollout.finished => {
-            parts.push(format!("{}\n{}\n", follow::head(rollout, style), follow::body(rollout, style)));
+            parts.push(format!(
+                "{}\n{}\n",
+                follow::render_summary(rollout, style),
+                follow::render_progress(rollout, style)
+            ));
         }
         // Says why the newest version is not the one that serves.
         Some(Rollout { to, state, reason, .. })
@@ -96,20 +101,20 @@ fn render(description: &AppDescription, style: Style, zone: &jiff::tz::TimeZone)
 }
 
 /// The targets of the spec, and what people have decided about some of them: `a:1, b:1; b:1 is drained`.
-fn targets_of(app: &App) -> String {
-    let set = app.target_settings.iter().map(|setting| {
+fn targets_summary(app: &App) -> String {
+    let overrides = app.target_settings.iter().map(|setting| {
         let target = printable(&setting.target);
         match (setting.drained_ms, setting.weight) {
             (Some(_), _) => format!("{target} is drained"),
             (None, weight) => format!("{target} has weight {}", weight.unwrap_or(0)),
         }
     });
-    [app.targets.join(", ")].into_iter().chain(set).collect::<Vec<_>>().join("; ")
+    [app.targets.join(", ")].into_iter().chain(overrides).collect::<Vec<_>>().join("; ")
 }
 
 /// How many nodes serve the app, and what a user has scaled it to: `1 of 3 serve; scaled to 2, until: flotilla app
 /// scale web --auto`.
-fn nodes_of(app: &App) -> String {
+fn nodes_summary(app: &App) -> String {
     let serve = if app.unreported { "are asked to serve" } else { "serve" };
     let nodes = format!("{} of {} {serve}", app.nodes_serving, app.nodes_placed);
     let to = match app.scaled_to {
@@ -121,7 +126,7 @@ fn nodes_of(app: &App) -> String {
     format!("{nodes}; scaled to {to}, until: flotilla app scale {} --auto", app.name)
 }
 
-fn nodes(nodes: &[NodeGeneration], style: Style) -> String {
+fn render_nodes(nodes: &[NodeGeneration], style: Style) -> String {
     const COLUMNS: [&str; 9] =
         ["NODE", "GENERATION", "ASKED", "IS", "DIGEST", "PORTS", "PINS", "TARGETS", "PROBES"];
     let row = |node: &NodeGeneration| {
@@ -130,11 +135,11 @@ fn nodes(nodes: &[NodeGeneration], style: Style) -> String {
             text(node.generation.to_string()),
             text(or_dash(&node.desired)),
             state(&node.readiness),
-            text(digest(node)),
+            text(digest_cell(node)),
             text(node.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")),
             text(node.pins.to_string()),
-            text(targets(node)),
-            text(probes(node)),
+            text(targets_cell(node)),
+            text(probes_cell(node)),
         ]
     };
     let mut rendered = table::render(style, Some(&COLUMNS), nodes.iter().map(row).collect());
@@ -162,7 +167,7 @@ fn nodes(nodes: &[NodeGeneration], style: Style) -> String {
 
 /// Digest of the spec that the node really has, because what it was asked for is no proof. A ready or serving node gets
 /// ✓ if this is the spec it was asked for, else ✗.
-fn digest(node: &NodeGeneration) -> String {
+fn digest_cell(node: &NodeGeneration) -> String {
     let short = node.digest.get(..12).unwrap_or(&node.digest);
     match (short.is_empty(), node.digest_matches, node.readiness.as_str()) {
         (true, _, _) => "-".to_owned(),
@@ -173,7 +178,7 @@ fn digest(node: &NodeGeneration) -> String {
 }
 
 /// Number of probes that pass, of all: `2/3 pass`.
-fn probes(node: &NodeGeneration) -> String {
+fn probes_cell(node: &NodeGeneration) -> String {
     if node.probes.is_empty() {
         return "-".to_owned();
     }
@@ -182,7 +187,7 @@ fn probes(node: &NodeGeneration) -> String {
 }
 
 /// Number of endpoints that take traffic, of all that the names of the targets resolved to: `2/3 up`.
-fn targets(node: &NodeGeneration) -> String {
+fn targets_cell(node: &NodeGeneration) -> String {
     if node.targets.is_empty() {
         return "-".to_owned();
     }
@@ -199,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_description_says_what_each_node_does_and_what_troubles_it() {
+    fn a_description_shows_the_state_and_problems_of_each_node() {
         let target = |name: &str, available, detail: &str| TargetStatus {
             target: name.to_owned(),
             resolution: "resolved".to_owned(),

@@ -5,16 +5,16 @@ use flotilla_api::v1::{App, AppDescription, ListAppsRequest};
 use flotilla_spec::{AppSpec, file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{describe, served};
+use super::{describe, failed_apply};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
-    output::Typed,
+    output::OutputArg,
 };
 
 /// Questions that are under way at the same time.
-const ASKED_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 
 /// Print the spec of an app, or of all, as it can be applied again
 #[derive(Debug, clap::Args)]
@@ -35,75 +35,76 @@ pub(crate) struct Args {
     version: Option<u64>,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let Some(app) = &args.app else { return all(shell).await };
-    let description = describe(&shell.client(), app).await?;
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let Some(app) = &args.app else { return print_all(globals).await };
+    let description = describe(&globals.client(), app).await?;
     let canonical = match args.version {
-        None => current(shell, &description),
+        None => current_spec(globals, &description),
         Some(version) => {
             let entry = description.history.iter().find(|entry| entry.version == version);
             &entry.ok_or_else(|| no_such_version(&description, app, version))?.spec
         }
     };
     let spec = || AppSpec::from_json(canonical).context("read the spec that the node sent");
-    let text = match shell.typed {
+    let text = match globals.output_arg {
         // The spec itself and no envelope. `app apply` reads it like the others.
-        Typed::Json => String::from_utf8_lossy(canonical).into_owned(),
-        Typed::Yaml => to_yaml(&spec()?),
-        Typed::Toml | Typed::Table | Typed::Wide | Typed::Short => to_toml(&spec()?),
+        OutputArg::Json => String::from_utf8_lossy(canonical).into_owned(),
+        OutputArg::Yaml => to_yaml(&spec()?),
+        OutputArg::Toml | OutputArg::Table | OutputArg::Wide | OutputArg::Short => to_toml(&spec()?),
     };
-    shell.output.print(&text)?;
+    globals.output.print(&text)?;
     Ok(Exit::Done)
 }
 
 /// All that the fleet has, in the order of their names. One that is deleted meanwhile is left out.
-async fn all(shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+async fn print_all(globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-    let living = listed.apps.iter().filter(|app| app.state != "deleting");
-    let described = stream::iter(living.map(|app| describe(&client, &app.name))).buffered(ASKED_AT_ONCE);
-    let one = async |described: Result<AppDescription, Failure>| match described {
+    let not_deleting = listed.apps.iter().filter(|app| app.state != "deleting");
+    let described =
+        stream::iter(not_deleting.map(|app| describe(&client, &app.name))).buffered(CONCURRENT_REQUESTS_MAX);
+    let parse_spec = async |described: Result<AppDescription, Failure>| match described {
         Ok(description) => {
-            let spec = AppSpec::from_json(current(shell, &description));
+            let spec = AppSpec::from_json(current_spec(globals, &description));
             Ok(Some(spec.context("read a spec that the node sent")?))
         }
         Err(failure) if failure.exit == Exit::NotFound => Ok::<_, Failure>(None),
         Err(failure) => Err(failure),
     };
-    let specs: Vec<Option<AppSpec>> = described.then(one).try_collect().await?;
+    let specs: Vec<Option<AppSpec>> = described.then(parse_spec).try_collect().await?;
     let specs: Vec<AppSpec> = specs.into_iter().flatten().collect();
     if specs.is_empty() {
-        shell.output.note("the fleet has no apps");
+        globals.output.note("the fleet has no apps");
         return Ok(Exit::Done);
     }
-    print_file(&specs, shell)?;
+    print_file(&specs, globals)?;
     Ok(Exit::Done)
 }
 
 /// Prints specs as one file that `app apply` takes.
-pub(crate) fn print_file(specs: &[AppSpec], shell: &Shell) -> Result<(), Failure> {
-    shell.output.print(&match shell.typed {
-        Typed::Json => file_to_json(specs),
-        Typed::Yaml => file_to_yaml(specs),
-        Typed::Toml | Typed::Table | Typed::Wide | Typed::Short => file_to_toml(specs),
+pub(crate) fn print_file(specs: &[AppSpec], globals: &GlobalArgs) -> Result<(), Failure> {
+    globals.output.print(&match globals.output_arg {
+        OutputArg::Json => file_to_json(specs),
+        OutputArg::Yaml => file_to_yaml(specs),
+        OutputArg::Toml | OutputArg::Table | OutputArg::Wide | OutputArg::Short => file_to_toml(specs),
     })
 }
 
 /// The newest spec, or the serving one with a warning if the last apply failed.
-fn current<'a>(shell: &Shell, description: &'a AppDescription) -> &'a [u8] {
+fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescription) -> &'a [u8] {
     if let Some(app) = description.app.as_ref().filter(|app| app.failed_apply.is_some()) {
-        served::warn_of_failed_applies(&shell.output, [app]);
+        failed_apply::warn_of_failed_applies(&globals.output, [app]);
         if app.serving != 0 {
             let App { name, version, .. } = app;
-            shell.output.note(format!(
+            globals.output.note(format!(
                 "this is the serving spec; for the failed one: flotilla app get {name} --version {version}"
             ));
         }
         return &description.spec;
     }
-    match served::instead(description) {
+    match failed_apply::serving_fallback(description) {
         Some((entry, note)) => {
-            shell.output.note(note);
+            globals.output.note(note);
             &entry.spec
         }
         None => &description.spec,

@@ -6,12 +6,12 @@ use serde_json::json;
 
 use super::describe;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
+    humanize::local_time,
     json,
     output::Style,
     table::{self, number, state, text},
-    view::moment,
 };
 
 /// List the versions of an app that it can be rolled back to
@@ -24,12 +24,12 @@ pub(crate) struct Args {
     app: String,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let description = describe(&shell.client(), &args.app).await?;
-    shell.output.emit(
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let description = describe(&globals.client(), &args.app).await?;
+    globals.output.emit(
         "AppHistory",
         || json!({ "app": args.app, "items": json::list(&description.history, json::history_entry) }),
-        |style| render(&description.history, style, shell.output.headers, &TimeZone::system()),
+        |style| render(&description.history, style, globals.output.headers, &TimeZone::system()),
     )?;
     Ok(Exit::Done)
 }
@@ -43,7 +43,7 @@ pub(super) fn render(history: &[HistoryEntry], style: Style, headers: bool, zone
         vec![
             number(entry.version.to_string()),
             number(entry.generation.to_string()),
-            text(moment(entry.time_ms, zone)),
+            text(local_time(entry.time_ms, zone)),
             text(&entry.cause),
             state(&entry.outcome),
         ]
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_version_stands_first() {
+    fn the_newest_version_is_listed_first() {
         let entry = |version, cause: &str, outcome: &str| HistoryEntry {
             version,
             generation: version * 10,

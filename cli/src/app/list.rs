@@ -3,16 +3,16 @@
 use flotilla_api::v1::{App, ListAppsReply, ListAppsRequest};
 use serde_json::json;
 
-use super::served;
+use super::failed_apply;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
     json,
     output::{Format, Output},
-    regions::{self, Part},
-    table::{self, Field, number, state, text},
-    watch::{Answer, watch},
+    regions::{self, RegionOutput},
+    table::{self, TableCell, number, state, text},
+    watch::{CommandOutput, watch},
 };
 
 /// List the apps of the fleet
@@ -27,39 +27,41 @@ pub(crate) struct Args {
     watch: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    if shell.has_regions() {
-        return regions::show(shell, "AppList", args.watch, async |region| {
-            let client = region.shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    if globals.has_regions() {
+        return regions::show(globals, "AppList", args.watch, async |region| {
+            let client = region.globals.client();
             let call = async |channel| fleet(channel).list_apps(ListAppsRequest {}).await;
             let reply = client.read(call).await?;
-            let (columns, rows) = rows(&reply, shell.output.format);
+            let (columns, rows) = rows(&reply, globals.output.format);
             let json = json!({ "index": reply.index, "items": json::list(&reply.apps, json::app) });
-            let (head, tail, exit) = (String::new(), String::new(), Exit::Done);
-            Ok(Part { head, columns: columns.to_vec(), rows, tail, json, exit })
+            let (header, footer, exit) = (String::new(), String::new(), Exit::Done);
+            Ok(RegionOutput { header, columns: columns.to_vec(), rows, footer, json, exit })
         })
         .await;
     }
-    let client = shell.client();
+    let client = globals.client();
     let list = async || client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
-    let answer = |reply: &ListAppsReply| Answer {
+    let to_output = |reply: &ListAppsReply| CommandOutput {
         kind: "AppList",
         json: json!({ "index": reply.index, "items": json::list(&reply.apps, json::app) }),
-        text: render(reply, &shell.output),
+        text: render(reply, &globals.output),
     };
     if args.watch {
-        return watch(&shell.output, async || Ok(answer(&list().await?))).await;
+        return watch(&globals.output, async || Ok(to_output(&list().await?))).await;
     }
     let reply = list().await?;
     let empty = reply.apps.is_empty();
     let unreported = reply.apps.first().is_some_and(|app| app.unreported);
-    let exit = answer(&reply).print(&shell.output)?;
-    served::warn_of_failed_applies(&shell.output, &reply.apps);
+    let exit = to_output(&reply).print(&globals.output)?;
+    failed_apply::warn_of_failed_applies(&globals.output, &reply.apps);
     if unreported {
-        shell.output.note("no leader answers, so this is what the nodes are asked for, not what they report");
+        globals
+            .output
+            .note("no leader answers, so this is what the nodes are asked for, not what they report");
     }
     if empty {
-        shell.output.note("no apps yet: `flotilla app apply -f FILE` makes one");
+        globals.output.note("no apps yet: `flotilla app apply -f FILE` makes one");
     }
     Ok(exit)
 }
@@ -69,30 +71,30 @@ fn render(reply: &ListAppsReply, output: &Output) -> String {
     table::render(output.stdout, output.headers.then_some(columns), rows)
 }
 
-fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<Vec<Field>>) {
+fn rows(reply: &ListAppsReply, format: Format) -> (&'static [&'static str], Vec<Vec<TableCell>>) {
     const COLUMNS: &[&str; 9] =
         &["APP", "VERSION", "STATE", "NODES", "LISTEN", "TARGETS", "POLICY", "WANTED", "SERVING"];
-    let shown = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 2 };
+    let column_count = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 2 };
     let row = |app: &App| {
         let mut row = vec![
             text(&app.name),
-            number(served::version(app)),
+            number(failed_apply::format_version(app)),
             state(&app.state),
-            text(nodes(app)),
+            text(nodes_cell(app)),
             text(app.listen.join(", ")),
-            text(targets(&app.targets, format)),
+            text(targets_cell(&app.targets, format)),
             text(&app.policy),
             number(app.wanted.to_string()),
             number(if app.serving == 0 { "-".to_owned() } else { app.serving.to_string() }),
         ];
-        row.truncate(shown);
+        row.truncate(column_count);
         row
     };
-    (&COLUMNS[..shown], reply.apps.iter().map(row).collect())
+    (&COLUMNS[..column_count], reply.apps.iter().map(row).collect())
 }
 
 /// Nodes that serve the app, of those that have it, as `2/3`. While a user has scaled the app, that number follows.
-fn nodes(app: &App) -> String {
+fn nodes_cell(app: &App) -> String {
     let nodes = format!("{}/{}", app.nodes_serving, app.nodes_placed);
     match app.scaled_to {
         None => nodes,
@@ -102,7 +104,7 @@ fn nodes(app: &App) -> String {
 }
 
 /// The first two targets and how many more there are; all of them in the wide table.
-fn targets(targets: &[String], format: Format) -> String {
+fn targets_cell(targets: &[String], format: Format) -> String {
     match (targets, format) {
         ([first, second, rest @ ..], Format::Table) if !rest.is_empty() => {
             format!("{first}, {second} +{}", rest.len())
@@ -117,7 +119,7 @@ mod tests {
     use crate::output::Style;
 
     #[test]
-    fn apps_are_a_table() {
+    fn apps_are_rendered_as_a_table() {
         let app = |name: &str, serving: u64, state: &str, targets: &[&str]| App {
             name: name.to_owned(),
             version: 12,

@@ -6,33 +6,38 @@ use flotilla_api::v1::{ModuleToCome, PutModuleReply, PutModuleRequest};
 use flotilla_spec::{MODULE_PART_BYTES_MAX, ModuleDigest, Modules};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
 };
 
 /// How many answers may say that nothing more is there than before. Others may bring the same module, and a new leader may
 /// know less than the last one.
-const STANDSTILLS_MAX: usize = 16;
+const STALLS_MAX: usize = 16;
 
 /// Returns when the fleet has all of them.
-pub(crate) async fn bring(shell: &Shell, client: &Client, modules: &Modules) -> Result<(), Failure> {
+pub(crate) async fn upload(globals: &GlobalArgs, client: &Client, modules: &Modules) -> Result<(), Failure> {
     for (digest, code) in modules {
-        one(shell, client, *digest, code).await?;
+        upload_one(globals, client, *digest, code).await?;
     }
     Ok(())
 }
 
 /// What a plan has to know of modules that nobody has brought yet.
-pub(super) fn to_come(modules: &Modules) -> Vec<ModuleToCome> {
-    let one = |(digest, code): (&ModuleDigest, &Arc<[u8]>)| ModuleToCome {
+pub(super) fn pending(modules: &Modules) -> Vec<ModuleToCome> {
+    let to_pending = |(digest, code): (&ModuleDigest, &Arc<[u8]>)| ModuleToCome {
         module: digest.to_string(),
         size: code.len() as u64,
     };
-    modules.iter().map(one).collect()
+    modules.iter().map(to_pending).collect()
 }
 
-async fn one(shell: &Shell, client: &Client, digest: ModuleDigest, code: &[u8]) -> Result<(), Failure> {
+async fn upload_one(
+    globals: &GlobalArgs,
+    client: &Client,
+    digest: ModuleDigest,
+    code: &[u8],
+) -> Result<(), Failure> {
     let put = async |offset: usize, data: &[u8]| -> Result<PutModuleReply, Failure> {
         let request = PutModuleRequest {
             module: digest.to_string(),
@@ -41,24 +46,24 @@ async fn one(shell: &Shell, client: &Client, digest: ModuleDigest, code: &[u8]) 
             data: data.to_vec(),
         };
         let call = async |channel| fleet(channel).put_module(request.clone()).await;
-        client.write(shell.answer_within(), call).await
+        client.write(globals.request_timeout(), call).await
     };
     let mut reply = put(0, &[]).await?;
     if reply.complete {
         return Ok(());
     }
-    let mut standstills = 0;
+    let mut stalls = 0;
     while !reply.complete {
         let offset = usize::try_from(reply.stored).unwrap_or(usize::MAX).min(code.len());
         let end = code.len().min(offset + MODULE_PART_BYTES_MAX);
         let next = put(offset, &code[offset..end]).await?;
-        standstills += usize::from(next.stored <= reply.stored);
-        if standstills > STANDSTILLS_MAX {
+        stalls += usize::from(next.stored <= reply.stored);
+        if stalls > STALLS_MAX {
             let message = format!("the fleet takes no more than {} bytes of module {digest}", next.stored);
             return Err(Failure::new(Exit::Failed, message).help("try again in a moment"));
         }
         reply = next;
     }
-    shell.output.note(format!("brought module {digest} ({} KiB)", code.len().div_ceil(1 << 10)));
+    globals.output.note(format!("brought module {digest} ({} KiB)", code.len().div_ceil(1 << 10)));
     Ok(())
 }

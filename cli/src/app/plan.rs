@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{apply, modules};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
     json,
@@ -34,23 +34,23 @@ pub(crate) struct Args {
     exit_code: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let specs = spec_file::read_all(&args.file, &shell.output)?;
-    let changes = apply::changes(&specs.apps, None)?;
-    let pending = show(&shell.client(), shell, &args.file, changes, &specs.modules).await?;
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let specs = spec_file::read_all(&args.file, &globals.output)?;
+    let changes = apply::app_changes(&specs.apps, None)?;
+    let pending = show(&globals.client(), globals, &args.file, changes, &specs.modules).await?;
     Ok(if args.exit_code && pending { Exit::Pending } else { Exit::Done })
 }
 
 /// Prints the plan, and returns whether it changes anything.
 pub(crate) async fn show(
     client: &Client,
-    shell: &Shell,
+    globals: &GlobalArgs,
     files: &[String],
     apps: Vec<AppChange>,
     modules: &Modules,
 ) -> Result<bool, Failure> {
-    let reply = ask(client, apps, modules).await?;
-    shell.output.emit(
+    let reply = fetch(client, apps, modules).await?;
+    globals.output.emit(
         "Plan",
         || {
             json!({
@@ -62,41 +62,41 @@ pub(crate) async fn show(
         },
         |style| render(&reply, style),
     )?;
-    let pending = reply.apps.iter().filter(|plan| changes_something(plan)).count();
+    let pending = reply.apps.iter().filter(|plan| has_changes(plan)).count();
     if pending > 0 {
-        shell.output.note(next(&reply, files, pending));
+        globals.output.note(apply_hint(&reply, files, pending));
     }
     Ok(pending > 0)
 }
 
-pub(super) async fn ask(
+pub(super) async fn fetch(
     client: &Client,
     apps: Vec<AppChange>,
     modules: &Modules,
 ) -> Result<PlanAppsReply, Failure> {
-    let request = PlanAppsRequest { apps, modules: modules::to_come(modules) };
+    let request = PlanAppsRequest { apps, modules: modules::pending(modules) };
     client.read(async |channel| fleet(channel).plan_apps(request.clone()).await).await
 }
 
 pub(super) fn render(reply: &PlanAppsReply, style: Style) -> String {
     let mut lines = Vec::new();
     for plan in &reply.apps {
-        lines.push(head(plan, reply, style));
+        lines.push(render_heading(plan, reply, style));
         let width = plan.changes.iter().map(|change| change.field.chars().count()).max().unwrap_or(0);
-        lines.extend(plan.changes.iter().map(|change| field(change, width, style)));
-        lines.extend(nodes(plan));
+        lines.extend(plan.changes.iter().map(|change| render_field(change, width, style)));
+        lines.extend(render_nodes(plan));
         if !plan.rollout.is_empty() {
             lines.push(format!("  rollout   {}", plan.rollout));
         }
         lines.extend(plan.warnings.iter().map(|warning| format!("{} {warning}", style.yellow("!"))));
     }
-    let pending = reply.apps.iter().filter(|plan| changes_something(plan)).count();
+    let pending = reply.apps.iter().filter(|plan| has_changes(plan)).count();
     let noun = if pending == 1 { "app changes" } else { "apps change" };
     lines.push(format!("{pending} {noun}, {} unchanged.", reply.apps_unchanged));
     lines.join("\n")
 }
 
-fn head(plan: &AppPlan, reply: &PlanAppsReply, style: Style) -> String {
+fn render_heading(plan: &AppPlan, reply: &PlanAppsReply, style: Style) -> String {
     let app = style.bold(&plan.app);
     let against = style.dim(&format!("(against {}, index {})", reply.cluster, reply.index));
     match plan.outcome() {
@@ -112,7 +112,7 @@ fn head(plan: &AppPlan, reply: &PlanAppsReply, style: Style) -> String {
     }
 }
 
-fn field(change: &FieldChange, width: usize, style: Style) -> String {
+fn render_field(change: &FieldChange, width: usize, style: Style) -> String {
     let field = format!("{:width$}", change.field);
     match (change.before.as_str(), change.after.as_str()) {
         ("", after) => format!("    {field}   {}", style.green(&format!("+ {after}"))),
@@ -122,7 +122,7 @@ fn field(change: &FieldChange, width: usize, style: Style) -> String {
 }
 
 /// One line for all nodes with the same change class and the same ports.
-fn nodes(plan: &AppPlan) -> Vec<String> {
+fn render_nodes(plan: &AppPlan) -> Vec<String> {
     let mut groups: Vec<(&str, &[u32], Vec<&str>)> = Vec::new();
     for node in &plan.nodes {
         match groups.iter_mut().find(|(class, ports, _)| *class == node.change_class && *ports == node.ports)
@@ -135,14 +135,14 @@ fn nodes(plan: &AppPlan) -> Vec<String> {
         let ports = ports.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
         let noun = if ports.contains(',') { "ports" } else { "port" };
         let on = if ports.is_empty() { String::new() } else { format!("; {noun} {ports}") };
-        format!("  {}   {class}: {}{on}", names.join(" "), meaning(class))
+        format!("  {}   {class}: {}{on}", names.join(" "), describe_class(class))
     };
     groups.into_iter().map(line).collect()
 }
 
 /// Explains the change classes of a node, such as `C3+C4`, in words.
-fn meaning(class: &str) -> String {
-    let one = |class: &str| match class {
+fn describe_class(class: &str) -> String {
+    let describe_one = |class: &str| match class {
         "C0" => "swap, nothing closes",
         "C2" => "socket options in place, nothing closes",
         "C5" => "bind the new address, close the old one after its drain",
@@ -152,14 +152,14 @@ fn meaning(class: &str) -> String {
         "leave" => "the app leaves",
         _ => "see `flotilla app plan --help`",
     };
-    class.split('+').map(one).collect::<Vec<_>>().join(", ")
+    class.split('+').map(describe_one).collect::<Vec<_>>().join(", ")
 }
 
-fn changes_something(plan: &AppPlan) -> bool {
+fn has_changes(plan: &AppPlan) -> bool {
     plan.outcome() != Outcome::Unchanged
 }
 
-fn next(reply: &PlanAppsReply, files: &[String], pending: usize) -> String {
+fn apply_hint(reply: &PlanAppsReply, files: &[String], pending: usize) -> String {
     let reads_stdin = files.iter().any(|file| file == "-");
     let files: String = files.iter().map(|file| format!(" -f {file}")).collect();
     match reply.apps.as_slice() {
@@ -225,13 +225,13 @@ mod tests {
 1 app changes, 14 unchanged.";
         assert_eq!(render(&reply, Style::PLAIN), expected);
         assert_eq!(
-            next(&reply, &["web.toml".to_owned()], 1),
+            apply_hint(&reply, &["web.toml".to_owned()], 1),
             "Apply exactly this with:  flotilla app apply -f web.toml --if-version 12"
         );
     }
 
     #[test]
-    fn an_unchanged_app_is_said_to_be_unchanged() {
+    fn an_unchanged_app_is_shown_as_unchanged() {
         let plan = AppPlan {
             app: "web".to_owned(),
             outcome: Outcome::Unchanged.into(),

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::with_suggestion;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
     json,
@@ -23,8 +23,8 @@ pub(crate) struct Args {
     app: Option<String>,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let app = args.app.unwrap_or_default();
     let request = ListPortsRequest { app: app.clone() };
     let listed = client.read(async |channel| fleet(channel).list_ports(request.clone()).await).await;
@@ -32,10 +32,10 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         Ok(reply) => reply.ports,
         Err(failure) => return Err(with_suggestion(&client, &app, failure).await),
     };
-    shell.output.emit(
+    globals.output.emit(
         "PortList",
         || json!({ "items": json::list(&ports, json::port) }),
-        |_| render(&ports, &shell.output),
+        |_| render(&ports, &globals.output),
     )?;
     Ok(Exit::Done)
 }

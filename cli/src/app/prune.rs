@@ -13,63 +13,63 @@ use serde_json::json;
 
 use super::plan;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    humanize::plural,
     json, spec_file,
-    view::plural,
 };
 
 /// The apps to delete, each at the version that was shown.
-pub(super) struct Pruning {
-    surplus: Vec<App>,
+pub(super) struct PrunePlan {
+    to_delete: Vec<App>,
     /// Everything that would happen, as text for people.
     plan: String,
 }
 
 /// Checks that only whole folders are given: of a single file nobody can say that apps outside of it are not wanted.
-pub(crate) fn check_folders(typed: &[String]) -> Result<(), Failure> {
-    for name in typed {
+pub(crate) fn check_directories(given: &[String]) -> Result<(), Failure> {
+    for name in given {
         let path = Path::new(name);
         if name == "-" || !path.is_dir() {
             return Err(Failure::usage(format!("--prune is for whole folders, and {name} is none"))
                 .help("it deletes every app of the fleet that the folder does not have"));
         }
-        let below = fs::read_dir(path).map_err(|err| Failure::usage(format!("read {name}: {err}")))?;
-        for entry in below {
-            let below = entry.map_err(|err| Failure::usage(format!("read {name}: {err}")))?.path();
-            let is_named = typed.iter().any(|typed| is_same(Path::new(typed), &below));
-            let is_hidden = spec_file::is_hidden(&below);
-            if below.is_dir() && !is_hidden && !is_named && spec_file::has_specs(&below) {
-                let below = below.display();
+        let nested = fs::read_dir(path).map_err(|err| Failure::usage(format!("read {name}: {err}")))?;
+        for entry in nested {
+            let nested = entry.map_err(|err| Failure::usage(format!("read {name}: {err}")))?.path();
+            let is_named = given.iter().any(|given| is_same_path(Path::new(given), &nested));
+            let is_hidden = spec_file::is_hidden(&nested);
+            if nested.is_dir() && !is_hidden && !is_named && spec_file::has_specs(&nested) {
+                let nested = nested.display();
                 return Err(Failure::usage(format!(
-                    "{below} has specs, too, and folders in a folder are not read"
+                    "{nested} has specs, too, and folders in a folder are not read"
                 ))
-                .help(format!("name it as well, or its apps would be deleted: -f {name} -f {below}")));
+                .help(format!("name it as well, or its apps would be deleted: -f {name} -f {nested}")));
             }
         }
     }
     Ok(())
 }
 
-fn is_same(one: &Path, other: &Path) -> bool {
+fn is_same_path(one: &Path, other: &Path) -> bool {
     one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
 }
 
 /// Finds out what would change and which apps would be deleted, and prints that for `dry_run`.
 pub(super) async fn plan(
     client: &Client,
-    shell: &Shell,
+    globals: &GlobalArgs,
     specs: &Specs,
     changes: Vec<AppChange>,
     dry_run: bool,
-) -> Result<Pruning, Failure> {
-    let wanted: BTreeSet<&str> = specs.apps.iter().map(|spec| spec.name.as_str()).collect();
+) -> Result<PrunePlan, Failure> {
+    let desired: BTreeSet<&str> = specs.apps.iter().map(|spec| spec.name.as_str()).collect();
     let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-    let is_surplus =
-        |app: &App| !app.is_out_of_scope && app.state != "deleting" && !wanted.contains(app.name.as_str());
-    let surplus: Vec<App> = listed.apps.into_iter().filter(is_surplus).collect();
-    let reply = plan::ask(client, changes, &specs.modules).await.map_err(|failure| match surplus.as_slice() {
+    let should_delete =
+        |app: &App| !app.is_out_of_scope && app.state != "deleting" && !desired.contains(app.name.as_str());
+    let to_delete: Vec<App> = listed.apps.into_iter().filter(should_delete).collect();
+    let reply = plan::fetch(client, changes, &specs.modules).await.map_err(|failure| match to_delete.as_slice() {
         // The port or the name of an app that is to go is free only when its last connection has had its time.
         [first, ..] if failure.code.as_deref() == Some("E0201") => failure.help(format!(
             "if it is one that the folder does not have any more, delete that first: flotilla app delete {} --wait=closed",
@@ -77,12 +77,12 @@ pub(super) async fn plan(
         )),
         _ => failure,
     })?;
-    let text = |style| format!("{}\n{}", plan::render(&reply, style), deletions(&surplus));
+    let text = |style| format!("{}\n{}", plan::render(&reply, style), render_deletions(&to_delete));
     if !dry_run {
-        let plan = text(shell.output.stderr);
-        return Ok(Pruning { surplus, plan });
+        let plan = text(globals.output.stderr);
+        return Ok(PrunePlan { to_delete, plan });
     }
-    shell.output.emit(
+    globals.output.emit(
         "Plan",
         || {
             json!({
@@ -90,80 +90,86 @@ pub(super) async fn plan(
                 "index": reply.index,
                 "apps": json::list(&reply.apps, json::plan),
                 "appsUnchanged": reply.apps_unchanged,
-                "appsDeleted": json::list(&surplus, |app| json!({ "app": app.name, "version": app.version })),
+                "appsDeleted": json::list(&to_delete, |app| json!({ "app": app.name, "version": app.version })),
             })
         },
         text,
     )?;
-    Ok(Pruning { surplus, plan: String::new() })
+    Ok(PrunePlan { to_delete, plan: String::new() })
 }
 
-pub(crate) fn deletions(surplus: &[App]) -> String {
-    if surplus.is_empty() {
+pub(crate) fn render_deletions(to_delete: &[App]) -> String {
+    if to_delete.is_empty() {
         return "No app is deleted: the folder has all of them.".to_owned();
     }
     let line = |app: &App| {
         let nodes = plural(app.nodes_placed as usize, "node");
         format!("- {}   deleted   version {}, {}, on {nodes}\n", app.name, app.version, app.listen.join(" "))
     };
-    let lines: String = surplus.iter().map(line).collect();
-    format!("{lines}{} deleted, with their past versions.", plural(surplus.len(), "app"))
+    let lines: String = to_delete.iter().map(line).collect();
+    format!("{lines}{} deleted, with their past versions.", plural(to_delete.len(), "app"))
 }
 
-impl Pruning {
+impl PrunePlan {
     pub(super) fn is_empty(&self) -> bool {
-        self.surplus.is_empty()
+        self.to_delete.is_empty()
     }
 
     /// Shows the plan, and asks before any app is deleted, unless `yes` is set.
-    pub(super) fn confirm(&self, shell: &Shell, yes: bool) -> Result<(), Failure> {
+    pub(super) fn confirm(&self, globals: &GlobalArgs, yes: bool) -> Result<(), Failure> {
         if yes || self.is_empty() {
-            shell.output.note(&self.plan);
+            globals.output.note(&self.plan);
             return Ok(());
         }
-        shell.output.complain(&self.plan);
-        let what = plural(self.surplus.len(), "app");
+        globals.output.eprint(&self.plan);
+        let what = plural(self.to_delete.len(), "app");
         if !io::stdin().is_terminal() {
             return Err(Failure::usage(format!("--prune would delete {what}, and nobody can be asked"))
                 .help("look with --dry-run; --yes does it without a question"));
         }
         eprintln!("Apply this, and delete {what}? [y/N]");
-        let mut answer = String::new();
-        io::stdin().lock().read_line(&mut answer)?;
-        match answer.trim() {
+        let mut input = String::new();
+        io::stdin().lock().read_line(&mut input)?;
+        match input.trim() {
             "y" | "Y" | "yes" => Ok(()),
             _ => Err(Failure::new(Exit::Failed, "nothing was changed")),
         }
     }
 
-    pub(super) async fn delete(self, client: &Client, shell: &Shell) -> Result<Vec<AppChanged>, Failure> {
-        delete(self.surplus, client, shell).await
+    pub(super) async fn delete(
+        self,
+        client: &Client,
+        globals: &GlobalArgs,
+    ) -> Result<Vec<AppChanged>, Failure> {
+        delete(self.to_delete, client, globals).await
     }
 }
 
 /// Deletes apps. Fails at the first one that somebody has changed meanwhile.
 pub(crate) async fn delete(
-    surplus: Vec<App>,
+    to_delete: Vec<App>,
     client: &Client,
-    shell: &Shell,
+    globals: &GlobalArgs,
 ) -> Result<Vec<AppChanged>, Failure> {
     let mut deleted = Vec::new();
-    for app in surplus {
+    for app in to_delete {
         let request = DeleteAppRequest {
             request: Some(client.request_id()),
             app: app.name.clone(),
             if_version: Some(app.version),
         };
-        let written = client
-            .write(shell.answer_within(), async |channel| fleet(channel).delete_app(request.clone()).await)
+        let result = client
+            .write(globals.request_timeout(), async |channel| {
+                fleet(channel).delete_app(request.clone()).await
+            })
             .await;
-        match written {
+        match result {
             Ok(changed) => deleted.push(changed),
             // Somebody else has deleted the app already.
             Err(failure) if failure.exit == Exit::NotFound => continue,
             Err(failure) => return Err(failure),
         }
-        shell.output.note(format!("✓ {} is being deleted; its sessions may finish", app.name));
+        globals.output.note(format!("✓ {} is being deleted; its sessions may finish", app.name));
     }
     Ok(deleted)
 }
@@ -173,19 +179,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_folders_can_say_what_is_not_wanted() {
+    fn prune_accepts_only_complete_directories() {
         let home = tempfile::tempdir().unwrap();
         let path = |name: &str| home.path().join(name).display().to_string();
-        let check = |typed: &[&str]| {
-            let typed: Vec<String> = typed.iter().map(|name| path(name)).collect();
-            check_folders(&typed).map_err(|failure| failure.message)
+        let check = |given: &[&str]| {
+            let given: Vec<String> = given.iter().map(|name| path(name)).collect();
+            check_directories(&given).map_err(|failure| failure.message)
         };
         fs::create_dir_all(home.path().join("apps/more")).unwrap();
         fs::write(home.path().join("apps/web.toml"), "").unwrap();
         assert_eq!(check(&["apps"]), Ok(()));
         assert!(check(&["apps/web.toml"]).unwrap_err().contains("--prune is for whole folders"));
         assert!(check(&["gone"]).unwrap_err().contains("--prune is for whole folders"));
-        assert!(check_folders(&["-".to_owned()]).is_err());
+        assert!(check_directories(&["-".to_owned()]).is_err());
         // The apps in the inner folder would be taken for deleted ones.
         fs::write(home.path().join("apps/more/mail.yaml"), "").unwrap();
         assert!(check(&["apps"]).unwrap_err().contains("more has specs, too"));

@@ -5,10 +5,10 @@ use serde_json::json;
 
 use super::with_suggestion;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
-    follow::{Followed, Until, follow},
+    follow::{RolloutRef, WaitUntil, follow},
     json,
 };
 
@@ -34,32 +34,32 @@ pub(crate) struct Args {
     no_wait: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let mut client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let mut client = globals.client();
     let request = RollbackAppRequest {
         request: Some(client.request_id()),
         app: args.app.clone(),
         to: args.to,
         if_version: args.if_version,
     };
-    let written = client
-        .write(shell.answer_within(), async |channel| fleet(channel).rollback_app(request.clone()).await)
+    let result = client
+        .write(globals.request_timeout(), async |channel| fleet(channel).rollback_app(request.clone()).await)
         .await;
-    let changed = match written {
+    let changed = match result {
         Ok(changed) => changed,
         Err(failure) => return Err(with_suggestion(&client, &args.app, failure).await),
     };
     if args.no_wait {
         let text = format!("✓ {}: version {} is on its way", changed.app, changed.version);
-        shell.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
+        globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
         return Ok(Exit::Done);
     }
-    let followed = Followed { app: changed.app.clone(), generation: changed.generation };
-    let followings = follow(shell, &mut client, vec![followed], Until::Finished).await?;
-    shell.output.json("AppChanged", || {
+    let followed = RolloutRef { app: changed.app.clone(), generation: changed.generation };
+    let watched = follow(globals, &mut client, vec![followed], WaitUntil::Finished).await?;
+    globals.output.json("AppChanged", || {
         let mut object = json::changed(&changed);
-        object["rollout"] = followings.rollouts.first().map(json::rollout).unwrap_or_else(|| json!(null));
+        object["rollout"] = watched.rollouts.first().map(json::rollout).unwrap_or_else(|| json!(null));
         object
     })?;
-    Ok(followings.exit)
+    Ok(watched.exit)
 }

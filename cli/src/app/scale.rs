@@ -5,11 +5,11 @@ use serde_json::json;
 
 use super::{describe, with_suggestion};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    humanize::plural,
     json,
-    view::plural,
 };
 
 /// Set on how many nodes an app runs, whatever its spec says
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     /// Name of the app
     app: String,
     /// Number of nodes, or `all` that match the placement of the app
-    #[arg(value_name = "N|all", value_parser = replicas, required_unless_present = "auto", conflicts_with = "auto")]
+    #[arg(value_name = "N|all", value_parser = parse_replicas, required_unless_present = "auto", conflicts_with = "auto")]
     replicas: Option<u32>,
     /// Return to what the spec says
     #[arg(long)]
@@ -35,18 +35,18 @@ pub(crate) struct Args {
     if_version: Option<u64>,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let request = ScaleAppRequest {
         request: Some(client.request_id()),
         app: args.app.clone(),
         replicas: args.replicas,
         if_version: args.if_version,
     };
-    let written = client
-        .write(shell.answer_within(), async |channel| fleet(channel).scale_app(request.clone()).await)
+    let result = client
+        .write(globals.request_timeout(), async |channel| fleet(channel).scale_app(request.clone()).await)
         .await;
-    let changed = match written {
+    let changed = match result {
         Ok(changed) => changed,
         Err(failure) => return Err(with_suggestion(&client, &args.app, failure).await),
     };
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         document["nodesFit"] = json!(app.as_ref().map(|app| app.nodes_fit));
         document
     };
-    shell.output.emit("AppChanged", document, |_| text)?;
+    globals.output.emit("AppChanged", document, |_| text)?;
     Ok(Exit::Done)
 }
 
@@ -72,19 +72,20 @@ fn render(changed: &AppChanged, replicas: Option<u32>, app: Option<&App>) -> Str
     };
     let already = if changed.outcome() == Outcome::Unchanged { " already" } else { "" };
     // A node of an older version does not report how many nodes fit: the number is 0 then.
-    let fit = app.map(|app| app.nodes_fit).filter(|fit| *fit > 0);
-    let beyond = match (replicas, fit) {
-        (Some(count), Some(fit)) if count > fit => {
-            let there = if fit == 1 { "is only 1".to_owned() } else { format!("are only {fit}") };
-            format!(", and there {there} for it: it takes further ones as they join")
+    let eligible = app.map(|app| app.nodes_fit).filter(|eligible| *eligible > 0);
+    let shortfall = match (replicas, eligible) {
+        (Some(count), Some(eligible)) if count > eligible => {
+            let only_eligible =
+                if eligible == 1 { "is only 1".to_owned() } else { format!("are only {eligible}") };
+            format!(", and there {only_eligible} for it: it takes further ones as they join")
         }
         (_, _) => String::new(),
     };
-    format!("✓ {name} {to}{already}{beyond}; see: flotilla app ports {name}")
+    format!("✓ {name} {to}{already}{shortfall}; see: flotilla app ports {name}")
 }
 
 /// Reads `all` or a number of nodes. The protocol writes `all` as 0.
-fn replicas(text: &str) -> Result<u32, String> {
+fn parse_replicas(text: &str) -> Result<u32, String> {
     match text {
         "all" => Ok(0),
         _ => match text.parse() {
@@ -99,10 +100,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_nodes_than_there_are_is_said() {
+    fn scaling_beyond_the_eligible_nodes_is_reported() {
         let changed = AppChanged { app: "web".to_owned(), ..AppChanged::default() };
         let app = |nodes_fit| App { nodes_fit, ..App::default() };
-        for (replicas, app, said) in [
+        for (replicas, app, expected) in [
             (Some(1), Some(app(3)), "✓ web is scaled to 1 node; see"),
             (Some(3), Some(app(3)), "✓ web is scaled to 3 nodes; see"),
             (Some(3), None, "✓ web is scaled to 3 nodes; see"),
@@ -116,14 +117,14 @@ mod tests {
             (None, Some(app(3)), "✓ web is scaled by its spec again; see"),
         ] {
             let text = render(&changed, replicas, app.as_ref());
-            assert!(text.starts_with(said), "{text}");
+            assert!(text.starts_with(expected), "{text}");
         }
     }
 
     #[test]
     fn replicas_are_a_number_or_all() {
-        assert_eq!(replicas("all"), Ok(0));
-        assert_eq!(replicas("3"), Ok(3));
-        assert!(replicas("0").is_err() && replicas("most").is_err());
+        assert_eq!(parse_replicas("all"), Ok(0));
+        assert_eq!(parse_replicas("3"), Ok(3));
+        assert!(parse_replicas("0").is_err() && parse_replicas("most").is_err());
     }
 }

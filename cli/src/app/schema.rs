@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use flotilla_spec::REFERENCE;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
     output::Format,
 };
@@ -28,18 +28,18 @@ pub(crate) struct Args {
     file: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
-    let text = match shell.output.format {
+pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let text = match globals.output.format {
         Format::Json => format!("{:#}\n", json::schema()),
         Format::Table | Format::Wide => REFERENCE.to_owned(),
     };
     let Some(path) = &args.file else {
-        shell.output.print(&text)?;
+        globals.output.print(&text)?;
         return Ok(Exit::Done);
     };
     let created =
         fs::File::create_new(path).and_then(|mut file| std::io::Write::write_all(&mut file, text.as_bytes()));
     created.map_err(|err| Failure::new(Exit::Failed, format!("write {}: {err}", path.display())))?;
-    shell.output.note(format!("wrote {}", path.display()));
+    globals.output.note(format!("wrote {}", path.display()));
     Ok(Exit::Done)
 }

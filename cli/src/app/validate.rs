@@ -4,7 +4,7 @@ use flotilla_spec::{AppSpec, CheckKind, Listen};
 use serde_json::{Value, json};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
     output::Style,
     spec_file,
@@ -25,8 +25,8 @@ pub(crate) struct Args {
     file: Vec<String>,
 }
 
-pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
-    let output = &shell.output;
+pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let output = &globals.output;
     let apps = spec_file::read(&args.file, output)?;
     spec_file::warn(&apps, output);
     output.emit(
@@ -42,7 +42,7 @@ fn document(app: &AppSpec) -> Value {
         "name": app.name.as_str(),
         "listen": app.listen.iter().map(Listen::short).collect::<Vec<_>>(),
         "targets": target_count(app),
-        "check": check(app),
+        "check": health_check_label(app),
     })
 }
 
@@ -50,11 +50,16 @@ fn render(apps: &[AppSpec], headers: bool, style: Style) -> String {
     let columns = ["APP", "LISTEN", "TARGETS", "CHECK"];
     let rows = apps.iter().map(|app| {
         let ports = app.listen.iter().map(Listen::short).collect::<Vec<_>>().join(" ");
-        vec![text(app.name.as_str()), text(ports), number(target_count(app).to_string()), text(check(app))]
+        vec![
+            text(app.name.as_str()),
+            text(ports),
+            number(target_count(app).to_string()),
+            text(health_check_label(app)),
+        ]
     });
     let table = table::render(style, headers.then_some(&columns), rows.collect());
     let (count, ports) = (apps.len(), apps.iter().map(|app| app.listen.len()).sum::<usize>());
-    let summary = format!("✓ valid: {}, {}", counted(count, "app"), counted(ports, "port"));
+    let summary = format!("✓ valid: {}, {}", pluralize(count, "app"), pluralize(ports, "port"));
     format!("{table}{}\n", style.green(&summary))
 }
 
@@ -62,7 +67,7 @@ fn target_count(app: &AppSpec) -> usize {
     app.targets.len() + app.pool.values().map(|pool| pool.targets.len()).sum::<usize>()
 }
 
-fn check(app: &AppSpec) -> &str {
+fn health_check_label(app: &AppSpec) -> &str {
     match app.check.kind {
         CheckKind::Auto if app.is_udp() => "udp",
         CheckKind::Auto | CheckKind::Tcp => "tcp",
@@ -73,7 +78,7 @@ fn check(app: &AppSpec) -> &str {
     }
 }
 
-fn counted(count: usize, noun: &str) -> String {
+fn pluralize(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
@@ -84,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_names_what_each_app_is_about() {
+    fn the_summary_lists_the_ports_targets_and_check_of_each_app() {
         let text = "
 [[app]]
 name = 'web'

@@ -6,21 +6,21 @@ use clap::Subcommand;
 use flotilla_api::v1::{Balancer, BalancerStatus, PutBalancerRequest, balancer};
 use tokio::time::{Instant, sleep};
 
-use super::list::balancers;
+use super::list::fetch_balancers;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
     json,
 };
 
 /// How long to wait until the leader has reached a new balancer, which may be starting.
-const FIRST_LOOK: Duration = Duration::from_secs(3);
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two checks of a new balancer.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum AddCommand {
     Haproxy(Haproxy),
     Envoy(Envoy),
     Nginx(Nginx),
@@ -29,7 +29,7 @@ pub(crate) enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-struct Common {
+struct CommonArgs {
     /// Name of the balancer in the fleet: a-z, 0-9 and `-`
     name: String,
     /// App that the balancer is told about; may be repeated [default: all apps, later ones too]
@@ -58,7 +58,7 @@ struct Common {
   flotilla balancer add haproxy edge --address /run/haproxy/admin.sock --node n1 --backend 'be_{app}'")]
 pub(crate) struct Haproxy {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// The `stats socket` of HAProxy: HOST:PORT, or a path, which needs --node
     #[arg(long, value_name = "ADDRESS")]
     address: String,
@@ -88,7 +88,7 @@ pub(crate) struct Haproxy {
   flotilla balancer add envoy mesh --port 7403 --admin 10.0.0.9:9901")]
 pub(crate) struct Envoy {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Port that each node opens for the Envoys
     #[arg(long)]
     port: u16,
@@ -108,7 +108,7 @@ pub(crate) struct Envoy {
   flotilla balancer add nginx local --node n1 --min-interval 5s")]
 pub(crate) struct Nginx {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Node on whose machine nginx runs
     #[arg(long)]
     node: String,
@@ -124,7 +124,7 @@ pub(crate) struct Nginx {
   flotilla balancer add agent-check edge-agents --port 7402")]
 pub(crate) struct AgentCheck {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Port that each node opens for the checks
     #[arg(long)]
     port: u16,
@@ -138,7 +138,7 @@ pub(crate) struct AgentCheck {
   flotilla balancer add tcp-check web-check --port 7410 --app web --closes-on-drain")]
 pub(crate) struct TcpCheck {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Port that each node opens for the checks
     #[arg(long)]
     port: u16,
@@ -148,21 +148,21 @@ pub(crate) struct TcpCheck {
     closes_on_drain: bool,
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(command: AddCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     use balancer::Kind;
-    let (common, kind) = match verb {
-        Verb::Haproxy(Haproxy { common, address, node, backend, prefix, options }) => {
+    let (common, kind) = match command {
+        AddCommand::Haproxy(Haproxy { common, address, node, backend, prefix, options }) => {
             let node = node.unwrap_or_default();
             (common, Kind::Haproxy(balancer::Haproxy { address, node, backend, prefix, options }))
         }
-        Verb::Envoy(Envoy { common, port, admin }) => {
+        AddCommand::Envoy(Envoy { common, port, admin }) => {
             (common, Kind::Envoy(balancer::Envoy { port: port.into(), admin }))
         }
-        Verb::Nginx(Nginx { common, node }) => (common, Kind::Nginx(balancer::Nginx { node })),
-        Verb::AgentCheck(AgentCheck { common, port }) => {
+        AddCommand::Nginx(Nginx { common, node }) => (common, Kind::Nginx(balancer::Nginx { node })),
+        AddCommand::AgentCheck(AgentCheck { common, port }) => {
             (common, Kind::AgentCheck(balancer::AgentCheck { port: port.into() }))
         }
-        Verb::TcpCheck(TcpCheck { common, port, closes_on_drain }) => {
+        AddCommand::TcpCheck(TcpCheck { common, port, closes_on_drain }) => {
             (common, Kind::TcpCheck(balancer::TcpCheck { port: port.into(), closes_on_drain }))
         }
     };
@@ -173,44 +173,44 @@ pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
         min_interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
         kind: Some(kind),
     };
-    let client = shell.client();
+    let client = globals.client();
     let request = PutBalancerRequest {
         request: Some(client.request_id()),
         balancer: Some(balancer.clone()),
         replace: common.replace,
     };
     client
-        .write(shell.answer_within(), async |channel| fleet(channel).put_balancer(request.clone()).await)
+        .write(globals.request_timeout(), async |channel| fleet(channel).put_balancer(request.clone()).await)
         .await?;
-    let seen = first_look(&client, &balancer.name).await;
-    let why = seen.filter(|seen| seen.state == "failing").map(|seen| seen.problems.join("; "));
-    shell.output.emit(
+    let status = wait_for_first_sync(&client, &balancer.name).await;
+    let reason = status.filter(|status| status.state == "failing").map(|status| status.problems.join("; "));
+    globals.output.emit(
         "BalancerAdded",
         || json::balancer(&balancer),
-        |style| match &why {
+        |style| match &reason {
             None => format!("{} balancer {} is told where apps serve", style.green("✓"), balancer.name),
-            Some(why) => format!(
-                "{} balancer {} is told where apps serve as soon as it can be reached: {why}",
+            Some(reason) => format!(
+                "{} balancer {} is told where apps serve as soon as it can be reached: {reason}",
                 style.yellow("!"),
                 balancer.name
             ),
         },
     )?;
-    shell.output.note(format!("See how it is with:  flotilla balancer describe {}", balancer.name));
+    globals.output.note(format!("See how it is with:  flotilla balancer describe {}", balancer.name));
     Ok(Exit::Done)
 }
 
 /// Status of the balancer once the leader has reached it, or has tried for a while; `None` if no node can say.
-async fn first_look(client: &Client, name: &str) -> Option<BalancerStatus> {
-    let until = Instant::now() + FIRST_LOOK;
+async fn wait_for_first_sync(client: &Client, name: &str) -> Option<BalancerStatus> {
+    let deadline = Instant::now() + FIRST_SYNC_TIMEOUT;
     loop {
-        let all = balancers(client).await.ok()?;
-        let named =
+        let all = fetch_balancers(client).await.ok()?;
+        let has_name =
             |status: &BalancerStatus| status.balancer.as_ref().is_some_and(|known| known.name == name);
-        let status = all.into_iter().find(named)?;
-        if !matches!(status.state.as_str(), "unknown" | "failing") || Instant::now() >= until {
+        let status = all.into_iter().find(has_name)?;
+        if !matches!(status.state.as_str(), "unknown" | "failing") || Instant::now() >= deadline {
             return Some(status);
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

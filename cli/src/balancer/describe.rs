@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 
 use flotilla_api::v1::BalancerStatus;
 
-use super::list::{balancers, kind, problems};
+use super::list::{fetch_balancers, format_kind, problems};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
+    humanize::age,
     json,
     output::Output,
     table::{self, or_dash, state, text},
-    view::age,
 };
 
 /// Show which servers a load balancer should have, and which it was seen to have
@@ -23,30 +23,30 @@ pub(crate) struct Args {
     name: String,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let all = balancers(&shell.client()).await?;
-    let named = |status: &&BalancerStatus| {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let all = fetch_balancers(&globals.client()).await?;
+    let has_name = |status: &&BalancerStatus| {
         status.balancer.as_ref().is_some_and(|balancer| balancer.name == args.name)
     };
-    let Some(status) = all.iter().find(named) else {
+    let Some(status) = all.iter().find(has_name) else {
         return Err(Failure::new(Exit::NotFound, format!("there is no balancer `{}`", args.name))
             .code("E0320")
             .help("`flotilla balancer list` shows what there is"));
     };
-    shell.output.emit("Balancer", || json::balancer_status(status), |_| render(status, &shell.output))?;
+    globals.output.emit("Balancer", || json::balancer_status(status), |_| render(status, &globals.output))?;
     Ok(Exit::Done)
 }
 
 fn render(status: &BalancerStatus, output: &Output) -> String {
     let balancer = status.balancer.clone().unwrap_or_default();
     let apps = if balancer.apps.is_empty() { "all apps".to_owned() } else { balancer.apps.join(", ") };
-    let mut shown =
-        format!("{}   {}   {apps}   {}\n", balancer.name, kind(balancer.kind.as_ref()), status.state);
+    let mut out =
+        format!("{}   {}   {apps}   {}\n", balancer.name, format_kind(balancer.kind.as_ref()), status.state);
     if let Some(ms) = status.observed_age_ms {
-        let _infallible = writeln!(shown, "seen {} ago, {} changes by this leader", age(ms), status.pushes);
+        let _infallible = writeln!(out, "seen {} ago, {} changes by this leader", age(ms), status.pushes);
     }
     for problem in problems(status) {
-        let _infallible = writeln!(shown, "! {problem}");
+        let _infallible = writeln!(out, "! {problem}");
     }
     if !status.servers.is_empty() {
         let rows = status.servers.iter().map(|server| {
@@ -59,8 +59,8 @@ fn render(status: &BalancerStatus, output: &Output) -> String {
             ]
         });
         let columns = ["SERVICE", "NODE", "ADDRESS", "WANTED", "SEEN"];
-        shown += "\n";
-        shown += &table::render(output.stdout, output.headers.then_some(&columns[..]), rows.collect());
+        out += "\n";
+        out += &table::render(output.stdout, output.headers.then_some(&columns[..]), rows.collect());
     }
     if !status.clients.is_empty() {
         let rows = status.clients.iter().map(|client| {
@@ -74,8 +74,8 @@ fn render(status: &BalancerStatus, output: &Output) -> String {
             ]
         });
         let columns = ["CLIENT", "THROUGH", "STREAM", "SENT", "ACKNOWLEDGED", "REFUSED"];
-        shown += "\n";
-        shown += &table::render(output.stdout, output.headers.then_some(&columns[..]), rows.collect());
+        out += "\n";
+        out += &table::render(output.stdout, output.headers.then_some(&columns[..]), rows.collect());
     }
-    shown
+    out
 }

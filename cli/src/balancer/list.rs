@@ -4,14 +4,14 @@ use flotilla_api::v1::{BalancerServer, BalancerStatus, ListBalancersRequest, bal
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    humanize::age,
     json,
     output::{Format, Output},
     table::{self, number, or_dash, state, text},
-    view::age,
-    watch::{Answer, watch},
+    watch::{CommandOutput, watch},
 };
 
 /// List the load balancers that are told where apps serve, and whether they are up to date
@@ -26,26 +26,26 @@ pub(crate) struct Args {
     watch: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
-    let ask = async || {
-        let balancers = balancers(&client).await?;
-        Ok(Answer {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
+    let fetch = async || {
+        let balancers = fetch_balancers(&client).await?;
+        Ok(CommandOutput {
             kind: "BalancerList",
             json: json!({ "items": json::list(&balancers, json::balancer_status) }),
-            text: render(&balancers, &shell.output),
+            text: render(&balancers, &globals.output),
         })
     };
-    if args.watch { watch(&shell.output, ask).await } else { ask().await?.print(&shell.output) }
+    if args.watch { watch(&globals.output, fetch).await } else { fetch().await?.print(&globals.output) }
 }
 
-pub(super) async fn balancers(client: &Client) -> Result<Vec<BalancerStatus>, Failure> {
-    let ask = async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await;
-    Ok(client.read(ask).await?.balancers)
+pub(super) async fn fetch_balancers(client: &Client) -> Result<Vec<BalancerStatus>, Failure> {
+    let call = async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await;
+    Ok(client.read(call).await?.balancers)
 }
 
 /// Kind of a balancer and where it is, such as `haproxy 10.0.0.9:9999`.
-pub(super) fn kind(kind: Option<&Kind>) -> String {
+pub(super) fn format_kind(kind: Option<&Kind>) -> String {
     match kind {
         Some(Kind::Haproxy(haproxy)) => format!("haproxy {}", haproxy.address),
         Some(Kind::Envoy(envoy)) => format!("envoy :{}", envoy.port),
@@ -61,10 +61,10 @@ fn render(balancers: &[BalancerStatus], output: &Output) -> String {
     let row = |status: &BalancerStatus| {
         let balancer = status.balancer.clone().unwrap_or_default();
         let apps = if balancer.apps.is_empty() { "all".to_owned() } else { balancer.apps.join(",") };
-        let as_wanted = status.servers.iter().filter(|server| server.seen == "ready").count();
+        let ready_count = status.servers.iter().filter(|server| server.seen == "ready").count();
         let servers = match status.clients.len() {
-            0 => format!("{as_wanted}/{}", status.servers.len()),
-            clients => format!("{as_wanted}/{} ({clients} connected)", status.servers.len()),
+            0 => format!("{ready_count}/{}", status.servers.len()),
+            clients => format!("{ready_count}/{} ({clients} connected)", status.servers.len()),
         };
         let ago = |ms: Option<u64>| ms.map_or("-".to_owned(), |ms| format!("{} ago", age(ms)));
         let problem = match (problems(status).as_slice(), output.format) {
@@ -74,7 +74,7 @@ fn render(balancers: &[BalancerStatus], output: &Output) -> String {
         };
         vec![
             text(&balancer.name),
-            text(kind(balancer.kind.as_ref())),
+            text(format_kind(balancer.kind.as_ref())),
             text(apps),
             state(&status.state),
             number(servers),
@@ -89,26 +89,29 @@ fn render(balancers: &[BalancerStatus], output: &Output) -> String {
 /// The problems of a balancer, each in one line, so that nobody has to look further to know why its state is not "in
 /// sync".
 pub(super) fn problems(status: &BalancerStatus) -> Vec<String> {
-    let said = status.problems.iter().map(|problem| problem.split_whitespace().collect::<Vec<_>>().join(" "));
-    let said: Vec<String> = said.collect();
+    let reported =
+        status.problems.iter().map(|problem| problem.split_whitespace().collect::<Vec<_>>().join(" "));
+    let reported: Vec<String> = reported.collect();
     match status.state.as_str() {
-        _ if !said.is_empty() => said,
+        _ if !reported.is_empty() => reported,
         "waiting" => vec!["no client has connected yet".to_owned()],
         "drifting" => {
-            let behind = status.servers.iter().filter(|server| !is_as_wanted(server));
-            behind
-                .map(|one| format!("{} of {} is {}, not {}", one.node, one.service, one.seen, one.wanted))
+            let drifting = status.servers.iter().filter(|server| !is_in_desired_state(server));
+            drifting
+                .map(|entry| {
+                    format!("{} of {} is {}, not {}", entry.node, entry.service, entry.seen, entry.wanted)
+                })
                 .collect()
         }
-        _ => said,
+        _ => reported,
     }
 }
 
-fn is_as_wanted(server: &BalancerServer) -> bool {
-    let seen = server.seen.as_str();
+fn is_in_desired_state(server: &BalancerServer) -> bool {
+    let observed = server.seen.as_str();
     match server.wanted.as_str() {
-        "ready" => matches!(seen, "ready" | "failing"),
-        "drain" | "down" => matches!(seen, "drain" | "maint" | "absent"),
+        "ready" => matches!(observed, "ready" | "failing"),
+        "drain" | "down" => matches!(observed, "drain" | "maint" | "absent"),
         _ => true,
     }
 }
@@ -121,8 +124,9 @@ mod tests {
     use crate::output::Style;
 
     #[test]
-    fn a_balancer_that_is_not_in_sync_says_why() {
-        let server = |seen: &str| BalancerServer { seen: seen.to_owned(), ..BalancerServer::default() };
+    fn a_balancer_that_is_not_in_sync_shows_the_reason() {
+        let server =
+            |observed: &str| BalancerServer { seen: observed.to_owned(), ..BalancerServer::default() };
         let haproxy = balancer::Haproxy { address: "10.0.0.9:9999".to_owned(), ..Default::default() };
         let statuses = [
             BalancerStatus {
@@ -167,12 +171,12 @@ agents    agent-check :7402      all   asks          0/0  -         -       -
     }
 
     #[test]
-    fn a_balancer_that_is_behind_says_where_and_one_line_is_one_problem() {
-        let server = |node: &str, wanted: &str, seen: &str| BalancerServer {
+    fn drifting_servers_are_listed_and_each_problem_is_one_line() {
+        let server = |node: &str, desired: &str, observed: &str| BalancerServer {
             service: "web".to_owned(),
             node: node.to_owned(),
-            wanted: wanted.to_owned(),
-            seen: seen.to_owned(),
+            wanted: desired.to_owned(),
+            seen: observed.to_owned(),
             ..BalancerServer::default()
         };
         let servers = vec![

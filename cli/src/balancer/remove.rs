@@ -4,7 +4,7 @@ use flotilla_api::v1::RemoveBalancerRequest;
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
 };
@@ -20,13 +20,15 @@ pub(crate) struct Args {
     name: String,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let request = RemoveBalancerRequest { request: Some(client.request_id()), name: args.name.clone() };
     client
-        .write(shell.answer_within(), async |channel| fleet(channel).remove_balancer(request.clone()).await)
+        .write(globals.request_timeout(), async |channel| {
+            fleet(channel).remove_balancer(request.clone()).await
+        })
         .await?;
-    shell.output.emit(
+    globals.output.emit(
         "BalancerRemoved",
         || json!({ "name": args.name }),
         |style| {

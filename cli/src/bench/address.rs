@@ -26,12 +26,12 @@ pub(super) enum Family {
 }
 
 impl Address {
-    pub(super) fn parse(typed: &str) -> Result<Self, String> {
-        if typed.starts_with("https://") {
+    pub(super) fn parse(input: &str) -> Result<Self, String> {
+        if input.starts_with("https://") {
             return Err("TLS is not supported yet".to_owned());
         }
-        let (authority, path) = match typed.strip_prefix("http://") {
-            None => (typed, None),
+        let (authority, path) = match input.strip_prefix("http://") {
+            None => (input, None),
             Some(rest) => match rest.find('/') {
                 None => (rest, Some("/".to_owned())),
                 Some(slash) => (&rest[..slash], Some(rest[slash..].to_owned())),
@@ -71,7 +71,7 @@ impl Address {
         let found = lookup_host((self.host.as_str(), self.port))
             .await
             .map_err(|error| Failure::new(Exit::Unreachable, format!("resolve {}: {error}", self.host)))?;
-        let found: Vec<_> = found.filter(|address| family.has(address.ip())).collect();
+        let found: Vec<_> = found.filter(|address| family.includes(address.ip())).collect();
         match found.is_empty() {
             false => Ok(found),
             true => Err(Failure::new(Exit::Unreachable, format!("{} has no {family} address", self.host))),
@@ -80,7 +80,7 @@ impl Address {
 }
 
 impl Family {
-    fn has(self, address: IpAddr) -> bool {
+    fn includes(self, address: IpAddr) -> bool {
         match self {
             Self::Any => true,
             Self::V4 => address.is_ipv4(),
@@ -113,8 +113,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_read_as_people_type_it() {
-        for (typed, host, port, path) in [
+    fn addresses_are_parsed_in_their_usual_forms() {
+        for (input, host, port, path) in [
             ("127.0.0.1:80", "127.0.0.1", 80, None),
             ("localhost:8080", "localhost", 8080, None),
             ("[::1]:80", "::1", 80, None),
@@ -122,20 +122,20 @@ mod tests {
             ("http://shop.example", "shop.example", 80, Some("/")),
             ("http://[::1]/a?b", "::1", 80, Some("/a?b")),
         ] {
-            let address = Address::parse(typed).unwrap();
+            let address = Address::parse(input).unwrap();
             let expected = Address { host: host.to_owned(), port, path: path.map(str::to_owned) };
-            assert_eq!(address, expected, "{typed}");
+            assert_eq!(address, expected, "{input}");
         }
-        for typed in ["localhost", "::1:80", ":80", "a:0", "a:99999", "https://a", "[::1]", ""] {
-            assert!(Address::parse(typed).is_err(), "{typed}");
+        for input in ["localhost", "::1:80", ":80", "a:0", "a:99999", "https://a", "[::1]", ""] {
+            assert!(Address::parse(input).is_err(), "{input}");
         }
     }
 
     #[tokio::test]
-    async fn only_addresses_of_the_wanted_family_are_used() {
+    async fn only_addresses_of_the_requested_family_are_used() {
         let address = Address::parse("127.0.0.1:80").unwrap();
         assert_eq!(address.resolve(Family::V4).await.unwrap(), ["127.0.0.1:80".parse().unwrap()]);
-        let refused = address.resolve(Family::V6).await.unwrap_err();
-        assert_eq!(refused.message, "127.0.0.1 has no IPv6 address");
+        let failure = address.resolve(Family::V6).await.unwrap_err();
+        assert_eq!(failure.message, "127.0.0.1 has no IPv6 address");
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct Http {
 
 /// What kind of failure ended an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Class {
+pub(super) enum ErrorClass {
     Refused,
     Reset,
     Timeout,
@@ -50,8 +50,8 @@ pub(super) enum Class {
 
 /// The failure of one exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Fault {
-    pub(super) class: Class,
+pub(super) struct ExchangeError {
+    pub(super) class: ErrorClass,
     pub(super) detail: String,
 }
 
@@ -61,14 +61,14 @@ pub(super) enum Connection {
 }
 
 /// The line that asks a target for its name.
-const WHO: &str = "whoami\n";
+const WHOAMI_LINE: &str = "whoami\n";
 /// Longest name that is read, in bytes. A name is a short word; a target that sends more is not answering the question.
 const NAME_BYTES_MAX: u64 = 256;
 
 impl Connection {
     /// Connects to the first address that accepts the connection.
-    pub(super) async fn open(addresses: &[SocketAddr], protocol: &Protocol) -> Result<Self, Fault> {
-        let stream = connect(addresses).await.map_err(|error| Fault::io("connect", &error))?;
+    pub(super) async fn open(addresses: &[SocketAddr], protocol: &Protocol) -> Result<Self, ExchangeError> {
+        let stream = connect(addresses).await.map_err(|error| ExchangeError::io("connect", &error))?;
         match protocol {
             Protocol::Echo { payload_bytes, is_identifying } => Ok(Self::Echo {
                 stream: BufReader::new(stream),
@@ -79,7 +79,7 @@ impl Connection {
             Protocol::Http(http) => {
                 let (sender, connection) = http1::handshake(TokioIo::new(stream))
                     .await
-                    .map_err(|error| Fault::hyper("connect", &error))?;
+                    .map_err(|error| ExchangeError::hyper("connect", &error))?;
                 let mut driver = JoinSet::new();
                 // An error of the connection is also reported to the request that waits on it.
                 driver.spawn(async move { drop(connection.await) });
@@ -90,7 +90,7 @@ impl Connection {
 
     /// Asks for the name of the target before the first payload, so that the time for it is not counted into an
     /// exchange. Without a payload this does nothing, because the question itself is the exchange.
-    pub(super) async fn introduce(&mut self) -> Result<(), Fault> {
+    pub(super) async fn identify_target(&mut self) -> Result<(), ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 1.., is_identifying: true, target } => {
                 *target = identify(stream).await?;
@@ -102,7 +102,7 @@ impl Connection {
 
     /// Makes one exchange and returns the name of the target that answered, when it is known. `seed` makes each payload
     /// another one than the last, so that a late answer to the last one is not taken for an answer to this.
-    pub(super) async fn exchange(&mut self, seed: u64) -> Result<Option<String>, Fault> {
+    pub(super) async fn exchange(&mut self, seed: u64) -> Result<Option<String>, ExchangeError> {
         match self {
             Self::Echo { stream, payload_bytes: 0, .. } => identify(stream).await,
             Self::Echo { stream, payload_bytes, target, .. } => {
@@ -114,7 +114,7 @@ impl Connection {
     }
 
     /// Whether the server has said that it will take no further request.
-    pub(super) async fn is_over(&mut self) -> bool {
+    pub(super) async fn is_closed(&mut self) -> bool {
         match self {
             Self::Echo { .. } => false,
             Self::Http { sender, .. } => sender.ready().await.is_err(),
@@ -137,23 +137,23 @@ async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 /// Asks the target for its name. `None` when it sends the question back, as an echo server does.
-async fn identify(stream: &mut BufReader<TcpStream>) -> Result<Option<String>, Fault> {
-    let identifying = |error: io::Error| Fault::io("whoami", &error);
-    stream.write_all(WHO.as_bytes()).await.map_err(identifying)?;
+async fn identify(stream: &mut BufReader<TcpStream>) -> Result<Option<String>, ExchangeError> {
+    let whoami_error = |error: io::Error| ExchangeError::io("whoami", &error);
+    stream.write_all(WHOAMI_LINE.as_bytes()).await.map_err(whoami_error)?;
     let mut line = Vec::new();
-    stream.take(NAME_BYTES_MAX).read_until(b'\n', &mut line).await.map_err(identifying)?;
+    stream.take(NAME_BYTES_MAX).read_until(b'\n', &mut line).await.map_err(whoami_error)?;
     if !line.ends_with(b"\n") {
         let detail = format!("whoami: {} bytes and no line came back", line.len());
-        return Err(Fault { class: Class::Truncated, detail });
+        return Err(ExchangeError { class: ErrorClass::Truncated, detail });
     }
     let name = String::from_utf8_lossy(&line);
     let name = name.trim();
-    Ok((name != WHO.trim() && !name.is_empty()).then(|| name.to_owned()))
+    Ok((name != WHOAMI_LINE.trim() && !name.is_empty()).then(|| name.to_owned()))
 }
 
 /// Sends a payload and checks that it comes back. Sends and receives at the same time, because a payload that fits in
 /// no buffer would otherwise wait for itself.
-async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), Fault> {
+async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), ExchangeError> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let send = async {
         writer.write_all(payload).await?;
@@ -164,14 +164,15 @@ async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), F
         let mut chunk = vec![0; payload.len().min(64 * 1024)];
         while received < payload.len() {
             let want = chunk.len().min(payload.len() - received);
-            let count = reader.read(&mut chunk[..want]).await.map_err(|error| Fault::io("read", &error))?;
+            let count =
+                reader.read(&mut chunk[..want]).await.map_err(|error| ExchangeError::io("read", &error))?;
             if count == 0 {
                 let detail = format!("{received} of {} bytes came back", payload.len());
-                return Err(Fault { class: Class::Truncated, detail });
+                return Err(ExchangeError { class: ErrorClass::Truncated, detail });
             }
             if chunk[..count] != payload[received..received + count] {
                 let detail = format!("other bytes than sent, from byte {received} on");
-                return Err(Fault { class: Class::Mismatch, detail });
+                return Err(ExchangeError { class: ErrorClass::Mismatch, detail });
             }
             received += count;
         }
@@ -185,7 +186,7 @@ async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), F
         received = &mut receive => received,
         sent = &mut send => match sent {
             Ok(()) => receive.await,
-            Err(error) => receive.await.and(Err(Fault::io("write", &error))),
+            Err(error) => receive.await.and(Err(ExchangeError::io("write", &error))),
         },
     }
 }
@@ -194,7 +195,7 @@ async fn request(
     sender: &mut SendRequest<Full<Bytes>>,
     http: &Http,
     seed: u64,
-) -> Result<Option<String>, Fault> {
+) -> Result<Option<String>, ExchangeError> {
     let body = if http.body_bytes == 0 { Vec::new() } else { payload(seed, http.body_bytes) };
     let method = if body.is_empty() { Method::GET } else { Method::POST };
     let request = Request::builder()
@@ -202,15 +203,19 @@ async fn request(
         .uri(&http.path)
         .header(HOST, &http.host)
         .body(Full::new(Bytes::from(body)))
-        .map_err(|error| Fault { class: Class::Other, detail: format!("request: {error}") })?;
-    let response = sender.send_request(request).await.map_err(|error| Fault::hyper("request", &error))?;
+        .map_err(|error| ExchangeError { class: ErrorClass::Other, detail: format!("request: {error}") })?;
+    let response =
+        sender.send_request(request).await.map_err(|error| ExchangeError::hyper("request", &error))?;
     let (head, mut body) = response.into_parts();
     // The body is read to its end, because one that breaks off is a failure, too.
     while let Some(frame) = body.frame().await {
-        drop(frame.map_err(|error| Fault::hyper("response", &error))?);
+        drop(frame.map_err(|error| ExchangeError::hyper("response", &error))?);
     }
     if !(200..400).contains(&head.status.as_u16()) {
-        return Err(Fault { class: Class::BadStatus, detail: format!("status {}", head.status) });
+        return Err(ExchangeError {
+            class: ErrorClass::BadStatus,
+            detail: format!("status {}", head.status),
+        });
     }
     let name = head.headers.get("x-target").or_else(|| head.headers.get("x-served-by"));
     Ok(name.and_then(|name| name.to_str().ok()).map(str::to_owned))
@@ -219,58 +224,58 @@ async fn request(
 /// A payload of printable characters that ends with its only line break: a target that reads lines sees all of it, and
 /// never the line `whoami`.
 fn payload(seed: u64, bytes: u32) -> Vec<u8> {
-    const WORDS: &[u8; 32] = b"0123456789ABCDEFGHIJKLMNOPQRSTUV";
+    const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHIJKLMNOPQRSTUV";
     let mut state = seed;
     let mut payload: Vec<u8> = (1..bytes)
         .map(|_| {
             // Knuth's linear congruential generator for 64 bits (MMIX); its high bits are the random ones.
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            WORDS[usize::try_from(state >> 59).expect("five bits")]
+            ALPHABET[usize::try_from(state >> 59).expect("five bits")]
         })
         .collect();
     payload.push(b'\n');
     payload
 }
 
-impl Fault {
+impl ExchangeError {
     pub(super) fn timeout(after: std::time::Duration) -> Self {
         Self {
-            class: Class::Timeout,
+            class: ErrorClass::Timeout,
             detail: format!("no answer within {}", humantime::format_duration(after)),
         }
     }
 
-    fn io(doing: &str, error: &io::Error) -> Self {
-        Self { class: class_of(error), detail: format!("{doing}: {error}") }
+    fn io(operation: &str, error: &io::Error) -> Self {
+        Self { class: class_of(error), detail: format!("{operation}: {error}") }
     }
 
-    fn hyper(doing: &str, error: &hyper::Error) -> Self {
+    fn hyper(operation: &str, error: &hyper::Error) -> Self {
         let io = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
         let class = match io {
             Some(io) => class_of(io),
             None if error.is_incomplete_message() || error.is_canceled() || error.is_closed() => {
-                Class::Truncated
+                ErrorClass::Truncated
             }
-            None => Class::Other,
+            None => ErrorClass::Other,
         };
-        Self { class, detail: format!("{doing}: {error}") }
+        Self { class, detail: format!("{operation}: {error}") }
     }
 }
 
-fn class_of(error: &io::Error) -> Class {
+fn class_of(error: &io::Error) -> ErrorClass {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => Class::Refused,
+        io::ErrorKind::ConnectionRefused => ErrorClass::Refused,
         io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionAborted => {
-            Class::Reset
+            ErrorClass::Reset
         }
-        io::ErrorKind::TimedOut => Class::Timeout,
-        io::ErrorKind::UnexpectedEof => Class::Truncated,
-        _ => Class::Other,
+        io::ErrorKind::TimedOut => ErrorClass::Timeout,
+        io::ErrorKind::UnexpectedEof => ErrorClass::Truncated,
+        _ => ErrorClass::Other,
     }
 }
 
-impl Class {
-    pub(super) fn word(self) -> &'static str {
+impl ErrorClass {
+    pub(super) fn label(self) -> &'static str {
         match self {
             Self::Refused => "refused",
             Self::Reset => "reset",

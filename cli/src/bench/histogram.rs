@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_of_a_hundred_times_are_those_times() {
+    fn percentiles_of_a_hundred_samples_match_the_samples() {
         let (mut odd, mut even) = (Histogram::default(), Histogram::default());
         for millis in 1..=100 {
             let half = if millis % 2 == 0 { &mut even } else { &mut odd };
@@ -57,8 +57,8 @@ mod tests {
         assert_eq!((odd.count(), odd.min()), (100, Duration::from_millis(1)));
         for percent in [50, 90, 99, 100] {
             let exact = Duration::from_millis(percent.into());
-            let told = odd.percentile(percent);
-            assert!(told >= exact && told <= exact.mul_f64(1.001), "p{percent}: {told:?}");
+            let reported = odd.percentile(percent);
+            assert!(reported >= exact && reported <= exact.mul_f64(1.001), "p{percent}: {reported:?}");
         }
         assert_eq!(Histogram::default().percentile(50), Duration::ZERO);
     }

@@ -9,7 +9,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    exchange::{Class, Connection, Fault, Protocol},
+    exchange::{Connection, ErrorClass, ExchangeError, Protocol},
     histogram::Histogram,
 };
 
@@ -34,22 +34,22 @@ pub(super) struct Load {
 
 /// The counts of one client, or of all.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct LoadStats {
     pub(super) elapsed: Duration,
     pub(super) succeeded: u64,
     /// How long it took until a connection stood.
-    pub(super) connecting: Histogram,
+    pub(super) connect_latency: Histogram,
     /// How long exchanges took, from the first byte sent to the last received; at a given rate from when the exchange
     /// was due.
-    pub(super) exchanging: Histogram,
+    pub(super) exchange_latency: Histogram,
     /// Number of exchanges by the name of the target that answered. Those whose target is not known are left out.
     pub(super) targets: BTreeMap<String, u64>,
-    pub(super) faults: BTreeMap<Class, Faults>,
+    pub(super) errors: BTreeMap<ErrorClass, ErrorStats>,
 }
 
 /// The failures of one class.
 #[derive(Debug, Default)]
-pub(super) struct Faults {
+pub(super) struct ErrorStats {
     pub(super) count: u64,
     /// Message of the first failure.
     pub(super) example: String,
@@ -59,13 +59,15 @@ pub(super) struct Faults {
 const TARGETS_MAX: usize = 10_000;
 
 /// Runs a load. It ends when there were enough exchanges, when the time is over, or soon after `stop`.
-pub(super) async fn run(load: Load, stop: CancellationToken) -> Tally {
+pub(super) async fn run(load: Load, stop: CancellationToken) -> LoadStats {
     let start = Instant::now();
     let load = Rc::new(load);
-    let taken = Rc::new(Cell::new(0));
+    let next_exchange = Rc::new(Cell::new(0));
     let clients = LocalSet::new();
-    let tallies: Vec<_> = (0..load.connections)
-        .map(|_| clients.spawn_local(client(Rc::clone(&load), Rc::clone(&taken), start, stop.clone())))
+    let tasks: Vec<_> = (0..load.connections)
+        .map(|_| {
+            clients.spawn_local(run_client(Rc::clone(&load), Rc::clone(&next_exchange), start, stop.clone()))
+        })
         .collect();
     // An exchange that is under way at the end is dropped.
     let end = load.duration.map(|duration| start + duration);
@@ -75,13 +77,13 @@ pub(super) async fn run(load: Load, stop: CancellationToken) -> Tally {
             None => std::future::pending().await,
         }
     };
-    let mut all = Tally::default();
-    let counting = async {
-        for tally in tallies {
-            all.merge(tally.await.expect("a client neither panics nor is aborted"));
+    let mut total = LoadStats::default();
+    let collect_stats = async {
+        for stats in tasks {
+            total.merge(stats.await.expect("a client neither panics nor is aborted"));
         }
     };
-    let ending = async {
+    let stop_at_deadline = async {
         timer.await;
         stop.cancel();
         std::future::pending::<()>().await;
@@ -90,109 +92,114 @@ pub(super) async fn run(load: Load, stop: CancellationToken) -> Tally {
         .run_until(async {
             // Both arms live to the end of the select: the second only ever asks the first to finish.
             tokio::select! {
-                () = counting => {}
-                () = ending => {}
+                () = collect_stats => {}
+                () = stop_at_deadline => {}
             }
         })
         .await;
-    all.elapsed = start.elapsed();
-    all
+    total.elapsed = start.elapsed();
+    total
 }
 
-async fn client(load: Rc<Load>, taken: Rc<Cell<u64>>, start: Instant, stop: CancellationToken) -> Tally {
-    let mut tally = Tally::default();
+async fn run_client(
+    load: Rc<Load>,
+    next_exchange: Rc<Cell<u64>>,
+    start: Instant,
+    stop: CancellationToken,
+) -> LoadStats {
+    let mut stats = LoadStats::default();
     let mut connection = None;
-    while let Some(number) = take(&load, &taken) {
+    while let Some(number) = claim_exchange(&load, &next_exchange) {
         let due = load.rate.map(|rate| start + Duration::from_secs_f64(number as f64 / f64::from(rate)));
         // Cancel-safe: a dropped exchange takes its connection with it and is not counted.
         let outcome = tokio::select! {
             biased;
-            () = stop.cancelled() => return tally,
-            outcome = one(&load, &mut connection, number, due, &mut tally.connecting) => outcome,
+            () = stop.cancelled() => return stats,
+            outcome = run_exchange(&load, &mut connection, number, due, &mut stats.connect_latency) => outcome,
         };
         match outcome {
-            Ok((time, target)) => tally.succeed(time, target),
-            Err(fault) => {
+            Ok((time, target)) => stats.record_success(time, target),
+            Err(error) => {
                 connection = None;
-                tally.fail(fault);
+                stats.record_error(error);
             }
         }
         // Clients that never wait for anything would not let the timer run.
         tokio::task::consume_budget().await;
     }
-    tally
+    stats
 }
 
 /// Takes the number of the next exchange; `None` when none is left.
-fn take(load: &Load, taken: &Cell<u64>) -> Option<u64> {
-    let number = taken.get();
+fn claim_exchange(load: &Load, next_exchange: &Cell<u64>) -> Option<u64> {
+    let number = next_exchange.get();
     if load.exchanges.is_some_and(|exchanges| number >= exchanges) {
         return None;
     }
-    taken.set(number + 1);
+    next_exchange.set(number + 1);
     Some(number)
 }
 
-async fn one(
+async fn run_exchange(
     load: &Load,
-    kept: &mut Option<Connection>,
+    current: &mut Option<Connection>,
     number: u64,
     due: Option<Instant>,
-    connecting: &mut Histogram,
-) -> Result<(Duration, Option<String>), Fault> {
+    connect_latency: &mut Histogram,
+) -> Result<(Duration, Option<String>), ExchangeError> {
     if let Some(due) = due {
         sleep_until(due).await;
     }
-    if load.is_reconnecting || timeout(load.timeout, has_ended(kept)).await.unwrap_or(true) {
-        *kept = None;
+    if load.is_reconnecting || timeout(load.timeout, is_connection_closed(current)).await.unwrap_or(true) {
+        *current = None;
     }
-    let connection = match kept {
+    let connection = match current {
         Some(connection) => connection,
         None => {
-            let begun = Instant::now();
+            let started = Instant::now();
             let opening = timeout(load.timeout, Connection::open(&load.addresses, &load.protocol));
-            let opened = opening.await.map_err(|_| Fault::timeout(load.timeout))??;
-            connecting.record(begun.elapsed());
-            let connection = kept.insert(opened);
-            let introducing = timeout(load.timeout, connection.introduce());
-            introducing.await.map_err(|_| Fault::timeout(load.timeout))??;
+            let opened = opening.await.map_err(|_| ExchangeError::timeout(load.timeout))??;
+            connect_latency.record(started.elapsed());
+            let connection = current.insert(opened);
+            let identifying = timeout(load.timeout, connection.identify_target());
+            identifying.await.map_err(|_| ExchangeError::timeout(load.timeout))??;
             connection
         }
     };
     // A late start is the fault of the exchanges before: counting from the real start would hide it.
-    let begun = due.unwrap_or_else(Instant::now);
+    let started = due.unwrap_or_else(Instant::now);
     let target = timeout(load.timeout, connection.exchange(number))
         .await
-        .map_err(|_| Fault::timeout(load.timeout))??;
-    Ok((begun.elapsed(), target))
+        .map_err(|_| ExchangeError::timeout(load.timeout))??;
+    Ok((started.elapsed(), target))
 }
 
-async fn has_ended(kept: &mut Option<Connection>) -> bool {
-    match kept {
-        Some(connection) => connection.is_over().await,
+async fn is_connection_closed(current: &mut Option<Connection>) -> bool {
+    match current {
+        Some(connection) => connection.is_closed().await,
         None => false,
     }
 }
 
-impl Tally {
+impl LoadStats {
     pub(super) fn failed(&self) -> u64 {
-        self.faults.values().map(|faults| faults.count).sum()
+        self.errors.values().map(|errors| errors.count).sum()
     }
 
-    fn succeed(&mut self, time: Duration, target: Option<String>) {
+    fn record_success(&mut self, time: Duration, target: Option<String>) {
         self.succeeded += 1;
-        self.exchanging.record(time);
+        self.exchange_latency.record(time);
         if let Some(target) = target {
             self.count_target(target, 1);
         }
     }
 
-    fn fail(&mut self, fault: Fault) {
-        let faults = self.faults.entry(fault.class).or_default();
-        if faults.count == 0 {
-            faults.example = fault.detail;
+    fn record_error(&mut self, error: ExchangeError) {
+        let errors = self.errors.entry(error.class).or_default();
+        if errors.count == 0 {
+            errors.example = error.detail;
         }
-        faults.count += 1;
+        errors.count += 1;
     }
 
     fn count_target(&mut self, target: String, count: u64) {
@@ -203,13 +210,13 @@ impl Tally {
 
     fn merge(&mut self, other: Self) {
         self.succeeded += other.succeeded;
-        self.connecting.merge(&other.connecting);
-        self.exchanging.merge(&other.exchanging);
+        self.connect_latency.merge(&other.connect_latency);
+        self.exchange_latency.merge(&other.exchange_latency);
         for (target, count) in other.targets {
             self.count_target(target, count);
         }
-        for (class, theirs) in other.faults {
-            let mine = self.faults.entry(class).or_default();
+        for (class, theirs) in other.errors {
+            let mine = self.errors.entry(class).or_default();
             if mine.count == 0 {
                 mine.example = theirs.example;
             }

@@ -5,16 +5,16 @@ use flotilla_api::v1::{Alarm, ClearAlarmsRequest, ClusterStatusRequest};
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, cluster, fleet},
     exit::{Exit, Failure},
+    humanize::{plural, printable},
     json,
     output::Style,
-    view::{plural, printable},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum AlarmCommand {
     /// List the alarms, each with the command that resolves it
     #[command(after_help = "Examples:
   flotilla cluster alarm list")]
@@ -38,18 +38,18 @@ pub(crate) struct ClearArgs {
     all: bool,
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(command: AlarmCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let status = client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await);
     let alarms = status.await?.alarms;
-    match verb {
-        Verb::List => list(&alarms, shell),
-        Verb::Clear(args) => clear(args, &alarms, &client, shell).await,
+    match command {
+        AlarmCommand::List => list(&alarms, globals),
+        AlarmCommand::Clear(args) => clear(args, &alarms, &client, globals).await,
     }
 }
 
 /// One line for each alarm.
-pub(super) fn lines(alarms: &[Alarm], style: Style) -> String {
+pub(super) fn render(alarms: &[Alarm], style: Style) -> String {
     let line = |alarm: &Alarm| {
         let label = if alarm.id == 0 { "ALARM".to_owned() } else { format!("ALARM {}", alarm.id) };
         format!("{}: {}\n", style.red(&label), printable(&alarm.message))
@@ -57,13 +57,18 @@ pub(super) fn lines(alarms: &[Alarm], style: Style) -> String {
     alarms.iter().map(line).collect()
 }
 
-fn list(alarms: &[Alarm], shell: &Shell) -> Result<Exit, Failure> {
-    let text = |style| if alarms.is_empty() { "no alarms".to_owned() } else { lines(alarms, style) };
-    shell.output.emit("AlarmList", || json!({ "items": json::list(alarms, json::alarm) }), text)?;
+fn list(alarms: &[Alarm], globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let text = |style| if alarms.is_empty() { "no alarms".to_owned() } else { render(alarms, style) };
+    globals.output.emit("AlarmList", || json!({ "items": json::list(alarms, json::alarm) }), text)?;
     Ok(Exit::Done)
 }
 
-async fn clear(args: ClearArgs, alarms: &[Alarm], client: &Client, shell: &Shell) -> Result<Exit, Failure> {
+async fn clear(
+    args: ClearArgs,
+    alarms: &[Alarm],
+    client: &Client,
+    globals: &GlobalArgs,
+) -> Result<Exit, Failure> {
     let (raised, active): (Vec<_>, Vec<_>) = alarms.iter().cloned().partition(|alarm| alarm.id != 0);
     let raised: Vec<u64> = raised.iter().map(|alarm| alarm.id).collect();
     if let Some(unknown) = args.ids.iter().find(|id| !raised.contains(id)) {
@@ -74,14 +79,14 @@ async fn clear(args: ClearArgs, alarms: &[Alarm], client: &Client, shell: &Shell
     if !ids.is_empty() {
         let request = ClearAlarmsRequest { request: Some(client.request_id()), ids: ids.clone() };
         let call = async |channel| cluster(channel).clear_alarms(request.clone()).await;
-        client.write(shell.answer_within(), call).await?;
+        client.write(globals.request_timeout(), call).await?;
     }
     let text = |style: Style| format!("{} {} cleared", style.green("✓"), plural(ids.len(), "alarm"));
-    shell.output.emit("AlarmsCleared", || json!({ "ids": ids }), text)?;
+    globals.output.emit("AlarmsCleared", || json!({ "ids": ids }), text)?;
     if !active.is_empty() {
-        shell
+        globals
             .output
-            .note(format!("These last as long as their cause:\n{}", lines(&active, shell.output.stderr)));
+            .note(format!("These last as long as their cause:\n{}", render(&active, globals.output.stderr)));
     }
     Ok(Exit::Done)
 }

@@ -5,9 +5,9 @@ use std::io::{self, IsTerminal as _};
 use flotilla_api::{backup as format, v1::BackupRequest};
 use tokio::time::timeout;
 
-use super::file;
+use super::backup_file;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
     output::Style,
@@ -29,41 +29,42 @@ pub(crate) struct Args {
     file: String,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if args.file == "-" && io::stdout().is_terminal() {
         return Err(Failure::usage("a backup is not for a terminal").help("send it to a file or a program"));
     }
     let mut parts =
-        shell.client().read(async |channel| cluster(channel).backup(BackupRequest {}).await).await?;
-    let broken = |why: &str| {
-        let message = format!("the backup broke off, and nothing was written: {why}");
+        globals.client().read(async |channel| cluster(channel).backup(BackupRequest {}).await).await?;
+    let interrupted = |reason: &str| {
+        let message = format!("the backup broke off, and nothing was written: {reason}");
         Failure::new(Exit::Unreachable, message).help("try again; any other node will do as well")
     };
     let mut bytes = Vec::new();
     loop {
-        match timeout(shell.answer_within(), parts.message()).await {
+        match timeout(globals.request_timeout(), parts.message()).await {
             Ok(Ok(Some(part))) => bytes.extend(part.data),
             Ok(Ok(None)) => break,
-            Ok(Err(status)) => return Err(broken(status.message())),
-            Err(_) => return Err(broken("the node says nothing more")),
+            Ok(Err(status)) => return Err(interrupted(status.message())),
+            Err(_) => return Err(interrupted("the node says nothing more")),
         }
     }
-    let backup = format::read(&bytes).map_err(|why| broken(&format!("what came {why}")))?;
-    file::write(&args.file, &bytes)?;
+    let backup = format::read(&bytes).map_err(|reason| interrupted(&format!("what came {reason}")))?;
+    backup_file::write(&args.file, &bytes)?;
     if backup.head.unled {
-        shell.output.note(format!(
+        globals.output.note(format!(
             "! {} knows no leader: what others had agreed on last may be missing",
             backup.head.node
         ));
     }
     let text = |style: Style| {
-        let (summary, keys) = (file::describe(&backup.head), file::describe_keys(&backup.head, style));
+        let (summary, keys) =
+            (backup_file::describe(&backup.head), backup_file::describe_keys(&backup.head, style));
         format!("{} backup of {summary}\n{keys}", style.green("✓"))
     };
     if args.file == "-" {
-        shell.output.note(text(shell.output.stderr));
+        globals.output.note(text(globals.output.stderr));
         return Ok(Exit::Done);
     }
-    shell.output.emit("Backup", || file::as_json(&backup), text)?;
+    globals.output.emit("Backup", || backup_file::as_json(&backup), text)?;
     Ok(Exit::Done)
 }

@@ -5,14 +5,14 @@ use flotilla_api::v1::{ListUsersRequest, RotateRequest};
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     context::key::renew,
     exit::{Exit, Failure},
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum CaCommand {
     /// Replace the authority, while the cluster serves
     ///
     /// Nodes make themselves new certificates at once, and `flotilla` gets a new one for each user when it is used next. The
@@ -27,28 +27,28 @@ pub(crate) enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    let Verb::Rotate { finish } = verb;
+pub(crate) async fn run(command: CaCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let CaCommand::Rotate { finish } = command;
     if finish {
         // The user who ends the old authority must know the new one.
-        shell.client().read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await?;
+        globals.client().read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await?;
         renew().await;
     }
-    let client = shell.client();
+    let client = globals.client();
     let request = RotateRequest { finish, request: Some(client.request_id()) };
     let call = async |channel| cluster(channel).rotate(request.clone()).await;
-    client.write(shell.answer_within(), call).await?;
-    shell.output.emit(
+    client.write(globals.request_timeout(), call).await?;
+    globals.output.emit(
         "AuthorityRotated",
         || json!({ "finished": finish }),
         |style| {
-            let said =
+            let message =
                 if finish { "only the new authority is believed" } else { "the cluster has a new authority" };
-            format!("{} {said}", style.green("✓"))
+            format!("{} {message}", style.green("✓"))
         },
     )?;
     if !finish {
-        shell.output.note("The one of before is believed until:  flotilla cluster ca rotate --finish");
+        globals.output.note("The one of before is believed until:  flotilla cluster ca rotate --finish");
     }
     Ok(Exit::Done)
 }

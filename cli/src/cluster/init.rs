@@ -6,9 +6,9 @@ use flotilla_api::v1::{InitReply, InitRequest};
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, cluster},
-    context::key::{Granted, UserKey},
+    context::key::{IssuedCredentials, UserKey},
     exit::{Exit, Failure},
 };
 
@@ -36,24 +36,26 @@ pub(crate) struct Args {
     join_window: Duration,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let key = UserKey::generate()?;
     let request = InitRequest {
         name: args.name.clone(),
         open: args.open,
-        public_key: if args.open { Vec::new() } else { key.public() },
+        public_key: if args.open { Vec::new() } else { key.public_key_der() },
         join_window_ms: Some(u64::try_from(args.join_window.as_millis()).unwrap_or(u64::MAX)),
     };
-    let client = Client::to_newcomer(shell.addresses());
+    let client = Client::for_joining_node(globals.addresses());
     let reply = client
-        .once(shell.answer_within(), async |channel| cluster(channel).init(request.clone()).await)
+        .call_first_node(globals.request_timeout(), async |channel| {
+            cluster(channel).init(request.clone()).await
+        })
         .await?;
     if reply.joined {
-        return joined(&reply, shell);
+        return report_joined(&reply, globals);
     }
-    let is_closed = !reply.authority.is_empty();
-    let kept = is_closed.then(|| keep(&args.name, &key, &reply, client.first_address()));
-    shell.output.emit(
+    let is_secured = !reply.authority.is_empty();
+    let saved = is_secured.then(|| save_context(&args.name, &key, &reply, client.first_address()));
+    globals.output.emit(
         "ClusterMade",
         || {
             json!({
@@ -61,32 +63,32 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
                 "name": args.name,
                 "node": reply.node,
                 "clusterAddress": reply.cluster_address,
-                "trust": if is_closed { "closed" } else { "open" },
+                "trust": if is_secured { "closed" } else { "open" },
                 "silent": reply.silent,
             })
         },
         |style| format!("{} cluster {} is made, with one node", style.green("✓"), args.name),
     )?;
-    match kept {
-        Some(Ok(name)) => shell.output.note(format!("Your certificate is kept as context {name}: see `flotilla context list`")),
+    match saved {
+        Some(Ok(name)) => globals.output.note(format!("Your certificate is kept as context {name}: see `flotilla context list`")),
         // The cluster is there all the same.
-        Some(Err(failure)) => shell.output.note(format!(
+        Some(Err(failure)) => globals.output.note(format!(
             "Your certificate could not be kept ({}): only root and the user of the node can use the cluster, on its machine",
             failure.message
         )),
         None => {}
     }
     if !reply.invited.is_empty() {
-        let within = humantime::format_duration(args.join_window);
-        shell
+        let window = humantime::format_duration(args.join_window);
+        globals
             .output
-            .note(format!("These may join by themselves within {within}: {}", reply.invited.join(", ")));
+            .note(format!("These may join by themselves within {window}: {}", reply.invited.join(", ")));
     }
     if !reply.silent.is_empty() {
         let silent = reply.silent.join(", ");
-        shell.output.note(format!("No answer from {silent}: what is started there joins when it comes"));
+        globals.output.note(format!("No answer from {silent}: what is started there joins when it comes"));
     }
-    shell.output.note(format!(
+    globals.output.note(format!(
         "Let other nodes in with:  flotilla --addr THEIR_ADDRESS cluster join {}",
         reply.cluster_address
     ));
@@ -94,9 +96,9 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
 }
 
 /// Reports that the node has joined the cluster of another, because `cluster init` ran on several nodes at once.
-fn joined(reply: &InitReply, shell: &Shell) -> Result<Exit, Failure> {
+fn report_joined(reply: &InitReply, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let InitReply { cluster_id, cluster_name, node, .. } = reply;
-    shell.output.emit(
+    globals.output.emit(
         "ClusterJoined",
         || json!({ "clusterId": cluster_id, "name": cluster_name, "node": node }),
         |style| {
@@ -106,21 +108,26 @@ fn joined(reply: &InitReply, shell: &Shell) -> Result<Exit, Failure> {
             )
         },
     )?;
-    shell.output.note("Look at it:  flotilla cluster status");
+    globals.output.note("Look at it:  flotilla cluster status");
     Ok(Exit::Done)
 }
 
-fn keep(name: &str, key: &UserKey, reply: &InitReply, asked: &str) -> Result<String, Failure> {
-    let mut addresses = vec![asked.to_owned(), reply.cluster_address.clone()];
+fn save_context(
+    name: &str,
+    key: &UserKey,
+    reply: &InitReply,
+    contacted_address: &str,
+) -> Result<String, Failure> {
+    let mut addresses = vec![contacted_address.to_owned(), reply.cluster_address.clone()];
     addresses.extend(reply.invited.iter().cloned());
     addresses.dedup();
-    key.keep(&Granted {
+    key.save_context(&IssuedCredentials {
         cluster: &reply.cluster_id,
         name,
         user: "admin",
-        is_open: false,
+        is_insecure: false,
         addresses,
-        authority: &reply.authority,
+        ca_certificate: &reply.authority,
         certificate: &reply.certificate,
     })
 }

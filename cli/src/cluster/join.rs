@@ -6,13 +6,13 @@ use flotilla_api::v1::{InviteRequest, JoinRequest};
 use serde_json::json;
 
 use crate::{
-    args::{Shell, with_port},
+    args::{GlobalArgs, with_default_port},
     client::{Client, cluster},
     exit::{Exit, Failure},
 };
 
 /// How long the invitation is valid for a node that is told to join.
-const INVITED_FOR: Duration = Duration::from_secs(60);
+const INVITATION_TTL: Duration = Duration::from_secs(60);
 /// How long the invitation is retried while the cluster has no leader.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,39 +27,42 @@ pub(crate) struct Args {
     members: Vec<String>,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let request = JoinRequest { addresses: args.members.iter().map(|member| with_port(member)).collect() };
-    invite(shell, &request.addresses).await;
-    let reply = Client::to_newcomer(shell.addresses())
-        .once(shell.answer_within(), async |channel| cluster(channel).join(request.clone()).await)
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let request =
+        JoinRequest { addresses: args.members.iter().map(|member| with_default_port(member)).collect() };
+    invite(globals, &request.addresses).await;
+    let reply = Client::for_joining_node(globals.addresses())
+        .call_first_node(globals.request_timeout(), async |channel| {
+            cluster(channel).join(request.clone()).await
+        })
         .await?;
-    shell.output.emit(
+    globals.output.emit(
         "ClusterJoined",
         || json!({ "clusterId": reply.cluster_id, "name": reply.cluster_name, "node": reply.node }),
         |style| format!("{} joined cluster {} as node {}", style.green("✓"), reply.cluster_name, reply.node),
     )?;
-    shell.output.note("Look at it:  flotilla cluster status");
+    globals.output.note("Look at it:  flotilla cluster status");
     Ok(Exit::Done)
 }
 
 /// A closed cluster lets the node in because somebody who may has asked for it. Where that cannot be done, the answer to the
 /// node says why.
-async fn invite(shell: &Shell, members: &[String]) {
+async fn invite(globals: &GlobalArgs, members: &[String]) {
     let client = Client::new(members);
     let host = |address: &String| {
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
         host.trim_matches(['[', ']']).to_owned()
     };
     // From the machine of the node itself: the members see its address better than it does.
-    let is_here = |host: &String| {
+    let is_loopback = |host: &String| {
         host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
     };
-    let hosts = shell.addresses().first().map(host).filter(|host| !is_here(host)).into_iter().collect();
-    let ttl_ms = u64::try_from(INVITED_FOR.as_millis()).unwrap_or(u64::MAX);
+    let hosts = globals.addresses().first().map(host).filter(|host| !is_loopback(host)).into_iter().collect();
+    let ttl_ms = u64::try_from(INVITATION_TTL.as_millis()).unwrap_or(u64::MAX);
     let request = InviteRequest { hosts, ttl_ms };
-    let limit = shell.answer_within().min(INVITE_TIMEOUT);
-    let asked = client.write(limit, async |channel| cluster(channel).invite(request.clone()).await).await;
-    if let Err(failure) = asked {
+    let limit = globals.request_timeout().min(INVITE_TIMEOUT);
+    let result = client.write(limit, async |channel| cluster(channel).invite(request.clone()).await).await;
+    if let Err(failure) = result {
         tracing::debug!(error = failure.message, "the node is not invited");
     }
 }

@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 use super::restore::confirm;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    humanize::{age, local_time, plural},
     json,
     output::Style,
-    view::{age, moment, plural},
 };
 
 /// Found the cluster anew from one node that is left, when most voters are lost for good
@@ -33,21 +33,21 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    shell.one_address("the node that is left")?;
-    let client = shell.client();
-    let ask = async |dry_run| {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    globals.require_single_address("the node that is left")?;
+    let client = globals.client();
+    let call = async |dry_run| {
         let recover = async |channel| cluster(channel).recover(RecoverRequest { dry_run }).await;
-        client.once(shell.answer_within(), recover).await
+        client.call_first_node(globals.request_timeout(), recover).await
     };
-    let found = ask(true).await?;
+    let plan = call(true).await?;
     if args.dry_run {
-        shell.output.emit("RecoveryPlan", || as_json(&found), |style| text(&found, style))?;
+        globals.output.emit("RecoveryPlan", || as_json(&plan), |style| render_plan(&plan, style))?;
         return Ok(Exit::Done);
     }
-    confirm(shell, &text(&found, shell.output.stderr), &found.cluster_name, args.yes)?;
-    let done = ask(false).await?;
-    shell.output.emit(
+    confirm(globals, &render_plan(&plan, globals.output.stderr), &plan.cluster_name, args.yes)?;
+    let done = call(false).await?;
+    globals.output.emit(
         "ClusterRecovered",
         || as_json(&done),
         |style| {
@@ -55,20 +55,20 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
             format!("{mark} {} leads {} anew (id {id})", done.node, done.cluster_name)
         },
     )?;
-    shell.output.note(
+    globals.output.note(
         "One node tolerates no failure: start others, which join by [join] addresses or `cluster join`.",
     );
     Ok(Exit::Done)
 }
 
-fn text(found: &RecoverReply, style: Style) -> String {
-    let RecoverReply { node, cluster_name, index, seen, now_ms, last_change_ms, .. } = found;
+fn render_plan(plan: &RecoverReply, style: Style) -> String {
+    let RecoverReply { node, cluster_name, index, seen, now_ms, last_change_ms, .. } = plan;
     let mut lines = vec![format!(
         "This founds the cluster {cluster_name} anew, from what node {node} has: {} up to index {index}.",
-        plural(found.apps as usize, "app")
+        plural(plan.apps as usize, "app")
     )];
     if *last_change_ms > 0 {
-        let at = moment(*last_change_ms, &jiff::tz::TimeZone::system());
+        let at = local_time(*last_change_ms, &jiff::tz::TimeZone::system());
         let old = age(now_ms.saturating_sub(*last_change_ms));
         lines.push(format!("  the last change in it is {old} old ({at}); what came later is lost"));
     }
@@ -79,17 +79,17 @@ fn text(found: &RecoverReply, style: Style) -> String {
             style.yellow("!")
         ));
     }
-    let names = |answers: bool| {
-        let of = found.others.iter().filter(|other| other.answers == answers);
-        of.map(|other: &LostMember| other.node.as_str()).collect::<Vec<_>>().join(", ")
+    let names = |is_reachable: bool| {
+        let matching = plan.others.iter().filter(|other| other.answers == is_reachable);
+        matching.map(|other: &LostMember| other.node.as_str()).collect::<Vec<_>>().join(", ")
     };
     match (names(false).as_str(), names(true).as_str()) {
         ("", "") => {}
-        ("", there) => lines.push(format!("  is there, and follows by itself: {there}")),
+        ("", reachable) => lines.push(format!("  is there, and follows by itself: {reachable}")),
         (lost, "") => lines.push(format!("  does not answer, and is given up: {lost}")),
-        (lost, there) => {
+        (lost, reachable) => {
             lines.push(format!("  does not answer, and is given up: {lost}"));
-            lines.push(format!("  is there, and follows by itself: {there}"));
+            lines.push(format!("  is there, and follows by itself: {reachable}"));
         }
     }
     lines.push("  who comes back joins as a new node; its old data is put away, not deleted".to_owned());
@@ -97,16 +97,16 @@ fn text(found: &RecoverReply, style: Style) -> String {
     lines.join("\n")
 }
 
-fn as_json(found: &RecoverReply) -> Value {
+fn as_json(reply: &RecoverReply) -> Value {
     json!({
-        "clusterId": found.cluster_id,
-        "clusterName": found.cluster_name,
-        "node": found.node,
-        "index": found.index,
-        "seen": found.seen,
-        "lastChangeAgeMs": (found.last_change_ms > 0).then(|| found.now_ms.saturating_sub(found.last_change_ms)),
-        "apps": found.apps,
-        "others": json::list(&found.others, |other| json!({
+        "clusterId": reply.cluster_id,
+        "clusterName": reply.cluster_name,
+        "node": reply.node,
+        "index": reply.index,
+        "seen": reply.seen,
+        "lastChangeAgeMs": (reply.last_change_ms > 0).then(|| reply.now_ms.saturating_sub(reply.last_change_ms)),
+        "apps": reply.apps,
+        "others": json::list(&reply.others, |other| json!({
             "node": other.node, "voter": other.voter, "answers": other.answers, "index": other.index,
         })),
     })

@@ -19,17 +19,17 @@ use flotilla_api::{
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, cluster},
     exit::{Exit, Failure},
 };
 
-const CODE: &str = "E0530";
+const ERROR_CODE: &str = "E0530";
 /// Most bytes of a key file that are read. One key with its comments has fewer than 200.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum RecoveryKeyCommand {
     /// Generate a recovery key, write it to a file, and store its public half in the cluster
     ///
     /// The file is an age identity. Keep it off the nodes and apart from the backups: together they contain every secret
@@ -55,28 +55,32 @@ Exits with 6 if no recovery key is set.")]
     Show,
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
-    match verb {
-        Verb::Create { file } => create(&file, shell, &client).await?,
-        Verb::Set { recipient } => {
+pub(crate) async fn run(command: RecoveryKeyCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
+    match command {
+        RecoveryKeyCommand::Create { file } => create(&file, globals, &client).await?,
+        RecoveryKeyCommand::Set { recipient } => {
             // The argument is neither quoted nor sent before this check: it may be the private half.
             let recipient: Recipient = recipient.trim().parse().map_err(|_| {
                 Failure::usage("the recovery key is not a valid age X25519 recipient")
-                    .code(CODE)
+                    .code(ERROR_CODE)
                     .help("`age-keygen -y KEYFILE` prints the recipient of a key; it starts with age1")
             })?;
             let previous = current(&client).await?;
-            set(&recipient, shell, &client).await?;
-            report(&recipient, previous, shell)?;
+            set(&recipient, globals, &client).await?;
+            report(&recipient, previous, globals)?;
         }
-        Verb::Show => {
+        RecoveryKeyCommand::Show => {
             let recipient = current(&client).await?.ok_or_else(|| {
                 Failure::new(Exit::NotFound, "no recovery key is set, so backups cannot restore keys")
-                    .code(CODE)
+                    .code(ERROR_CODE)
                     .help("create one with `flotilla cluster recovery-key create FILE`")
             })?;
-            shell.output.emit("RecoveryKey", || json!({ "recipient": recipient }), |_| recipient.clone())?;
+            globals.output.emit(
+                "RecoveryKey",
+                || json!({ "recipient": recipient }),
+                |_| recipient.clone(),
+            )?;
         }
     }
     Ok(Exit::Done)
@@ -88,12 +92,12 @@ pub(super) async fn current(client: &Client) -> Result<Option<String>, Failure> 
     Ok(Some(client.read(call).await?.recipient).filter(|recipient| !recipient.is_empty()))
 }
 
-async fn create(path: &Path, shell: &Shell, client: &Client) -> Result<(), Failure> {
+async fn create(path: &Path, globals: &GlobalArgs, client: &Client) -> Result<(), Failure> {
     let previous = current(client).await?;
     let identity = Identity::generate();
     // The file is on disk first: the cluster must never encrypt to a key that exists nowhere.
     write_identity(path, &identity).map_err(|error| {
-        let failure = Failure::usage(format!("failed to create {}: {error}", path.display())).code(CODE);
+        let failure = Failure::usage(format!("failed to create {}: {error}", path.display())).code(ERROR_CODE);
         match error.kind() {
             io::ErrorKind::AlreadyExists => failure.help(
                 "a key file is never overwritten; to use the key in it, run `flotilla cluster recovery-key set`",
@@ -102,7 +106,7 @@ async fn create(path: &Path, shell: &Shell, client: &Client) -> Result<(), Failu
         }
     })?;
     let recipient = identity.to_public();
-    if let Err(failure) = set(&recipient, shell, client).await {
+    if let Err(failure) = set(&recipient, globals, client).await {
         let is_rejected = failure.exit == Exit::Failed && failure.code.is_some();
         if is_rejected && current(client).await.is_ok_and(|now| now == previous) {
             fs::remove_file(path)?;
@@ -111,22 +115,22 @@ async fn create(path: &Path, shell: &Shell, client: &Client) -> Result<(), Failu
         let retry = format!("flotilla cluster recovery-key set {recipient}");
         return Err(failure.help(format!("keep {}, and finish with `{retry}`", path.display())));
     }
-    report(&recipient, previous, shell)?;
-    shell.output.note(format!("Keep {} off the nodes and apart from the backups.", path.display()));
+    report(&recipient, previous, globals)?;
+    globals.output.note(format!("Keep {} off the nodes and apart from the backups.", path.display()));
     Ok(())
 }
 
-async fn set(recipient: &Recipient, shell: &Shell, client: &Client) -> Result<(), Failure> {
+async fn set(recipient: &Recipient, globals: &GlobalArgs, client: &Client) -> Result<(), Failure> {
     let request =
         SetRecoveryKeyRequest { request: Some(client.request_id()), recipient: recipient.to_string() };
     let call = async |channel| cluster(channel).set_recovery_key(request.clone()).await;
-    client.write(shell.answer_within(), call).await.map(drop)
+    client.write(globals.request_timeout(), call).await.map(drop)
 }
 
-fn report(recipient: &Recipient, previous: Option<String>, shell: &Shell) -> Result<(), Failure> {
+fn report(recipient: &Recipient, previous: Option<String>, globals: &GlobalArgs) -> Result<(), Failure> {
     let recipient = recipient.to_string();
     let previous = previous.filter(|previous| *previous != recipient);
-    shell.output.emit(
+    globals.output.emit(
         "RecoveryKey",
         || json!({ "recipient": recipient, "previous": previous }),
         |style| {
@@ -134,7 +138,7 @@ fn report(recipient: &Recipient, previous: Option<String>, shell: &Shell) -> Res
         },
     )?;
     if let Some(previous) = previous {
-        shell.output.complain(&format!("! earlier backups still need the previous key, {previous}"));
+        globals.output.eprint(&format!("! earlier backups still need the previous key, {previous}"));
     }
     Ok(())
 }
@@ -152,7 +156,7 @@ fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
 
 /// Decrypts the data key of a backup with one of the age identities in the file at `path`.
 pub(super) fn decrypt(backup: &Backup, path: &Path) -> Result<BackupKey, Failure> {
-    let fail = |message: String| Failure::usage(message).code(CODE);
+    let fail = |message: String| Failure::usage(message).code(ERROR_CODE);
     let (head, name) = (&backup.head, path.display());
     if head.encrypted_key.is_empty() {
         return Err(fail("the backup was made without a recovery key, so it cannot restore keys".to_owned())

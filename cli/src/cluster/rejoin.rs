@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::restore::confirm;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
 };
@@ -27,21 +27,21 @@ pub(crate) struct Args {
     dry_run: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    shell.one_address("the node that is to rejoin")?;
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    globals.require_single_address("the node that is to rejoin")?;
+    let client = globals.client();
     let call = async |dry_run| {
         let rejoin = async |channel| cluster(channel).rejoin(RejoinRequest { dry_run }).await;
-        client.once(shell.answer_within(), rejoin).await
+        client.call_first_node(globals.request_timeout(), rejoin).await
     };
     let plan = call(true).await?;
     if args.dry_run {
-        shell.output.emit("RejoinPlan", || as_json(&plan), |_| text(&plan))?;
+        globals.output.emit("RejoinPlan", || as_json(&plan), |_| render_plan(&plan))?;
         return Ok(Exit::Done);
     }
-    confirm(shell, &text(&plan), &plan.cluster_name, args.yes)?;
+    confirm(globals, &render_plan(&plan), &plan.cluster_name, args.yes)?;
     let done = call(false).await?;
-    shell.output.emit(
+    globals.output.emit(
         "NodeRejoining",
         || as_json(&done),
         |style| {
@@ -55,7 +55,7 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-fn text(plan: &RejoinReply) -> String {
+fn render_plan(plan: &RejoinReply) -> String {
     let RejoinReply { node, cluster_id, cluster_name, is_other_cluster, has_diverged } = plan;
     let side = if *is_other_cluster { "the other side of the split cluster" } else { "cluster" };
     let loss = match has_diverged {

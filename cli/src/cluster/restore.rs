@@ -12,19 +12,19 @@ use flotilla_api::{
 use futures_util::stream;
 use serde_json::{Value, json};
 
-use super::{file, recovery_key};
+use super::{backup_file, recovery_key};
 use crate::{
     app::apply::{self, Wait},
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, cluster},
     exit::{Exit, Failure},
+    humanize::plural,
     json,
     output::Style,
-    view::plural,
 };
 
 /// Names of a list that is for reading.
-const SHOWN_MAX: usize = 20;
+const LISTED_NAMES_MAX: usize = 20;
 
 /// Restore a backup: apps with their ports and history, balancers, secrets, certificates and users
 ///
@@ -60,17 +60,17 @@ pub(crate) struct Args {
     no_wait: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let (backup, bytes) = file::read(&args.file)?;
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let (backup, bytes) = backup_file::read(&args.file)?;
     let key = args.recovery_key.as_deref().map(|path| recovery_key::decrypt(&backup, path)).transpose()?;
     let key = key.map(|key| key.to_bytes()).unwrap_or_default();
     let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
-    let mut client = shell.client();
+    let mut client = globals.client();
     if !key.is_empty() {
         // This fails in an open cluster, to which the data key would travel in clear text.
         recovery_key::current(&client).await?;
     }
-    let plan = send(shell, &client, parts(true)).await?;
+    let plan = send(globals, &client, parts(true)).await?;
     if plan.needs_recovery_key && !args.without_keys {
         let recipient = &backup.head.recovery_recipient;
         let message = format!("the backup needs the recovery key {recipient}; nothing was changed");
@@ -79,36 +79,37 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
             .help("pass its file with --recovery-key KEYFILE")
             .help("if the key is lost, --without-keys restores all but secrets, certificates and users"));
     }
-    let text = |style| format!("{}\n{}", into(&plan), plan_text(&plan, style));
+    let text = |style| format!("{}\n{}", plan_heading(&plan), plan_text(&plan, style));
     if args.dry_run {
-        shell.output.emit("RestorePlan", || as_json(&plan), text)?;
+        globals.output.emit("RestorePlan", || as_json(&plan), text)?;
         return Ok(if plan.missing.is_empty() { Exit::Done } else { Exit::Failed });
     }
     if plan.missing.is_empty() && !changes_anything(&plan) {
-        let text = format!("= {} has all of it already: {}", plan.cluster_name, file::describe(&backup.head));
-        shell.output.emit("Restored", || as_json(&plan), |_| text)?;
-        plan.warnings.iter().for_each(|warning| shell.output.complain(&warning_text(warning)));
+        let text =
+            format!("= {} has all of it already: {}", plan.cluster_name, backup_file::describe(&backup.head));
+        globals.output.emit("Restored", || as_json(&plan), |_| text)?;
+        plan.warnings.iter().for_each(|warning| globals.output.eprint(&warning_text(warning)));
         return Ok(Exit::Done);
     }
-    confirm(shell, &text(shell.output.stderr), &plan.cluster_name, args.yes)?;
+    confirm(globals, &text(globals.output.stderr), &plan.cluster_name, args.yes)?;
 
-    let done = send(shell, &client, parts(false)).await?;
+    let done = send(globals, &client, parts(false)).await?;
     let wait = if args.no_wait { Wait::Committed } else { Wait::Serving };
     let exit = match done.apps.is_empty() {
         true => Exit::Done,
-        false => apply::finish(shell, &mut client, &done.apps, wait).await?,
+        false => apply::wait_and_report(globals, &mut client, &done.apps, wait).await?,
     };
     // A node reports only now that another process holds a port, and the app then gets another one.
     let after = match args.no_wait {
         true => None,
-        false => send(shell, &client, parts(true)).await.ok(),
+        false => send(globals, &client, parts(true)).await.ok(),
     };
     let mut warnings = done.warnings.clone();
     let later = after.into_iter().flat_map(|after| after.warnings);
     warnings.extend(later.filter(|warning| !done.warnings.contains(warning)));
-    warnings.iter().for_each(|warning| shell.output.complain(&warning_text(warning)));
+    warnings.iter().for_each(|warning| globals.output.eprint(&warning_text(warning)));
     for missing in &done.missing {
-        shell.output.complain(&format!("! {} did not come back: {}", missing.what, missing.why));
+        globals.output.eprint(&format!("! {} did not come back: {}", missing.what, missing.why));
     }
     if done.missing.is_empty() {
         return Ok(exit);
@@ -118,9 +119,13 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
         .help("when what they need is there, run the same command again: it brings back the rest"))
 }
 
-async fn send(shell: &Shell, client: &Client, parts: Vec<RestoreRequest>) -> Result<RestoreReply, Failure> {
+async fn send(
+    globals: &GlobalArgs,
+    client: &Client,
+    parts: Vec<RestoreRequest>,
+) -> Result<RestoreReply, Failure> {
     let restore = async |channel| cluster(channel).restore(stream::iter(parts.clone())).await;
-    let reply = client.write(shell.answer_within(), restore).await?;
+    let reply = client.write(globals.request_timeout(), restore).await?;
     if parts.first().is_some_and(|first| !first.backup_key.is_empty()) && !reply.used_recovery_key {
         let message = "a restore with a recovery key needs version 0.3 on all nodes";
         return Err(Failure::new(Exit::Failed, message).code("E0530"));
@@ -140,31 +145,31 @@ fn changes_anything(plan: &RestoreReply) -> bool {
         || plan.apps.iter().any(|app| app.outcome() != Outcome::Unchanged)
 }
 
-fn into(plan: &RestoreReply) -> String {
+fn plan_heading(plan: &RestoreReply) -> String {
     let head = plan.head.clone().unwrap_or_default();
-    let same = if head.cluster_id == plan.cluster_id { "which it is of" } else { "which is another one" };
+    let relation = if head.cluster_id == plan.cluster_id { "which it is of" } else { "which is another one" };
     format!(
-        "This brings the backup of {}\ninto the cluster {}, {same}.",
-        file::describe(&head),
+        "This brings the backup of {}\ninto the cluster {}, {relation}.",
+        backup_file::describe(&head),
         plan.cluster_name
     )
 }
 
 fn plan_text(plan: &RestoreReply, style: Style) -> String {
-    let of = |outcome: Outcome| {
+    let apps_with = |outcome: Outcome| {
         let apps = plan.apps.iter().filter(move |app| app.outcome() == outcome);
         apps.map(|app| format!("{} ({})", app.app, app.version)).collect::<Vec<_>>()
     };
     let mut lines = Vec::new();
     let mut line = |mark: String, what: &str, names: Vec<String>| {
         if !names.is_empty() {
-            lines.push(format!("{mark} {what}: {}", listed(&names)));
+            lines.push(format!("{mark} {what}: {}", format_names(&names)));
         }
     };
-    line(style.green("+"), "apps that come back", of(Outcome::Created));
-    line(style.yellow("~"), "apps that change, by a rollout", of(Outcome::Changed));
+    line(style.green("+"), "apps that come back", apps_with(Outcome::Created));
+    line(style.yellow("~"), "apps that change, by a rollout", apps_with(Outcome::Changed));
     line(style.yellow("~"), "balancers that are told again", plan.balancers.clone());
-    line("=".to_owned(), "apps that serve this already", of(Outcome::Unchanged));
+    line("=".to_owned(), "apps that serve this already", apps_with(Outcome::Unchanged));
     line(style.green("+"), "keys that come back", plan.keys.clone());
     line(style.green("+"), "users, with their certificates and tokens", plan.users.clone());
     line(style.yellow("~"), "overrides", plan.overrides.clone());
@@ -181,9 +186,9 @@ fn plan_text(plan: &RestoreReply, style: Style) -> String {
     lines.join("\n")
 }
 
-fn listed(names: &[String]) -> String {
-    let shown = names.iter().take(SHOWN_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(SHOWN_MAX) {
+fn format_names(names: &[String]) -> String {
+    let shown = names.iter().take(LISTED_NAMES_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(LISTED_NAMES_MAX) {
         0 => shown,
         more => format!("{shown} and {more} more"),
     }
@@ -191,24 +196,24 @@ fn listed(names: &[String]) -> String {
 
 /// Prints what a command is about to do. Without `--yes` the user has to type the name of the cluster: a "y" is too easily
 /// typed into the wrong terminal.
-pub(super) fn confirm(shell: &Shell, plan: &str, cluster: &str, yes: bool) -> Result<(), Failure> {
+pub(super) fn confirm(globals: &GlobalArgs, plan: &str, cluster: &str, yes: bool) -> Result<(), Failure> {
     if yes {
-        shell.output.note(plan);
+        globals.output.note(plan);
         return Ok(());
     }
-    shell.output.complain(plan);
+    globals.output.eprint(plan);
     confirm_from(cluster, io::stdin().is_terminal().then(|| io::stdin().lock()))
 }
 
-fn confirm_from(cluster: &str, person: Option<impl io::BufRead>) -> Result<(), Failure> {
-    let Some(mut person) = person else {
+fn confirm_from(cluster: &str, terminal: Option<impl io::BufRead>) -> Result<(), Failure> {
+    let Some(mut terminal) = terminal else {
         return Err(Failure::usage("nobody can be asked here, and nothing was changed")
             .help("--yes does it without a question"));
     };
     eprintln!("Type the name of the cluster to go on: {cluster}");
-    let mut answer = String::new();
-    person.read_line(&mut answer)?;
-    match answer.trim() == cluster {
+    let mut input = String::new();
+    terminal.read_line(&mut input)?;
+    match input.trim() == cluster {
         true => Ok(()),
         false => Err(Failure::new(Exit::Failed, "that is not its name, so nothing was changed")),
     }
@@ -235,10 +240,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_very_name_goes_on() {
-        let answers = |answer: &str| confirm_from("fra", Some(answer.as_bytes())).is_ok();
-        assert!(answers("fra\n") && answers("fra"));
-        assert!(!answers("y\n") && !answers("") && !answers("FRA\n"));
+    fn only_the_exact_cluster_name_confirms() {
+        let confirms = |input: &str| confirm_from("fra", Some(input.as_bytes())).is_ok();
+        assert!(confirms("fra\n") && confirms("fra"));
+        assert!(!confirms("y\n") && !confirms("") && !confirms("FRA\n"));
         assert_eq!(confirm_from("fra", None::<&[u8]>).unwrap_err().exit, Exit::Usage);
     }
 }

@@ -7,16 +7,16 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, cluster},
     context::{
-        key::{Granted, UserKey},
+        key::{IssuedCredentials, UserKey},
         store::Contexts,
     },
     exit::{Exit, Failure},
 };
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Close an open cluster, while it serves
 ///
@@ -37,42 +37,43 @@ pub(crate) struct Args {
     undo: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     if args.undo {
-        let reply = step(&client, shell, Step::Reopen, Vec::new()).await?;
-        Contexts::load().forget(&reply.cluster_id)?;
-        return done(shell, "open");
+        let reply = send_step(&client, globals, Step::Reopen, Vec::new()).await?;
+        Contexts::load().remove_cluster(&reply.cluster_id)?;
+        return report(globals, "open");
     }
     let key = UserKey::generate()?;
-    let begun = step(&client, shell, Step::Begin, key.public()).await?;
+    let begin_reply = send_step(&client, globals, Step::Begin, key.public_key_der()).await?;
     let mut addresses = vec![client.first_address().to_owned()];
-    addresses.extend(begun.addresses.iter().filter(|address| *address != client.first_address()).cloned());
-    let keep = |is_open| {
-        key.keep(&Granted {
-            cluster: &begun.cluster_id,
-            name: &begun.cluster_name,
+    addresses
+        .extend(begin_reply.addresses.iter().filter(|address| *address != client.first_address()).cloned());
+    let save_context = |is_insecure| {
+        key.save_context(&IssuedCredentials {
+            cluster: &begin_reply.cluster_id,
+            name: &begin_reply.cluster_name,
             user: "admin",
-            is_open,
+            is_insecure,
             addresses: addresses.clone(),
-            authority: &begun.authority,
-            certificate: &begun.certificate,
+            ca_certificate: &begin_reply.authority,
+            certificate: &begin_reply.certificate,
         })
     };
-    let kept = keep(true)?;
-    shell.output.note(format!("Your certificate is kept as context {kept}"));
+    let context_name = save_context(true)?;
+    globals.output.note(format!("Your certificate is kept as context {context_name}"));
     if args.prepare {
-        return done(shell, "securing");
+        return report(globals, "securing");
     }
     // With the certificate: the answer to the last step comes from a closed cluster.
-    let client = shell.client();
-    let deadline = Instant::now() + shell.answer_within();
-    let mut told = Vec::new();
+    let client = globals.client();
+    let deadline = Instant::now() + globals.request_timeout();
+    let mut last_waiting = Vec::new();
     loop {
-        let waiting = step(&client, shell, Step::Close, Vec::new()).await?.waiting;
+        let waiting = send_step(&client, globals, Step::Close, Vec::new()).await?.waiting;
         if waiting.is_empty() {
-            keep(false)?;
-            return done(shell, "closed");
+            save_context(false)?;
+            return report(globals, "closed");
         }
         if Instant::now() > deadline {
             return Err(Failure::new(
@@ -81,35 +82,37 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
             )
             .help("`flotilla cluster secure` goes on, and `flotilla cluster secure --undo` calls it off"));
         }
-        if waiting != told {
-            waiting.iter().for_each(|waiting| shell.output.note(format!("waiting: {waiting}")));
-            told = waiting;
+        if waiting != last_waiting {
+            waiting.iter().for_each(|waiting| globals.output.note(format!("waiting: {waiting}")));
+            last_waiting = waiting;
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn step(
+async fn send_step(
     client: &Client,
-    shell: &Shell,
+    globals: &GlobalArgs,
     step: Step,
     public_key: Vec<u8>,
 ) -> Result<SecureReply, Failure> {
     let request = SecureRequest { step: step.into(), public_key };
-    client.write(shell.answer_within(), async |channel| cluster(channel).secure(request.clone()).await).await
+    client
+        .write(globals.request_timeout(), async |channel| cluster(channel).secure(request.clone()).await)
+        .await
 }
 
-fn done(shell: &Shell, trust: &str) -> Result<Exit, Failure> {
-    shell.output.emit(
+fn report(globals: &GlobalArgs, trust: &str) -> Result<Exit, Failure> {
+    globals.output.emit(
         "ClusterSecured",
         || json!({ "trust": trust }),
         |style| {
-            let said = match trust {
+            let message = match trust {
                 "closed" => "the cluster is closed",
                 "securing" => "every node gets a certificate, and nobody is refused yet",
                 _ => "the cluster stays open",
             };
-            format!("{} {said}", style.green("✓"))
+            format!("{} {message}", style.green("✓"))
         },
     )?;
     Ok(Exit::Done)

@@ -3,15 +3,15 @@
 use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, Node};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    humanize::{age, bytes},
     json,
     output::{Output, Style},
-    regions::{self, Part},
+    regions::{self, RegionOutput},
     table::{self, number, or_dash, state, text},
-    view::{age, bytes},
-    watch::{Answer, watch},
+    watch::{CommandOutput, watch},
 };
 
 /// Show who leads, who lags, and how many nodes may still fail
@@ -31,72 +31,72 @@ pub(crate) struct Args {
 const COLUMNS: [&str; 9] =
     ["NODE", "ZONE", "ROLE", "STATE", "VERSION", "APPLIED", "BEHIND", "STORE", "CONNS"];
 
-const OPEN: &str = "this cluster is open: whoever reaches port 7400 of its nodes can change everything; `flotilla cluster \
+const INSECURE_WARNING: &str = "this cluster is open: whoever reaches port 7400 of its nodes can change everything; `flotilla cluster \
                     secure` closes it";
-const SECURING: &str =
+const SECURING_WARNING: &str =
     "this cluster is still open: `flotilla cluster secure` goes on with closing it, and --undo calls it off";
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    if shell.has_regions() {
-        return regions::show(shell, "ClusterStatus", args.watch, async |region| {
-            let client = region.shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    if globals.has_regions() {
+        return regions::show(globals, "ClusterStatus", args.watch, async |region| {
+            let client = region.globals.client();
             let call = async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await;
             let reply = client.read(call).await?;
             let exit = exit_of(&reply);
-            Ok(Part {
-                head: format!("{}\n", head(&reply, shell.output.stdout)),
+            Ok(RegionOutput {
+                header: format!("{}\n", render_summary(&reply, globals.output.stdout)),
                 columns: COLUMNS.to_vec(),
                 rows: reply.nodes.iter().map(|node| row(node, reply.commit)).collect(),
-                tail: troubles(&reply, shell.output.stdout),
+                footer: render_warnings(&reply, globals.output.stdout),
                 json: json::cluster(&reply),
                 exit,
             })
         })
         .await;
     }
-    let client = shell.client();
-    let ask = async || {
+    let client = globals.client();
+    let fetch = async || {
         client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await
     };
-    let answer = |reply: &ClusterStatusReply| Answer {
+    let to_output = |reply: &ClusterStatusReply| CommandOutput {
         kind: "ClusterStatus",
         json: json::cluster(reply),
-        text: render(reply, &shell.output),
+        text: render(reply, &globals.output),
     };
     if args.watch {
-        return watch(&shell.output, async || Ok(answer(&ask().await?))).await;
+        return watch(&globals.output, async || Ok(to_output(&fetch().await?))).await;
     }
-    let reply = ask().await?;
-    answer(&reply).print(&shell.output)?;
+    let reply = fetch().await?;
+    to_output(&reply).print(&globals.output)?;
     Ok(exit_of(&reply))
 }
 
 fn exit_of(reply: &ClusterStatusReply) -> Exit {
-    if leads(reply) && reply.health != "no quorum" { Exit::Done } else { Exit::NoLeader }
+    if is_from_leader(reply) && reply.health != "no quorum" { Exit::Done } else { Exit::NoLeader }
 }
 
 fn render(reply: &ClusterStatusReply, output: &Output) -> String {
     let rows = reply.nodes.iter().map(|node| row(node, reply.commit)).collect();
     let nodes = table::render(output.stdout, output.headers.then_some(&COLUMNS[..]), rows);
-    format!("{}\n{nodes}{}", head(reply, output.stdout), troubles(reply, output.stdout))
+    format!("{}\n{nodes}{}", render_summary(reply, output.stdout), render_warnings(reply, output.stdout))
 }
 
 /// What there is to say below the nodes, one line for each.
-fn troubles(reply: &ClusterStatusReply, style: Style) -> String {
-    let troubles = reply.troubles.iter().map(|trouble| format!("{} {trouble}\n", style.yellow("!")));
-    let open = match reply.trust.as_str() {
-        "open" => format!("{} {OPEN}\n", style.yellow("!")),
-        "securing" => format!("{} {SECURING}\n", style.yellow("!")),
+fn render_warnings(reply: &ClusterStatusReply, style: Style) -> String {
+    let problems = reply.troubles.iter().map(|problem| format!("{} {problem}\n", style.yellow("!")));
+    let security_warning = match reply.trust.as_str() {
+        "open" => format!("{} {INSECURE_WARNING}\n", style.yellow("!")),
+        "securing" => format!("{} {SECURING_WARNING}\n", style.yellow("!")),
         _ => String::new(),
     };
-    super::alarm::lines(&reply.alarms, style) + &troubles.collect::<String>() + &open
+    super::alarm::render(&reply.alarms, style) + &problems.collect::<String>() + &security_warning
 }
 
-fn head(reply: &ClusterStatusReply, style: Style) -> String {
+fn render_summary(reply: &ClusterStatusReply, style: Style) -> String {
     let name = style.bold(&reply.name);
     let (term, commit) = (reply.term, reply.commit);
     let answered_by = &reply.answered_by;
-    if !leads(reply) {
+    if !is_from_leader(reply) {
         // Nodes report to the leader alone; this one cannot tell who is up.
         let leader = match reply.leader {
             0 => style.red(&format!("{answered_by} knows no leader")),
@@ -121,13 +121,13 @@ fn head(reply: &ClusterStatusReply, style: Style) -> String {
 }
 
 /// Whether the node that answered leads. One that does not has asked the leader and got no answer.
-fn leads(reply: &ClusterStatusReply) -> bool {
+fn is_from_leader(reply: &ClusterStatusReply) -> bool {
     reply.leader != 0 && reply.answered_by == reply.leader_name
 }
 
-fn row(node: &Node, commit: u64) -> Vec<table::Field> {
-    let reports = node.report_age_ms.is_some();
-    let known = |value: String| if reports { value } else { "-".to_owned() };
+fn row(node: &Node, commit: u64) -> Vec<table::TableCell> {
+    let has_reported = node.report_age_ms.is_some();
+    let if_reported = |value: String| if has_reported { value } else { "-".to_owned() };
     let shown_state = match node.report_age_ms {
         Some(ms) if node.state == "unreachable" => format!("unreachable for {}", age(ms)),
         _ => node.state.clone(),
@@ -138,10 +138,10 @@ fn row(node: &Node, commit: u64) -> Vec<table::Field> {
         text(or_dash(&node.role)),
         state(&shown_state),
         text(or_dash(&node.version)),
-        number(known(node.applied.to_string())),
-        number(known(commit.saturating_sub(node.applied).to_string())),
-        number(known(bytes(node.store_bytes))),
-        number(known(node.connections.to_string())),
+        number(if_reported(node.applied.to_string())),
+        number(if_reported(commit.saturating_sub(node.applied).to_string())),
+        number(if_reported(bytes(node.store_bytes))),
+        number(if_reported(node.connections.to_string())),
     ]
 }
 
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_says_who_leads_who_lags_and_who_is_silent() {
+    fn the_status_shows_the_leader_the_lag_and_unreachable_nodes() {
         let reply = ClusterStatusReply {
             name: "fra".to_owned(),
             leader: 2,

@@ -7,15 +7,15 @@ use flotilla_api::v1::{CreateTokenRequest, Invitation, ListTokensRequest, Revoke
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
+    humanize::local_time,
     json, table,
-    view::moment,
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum TokenCommand {
     Create(CreateArgs),
     /// List invitations that are open: tokens, addresses, users who have no certificate yet
     #[command(after_help = "Examples:
@@ -46,33 +46,33 @@ pub(crate) struct CreateArgs {
     uses: u32,
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Create(args) => create(&args, shell).await,
-        Verb::List => list(shell).await,
-        Verb::Revoke { id } => revoke(id, shell).await,
+pub(crate) async fn run(command: TokenCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        TokenCommand::Create(args) => create(&args, globals).await,
+        TokenCommand::List => list(globals).await,
+        TokenCommand::Revoke { id } => revoke(id, globals).await,
     }
 }
 
-async fn create(args: &CreateArgs, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+async fn create(args: &CreateArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let ttl_ms = u64::try_from(args.ttl.as_millis()).unwrap_or(u64::MAX);
     let request = CreateTokenRequest { request: Some(client.request_id()), ttl_ms, uses: args.uses };
     let call = async |channel| cluster(channel).create_token(request.clone()).await;
-    let reply = client.write(shell.answer_within(), call).await?;
+    let reply = client.write(globals.request_timeout(), call).await?;
     let nodes = if args.uses == 1 { "one node" } else { "each node" };
     print(
-        shell,
+        globals,
         &reply.token,
         &format!(
             "for {nodes} within {}: a file that `[join] token_file` of node.toml names",
-            granted(args.ttl, reply.ttl_ms)
+            format_granted_ttl(args.ttl, reply.ttl_ms)
         ),
     )
 }
 
 /// How long a token is valid. `reported_ms` is 0 from a leader of version 0.2, which silently grants at most 30 days.
-pub(super) fn granted(requested: Duration, reported_ms: u64) -> String {
+pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> String {
     const DAY: u64 = 24 * 3600;
     let ttl = match reported_ms {
         0 => requested.min(Duration::from_secs(30 * DAY)),
@@ -86,33 +86,33 @@ pub(super) fn granted(requested: Duration, reported_ms: u64) -> String {
 }
 
 /// Alone on stdout, so that it can go to a file.
-pub(super) fn print(shell: &Shell, token: &str, what_for: &str) -> Result<Exit, Failure> {
-    shell.output.note(what_for);
+pub(super) fn print(globals: &GlobalArgs, token: &str, usage_hint: &str) -> Result<Exit, Failure> {
+    globals.output.note(usage_hint);
     if !token.is_empty() {
-        shell.output.emit("Token", || json!({ "token": token }), |_| token.to_owned())?;
+        globals.output.emit("Token", || json!({ "token": token }), |_| token.to_owned())?;
     }
     Ok(Exit::Done)
 }
 
-async fn list(shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+async fn list(globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let reply = client.read(async |channel| cluster(channel).list_tokens(ListTokensRequest {}).await).await?;
-    let one = |open: &Invitation| json!({ "id": open.id, "for": open.guest, "usesLeft": open.uses, "untilMs": open.until_ms, "by": open.by });
-    shell.output.emit(
+    let invitation_json = |invitation: &Invitation| json!({ "id": invitation.id, "for": invitation.guest, "usesLeft": invitation.uses, "untilMs": invitation.until_ms, "by": invitation.by });
+    globals.output.emit(
         "InvitationList",
-        || json!({ "items": json::list(&reply.invitations, one) }),
+        || json!({ "items": json::list(&reply.invitations, invitation_json) }),
         |style| {
-            let rows = reply.invitations.iter().map(|open| {
+            let rows = reply.invitations.iter().map(|invitation| {
                 vec![
-                    table::text(&open.id),
-                    table::text(&open.guest),
-                    table::number(open.uses.to_string()),
-                    table::text(moment(open.until_ms, &jiff::tz::TimeZone::system())),
-                    table::text(&open.by),
+                    table::text(&invitation.id),
+                    table::text(&invitation.guest),
+                    table::number(invitation.uses.to_string()),
+                    table::text(local_time(invitation.until_ms, &jiff::tz::TimeZone::system())),
+                    table::text(&invitation.by),
                 ]
             });
             let head = ["ID", "FOR", "USES", "UNTIL", "BY"];
-            table::render(style, shell.output.headers.then_some(&head[..]), rows.collect())
+            table::render(style, globals.output.headers.then_some(&head[..]), rows.collect())
                 .trim_end()
                 .to_owned()
         },
@@ -120,12 +120,12 @@ async fn list(shell: &Shell) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-async fn revoke(id: String, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+async fn revoke(id: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let request = RevokeTokenRequest { request: Some(client.request_id()), id: id.clone() };
     let call = async |channel| cluster(channel).revoke_token(request.clone()).await;
-    client.write(shell.answer_within(), call).await?;
-    shell.output.emit(
+    client.write(globals.request_timeout(), call).await?;
+    globals.output.emit(
         "TokenRevoked",
         || json!({ "id": id }),
         |style| format!("{} nobody comes by {id} any more", style.green("✓")),

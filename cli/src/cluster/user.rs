@@ -8,14 +8,14 @@ use serde_json::json;
 
 use super::token::print;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
     json, table, team,
 };
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum UserCommand {
     Add(AddArgs),
     /// List the users, with what they may do
     #[command(after_help = "Examples:
@@ -69,22 +69,22 @@ enum Role {
     Admin,
 }
 
-pub(crate) async fn run(verb: Verb, shell: &Shell) -> Result<Exit, Failure> {
-    match verb {
-        Verb::Add(args) => add(args, shell).await,
-        Verb::List => list(shell).await,
-        Verb::Remove { name } => remove(name, shell).await,
+pub(crate) async fn run(command: UserCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    match command {
+        UserCommand::Add(args) => add(args, globals).await,
+        UserCommand::List => list(globals).await,
+        UserCommand::Remove { name } => remove(name, globals).await,
     }
 }
 
-async fn add(args: AddArgs, shell: &Shell) -> Result<Exit, Failure> {
+async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let role = match args.role {
         Role::Viewer => "viewer",
         Role::Deployer => "deployer",
         Role::Operator => "operator",
         Role::Admin => "admin",
     };
-    let client = shell.client();
+    let client = globals.client();
     // A node that knows no teams would ignore the field, and create a user without limits.
     let team = match &args.team {
         Some(name) => team::describe(&client, name).await?.name,
@@ -104,32 +104,32 @@ async fn add(args: AddArgs, shell: &Shell) -> Result<Exit, Failure> {
         leave_team: args.no_team,
     };
     let call = async |channel| cluster(channel).put_user(request.clone()).await;
-    let reply = client.write(shell.answer_within(), call).await?;
+    let reply = client.write(globals.request_timeout(), call).await?;
     let in_team = if reply.team.is_empty() { String::new() } else { format!(" in team {}", reply.team) };
     print(
-        shell,
+        globals,
         &reply.token,
         &format!(
             "{} is {role}{in_team}, and gets a certificate {} within {} with:  flotilla --addr {} context add {} --token-file FILE",
             args.name,
             if args.uses > 1 { "each time" } else { "once" },
-            super::token::granted(args.ttl, reply.ttl_ms),
+            super::token::format_granted_ttl(args.ttl, reply.ttl_ms),
             client.first_address(),
             reply.cluster_name,
         ),
     )
 }
 
-async fn list(shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+async fn list(globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let reply = client.read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await?;
-    let one = |user: &User| {
+    let user_json = |user: &User| {
         let team = Some(&user.team).filter(|team| !team.is_empty());
         json!({ "name": user.name, "role": user.role, "team": team, "apps": user.apps, "keys": user.keys })
     };
-    shell.output.emit(
+    globals.output.emit(
         "UserList",
-        || json!({ "items": json::list(&reply.users, one) }),
+        || json!({ "items": json::list(&reply.users, user_json) }),
         |style| {
             let rows = reply.users.iter().map(|user| {
                 let apps = if user.apps.is_empty() { "all".to_owned() } else { user.apps.join(", ") };
@@ -142,7 +142,7 @@ async fn list(shell: &Shell) -> Result<Exit, Failure> {
                 ]
             });
             let head = ["USER", "ROLE", "APPS", "CERTIFICATES"];
-            table::render(style, shell.output.headers.then_some(&head[..]), rows.collect())
+            table::render(style, globals.output.headers.then_some(&head[..]), rows.collect())
                 .trim_end()
                 .to_owned()
         },
@@ -150,12 +150,12 @@ async fn list(shell: &Shell) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-async fn remove(name: String, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+async fn remove(name: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let request = RemoveUserRequest { request: Some(client.request_id()), name: name.clone() };
     let call = async |channel| cluster(channel).remove_user(request.clone()).await;
-    client.write(shell.answer_within(), call).await?;
-    shell.output.emit(
+    client.write(globals.request_timeout(), call).await?;
+    globals.output.emit(
         "UserRemoved",
         || json!({ "name": name }),
         |style| format!("{} {name} has no access any more", style.green("✓")),

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use flotilla_api::v1::BackupApp;
 
-use super::{file, recovery_key};
+use super::{backup_file, recovery_key};
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
+    humanize::plural,
     table::{self, number, text},
-    view::plural,
 };
 
 /// Check a backup, and say what is in it; no node is asked
@@ -30,12 +30,12 @@ pub(crate) struct Args {
     recovery_key: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     const COLUMNS: [&str; 4] = ["APP", "VERSION", "PAST", "LISTEN"];
-    let (backup, _) = file::read(&args.file)?;
+    let (backup, _) = backup_file::read(&args.file)?;
     if let Some(path) = &args.recovery_key {
         recovery_key::decrypt(&backup, path)?;
-        shell.output.note(format!("✓ {} decrypts the backup", path.display()));
+        globals.output.note(format!("✓ {} decrypts the backup", path.display()));
     }
     let row = |app: &BackupApp| {
         vec![
@@ -45,27 +45,27 @@ pub(crate) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
             text(app.listen.join(" ")),
         ]
     };
-    shell.output.emit(
+    globals.output.emit(
         "Backup",
-        || file::as_json(&backup),
+        || backup_file::as_json(&backup),
         |style| {
             let head = &backup.head;
-            let mut said = format!("{} whole: {}\n", style.green("✓"), file::describe(head));
-            said += &format!("  cluster {}, {}", head.cluster_id, plural(head.nodes.len(), "node"));
-            said += &format!(" ({}), written by version {}\n", head.nodes.join(", "), head.version);
-            said += &format!("{}\n", file::describe_keys(head, style));
+            let mut out = format!("{} whole: {}\n", style.green("✓"), backup_file::describe(head));
+            out += &format!("  cluster {}, {}", head.cluster_id, plural(head.nodes.len(), "node"));
+            out += &format!(" ({}), written by version {}\n", head.nodes.join(", "), head.version);
+            out += &format!("{}\n", backup_file::describe_keys(head, style));
             if head.unled {
-                said += &format!(
+                out += &format!(
                     "{} {} knew no leader then: it may lack what came last\n",
                     style.yellow("!"),
                     head.node
                 );
             }
             if !head.apps.is_empty() {
-                let headers = shell.output.headers.then_some(&COLUMNS[..]);
-                said += &table::render(style, headers, head.apps.iter().map(row).collect());
+                let headers = globals.output.headers.then_some(&COLUMNS[..]);
+                out += &table::render(style, headers, head.apps.iter().map(row).collect());
             }
-            said
+            out
         },
     )?;
     Ok(Exit::Done)

@@ -3,7 +3,7 @@
 use flotilla_api::v1::set_node_request::Action;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
     node::set,
 };
@@ -44,14 +44,14 @@ pub(crate) struct TransferLeader {
     node: Option<String>,
 }
 
-pub(crate) async fn promote(args: Promote, shell: &Shell) -> Result<Exit, Failure> {
-    set::run(shell, args.node, Action::Promote, "gets a vote as soon as it has caught up").await
+pub(crate) async fn promote(args: Promote, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    set::run(globals, args.node, Action::Promote, "gets a vote as soon as it has caught up").await
 }
 
-pub(crate) async fn demote(args: Demote, shell: &Shell) -> Result<Exit, Failure> {
-    set::run(shell, args.node, Action::Demote, "gives up its vote").await
+pub(crate) async fn demote(args: Demote, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    set::run(globals, args.node, Action::Demote, "gives up its vote").await
 }
 
-pub(crate) async fn transfer_leader(args: TransferLeader, shell: &Shell) -> Result<Exit, Failure> {
-    set::run(shell, args.node.unwrap_or_default(), Action::Lead, "leads").await
+pub(crate) async fn transfer_leader(args: TransferLeader, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    set::run(globals, args.node.unwrap_or_default(), Action::Lead, "leads").await
 }

@@ -12,22 +12,22 @@ use crate::{
     exit::Failure,
 };
 
-const RENEW_WITHIN: Duration = Duration::from_secs(2);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The key of a user. It is made on this machine, and clusters see only its public half.
 pub(crate) struct UserKey(KeyPair);
 
 /// What a cluster answers to somebody who gets access.
-pub(crate) struct Granted<'a> {
+pub(crate) struct IssuedCredentials<'a> {
     pub(crate) cluster: &'a str,
     /// What people call the cluster.
     pub(crate) name: &'a str,
     pub(crate) user: &'a str,
     /// Whether the cluster is still open, because its closing is not finished.
-    pub(crate) is_open: bool,
+    pub(crate) is_insecure: bool,
     pub(crate) addresses: Vec<String>,
     /// The certificate of the cluster's authority (X.509, DER).
-    pub(crate) authority: &'a [u8],
+    pub(crate) ca_certificate: &'a [u8],
     pub(crate) certificate: &'a [u8],
 }
 
@@ -38,27 +38,27 @@ impl UserKey {
             .map_err(|err| Failure::new(crate::exit::Exit::Failed, format!("no key: {err}")))
     }
 
-    fn of(context: &Context) -> Option<Self> {
+    fn from_context(context: &Context) -> Option<Self> {
         KeyPair::from_pem(&context.key).ok().map(Self)
     }
 
     /// SubjectPublicKeyInfo (RFC 5280).
-    pub(crate) fn public(&self) -> Vec<u8> {
+    pub(crate) fn public_key_der(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
     }
 
     /// Keeps what was given for it. Returns the name under which it is kept.
-    pub(crate) fn keep(&self, granted: &Granted<'_>) -> Result<String, Failure> {
+    pub(crate) fn save_context(&self, credentials: &IssuedCredentials<'_>) -> Result<String, Failure> {
         let context = Context {
-            cluster: granted.cluster.to_owned(),
-            user: granted.user.to_owned(),
-            is_open: granted.is_open,
-            addresses: granted.addresses.clone(),
-            authority: certificate_pem(granted.authority),
-            certificate: certificate_pem(granted.certificate),
+            cluster: credentials.cluster.to_owned(),
+            user: credentials.user.to_owned(),
+            is_open: credentials.is_insecure,
+            addresses: credentials.addresses.clone(),
+            authority: certificate_pem(credentials.ca_certificate),
+            certificate: certificate_pem(credentials.certificate),
             key: self.0.serialize_pem(),
         };
-        Contexts::load().keep(granted.name, &context)
+        Contexts::load().save(credentials.name, &context)
     }
 }
 
@@ -72,29 +72,29 @@ fn certificate_pem(der: &[u8]) -> String {
 /// Gets a newer certificate for the same key, where a node has shown that it is time. The command that was asked for is done, so
 /// what goes wrong here waits for the next one.
 pub(crate) async fn renew() {
-    let Some(address) = dial::renew_at() else { return };
-    let renewed = async {
+    let Some(address) = dial::take_renewal_address() else { return };
+    let renewal = async {
         let contexts = Contexts::load();
         let client = Client::new(std::slice::from_ref(&address));
         for (name, context) in contexts.all.iter().filter(|(_, context)| context.addresses.contains(&address))
         {
-            let Some(key) = UserKey::of(context) else { continue };
-            let request = EnrolRequest { secret: Vec::new(), public_key: key.public() };
+            let Some(key) = UserKey::from_context(context) else { continue };
+            let request = EnrolRequest { secret: Vec::new(), public_key: key.public_key_der() };
             let reply = client.read(async |channel| cluster(channel).enrol(request.clone()).await).await?;
             let addresses = context.addresses.clone();
-            key.keep(&Granted {
+            key.save_context(&IssuedCredentials {
                 cluster: &reply.cluster_id,
                 name,
                 user: &reply.user,
-                is_open: context.is_open,
+                is_insecure: context.is_open,
                 addresses,
-                authority: &reply.authority,
+                ca_certificate: &reply.authority,
                 certificate: &reply.certificate,
             })?;
         }
         Ok::<_, Failure>(())
     };
-    match timeout(RENEW_WITHIN, renewed).await {
+    match timeout(RENEW_TIMEOUT, renewal).await {
         Ok(Ok(())) => debug!(address, "certificate renewed"),
         Ok(Err(failure)) => debug!(address, error = failure.message, "certificate not renewed yet"),
         Err(_) => debug!(address, "certificate not renewed yet"),

@@ -36,7 +36,7 @@ pub(crate) struct Contexts {
 }
 
 /// File with the name of the context that is used by default.
-const CURRENT: &str = "current";
+const CURRENT_FILE: &str = "current";
 
 /// `None`: this user has no home, as services have none.
 pub(crate) fn directory() -> Option<PathBuf> {
@@ -47,13 +47,13 @@ pub(crate) fn directory() -> Option<PathBuf> {
 
 /// What `context use` has chosen.
 pub(crate) fn current() -> Option<String> {
-    let name = fs::read_to_string(directory()?.join(CURRENT)).ok()?;
+    let name = fs::read_to_string(directory()?.join(CURRENT_FILE)).ok()?;
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
 /// `None`: the node on this machine.
-pub(crate) fn choose(name: Option<&str>) -> Result<(), Failure> {
-    let path = directory().ok_or_else(no_home)?.join(CURRENT);
+pub(crate) fn set_current(name: Option<&str>) -> Result<(), Failure> {
+    let path = directory().ok_or_else(no_home_error)?.join(CURRENT_FILE);
     match name {
         Some(name) => fs::write(path, name)?,
         None => match fs::remove_file(path) {
@@ -73,8 +73,8 @@ impl Contexts {
             let name = path.file_name()?.to_str()?.strip_suffix(".toml")?.to_owned();
             match parse(&fs::read_to_string(&path).ok()?) {
                 Ok(context) => Some((name, context)),
-                Err(why) => {
-                    tracing::warn!(path = %path.display(), error = why, "this is no context");
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), error = error, "this is no context");
                     None
                 }
             }
@@ -85,29 +85,31 @@ impl Contexts {
     }
 
     /// Certificates hold for a year, and are renewed after two thirds of it.
-    pub(crate) fn is_old(&self, address: &str) -> bool {
+    pub(crate) fn needs_renewal(&self, address: &str) -> bool {
         const RENEW_AFTER: Duration = Duration::from_secs(240 * 24 * 3600);
-        let (Some(name), Some(directory)) = (self.has(address), directory()) else { return false };
-        let written = fs::metadata(path(&directory, name)).and_then(|file| file.modified());
-        written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age > RENEW_AFTER))
+        let (Some(name), Some(directory)) = (self.secured_context_for(address), directory()) else {
+            return false;
+        };
+        let modified = fs::metadata(path(&directory, name)).and_then(|file| file.modified());
+        modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > RENEW_AFTER))
     }
 
     /// Whether there is a certificate for the cluster that has a node there, be it closed or not yet.
-    pub(crate) fn names(&self, address: &str) -> bool {
+    pub(crate) fn contains_address(&self, address: &str) -> bool {
         self.all.iter().any(|(_, context)| context.addresses.iter().any(|known| known == address))
     }
 
     /// The closed cluster that has a node there.
-    pub(crate) fn has(&self, address: &str) -> Option<&str> {
-        let has =
+    pub(crate) fn secured_context_for(&self, address: &str) -> Option<&str> {
+        let is_match =
             |context: &Context| !context.is_open && context.addresses.iter().any(|known| known == address);
-        let found = self.all.iter().find(|(_, context)| has(context));
+        let found = self.all.iter().find(|(_, context)| is_match(context));
         found.map(|(name, _)| name.as_str())
     }
 
     /// The cluster is open after all.
-    pub(crate) fn forget(&self, cluster: &str) -> Result<(), Failure> {
-        let directory = directory().ok_or_else(no_home)?;
+    pub(crate) fn remove_cluster(&self, cluster: &str) -> Result<(), Failure> {
+        let directory = directory().ok_or_else(no_home_error)?;
         for (name, _) in self.all.iter().filter(|(_, context)| context.cluster == cluster) {
             fs::remove_file(path(&directory, name))?;
         }
@@ -116,40 +118,43 @@ impl Contexts {
 
     /// Keeps a context under `wanted`, or a name like it where another cluster has that. An address belongs to one cluster, so
     /// those that had it lose it, and one that is left with none is forgotten: its cluster was made anew.
-    pub(crate) fn keep(mut self, wanted: &str, context: &Context) -> Result<String, Failure> {
-        let directory = directory().ok_or_else(no_home)?;
-        for (name, known) in &mut self.all {
-            let before = known.addresses.len();
-            known.addresses.retain(|address| !context.addresses.contains(address));
-            if known.cluster != context.cluster && known.addresses.len() < before {
-                match known.addresses.is_empty() {
+    pub(crate) fn save(mut self, preferred_name: &str, context: &Context) -> Result<String, Failure> {
+        let directory = directory().ok_or_else(no_home_error)?;
+        for (name, existing) in &mut self.all {
+            let before = existing.addresses.len();
+            existing.addresses.retain(|address| !context.addresses.contains(address));
+            if existing.cluster != context.cluster && existing.addresses.len() < before {
+                match existing.addresses.is_empty() {
                     true => fs::remove_file(path(&directory, name))?,
-                    false => write(&directory, name, known)?,
+                    false => write(&directory, name, existing)?,
                 }
             }
         }
-        self.all.retain(|(_, known)| !known.addresses.is_empty() && known.cluster != context.cluster);
-        let wanted = if is_name(wanted) { wanted } else { "cluster" };
+        self.all
+            .retain(|(_, existing)| !existing.addresses.is_empty() && existing.cluster != context.cluster);
+        let preferred_name = if is_valid_name(preferred_name) { preferred_name } else { "cluster" };
         let is_free = |name: &String| self.all.iter().all(|(taken, _)| taken != name);
-        let numbered = (2..).map(|number| format!("{wanted}-{number}"));
-        let name =
-            std::iter::once(wanted.to_owned()).chain(numbered).find(is_free).expect("numbers do not end");
+        let numbered = (2..).map(|number| format!("{preferred_name}-{number}"));
+        let name = std::iter::once(preferred_name.to_owned())
+            .chain(numbered)
+            .find(is_free)
+            .expect("numbers do not end");
         write(&directory, &name, context)?;
         Ok(name)
     }
 }
 
 /// Whether `name` is valid for a context. It has to be safe as the name of a file.
-pub(crate) fn is_name(name: &str) -> bool {
-    let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    !name.is_empty() && name.len() <= 64 && !name.starts_with('.') && name.bytes().all(is_fit)
+pub(crate) fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    !name.is_empty() && name.len() <= 64 && !name.starts_with('.') && name.bytes().all(is_allowed)
 }
 
 pub(crate) fn parse(text: &str) -> Result<Context, String> {
     toml::from_str(text).map_err(|err| err.message().to_owned())
 }
 
-pub(crate) fn text(context: &Context) -> String {
+pub(crate) fn to_toml(context: &Context) -> String {
     toml::to_string_pretty(context).expect("texts and a list of them are TOML")
 }
 
@@ -157,7 +162,7 @@ pub(crate) fn path(directory: &Path, name: &str) -> PathBuf {
     directory.join(format!("{name}.toml"))
 }
 
-pub(crate) fn no_home() -> Failure {
+pub(crate) fn no_home_error() -> Failure {
     Failure::usage("there is no place for certificates: neither HOME nor XDG_CONFIG_HOME is set")
 }
 
@@ -166,7 +171,7 @@ fn write(directory: &Path, name: &str, context: &Context) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let new = directory.join(format!(".{name}.{}", std::process::id()));
     let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(text(context).as_bytes())?;
+    file.write_all(to_toml(context).as_bytes())?;
     file.sync_all()?;
     fs::rename(&new, path(directory, name))
 }

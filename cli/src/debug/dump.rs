@@ -15,17 +15,17 @@ use flotilla_spec::{redact, scrub};
 use serde_json::{Value, json};
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
+    humanize::{bytes, plural},
     json, logs,
-    view::{bytes, plural},
 };
 
 /// Most apps that are described one by one; the list has all of them.
-const DESCRIBED_MAX: usize = 200;
+const DESCRIBED_APPS_MAX: usize = 200;
 /// Shortest value of a spec that is also removed from other texts, in bytes. Shorter ones are common words.
-const QUOTED_BYTES_MIN: usize = 6;
+const REDACTED_BYTES_MIN: usize = 6;
 /// Age of the oldest requests that are in the archive, in milliseconds.
 const LOGS_SINCE_MS: u64 = 15 * 60 * 1000;
 
@@ -39,31 +39,31 @@ const LOGS_SINCE_MS: u64 = 15 * 60 * 1000;
   flotilla debug dump -o - | ssh desk 'cat > report.tar.gz'")]
 pub(crate) struct Args {}
 
-pub(crate) async fn run(_: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
-    let mut files = Files::default();
+pub(crate) async fn run(_: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
+    let mut archive = DumpArchive::default();
     let status =
         client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await?;
-    files.add_json("cluster", Ok(json::cluster(&status)));
-    of_fleet(&client, &mut files).await;
-    let asked = of_nodes(&client, &mut files).await;
-    let silent = asked.unwrap_or_else(|failure| vec![format!("the nodes: {}", failure.message)]);
-    let path = shell.file.clone().unwrap_or_else(|| {
+    archive.add_json("cluster", Ok(json::cluster(&status)));
+    collect_fleet_state(&client, &mut archive).await;
+    let result = collect_node_files(&client, &mut archive).await;
+    let unavailable = result.unwrap_or_else(|failure| vec![format!("the nodes: {}", failure.message)]);
+    let path = globals.output_file.clone().unwrap_or_else(|| {
         PathBuf::from(jiff::Timestamp::now().strftime("flotilla-%Y%m%dT%H%M%SZ.tar.gz").to_string())
     });
-    let size = files
+    let size = archive
         .write(&path)
         .map_err(|err| Failure::new(Exit::Failed, format!("write {}: {err}", path.display())))?;
-    for node in &silent {
-        shell.output.note(format!("nothing from {node}"));
+    for node in &unavailable {
+        globals.output.note(format!("nothing from {node}"));
     }
     if path != Path::new("-") {
-        shell.output.emit(
+        globals.output.emit(
             "Dump",
-            || json!({ "file": path, "files": files.files.len(), "silent": silent }),
+            || json!({ "file": path, "files": archive.files.len(), "silent": unavailable }),
             |style| {
-                let what = format!("{}, {}", plural(files.files.len(), "file"), bytes(size));
-                format!("{} {} has {what}; read it before you send it", style.green("✓"), path.display())
+                let summary = format!("{}, {}", plural(archive.files.len(), "file"), bytes(size));
+                format!("{} {} has {summary}; read it before you send it", style.green("✓"), path.display())
             },
         )?;
     }
@@ -72,27 +72,27 @@ pub(crate) async fn run(_: Args, shell: &Shell) -> Result<Exit, Failure> {
 
 /// The content of the archive.
 #[derive(Default)]
-struct Files {
-    files: Vec<(String, Content)>,
+struct DumpArchive {
+    files: Vec<(String, FileContent)>,
     /// The values that were redacted from specs. Events and logs may quote them.
     redacted: BTreeSet<String>,
 }
 
-enum Content {
+enum FileContent {
     Text(String),
     Json(Value),
 }
 
-impl Files {
+impl DumpArchive {
     fn add(&mut self, name: &str, text: &str) {
-        self.files.push((name.to_owned(), Content::Text(text.to_owned())));
+        self.files.push((name.to_owned(), FileContent::Text(text.to_owned())));
     }
 
     /// Adds an answer, or why there is none.
-    fn add_json(&mut self, name: &str, answer: Result<Value, Failure>) {
-        let mut value = answer.unwrap_or_else(|failure| json!({ "error": failure.json() }));
+    fn add_json(&mut self, name: &str, result: Result<Value, Failure>) {
+        let mut value = result.unwrap_or_else(|failure| json!({ "error": failure.json() }));
         self.redact_specs(&mut value);
-        self.files.push((format!("{name}.json"), Content::Json(value)));
+        self.files.push((format!("{name}.json"), FileContent::Json(value)));
     }
 
     /// Redacts every `spec` in a document.
@@ -109,30 +109,33 @@ impl Files {
     }
 
     /// The text of a file, without anything that looks like a credential or was redacted from a spec.
-    fn render(&self, content: &Content) -> String {
+    fn render(&self, content: &FileContent) -> String {
         match content {
-            Content::Text(text) => scrub(&self.without_redacted(text)).into_owned(),
-            Content::Json(value) => {
+            FileContent::Text(text) => scrub(&self.redact_text(text)).into_owned(),
+            FileContent::Json(value) => {
                 let mut value = value.clone();
-                self.clean_strings(&mut value);
+                self.redact_strings(&mut value);
                 scrub(&format!("{value:#}\n")).into_owned()
             }
         }
     }
 
-    fn clean_strings(&self, value: &mut Value) {
+    fn redact_strings(&self, value: &mut Value) {
         match value {
-            Value::String(text) => *text = self.without_redacted(text),
-            Value::Object(fields) => fields.values_mut().for_each(|field| self.clean_strings(field)),
-            Value::Array(items) => items.iter_mut().for_each(|item| self.clean_strings(item)),
+            Value::String(text) => *text = self.redact_text(text),
+            Value::Object(fields) => fields.values_mut().for_each(|field| self.redact_strings(field)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.redact_strings(item)),
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
     }
 
-    fn without_redacted(&self, text: &str) -> String {
+    fn redact_text(&self, text: &str) -> String {
         // In reverse order a value comes before its prefixes.
-        let values =
-            self.redacted.iter().rev().filter(|value| (QUOTED_BYTES_MIN..=text.len()).contains(&value.len()));
+        let values = self
+            .redacted
+            .iter()
+            .rev()
+            .filter(|value| (REDACTED_BYTES_MIN..=text.len()).contains(&value.len()));
         values.fold(text.to_owned(), |text, value| match text.contains(value) {
             true => text.replace(value, "***"),
             false => text,
@@ -146,7 +149,7 @@ impl Files {
             false => Box::new(std::fs::File::create(path)?),
         };
         let mut archive =
-            tar::Builder::new(GzEncoder::new(Counted { out, bytes: 0 }, Compression::default()));
+            tar::Builder::new(GzEncoder::new(CountingWriter { out, bytes: 0 }, Compression::default()));
         let now = u64::try_from(jiff::Timestamp::now().as_second()).unwrap_or(0);
         for (name, content) in &self.files {
             let content = self.render(content);
@@ -163,12 +166,12 @@ impl Files {
 }
 
 /// Counts what goes through it.
-struct Counted {
+struct CountingWriter {
     out: Box<dyn Write>,
     bytes: u64,
 }
 
-impl Write for Counted {
+impl Write for CountingWriter {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         let written = self.out.write(buffer)?;
         self.bytes += written as u64;
@@ -181,34 +184,38 @@ impl Write for Counted {
 }
 
 /// What any node knows about the whole fleet. An answer that is missing is no reason to do without the others.
-async fn of_fleet(client: &Client, files: &mut Files) {
-    files.add("version.txt", &format!("flotilla {}\n", env!("CARGO_PKG_VERSION")));
+async fn collect_fleet_state(client: &Client, archive: &mut DumpArchive) {
+    archive.add("version.txt", &format!("flotilla {}\n", env!("CARGO_PKG_VERSION")));
     let apps = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await;
-    let names: Vec<String> =
-        apps.iter().flat_map(|reply| &reply.apps).map(|app| app.name.clone()).take(DESCRIBED_MAX).collect();
-    files.add_json("apps", apps.map(|reply| json::list(&reply.apps, json::app)));
+    let names: Vec<String> = apps
+        .iter()
+        .flat_map(|reply| &reply.apps)
+        .map(|app| app.name.clone())
+        .take(DESCRIBED_APPS_MAX)
+        .collect();
+    archive.add_json("apps", apps.map(|reply| json::list(&reply.apps, json::app)));
     for name in names {
         let request = DescribeAppRequest { app: name.clone() };
-        let asked = client.read(async |channel| fleet(channel).describe_app(request.clone()).await).await;
-        files.add_json(&format!("apps/{name}"), asked.map(|reply| json::description(&reply)));
+        let result = client.read(async |channel| fleet(channel).describe_app(request.clone()).await).await;
+        archive.add_json(&format!("apps/{name}"), result.map(|reply| json::description(&reply)));
     }
     let request = ListRolloutsRequest::default();
     let rollouts = client.read(async |channel| fleet(channel).list_rollouts(request.clone()).await).await;
-    files.add_json("rollouts", rollouts.map(|reply| json::list(&reply.rollouts, json::rollout)));
+    archive.add_json("rollouts", rollouts.map(|reply| json::list(&reply.rollouts, json::rollout)));
     let request = ListTargetsRequest::default();
     let targets = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await;
-    files.add_json("targets", targets.map(|reply| json::list(&reply.targets, json::target)));
+    archive.add_json("targets", targets.map(|reply| json::list(&reply.targets, json::target)));
     let request = ListPortsRequest::default();
     let ports = client.read(async |channel| fleet(channel).list_ports(request.clone()).await).await;
-    files.add_json("ports", ports.map(|reply| json::list(&reply.ports, json::port)));
+    archive.add_json("ports", ports.map(|reply| json::list(&reply.ports, json::port)));
     let balancers =
         client.read(async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await).await;
-    files.add_json("balancers", balancers.map(|reply| json::list(&reply.balancers, json::balancer_status)));
-    files.add_json("events", events(client).await);
-    files.add_json("requests", requests(client).await);
+    archive.add_json("balancers", balancers.map(|reply| json::list(&reply.balancers, json::balancer_status)));
+    archive.add_json("events", fetch_events(client).await);
+    archive.add_json("requests", fetch_requests(client).await);
 }
 
-async fn events(client: &Client) -> Result<Value, Failure> {
+async fn fetch_events(client: &Client) -> Result<Value, Failure> {
     let request = WatchEventsRequest::default();
     let mut stream = client.read(async |channel| fleet(channel).watch_events(request.clone()).await).await?;
     let mut events = Vec::new();
@@ -219,7 +226,7 @@ async fn events(client: &Client) -> Result<Value, Failure> {
 }
 
 /// The latest requests of apps with a log, without what visitors sent in queries and header fields.
-async fn requests(client: &Client) -> Result<Value, Failure> {
+async fn fetch_requests(client: &Client) -> Result<Value, Failure> {
     let request = WatchLogsRequest { since_ms: Some(LOGS_SINCE_MS), ..WatchLogsRequest::default() };
     let mut stream = client.read(async |channel| fleet(channel).watch_logs(request.clone()).await).await?;
     let mut records = Vec::new();
@@ -236,19 +243,19 @@ async fn requests(client: &Client) -> Result<Value, Failure> {
 }
 
 /// What only a node itself knows. Returns those that said nothing, with the reason.
-async fn of_nodes(client: &Client, files: &mut Files) -> Result<Vec<String>, Failure> {
+async fn collect_node_files(client: &Client, archive: &mut DumpArchive) -> Result<Vec<String>, Failure> {
     let mut stream = client.read(async |channel| fleet(channel).dump(DumpRequest {}).await).await?;
-    let mut silent = Vec::new();
+    let mut unavailable = Vec::new();
     while let Some(node) = stream.message().await? {
         if !node.silent.is_empty() {
-            silent.push(format!("{}: {}", node.node, node.silent));
+            unavailable.push(format!("{}: {}", node.node, node.silent));
         }
         for file in node.files {
             let name = format!("nodes/{}/{}", node.node, file.name);
-            files.add(&name, &String::from_utf8_lossy(&file.content));
+            archive.add(&name, &String::from_utf8_lossy(&file.content));
         }
     }
-    Ok(silent)
+    Ok(unavailable)
 }
 
 #[cfg(test)]
@@ -256,16 +263,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_of_specs_are_removed_from_the_history_and_from_messages() {
+    fn spec_values_are_redacted_from_history_and_messages() {
         let spec = |value| json!({ "route": [{ "request_headers": { "set": { "x-upstream": value } } }] });
-        let mut files = Files::default();
-        files.add("log.txt", "failed to compile `MARKER-1`");
-        files.add_json("events", Ok(json!([{ "message": "expected MARKER-2" }])));
-        files.add_json(
+        let mut archive = DumpArchive::default();
+        archive.add("log.txt", "failed to compile `MARKER-1`");
+        archive.add_json("events", Ok(json!([{ "message": "expected MARKER-2" }])));
+        archive.add_json(
             "web",
             Ok(json!({ "spec": spec("MARKER-1"), "history": [{ "spec": spec("MARKER-2") }] })),
         );
-        let all: String = files.files.iter().map(|(_, content)| files.render(content)).collect();
+        let all: String = archive.files.iter().map(|(_, content)| archive.render(content)).collect();
         assert!(!all.contains("MARKER") && all.contains("x-upstream") && all.contains("failed to"), "{all}");
     }
 }

@@ -15,8 +15,8 @@ use super::{
     layout::Layout,
 };
 use crate::{
+    humanize::{plural, seconds},
     output::Style,
-    view::{plural, seconds},
 };
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
@@ -28,61 +28,62 @@ pub(super) struct Banner<'a> {
     pub(super) status: &'a ClusterStatusReply,
     /// Process ids in the order of the nodes; 0 for a node that is not running.
     pub(super) pids: Vec<u32>,
-    pub(super) formed_in: Duration,
+    pub(super) bootstrap_time: Duration,
     pub(super) demo: Option<Demo>,
     /// Directory of the fleet's data if it is kept at the end; `None` if it is removed.
-    pub(super) kept: Option<&'a Path>,
+    pub(super) persistent_dir: Option<&'a Path>,
 }
 
 impl Banner<'_> {
     pub(super) fn render(&self, style: Style) -> String {
-        let program = program(&self.layout.addresses());
+        let program = program_invocation(&self.layout.addresses());
         let nodes = plural(self.layout.nodes.len(), "node");
         let leader = &self.status.leader_name;
         let region = format!("region dev: {nodes} up, {leader} leads (term {})", self.status.term);
-        let mut lines = vec![timed(&region, self.formed_in, style)];
+        let mut lines = vec![timed_line(&region, self.bootstrap_time, style)];
         if let Some(demo) = &self.demo {
-            let what = format!(
+            let summary = format!(
                 "demo app `{}` on {} → {}",
                 demo::APP,
                 urls(&demo.addresses),
                 plural(demo.targets, "target")
             );
-            lines.push(timed(&what, demo.took, style));
+            lines.push(timed_line(&summary, demo.elapsed, style));
         }
-        lines.push(format!("  dashboard  {}", self.layout.dashboard()));
+        lines.push(format!("  dashboard  {}", self.layout.dashboard_url()));
         let first = &self.layout.nodes[0];
         lines.push(format!(
             "  api        {}      health  http://{}/readyz      metrics  http://{}/metrics",
             first.cluster, first.admin, first.admin
         ));
 
-        let mut tries = Vec::new();
+        let mut suggestions = Vec::new();
         if let Some(demo) = &self.demo {
             if let Some(url) = demo.addresses.first() {
-                tries.push((format!("curl http://{url}"), "again and again: the targets take turns"));
+                suggestions.push((format!("curl http://{url}"), "again and again: the targets take turns"));
             }
-            let apply = format!("{program} app apply -f {}", shell_word(&demo.next.display().to_string()));
-            tries.push((apply, "watch a rollout move traffic"));
+            let apply =
+                format!("{program} app apply -f {}", shell_quote(&demo.next_spec_file.display().to_string()));
+            suggestions.push((apply, "watch a rollout move traffic"));
         }
-        tries.push((format!("{program} cluster status"), "who leads, who follows"));
+        suggestions.push((format!("{program} cluster status"), "who leads, who follows"));
         let all = self.layout.addresses().join(",");
-        tries.push((format!("export FLOTILLA_ADDR={all}"), "ask whichever node answers"));
+        suggestions.push((format!("export FLOTILLA_ADDR={all}"), "ask whichever node answers"));
         if let Some(pid) = self.leader_pid() {
-            tries.push((format!("kill -9 {pid}"), "lose the leader, keep the traffic"));
-            if let Some(url) = self.survivor() {
-                tries.push((
+            suggestions.push((format!("kill -9 {pid}"), "lose the leader, keep the traffic"));
+            if let Some(url) = self.follower_address() {
+                suggestions.push((
                     format!("curl http://{url}"),
                     "the other nodes serve on; the lost one is back in 3 s",
                 ));
             }
         }
         let mut label = "try";
-        for (command, why) in tries {
-            lines.push(format!("  {label:<10} {command}   {}", style.dim(&format!("# {why}"))));
+        for (command, comment) in suggestions {
+            lines.push(format!("  {label:<10} {command}   {}", style.dim(&format!("# {comment}"))));
             label = "";
         }
-        lines.push(match self.kept {
+        lines.push(match self.persistent_dir {
             None => "Ctrl-C stops it and deletes its temporary directory.".to_owned(),
             Some(dir) => format!("Ctrl-C stops it; the fleet stays in {}.", dir.display()),
         });
@@ -107,34 +108,34 @@ impl Banner<'_> {
             .collect();
         json!({
             "leader": self.status.leader_name,
-            "dashboard": self.layout.dashboard(),
+            "dashboard": self.layout.dashboard_url(),
             "nodes": nodes,
             "demo": self.demo.as_ref().map(|demo| json!({
                 "app": demo::APP,
                 "addresses": demo.addresses,
-                "next": demo.next,
+                "next": demo.next_spec_file,
             })),
         })
     }
 
-    fn leader(&self) -> Option<usize> {
+    fn leader_index(&self) -> Option<usize> {
         self.layout.nodes.iter().position(|node| node.name == self.status.leader_name)
     }
 
     fn leader_pid(&self) -> Option<u32> {
-        self.pids.get(self.leader()?).copied().filter(|pid| *pid != 0)
+        self.pids.get(self.leader_index()?).copied().filter(|pid| *pid != 0)
     }
 
     /// An address where the demo app still answers while the leader is gone.
-    fn survivor(&self) -> Option<SocketAddr> {
-        let (leader, demo) = (self.leader()?, self.demo.as_ref()?);
+    fn follower_address(&self) -> Option<SocketAddr> {
+        let (leader, demo) = (self.leader_index()?, self.demo.as_ref()?);
         demo.addresses.iter().enumerate().find(|(node, _)| *node != leader).map(|(_, address)| *address)
     }
 }
 
-fn timed(text: &str, took: Duration, style: Style) -> String {
+fn timed_line(text: &str, elapsed: Duration, style: Style) -> String {
     let gap = TIME_COLUMN.saturating_sub(text.chars().count()).max(2);
-    format!("{} {text}{}{}", style.green("✓"), " ".repeat(gap), style.dim(&seconds(took)))
+    format!("{} {text}{}{}", style.green("✓"), " ".repeat(gap), style.dim(&seconds(elapsed)))
 }
 
 /// The addresses as URLs, in short as `http://127.0.0.{1,2,3}:8080` where they differ only in their last number.
@@ -152,14 +153,14 @@ fn urls(addresses: &[SocketAddr]) -> String {
 
 /// The command that calls this program from another terminal: by name if the shell finds it there, else by its full
 /// path; with the address of the fleet unless that is the default.
-fn program(addresses: &[String]) -> String {
+fn program_invocation(addresses: &[String]) -> String {
     let exe =
         env::current_exe().and_then(|exe| exe.canonicalize()).unwrap_or_else(|_| PathBuf::from("flotilla"));
     let on_path = env::var_os("PATH").is_some_and(|path| {
         let mut found = env::split_paths(&path).map(|dir| dir.join("flotilla")).filter(|file| file.is_file());
         found.next().and_then(|file| file.canonicalize().ok()).as_deref() == Some(&exe)
     });
-    let name = if on_path { "flotilla".to_owned() } else { shell_word(&exe.display().to_string()) };
+    let name = if on_path { "flotilla".to_owned() } else { shell_quote(&exe.display().to_string()) };
     match addresses.first() {
         Some(address) if address != DEFAULT_ADDRESS => format!("{name} --addr {address}"),
         _ => name,
@@ -167,7 +168,7 @@ fn program(addresses: &[String]) -> String {
 }
 
 /// Quotes `text` for a shell if it needs that. Single quotes keep every character (POSIX.1-2017 §2.2.2).
-fn shell_word(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     let safe = |char: char| char.is_ascii_alphanumeric() || "/._-+=:@%".contains(char);
     if text.chars().all(safe) { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
@@ -181,19 +182,19 @@ mod tests {
             layout,
             status,
             pids: vec![11, 12, 13],
-            formed_in: Duration::from_millis(1230),
+            bootstrap_time: Duration::from_millis(1230),
             demo: Some(Demo {
                 addresses: layout.nodes.iter().map(|node| SocketAddr::new(node.traffic, 8080)).collect(),
                 targets: 3,
-                next: PathBuf::from("/tmp/my fleet/hello-v2.toml"),
-                took: Duration::from_millis(400),
+                next_spec_file: PathBuf::from("/tmp/my fleet/hello-v2.toml"),
+                elapsed: Duration::from_millis(400),
             }),
-            kept: None,
+            persistent_dir: None,
         }
     }
 
     #[test]
-    fn the_banner_tells_where_and_what_next() {
+    fn the_banner_shows_addresses_and_suggested_commands() {
         let layout = Layout::new(3, 7400, true);
         let status =
             ClusterStatusReply { leader_name: "n2".to_owned(), term: 1, ..ClusterStatusReply::default() };
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_name_the_fleet_when_it_is_not_at_the_default_address() {
+    fn commands_include_addr_when_the_fleet_is_not_at_the_default_address() {
         let layout = Layout::new(3, 7600, true);
         let status = ClusterStatusReply::default();
         let text = banner(&layout, &status).render(Style::PLAIN);
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_with_ports_of_their_own_are_listed_in_full() {
+    fn addresses_with_different_ports_are_listed_in_full() {
         let addresses = ["127.0.0.1:20000", "127.0.0.1:21000"].map(|address| address.parse().unwrap());
         assert_eq!(urls(&addresses), "http://127.0.0.1:20000 http://127.0.0.1:21000");
     }

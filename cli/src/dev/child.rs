@@ -19,14 +19,14 @@ use tokio::{
 
 use super::{
     layout::{Layout, NodeLayout},
-    not_up,
-    orphan::die_with_parent,
+    parent_death::die_with_parent,
+    startup_failure,
 };
-use crate::{args::Shell, exit::Failure};
+use crate::{args::GlobalArgs, exit::Failure};
 
 /// How long a node that ended stays down before it is started again: long enough to see the fleet carry on without it.
 /// With less, a leader that is killed is back before the others have elected another.
-const RESTART_PAUSE: Duration = Duration::from_secs(3);
+const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// How long a node may take to stop before it is killed. It drains for two seconds (`layout.rs`) and then closes its
 /// store.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -39,24 +39,24 @@ pub(super) struct Children {
 
 struct Node {
     name: String,
-    file: PathBuf,
+    config_file: PathBuf,
     log: PathBuf,
     process: Process,
 }
 
 enum Process {
     Running(Child),
-    Ended { restart: Instant },
+    Exited { restart_at: Instant },
 }
 
 enum Event {
-    Ended(ExitStatus),
+    Exited(ExitStatus),
     RestartDue,
 }
 
 impl Children {
-    pub(super) fn start(layout: &Layout, home: &Path, log_level: Option<&str>) -> Result<Self, Failure> {
-        let start = |node| Node::start(node, home, log_level);
+    pub(super) fn start(layout: &Layout, data_dir: &Path, log_level: Option<&str>) -> Result<Self, Failure> {
+        let start = |node| Node::start(node, data_dir, log_level);
         let nodes = layout.nodes.iter().map(start).collect::<Result<_, _>>()?;
         Ok(Self { nodes })
     }
@@ -67,30 +67,30 @@ impl Children {
     }
 
     /// Waits for the first node that ends, and says why it did. Cancel-safe.
-    pub(super) async fn first_death(&mut self) -> Failure {
+    pub(super) async fn wait_for_first_exit(&mut self) -> Failure {
         let (index, _) = self.next_event().await;
         let node = &self.nodes[index];
-        not_up(&format!("{} ended while it started\n{}", node.name, tail(&node.log)))
+        startup_failure(&format!("{} ended while it started\n{}", node.name, tail(&node.log)))
             .help(format!("its log is {}", node.log.display()))
     }
 
     /// Starts nodes again when they end. Returns only when that fails.
-    pub(super) async fn keep_alive(&mut self, shell: &Shell) -> Result<(), Failure> {
+    pub(super) async fn supervise(&mut self, globals: &GlobalArgs) -> Result<(), Failure> {
         loop {
             let (index, event) = self.next_event().await;
             let node = &mut self.nodes[index];
             match event {
-                Event::Ended(status) => {
-                    shell.output.note(format!(
-                        "! {} ended ({status}); it is started again in {RESTART_PAUSE:?}",
+                Event::Exited(status) => {
+                    globals.output.note(format!(
+                        "! {} ended ({status}); it is started again in {RESTART_DELAY:?}",
                         node.name
                     ));
-                    node.process = Process::Ended { restart: Instant::now() + RESTART_PAUSE };
+                    node.process = Process::Exited { restart_at: Instant::now() + RESTART_DELAY };
                 }
                 Event::RestartDue => {
-                    node.process = Process::Running(spawn(&node.file, &node.log)?);
+                    node.process = Process::Running(spawn(&node.config_file, &node.log)?);
                     let pid = node.pid().unwrap_or(0);
-                    shell.output.note(format!("✓ {} is started again (pid {pid})", node.name));
+                    globals.output.note(format!("✓ {} is started again (pid {pid})", node.name));
                 }
             }
         }
@@ -104,8 +104,8 @@ impl Children {
                 kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
             }
         }
-        let mut ends: FuturesUnordered<_> = self.nodes.into_iter().map(Node::end).collect();
-        while ends.next().await.is_some() {}
+        let mut exits: FuturesUnordered<_> = self.nodes.into_iter().map(Node::wait_or_kill).collect();
+        while exits.next().await.is_some() {}
     }
 
     /// Waits until a node ends or is due to be started again, and returns its index. Cancel-safe: waiting for a child
@@ -125,25 +125,25 @@ impl Children {
 }
 
 impl Node {
-    fn start(layout: &NodeLayout, home: &Path, log_level: Option<&str>) -> Result<Self, Failure> {
-        let dir = home.join(&layout.name);
+    fn start(layout: &NodeLayout, data_dir: &Path, log_level: Option<&str>) -> Result<Self, Failure> {
+        let dir = data_dir.join(&layout.name);
         fs::create_dir_all(&dir)?;
-        let file = dir.join("node.toml");
-        let logged = log_level.map(|level| format!("\n[log]\nlevel = {level:?}\n")).unwrap_or_default();
-        fs::write(&file, layout.file(&dir.join("data")) + &logged)?;
+        let config_file = dir.join("node.toml");
+        let log_section = log_level.map(|level| format!("\n[log]\nlevel = {level:?}\n")).unwrap_or_default();
+        fs::write(&config_file, layout.config_toml(&dir.join("data")) + &log_section)?;
         let log = dir.join("node.log");
-        let process = Process::Running(spawn(&file, &log)?);
-        Ok(Self { name: layout.name.clone(), file, log, process })
+        let process = Process::Running(spawn(&config_file, &log)?);
+        Ok(Self { name: layout.name.clone(), config_file, log, process })
     }
 
     fn pid(&self) -> Option<u32> {
         match &self.process {
             Process::Running(child) => child.id(),
-            Process::Ended { .. } => None,
+            Process::Exited { .. } => None,
         }
     }
 
-    async fn end(self) {
+    async fn wait_or_kill(self) {
         if let Process::Running(mut child) = self.process
             && timeout(STOP_TIMEOUT, child.wait()).await.is_err()
         {
@@ -156,14 +156,14 @@ impl Node {
 impl Process {
     async fn event(&mut self) -> Event {
         match self {
-            Self::Ended { restart } => {
-                sleep_until(*restart).await;
+            Self::Exited { restart_at } => {
+                sleep_until(*restart_at).await;
                 Event::RestartDue
             }
             Self::Running(child) => match child.wait().await {
-                Ok(status) => Event::Ended(status),
+                Ok(status) => Event::Exited(status),
                 // The process is no longer a child: something else has waited for its end.
-                Err(_) => Event::Ended(ExitStatus::default()),
+                Err(_) => Event::Exited(ExitStatus::default()),
             },
         }
     }

@@ -26,15 +26,15 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{POLL, START_TIMEOUT, layout::Layout, not_up};
+use super::{POLL_INTERVAL, START_TIMEOUT, layout::Layout, startup_failure};
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
-    follow::{self, Followed},
+    follow::{self, RolloutRef},
 };
 
 pub(super) const APP: &str = "hello";
-const TARGETS: usize = 3;
+const TARGET_COUNT: usize = 3;
 /// Most connections that one target serves at the same time; the next one waits.
 const CONNECTIONS_MAX: usize = 4096;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,8 +44,8 @@ pub(super) struct Demo {
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) targets: usize,
     /// Spec file with the next version of the app, for the user to apply.
-    pub(super) next: PathBuf,
-    pub(super) took: Duration,
+    pub(super) next_spec_file: PathBuf,
+    pub(super) elapsed: Duration,
 }
 
 /// Applies the app, and waits until it answers on every node.
@@ -54,15 +54,15 @@ pub(super) async fn start(
     layout: &Layout,
     targets: &Targets,
     port: u16,
-    home: &Path,
+    data_dir: &Path,
 ) -> Result<Demo, Failure> {
     let started = Instant::now();
     let port = layout.demo_port(port);
     apply(client, &spec(port, &targets.addresses)).await?;
-    let addresses = serving(client, layout).await?;
-    let next = home.join("hello-v2.toml");
-    fs::write(&next, next_spec(port, &targets.addresses))?;
-    Ok(Demo { addresses, targets: targets.addresses.len(), next, took: started.elapsed() })
+    let addresses = wait_until_serving(client, layout).await?;
+    let next_spec_file = data_dir.join("hello-v2.toml");
+    fs::write(&next_spec_file, next_spec(port, &targets.addresses))?;
+    Ok(Demo { addresses, targets: targets.addresses.len(), next_spec_file, elapsed: started.elapsed() })
 }
 
 async fn apply(client: &Client, toml: &str) -> Result<(), Failure> {
@@ -74,10 +74,10 @@ async fn apply(client: &Client, toml: &str) -> Result<(), Failure> {
         client.write(START_TIMEOUT, async |channel| fleet(channel).apply_apps(request.clone()).await).await?;
     let deadline = Instant::now() + START_TIMEOUT;
     for app in reply.apps {
-        let followed = Followed { app: app.app, generation: app.generation };
-        let rollout = follow::finished(client, &followed, deadline).await?;
+        let rollout_ref = RolloutRef { app: app.app, generation: app.generation };
+        let rollout = follow::wait_until_finished(client, &rollout_ref, deadline).await?;
         if rollout.state != "completed" {
-            return Err(not_up(&format!("the demo app does not serve: {}", rollout.reason)));
+            return Err(startup_failure(&format!("the demo app does not serve: {}", rollout.reason)));
         }
     }
     Ok(())
@@ -86,19 +86,19 @@ async fn apply(client: &Client, toml: &str) -> Result<(), Failure> {
 /// The targets of the demo app. They answer HTTP requests until this is dropped.
 pub(super) struct Targets {
     addresses: Vec<SocketAddr>,
-    _accepting: JoinSet<()>,
+    _accept_tasks: JoinSet<()>,
 }
 
 impl Targets {
     pub(super) async fn start() -> Result<Self, Failure> {
-        let mut accepting = JoinSet::new();
+        let mut accept_tasks = JoinSet::new();
         let mut addresses = Vec::new();
-        for number in 1..=TARGETS {
+        for number in 1..=TARGET_COUNT {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
             addresses.push(listener.local_addr()?);
-            accepting.spawn(accept(listener, format!("target-{number}")));
+            accept_tasks.spawn(accept(listener, format!("target-{number}")));
         }
-        Ok(Self { addresses, _accepting: accepting })
+        Ok(Self { addresses, _accept_tasks: accept_tasks })
     }
 }
 
@@ -111,22 +111,22 @@ async fn accept(listener: TcpListener, name: String) {
         while connections.try_join_next().is_some() {}
         // Accepting may fail because the process is out of descriptors; the next attempt may succeed.
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         };
         let name = name.clone();
         connections.spawn(async move {
-            let answer = service_fn(|request| {
-                let answer = answer(&request, &name);
-                async { Ok::<_, Infallible>(answer) }
+            let reply = service_fn(|request| {
+                let reply = handle_request(&request, &name);
+                async { Ok::<_, Infallible>(reply) }
             });
             // An error here means that the client went away, which is the client's business.
-            drop(http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await);
+            drop(http1::Builder::new().serve_connection(TokioIo::new(stream), reply).await);
         });
     }
 }
 
-fn answer(request: &Request<Incoming>, name: &str) -> Response<Full<Bytes>> {
+fn handle_request(request: &Request<Incoming>, name: &str) -> Response<Full<Bytes>> {
     let body = match request.uri().path() {
         "/healthz" => "ok\n".to_owned(),
         _ => format!("hello from {name}\n"),
@@ -137,15 +137,15 @@ fn answer(request: &Request<Incoming>, name: &str) -> Response<Full<Bytes>> {
 
 /// The first version of the demo app. Nothing serves before it, so its rollout has nothing to wait for.
 fn spec(port: u16, targets: &[SocketAddr]) -> String {
-    file("Three targets that say who they are.", port, targets)
+    spec_toml("Three targets that say who they are.", port, targets)
 }
 
 /// The next version of the demo app, for the user to apply: `target-1` gets no more traffic.
 fn next_spec(port: u16, targets: &[SocketAddr]) -> String {
-    file("The second version leaves target-1 out.", port, targets.get(1..).unwrap_or_default())
+    spec_toml("The second version leaves target-1 out.", port, targets.get(1..).unwrap_or_default())
 }
 
-fn file(description: &str, port: u16, targets: &[SocketAddr]) -> String {
+fn spec_toml(description: &str, port: u16, targets: &[SocketAddr]) -> String {
     let targets: Vec<String> = targets.iter().map(|target| format!("\"{target}\"")).collect();
     format!(
         "[[app]]\nname = \"{APP}\"\ndescription = \"{description}\"\nlisten = [\"http:{port}\"]\n\
@@ -156,7 +156,7 @@ fn file(description: &str, port: u16, targets: &[SocketAddr]) -> String {
 }
 
 /// Waits until the demo app answers on every node, and returns the addresses where it does.
-async fn serving(client: &Client, layout: &Layout) -> Result<Vec<SocketAddr>, Failure> {
+async fn wait_until_serving(client: &Client, layout: &Layout) -> Result<Vec<SocketAddr>, Failure> {
     let request = ListPortsRequest { app: APP.to_owned() };
     let reply = client.read(async |channel| fleet(channel).list_ports(request.clone()).await).await?;
     let ip_of = |name: &str| -> Option<IpAddr> {
@@ -172,18 +172,18 @@ async fn serving(client: &Client, layout: &Layout) -> Result<Vec<SocketAddr>, Fa
     addresses.dedup();
     let deadline = Instant::now() + START_TIMEOUT;
     for address in &addresses {
-        while !answers(*address).await {
+        while !responds_ok(*address).await {
             if Instant::now() > deadline {
-                return Err(not_up(&format!("the demo app does not answer at http://{address}")));
+                return Err(startup_failure(&format!("the demo app does not answer at http://{address}")));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(addresses)
 }
 
-async fn answers(address: SocketAddr) -> bool {
-    let ask = async {
+async fn responds_ok(address: SocketAddr) -> bool {
+    let probe = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         let request = format!("GET / HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.ok()?;
@@ -191,7 +191,7 @@ async fn answers(address: SocketAddr) -> bool {
         stream.take(4096).read_to_end(&mut response).await.ok()?;
         Some(response.starts_with(b"HTTP/1.1 200"))
     };
-    timeout(PROBE_TIMEOUT, ask).await.is_ok_and(|answered| answered == Some(true))
+    timeout(PROBE_TIMEOUT, probe).await.is_ok_and(|is_ok| is_ok == Some(true))
 }
 
 #[cfg(test)]
@@ -211,11 +211,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn targets_answer_over_http() {
+    async fn targets_respond_over_http() {
         let targets = Targets::start().await.unwrap();
-        assert_eq!(targets.addresses.len(), TARGETS);
+        assert_eq!(targets.addresses.len(), TARGET_COUNT);
         for address in &targets.addresses {
-            assert!(answers(*address).await);
+            assert!(responds_ok(*address).await);
         }
     }
 }

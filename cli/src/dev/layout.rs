@@ -22,7 +22,7 @@ const POOL_SIZE: u16 = 1000;
 pub(super) struct Layout {
     pub(super) nodes: Vec<NodeLayout>,
     /// Whether every node has an address of its own; if not, all share 127.0.0.1.
-    pub(super) many_addresses: bool,
+    pub(super) has_distinct_addresses: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,22 +32,22 @@ pub(super) struct NodeLayout {
     pub(super) admin: SocketAddr,
     /// Address where apps listen on the node.
     pub(super) traffic: IpAddr,
-    pool: (u16, u16),
+    port_pool: (u16, u16),
 }
 
-pub(super) fn has_many_addresses(nodes: u8) -> bool {
-    (1..=nodes).all(|number| TcpListener::bind((address(number), 0)).is_ok())
+pub(super) fn can_bind_distinct_addresses(nodes: u8) -> bool {
+    (1..=nodes).all(|number| TcpListener::bind((loopback_address(number), 0)).is_ok())
 }
 
 impl Layout {
-    pub(super) fn new(nodes: u8, api_port: u16, many_addresses: bool) -> Self {
+    pub(super) fn new(nodes: u8, api_port: u16, has_distinct_addresses: bool) -> Self {
         let node = |number: u8| {
             let index = u16::from(number - 1);
-            let (ip, offset, pool) = if many_addresses {
-                (address(number), 0, (20_000, 29_999))
+            let (ip, offset, port_pool) = if has_distinct_addresses {
+                (loopback_address(number), 0, (20_000, 29_999))
             } else {
                 let from = 20_000 + index * POOL_SIZE;
-                (address(1), index * PORT_OFFSET, (from, from + POOL_SIZE - 1))
+                (loopback_address(1), index * PORT_OFFSET, (from, from + POOL_SIZE - 1))
             };
             let at = |port| SocketAddr::new(ip, port);
             NodeLayout {
@@ -55,10 +55,10 @@ impl Layout {
                 cluster: at(api_port + offset),
                 admin: at(api_port + offset + 1),
                 traffic: ip,
-                pool,
+                port_pool,
             }
         };
-        Self { nodes: (1..=nodes).map(node).collect(), many_addresses }
+        Self { nodes: (1..=nodes).map(node).collect(), has_distinct_addresses }
     }
 
     /// The gRPC addresses of all nodes, in their order.
@@ -67,23 +67,23 @@ impl Layout {
     }
 
     /// Where the first node shows the dashboard.
-    pub(super) fn dashboard(&self) -> String {
+    pub(super) fn dashboard_url(&self) -> String {
         format!("http://{}/", self.nodes[0].admin)
     }
 
     /// The port that the demo app asks for: `wanted`, or 0 (any free port) where the nodes cannot all have the same.
-    pub(super) fn demo_port(&self, wanted: u16) -> u16 {
-        if self.many_addresses { wanted } else { 0 }
+    pub(super) fn demo_port(&self, requested: u16) -> u16 {
+        if self.has_distinct_addresses { requested } else { 0 }
     }
 
     /// Checks that all ports are free before anything is started. The failure names what is in the way.
     pub(super) fn check_free(&self, demo_port: Option<u16>) -> Result<(), Failure> {
         for node in &self.nodes {
-            for (address, advice) in [
+            for (address, help) in [
                 (node.cluster, "stop it, or choose other ports with --api-port"),
                 (node.admin, "stop it, or choose other ports with --api-port"),
             ] {
-                check_free(address, advice)?;
+                check_free(address, help)?;
             }
             if let Some(port) = demo_port.map(|port| self.demo_port(port)).filter(|port| *port != 0) {
                 check_free(
@@ -104,7 +104,7 @@ impl NodeLayout {
     ///
     /// All nodes share this machine's disk and processors, where an answer takes microseconds. So their election times
     /// are short: they notice a dead leader three times faster than nodes that are far apart.
-    pub(super) fn file(&self, data_dir: &Path) -> String {
+    pub(super) fn config_toml(&self, data_dir: &Path) -> String {
         format!(
             "name = \"{}\"\nregion = \"dev\"\nzone = \"dev-{}\"\ndata_dir = {:?}\n\n\
              [cluster]\nlisten = \"{}\"\n\n[admin]\nlisten = \"{}\"\n\n\
@@ -117,17 +117,17 @@ impl NodeLayout {
             self.cluster,
             self.admin,
             self.traffic,
-            self.pool.0,
-            self.pool.1,
+            self.port_pool.0,
+            self.port_pool.1,
         )
     }
 }
 
-fn address(number: u8) -> IpAddr {
+fn loopback_address(number: u8) -> IpAddr {
     Ipv4Addr::new(127, 0, 0, number).into()
 }
 
-fn check_free(address: SocketAddr, advice: &str) -> Result<(), Failure> {
+fn check_free(address: SocketAddr, help: &str) -> Result<(), Failure> {
     match TcpListener::bind(address) {
         Ok(_) => Ok(()),
         Err(err) if err.kind() == io::ErrorKind::AddrInUse => {
@@ -136,11 +136,9 @@ fn check_free(address: SocketAddr, advice: &str) -> Result<(), Failure> {
                 SocketAddr::V6(_) => None,
             };
             let owner = owner.map(|owner| format!(" by {owner}")).unwrap_or_default();
-            Err(Failure::new(Exit::Failed, format!("{address} is in use{owner}")).code("E0500").help(advice))
+            Err(Failure::new(Exit::Failed, format!("{address} is in use{owner}")).code("E0500").help(help))
         }
-        Err(err) => {
-            Err(Failure::new(Exit::Failed, format!("cannot listen on {address}: {err}")).help(advice))
-        }
+        Err(err) => Err(Failure::new(Exit::Failed, format!("cannot listen on {address}: {err}")).help(help)),
     }
 }
 
@@ -153,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_many_addresses_the_ports_are_alike_and_otherwise_they_differ() {
+    fn nodes_use_the_same_ports_only_with_distinct_addresses() {
         let many = Layout::new(3, 7400, true);
         assert_eq!(many.addresses(), ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"]);
         assert_eq!(many.demo_port(8080), 8080);
@@ -163,14 +161,15 @@ mod tests {
         let sockets: HashSet<SocketAddr> =
             one.nodes.iter().flat_map(|node| [node.cluster, node.admin]).collect();
         assert_eq!(sockets.len(), 6);
-        assert!(one.nodes.is_sorted_by(|a, b| a.pool.1 < b.pool.0));
+        assert!(one.nodes.is_sorted_by(|a, b| a.port_pool.1 < b.port_pool.0));
     }
 
     #[test]
-    fn the_settings_of_a_node_are_what_a_node_reads() {
+    fn the_generated_node_config_is_valid() {
         let layout = Layout::new(9, 7400, true);
         for node in &layout.nodes {
-            let file: ConfigFile = toml::from_str(&node.file(Path::new("/tmp/with \"quotes\""))).unwrap();
+            let file: ConfigFile =
+                toml::from_str(&node.config_toml(Path::new("/tmp/with \"quotes\""))).unwrap();
             let config = file.resolve().unwrap();
             assert_eq!(config.name, node.name);
             assert_eq!(config.cluster_listen, node.cluster);
@@ -179,8 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_taken_is_named_with_what_to_do() {
-        let taken = TcpListener::bind((address(1), 0)).unwrap();
+    fn a_port_in_use_is_reported_with_its_owner() {
+        let taken = TcpListener::bind((loopback_address(1), 0)).unwrap();
         let address = taken.local_addr().unwrap();
         let failure = check_free(address, "stop it").unwrap_err();
         assert!(failure.message.starts_with(&format!("{address} is in use")), "{failure}");

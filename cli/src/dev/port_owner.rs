@@ -17,11 +17,11 @@ pub(super) fn port_owner(address: SocketAddrV4) -> Option<String> {
     let pid = fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
         let mut links = fs::read_dir(entry.path().join("fd")).ok()?.flatten();
-        let holds = links.any(|link| {
+        let owns_socket = links.any(|link| {
             fs::read_link(link.path())
                 .is_ok_and(|to| inodes.iter().any(|inode| to.as_os_str() == inode.as_str()))
         });
-        holds.then_some(pid)
+        owns_socket.then_some(pid)
     })?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     Some(format!("pid {pid} ({})", name.trim()))
@@ -34,14 +34,16 @@ pub(super) fn port_owner(address: SocketAddrV4) -> Option<String> {
 /// is all zeros is every address.
 fn listening_inodes(table: &str, address: SocketAddrV4) -> Vec<String> {
     let port = format!("{:04X}", address.port());
-    let ends = |ip: Ipv4Addr| format!("{:08X}", u32::from_ne_bytes(ip.octets()));
-    let (this, every) = (ends(*address.ip()), ends(Ipv4Addr::UNSPECIFIED));
-    let meant = |ip: &str| ip.ends_with(&this) || ip.ends_with(&every);
+    let to_hex = |ip: Ipv4Addr| format!("{:08X}", u32::from_ne_bytes(ip.octets()));
+    let (exact, wildcard) = (to_hex(*address.ip()), to_hex(Ipv4Addr::UNSPECIFIED));
+    let matches_ip = |ip: &str| ip.ends_with(&exact) || ip.ends_with(&wildcard);
     table
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>())
         .filter(|fields| fields.len() > 9 && fields[3] == "0A")
-        .filter(|fields| fields[1].split_once(':').is_some_and(|(ip, at)| at == port && meant(ip)))
+        .filter(|fields| {
+            fields[1].split_once(':').is_some_and(|(ip, local_port)| local_port == port && matches_ip(ip))
+        })
         .map(|fields| fields[9].to_owned())
         .collect()
 }

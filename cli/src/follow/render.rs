@@ -5,14 +5,14 @@ use std::time::Duration;
 use flotilla_api::v1::{Rollout, RolloutStep};
 
 use crate::{
+    humanize::{clock_time, plural},
     output::Style,
-    view::{clock, plural},
 };
 
 /// How a rollout ended, as the user who asked for it sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
-    Serves,
+pub(crate) enum RolloutOutcome {
+    Completed,
     RolledBack,
     /// The rollout failed and stays where it is, because the spec says `auto_rollback = false`.
     Paused,
@@ -21,51 +21,52 @@ pub(crate) enum Ending {
     Superseded,
 }
 
-pub(crate) fn ending(rollout: &Rollout) -> Ending {
+pub(crate) fn rollout_outcome(rollout: &Rollout) -> RolloutOutcome {
     match rollout.state.as_str() {
-        "completed" => Ending::Serves,
-        "rolled back" => Ending::RolledBack,
-        "paused" => Ending::Paused,
-        "superseded" => Ending::Superseded,
-        _ => Ending::Failed,
+        "completed" => RolloutOutcome::Completed,
+        "rolled back" => RolloutOutcome::RolledBack,
+        "paused" => RolloutOutcome::Paused,
+        "superseded" => RolloutOutcome::Superseded,
+        _ => RolloutOutcome::Failed,
     }
 }
 
 /// The first line of a rollout: its app, versions, state and strategy.
-pub(crate) fn head(rollout: &Rollout, style: Style) -> String {
-    let how = if rollout.strategy.is_empty() { String::new() } else { format!("   {}", rollout.strategy) };
-    format!("{}  {}   {}{}", style.bold(&rollout.app), versions(rollout), rollout.state, style.dim(&how))
+pub(crate) fn render_summary(rollout: &Rollout, style: Style) -> String {
+    let strategy =
+        if rollout.strategy.is_empty() { String::new() } else { format!("   {}", rollout.strategy) };
+    format!("{}  {}   {}{}", style.bold(&rollout.app), versions(rollout), rollout.state, style.dim(&strategy))
 }
 
 /// How far a rollout is: a line per node, and what is waited for.
-pub(crate) fn body(rollout: &Rollout, style: Style) -> String {
+pub(crate) fn render_progress(rollout: &Rollout, style: Style) -> String {
     let mut lines = Vec::new();
     let width = rollout.steps.iter().map(|step| step.node.chars().count()).max().unwrap_or(0);
     for step in &rollout.steps {
         let node = format!("{:width$}", step.node);
-        let (mark, says) = (mark(step, style), says(step, style));
-        let share = match step.percent {
+        let (mark, status) = (status_symbol(step, style), status_text(step, style));
+        let phase = match step.percent {
             0 | 100 => step.step.clone(),
             percent => format!("{} {percent} %", step.step),
         };
-        let line = format!("  {mark} {node}  {share:<10}  {says}{}", proof(step, style));
+        let line = format!("  {mark} {node}  {phase:<10}  {status}{}", digest_text(step, style));
         lines.push(line.trim_end().to_owned());
         lines.extend(step.warnings.iter().map(|warning| format!("    {} {warning}", style.yellow("!"))));
     }
-    if reason_adds(rollout) {
+    if has_distinct_reason(rollout) {
         lines.push(format!("  {} {}", style.red("reason"), rollout.reason));
     }
-    lines.extend(rollout.waiting.iter().map(|why| format!("  {} {why}", style.dim("waiting"))));
+    lines.extend(rollout.waiting.iter().map(|reason| format!("  {} {reason}", style.dim("waiting"))));
     lines.join("\n")
 }
 
 /// The result of a finished rollout: how it ended and why, and what the user can do next.
-pub(crate) fn verdict(rollout: &Rollout, elapsed: Duration, style: Style) -> String {
+pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, style: Style) -> String {
     let (app, version) = (&rollout.app, rollout.to_version);
-    let took = clock(elapsed);
+    let took = clock_time(elapsed);
     let mut lines = Vec::new();
-    match ending(rollout) {
-        Ending::Serves => {
+    match rollout_outcome(rollout) {
+        RolloutOutcome::Completed => {
             let nodes = plural(rollout.steps.iter().filter(|step| step.step == "done").count(), "node");
             let next = if rollout.from_version == 0 {
                 format!("Look at it: flotilla app describe {app}")
@@ -77,44 +78,51 @@ pub(crate) fn verdict(rollout: &Rollout, elapsed: Duration, style: Style) -> Str
                 style.green("✓")
             ));
         }
-        Ending::RolledBack => {
-            let back = match rollout.from_version {
+        RolloutOutcome::RolledBack => {
+            let rollback_target = match rollout.from_version {
                 0 => String::new(),
                 from => format!(" to {from}"),
             };
-            lines.push(format!("{} {app} {version} rolled back{back} after {took}", style.red("✗")));
+            lines.push(format!(
+                "{} {app} {version} rolled back{rollback_target} after {took}",
+                style.red("✗")
+            ));
         }
-        Ending::Paused => {
+        RolloutOutcome::Paused => {
             let done = rollout.steps.iter().filter(|step| step.step == "done").count();
             let (red, all) = (style.red("✗"), rollout.steps.len());
             lines.push(format!("{red} {app} {version} failed after {took} and stands where it stood: on {done} of {all} nodes"));
         }
-        Ending::Failed => {
-            let serves = match rollout.from_version {
+        RolloutOutcome::Failed => {
+            let serving = match rollout.from_version {
                 0 => "nothing served before".to_owned(),
                 from => format!("version {from} serves on"),
             };
-            lines.push(format!("{} {app} {version} failed after {took}; {serves}", style.red("✗")));
+            lines.push(format!("{} {app} {version} failed after {took}; {serving}", style.red("✗")));
         }
-        Ending::Superseded => {
+        RolloutOutcome::Superseded => {
             lines.push(format!("{} {app} {version} was superseded by a later change", style.yellow("!")));
         }
     }
-    if ending(rollout) != Ending::Serves && reason_adds(rollout) {
+    if rollout_outcome(rollout) != RolloutOutcome::Completed && has_distinct_reason(rollout) {
         lines.push(format!("  {}", rollout.reason));
     }
-    lines.extend(failures(rollout).into_iter().map(|(why, nodes)| format!("  {}: {why}", nodes.join(" "))));
+    lines.extend(
+        failures_by_reason(rollout)
+            .into_iter()
+            .map(|(reason, nodes)| format!("  {}: {reason}", nodes.join(" "))),
+    );
     for step in rollout.steps.iter().filter(|step| step.step != "failed") {
         let warning = |warning| format!("{} {}: {warning}", style.yellow("!"), step.node);
         lines.extend(step.warnings.iter().map(warning));
     }
-    if ending(rollout) == Ending::Serves {
-        lines.extend(laggards(rollout).map(|node| {
+    if rollout_outcome(rollout) == RolloutOutcome::Completed {
+        lines.extend(down_nodes(rollout).map(|node| {
             format!("{} {node} is down; it will serve version {version} when it is back", style.yellow("!"))
         }));
-    } else if ending(rollout) != Ending::Superseded {
-        let undo = match ending(rollout) {
-            Ending::Paused => format!("      flotilla app rollback {app}"),
+    } else if rollout_outcome(rollout) != RolloutOutcome::Superseded {
+        let undo = match rollout_outcome(rollout) {
+            RolloutOutcome::Paused => format!("      flotilla app rollback {app}"),
             _ => String::new(),
         };
         lines.push(format!("  see  flotilla rollout events {app}      flotilla app describe {app}{undo}"));
@@ -123,20 +131,27 @@ pub(crate) fn verdict(rollout: &Rollout, elapsed: Duration, style: Style) -> Str
 }
 
 /// One line of `key=value` pairs for each thing that is new since `before`, for logs.
-pub(crate) fn changes(before: Option<&Rollout>, now: &Rollout, time: &str) -> Vec<String> {
-    let line = |rest: String| format!("time={time} app={} version={} {rest}", now.app, now.to_version);
+pub(crate) fn change_log_lines(before: Option<&Rollout>, current: &Rollout, time: &str) -> Vec<String> {
+    let line =
+        |rest: String| format!("time={time} app={} version={} {rest}", current.app, current.to_version);
     let mut lines = Vec::new();
-    for step in &now.steps {
-        let known = before.and_then(|before| before.steps.iter().find(|known| known.node == step.node));
+    for step in &current.steps {
+        let previous =
+            before.and_then(|before| before.steps.iter().find(|previous| previous.node == step.node));
         // The readiness of a generation is no news any more once it has failed on the node.
         let readiness = |step: &RolloutStep| (step.step != "failed").then(|| step.readiness.clone());
-        let same = known.is_some_and(|known| {
-            (&known.step, known.percent, readiness(known), known.live, still(&known.detail))
-                == (&step.step, step.percent, readiness(step), step.live, still(&step.detail))
+        let same = previous.is_some_and(|previous| {
+            (
+                &previous.step,
+                previous.percent,
+                readiness(previous),
+                previous.live,
+                without_digits(&previous.detail),
+            ) == (&step.step, step.percent, readiness(step), step.live, without_digits(&step.detail))
         });
         if !same {
             let mut rest =
-                format!("node={} phase={} readiness={}", step.node, step.step, quoted(&step.readiness));
+                format!("node={} phase={} readiness={}", step.node, step.step, logfmt_value(&step.readiness));
             if step.percent != 0 && step.percent != 100 {
                 rest += &format!(" percent={}", step.percent);
             }
@@ -144,24 +159,26 @@ pub(crate) fn changes(before: Option<&Rollout>, now: &Rollout, time: &str) -> Ve
                 rest += " live=false";
             }
             if !step.detail.is_empty() {
-                rest += &format!(" detail={}", quoted(&step.detail));
+                rest += &format!(" detail={}", logfmt_value(&step.detail));
             }
             lines.push(line(rest));
         }
-        let known_warnings = known.map(|known| known.warnings.as_slice()).unwrap_or_default();
-        for warning in step.warnings.iter().filter(|warning| !known_warnings.contains(warning)) {
-            lines.push(line(format!("node={} warning={}", step.node, quoted(warning))));
+        let previous_warnings = previous.map(|previous| previous.warnings.as_slice()).unwrap_or_default();
+        for warning in step.warnings.iter().filter(|warning| !previous_warnings.contains(warning)) {
+            lines.push(line(format!("node={} warning={}", step.node, logfmt_value(warning))));
         }
     }
-    let known_waiting: Vec<String> =
-        before.map(|before| before.waiting.iter().map(|why| still(why)).collect()).unwrap_or_default();
-    for why in now.waiting.iter().filter(|why| !known_waiting.contains(&still(why))) {
-        lines.push(line(format!("waiting={}", quoted(why))));
+    let previous_waiting: Vec<String> = before
+        .map(|before| before.waiting.iter().map(|reason| without_digits(reason)).collect())
+        .unwrap_or_default();
+    for reason in current.waiting.iter().filter(|reason| !previous_waiting.contains(&without_digits(reason)))
+    {
+        lines.push(line(format!("waiting={}", logfmt_value(reason))));
     }
-    if before.is_none_or(|before| before.state != now.state) {
-        let mut rest = format!("phase={}", quoted(&now.state));
-        if !now.reason.is_empty() {
-            rest += &format!(" reason={}", quoted(&now.reason));
+    if before.is_none_or(|before| before.state != current.state) {
+        let mut rest = format!("phase={}", logfmt_value(&current.state));
+        if !current.reason.is_empty() {
+            rest += &format!(" reason={}", logfmt_value(&current.reason));
         }
         lines.push(line(rest));
     }
@@ -169,11 +186,11 @@ pub(crate) fn changes(before: Option<&Rollout>, now: &Rollout, time: &str) -> Ve
 }
 
 /// The reasons why nodes failed, each with all nodes that it applies to.
-fn failures(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
+fn failures_by_reason(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
     let failed = rollout.steps.iter().filter(|step| step.step == "failed" && !step.detail.is_empty());
     for step in failed {
-        match groups.iter_mut().find(|(why, _)| *why == step.detail) {
+        match groups.iter_mut().find(|(reason, _)| *reason == step.detail) {
             Some((_, nodes)) => nodes.push(&step.node),
             None => groups.push((&step.detail, vec![&step.node])),
         }
@@ -182,12 +199,13 @@ fn failures(rollout: &Rollout) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// Whether the reason of the rollout says more than the steps that failed say themselves.
-fn reason_adds(rollout: &Rollout) -> bool {
-    !rollout.reason.is_empty() && !failures(rollout).iter().any(|(why, _)| rollout.reason.contains(why))
+fn has_distinct_reason(rollout: &Rollout) -> bool {
+    !rollout.reason.is_empty()
+        && !failures_by_reason(rollout).iter().any(|(reason, _)| rollout.reason.contains(reason))
 }
 
 /// Nodes of the app that are down. A rollout completes without them.
-fn laggards(rollout: &Rollout) -> impl Iterator<Item = &str> {
+fn down_nodes(rollout: &Rollout) -> impl Iterator<Item = &str> {
     rollout.steps.iter().filter(|step| !step.live && step.step != "done").map(|step| step.node.as_str())
 }
 
@@ -198,7 +216,7 @@ pub(crate) fn versions(rollout: &Rollout) -> String {
     }
 }
 
-fn mark(step: &RolloutStep, style: Style) -> String {
+fn status_symbol(step: &RolloutStep, style: Style) -> String {
     match step.step.as_str() {
         "done" => style.green("✓"),
         "failed" => style.red("✗"),
@@ -207,7 +225,7 @@ fn mark(step: &RolloutStep, style: Style) -> String {
     }
 }
 
-fn says(step: &RolloutStep, style: Style) -> String {
+fn status_text(step: &RolloutStep, style: Style) -> String {
     if !step.live && step.step != "done" {
         return style.yellow("down, not waited for");
     }
@@ -220,7 +238,7 @@ fn says(step: &RolloutStep, style: Style) -> String {
 }
 
 /// The digest of the spec that the node has ready or serves, and whether it is the one that was asked for.
-fn proof(step: &RolloutStep, style: Style) -> String {
+fn digest_text(step: &RolloutStep, style: Style) -> String {
     let short = step.digest.get(..12).unwrap_or(&step.digest);
     match (step.readiness.as_str(), step.digest_matches) {
         ("ready" | "serving", true) => format!("  {}", style.dim(&format!("digest {short}"))),
@@ -239,26 +257,26 @@ pub(crate) fn is_ready(rollout: &Rollout) -> bool {
 }
 
 /// The nodes that are not done yet, each with what it reports.
-pub(crate) fn behind(rollout: &Rollout) -> String {
-    let waited_for = rollout.steps.iter().filter(|step| step.step != "done");
-    let one = |step: &RolloutStep| {
-        let says = says(step, Style::PLAIN);
-        if says.is_empty() {
+pub(crate) fn pending_nodes(rollout: &Rollout) -> String {
+    let pending = rollout.steps.iter().filter(|step| step.step != "done");
+    let describe = |step: &RolloutStep| {
+        let status = status_text(step, Style::PLAIN);
+        if status.is_empty() {
             format!("{} ({})", step.node, step.step)
         } else {
-            format!("{} ({says})", step.node)
+            format!("{} ({status})", step.node)
         }
     };
-    waited_for.map(one).collect::<Vec<_>>().join(", ")
+    pending.map(describe).collect::<Vec<_>>().join(", ")
 }
 
 /// The text without its digits, because a countdown is not news each second.
-fn still(text: &str) -> String {
+fn without_digits(text: &str) -> String {
     text.chars().filter(|char| !char.is_ascii_digit()).collect()
 }
 
 /// A value as logfmt wants it: bare words as they are, everything else in quotes.
-fn quoted(text: &str) -> String {
+fn logfmt_value(text: &str) -> String {
     let bare =
         !text.is_empty() && text.chars().all(|char| char.is_ascii_alphanumeric() || "-_.:/".contains(char));
     if bare {
@@ -295,34 +313,37 @@ mod tests {
     }
 
     #[test]
-    fn a_node_shows_the_digest_of_what_it_has_and_those_behind_are_named() {
+    fn nodes_show_their_digest_and_pending_nodes_are_listed() {
         let digest = "0123456789abcdef".to_owned();
-        let proven =
+        let matching =
             RolloutStep { digest: digest.clone(), digest_matches: true, ..step("n1", "done", "serving", "") };
         let other = RolloutStep { digest, ..step("n2", "shifting", "serving", "") };
         let slow = step("n3", "preparing", "preparing", "probe `smoke`: HTTP 503, expected 200");
-        let mut now = rollout("progressing", vec![proven, other, slow]);
+        let mut current = rollout("progressing", vec![matching, other, slow]);
         assert_eq!(
-            body(&now, Style::PLAIN),
+            render_progress(&current, Style::PLAIN),
             "  ✓ n1  done        serving  digest 0123456789ab
   ● n2  shifting    serving  digest 0123456789ab is another
   · n3  preparing   preparing: probe `smoke`: HTTP 503, expected 200"
         );
-        assert_eq!(behind(&now), "n2 (serving), n3 (preparing: probe `smoke`: HTTP 503, expected 200)");
-        assert!(!is_ready(&now));
-        now.steps[2].live = false;
-        assert!(is_ready(&now), "a node that is down is not waited for");
-        now.state = "rolling back".to_owned();
-        assert!(!is_ready(&now));
+        assert_eq!(
+            pending_nodes(&current),
+            "n2 (serving), n3 (preparing: probe `smoke`: HTTP 503, expected 200)"
+        );
+        assert!(!is_ready(&current));
+        current.steps[2].live = false;
+        assert!(is_ready(&current), "a node that is down is not waited for");
+        current.state = "rolling back".to_owned();
+        assert!(!is_ready(&current));
     }
 
-    const TOOK: Duration = Duration::from_secs(38);
+    const ELAPSED: Duration = Duration::from_secs(38);
 
     #[test]
-    fn a_rollout_on_its_way_shows_each_node_and_what_is_waited_for() {
+    fn a_rollout_in_progress_shows_each_node_and_its_wait_reasons() {
         let mut down = step("node-3", "preparing", "unknown", "");
         down.live = false;
-        let mut now = rollout(
+        let mut current = rollout(
             "progressing",
             vec![
                 step("n1", "done", "serving", ""),
@@ -330,10 +351,10 @@ mod tests {
                 down,
             ],
         );
-        now.waiting = vec!["node n2: generation 7 waits for 1 target".to_owned()];
-        assert_eq!(head(&now, Style::PLAIN), "web  12 → 13   progressing");
+        current.waiting = vec!["node n2: generation 7 waits for 1 target".to_owned()];
+        assert_eq!(render_summary(&current, Style::PLAIN), "web  12 → 13   progressing");
         assert_eq!(
-            body(&now, Style::PLAIN),
+            render_progress(&current, Style::PLAIN),
             "  ✓ n1      done        serving
   · n2      preparing   preparing: no target is up yet
   · node-3  preparing   down, not waited for
@@ -342,9 +363,9 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_says_what_serves_and_what_to_do_next() {
+    fn the_result_shows_the_serving_version_and_the_next_step() {
         let check = |rollout: &Rollout, expected: &str| {
-            assert_eq!(verdict(rollout, TOOK, Style::PLAIN), expected);
+            assert_eq!(render_result(rollout, ELAPSED, Style::PLAIN), expected);
         };
         let done = || vec![step("n1", "done", "serving", ""), step("n2", "done", "serving", "")];
 
@@ -354,11 +375,11 @@ mod tests {
         let first = Rollout { from_version: 0, to_version: 1, ..rollout("completed", done()) };
         check(&first, "✓ web is at version 1 on 2 nodes (0:38). Look at it: flotilla app describe web");
 
-        let mut laggard = rollout("completed", done());
-        laggard.steps[1] = RolloutStep { live: false, ..step("n2", "preparing", "unknown", "") };
-        laggard.steps[0].warnings.push("target b:1 does not answer".to_owned());
+        let mut with_down_node = rollout("completed", done());
+        with_down_node.steps[1] = RolloutStep { live: false, ..step("n2", "preparing", "unknown", "") };
+        with_down_node.steps[0].warnings.push("target b:1 does not answer".to_owned());
         check(
-            &laggard,
+            &with_down_node,
             "✓ web is at version 13 on 1 node (0:38). Undo: flotilla app rollback web
 ! n1: target b:1 does not answer
 ! n2 is down; it will serve version 13 when it is back",
@@ -403,13 +424,13 @@ mod tests {
     }
 
     #[test]
-    fn a_log_has_one_line_for_each_thing_that_is_new() {
+    fn the_log_has_one_line_for_each_change() {
         let before = Rollout {
             waiting: vec!["n1: 3 s of 10 s".to_owned()],
             ..rollout("progressing", vec![step("n1", "monitoring", "serving", "for 3 s")])
         };
         assert_eq!(
-            changes(None, &before, "T"),
+            change_log_lines(None, &before, "T"),
             [
                 "time=T app=web version=13 node=n1 phase=monitoring readiness=serving detail=\"for 3 s\"",
                 "time=T app=web version=13 waiting=\"n1: 3 s of 10 s\"",
@@ -420,12 +441,12 @@ mod tests {
         let mut countdown = before.clone();
         countdown.waiting = vec!["n1: 4 s of 10 s".to_owned()];
         countdown.steps[0].detail = "for 4 s".to_owned();
-        assert!(changes(Some(&before), &countdown, "T").is_empty(), "a countdown is no news");
+        assert!(change_log_lines(Some(&before), &countdown, "T").is_empty(), "a countdown is no news");
 
         let mut failed = rollout("rolling back", vec![step("n1", "failed", "rejected", "said \"no\"")]);
         failed.reason = "n1 rejected it".to_owned();
         assert_eq!(
-            changes(Some(&before), &failed, "T"),
+            change_log_lines(Some(&before), &failed, "T"),
             [
                 r#"time=T app=web version=13 node=n1 phase=failed readiness=rejected detail="said \"no\"""#,
                 r#"time=T app=web version=13 phase="rolling back" reason="n1 rejected it""#,

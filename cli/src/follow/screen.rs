@@ -6,86 +6,86 @@ use flotilla_api::v1::Rollout;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use jiff::Timestamp;
 
-use super::render::{body, changes, head};
-use crate::{exit::Failure, output::Output, view::clock};
+use super::render::{change_log_lines, render_progress, render_summary};
+use crate::{exit::Failure, humanize::clock_time, output::Output};
 
 /// How often the elapsed time is redrawn although nothing else happens.
-const TICK: Duration = Duration::from_millis(250);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the progress of several rollouts at the same time.
-pub(super) struct Screen {
+pub(super) struct ProgressDisplay {
     output: Output,
-    shown: RefCell<BTreeMap<String, Shown>>,
+    entries: RefCell<BTreeMap<String, DisplayEntry>>,
     /// Progress that is redrawn on a terminal; `None` in a log, and with `--quiet`.
     live: Option<MultiProgress>,
 }
 
-struct Shown {
+struct DisplayEntry {
     rollout: Rollout,
     bar: Option<ProgressBar>,
 }
 
-impl Screen {
+impl ProgressDisplay {
     pub(super) fn new(output: &Output) -> Self {
         let live = (output.stderr.animate && !output.quiet)
             .then(|| MultiProgress::with_draw_target(ProgressDrawTarget::stderr()));
-        Self { output: *output, shown: RefCell::default(), live }
+        Self { output: *output, entries: RefCell::default(), live }
     }
 
-    pub(super) fn show(&self, rollout: &Rollout) {
-        let mut shown = self.shown.borrow_mut();
-        let before = shown.get(&rollout.app);
+    pub(super) fn update(&self, rollout: &Rollout) {
+        let mut entries = self.entries.borrow_mut();
+        let before = entries.get(&rollout.app);
         let bar = match (&self.live, before) {
             (None, _) => {
                 let time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-                for line in changes(before.map(|before| &before.rollout), rollout, &time) {
+                for line in change_log_lines(before.map(|before| &before.rollout), rollout, &time) {
                     self.output.note(line);
                 }
                 None
             }
-            (Some(_), Some(Shown { bar, .. })) => bar.clone(),
-            (Some(live), None) => Some(live.add(bar())),
+            (Some(_), Some(DisplayEntry { bar, .. })) => bar.clone(),
+            (Some(live), None) => Some(live.add(new_progress_bar())),
         };
         if let Some(bar) = &bar {
-            bar.set_prefix(head(rollout, self.output.stderr));
-            bar.set_message(body(rollout, self.output.stderr));
+            bar.set_prefix(render_summary(rollout, self.output.stderr));
+            bar.set_message(render_progress(rollout, self.output.stderr));
         }
-        shown.insert(rollout.app.clone(), Shown { rollout: rollout.clone(), bar });
+        entries.insert(rollout.app.clone(), DisplayEntry { rollout: rollout.clone(), bar });
     }
 
     /// Removes the progress of `app`, and lets `say` write above the rollouts that are still moving.
-    pub(super) fn finished(
+    pub(super) fn finish(
         &self,
         app: &str,
-        say: impl FnOnce() -> Result<(), Failure>,
+        print: impl FnOnce() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        if let Some(Shown { bar: Some(bar), .. }) = self.shown.borrow_mut().remove(app) {
+        if let Some(DisplayEntry { bar: Some(bar), .. }) = self.entries.borrow_mut().remove(app) {
             bar.finish_and_clear();
         }
         match &self.live {
-            Some(live) => live.suspend(say),
-            None => say(),
+            Some(live) => live.suspend(print),
+            None => print(),
         }
     }
 
     /// Removes all progress from the terminal.
     pub(super) fn clear(&self) {
-        for (_, shown) in std::mem::take(&mut *self.shown.borrow_mut()) {
-            if let Some(bar) = shown.bar {
+        for (_, entry) in std::mem::take(&mut *self.entries.borrow_mut()) {
+            if let Some(bar) = entry.bar {
                 bar.finish_and_clear();
             }
         }
     }
 }
 
-fn bar() -> ProgressBar {
+fn new_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{prefix}   {clock}\n{msg}")
         .expect("the template is a constant")
         .with_key("clock", |state: &ProgressState, out: &mut dyn std::fmt::Write| {
             // If the terminal takes no more text, the time is not shown.
-            out.write_str(&clock(state.elapsed())).ok();
+            out.write_str(&clock_time(state.elapsed())).ok();
         });
     let bar = ProgressBar::new_spinner().with_style(style);
-    bar.enable_steady_tick(TICK);
+    bar.enable_steady_tick(REDRAW_INTERVAL);
     bar
 }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
-    view::plural,
+    humanize::plural,
 };
 
 /// Check a node file, and the machine that it is for, without running a node
@@ -27,25 +27,25 @@ pub(crate) struct Args {
 }
 
 /// The result of a check.
-pub(super) struct Found {
+pub(super) struct CheckReport {
     pub(super) summary: String,
     pub(super) problems: Vec<String>,
     pub(super) notes: Vec<String>,
 }
 
-pub(super) fn tell(args: &Args, found: &Found, shell: &Shell) -> Result<Exit, Failure> {
-    let Found { summary, problems, notes } = found;
+pub(super) fn print_report(args: &Args, report: &CheckReport, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let CheckReport { summary, problems, notes } = report;
     let file = args.file.display();
     let text = |style: crate::output::Style| {
-        let head = match problems.len() {
+        let header = match problems.len() {
             0 => format!("{} {file} can be used: {summary}\n", style.green("✓")),
             count => format!("{file}: {}\n", plural(count, "problem")),
         };
         let problems = problems.iter().map(|problem| format!("{} {problem}\n", style.red("✗")));
         let notes = notes.iter().map(|note| format!("  {note}\n"));
-        head + &problems.chain(notes).collect::<String>()
+        header + &problems.chain(notes).collect::<String>()
     };
-    shell.output.emit(
+    globals.output.emit(
         "NodeCheck",
         || json!({ "summary": summary, "problems": problems, "notes": notes }),
         text,

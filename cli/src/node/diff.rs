@@ -6,10 +6,10 @@ use flotilla_spec::AppSpec;
 
 use crate::{
     app::get::print_file,
-    args::Shell,
+    args::GlobalArgs,
     client::cluster,
     exit::{Exit, Failure},
-    view::{moment, plural, printable},
+    humanize::{local_time, plural, printable},
 };
 
 /// Print the apps that only a node's old store has, as specs for `app apply`
@@ -27,25 +27,29 @@ pub(crate) struct Args {
     store: Option<String>,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let request = ListLostChangesRequest { node: args.node.clone(), store: args.store.unwrap_or_default() };
     let call = async |channel| cluster(channel).list_lost_changes(request.clone()).await;
-    let lost = shell.client().write(shell.answer_within(), call).await?;
+    let lost = globals.client().write(globals.request_timeout(), call).await?;
     let zone = jiff::tz::TimeZone::system();
     for event in &lost.events {
         let app = if event.app.is_empty() { String::new() } else { format!("{}: ", event.app) };
-        shell.output.note(format!("{}  {app}{}", moment(event.time_ms, &zone), printable(&event.message)));
+        globals.output.note(format!(
+            "{}  {app}{}",
+            local_time(event.time_ms, &zone),
+            printable(&event.message)
+        ));
     }
     for app in &lost.deleted_apps {
-        shell.output.note(format!("app {app} was deleted there: flotilla app delete {app}"));
+        globals.output.note(format!("app {app} was deleted there: flotilla app delete {app}"));
     }
     let (store, apps) = (&lost.store, plural(lost.specs.len(), "app"));
-    shell
+    globals
         .output
         .note(format!("{store} of node {} has {apps} that the cluster lacks or has otherwise", args.node));
     if !lost.specs.is_empty() {
         let specs: Result<Vec<_>, _> = lost.specs.iter().map(|spec| AppSpec::from_json(spec)).collect();
-        print_file(&specs.context("failed to read a spec that the node sent")?, shell)?;
+        print_file(&specs.context("failed to read a spec that the node sent")?, globals)?;
     }
     Ok(Exit::Done)
 }

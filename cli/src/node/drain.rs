@@ -7,14 +7,14 @@ use tokio::time::{Instant, sleep};
 
 use super::set;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
+    humanize::clock_time,
     json,
-    view::clock,
 };
 
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Move all traffic off a node without losing any of it
 ///
@@ -33,7 +33,7 @@ pub(crate) struct Args {
     /// Name or id of the node; a prefix is enough if it matches no other node, current or removed
     node: String,
     #[command(flatten)]
-    terms: Terms,
+    terms: DrainOptions,
     /// Show each phase and return when the node is empty (the default)
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
@@ -43,7 +43,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Terms {
+pub(super) struct DrainOptions {
     /// Time until the remaining sessions are cut; half of it is for the load balancers, half for the sessions
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     pub(super) deadline: Duration,
@@ -53,7 +53,7 @@ pub(super) struct Terms {
     pub(super) quiet_for: Duration,
 }
 
-impl Terms {
+impl DrainOptions {
     pub(super) fn request(&self, node: String, action: Action) -> SetNodeRequest {
         let millis = |time: Duration| u64::try_from(time.as_millis()).ok();
         SetNodeRequest {
@@ -66,23 +66,23 @@ impl Terms {
     }
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let started = Instant::now();
-    let node = set::set(&client, shell, args.terms.request(args.node, Action::Drain)).await?;
+    let node = set::set(&client, globals, args.terms.request(args.node, Action::Drain)).await?;
     let last_of = node.drain.as_ref().map(|drain| drain.last_of.clone()).unwrap_or_default();
-    tell_last(shell, &node);
+    warn_if_last_node(globals, &node);
     if args.no_wait && !args.wait {
         let text = format!("✓ {} gives its traffic up; look with: flotilla node list", node.name);
-        shell.output.emit("Node", || json::node(&node), |_| text)?;
+        globals.output.emit("Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
-    let mut node = match follow(&client, shell, node).await? {
-        Followed::Over(node) => node,
-        Followed::Gone(name) => {
+    let mut node = match follow(&client, globals, node).await? {
+        DrainOutcome::Finished(node) => node,
+        DrainOutcome::Removed(name) => {
             return Err(Failure::new(Exit::Failed, format!("{name} has left the cluster meanwhile")));
         }
-        Followed::Detached => return Ok(Exit::Interrupted),
+        DrainOutcome::Detached => return Ok(Exit::Interrupted),
     };
     // An empty node is no longer the last one of any app, so the apps from the start of the drain are shown.
     if let Some(drain) = &mut node.drain {
@@ -91,104 +91,111 @@ pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
     let Some(drain) = node.drain.clone() else {
         return Err(Failure::new(Exit::Failed, format!("the drain of {} was called off", node.name)));
     };
-    let took = clock(started.elapsed());
+    let took = clock_time(started.elapsed());
     if drain.phase == "empty" {
-        let nowhere = match last_of.is_empty() {
+        let unserved = match last_of.is_empty() {
             true => String::new(),
-            false => format!(", and no node serves {}", quoted(&last_of)),
+            false => format!(", and no node serves {}", format_app_names(&last_of)),
         };
         let text = format!(
-            "✓ {} is empty ({took}){nowhere}. Take it back with: flotilla node undrain {}",
+            "✓ {} is empty ({took}){unserved}. Take it back with: flotilla node undrain {}",
             node.name, node.name
         );
-        shell.output.emit("Node", || json::node(&node), |_| text)?;
+        globals.output.emit("Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
-    shell.output.json("Node", || json::node(&node))?;
-    shell.output.complain(&format!("✗ {} was cut at the deadline ({took})", node.name));
+    globals.output.json("Node", || json::node(&node))?;
+    globals.output.eprint(&format!("✗ {} was cut at the deadline ({took})", node.name));
     Ok(Exit::Failed)
 }
 
 /// Warns, even with `--quiet`, about apps that only this node serves and no other node may take.
-pub(super) fn tell_last(shell: &Shell, node: &Node) {
+pub(super) fn warn_if_last_node(globals: &GlobalArgs, node: &Node) {
     let Some(drain) = node.drain.as_ref().filter(|drain| !drain.last_of.is_empty()) else { return };
-    let (name, apps, mark) = (&node.name, quoted(&drain.last_of), shell.output.stderr.yellow("!"));
-    shell.output.complain(&format!(
+    let (name, apps, mark) =
+        (&node.name, format_app_names(&drain.last_of), globals.output.stderr.yellow("!"));
+    globals.output.eprint(&format!(
         "{mark} {name} is the last node that serves {apps}, and no other may take it: no client will be answered. \
          Call it off with: flotilla node undrain {name}"
     ));
 }
 
 /// The names of the first five apps, and how many more there are.
-fn quoted(apps: &[String]) -> String {
-    const NAMED_MAX: usize = 5;
-    let named: Vec<String> = apps.iter().take(NAMED_MAX).map(|app| format!("`{app}`")).collect();
-    match apps.len().saturating_sub(NAMED_MAX) {
-        0 => named.join(", "),
-        more => format!("{} and {more} more", named.join(", ")),
+fn format_app_names(apps: &[String]) -> String {
+    const LISTED_MAX: usize = 5;
+    let listed: Vec<String> = apps.iter().take(LISTED_MAX).map(|app| format!("`{app}`")).collect();
+    match apps.len().saturating_sub(LISTED_MAX) {
+        0 => listed.join(", "),
+        more => format!("{} and {more} more", listed.join(", ")),
     }
 }
 
 /// How following a drain ended.
-pub(super) enum Followed {
-    Over(Box<Node>),
+pub(super) enum DrainOutcome {
+    Finished(Box<Node>),
     /// The node is no longer a member of the cluster. Holds its name.
-    Gone(String),
+    Removed(String),
     /// The user pressed Ctrl-C; the drain goes on.
     Detached,
 }
 
 /// Prints one line for each phase and for each reason to wait, until the drain is over or was cancelled.
-pub(super) async fn follow(client: &Client, shell: &Shell, mut node: Node) -> Result<Followed, Failure> {
-    let deadline = Instant::now() + shell.rollout_within();
-    let mut said = String::new();
+pub(super) async fn follow(
+    client: &Client,
+    globals: &GlobalArgs,
+    mut node: Node,
+) -> Result<DrainOutcome, Failure> {
+    let deadline = Instant::now() + globals.rollout_timeout();
+    let mut last_line = String::new();
     loop {
         let Some(drain) = node.drain.as_ref().filter(|drain| !drain.over) else {
             if let Some(drain) = &node.drain {
-                shell.output.note(line(&node.name, drain));
+                globals.output.note(progress_line(&node.name, drain));
             }
-            return Ok(Followed::Over(Box::new(node)));
+            return Ok(DrainOutcome::Finished(Box::new(node)));
         };
-        let now = line(&node.name, drain);
+        let current_line = progress_line(&node.name, drain);
         // Lines that differ only in their numbers are skipped: a countdown would print one each second.
-        if steady(&now) != steady(&said) {
-            shell.output.note(&now);
-            said = now;
+        if without_numbers(&current_line) != without_numbers(&last_line) {
+            globals.output.note(&current_line);
+            last_line = current_line;
         }
-        if Instant::now() + POLL > deadline {
-            let late = format!("{} is not empty within --timeout", node.name);
-            return Err(Failure::new(Exit::Unreachable, late).help("the drain goes on: `flotilla node list`"));
+        if Instant::now() + POLL_INTERVAL > deadline {
+            let message = format!("{} is not empty within --timeout", node.name);
+            return Err(
+                Failure::new(Exit::Unreachable, message).help("the drain goes on: `flotilla node list`")
+            );
         }
         // Both are cancel-safe.
         tokio::select! {
-            () = sleep(POLL) => {}
+            () = sleep(POLL_INTERVAL) => {}
             _ = tokio::signal::ctrl_c() => {
-                shell.output.note(format!(
+                globals.output.note(format!(
                     "detached; the drain goes on. Call it off with: flotilla node undrain {}",
                     node.name
                 ));
-                return Ok(Followed::Detached);
+                return Ok(DrainOutcome::Detached);
             }
         }
         // The drain goes on even while no node answers, so errors only cost time.
-        match set::look(client, node.id).await {
-            Ok(Some(seen)) => node = seen,
-            Ok(None) => return Ok(Followed::Gone(node.name)),
+        match set::fetch_node(client, node.id).await {
+            Ok(Some(latest)) => node = latest,
+            Ok(None) => return Ok(DrainOutcome::Removed(node.name)),
             Err(_) => {}
         }
     }
 }
 
-fn line(node: &str, drain: &Drain) -> String {
+fn progress_line(node: &str, drain: &Drain) -> String {
     let phase = drain.phase.replace(' ', "-");
     match drain.waiting.first() {
-        Some(why) if !drain.over => format!("node={node} phase={phase} waiting=\"{why}\""),
+        Some(reason) if !drain.over => format!("node={node} phase={phase} waiting=\"{reason}\""),
         Some(_) | None => format!("node={node} phase={phase}"),
     }
 }
 
 /// The line without its numbers, which stays the same during a countdown.
-fn steady(line: &str) -> String {
+fn without_numbers(line: &str) -> String {
     let digits = |c: char| c.is_ascii_digit();
     line.split(' ').map(|word| word.trim_matches('"').trim_matches(digits)).collect::<Vec<_>>().join(" ")
 }
@@ -198,27 +205,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn apps_are_named_and_many_are_counted() {
+    fn the_first_apps_are_listed_and_the_rest_are_counted() {
         let apps = |count| (1..=count).map(|number| format!("a{number}")).collect::<Vec<_>>();
-        assert_eq!(quoted(&apps(2)), "`a1`, `a2`");
-        assert_eq!(quoted(&apps(7)), "`a1`, `a2`, `a3`, `a4`, `a5` and 2 more");
+        assert_eq!(format_app_names(&apps(2)), "`a1`, `a2`");
+        assert_eq!(format_app_names(&apps(7)), "`a1`, `a2`, `a3`, `a4`, `a5` and 2 more");
     }
 
     #[test]
     fn a_line_changes_with_the_phase_and_the_reason_and_not_with_the_time() {
-        let drain = |phase: &str, over, why: &str| Drain {
+        let drain = |phase: &str, over, reason: &str| Drain {
             phase: phase.to_owned(),
             over,
-            waiting: vec![why.to_owned()],
+            waiting: vec![reason.to_owned()],
             ..Drain::default()
         };
-        let waits = drain("lame duck", false, "a balancer still sends it sessions of `web`");
+        let waiting = drain("lame duck", false, "a balancer still sends it sessions of `web`");
         assert_eq!(
-            line("n3", &waits),
+            progress_line("n3", &waiting),
             "node=n3 phase=lame-duck waiting=\"a balancer still sends it sessions of `web`\""
         );
         let left = |seconds| {
-            line(
+            progress_line(
                 "n3",
                 &drain("draining", false, &format!("7 connections are left, which are cut in {seconds} s")),
             )
@@ -227,8 +234,8 @@ mod tests {
             left(9),
             "node=n3 phase=draining waiting=\"7 connections are left, which are cut in 9 s\""
         );
-        assert_eq!(steady(&left(10)), steady(&left(8)));
-        assert_ne!(steady(&left(9)), steady(&line("n3", &waits)));
-        assert_eq!(line("n3", &drain("empty", true, "")), "node=n3 phase=empty");
+        assert_eq!(without_numbers(&left(10)), without_numbers(&left(8)));
+        assert_ne!(without_numbers(&left(9)), without_numbers(&progress_line("n3", &waiting)));
+        assert_eq!(progress_line("n3", &drain("empty", true, "")), "node=n3 phase=empty");
     }
 }

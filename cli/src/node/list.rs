@@ -4,15 +4,15 @@ use flotilla_api::v1::{ListNodesRequest, Node};
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    humanize::age,
     json,
     output::{Format, Output},
-    regions::{self, Part},
-    table::{self, Field, number, or_dash, state, text},
-    view::age,
-    watch::{Answer, watch},
+    regions::{self, RegionOutput},
+    table::{self, TableCell, number, or_dash, state, text},
+    watch::{CommandOutput, watch},
 };
 
 /// List the nodes of the cluster
@@ -27,29 +27,29 @@ pub(crate) struct Args {
     watch: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    if shell.has_regions() {
-        return regions::show(shell, "NodeList", args.watch, async |region| {
-            let client = region.shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    if globals.has_regions() {
+        return regions::show(globals, "NodeList", args.watch, async |region| {
+            let client = region.globals.client();
             let call = async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await;
             let nodes = client.read(call).await?.nodes;
-            let (columns, rows) = rows(&nodes, shell.output.format);
+            let (columns, rows) = rows(&nodes, globals.output.format);
             let json = json!({ "items": json::list(&nodes, json::node) });
-            let (head, tail, exit) = (String::new(), String::new(), Exit::Done);
-            Ok(Part { head, columns: columns.to_vec(), rows, tail, json, exit })
+            let (header, footer, exit) = (String::new(), String::new(), Exit::Done);
+            Ok(RegionOutput { header, columns: columns.to_vec(), rows, footer, json, exit })
         })
         .await;
     }
-    let client = shell.client();
-    let ask = async || {
+    let client = globals.client();
+    let fetch = async || {
         let reply = client.read(async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await).await?;
-        Ok(Answer {
+        Ok(CommandOutput {
             kind: "NodeList",
             json: json!({ "items": json::list(&reply.nodes, json::node) }),
-            text: render(&reply.nodes, &shell.output),
+            text: render(&reply.nodes, &globals.output),
         })
     };
-    if args.watch { watch(&shell.output, ask).await } else { ask().await?.print(&shell.output) }
+    if args.watch { watch(&globals.output, fetch).await } else { fetch().await?.print(&globals.output) }
 }
 
 fn render(nodes: &[Node], output: &Output) -> String {
@@ -57,12 +57,12 @@ fn render(nodes: &[Node], output: &Output) -> String {
     table::render(output.stdout, output.headers.then_some(columns), rows)
 }
 
-fn rows(nodes: &[Node], format: Format) -> (&'static [&'static str], Vec<Vec<Field>>) {
+fn rows(nodes: &[Node], format: Format) -> (&'static [&'static str], Vec<Vec<TableCell>>) {
     const COLUMNS: &[&str; 12] = &[
         "NODE", "ID", "REGION", "ZONE", "ROLE", "STATE", "VERSION", "APPS", "CONNS", "ADDRESS", "REPORT",
         "LABELS",
     ];
-    let shown = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 2 };
+    let column_count = if format == Format::Wide { COLUMNS.len() } else { COLUMNS.len() - 2 };
     let row = |node: &Node| {
         let mut labels: Vec<String> =
             node.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -81,10 +81,10 @@ fn rows(nodes: &[Node], format: Format) -> (&'static [&'static str], Vec<Vec<Fie
             text(node.report_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", age(ms)))),
             text(or_dash(&labels.join(","))),
         ];
-        row.truncate(shown);
+        row.truncate(column_count);
         row
     };
-    (&COLUMNS[..shown], nodes.iter().map(row).collect())
+    (&COLUMNS[..column_count], nodes.iter().map(row).collect())
 }
 
 #[cfg(test)]

@@ -9,18 +9,18 @@ use flotilla_api::v1::{SetNodeRequest, set_node_request::Action};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    drain::{Followed, Terms, follow, tell_last},
+    drain::{DrainOptions, DrainOutcome, follow, warn_if_last_node},
     set,
 };
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     client::Client,
     exit::{Exit, Failure},
+    humanize::clock_time,
     json,
-    view::clock,
 };
 
-const POLL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Remove a node from the cluster for good
 ///
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// not end in a digit
     node: String,
     #[command(flatten)]
-    terms: Terms,
+    terms: DrainOptions,
     /// Remove the node without a drain; sessions that it still serves are cut
     #[arg(long)]
     force: bool,
@@ -47,45 +47,45 @@ pub(crate) struct Args {
     no_wait: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     if !args.yes {
-        confirm(shell, &args.node, args.force)?;
+        confirm(globals, &args.node, args.force)?;
     }
     let started = Instant::now();
     let request = args.terms.request(args.node, Action::Remove);
-    let node = set::set(&client, shell, SetNodeRequest { force: args.force, ..request }).await?;
+    let node = set::set(&client, globals, SetNodeRequest { force: args.force, ..request }).await?;
     let (id, name) = (node.id, node.name.clone());
-    tell_last(shell, &node);
+    warn_if_last_node(globals, &node);
     if args.no_wait {
         let text = format!("✓ {name} is being removed; look with: flotilla node list");
-        shell.output.emit("Node", || json::node(&node), |_| text)?;
+        globals.output.emit("Node", || json::node(&node), |_| text)?;
         return Ok(Exit::Done);
     }
-    match follow(&client, shell, node.clone()).await? {
-        Followed::Over(node) if node.drain.is_none() => {
+    match follow(&client, globals, node.clone()).await? {
+        DrainOutcome::Finished(node) if node.drain.is_none() => {
             return Err(Failure::new(Exit::Failed, format!("the removal of {name} was called off")));
         }
-        Followed::Over(_) => wait_until_gone(&client, shell, id, &name).await?,
-        Followed::Gone(_) => {}
-        Followed::Detached => return Ok(Exit::Interrupted),
+        DrainOutcome::Finished(_) => wait_until_removed(&client, globals, id, &name).await?,
+        DrainOutcome::Removed(_) => {}
+        DrainOutcome::Detached => return Ok(Exit::Interrupted),
     }
-    let text = format!("✓ {name} has left the cluster ({})", clock(started.elapsed()));
-    shell.output.emit("Node", || json::node(&node), |_| text)?;
+    let text = format!("✓ {name} has left the cluster ({})", clock_time(started.elapsed()));
+    globals.output.emit("Node", || json::node(&node), |_| text)?;
     Ok(Exit::Done)
 }
 
-fn confirm(shell: &Shell, node: &str, force: bool) -> Result<(), Failure> {
+fn confirm(globals: &GlobalArgs, node: &str, force: bool) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(format!("removing `{node}` needs --yes when nobody can be asked"))
             .help(format!("flotilla node remove {node} --yes")));
     }
-    let how = if force { " at once, and cuts what it serves" } else { "" };
-    shell.output.complain(&format!("This takes `{node}` out of the cluster for good{how}."));
-    shell.output.complain("Remove it? [y/N]");
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
-    match answer.trim() {
+    let force_note = if force { " at once, and cuts what it serves" } else { "" };
+    globals.output.eprint(&format!("This takes `{node}` out of the cluster for good{force_note}."));
+    globals.output.eprint("Remove it? [y/N]");
+    let mut input = String::new();
+    io::stdin().lock().read_line(&mut input)?;
+    match input.trim() {
         "y" | "Y" | "yes" => Ok(()),
         _ => Err(Failure::new(Exit::Failed, "nothing was removed")),
     }
@@ -93,14 +93,19 @@ fn confirm(shell: &Shell, node: &str, force: bool) -> Result<(), Failure> {
 
 /// Waits until the node is no longer a member. Errors only cost time: when a leader leaves, the fleet is silent until
 /// another one is elected.
-async fn wait_until_gone(client: &Client, shell: &Shell, id: u64, name: &str) -> Result<(), Failure> {
-    let deadline = Instant::now() + shell.rollout_within();
-    while !matches!(set::look(client, id).await, Ok(None)) {
-        if Instant::now() + POLL > deadline {
+async fn wait_until_removed(
+    client: &Client,
+    globals: &GlobalArgs,
+    id: u64,
+    name: &str,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + globals.rollout_timeout();
+    while !matches!(set::fetch_node(client, id).await, Ok(None)) {
+        if Instant::now() + POLL_INTERVAL > deadline {
             return Err(Failure::new(Exit::Unreachable, format!("{name} has not left within --timeout"))
                 .help("it leaves when the voters that stay are a majority that is alive: `flotilla cluster status`"));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use flotilla_api::v1::set_node_request::Action;
 
 use super::set;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
@@ -17,6 +17,6 @@ pub(crate) struct Args {
     node: String,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    set::run(shell, args.node, Action::Uncordon, "gets apps again").await
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    set::run(globals, args.node, Action::Uncordon, "gets apps again").await
 }

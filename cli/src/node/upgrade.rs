@@ -6,7 +6,7 @@ use flotilla_node::config::ConfigFile;
 use serde_json::json;
 
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
 };
 
@@ -32,14 +32,14 @@ pub(crate) struct Args {
     data_dir: Option<PathBuf>,
 }
 
-pub(super) fn run(args: &Args, shell: &Shell) -> Result<Exit, Failure> {
+pub(super) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let invalid = |err: anyhow::Error| Failure::usage(format!("{err:#}"));
     let file = match &args.file {
         Some(path) => ConfigFile::read(path).map_err(invalid)?,
         None => ConfigFile::default(),
     };
     let data_dir = args.data_dir.clone().unwrap_or_else(|| file.data_dir());
-    let done = flotilla_node::upgrade(&data_dir, args.binary.as_deref())?;
-    shell.output.emit("NodeUpgrade", || json!({ "done": done }), |_| format!("✓ {done}"))?;
+    let summary = flotilla_node::upgrade(&data_dir, args.binary.as_deref())?;
+    globals.output.emit("NodeUpgrade", || json!({ "done": summary }), |_| format!("✓ {summary}"))?;
     Ok(Exit::Done)
 }

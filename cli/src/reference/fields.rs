@@ -4,26 +4,26 @@ use std::{fmt::Write as _, fs};
 
 use flotilla_node::config::{Config, ConfigFile};
 
-use super::{cell, check_page, project};
+use super::{cell, check_page, repo_path};
 use crate::app::schema::annotated::{self, Field, Kind, Table};
 
 const NODE_SETTINGS: &str = "deploy/nodes/reference.toml";
 
 fn page(source: &str) -> String {
-    let source = fs::read_to_string(project(source)).unwrap();
+    let source = fs::read_to_string(repo_path(source)).unwrap();
     let tables = annotated::parse(&source);
     tables.iter().filter(|table| !table.path.is_empty() || !table.fields.is_empty()).map(section).collect()
 }
 
 fn section(table: &Table<'_>) -> String {
-    let path = table.named_in().map_or_else(|| table.path.to_owned(), |parent| format!("{parent}.NAME"));
+    let path = table.map_parent().map_or_else(|| table.path.to_owned(), |parent| format!("{parent}.NAME"));
     let mut text = match (table.path, table.is_list) {
         ("", _) => "### Top level\n\n".to_owned(),
         (_, true) => format!("### `[[{path}]]`\n\n"),
         (_, false) => format!("### `[{path}]`\n\n"),
     };
     if !table.comment.is_empty() {
-        write!(text, "{}.\n\n", sentence(table.comment)).unwrap();
+        write!(text, "{}.\n\n", capitalize(table.comment)).unwrap();
     }
     if let Some(other) = table.same_as() {
         write!(text, "Fields: see [`[{other}]`](#{}).\n\n", other.replace('.', "")).unwrap();
@@ -51,7 +51,7 @@ fn row(field: &Field<'_>, table: &Table<'_>) -> String {
         }
     };
     let name = if table.is_map() { "any key".to_owned() } else { format!("`{}`", field.name) };
-    format!("| {name} | {default} | {example} | {} |\n", sentence(&description(field)))
+    format!("| {name} | {default} | {example} | {} |\n", capitalize(&description(field)))
 }
 
 /// The comment without the list of alternatives, which has a column of its own. A text that is about the only
@@ -68,7 +68,7 @@ fn description(field: &Field<'_>) -> String {
 }
 
 /// Starts a comment with a capital letter, unless its first word is an identifier.
-fn sentence(comment: &str) -> String {
+fn capitalize(comment: &str) -> String {
     let mut text = cell(comment);
     let first = text.split([' ', ',', ';']).next().unwrap_or_default();
     if !first.is_empty() && first.bytes().all(|byte| byte.is_ascii_lowercase()) {
@@ -89,7 +89,7 @@ fn the_page_of_node_settings_follows_the_annotated_file() {
 
 #[test]
 fn the_page_of_node_settings_has_the_real_defaults_and_valid_examples() {
-    let source = fs::read_to_string(project(NODE_SETTINGS)).unwrap();
+    let source = fs::read_to_string(repo_path(NODE_SETTINGS)).unwrap();
     let tables = annotated::parse(&source);
     let file = |is_set: &dyn Fn(&Field<'_>) -> bool| -> ConfigFile {
         let mut text = String::new();

@@ -4,19 +4,19 @@ use std::{fmt::Write as _, fs};
 
 use flotilla_node::proxy::{config::LogField, log::Reason};
 
-use super::{cell, check_page, project};
+use super::{cell, check_page, repo_path};
 
 /// Returns a row for each word, with the doc comment of the variant that the source file declares as `Name "word",`.
-fn rows(source: &str, words: impl Iterator<Item = &'static str>) -> String {
-    let source = fs::read_to_string(project(source)).unwrap();
+fn rows(source: &str, names: impl Iterator<Item = &'static str>) -> String {
+    let source = fs::read_to_string(repo_path(source)).unwrap();
     let mut text = String::new();
-    for word in words {
-        let (before, _) = source.split_once(&format!(" \"{word}\",\n")).expect(word);
+    for name in names {
+        let (before, _) = source.split_once(&format!(" \"{name}\",\n")).expect(name);
         let above = before.lines().rev().skip(1).map(str::trim).filter(|line| !line.starts_with("#["));
         let mut comment: Vec<&str> = above.map_while(|line| line.strip_prefix("/// ")).collect();
-        assert!(!comment.is_empty(), "`{word}` needs a doc comment");
+        assert!(!comment.is_empty(), "`{name}` needs a doc comment");
         comment.reverse();
-        writeln!(text, "| `{word}` | {} |", cell(&comment.join(" "))).unwrap();
+        writeln!(text, "| `{name}` | {} |", cell(&comment.join(" "))).unwrap();
     }
     text
 }

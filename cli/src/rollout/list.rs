@@ -6,14 +6,14 @@ use serde_json::json;
 
 use crate::{
     app::with_suggestion,
-    args::Shell,
+    args::GlobalArgs,
     client::{Client, fleet},
     exit::{Exit, Failure},
     follow::versions,
+    humanize::local_time,
     json,
     output::Output,
     table::{self, state, text},
-    view::moment,
 };
 
 /// List the newest rollout of every app, or all known rollouts of one app
@@ -26,22 +26,22 @@ pub(crate) struct Args {
     app: Option<String>,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let rollouts = rollouts(&shell.client(), args.app.as_deref()).await?;
-    shell.output.emit(
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let rollouts = fetch_rollouts(&globals.client(), args.app.as_deref()).await?;
+    globals.output.emit(
         "RolloutList",
         || json!({ "items": json::list(&rollouts, json::rollout) }),
-        |_| render(&rollouts, &shell.output, &TimeZone::system()),
+        |_| render(&rollouts, &globals.output, &TimeZone::system()),
     )?;
     Ok(Exit::Done)
 }
 
 /// Asks for the newest rollout of every app, or for all known rollouts of `app`.
-pub(super) async fn rollouts(client: &Client, app: Option<&str>) -> Result<Vec<Rollout>, Failure> {
+pub(super) async fn fetch_rollouts(client: &Client, app: Option<&str>) -> Result<Vec<Rollout>, Failure> {
     let app = app.unwrap_or_default();
     let request = ListRolloutsRequest { app: app.to_owned() };
-    let listed = client.read(async |channel| fleet(channel).list_rollouts(request.clone()).await).await;
-    match listed {
+    let result = client.read(async |channel| fleet(channel).list_rollouts(request.clone()).await).await;
+    match result {
         Ok(reply) => Ok(reply.rollouts),
         Err(failure) => Err(with_suggestion(client, app, failure).await),
     }
@@ -51,7 +51,7 @@ fn render(rollouts: &[Rollout], output: &Output, zone: &TimeZone) -> String {
     const COLUMNS: [&str; 6] = ["APP", "VERSIONS", "STATE", "NODES", "STARTED", "WHY"];
     let row = |rollout: &Rollout| {
         let done = rollout.steps.iter().filter(|step| step.step == "done").count();
-        let why = match (rollout.reason.as_str(), rollout.waiting.as_slice()) {
+        let explanation = match (rollout.reason.as_str(), rollout.waiting.as_slice()) {
             ("", [first, rest @ ..]) if !rest.is_empty() => format!("{first} (+{} more)", rest.len()),
             ("", waiting) => waiting.concat(),
             (reason, _) => reason.to_owned(),
@@ -61,8 +61,8 @@ fn render(rollouts: &[Rollout], output: &Output, zone: &TimeZone) -> String {
             text(versions(rollout)),
             state(&rollout.state),
             text(format!("{done}/{}", rollout.steps.len())),
-            text(moment(rollout.started_ms, zone)),
-            text(table::or_dash(&why)),
+            text(local_time(rollout.started_ms, zone)),
+            text(table::or_dash(&explanation)),
         ]
     };
     table::render(output.stdout, output.headers.then_some(&COLUMNS[..]), rollouts.iter().map(row).collect())
@@ -76,7 +76,7 @@ mod tests {
     use crate::output::{Format, Style};
 
     #[test]
-    fn a_rollout_that_waits_says_what_for_and_one_that_failed_says_why() {
+    fn waiting_and_failed_rollouts_show_their_reason() {
         let step = |step: &str| RolloutStep { step: step.to_owned(), ..RolloutStep::default() };
         let rollouts = [
             Rollout {

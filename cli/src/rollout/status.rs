@@ -3,11 +3,11 @@
 use flotilla_api::v1::Rollout;
 use serde_json::json;
 
-use super::list::rollouts;
+use super::list::fetch_rollouts;
 use crate::{
-    args::Shell,
+    args::GlobalArgs,
     exit::{Exit, Failure},
-    follow::{Followed, Until, body, follow, head},
+    follow::{RolloutRef, WaitUntil, follow, render_progress, render_summary},
     json,
     output::Style,
 };
@@ -26,34 +26,38 @@ pub(crate) struct Args {
     watch: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let mut client = shell.client();
-    let all = rollouts(&client, args.app.as_deref()).await?;
-    let shown: Vec<Rollout> = match args.app {
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let mut client = globals.client();
+    let all = fetch_rollouts(&client, args.app.as_deref()).await?;
+    let selected: Vec<Rollout> = match args.app {
         Some(_) => all.into_iter().max_by_key(|rollout| rollout.to).into_iter().collect(),
         None => all.into_iter().filter(|rollout| !rollout.finished || rollout.state == "paused").collect(),
     };
-    if shown.is_empty() {
-        shell.output.note("no rollout is on its way; `flotilla rollout list` shows the last ones");
+    if selected.is_empty() {
+        globals.output.note("no rollout is on its way; `flotilla rollout list` shows the last ones");
     }
-    if args.watch && !shown.is_empty() {
-        let followed =
-            shown.into_iter().map(|rollout| Followed { app: rollout.app, generation: rollout.to }).collect();
-        let followings = follow(shell, &mut client, followed, Until::Finished).await?;
-        shell
+    if args.watch && !selected.is_empty() {
+        let rollout_refs = selected
+            .into_iter()
+            .map(|rollout| RolloutRef { app: rollout.app, generation: rollout.to })
+            .collect();
+        let result = follow(globals, &mut client, rollout_refs, WaitUntil::Finished).await?;
+        globals
             .output
-            .json("RolloutList", || json!({ "items": json::list(&followings.rollouts, json::rollout) }))?;
-        return Ok(followings.exit);
+            .json("RolloutList", || json!({ "items": json::list(&result.rollouts, json::rollout) }))?;
+        return Ok(result.exit);
     }
-    shell.output.emit(
+    globals.output.emit(
         "RolloutList",
-        || json!({ "items": json::list(&shown, json::rollout) }),
-        |style| render(&shown, style),
+        || json!({ "items": json::list(&selected, json::rollout) }),
+        |style| render(&selected, style),
     )?;
     Ok(Exit::Done)
 }
 
 fn render(rollouts: &[Rollout], style: Style) -> String {
-    let one = |rollout: &Rollout| format!("{}\n{}", head(rollout, style), body(rollout, style));
-    rollouts.iter().map(one).collect::<Vec<_>>().join("\n\n")
+    let render_one = |rollout: &Rollout| {
+        format!("{}\n{}", render_summary(rollout, style), render_progress(rollout, style))
+    };
+    rollouts.iter().map(render_one).collect::<Vec<_>>().join("\n\n")
 }

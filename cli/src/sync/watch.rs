@@ -5,47 +5,48 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::folder::{self, Seen};
+use super::scan::{self, Snapshot};
 
 /// Time between two looks where the kernel tells of changes.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL_WITH_INOTIFY: Duration = Duration::from_secs(10);
 /// Time between two looks where it does not.
-const LOOK_ALONE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_WITHOUT_INOTIFY: Duration = Duration::from_secs(1);
 
-pub(super) struct Watch<'a> {
-    folders: &'a [String],
-    notices: Option<Notices>,
+pub(super) struct DirWatcher<'a> {
+    dirs: &'a [String],
+    inotify: Option<Notices>,
 }
 
-impl<'a> Watch<'a> {
-    pub(super) fn new(folders: &'a [String]) -> Self {
-        let watch = Self { folders, notices: Notices::new() };
-        watch.is_told();
+impl<'a> DirWatcher<'a> {
+    pub(super) fn new(dirs: &'a [String]) -> Self {
+        let watch = Self { dirs, inotify: Notices::new() };
+        watch.add_watches();
         watch
     }
 
     /// Waits until the folders are in another state than `seen`.
-    pub(super) async fn until_other_than(&self, seen: &Seen) {
-        while folder::look(self.folders) == *seen {
-            let pause = if self.is_told() { LOOK } else { LOOK_ALONE };
-            let notice = async {
-                match &self.notices {
-                    Some(notices) => notices.next().await,
+    pub(super) async fn wait_for_change(&self, snapshot: &Snapshot) {
+        while scan::take_snapshot(self.dirs) == *snapshot {
+            let interval =
+                if self.add_watches() { POLL_INTERVAL_WITH_INOTIFY } else { POLL_INTERVAL_WITHOUT_INOTIFY };
+            let notified = async {
+                match &self.inotify {
+                    Some(inotify) => inotify.next().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                () = notice => {}
-                () = sleep(pause) => {}
+                () = notified => {}
+                () = sleep(interval) => {}
             }
         }
     }
 
     /// Asks the kernel to tell of changes, again each time, because a folder may have been replaced. Returns whether it
     /// does that for all of them.
-    fn is_told(&self) -> bool {
-        let notices = self.notices.as_ref();
-        notices.is_some_and(|notices| self.folders.iter().all(|folder| notices.follow(folder)))
+    fn add_watches(&self) -> bool {
+        let inotify = self.inotify.as_ref();
+        inotify.is_some_and(|inotify| self.dirs.iter().all(|dir| inotify.follow(dir)))
     }
 }
 
@@ -61,37 +62,37 @@ mod notices {
 
     /// inotify(7), read by a thread of its own that lasts as long as the process.
     pub(crate) struct Notices {
-        queue: Arc<OwnedFd>,
-        told: Arc<Notify>,
+        fd: Arc<OwnedFd>,
+        changed: Arc<Notify>,
     }
 
     impl Notices {
         pub(crate) fn new() -> Option<Self> {
-            let queue = Arc::new(init(CreateFlags::CLOEXEC).ok()?);
-            let told = Arc::new(Notify::new());
-            let (from, to) = (Arc::clone(&queue), Arc::clone(&told));
+            let fd = Arc::new(init(CreateFlags::CLOEXEC).ok()?);
+            let changed = Arc::new(Notify::new());
+            let (from, to) = (Arc::clone(&fd), Arc::clone(&changed));
             let read = move || {
-                let mut notices = [0_u8; 4096];
-                while read(&*from, &mut notices).is_ok() {
+                let mut buffer = [0_u8; 4096];
+                while read(&*from, &mut buffer).is_ok() {
                     to.notify_one();
                 }
             };
             thread::Builder::new().name("sync-watch".to_owned()).spawn(read).ok()?;
-            Some(Self { queue, told })
+            Some(Self { fd, changed })
         }
 
-        pub(crate) fn follow(&self, folder: &str) -> bool {
+        pub(crate) fn follow(&self, dir: &str) -> bool {
             let changes = WatchFlags::CREATE
                 | WatchFlags::CLOSE_WRITE
                 | WatchFlags::DELETE
                 | WatchFlags::DELETE_SELF
                 | WatchFlags::MOVE
                 | WatchFlags::MOVE_SELF;
-            add_watch(&*self.queue, folder, changes).is_ok()
+            add_watch(&*self.fd, dir, changes).is_ok()
         }
 
         pub(crate) async fn next(&self) {
-            self.told.notified().await;
+            self.changed.notified().await;
         }
     }
 }

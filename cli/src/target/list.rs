@@ -7,14 +7,14 @@ use serde_json::json;
 
 use crate::{
     app::with_suggestion,
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    humanize::{age, printable},
     json,
     output::Output,
     table::{self, number, state, text},
-    view::{age, printable},
-    watch::{Answer, watch},
+    watch::{CommandOutput, watch},
 };
 
 /// List the targets of apps, with what the nodes see of them
@@ -31,30 +31,30 @@ pub(crate) struct Args {
     watch: bool,
 }
 
-pub(crate) async fn run(args: Args, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let client = globals.client();
     let app = args.app.unwrap_or_default();
-    let ask = async || {
+    let fetch = async || {
         let request = ListTargetsRequest { app: app.clone(), troubled: false };
-        let asked = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await;
-        let reply = match asked {
+        let result = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await;
+        let reply = match result {
             Ok(reply) => reply,
             Err(failure) => return Err(with_suggestion(&client, &app, failure).await),
         };
-        Ok(Answer {
+        Ok(CommandOutput {
             kind: "TargetList",
             json: json!({ "reported": !reply.unreported, "items": json::list(&reply.targets, json::target) }),
-            text: render(&reply, &shell.output),
+            text: render(&reply, &globals.output),
         })
     };
     if args.watch {
-        return watch(&shell.output, ask).await;
+        return watch(&globals.output, fetch).await;
     }
-    let answer = ask().await?;
-    let unreported = answer.json["reported"] == json!(false);
-    let exit = answer.print(&shell.output)?;
+    let listing = fetch().await?;
+    let unreported = listing.json["reported"] == json!(false);
+    let exit = listing.print(&globals.output)?;
     if unreported {
-        shell.output.note("no leader answers, so nothing is known of what the nodes see");
+        globals.output.note("no leader answers, so nothing is known of what the nodes see");
     }
     Ok(exit)
 }
@@ -65,10 +65,10 @@ fn render(reply: &ListTargetsReply, output: &Output) -> String {
         vec![
             text(&target.app),
             text(printable(&target.target)),
-            text(pools(target)),
+            text(pools_text(target)),
             number(target.weight.to_string()),
-            state(&state_of(target, reply.now_ms)),
-            text(nodes(target)),
+            state(&state_text(target, reply.now_ms)),
+            text(reachability_text(target)),
         ]
     };
     let columns = output.headers.then_some(&COLUMNS[..]);
@@ -83,14 +83,14 @@ fn render(reply: &ListTargetsReply, output: &Output) -> String {
     rendered
 }
 
-fn pools(target: &Target) -> String {
+fn pools_text(target: &Target) -> String {
     let names = target.pools.iter().map(|pool| if pool.is_empty() { "targets" } else { pool });
     let names: Vec<&str> = names.collect();
     let backup = if target.backup { " (backup)" } else { "" };
     if names.is_empty() { "not in the spec".to_owned() } else { names.join(", ") + backup }
 }
 
-fn state_of(target: &Target, now_ms: u64) -> String {
+fn state_text(target: &Target, now_ms: u64) -> String {
     match &target.setting {
         Some(TargetSetting { drained_ms: Some(since), .. }) => {
             format!("drained for {}", age(now_ms.saturating_sub(*since)))
@@ -101,7 +101,7 @@ fn state_of(target: &Target, now_ms: u64) -> String {
 }
 
 /// Number of nodes that reach the target, of those that serve the app: `2/3 reach it`.
-fn nodes(target: &Target) -> String {
+fn reachability_text(target: &Target) -> String {
     match (target.nodes.iter().filter(|node| node.available > 0).count(), target.nodes.len()) {
         (_, 0) => "-".to_owned(),
         (up, all) => format!("{up}/{all} reach it"),
@@ -116,7 +116,7 @@ mod tests {
     use crate::output::{ColorChoice, Format};
 
     #[test]
-    fn what_people_decided_is_told_beside_what_nodes_see() {
+    fn manual_overrides_are_shown_with_the_health_reported_by_nodes() {
         let node = |name: &str, available, detail: &str| TargetOnNode {
             node: name.to_owned(),
             endpoints: 1,

@@ -6,11 +6,11 @@ use flotilla_api::v1::{SetTargetRequest, app_changed::Outcome, set_target_reques
 
 use crate::{
     app::with_suggestion,
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
+    humanize::printable,
     json,
-    view::printable,
 };
 
 /// Error code for "it is the last target of its pool".
@@ -26,9 +26,9 @@ const LAST_TARGET: &str = "E0312";
   flotilla target undrain web 10.0.0.11:3000")]
 pub(crate) struct DrainArgs {
     #[command(flatten)]
-    which: Which,
+    which: TargetSelector,
     #[command(flatten)]
-    even: Even,
+    even: ConfirmArgs,
 }
 
 /// Give a drained target its share of the traffic again
@@ -37,7 +37,7 @@ pub(crate) struct DrainArgs {
   flotilla target undrain web 10.0.0.11:3000")]
 pub(crate) struct UndrainArgs {
     #[command(flatten)]
-    which: Which,
+    which: TargetSelector,
 }
 
 /// Set how much traffic a target gets, whatever the spec says
@@ -49,16 +49,16 @@ pub(crate) struct UndrainArgs {
   flotilla target weight web 10.0.0.11:3000 spec    as its spec says")]
 pub(crate) struct WeightArgs {
     #[command(flatten)]
-    which: Which,
+    which: TargetSelector,
     /// Weight relative to the other targets, 0 to 65535, or `spec`
-    #[arg(value_name = "N|spec", value_parser = weight_of)]
+    #[arg(value_name = "N|spec", value_parser = parse_weight)]
     weight: Weight,
     #[command(flatten)]
-    even: Even,
+    even: ConfirmArgs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
-struct Which {
+struct TargetSelector {
     /// Name of the app
     app: String,
     /// The target as `target list` shows it, or the address of one server behind its name
@@ -67,7 +67,7 @@ struct Which {
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
-struct Even {
+struct ConfirmArgs {
     /// Do not ask, even if no other target of the pool is left
     #[arg(short, long)]
     yes: bool,
@@ -76,80 +76,86 @@ struct Even {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Weight {
     Number(u16),
-    AsSpecified,
+    FromSpec,
 }
 
-fn weight_of(typed: &str) -> Result<Weight, String> {
-    match (typed, typed.parse()) {
-        ("spec", _) => Ok(Weight::AsSpecified),
+fn parse_weight(input: &str) -> Result<Weight, String> {
+    match (input, input.parse()) {
+        ("spec", _) => Ok(Weight::FromSpec),
         (_, Ok(number)) => Ok(Weight::Number(number)),
         (_, Err(_)) => Err("a number from 0 to 65535, or `spec`".to_owned()),
     }
 }
 
-pub(super) async fn drain(args: DrainArgs, shell: &Shell) -> Result<Exit, Failure> {
-    let DrainArgs { which: Which { app, target }, even } = args;
-    let back = format!("back with: flotilla target undrain {app} {target}");
-    let done = format!("gets nothing new from {app}; what has begun may finish. {back}");
-    set(shell, SetTargetRequest { app, target, ..asks(Action::Drain, even.yes) }, &done).await
+pub(super) async fn drain(args: DrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let DrainArgs { which: TargetSelector { app, target }, even: confirmation } = args;
+    let undo_hint = format!("back with: flotilla target undrain {app} {target}");
+    let message = format!("gets nothing new from {app}; what has begun may finish. {undo_hint}");
+    set(globals, SetTargetRequest { app, target, ..base_request(Action::Drain, confirmation.yes) }, &message)
+        .await
 }
 
-pub(super) async fn undrain(args: UndrainArgs, shell: &Shell) -> Result<Exit, Failure> {
-    let Which { app, target } = args.which;
-    let done = format!("gets its share of {app} again; see: flotilla target list {app}");
-    set(shell, SetTargetRequest { app, target, ..asks(Action::Undrain, false) }, &done).await
+pub(super) async fn undrain(args: UndrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let TargetSelector { app, target } = args.which;
+    let message = format!("gets its share of {app} again; see: flotilla target list {app}");
+    set(globals, SetTargetRequest { app, target, ..base_request(Action::Undrain, false) }, &message).await
 }
 
-pub(super) async fn weight(args: WeightArgs, shell: &Shell) -> Result<Exit, Failure> {
-    let WeightArgs { which: Which { app, target }, weight, even } = args;
-    let (weight, done) = match weight {
+pub(super) async fn weight(args: WeightArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
+    let WeightArgs { which: TargetSelector { app, target }, weight, even: confirmation } = args;
+    let (weight, message) = match weight {
         Weight::Number(weight) => (
             Some(weight.into()),
             format!("has weight {weight}; back with: flotilla target weight {app} {target} spec"),
         ),
-        Weight::AsSpecified => (None, format!("has the weight that the spec of {app} says")),
+        Weight::FromSpec => (None, format!("has the weight that the spec of {app} says")),
     };
-    set(shell, SetTargetRequest { app, target, weight, ..asks(Action::Weigh, even.yes) }, &done).await
+    set(
+        globals,
+        SetTargetRequest { app, target, weight, ..base_request(Action::Weigh, confirmation.yes) },
+        &message,
+    )
+    .await
 }
 
-fn asks(action: Action, even_the_last: bool) -> SetTargetRequest {
+fn base_request(action: Action, even_the_last: bool) -> SetTargetRequest {
     SetTargetRequest { action: action.into(), even_the_last, ..SetTargetRequest::default() }
 }
 
-async fn set(shell: &Shell, request: SetTargetRequest, done: &str) -> Result<Exit, Failure> {
-    let client = shell.client();
-    let ask = async |request: SetTargetRequest| {
+async fn set(globals: &GlobalArgs, request: SetTargetRequest, message: &str) -> Result<Exit, Failure> {
+    let client = globals.client();
+    let send = async |request: SetTargetRequest| {
         let request = SetTargetRequest { request: Some(client.request_id()), ..request };
         let call = async |channel| fleet(channel).set_target(request.clone()).await;
-        client.write(shell.answer_within(), call).await
+        client.write(globals.request_timeout(), call).await
     };
-    let written = match ask(request.clone()).await {
+    let result = match send(request.clone()).await {
         Err(failure) if failure.code.as_deref() == Some(LAST_TARGET) => {
-            confirm(shell, failure)?;
-            ask(SetTargetRequest { even_the_last: true, ..request.clone() }).await
+            confirm(globals, failure)?;
+            send(SetTargetRequest { even_the_last: true, ..request.clone() }).await
         }
-        written => written,
+        result => result,
     };
-    let changed = match written {
+    let changed = match result {
         Ok(changed) => changed,
         Err(failure) => return Err(with_suggestion(&client, &request.app, failure).await),
     };
     let already = if changed.outcome() == Outcome::Unchanged { "(as before) " } else { "" };
-    let text = format!("✓ {} {already}{done}", printable(&request.target));
-    shell.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
+    let text = format!("✓ {} {already}{message}", printable(&request.target));
+    globals.output.emit("AppChanged", || json::changed(&changed), |_| text)?;
     Ok(Exit::Done)
 }
 
 /// Asks whether to go on although clients will get errors. Nobody to ask: that is the failure.
-fn confirm(shell: &Shell, failure: Failure) -> Result<(), Failure> {
+fn confirm(globals: &GlobalArgs, failure: Failure) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(failure);
     }
-    shell.output.complain(&format!("{}: clients will get errors.", failure.message));
-    shell.output.complain("Go on? [y/N]");
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
-    match answer.trim() {
+    globals.output.eprint(&format!("{}: clients will get errors.", failure.message));
+    globals.output.eprint("Go on? [y/N]");
+    let mut input = String::new();
+    io::stdin().lock().read_line(&mut input)?;
+    match input.trim() {
         "y" | "Y" | "yes" => Ok(()),
         _ => Err(Failure::new(Exit::Failed, "nothing was changed")),
     }
@@ -160,9 +166,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_weight_is_a_number_or_that_of_the_spec() {
-        assert_eq!(weight_of("0"), Ok(Weight::Number(0)));
-        assert_eq!(weight_of("spec"), Ok(Weight::AsSpecified));
-        assert!(weight_of("65536").is_err() && weight_of("-1").is_err() && weight_of("half").is_err());
+    fn a_weight_is_a_number_or_the_keyword_spec() {
+        assert_eq!(parse_weight("0"), Ok(Weight::Number(0)));
+        assert_eq!(parse_weight("spec"), Ok(Weight::FromSpec));
+        assert!(
+            parse_weight("65536").is_err() && parse_weight("-1").is_err() && parse_weight("half").is_err()
+        );
     }
 }

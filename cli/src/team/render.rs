@@ -4,9 +4,9 @@ use flotilla_api::v1::{Grant, Quotas, Team};
 use serde_json::{Value, json};
 
 use crate::{
+    humanize::bytes,
     output::Style,
     table::{self, or_dash, text},
-    view::bytes,
 };
 
 pub(super) fn json(team: &Team) -> Value {
@@ -33,7 +33,7 @@ pub(super) fn table(style: Style, has_headers: bool, teams: &[Team]) -> String {
             None => team.apps.len().to_string(),
         };
         let mut row = vec![text(&team.name), text(apps), text(or_dash(&team.members.join(", ")))];
-        row.extend(["host", "port", "target-net"].map(|kind| text(or_dash(&granted(team, kind)))));
+        row.extend(["host", "port", "target-net"].map(|kind| text(or_dash(&grants_of_kind(team, kind)))));
         row
     };
     let columns = ["TEAM", "APPS", "MEMBERS", "HOSTS", "PORTS", "TARGET-NETS"];
@@ -51,7 +51,7 @@ pub(super) fn describe(team: &Team) -> String {
     };
     let mut kinds: Vec<&str> = team.grants.iter().map(|grant| grant.kind.as_str()).collect();
     kinds.dedup();
-    section("grants", kinds.into_iter().map(|kind| (kind, granted(team, kind))).collect());
+    section("grants", kinds.into_iter().map(|kind| (kind, grants_of_kind(team, kind))).collect());
 
     let (limits, used) = (team.quotas.unwrap_or_default(), team.usage.unwrap_or_default());
     let quota = |limit: Option<u64>, used: Option<u64>, show: fn(u64) -> String| match (limit, used) {
@@ -77,7 +77,7 @@ pub(super) fn describe(team: &Team) -> String {
     lines.join("\n")
 }
 
-fn granted(team: &Team, kind: &str) -> String {
+fn grants_of_kind(team: &Team, kind: &str) -> String {
     let values = team.grants.iter().filter(|grant| grant.kind == kind).map(|grant| grant.value.as_str());
     values.collect::<Vec<_>>().join(", ")
 }

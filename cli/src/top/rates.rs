@@ -6,22 +6,22 @@ use flotilla_api::v1::{AppTotals, GenerationTally, NodeSurvey, TargetTraffic};
 
 /// Traffic between two looks, added up over nodes and apps.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Flow {
+pub(super) struct TrafficStats {
     /// Requests and sessions, and those of them that failed.
     pub(super) requests: u64,
     pub(super) failed: u64,
-    pub(super) per_second: f64,
+    pub(super) requests_per_second: f64,
     /// Bytes per second from clients, and to them.
-    pub(super) received: f64,
-    pub(super) sent: f64,
+    pub(super) received_bytes_per_second: f64,
+    pub(super) sent_bytes_per_second: f64,
     pub(super) connections: u64,
-    pub(super) load: u64,
-    pub(super) latency: Vec<u64>,
-    pub(super) bounds: Vec<f64>,
+    pub(super) in_flight: u64,
+    pub(super) latency_counts: Vec<u64>,
+    pub(super) latency_bounds: Vec<f64>,
 }
 
 /// The two answers of each node that answered both times, and the seconds between them by its own clock.
-pub(super) fn pairs<'a>(
+pub(super) fn sample_pairs<'a>(
     before: &'a [NodeSurvey],
     now: &'a [NodeSurvey],
 ) -> impl Iterator<Item = (&'a NodeSurvey, &'a NodeSurvey, f64)> {
@@ -34,93 +34,100 @@ pub(super) fn pairs<'a>(
 }
 
 /// Adds up what apps did on all nodes, by what `key` calls them.
-pub(super) fn of_apps(
+pub(super) fn app_stats(
     before: &[NodeSurvey],
     now: &[NodeSurvey],
     key: impl Fn(&NodeSurvey, &AppTotals) -> String,
-) -> BTreeMap<String, Flow> {
-    let mut flows: BTreeMap<String, Flow> = BTreeMap::new();
-    for (was, is, seconds) in pairs(before, now) {
-        for app in &is.apps {
-            let flow = flows.entry(key(is, app)).or_default();
-            let before = was.apps.iter().find(|known| known.app == app.app);
-            flow.add(before, app, seconds, &is.latency_bounds);
+) -> BTreeMap<String, TrafficStats> {
+    let mut stats_by_key: BTreeMap<String, TrafficStats> = BTreeMap::new();
+    for (old_sample, new_sample, seconds) in sample_pairs(before, now) {
+        for app in &new_sample.apps {
+            let stats = stats_by_key.entry(key(new_sample, app)).or_default();
+            let before = old_sample.apps.iter().find(|previous| previous.app == app.app);
+            stats.accumulate(before, app, seconds, &new_sample.latency_bounds);
         }
     }
-    flows
+    stats_by_key
 }
 
 /// Adds up what targets did for all nodes, by app and target.
-pub(super) fn of_targets(before: &[NodeSurvey], now: &[NodeSurvey]) -> BTreeMap<(String, String), Flow> {
-    let mut flows: BTreeMap<(String, String), Flow> = BTreeMap::new();
-    for (was, is, seconds) in pairs(before, now) {
-        for target in &is.targets {
-            let flow = flows.entry((target.app.clone(), target.target.clone())).or_default();
-            let is_it = |known: &&TargetTraffic| known.app == target.app && known.target == target.target;
-            let before = was.targets.iter().find(is_it).cloned().unwrap_or_default();
-            let failed = since(before.failed, target.failed);
-            let requests = since(before.served, target.served) + failed;
-            flow.requests += requests;
-            flow.failed += failed;
-            flow.per_second += rate(requests, seconds);
-            flow.load += target.load;
+pub(super) fn target_stats(
+    before: &[NodeSurvey],
+    now: &[NodeSurvey],
+) -> BTreeMap<(String, String), TrafficStats> {
+    let mut stats_by_key: BTreeMap<(String, String), TrafficStats> = BTreeMap::new();
+    for (old_sample, new_sample, seconds) in sample_pairs(before, now) {
+        for target in &new_sample.targets {
+            let stats = stats_by_key.entry((target.app.clone(), target.target.clone())).or_default();
+            let is_same_target =
+                |previous: &&TargetTraffic| previous.app == target.app && previous.target == target.target;
+            let before = old_sample.targets.iter().find(is_same_target).cloned().unwrap_or_default();
+            let failed = counter_delta(before.failed, target.failed);
+            let requests = counter_delta(before.served, target.served) + failed;
+            stats.requests += requests;
+            stats.failed += failed;
+            stats.requests_per_second += rate(requests, seconds);
+            stats.in_flight += target.load;
         }
     }
-    flows
+    stats_by_key
 }
 
-impl Flow {
-    fn add(&mut self, before: Option<&AppTotals>, now: &AppTotals, seconds: f64, bounds: &[f64]) {
+impl TrafficStats {
+    fn accumulate(&mut self, before: Option<&AppTotals>, now: &AppTotals, seconds: f64, bounds: &[f64]) {
         self.connections += now.connections;
         // What an app did before anybody looked is of no time.
         let Some(before) = before else { return };
-        self.received += rate(since(before.received, now.received), seconds);
-        self.sent += rate(since(before.sent, now.sent), seconds);
-        self.bounds = bounds.to_vec();
-        for tally in &now.generations {
-            let known = before.generations.iter().find(|known| known.generation == tally.generation);
-            let nothing = GenerationTally::default();
-            let known = known.unwrap_or(&nothing);
-            let requests = since(known.requests, tally.requests);
+        self.received_bytes_per_second += rate(counter_delta(before.received, now.received), seconds);
+        self.sent_bytes_per_second += rate(counter_delta(before.sent, now.sent), seconds);
+        self.latency_bounds = bounds.to_vec();
+        for counters in &now.generations {
+            let previous =
+                before.generations.iter().find(|previous| previous.generation == counters.generation);
+            let zero = GenerationTally::default();
+            let previous = previous.unwrap_or(&zero);
+            let requests = counter_delta(previous.requests, counters.requests);
             self.requests += requests;
-            self.per_second += rate(requests, seconds);
-            self.failed += since(known.errors, tally.errors)
-                + since(known.unreached, tally.unreached)
-                + since(known.resets, tally.resets);
-            self.latency.resize(self.latency.len().max(tally.latency.len()), 0);
-            for (index, (sum, count)) in self.latency.iter_mut().zip(&tally.latency).enumerate() {
-                *sum += since(known.latency.get(index).copied().unwrap_or(0), *count);
+            self.requests_per_second += rate(requests, seconds);
+            self.failed += counter_delta(previous.errors, counters.errors)
+                + counter_delta(previous.unreached, counters.unreached)
+                + counter_delta(previous.resets, counters.resets);
+            self.latency_counts.resize(self.latency_counts.len().max(counters.latency.len()), 0);
+            for (index, (sum, count)) in self.latency_counts.iter_mut().zip(&counters.latency).enumerate() {
+                *sum += counter_delta(previous.latency.get(index).copied().unwrap_or(0), *count);
             }
         }
     }
 
     /// Percentage of requests and sessions that did not fail; `None` without any.
     #[allow(clippy::cast_precision_loss, reason = "two decimals are shown")]
-    pub(super) fn success(&self) -> Option<f64> {
-        let well = self.requests.saturating_sub(self.failed);
-        (self.requests > 0).then(|| well as f64 * 100.0 / self.requests as f64)
+    pub(super) fn success_percent(&self) -> Option<f64> {
+        let succeeded = self.requests.saturating_sub(self.failed);
+        (self.requests > 0).then(|| succeeded as f64 * 100.0 / self.requests as f64)
     }
 
     /// Duration in seconds that this share of the requests stayed below: estimated inside its bucket. What took longer
     /// than the last bound counts as that.
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
-    pub(super) fn quantile(&self, share: f64) -> Option<f64> {
-        let all: u64 = self.latency.iter().sum();
-        let wanted = all as f64 * share;
-        let (mut passed, mut from) = (0.0, 0.0);
-        for (count, bound) in self.latency.iter().zip(self.bounds.iter().chain(self.bounds.last())) {
+    pub(super) fn quantile(&self, fraction: f64) -> Option<f64> {
+        let total: u64 = self.latency_counts.iter().sum();
+        let rank = total as f64 * fraction;
+        let (mut cumulative, mut lower_bound) = (0.0, 0.0);
+        for (count, bound) in
+            self.latency_counts.iter().zip(self.latency_bounds.iter().chain(self.latency_bounds.last()))
+        {
             let count = *count as f64;
-            if count > 0.0 && passed + count >= wanted {
-                return Some(from + (bound - from) * (wanted - passed) / count);
+            if count > 0.0 && cumulative + count >= rank {
+                return Some(lower_bound + (bound - lower_bound) * (rank - cumulative) / count);
             }
-            (passed, from) = (passed + count, *bound);
+            (cumulative, lower_bound) = (cumulative + count, *bound);
         }
         None
     }
 }
 
 /// What was counted since. A node that was started anew counts from nothing.
-fn since(before: u64, now: u64) -> u64 {
+fn counter_delta(before: u64, now: u64) -> u64 {
     now.checked_sub(before).unwrap_or(now)
 }
 
@@ -134,7 +141,7 @@ mod tests {
     use super::*;
 
     fn survey(node: &str, time_ms: u64, requests: u64, errors: u64) -> NodeSurvey {
-        let tally = GenerationTally {
+        let counters = GenerationTally {
             generation: 7,
             requests,
             errors,
@@ -145,7 +152,7 @@ mod tests {
             app: "web".to_owned(),
             connections: 3,
             sent: requests * 100,
-            generations: vec![tally],
+            generations: vec![counters],
             ..AppTotals::default()
         };
         NodeSurvey {
@@ -158,26 +165,29 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_by_the_clock_of_each_node_and_a_restart_begins_anew() {
+    fn rates_use_the_clock_of_each_node_and_handle_counter_resets() {
         let before = [survey("n1", 1_000, 100, 0), survey("n2", 9_000, 500, 0), survey("n3", 5, 1, 0)];
-        let silent = NodeSurvey { node: "n3".into(), silent: "gone".into(), ..NodeSurvey::default() };
-        let now = [survey("n1", 3_000, 300, 2), survey("n2", 10_000, 50, 0), silent];
-        let flows = of_apps(&before, &now, |_, app| app.app.clone());
-        let flow = &flows["web"];
-        assert_eq!((flow.requests, flow.failed, flow.connections), (250, 2, 6));
-        assert_eq!((flow.per_second, flow.sent), (150.0, 15_000.0));
-        assert_eq!(flow.success(), Some(99.2));
-        assert_eq!(flow.quantile(0.5), Some(0.005));
+        let unavailable = NodeSurvey { node: "n3".into(), silent: "gone".into(), ..NodeSurvey::default() };
+        let now = [survey("n1", 3_000, 300, 2), survey("n2", 10_000, 50, 0), unavailable];
+        let stats_by_key = app_stats(&before, &now, |_, app| app.app.clone());
+        let stats = &stats_by_key["web"];
+        assert_eq!((stats.requests, stats.failed, stats.connections), (250, 2, 6));
+        assert_eq!((stats.requests_per_second, stats.sent_bytes_per_second), (150.0, 15_000.0));
+        assert_eq!(stats.success_percent(), Some(99.2));
+        assert_eq!(stats.quantile(0.5), Some(0.005));
     }
 
     #[test]
-    fn a_quantile_is_in_the_bucket_that_has_it() {
-        let flow =
-            |latency: &[u64]| Flow { latency: latency.to_vec(), bounds: vec![1.0, 2.0], ..Flow::default() };
-        assert_eq!(flow(&[0, 0, 0]).quantile(0.5), None);
-        assert_eq!(flow(&[50, 50, 0]).quantile(0.5), Some(1.0));
-        assert_eq!(flow(&[0, 10, 0]).quantile(1.0), Some(2.0));
-        assert_eq!(flow(&[0, 0, 5]).quantile(0.99), Some(2.0), "it took at least as long");
-        assert_eq!(Flow::default().success(), None);
+    fn a_quantile_is_interpolated_within_its_bucket() {
+        let stats = |latency: &[u64]| TrafficStats {
+            latency_counts: latency.to_vec(),
+            latency_bounds: vec![1.0, 2.0],
+            ..TrafficStats::default()
+        };
+        assert_eq!(stats(&[0, 0, 0]).quantile(0.5), None);
+        assert_eq!(stats(&[50, 50, 0]).quantile(0.5), Some(1.0));
+        assert_eq!(stats(&[0, 10, 0]).quantile(1.0), Some(2.0));
+        assert_eq!(stats(&[0, 0, 5]).quantile(0.99), Some(2.0), "it took at least as long");
+        assert_eq!(TrafficStats::default().success_percent(), None);
     }
 }

@@ -13,49 +13,49 @@ use tokio::{net::TcpListener, process::Command, task::JoinSet};
 use tokio_stream::{Stream, StreamExt as _, wrappers::TcpListenerStream};
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
 
-type Answers<T> = Mutex<VecDeque<Result<T, Status>>>;
+type ResponseQueue<T> = Mutex<VecDeque<Result<T, Status>>>;
 type Reply<T> = Result<Response<T>, Status>;
 
 /// Empty queues answer "unimplemented", which no test expects.
 #[derive(Default)]
-pub(crate) struct Says {
-    pub(crate) apply: Answers<ApplyAppsReply>,
-    pub(crate) plan: Answers<PlanAppsReply>,
-    pub(crate) list: Answers<ListAppsReply>,
-    pub(crate) describe: Answers<AppDescription>,
-    pub(crate) status: Answers<ClusterStatusReply>,
+pub(crate) struct Script {
+    pub(crate) apply: ResponseQueue<ApplyAppsReply>,
+    pub(crate) plan: ResponseQueue<PlanAppsReply>,
+    pub(crate) list: ResponseQueue<ListAppsReply>,
+    pub(crate) describe: ResponseQueue<AppDescription>,
+    pub(crate) status: ResponseQueue<ClusterStatusReply>,
     /// One queue of messages per watch; a watch that runs dry stays open.
     pub(crate) watches: Mutex<VecDeque<Vec<Result<Rollout, Status>>>>,
     /// One queue of messages per watch; a watch that runs dry breaks off.
     pub(crate) events: Mutex<VecDeque<Vec<Result<EventsReply, Status>>>>,
     /// What was asked for, by `after`.
-    pub(crate) events_asked: Mutex<Vec<WatchEventsRequest>>,
-    pub(crate) delete: Answers<AppChanged>,
+    pub(crate) event_requests: Mutex<Vec<WatchEventsRequest>>,
+    pub(crate) delete: ResponseQueue<AppChanged>,
     /// The specs of each apply.
     pub(crate) applied: Mutex<Vec<Vec<String>>>,
     /// Messages of events that clients have told.
-    pub(crate) told: Mutex<Vec<String>>,
+    pub(crate) recorded_events: Mutex<Vec<String>>,
     /// Request ids of all writes.
     pub(crate) writes: Mutex<Vec<RequestId>>,
 }
 
 pub(crate) struct FakeFleet {
     pub(crate) address: SocketAddr,
-    pub(crate) says: Arc<Says>,
+    pub(crate) script: Arc<Script>,
     _serving: JoinSet<()>,
 }
 
 impl FakeFleet {
-    pub(crate) async fn start(says: Says) -> Self {
+    pub(crate) async fn start(script: Script) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let says = Arc::new(says);
+        let script = Arc::new(script);
         let server = tonic::transport::Server::builder()
-            .add_service(FleetServer::new(Service(says.clone())))
+            .add_service(FleetServer::new(Service(script.clone())))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let mut serving = JoinSet::new();
         serving.spawn(async { server.await.unwrap() });
-        Self { address, says, _serving: serving }
+        Self { address, script, _serving: serving }
     }
 }
 
@@ -70,13 +70,13 @@ pub(crate) fn flotilla(fleets: &[&FakeFleet], args: &[&str]) -> Command {
     command
 }
 
-pub(crate) struct Ran {
+pub(crate) struct RunOutput {
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl From<Output> for Ran {
+impl From<Output> for RunOutput {
     fn from(output: Output) -> Self {
         flotilla_panics::check_output(&String::from_utf8_lossy(&output.stderr));
         Self {
@@ -87,33 +87,33 @@ impl From<Output> for Ran {
     }
 }
 
-pub(crate) async fn run(fleets: &[&FakeFleet], args: &[&str]) -> Ran {
+pub(crate) async fn run(fleets: &[&FakeFleet], args: &[&str]) -> RunOutput {
     flotilla(fleets, args).output().await.unwrap().into()
 }
 
-pub(crate) fn queue<T>(answers: impl IntoIterator<Item = T>) -> Mutex<VecDeque<T>> {
-    Mutex::new(answers.into_iter().collect())
+pub(crate) fn queue<T>(responses: impl IntoIterator<Item = T>) -> Mutex<VecDeque<T>> {
+    Mutex::new(responses.into_iter().collect())
 }
 
 /// A refusal as nodes send them.
-pub(crate) fn refusal(code: Code, flotilla_code: &'static str, message: &str) -> Status {
+pub(crate) fn api_error(code: Code, flotilla_code: &'static str, message: &str) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert("flotilla-code", flotilla_code.parse().unwrap());
     metadata.insert("flotilla-help", "what to do%3F".parse().unwrap());
     Status::with_metadata(code, message, metadata)
 }
 
-fn next<T>(answers: &Answers<T>) -> Reply<T> {
-    let answer = answers.lock().unwrap().pop_front();
-    answer
+fn next_response<T>(responses: &ResponseQueue<T>) -> Reply<T> {
+    let response = responses.lock().unwrap().pop_front();
+    response
         .unwrap_or_else(|| Err(Status::unimplemented("the test did not expect this call")))
         .map(Response::new)
 }
 
-struct Service(Arc<Says>);
+struct Service(Arc<Script>);
 
 impl Service {
-    fn wrote(&self, request: Option<RequestId>) {
+    fn record_write(&self, request: Option<RequestId>) {
         self.0.writes.lock().unwrap().push(request.expect("every write has a request id"));
     }
 }
@@ -124,8 +124,8 @@ impl fleet_server::Fleet for Service {
         let request = request.into_inner();
         let specs = request.apps.into_iter().map(|app| String::from_utf8(app.spec).unwrap());
         self.0.applied.lock().unwrap().push(specs.collect());
-        self.wrote(request.request);
-        next(&self.0.apply)
+        self.record_write(request.request);
+        next_response(&self.0.apply)
     }
 
     /// It has every module.
@@ -134,25 +134,25 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn plan_apps(&self, _: Request<PlanAppsRequest>) -> Reply<PlanAppsReply> {
-        next(&self.0.plan)
+        next_response(&self.0.plan)
     }
 
     async fn delete_app(&self, request: Request<DeleteAppRequest>) -> Reply<AppChanged> {
-        self.wrote(request.into_inner().request);
-        next(&self.0.delete)
+        self.record_write(request.into_inner().request);
+        next_response(&self.0.delete)
     }
 
     async fn rollback_app(&self, request: Request<RollbackAppRequest>) -> Reply<AppChanged> {
-        self.wrote(request.into_inner().request);
+        self.record_write(request.into_inner().request);
         Err(Status::unimplemented(""))
     }
 
     async fn list_apps(&self, _: Request<ListAppsRequest>) -> Reply<ListAppsReply> {
-        next(&self.0.list)
+        next_response(&self.0.list)
     }
 
     async fn describe_app(&self, _: Request<DescribeAppRequest>) -> Reply<AppDescription> {
-        next(&self.0.describe)
+        next_response(&self.0.describe)
     }
 
     async fn list_ports(&self, _: Request<ListPortsRequest>) -> Reply<ListPortsReply> {
@@ -179,7 +179,7 @@ impl fleet_server::Fleet for Service {
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<EventsReply, Status>> + Send>>;
 
     async fn watch_events(&self, request: Request<WatchEventsRequest>) -> Reply<Self::WatchEventsStream> {
-        self.0.events_asked.lock().unwrap().push(request.into_inner());
+        self.0.event_requests.lock().unwrap().push(request.into_inner());
         let messages = self.0.events.lock().unwrap().pop_front();
         let messages = messages.ok_or_else(|| Status::unavailable("no more events"))?;
         Ok(Response::new(Box::pin(tokio_stream::iter(messages))))
@@ -230,23 +230,23 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn cluster_status(&self, _: Request<ClusterStatusRequest>) -> Reply<ClusterStatusReply> {
-        next(&self.0.status)
+        next_response(&self.0.status)
     }
 
     async fn put_balancer(&self, request: Request<PutBalancerRequest>) -> Reply<PutBalancerReply> {
-        self.wrote(request.into_inner().request);
+        self.record_write(request.into_inner().request);
         Err(Status::unimplemented(""))
     }
 
     async fn remove_balancer(&self, request: Request<RemoveBalancerRequest>) -> Reply<RemoveBalancerReply> {
-        self.wrote(request.into_inner().request);
+        self.record_write(request.into_inner().request);
         Err(Status::unimplemented(""))
     }
 
     async fn tell_event(&self, request: Request<TellEventRequest>) -> Reply<TellEventReply> {
         let request = request.into_inner();
-        self.0.told.lock().unwrap().push(request.message);
-        self.wrote(request.request);
+        self.0.recorded_events.lock().unwrap().push(request.message);
+        self.record_write(request.request);
         Ok(Response::new(TellEventReply {}))
     }
 

@@ -75,7 +75,7 @@ impl<'a> Table<'a> {
     }
 
     /// The path of the parent, if the last segment of this table's path is a name of the user's choice.
-    pub(crate) fn named_in(&self) -> Option<&'a str> {
+    pub(crate) fn map_parent(&self) -> Option<&'a str> {
         let (parent, _) = self.path.rsplit_once('.')?;
         matches!(parent, "app.pool" | "regions").then_some(parent)
     }

@@ -10,9 +10,9 @@ use super::annotated::{self, Field, Kind, Table};
 
 pub(super) fn schema() -> Value {
     let tables = annotated::parse(REFERENCE);
-    let own = tables.iter().filter(|table| !table.path.is_empty() && table.same_as().is_none());
+    let distinct = tables.iter().filter(|table| !table.path.is_empty() && table.same_as().is_none());
     let definitions: Map<_, _> =
-        own.map(|table| (table.path.to_owned(), definition(table, &tables))).collect();
+        distinct.map(|table| (table.path.to_owned(), definition(table, &tables))).collect();
     let mut properties = subtables("", &tables);
     properties
         .insert("version".to_owned(), json!({ "description": "version of the spec language", "const": 1 }));
@@ -26,7 +26,7 @@ pub(super) fn schema() -> Value {
     })
 }
 
-fn reference(path: &str) -> Value {
+fn definition_ref(path: &str) -> Value {
     json!({ "$ref": format!("#/definitions/{path}") })
 }
 
@@ -37,18 +37,18 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     let mut properties = subtables(table.path, tables);
     properties.extend(table.fields.iter().map(|field| (field.name.to_owned(), property(field))));
     let required = table.fields.iter().filter(|field| field.kind == Kind::Required).map(|field| field.name);
-    let long = json!({
+    let long_form = json!({
         "type": "object",
         "properties": properties,
         "required": required.collect::<Vec<_>>(),
         "additionalProperties": false,
     });
     match table.path {
-        "app.listen" => json!({ "anyOf": [long, { "type": ["integer", "string"] }] }),
+        "app.listen" => json!({ "anyOf": [long_form, { "type": ["integer", "string"] }] }),
         path if table.short_form.is_some() || path == "app.route.mirror" => {
-            json!({ "anyOf": [long, { "type": "string" }] })
+            json!({ "anyOf": [long_form, { "type": "string" }] })
         }
-        _ => long,
+        _ => long_form,
     }
 }
 
@@ -56,13 +56,13 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
 fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
     let mut properties = Map::new();
     for table in tables.iter().filter(|table| !table.path.is_empty()) {
-        let path = table.named_in().unwrap_or(table.path);
-        let (above, name) = path.rsplit_once('.').unwrap_or(("", path));
-        if above != parent {
+        let path = table.map_parent().unwrap_or(table.path);
+        let (parent_path, name) = path.rsplit_once('.').unwrap_or(("", path));
+        if parent_path != parent {
             continue;
         }
-        let target = reference(&table.same_as().unwrap_or_else(|| table.path.to_owned()));
-        let mut schema = match (table.is_list, table.named_in()) {
+        let target = definition_ref(&table.same_as().unwrap_or_else(|| table.path.to_owned()));
+        let mut schema = match (table.is_list, table.map_parent()) {
             (true, _) => json!({ "type": "array", "items": target }),
             (false, Some(_)) => json!({ "type": "object", "additionalProperties": target }),
             // Draft 7 ignores a description beside `$ref`.
@@ -78,13 +78,13 @@ fn property(field: &Field<'_>) -> Value {
     let value = from_toml(field.value);
     let alternatives: Vec<Value> = field.alternatives().into_iter().map(from_toml).collect();
     let mut schema = match (field.name, &value) {
-        ("targets", Value::Array(_)) => json!({ "type": "array", "items": reference("app.targets") }),
+        ("targets", Value::Array(_)) => json!({ "type": "array", "items": definition_ref("app.targets") }),
         ("expect" | "status", Value::Array(_)) => {
             json!({ "type": "array", "items": { "type": ["integer", "string"] } })
         }
         ("certificate", _) => json!({ "type": ["string", "object", "array"] }),
-        (_, Value::Array(items)) => json!({ "type": "array", "items": values(items, &alternatives) }),
-        (_, value) => values(std::slice::from_ref(value), &alternatives),
+        (_, Value::Array(items)) => json!({ "type": "array", "items": value_schema(items, &alternatives) }),
+        (_, value) => value_schema(std::slice::from_ref(value), &alternatives),
     };
     schema["description"] = field.comment.into();
     match field.kind {
@@ -96,8 +96,8 @@ fn property(field: &Field<'_>) -> Value {
 
 /// The schema for values like those that are shown. Alternatives are a complete list, unless one of them is a number
 /// or a pattern such as `"header:NAME"`.
-fn values(shown: &[Value], alternatives: &[Value]) -> Value {
-    let all: Vec<&Value> = shown.iter().chain(alternatives).collect();
+fn value_schema(examples: &[Value], alternatives: &[Value]) -> Value {
+    let all: Vec<&Value> = examples.iter().chain(alternatives).collect();
     let is_word = |value: &&Value| value.as_str().is_some_and(|word| !word.contains([':', '%']));
     if !alternatives.is_empty() && all.iter().all(is_word) {
         return json!({ "enum": all });
@@ -106,7 +106,7 @@ fn values(shown: &[Value], alternatives: &[Value]) -> Value {
     types.sort_unstable();
     types.dedup();
     let has_unit = |text: &str| parse_duration(text).is_ok() || parse_size(text).is_ok();
-    match shown.first().and_then(Value::as_str) {
+    match examples.first().and_then(Value::as_str) {
         // Zero needs no unit, and so no quotes.
         Some(text) if has_unit(text) => json!({ "anyOf": [{ "type": "string" }, { "const": 0 }] }),
         _ if alternatives.is_empty() => json!({ "type": types }),

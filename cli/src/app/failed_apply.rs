@@ -2,10 +2,10 @@
 
 use flotilla_api::v1::{App, AppDescription, HistoryEntry};
 
-use crate::{output::Output, view::printable};
+use crate::{humanize::printable, output::Output};
 
 /// The app's version, as `12`, or as `11 (12 failed)` if the last apply failed and version 11 is serving.
-pub(super) fn version(app: &App) -> String {
+pub(super) fn format_version(app: &App) -> String {
     match (&app.failed_apply, app.serving_version) {
         (None, _) => app.version.to_string(),
         (Some(failed), 0) => format!("- ({} failed)", failed.version),
@@ -24,15 +24,15 @@ pub(crate) fn warn_of_failed_applies<'a>(output: &Output, apps: impl IntoIterato
 /// version serves or is on its way.
 ///
 /// This is for nodes older than 0.3, which describe an app by its newest spec even if that failed.
-pub(super) fn instead(description: &AppDescription) -> Option<(&HistoryEntry, String)> {
+pub(super) fn serving_fallback(description: &AppDescription) -> Option<(&HistoryEntry, String)> {
     let app = description.app.as_ref()?;
     // Versions that came back from a backup have no generation.
-    let of = |generation| {
+    let entry_of = |generation| {
         description.history.iter().find(|entry| generation != 0 && entry.generation == generation)
     };
-    let (newest, serving) = (of(app.wanted)?, of(app.serving)?);
-    let went_back = matches!(newest.outcome.as_str(), "rolled back" | "failed");
-    (went_back && newest.version != serving.version).then(|| {
+    let (newest, serving) = (entry_of(app.wanted)?, entry_of(app.serving)?);
+    let is_reverted = matches!(newest.outcome.as_str(), "rolled back" | "failed");
+    (is_reverted && newest.version != serving.version).then(|| {
         let (new, old, name) = (newest.version, serving.version, &app.name);
         let how = if newest.outcome == "failed" { "failed" } else { "was rolled back" };
         let note = format!(
@@ -50,8 +50,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_serves_is_shown_where_the_newest_went_back() {
-        for (outcomes, serving, shown) in [
+    fn the_serving_version_is_shown_if_the_newest_was_rolled_back() {
+        for (outcomes, serving, expected) in [
             (&["completed"][..], 1, None),
             (&["completed", "in progress"], 1, None),
             (&["completed", "rolled back"], 1, Some(1)),
@@ -72,8 +72,8 @@ mod tests {
                 history: (1..).zip(outcomes).map(entry).collect(),
                 ..AppDescription::default()
             };
-            let found = instead(&description);
-            assert_eq!(found.as_ref().map(|(entry, _)| entry.version), shown, "{outcomes:?}");
+            let found = serving_fallback(&description);
+            assert_eq!(found.as_ref().map(|(entry, _)| entry.version), expected, "{outcomes:?}");
             if let Some((_, note)) = found {
                 assert!(note.contains(&format!("version {wanted} of web")), "{note}");
             }

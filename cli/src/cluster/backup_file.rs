@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use crate::{
     exit::{Exit, Failure},
+    humanize::{local_time, plural, rfc3339},
     json,
     output::Style,
-    view::{moment, plural, rfc3339},
 };
 
 /// `-`: stdout. A file of that name is replaced once the new one is on the disk.
@@ -28,27 +28,27 @@ pub(super) fn write(name: &str, bytes: &[u8]) -> Result<(), Failure> {
     }
     let path = Path::new(name);
     match std::fs::metadata(path) {
-        Ok(there) if !there.is_file() => {
+        Ok(metadata) if !metadata.is_file() => {
             Err(Failure::usage(format!("{name} is no file")).help("name a file, or - for stdout"))
         }
-        Ok(_) | Err(_) => replace(path, bytes)
+        Ok(_) | Err(_) => replace_atomically(path, bytes)
             .map_err(|err| Failure::new(Exit::Failed, format!("write {name}: {err}; no backup was made"))),
     }
 }
 
 /// Only its owner may read it: an app's spec may have passwords and keys in it.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // Through a link: the file behind it is meant.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let folder = match path.parent() {
+    let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
         Some(_) | None => PathBuf::from("."),
     };
-    let mut file = tempfile::Builder::new().prefix(".flotilla-backup-").tempfile_in(&folder)?;
+    let mut file = tempfile::Builder::new().prefix(".flotilla-backup-").tempfile_in(&directory)?;
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
     file.persist(&path)?;
-    File::open(folder)?.sync_all()
+    File::open(directory)?.sync_all()
 }
 
 /// `-`: stdin. With the bytes as they are, for a node.
@@ -57,20 +57,20 @@ pub(super) fn read(name: &str) -> Result<(Backup, Vec<u8>), Failure> {
         "-" if io::stdin().is_terminal() => {
             return Err(Failure::usage("- is stdin, and nothing comes from there").help("name a file"));
         }
-        "-" => all(io::stdin().lock()),
-        name => File::open(name).and_then(all),
+        "-" => read_limited(io::stdin().lock()),
+        name => File::open(name).and_then(read_limited),
     };
     let bytes = bytes.map_err(|err| Failure::usage(format!("read {name}: {err}")))?;
-    let named = if name == "-" { "what came from stdin" } else { name };
+    let source = if name == "-" { "what came from stdin" } else { name };
     match backup::read(&bytes) {
         Ok(backup) => Ok((backup, bytes)),
-        Err(why) => Err(Failure::usage(format!("{named} {why}")).code("E0520")),
+        Err(reason) => Err(Failure::usage(format!("{source} {reason}")).code("E0520")),
     }
 }
 
-fn all(from: impl io::Read) -> io::Result<Vec<u8>> {
+fn read_limited(reader: impl io::Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    from.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    reader.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -84,7 +84,7 @@ pub(super) fn describe(head: &BackupHead) -> String {
         "{} at index {}, of {}, by {}: {}{balancers}",
         head.cluster_name,
         head.index,
-        moment(head.time_ms, &jiff::tz::TimeZone::system()),
+        local_time(head.time_ms, &jiff::tz::TimeZone::system()),
         head.node,
         plural(head.apps.len(), "app"),
     )
@@ -133,21 +133,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_and_for_its_owner_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("fleet.backup");
+    fn a_file_is_replaced_atomically_and_is_readable_only_by_its_owner() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("fleet.backup");
         std::fs::write(&path, "an older one").unwrap();
-        let link = folder.path().join("latest");
+        let link = directory.path().join("latest");
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        let whole = backup::write(&BackupHead::default(), b"fleet");
-        write(link.to_str().unwrap(), &whole).unwrap();
-        assert_eq!(read(path.to_str().unwrap()).unwrap().1, whole);
+        let contents = backup::write(&BackupHead::default(), b"fleet");
+        write(link.to_str().unwrap(), &contents).unwrap();
+        assert_eq!(read(path.to_str().unwrap()).unwrap().1, contents);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 2, "nothing is left beside it");
+        assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 2, "nothing is left beside it");
 
-        let nowhere = folder.path().join("none/fleet.backup");
-        for name in [nowhere.to_str().unwrap(), folder.path().to_str().unwrap(), "/dev/null"] {
-            write(name, &whole).unwrap_err();
+        let missing_directory = directory.path().join("none/fleet.backup");
+        for name in [missing_directory.to_str().unwrap(), directory.path().to_str().unwrap(), "/dev/null"] {
+            write(name, &contents).unwrap_err();
         }
     }
 }

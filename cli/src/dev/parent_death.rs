@@ -16,13 +16,13 @@ pub(super) fn die_with_parent(command: &mut Command) {
         unistd::{Pid, getppid},
     };
     let parent = Pid::this();
-    let ask = move || {
+    let hook = move || {
         set_pdeathsig(Signal::SIGKILL)?;
         // The parent may have ended before the kernel was asked.
         if getppid() == parent { Ok(()) } else { Err(Errno::ESRCH.into()) }
     };
     // SAFETY: `ask` makes two system calls and allocates nothing, so it is async-signal-safe.
-    unsafe { command.pre_exec(ask) };
+    unsafe { command.pre_exec(hook) };
 }
 
 /// Does nothing, because only Linux offers such a promise. Ctrl-C and SIGTERM stop the children all the same.

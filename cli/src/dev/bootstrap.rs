@@ -4,9 +4,9 @@ use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, InitRequest, In
 use tokio::time::{Instant, sleep};
 
 use super::{
-    POLL, START_TIMEOUT,
+    POLL_INTERVAL, START_TIMEOUT,
     layout::{Layout, NodeLayout},
-    not_up,
+    startup_failure,
 };
 use crate::{
     client::{Client, cluster, fleet},
@@ -14,32 +14,32 @@ use crate::{
 };
 
 /// Error code of a node that belongs to a cluster already, because its data directory was kept.
-const HAS_CLUSTER: &str = "E0501";
+const ALREADY_MEMBER: &str = "E0501";
 
 /// Makes the nodes one cluster, or waits until the cluster that was kept is complete again.
-pub(super) async fn form(layout: &Layout) -> Result<ClusterStatusReply, Failure> {
+pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     let [first, others @ ..] = layout.nodes.as_slice() else { unreachable!("there is at least one node") };
-    enter(first, deadline, async |client: &Client| {
+    ensure_member(first, deadline, async |client: &Client| {
         // On Linux the cluster is closed: its user and root need no certificate on this machine, because the kernel
         // says who they are.
         let open = !cfg!(target_os = "linux");
         let request = InitRequest { name: "dev".to_owned(), open, ..InitRequest::default() };
         client
-            .once(START_TIMEOUT, async |channel| cluster(channel).init(request.clone()).await)
+            .call_first_node(START_TIMEOUT, async |channel| cluster(channel).init(request.clone()).await)
             .await
             .map(drop)
     })
     .await?;
     for node in others {
-        enter(node, deadline, async |client: &Client| {
+        ensure_member(node, deadline, async |client: &Client| {
             let request = JoinRequest { addresses: vec![first.cluster.to_string()] };
             let join = async |channel| cluster(channel).join(request.clone()).await;
-            match client.once(START_TIMEOUT, &join).await {
+            match client.call_first_node(START_TIMEOUT, &join).await {
                 // Before Linux 5.10 a node cannot tell that a call is another node's own, and needs an invitation.
                 Err(failure) if failure.message.contains("nobody has invited") => {
                     invite(first, node).await?;
-                    client.once(START_TIMEOUT, &join).await.map(drop)
+                    client.call_first_node(START_TIMEOUT, &join).await.map(drop)
                 }
                 joined => joined.map(drop),
             }
@@ -49,12 +49,14 @@ pub(super) async fn form(layout: &Layout) -> Result<ClusterStatusReply, Failure>
 
     let client = Client::new(&layout.addresses());
     loop {
-        let asked =
+        let result =
             client.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await;
-        match asked {
+        match result {
             Ok(status) if is_complete(&status, layout.nodes.len()) => return Ok(status),
-            _ if Instant::now() > deadline => return Err(not_up("the nodes did not form a cluster in time")),
-            _ => sleep(POLL).await,
+            _ if Instant::now() > deadline => {
+                return Err(startup_failure("the nodes did not form a cluster in time"));
+            }
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -66,25 +68,28 @@ async fn invite(member: &NodeLayout, node: &NodeLayout) -> Result<(), Failure> {
 }
 
 /// Asks one node to become a member, as soon as it answers. Succeeds for a node that is a member already.
-async fn enter(
+async fn ensure_member(
     node: &NodeLayout,
     deadline: Instant,
-    ask: impl AsyncFn(&Client) -> Result<(), Failure>,
+    send_request: impl AsyncFn(&Client) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     loop {
-        let failure = match ask(&Client::new(&[node.cluster.to_string()])).await {
+        let failure = match send_request(&Client::new(&[node.cluster.to_string()])).await {
             Ok(()) => return Ok(()),
-            Err(failure) if failure.code.as_deref() == Some(HAS_CLUSTER) => return Ok(()),
+            Err(failure) if failure.code.as_deref() == Some(ALREADY_MEMBER) => return Ok(()),
             Err(failure) => failure,
         };
-        let starting = matches!(failure.exit, Exit::Unreachable | Exit::NoLeader);
-        if !starting {
+        let is_starting = matches!(failure.exit, Exit::Unreachable | Exit::NoLeader);
+        if !is_starting {
             return Err(failure);
         }
         if Instant::now() > deadline {
-            return Err(not_up(&format!("{} did not come up in time: {}", node.name, failure.message)));
+            return Err(startup_failure(&format!(
+                "{} did not come up in time: {}",
+                node.name, failure.message
+            )));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

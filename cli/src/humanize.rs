@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::{Timestamp, tz::TimeZone};
 
 /// An elapsed time as on a clock: `0:38`, `1:02:09`.
-pub(crate) fn clock(elapsed: Duration) -> String {
+pub(crate) fn clock_time(elapsed: Duration) -> String {
     let seconds = elapsed.as_secs();
     let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
@@ -48,7 +48,7 @@ pub(crate) fn bytes(bytes: u64) -> String {
 }
 
 /// A time of the fleet's clock (milliseconds since 1970, UTC) in the time zone of the reader.
-pub(crate) fn moment(ms: u64, zone: &TimeZone) -> String {
+pub(crate) fn local_time(ms: u64, zone: &TimeZone) -> String {
     timestamp(ms).to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
@@ -77,9 +77,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_sizes_read_well() {
-        assert_eq!(clock(Duration::from_secs(38)), "0:38");
-        assert_eq!(clock(Duration::from_secs(3729)), "1:02:09");
+    fn times_and_sizes_are_human_readable() {
+        assert_eq!(clock_time(Duration::from_secs(38)), "0:38");
+        assert_eq!(clock_time(Duration::from_secs(3729)), "1:02:09");
         assert_eq!(seconds(Duration::from_millis(1249)), "1.2s");
         for (ms, text) in [(0, "0s"), (999, "0s"), (192_000, "3m12s"), (180_000, "3m"), (352_800_000, "4d2h")]
         {
@@ -88,14 +88,14 @@ mod tests {
         for (count, text) in [(0, "0B"), (1023, "1023B"), (11_744_051, "11.2MiB"), (1 << 40, "1024.0GiB")] {
             assert_eq!(bytes(count), text);
         }
-        assert_eq!(moment(0, &TimeZone::UTC), "1970-01-01 00:00:00");
+        assert_eq!(local_time(0, &TimeZone::UTC), "1970-01-01 00:00:00");
         assert_eq!(rfc3339(1_748_779_200_123), "2025-06-01T12:00:00.123Z");
         assert_eq!(plural(1, "node"), "1 node");
         assert_eq!(plural(3, "node"), "3 nodes");
     }
 
     #[test]
-    fn a_clock_that_is_far_off_is_shown_and_does_not_panic() {
+    fn an_out_of_range_timestamp_is_clamped_and_does_not_panic() {
         assert!(rfc3339(u64::MAX).starts_with("9999-12-"));
     }
 }

@@ -8,9 +8,9 @@ use std::{
 
 /// The path of a file that the spec in `spec` names. Files elsewhere are not read: whoever writes specs for others to
 /// apply, in a repository for example, would get to see them.
-pub(super) fn path(spec: &str, file: &str) -> Result<PathBuf, String> {
-    let is_below = |part| matches!(part, Component::Normal(_) | Component::CurDir);
-    match Path::new(file).components().all(is_below) {
+pub(super) fn resolve_path(spec: &str, file: &str) -> Result<PathBuf, String> {
+    let is_allowed = |part| matches!(part, Component::Normal(_) | Component::CurDir);
+    match Path::new(file).components().all(is_allowed) {
         true => Ok(Path::new(spec).parent().unwrap_or(Path::new("")).join(file)),
         false => Err(format!("`{file}` is neither beside the spec nor in a folder below it")),
     }
@@ -19,15 +19,15 @@ pub(super) fn path(spec: &str, file: &str) -> Result<PathBuf, String> {
 /// Reads a regular file of at most so many bytes.
 pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
     let name = path.display();
-    let failed = |error| format!("read {name}: {error}");
+    let read_error = |error| format!("read {name}: {error}");
     // Opening a pipe would block.
-    if !fs::metadata(path).map_err(failed)?.is_file() {
+    if !fs::metadata(path).map_err(read_error)?.is_file() {
         return Err(format!("read {name}: not a regular file"));
     }
     let mut content = Vec::new();
     File::open(path)
         .and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut content))
-        .map_err(failed)?;
+        .map_err(read_error)?;
     match content.len() <= bytes_max {
         true => Ok(content),
         false => Err(format!("{name} is larger than {} KiB", bytes_max >> 10)),
@@ -39,24 +39,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_files_beside_the_spec_are_read() {
-        let home = tempfile::tempdir().unwrap();
-        let spec = home.path().join("apps/web.toml").display().to_string();
-        fs::create_dir_all(home.path().join("apps/pages")).unwrap();
-        fs::write(home.path().join("apps/pages/sorry.html"), "<h1>Sorry</h1>").unwrap();
-        fs::write(home.path().join("apps/large"), "x".repeat((64 << 10) + 1)).unwrap();
-        fs::write(home.path().join("secret"), "x").unwrap();
-        let read = |file: &str| super::read(&path(&spec, file)?, 64 << 10);
+    fn only_files_in_or_below_the_spec_directory_are_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let spec = dir.path().join("apps/web.toml").display().to_string();
+        fs::create_dir_all(dir.path().join("apps/pages")).unwrap();
+        fs::write(dir.path().join("apps/pages/sorry.html"), "<h1>Sorry</h1>").unwrap();
+        fs::write(dir.path().join("apps/large"), "x".repeat((64 << 10) + 1)).unwrap();
+        fs::write(dir.path().join("secret"), "x").unwrap();
+        let read = |file: &str| super::read(&resolve_path(&spec, file)?, 64 << 10);
         assert_eq!(read("pages/sorry.html").unwrap(), b"<h1>Sorry</h1>");
-        let absolute = home.path().join("secret").display().to_string();
-        for (file, why) in [
+        let absolute = dir.path().join("secret").display().to_string();
+        for (file, expected) in [
             ("../secret", "neither beside the spec"),
             (&*absolute, "neither beside the spec"),
             ("none.html", "No such file"),
             ("pages", "not a regular file"),
             ("large", "is larger than 64 KiB"),
         ] {
-            assert!(read(file).unwrap_err().contains(why), "{file}: {:?}", read(file));
+            assert!(read(file).unwrap_err().contains(expected), "{file}: {:?}", read(file));
         }
     }
 }

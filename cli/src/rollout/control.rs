@@ -4,15 +4,15 @@ use flotilla_api::v1::{SteerRolloutRequest, steer_rollout_request::Word};
 
 use crate::{
     app::with_suggestion,
-    args::Shell,
+    args::GlobalArgs,
     client::fleet,
     exit::{Exit, Failure},
-    follow::{body, head},
+    follow::{render_progress, render_summary},
     json,
 };
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Target {
+pub(crate) struct RolloutSelector {
     /// Name of the app
     app: String,
     /// Refuse unless the app is at this version
@@ -24,18 +24,18 @@ pub(crate) struct Target {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout pause web")]
-pub(crate) struct Pause {
+pub(crate) struct PauseArgs {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: RolloutSelector,
 }
 
 /// Continue a paused rollout and try again what failed
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout resume web && flotilla rollout status web --watch")]
-pub(crate) struct Resume {
+pub(crate) struct ResumeArgs {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: RolloutSelector,
 }
 
 /// Continue a rollout that waits to be promoted (auto_promote = false)
@@ -43,9 +43,9 @@ pub(crate) struct Resume {
 #[command(after_help = "Examples:
   flotilla rollout promote web
   flotilla rollout promote web --full      without the bakes and gates that are left")]
-pub(crate) struct Promote {
+pub(crate) struct PromoteArgs {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: RolloutSelector,
     /// Skip the remaining bakes and gates, but still wait for readiness
     #[arg(long)]
     pub(super) full: bool,
@@ -55,31 +55,35 @@ pub(crate) struct Promote {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla rollout abort web && flotilla rollout status web --watch")]
-pub(crate) struct Abort {
+pub(crate) struct AbortArgs {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: RolloutSelector,
 }
 
-pub(super) async fn run(target: Target, word: Word, shell: &Shell) -> Result<Exit, Failure> {
-    let client = shell.client();
+pub(super) async fn run(
+    selector: RolloutSelector,
+    action: Word,
+    globals: &GlobalArgs,
+) -> Result<Exit, Failure> {
+    let client = globals.client();
     let request = SteerRolloutRequest {
         request: Some(client.request_id()),
-        app: target.app.clone(),
-        if_version: target.if_version,
-        word: word.into(),
+        app: selector.app.clone(),
+        if_version: selector.if_version,
+        word: action.into(),
     };
-    let written = client
-        .write(shell.answer_within(), async |channel| fleet(channel).steer_rollout(request.clone()).await)
+    let result = client
+        .write(globals.request_timeout(), async |channel| fleet(channel).steer_rollout(request.clone()).await)
         .await;
-    let rollout = match written {
+    let rollout = match result {
         Ok(rollout) => rollout,
-        Err(failure) => return Err(with_suggestion(&client, &target.app, failure).await),
+        Err(failure) => return Err(with_suggestion(&client, &selector.app, failure).await),
     };
-    shell.output.emit(
+    globals.output.emit(
         "Rollout",
         || json::rollout(&rollout),
-        |style| format!("{}\n{}", head(&rollout, style), body(&rollout, style)),
+        |style| format!("{}\n{}", render_summary(&rollout, style), render_progress(&rollout, style)),
     )?;
-    shell.output.note(format!("watch it with: flotilla rollout status {} --watch", target.app));
+    globals.output.note(format!("watch it with: flotilla rollout status {} --watch", selector.app));
     Ok(Exit::Done)
 }

@@ -1,0 +1,299 @@
+//! Judges a fleet by what its nodes say. PURE.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_api::v1::{App, Finding, NodeSurvey, Target, TargetSetting};
+
+use super::{Check, FleetSnapshot, Section};
+use crate::humanize::{age, plural, printable};
+
+/// Difference of two clocks, in milliseconds, from which on people read events in the wrong order.
+const CLOCK_SKEW_MAX_MS: u64 = 1_000;
+/// Days for which nobody wonders that a target is drained.
+const DRAINED_WARNING_DAYS: u64 = 1;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// Code of findings about ports, which are of the data plane and not of a machine.
+const PORT_CLOSED: &str = "W0711";
+/// Codes of findings about specs, ACME orders and teams, which are the same on every node.
+const FLEET_WIDE: [&str; 5] = ["W0715", "W0716", "W0717", "W0740", "W0741"];
+
+pub(super) fn evaluate(snapshot: &FleetSnapshot) -> Vec<Section> {
+    let mut sections = vec![
+        Section { name: "cluster".to_owned(), checks: check_cluster(snapshot) },
+        Section { name: "data plane".to_owned(), checks: check_data_plane(snapshot) },
+    ];
+    for survey in snapshot.surveys.iter().filter(|survey| survey.silent.is_empty()) {
+        let machine_findings = survey
+            .findings
+            .iter()
+            .filter(|finding| finding.code != PORT_CLOSED && !FLEET_WIDE.contains(&finding.code.as_str()));
+        let mut checks: Vec<Check> = machine_findings.map(Check::from).collect();
+        if checks.is_empty() {
+            checks.push(Check::pass("open files, disk, kernel settings and certificates will do"));
+        }
+        sections.push(Section { name: format!("machine of {}", survey.node), checks });
+    }
+    sections
+}
+
+fn check_cluster(snapshot: &FleetSnapshot) -> Vec<Check> {
+    let mut checks: Vec<Check> = snapshot.surveys.iter().filter_map(check_responded).collect();
+    let responses: Vec<&NodeSurvey> =
+        snapshot.surveys.iter().filter(|survey| survey.silent.is_empty()).collect();
+    checks.push(check_leader(&responses));
+    if !snapshot.is_local {
+        checks.push(check_commit(&responses));
+        checks.push(check_clocks(&responses));
+    }
+    let versions: BTreeSet<&str> = snapshot
+        .surveys
+        .iter()
+        .map(|survey| survey.version.as_str())
+        .filter(|version| !version.is_empty())
+        .collect();
+    if versions.len() > 1 {
+        let versions = versions.into_iter().collect::<Vec<_>>().join(" and ");
+        let message = format!("nodes run versions {versions}: what only the newer one knows has to wait");
+        checks.push(Check::warning("W0723", message, "finish the upgrade: flotilla node list"));
+    }
+    checks
+}
+
+/// A node that runs an older version cannot say how it is, which is no fault of it.
+fn check_responded(survey: &NodeSurvey) -> Option<Check> {
+    let message = format!("{} says nothing: {}", survey.node, survey.silent);
+    match (survey.silent.is_empty(), survey.version.is_empty()) {
+        (true, _) => None,
+        (false, true) => Some(Check::problem("W0720", message, "flotilla node list")),
+        (false, false) => Some(Check::warning("W0723", message, "upgrade it")),
+    }
+}
+
+fn check_leader(responses: &[&NodeSurvey]) -> Check {
+    let known: BTreeSet<&str> = responses.iter().map(|survey| survey.leader.as_str()).collect();
+    let help = "flotilla cluster status";
+    match known.into_iter().collect::<Vec<_>>()[..] {
+        [] => Check::problem("W0721", "no node says who leads", help),
+        [""] => Check::problem("W0721", "no node knows a leader, so nothing can be changed", help),
+        [name] => {
+            let term = responses.iter().map(|survey| survey.term).max().unwrap_or(0);
+            let nodes = match responses.len() {
+                1 => "1 node".to_owned(),
+                count => format!("all {count} nodes"),
+            };
+            Check::pass(format!("a leader is known by {nodes} ({name}, term {term})"))
+        }
+        [..] => {
+            let views = responses.iter().map(|survey| match survey.leader.as_str() {
+                "" => format!("{} knows none", survey.node),
+                leader => format!("{} follows {leader}", survey.node),
+            });
+            let views = views.collect::<Vec<_>>().join(", ");
+            Check::problem("W0721", format!("nodes do not agree on who leads: {views}"), help)
+        }
+    }
+}
+
+#[allow(clippy::cast_precision_loss, reason = "one decimal is shown")]
+fn check_commit(responses: &[&NodeSurvey]) -> Check {
+    let commit_us = responses.iter().find_map(|survey| survey.agreed_us);
+    if let Some(micros) = commit_us {
+        return Check::pass(format!("the cluster agrees on a change in {:.1} ms", micros as f64 / 1000.0));
+    }
+    let reason = responses.iter().map(|survey| survey.disagreed.as_str()).find(|reason| !reason.is_empty());
+    let message = format!("the cluster agrees on no change: {}", reason.unwrap_or("no leader answers"));
+    Check::problem("W0721", message, "flotilla cluster status")
+}
+
+fn check_clocks(responses: &[&NodeSurvey]) -> Check {
+    let ahead = || responses.iter().map(|survey| (survey.clock_ahead_ms, &survey.node));
+    let (Some((least, slowest)), Some((most, fastest))) = (ahead().min(), ahead().max()) else {
+        return Check::problem("W0722", "no node tells its time", "flotilla node list");
+    };
+    let error = responses.iter().map(|survey| survey.clock_error_ms).max().unwrap_or(0);
+    let skew = most.abs_diff(least);
+    if skew <= CLOCK_SKEW_MAX_MS + error {
+        return Check::pass(format!("clocks agree within {} ms", skew.max(error).max(1)));
+    }
+    let message = format!("the clock of {fastest} is {} ahead of that of {slowest}", age(skew));
+    Check::warning("W0722", message, "let a time service such as chrony set the clocks")
+}
+
+fn check_data_plane(snapshot: &FleetSnapshot) -> Vec<Check> {
+    let findings = snapshot.surveys.iter().flat_map(|survey| {
+        survey.findings.iter().filter(|finding| finding.code == PORT_CLOSED).map(|finding| {
+            let check = Check::from(finding);
+            Check { message: format!("{}: {}", survey.node, check.message), ..check }
+        })
+    });
+    let mut checks: Vec<Check> = findings.collect();
+    if checks.is_empty() {
+        let ports = snapshot.surveys.iter().map(|survey| survey.ports_open as usize).sum();
+        checks.push(Check::pass(format!("{} open, all that apps ask for", plural(ports, "port"))));
+    }
+    let specs = snapshot.surveys.iter().flat_map(|survey| &survey.findings);
+    let fleet_findings: BTreeMap<&str, &Finding> = specs
+        .filter(|finding| FLEET_WIDE.contains(&finding.code.as_str()))
+        .map(|finding| (finding.message.as_str(), finding))
+        .collect();
+    checks.extend(fleet_findings.into_values().map(Check::from));
+    let apps: Vec<Check> = snapshot.apps.iter().filter_map(check_app).collect();
+    let targets: Vec<Check> =
+        snapshot.targets.iter().filter_map(|known| check_target(known, snapshot.now_ms)).collect();
+    if !snapshot.is_local && apps.is_empty() {
+        checks.push(Check::pass(format!("{} as wanted", plural(snapshot.apps.len(), "app"))));
+    }
+    if !snapshot.is_local && targets.is_empty() {
+        let count = plural(snapshot.targets.len(), "target");
+        checks.push(Check::pass(format!("{count} reached from every node that needs them")));
+    }
+    checks.extend(apps);
+    checks.extend(targets);
+    checks
+}
+
+fn check_app(app: &App) -> Option<Check> {
+    let first_problem = app.troubles.iter().map(|problem| format!(": {problem}")).next().unwrap_or_default();
+    let message = format!("app {} is {}{}", app.name, app.state, printable(&first_problem));
+    let help = format!("flotilla app describe {}", app.name);
+    match app.state.as_str() {
+        "down" | "degraded" | "failed" => Some(Check::problem("W0713", message, &help)),
+        "paused" | "rolled back" => Some(Check::warning("W0713", message, &help)),
+        _ => None,
+    }
+}
+
+fn check_target(target: &Target, now_ms: u64) -> Option<Check> {
+    let (name, app) = (printable(&target.target), &target.app);
+    let help = format!("flotilla target list {app}");
+    if let Some(TargetSetting { drained_ms: Some(since), .. }) = target.setting {
+        let for_ms = now_ms.saturating_sub(since);
+        let message = format!("target {name} of {app} is drained for {}", age(for_ms));
+        let help = format!("when it is repaired: flotilla target undrain {app} {name}");
+        return (for_ms >= DRAINED_WARNING_DAYS * DAY_MS).then(|| Check::warning("W0714", message, &help));
+    }
+    let unreachable_from = target.nodes.iter().filter(|node| node.available == 0);
+    let nodes: Vec<&str> = unreachable_from.clone().map(|node| node.node.as_str()).collect();
+    let reason = unreachable_from
+        .map(|node| printable(&node.detail))
+        .find(|reason| !reason.is_empty())
+        .unwrap_or_default();
+    let reason = if reason.is_empty() { reason } else { format!(": {reason}") };
+    match target.state.as_str() {
+        "down" => {
+            Some(Check::problem("W0712", format!("no node reaches target {name} of {app}{reason}"), &help))
+        }
+        "partly up" => {
+            let from = if nodes.is_empty() { "every node".to_owned() } else { nodes.join(", ") };
+            let message = format!("target {name} of {app} does not answer in full from {from}{reason}");
+            Some(Check::problem("W0712", message, &help))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_api::v1::TargetOnNode;
+
+    use super::*;
+
+    fn survey(node: &str) -> NodeSurvey {
+        NodeSurvey {
+            node: node.to_owned(),
+            version: "0.2.0".to_owned(),
+            leader: "n1".to_owned(),
+            term: 7,
+            agreed_us: (node == "n1").then_some(2_100),
+            ports_open: 2,
+            ..NodeSurvey::default()
+        }
+    }
+
+    #[track_caller]
+    fn check(snapshot: &FleetSnapshot, expected: &[(&str, &str)]) {
+        let sections = evaluate(snapshot);
+        let checks = sections.iter().flat_map(|section| &section.checks);
+        let found: Vec<_> = checks.filter(|check| !check.code.is_empty()).collect();
+        assert_eq!(found.len(), expected.len(), "{found:#?}");
+        for (check, (code, text)) in found.iter().zip(expected) {
+            assert!(check.code == *code && check.message.contains(text), "{text}: {check:?}");
+        }
+    }
+
+    #[test]
+    fn a_healthy_fleet_passes_all_checks_and_each_problem_is_reported() {
+        let healthy =
+            || FleetSnapshot { surveys: ["n1", "n2", "n3"].map(survey).into(), ..FleetSnapshot::default() };
+        check(&healthy(), &[]);
+        let with = |change: fn(&mut FleetSnapshot)| {
+            let mut snapshot = healthy();
+            change(&mut snapshot);
+            snapshot
+        };
+        check(&with(|snapshot| snapshot.surveys[1].leader = "n3".into()), &[("W0721", "n2 follows n3")]);
+        check(
+            &with(|snapshot| {
+                snapshot.surveys.iter_mut().for_each(|one| (one.leader, one.agreed_us) = ("".into(), None))
+            }),
+            &[("W0721", "no node knows a leader"), ("W0721", "agrees on no change")],
+        );
+        check(
+            &with(|snapshot| snapshot.surveys[2].clock_ahead_ms = -90_000),
+            &[("W0722", "1m30s ahead of that of n3")],
+        );
+        // A way of two seconds proves nothing about clocks.
+        check(
+            &with(|snapshot| {
+                (snapshot.surveys[2].clock_ahead_ms, snapshot.surveys[2].clock_error_ms) = (1_500, 1_000)
+            }),
+            &[],
+        );
+        let silent = |snapshot: &mut FleetSnapshot| {
+            snapshot.surveys[2] = NodeSurvey {
+                node: "n3".into(),
+                silent: "it does not answer".into(),
+                ..NodeSurvey::default()
+            };
+        };
+        check(&with(silent), &[("W0720", "n3 says nothing: it does not answer")]);
+        let old = |snapshot: &mut FleetSnapshot| {
+            snapshot.surveys[2].silent = "it runs 0.1.0, which cannot be asked that".into();
+            snapshot.surveys[2].version = "0.1.0".into();
+        };
+        check(&with(old), &[("W0723", "n3 says nothing"), ("W0723", "versions 0.1.0 and 0.2.0")]);
+        let closed = |snapshot: &mut FleetSnapshot| {
+            let message = "port 80 of app web is not open".into();
+            snapshot.surveys[1].findings =
+                vec![Finding { is_problem: true, code: "W0711".into(), message, help: String::new() }];
+        };
+        check(&with(closed), &[("W0711", "n2: port 80")]);
+        let dangerous = |snapshot: &mut FleetSnapshot| {
+            let finding = Finding {
+                is_problem: false,
+                code: "W0715".into(),
+                message: "app web: `upstream.tls` believes any certificate".into(),
+                help: String::new(),
+            };
+            snapshot.surveys.iter_mut().for_each(|survey| survey.findings = vec![finding.clone()]);
+        };
+        check(&with(dangerous), &[("W0715", "app web")]);
+        let targets = |snapshot: &mut FleetSnapshot| {
+            let node = |node: &str, available| TargetOnNode {
+                node: node.into(),
+                endpoints: 1,
+                available,
+                ..TargetOnNode::default()
+            };
+            let nodes = vec![node("n1", 1), node("n2", 0)];
+            let setting = TargetSetting { drained_ms: Some(0), ..TargetSetting::default() };
+            let target = Target { app: "web".into(), target: "a:1".into(), ..Target::default() };
+            snapshot.targets = vec![
+                Target { state: "partly up".into(), nodes, ..target.clone() },
+                Target { state: "drained".into(), setting: Some(setting), ..target },
+            ];
+            snapshot.now_ms = 3 * DAY_MS;
+        };
+        check(&with(targets), &[("W0712", "in full from n2"), ("W0714", "drained for 3d")]);
+    }
+}
