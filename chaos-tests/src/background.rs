@@ -10,13 +10,13 @@ use tokio_util::sync::CancellationToken;
 
 /// A thread that ends with its owner: dropping this asks the thread to stop and waits until it has.
 #[derive(Debug)]
-pub(crate) struct Background<T> {
+pub(crate) struct BackgroundThread<T> {
     stop: CancellationToken,
     outcome: oneshot::Receiver<T>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl<T: Send + 'static> Background<T> {
+impl<T: Send + 'static> BackgroundThread<T> {
     /// Runs `body` on a new thread. `body` has to end soon after its token is cancelled; what it has spawned ends with
     /// it.
     pub(crate) fn start<F>(name: &str, body: impl FnOnce(CancellationToken) -> F + Send + 'static) -> Self
@@ -46,7 +46,7 @@ impl<T: Send + 'static> Background<T> {
     }
 }
 
-impl<T> Drop for Background<T> {
+impl<T> Drop for BackgroundThread<T> {
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(thread) = self.thread.take()

@@ -13,35 +13,39 @@ use tokio::{
     time::timeout,
 };
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends `GET path` and returns status and body. The error says what the connection did.
 pub async fn get(address: SocketAddr, path: &str) -> Result<(StatusCode, String), String> {
-    get_of(address, &address.to_string(), path).await
+    get_with_host(address, &address.to_string(), path).await
 }
 
 /// Sends `GET path` as [`get`] does, with `host` in the field `Host`.
-pub async fn get_of(address: SocketAddr, host: &str, path: &str) -> Result<(StatusCode, String), String> {
+pub async fn get_with_host(
+    address: SocketAddr,
+    host: &str,
+    path: &str,
+) -> Result<(StatusCode, String), String> {
     let exchange = async {
         let stream = TcpStream::connect(address).await.map_err(|err| err.to_string())?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|err| err.to_string())?;
         let request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new()).unwrap();
-        let answer = async {
+        let response = async {
             let (head, body) = sender.send_request(request).await?.into_parts();
             let body = body.collect().await?.to_bytes();
             Ok((head.status, String::from_utf8_lossy(&body).into_owned()))
         };
         tokio::pin!(connection);
         // The connection only ends first when it breaks, and then the answer says so at its next poll.
-        tokio::pin!(answer);
+        tokio::pin!(response);
         tokio::select! {
-            answer = &mut answer => answer,
-            _ = &mut connection => answer.await,
+            response = &mut response => response,
+            _ = &mut connection => response.await,
         }
         .map_err(|err: hyper::Error| err.to_string())
     };
-    timeout(LIMIT, exchange).await.unwrap_or_else(|_| Err(format!("no answer within {LIMIT:?}")))
+    timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(format!("no answer within {TIMEOUT:?}")))
 }
 
 /// Asks a [`crate::origin::Echo`], or whoever stands before it, for its name.
@@ -55,5 +59,5 @@ pub async fn whoami(address: SocketAddr) -> io::Result<String> {
         }
         Ok(name.trim_end().to_owned())
     };
-    timeout(LIMIT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

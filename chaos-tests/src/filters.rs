@@ -20,11 +20,11 @@ pub const TARGET: &str = "wasm32-unknown-unknown";
 /// this returns `None`, as [`peers::program`] does.
 pub fn modules() -> Option<&'static Path> {
     static MODULES: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("filters");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("filters");
     MODULES
         .get_or_init(|| {
             Some(
-                build(&folder, "build --examples --release --target wasm32-unknown-unknown")?
+                build(&directory, "build --examples --release --target wasm32-unknown-unknown")?
                     .join("examples"),
             )
         })
@@ -32,27 +32,27 @@ pub fn modules() -> Option<&'static Path> {
 }
 
 /// Runs a command of `cargo` that builds for [`TARGET`] in a folder, and returns where that is then.
-pub fn build(folder: &Path, command: &str) -> Option<PathBuf> {
+pub fn build(directory: &Path, command: &str) -> Option<PathBuf> {
     let compiler = compiler()?;
-    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/filters");
+    let target_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/filters");
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let words = command.split(' ');
     let mut command = Command::new(cargo);
-    command.args(words).arg("--target-dir").arg(&built);
+    command.args(words).arg("--target-dir").arg(&target_dir);
     // Flags of the build that runs this test are for another machine.
     command.env("RUSTC", compiler).env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS");
-    let ended = command.current_dir(folder).stdin(Stdio::null()).output().expect("cargo runs");
-    assert!(ended.status.success(), "{command:?}: {}", String::from_utf8_lossy(&ended.stderr));
-    Some(built.join(TARGET).join("release"))
+    let output = command.current_dir(directory).stdin(Stdio::null()).output().expect("cargo runs");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Some(target_dir.join(TARGET).join("release"))
 }
 
 /// A compiler that has the standard library for WebAssembly.
 fn compiler() -> Option<OsString> {
-    let can = |rustc: &&str| {
-        let asked = Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET]).output();
-        asked.is_ok_and(|said| Path::new(String::from_utf8_lossy(&said.stdout).trim()).is_dir())
+    let has_target = |rustc: &&str| {
+        let result = Command::new(rustc).args(["--print", "target-libdir", "--target", TARGET]).output();
+        result.is_ok_and(|output| Path::new(String::from_utf8_lossy(&output.stdout).trim()).is_dir())
     };
-    let found = ["rustc", "rustc-wasm"].iter().find(|rustc| can(rustc));
+    let found = ["rustc", "rustc-wasm"].iter().find(|rustc| has_target(rustc));
     if found.is_none() {
         peers::skip("Rust for wasm32-unknown-unknown");
     }

@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::background::Background;
+use crate::background::BackgroundThread;
 
 mod exchange;
 mod report;
@@ -27,7 +27,7 @@ mod report;
 pub use report::{Outcome, Report};
 
 use exchange::Client;
-use report::Tally;
+use report::LoadStats;
 
 /// What to send, to whom, and how fast. Nothing happens before [`Load::start`].
 #[derive(Clone, Debug)]
@@ -115,11 +115,11 @@ impl Load {
         self
     }
 
-    pub fn start(self) -> Running {
+    pub fn start(self) -> RunningLoad {
         let finished = Arc::new(AtomicU64::new(0));
         let counter = finished.clone();
-        let thread = Background::start("load", move |stop| drive(self, stop, counter));
-        Running { thread, finished }
+        let thread = BackgroundThread::start("load", move |stop| drive(self, stop, counter));
+        RunningLoad { thread, finished }
     }
 
     /// Runs the load until its `operations` or its `duration` end it.
@@ -131,12 +131,12 @@ impl Load {
 
 /// A load under way. Dropping it stops it.
 #[derive(Debug)]
-pub struct Running {
-    thread: Background<Report>,
+pub struct RunningLoad {
+    thread: BackgroundThread<Report>,
     finished: Arc<AtomicU64>,
 }
 
-impl Running {
+impl RunningLoad {
     /// Number of operations that have ended so far, well or not.
     pub fn finished(&self) -> u64 {
         self.finished.load(Ordering::Relaxed)
@@ -149,9 +149,9 @@ impl Running {
 }
 
 /// The state that the clients of one load share.
-struct Shared {
+struct SharedState {
     load: Load,
-    begun: AtomicU64,
+    started: AtomicU64,
     finished: Arc<AtomicU64>,
     start: Instant,
     stop: CancellationToken,
@@ -159,39 +159,40 @@ struct Shared {
 
 async fn drive(load: Load, stop: CancellationToken, finished: Arc<AtomicU64>) -> Report {
     let clients = load.clients;
-    let shared = Arc::new(Shared { load, begun: AtomicU64::new(0), finished, start: Instant::now(), stop });
-    let mut tasks: JoinSet<Tally> = (0..clients).map(|id| client(id, shared.clone())).collect();
-    let mut total = Tally::default();
-    while let Some(tally) = tasks.join_next().await {
-        total.add(tally.expect("a client does not panic"));
+    let shared =
+        Arc::new(SharedState { load, started: AtomicU64::new(0), finished, start: Instant::now(), stop });
+    let mut tasks: JoinSet<LoadStats> = (0..clients).map(|id| client(id, shared.clone())).collect();
+    let mut total = LoadStats::default();
+    while let Some(stats) = tasks.join_next().await {
+        total.merge(stats.expect("a client does not panic"));
     }
-    total.report(shared.start.elapsed())
+    total.into_report(shared.start.elapsed())
 }
 
-async fn client(id: u64, shared: Arc<Shared>) -> Tally {
+async fn client(id: u64, shared: Arc<SharedState>) -> LoadStats {
     let load = &shared.load;
     let mut client = Client::new(id, &load.exchange, &load.targets);
-    let mut tally = Tally::default();
+    let mut stats = LoadStats::default();
     while let Some(number) = next_operation(&shared).await {
-        let begun = Instant::now();
-        let ended = match tokio::time::timeout(load.timeout, client.operate(number)).await {
-            Ok(ended) => ended,
-            Err(_) => Err(client.give_up(load.timeout)),
+        let started = Instant::now();
+        let result = match tokio::time::timeout(load.timeout, client.run_operation(number)).await {
+            Ok(result) => result,
+            Err(_) => Err(client.abort_on_timeout(load.timeout)),
         };
-        tally.count(shared.start.elapsed(), begun.elapsed(), ended);
+        stats.record(shared.start.elapsed(), started.elapsed(), result);
         shared.finished.fetch_add(1, Ordering::Relaxed);
     }
-    tally.reconnects = client.reconnects;
-    tally
+    stats.reconnects = client.reconnects;
+    stats
 }
 
 /// Waits until the next operation is due, and takes its number. `None` if there is none any more.
-async fn next_operation(shared: &Shared) -> Option<u64> {
+async fn next_operation(shared: &SharedState) -> Option<u64> {
     let load = &shared.load;
     if shared.stop.is_cancelled() {
         return None;
     }
-    let number = shared.begun.fetch_add(1, Ordering::Relaxed);
+    let number = shared.started.fetch_add(1, Ordering::Relaxed);
     if load.operations.is_some_and(|limit| number >= limit) {
         return None;
     }

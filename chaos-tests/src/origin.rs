@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::background::Background;
+use crate::background::BackgroundThread;
 
 mod echo;
 mod files;
@@ -26,7 +26,7 @@ pub use http::Http;
 struct Server {
     address: SocketAddr,
     #[expect(dead_code, reason = "ends the thread when dropped")]
-    thread: Background<()>,
+    thread: BackgroundThread<()>,
 }
 
 impl Server {
@@ -55,7 +55,7 @@ impl Server {
         listener.listen(4096)?;
         let listener = std::net::TcpListener::from(listener);
         let address = listener.local_addr()?;
-        let thread = Background::start(name, move |stop| async move {
+        let thread = BackgroundThread::start(name, move |stop| async move {
             let listener = TcpListener::from_std(listener).expect("in a runtime");
             accept(&listener, serve, &stop).await;
         });
@@ -78,7 +78,7 @@ where
                 }
                 Err(err) => eprintln!("origin: accept: {err}"),
             },
-            Some(ended) = sessions.join_next() => ended.expect("an origin's session does not panic"),
+            Some(result) = sessions.join_next() => result.expect("an origin's session does not panic"),
             () = stop.cancelled() => return,
         }
     }

@@ -14,13 +14,13 @@ use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, fleet_client::F
 
 use crate::poll::eventually;
 
-mod block;
+mod address_block;
 mod clock;
 mod command;
 mod node;
 
-pub use block::Block;
-pub use clock::WrongClock;
+pub use address_block::AddressBlock;
+pub use clock::SkewedClock;
 pub use command::{Cli, Output};
 pub use node::{Node, NodeSettings};
 
@@ -30,7 +30,7 @@ pub const SOON: Duration = Duration::from_secs(30);
 
 pub struct TestFleet {
     program: PathBuf,
-    block: Block,
+    block: AddressBlock,
     // This field stands before the directory and is dropped first: a node writes there until it is gone.
     nodes: Vec<Node>,
     directory: tempfile::TempDir,
@@ -48,7 +48,7 @@ impl TestFleet {
         for node in 1..nodes {
             fleet.join(node, 0).await;
         }
-        fleet.settled().await;
+        fleet.wait_until_settled().await;
         fleet
     }
 
@@ -56,7 +56,7 @@ impl TestFleet {
     pub fn empty(program: &str) -> Self {
         Self {
             program: program.into(),
-            block: Block::reserve(),
+            block: AddressBlock::reserve(),
             nodes: Vec::new(),
             directory: tempfile::Builder::new().prefix("flotilla-test-").tempdir().unwrap(),
         }
@@ -79,16 +79,16 @@ impl TestFleet {
     }
 
     pub async fn init(&self, node: usize) {
-        self.cli_at(node, ["cluster", "init", "--name", "test"]).await.exits(0);
+        self.cli_at(node, ["cluster", "init", "--name", "test"]).await.assert_exit(0);
     }
 
     pub async fn join(&self, node: usize, member: usize) {
         let member = self.nodes[member].cluster_address().to_string();
-        self.cli_at(node, ["cluster", "join", &member]).await.exits(0);
+        self.cli_at(node, ["cluster", "join", &member]).await.assert_exit(0);
     }
 
     /// Waits until every running node knows the same leader, all are members, and as many as may vote do.
-    pub async fn settled(&self) {
+    pub async fn wait_until_settled(&self) {
         let running: Vec<_> = self.nodes.iter().filter(|node| node.is_running()).collect();
         // The number of voters is odd, and at most five.
         let voters = (running.len() - usize::from(running.len().is_multiple_of(2))).min(5);
@@ -149,16 +149,16 @@ impl TestFleet {
     /// Runs the command against all running nodes.
     pub async fn cli<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Output {
         let running: Vec<_> = (0..self.nodes.len()).filter(|&node| self.nodes[node].is_running()).collect();
-        self.cli_of(&self.program, &running).run(arguments).await
+        self.cli_with_program(&self.program, &running).run(arguments).await
     }
 
     /// Runs the command against one node.
     pub async fn cli_at<'a>(&self, node: usize, arguments: impl IntoIterator<Item = &'a str>) -> Output {
-        self.cli_of(&self.program, &[node]).run(arguments).await
+        self.cli_with_program(&self.program, &[node]).run(arguments).await
     }
 
     /// The command of any program, such as one of another version, against these nodes.
-    pub fn cli_of(&self, program: &Path, nodes: &[usize]) -> Cli {
+    pub fn cli_with_program(&self, program: &Path, nodes: &[usize]) -> Cli {
         let addresses: Vec<_> =
             nodes.iter().map(|&node| self.nodes[node].cluster_address().to_string()).collect();
         Cli {

@@ -12,8 +12,8 @@ pub mod history;
 mod machine;
 pub mod network;
 pub mod random;
+mod scenario;
 mod users;
-mod world;
 
-pub use history::Outcome;
-pub use world::run;
+pub use history::RunSummary;
+pub use scenario::run;

@@ -1,7 +1,7 @@
 //! Modules of filters for tests that are about their way to the nodes, not about what they do.
 
 /// A filter that does nothing. `ballast` makes it another one, and as large as that.
-pub fn idle_filter(ballast: &[u8]) -> Vec<u8> {
+pub fn noop_filter(padding: &[u8]) -> Vec<u8> {
     let mut module = b"\0asm\x01\0\0\0".to_vec();
     // The types `() -> ()` and `(i32) -> i32`, and a function of each.
     section(1, &[2, 0x60, 0, 0, 0x60, 1, 0x7f, 1, 0x7f], &mut module);
@@ -21,7 +21,7 @@ pub fn idle_filter(ballast: &[u8]) -> Vec<u8> {
     // The first one returns at once, the second one 1024.
     section(10, &[2, 2, 0, 0x0b, 5, 0, 0x41, 0x80, 0x08, 0x0b], &mut module);
     // A section that says nothing has a name first.
-    section(0, &[&[1, b'x'], ballast].concat(), &mut module);
+    section(0, &[&[1, b'x'], padding].concat(), &mut module);
     module
 }
 

@@ -11,13 +11,13 @@ use std::{
 use mio::{Interest, Registry, Token, event::Event, net::TcpStream};
 use socket2::SockRef;
 
-use crate::world::HUGE;
+use crate::harness::HUGE;
 
 /// Handshakes at once while connections are opened to be kept: fewer than any backlog.
-const OPENING_MAX: usize = 200;
+const CONCURRENT_CONNECTS_MAX: usize = 200;
 /// As in recv(2): the bytes are dropped inside the kernel, which costs this side next to nothing.
 const MSG_TRUNC: i32 = 0x20;
-const DISCARD: usize = 1 << 20;
+const DISCARD_BYTES: usize = 1 << 20;
 const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
 const PING: [u8; 64] = *b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
@@ -31,7 +31,7 @@ pub(crate) struct Load {
     /// Requests due per second, over all clients; `None`: each goes on as soon as it can.
     pub(crate) per_second: Option<f64>,
     /// It leaves the CPU to others while nothing is due.
-    pub(crate) naps: bool,
+    pub(crate) yields_cpu: bool,
 }
 
 /// What one operation is.
@@ -55,37 +55,37 @@ pub(crate) enum Exchange {
 
 /// What came of it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Result {
+pub(crate) struct LoadResult {
     pub(crate) operations: u64,
     pub(crate) bytes: u64,
     pub(crate) failed: u64,
-    pub(crate) failure: Option<String>,
+    pub(crate) first_error: Option<String>,
     pub(crate) seconds: f64,
     /// The latency of every operation, ascending.
-    pub(crate) micros: Vec<u32>,
+    pub(crate) latencies_us: Vec<u32>,
 }
 
-impl Result {
+impl LoadResult {
     /// `share` of all operations took no longer.
-    pub(crate) fn quantile(&self, share: f64) -> f64 {
-        let last = self.micros.len().saturating_sub(1);
+    pub(crate) fn quantile(&self, fraction: f64) -> f64 {
+        let last = self.latencies_us.len().saturating_sub(1);
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
-        let at = (self.micros.len() as f64 * share) as usize;
-        self.micros.get(at.min(last)).map_or(0.0, |micros| f64::from(*micros))
+        let at = (self.latencies_us.len() as f64 * fraction) as usize;
+        self.latencies_us.get(at.min(last)).map_or(0.0, |micros| f64::from(*micros))
     }
 }
 
 pub(crate) struct Clients {
     pub(crate) load: Load,
     first_token: usize,
-    all: Vec<Client>,
+    clients: Vec<Client>,
     free: VecDeque<usize>,
     request: Vec<u8>,
     start: Instant,
-    begun: u64,
+    started: u64,
     /// Every client does one operation and then stays as it is.
-    pub(crate) is_once: bool,
-    result: Result,
+    pub(crate) is_one_shot: bool,
+    result: LoadResult,
     scratch: Vec<u8>,
     discard: Vec<MaybeUninit<u8>>,
 }
@@ -99,7 +99,7 @@ struct Client {
     unsent: usize,
     head: Vec<u8>,
     /// Bytes that are still to come; `None` until the head of a response has told.
-    left: Option<usize>,
+    remaining: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -129,42 +129,43 @@ impl Clients {
         Clients {
             load: load.clone(),
             first_token,
-            all: (0..load.clients).map(|_| Client::default()).collect(),
+            clients: (0..load.clients).map(|_| Client::default()).collect(),
             free: (0..load.clients).collect(),
             request,
             start: Instant::now(),
-            begun: 0,
-            is_once: false,
-            result: Result::default(),
+            started: 0,
+            is_one_shot: false,
+            result: LoadResult::default(),
             scratch: vec![0; 64 * 1024],
-            discard: vec![MaybeUninit::uninit(); DISCARD],
+            discard: vec![MaybeUninit::uninit(); DISCARD_BYTES],
         }
     }
 
     /// Begins what is due and has a client free for it.
-    pub(crate) fn begin_due(&mut self, registry: &Registry) {
+    pub(crate) fn start_due(&mut self, registry: &Registry) {
         loop {
             let now = Instant::now();
             let due = match self.load.per_second {
                 #[allow(clippy::cast_precision_loss)]
-                Some(rate) => self.start + Duration::from_secs_f64(self.begun as f64 / rate),
+                Some(rate) => self.start + Duration::from_secs_f64(self.started as f64 / rate),
                 None => now,
             };
-            let is_opening = self.is_once && self.begun >= self.result.operations + OPENING_MAX as u64;
-            if due > now || is_opening {
+            let at_connect_limit =
+                self.is_one_shot && self.started >= self.result.operations + CONCURRENT_CONNECTS_MAX as u64;
+            if due > now || at_connect_limit {
                 return;
             }
             let Some(client) = self.free.pop_front() else { return };
-            self.begun += 1;
-            self.begin(client, due, registry);
+            self.started += 1;
+            self.start_operation(client, due, registry);
         }
     }
 
     /// From now on, on the connections that are open, `per_second` requests over all of them, each in its turn.
-    pub(crate) fn go_on(&mut self, per_second: f64) {
-        (self.is_once, self.load.per_second) = (false, Some(per_second));
-        (self.start, self.begun, self.result) = (Instant::now(), 0, Result::default());
-        self.free = (0..self.all.len()).collect();
+    pub(crate) fn resume_at_rate(&mut self, per_second: f64) {
+        (self.is_one_shot, self.load.per_second) = (false, Some(per_second));
+        (self.start, self.started, self.result) = (Instant::now(), 0, LoadResult::default());
+        self.free = (0..self.clients.len()).collect();
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -172,40 +173,40 @@ impl Clients {
     }
 
     pub(crate) fn unfinished(&self) -> u64 {
-        self.all.len() as u64 - self.result.operations
+        self.clients.len() as u64 - self.result.operations
     }
 
-    pub(crate) fn finish(mut self, elapsed: Duration) -> Result {
-        self.result.micros.sort_unstable();
+    pub(crate) fn finish(mut self, elapsed: Duration) -> LoadResult {
+        self.result.latencies_us.sort_unstable();
         self.result.seconds = elapsed.as_secs_f64();
         self.result
     }
 
     /// The kernel has news of one client.
-    pub(crate) fn ready(&mut self, token: usize, event: &Event, registry: &Registry) {
+    pub(crate) fn handle_event(&mut self, token: usize, event: &Event, registry: &Registry) {
         let id = token - self.first_token;
-        if self.all.get(id).is_none_or(|client| client.stream.is_none()) {
+        if self.clients.get(id).is_none_or(|client| client.stream.is_none()) {
             return;
         }
-        let ended = if self.all[id].state == State::Connecting {
+        let is_complete = if self.clients[id].state == State::Connecting {
             if event.is_writable() { self.send(id).map(|()| false) } else { Ok(false) }
         } else {
             self.send_rest(id).and_then(|()| self.receive(id))
         };
-        match ended {
+        match is_complete {
             Ok(false) => {}
-            Ok(true) => self.ended(id, registry),
-            Err(error) => self.failed(id, &error.to_string()),
+            Ok(true) => self.complete(id, registry),
+            Err(error) => self.record_failure(id, &error.to_string()),
         }
     }
 
-    fn begin(&mut self, id: usize, due: Instant, registry: &Registry) {
-        let client = &mut self.all[id];
+    fn start_operation(&mut self, id: usize, due: Instant, registry: &Registry) {
+        let client = &mut self.clients[id];
         client.due = Some(due);
         client.head.clear();
         if client.stream.is_some() {
             if let Err(error) = self.send(id) {
-                self.failed(id, &error.to_string());
+                self.record_failure(id, &error.to_string());
             }
             return;
         }
@@ -219,12 +220,12 @@ impl Clients {
                 client.stream = Some(stream);
                 client.state = State::Connecting;
             }
-            Err(error) => self.failed(id, &error.to_string()),
+            Err(error) => self.record_failure(id, &error.to_string()),
         }
     }
 
     fn send(&mut self, id: usize) -> io::Result<()> {
-        let client = &mut self.all[id];
+        let client = &mut self.clients[id];
         let stream = client.stream.as_mut().expect("it is connected");
         if client.state == State::Connecting
             && let Some(error) = stream.take_error()?
@@ -232,7 +233,7 @@ impl Clients {
             return Err(error);
         }
         client.state = State::Waiting;
-        client.left = match self.load.exchange {
+        client.remaining = match self.load.exchange {
             Exchange::Get(_) | Exchange::GetOnce | Exchange::Put | Exchange::WebSocket => None,
             Exchange::Ping | Exchange::Connect => Some(PING.len()),
             Exchange::Bulk => Some(usize::MAX),
@@ -242,7 +243,7 @@ impl Clients {
     }
 
     fn send_rest(&mut self, id: usize) -> io::Result<()> {
-        let client = &mut self.all[id];
+        let client = &mut self.clients[id];
         let stream = client.stream.as_mut().expect("it is connected");
         while client.unsent > 0 {
             let sent = match stream.write(&self.request[self.request.len() - client.unsent..]) {
@@ -257,14 +258,14 @@ impl Clients {
 
     /// Whether the operation has ended.
     fn receive(&mut self, id: usize) -> io::Result<bool> {
-        let client = &mut self.all[id];
+        let client = &mut self.clients[id];
         let stream = client.stream.as_mut().expect("it is connected");
-        let mut turn = 0;
+        let mut received = 0;
         loop {
             let is_body = !matches!(self.load.exchange, Exchange::Ping | Exchange::Connect);
-            let got = match client.left {
-                Some(left) if is_body && left > 0 => {
-                    let len = left.min(DISCARD);
+            let got = match client.remaining {
+                Some(remaining) if is_body && remaining > 0 => {
+                    let len = remaining.min(DISCARD_BYTES);
                     SockRef::from(&*stream).recv_with_flags(&mut self.discard[..len], MSG_TRUNC)
                 }
                 _ => stream.read(&mut self.scratch),
@@ -287,27 +288,28 @@ impl Clients {
                 (State::Connecting | State::Waiting, _) => {}
             }
             if self.load.exchange == Exchange::Bulk {
-                turn += n;
+                received += n;
                 // The kernel says so again only when more arrives, and it always does.
-                if turn > 4 * DISCARD {
+                if received > 4 * DISCARD_BYTES {
                     return Ok(false);
                 }
                 continue;
             }
-            let body = match client.left {
+            let body = match client.remaining {
                 Some(_) => n,
-                None => match parse(&mut client.head, &mut client.left, &self.scratch[..n])? {
+                None => match parse_response(&mut client.head, &mut client.remaining, &self.scratch[..n])? {
                     Some(rest) => rest,
                     None => continue,
                 },
             };
-            let left = client.left.expect("known by now");
-            if !is_body && self.scratch[..n] != PING[PING.len() - left..][..n.min(left)] {
+            let remaining = client.remaining.expect("known by now");
+            if !is_body && self.scratch[..n] != PING[PING.len() - remaining..][..n.min(remaining)] {
                 return Err(io::Error::other("an echo of other bytes"));
             }
-            let left = left.checked_sub(body).ok_or_else(|| io::Error::other("more than a response"))?;
-            client.left = Some(left);
-            if left == 0 {
+            let remaining =
+                remaining.checked_sub(body).ok_or_else(|| io::Error::other("more than a response"))?;
+            client.remaining = Some(remaining);
+            if remaining == 0 {
                 if self.load.exchange == Exchange::GetOnce {
                     client.state = State::Closing;
                     continue;
@@ -317,9 +319,9 @@ impl Clients {
         }
     }
 
-    fn ended(&mut self, id: usize, registry: &Registry) {
+    fn complete(&mut self, id: usize, registry: &Registry) {
         let now = Instant::now();
-        let client = &mut self.all[id];
+        let client = &mut self.clients[id];
         client.state = State::Free;
         let due = client.due.take().expect("it was begun");
         if matches!(self.load.exchange, Exchange::GetOnce | Exchange::Connect) {
@@ -327,41 +329,45 @@ impl Clients {
         }
         self.result.operations += 1;
         let micros = now.saturating_duration_since(due).as_micros();
-        self.result.micros.push(u32::try_from(micros).unwrap_or(u32::MAX));
+        self.result.latencies_us.push(u32::try_from(micros).unwrap_or(u32::MAX));
         match self.load.per_second {
-            None if !self.is_once => {
-                self.begun += 1;
-                self.begin(id, now, registry);
+            None if !self.is_one_shot => {
+                self.started += 1;
+                self.start_operation(id, now, registry);
             }
-            _ if self.is_once => {}
+            _ if self.is_one_shot => {}
             _ => self.free.push_back(id),
         }
     }
 
-    fn failed(&mut self, id: usize, why: &str) {
+    fn record_failure(&mut self, id: usize, error: &str) {
         self.result.failed += 1;
-        self.result.failure.get_or_insert_with(|| why.to_owned());
-        self.all[id] = Client::default();
+        self.result.first_error.get_or_insert_with(|| error.to_owned());
+        self.clients[id] = Client::default();
         self.free.push_back(id);
     }
 }
 
 /// Takes in a piece of a response. Once the head is whole, `left` is the length of the body and the answer how many
 /// bytes of it were in the piece.
-fn parse(known: &mut Vec<u8>, left: &mut Option<usize>, piece: &[u8]) -> io::Result<Option<usize>> {
-    known.extend_from_slice(piece);
-    let Some(end) = known.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
-    let head = std::str::from_utf8(&known[..end]).map_err(io::Error::other)?;
+fn parse_response(
+    buffer: &mut Vec<u8>,
+    remaining: &mut Option<usize>,
+    chunk: &[u8],
+) -> io::Result<Option<usize>> {
+    buffer.extend_from_slice(chunk);
+    let Some(end) = buffer.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
+    let head = std::str::from_utf8(&buffer[..end]).map_err(io::Error::other)?;
     if head.get(9..12) == Some("101") {
-        *left = Some(0);
+        *remaining = Some(0);
         return Ok(Some(0));
     }
     if head.get(9..12) != Some("200") {
         return Err(io::Error::other(head.lines().next().unwrap_or_default()));
     }
-    let mut fields = head.lines().filter_map(|line| line.split_once(": "));
-    let length = fields.rfind(|(name, _)| name.eq_ignore_ascii_case("content-length"));
+    let mut headers = head.lines().filter_map(|line| line.split_once(": "));
+    let length = headers.rfind(|(name, _)| name.eq_ignore_ascii_case("content-length"));
     let length = length.and_then(|(_, length)| length.parse().ok());
-    *left = Some(length.ok_or_else(|| io::Error::other("a response without a length"))?);
-    Ok(Some(known.len() - end - 4))
+    *remaining = Some(length.ok_or_else(|| io::Error::other("a response without a length"))?);
+    Ok(Some(buffer.len() - end - 4))
 }

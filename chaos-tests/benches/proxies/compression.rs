@@ -8,17 +8,17 @@ use std::{
 };
 
 use crate::{
-    outside::h2load,
-    peer::{NGINX_PASS, is_installed},
+    external_load::h2load,
+    harness::{Harness, LARGE, TargetKind},
+    proxy::{NGINX_PASS, is_installed},
     ratio::median,
     row::operations,
-    site::Site,
-    world::{LARGE, Target, World},
+    single_port::SinglePortSetup,
 };
 
 struct Case {
     proxy: &'static str,
-    start: fn(&Site<'_>, u32) -> Command,
+    start: fn(&SinglePortSetup<'_>, u32) -> Command,
     coding: &'static str,
     level: u32,
 }
@@ -33,16 +33,16 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     let theirs = [1, 3, 5, 6].map(|level| Case { proxy: "nginx", start: nginx, coding: "gzip", level });
     let mut cases: Vec<_> =
         ours.into_iter().chain(theirs).map(|case| (case, Vec::new(), Vec::new())).collect();
-    let mut world = World::new();
-    let targets = world.targets(Target::Http, 3);
+    let mut harness = Harness::new();
+    let targets = harness.start_targets(TargetKind::Http, 3);
     for _ in 0..rounds {
         for (case, sizes, micros) in &mut cases {
-            let running = Site::serve(&targets, |site| (case.start)(site, case.level));
+            let running = SinglePortSetup::serve(&targets, |setup| (case.start)(setup, case.level));
             let url = format!("http://127.0.0.1:{}/page", running.ports.http);
             let options = ["--h1", "-c4", "-H", &format!("accept-encoding: {}", case.coding)];
             let before = running.cpu_seconds();
-            let result = h2load(&mut world, &url, &options, Duration::from_secs_f64(seconds));
-            assert_eq!(result.failed, 0, "{:?}", result.failure);
+            let result = h2load(&mut harness, &url, &options, Duration::from_secs_f64(seconds));
+            assert_eq!(result.failed, 0, "{:?}", result.first_error);
             micros.push((running.cpu_seconds() - before) / operations(&result) * 1e6);
             sizes.push(result.bytes as f64 / operations(&result) / LARGE as f64 * 100.0);
         }
@@ -54,10 +54,10 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn flotilla(site: &Site<'_>, level: u32) -> Command {
-    site.flotilla(&format!("compression = {{ level = {level} }}"))
+fn flotilla(setup: &SinglePortSetup<'_>, level: u32) -> Command {
+    setup.flotilla(&format!("compression = {{ level = {level} }}"))
 }
 
-fn nginx(site: &Site<'_>, level: u32) -> Command {
-    site.nginx("", &format!("{NGINX_PASS} gzip on; gzip_comp_level {level};"))
+fn nginx(setup: &SinglePortSetup<'_>, level: u32) -> Command {
+    setup.nginx("", &format!("{NGINX_PASS} gzip on; gzip_comp_level {level};"))
 }

@@ -24,8 +24,8 @@ use flotilla_chaos_tests::{
 
 use crate::{
     client::{Exchange, Load},
+    harness::Harness,
     targets,
-    world::World,
 };
 
 /// Through node 1, which carries all of the traffic and a third of the apps.
@@ -35,9 +35,9 @@ const CLIENTS: usize = 64;
 /// descriptors per worker.
 const APPS: usize = 9_999;
 /// The run fails if they do not all serve after this long.
-const APPLY_MAX: Duration = Duration::from_secs(240);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(240);
 /// The priority of the load among the threads of the nodes: nearly the least nice.
-const FIRST: i32 = -15;
+const LOAD_NICENESS: i32 = -15;
 /// The default of a node. A silent leader is replaced after eight of them.
 const HEARTBEAT_MS: u32 = 500;
 const ELECTIONS: usize = 5;
@@ -45,50 +45,53 @@ const CHANGES: usize = 30;
 
 /// What happens besides traffic.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Event {
-    Nothing,
+enum Activity {
+    Idle,
     Elections,
     Changes,
     ManyApps,
 }
 
 pub(crate) fn run(program: &'static str, seconds: f64) -> ExitCode {
-    let mut world = World::new();
-    let targets = targets(&mut world);
-    let (events, inbox) = mpsc::channel::<Event>();
-    let (outbox, said) = mpsc::channel::<String>();
+    let mut harness = Harness::new();
+    let targets = targets(&mut harness);
+    let (activities, inbox) = mpsc::channel::<Activity>();
+    let (outbox, results) = mpsc::channel::<String>();
     let is_done = Arc::new(AtomicBool::new(false));
     let done = Arc::clone(&is_done);
     // Nodes die with the thread that started them, so this one lives as long as they are needed.
     let fleet = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(play(program, &targets.http, &inbox, &outbox, &done));
+        runtime.block_on(run_fleet(program, &targets.http, &inbox, &outbox, &done));
     });
     // Clients and targets would have machines of their own; here they would wait for the nodes, and seem slow.
-    if let Err(error) = rustix::process::setpriority_process(None, FIRST) {
+    if let Err(error) = rustix::process::setpriority_process(None, LOAD_NICENESS) {
         println!("The load waits its turn among the nodes, which shows in what follows: {error}");
     }
-    let traffic = wait(&mut world, &is_done, &said);
+    let traffic = wait_for_result(&mut harness, &is_done, &results);
     let load = Load {
         address: traffic.parse().unwrap(),
         exchange: Exchange::Get("/"),
         clients: CLIENTS,
         per_second: Some(PER_SECOND),
-        naps: true,
+        yields_cpu: true,
     };
-    world.drive(&load, Duration::from_secs(2));
+    harness.drive(&load, Duration::from_secs(2));
     println!("| meanwhile | requests | p50, µs | p99 | p99.9 | worst | failed |\n|{}", "---|".repeat(7));
     let mut failed = 0;
-    for event in [Event::Nothing, Event::Elections, Event::Changes, Event::ManyApps, Event::Nothing] {
+    for activity in
+        [Activity::Idle, Activity::Elections, Activity::Changes, Activity::ManyApps, Activity::Idle]
+    {
         let start = std::time::Instant::now();
-        let least = Duration::from_secs_f64(seconds * 5.0);
+        let min_duration = Duration::from_secs_f64(seconds * 5.0);
         is_done.store(false, SeqCst);
-        events.send(event).unwrap();
-        let result = world
-            .drive_until(&load, || fleet.is_finished() || (is_done.load(SeqCst) && start.elapsed() >= least));
+        activities.send(activity).unwrap();
+        let result = harness.drive_until(&load, || {
+            fleet.is_finished() || (is_done.load(SeqCst) && start.elapsed() >= min_duration)
+        });
         println!(
             "| {} | {} | {:.0} | {:.0} | {:.0} | {:.0} | {} |",
-            said.recv().expect("the fleet has done its part"),
+            results.recv().expect("the fleet has done its part"),
             result.operations,
             result.quantile(0.5),
             result.quantile(0.99),
@@ -98,22 +101,22 @@ pub(crate) fn run(program: &'static str, seconds: f64) -> ExitCode {
         );
         failed += result.failed;
     }
-    drop(events);
-    world.serve_until(|| fleet.is_finished());
+    drop(activities);
+    harness.serve_until(|| fleet.is_finished());
     fleet.join().unwrap();
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn wait(world: &mut World, is_done: &AtomicBool, said: &mpsc::Receiver<String>) -> String {
-    world.serve_until(|| is_done.load(SeqCst));
-    said.recv().unwrap()
+fn wait_for_result(harness: &mut Harness, is_done: &AtomicBool, results: &mpsc::Receiver<String>) -> String {
+    harness.serve_until(|| is_done.load(SeqCst));
+    results.recv().unwrap()
 }
 
 /// The fleet's side: starts it, says where the traffic goes, then does what it is asked to.
-async fn play(
+async fn run_fleet(
     program: &str,
     targets: &[SocketAddr],
-    inbox: &mpsc::Receiver<Event>,
+    inbox: &mpsc::Receiver<Activity>,
     outbox: &mpsc::Sender<String>,
     done: &AtomicBool,
 ) {
@@ -132,19 +135,19 @@ async fn play(
     fleet.init(0).await;
     fleet.join(1, 0).await;
     fleet.join(2, 0).await;
-    fleet.settled().await;
-    fleet.apply(&spec::app("web", "\"http:8080\"", targets, "")).await.exits(0);
+    fleet.wait_until_settled().await;
+    fleet.apply(&spec::app("web", "\"http:8080\"", targets, "")).await.assert_exit(0);
     outbox.send(fleet.node(0).port(8080).to_string()).unwrap();
     done.store(true, SeqCst);
     // Between two events nothing in here has to go on by itself.
-    while let Ok(event) = inbox.recv() {
-        let what = match event {
-            Event::Nothing => "nothing".to_owned(),
-            Event::Elections => elections(&fleet).await,
-            Event::Changes => changes(&fleet, targets).await,
-            Event::ManyApps => many_apps(&fleet, targets).await,
+    while let Ok(activity) = inbox.recv() {
+        let description = match activity {
+            Activity::Idle => "nothing".to_owned(),
+            Activity::Elections => elections(&fleet).await,
+            Activity::Changes => changes(&fleet, targets).await,
+            Activity::ManyApps => many_apps(&fleet, targets).await,
         };
-        outbox.send(what).unwrap();
+        outbox.send(description).unwrap();
         done.store(true, SeqCst);
     }
 }
@@ -153,11 +156,11 @@ async fn play(
 async fn elections(fleet: &TestFleet) -> String {
     for _ in 0..ELECTIONS {
         let leader = fleet.leader().await;
-        let silent: Vec<usize> = if leader == 0 { vec![1, 2] } else { vec![leader] };
-        silent.iter().for_each(|node| fleet.node(*node).pause());
+        let paused: Vec<usize> = if leader == 0 { vec![1, 2] } else { vec![leader] };
+        paused.iter().for_each(|node| fleet.node(*node).pause());
         tokio::time::sleep(Duration::from_millis((10 * HEARTBEAT_MS).into())).await;
-        silent.iter().for_each(|node| fleet.node(*node).resume());
-        fleet.settled().await;
+        paused.iter().for_each(|node| fleet.node(*node).resume());
+        fleet.wait_until_settled().await;
     }
     format!("{ELECTIONS} elections")
 }
@@ -165,7 +168,7 @@ async fn elections(fleet: &TestFleet) -> String {
 async fn changes(fleet: &TestFleet, targets: &[SocketAddr]) -> String {
     for change in 0..CHANGES {
         let targets = &targets[..2 + change % 2];
-        fleet.apply(&spec::app("web", "\"http:8080\"", targets, "")).await.exits(0);
+        fleet.apply(&spec::app("web", "\"http:8080\"", targets, "")).await.assert_exit(0);
     }
     format!("{CHANGES} changes of the app itself")
 }
@@ -185,9 +188,9 @@ async fn many_apps(fleet: &TestFleet, targets: &[SocketAddr]) -> String {
     let file = fleet.file("many.toml", &file);
     let term = async || fleet.node(0).status().await.unwrap().term;
     let before = term().await;
-    let begin = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let apply = fleet.cli(["app", "apply", "-f", &file]);
-    tokio::time::timeout(APPLY_MAX, apply).await.expect("all apps serve").exits(0);
-    let (took, elections) = (begin.elapsed(), term().await - before);
+    tokio::time::timeout(APPLY_TIMEOUT, apply).await.expect("all apps serve").assert_exit(0);
+    let (took, elections) = (start.elapsed(), term().await - before);
     format!("{APPS} apps applied in {took:.0?}, with {elections} elections")
 }

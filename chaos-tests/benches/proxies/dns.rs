@@ -13,26 +13,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::peer::{FLOTILLA, cpu_seconds, family, is_installed};
+use crate::proxy::{FLOTILLA, cpu_seconds, is_installed, with_children};
 
 /// Clients of `dnsperf`, each with a port of its own.
 const CLIENTS: &str = "50";
 const NAMES: [&str; 2] = ["flotilla", "nginx"];
 
 /// A process with its children. Killed when dropped.
-struct Program(Child);
+struct Process(Child);
 
-impl Program {
-    fn start(cpu: &str, program: &str, arguments: &[String]) -> Program {
+impl Process {
+    fn start(cpu: &str, program: &str, arguments: &[String]) -> Process {
         let mut command = Command::new("taskset");
         command.args(["-c", cpu, program]).args(arguments).env("FLOTILLA_UNDER_TEST", "1");
-        Program(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        Process(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }
 }
 
-impl Drop for Program {
+impl Drop for Process {
     fn drop(&mut self) {
-        for pid in family(self.0.id()) {
+        for pid in with_children(self.0.id()) {
             let _ended = Command::new("kill").args(["-9", &pid.to_string()]).output();
         }
         let _status = self.0.wait();
@@ -40,7 +40,7 @@ impl Drop for Program {
 }
 
 /// What one run of `dnsperf` has seen.
-struct Asked {
+struct DnsperfResult {
     completed: f64,
     lost: f64,
 }
@@ -63,27 +63,27 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
         ];
         let arguments: Vec<String> =
             arguments.iter().flat_map(|line| line.split(' ')).map(str::to_owned).collect();
-        Program::start("1", "dnsmasq", &arguments)
+        Process::start("1", "dnsmasq", &arguments)
     });
     let proxies =
         [flotilla(directory.path(), listen, one, other), nginx(directory.path(), listen, one, other)];
     let mut per_cpu_second = [Vec::new(), Vec::new()];
     let mut lost = [0.0, 0.0];
     for round in 0..rounds {
-        for turn in 0..2 {
-            let peer = (round + turn) % 2;
-            let (program, arguments) = &proxies[peer];
-            let proxy = Program::start("0", program, arguments);
-            let begun = Instant::now();
-            while ask(&names, listen, 0.2).completed == 0.0 {
-                assert!(begun.elapsed() < Duration::from_secs(20), "{} does not answer", NAMES[peer]);
+        for offset in 0..2 {
+            let index = (round + offset) % 2;
+            let (program, arguments) = &proxies[index];
+            let proxy = Process::start("0", program, arguments);
+            let start = Instant::now();
+            while run_dnsperf(&names, listen, 0.2).completed == 0.0 {
+                assert!(start.elapsed() < Duration::from_secs(20), "{} does not answer", NAMES[index]);
                 sleep(Duration::from_millis(50));
             }
-            let before = cpu_seconds(&family(proxy.0.id()));
-            let asked = ask(&names, listen, seconds);
-            let used = cpu_seconds(&family(proxy.0.id())) - before;
-            per_cpu_second[peer].push(asked.completed / used);
-            lost[peer] += asked.lost;
+            let before = cpu_seconds(&with_children(proxy.0.id()));
+            let result = run_dnsperf(&names, listen, seconds);
+            let used = cpu_seconds(&with_children(proxy.0.id())) - before;
+            per_cpu_second[index].push(result.completed / used);
+            lost[index] += result.lost;
         }
     }
     let medians = per_cpu_second.map(|mut rates| {
@@ -97,7 +97,7 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn ask(names: &Path, port: u16, seconds: f64) -> Asked {
+fn run_dnsperf(names: &Path, port: u16, seconds: f64) -> DnsperfResult {
     let (port, limit) = (port.to_string(), seconds.ceil().to_string());
     let mut command = Command::new("taskset");
     command.args([
@@ -116,12 +116,12 @@ fn ask(names: &Path, port: u16, seconds: f64) -> Asked {
         &limit,
     ]);
     let output = command.arg("-d").arg(names).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    let number = |what: &str| {
-        let line = said.lines().find_map(|line| line.trim().strip_prefix(what));
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let number = |label: &str| {
+        let line = stdout.lines().find_map(|line| line.trim().strip_prefix(label));
         line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
     };
-    Asked { completed: number("Queries completed:"), lost: number("Queries lost:") }
+    DnsperfResult { completed: number("Queries completed:"), lost: number("Queries lost:") }
 }
 
 fn flotilla(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec<String>) {
@@ -137,11 +137,11 @@ fn flotilla(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec
 }
 
 fn nginx(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec<String>) {
-    let at = directory.display();
+    let dir = directory.display();
     let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
     let module = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
     let config = format!(
-        "daemon off; user root; pid {at}/pid; error_log {at}/error.log error; {module}
+        "daemon off; user root; pid {dir}/pid; error_log {dir}/error.log error; {module}
         worker_processes 1; worker_rlimit_nofile 20000;
         events {{ worker_connections 19900; multi_accept on; }}
         stream {{
@@ -154,6 +154,6 @@ fn nginx(directory: &Path, listen: u16, one: u16, other: u16) -> (String, Vec<St
     );
     let file = directory.join("dns.conf");
     fs::write(&file, config).unwrap();
-    let arguments = ["-e", &format!("{at}/early.log"), "-c", file.to_str().unwrap()];
+    let arguments = ["-e", &format!("{dir}/early.log"), "-c", file.to_str().unwrap()];
     ("nginx".to_owned(), arguments.map(str::to_owned).to_vec())
 }

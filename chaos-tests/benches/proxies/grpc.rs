@@ -18,9 +18,9 @@ use tokio::{
 };
 
 use crate::{
-    peer::{FLOTILLA, Running, is_installed},
+    proxy::{FLOTILLA, RunningProxy, is_installed},
     ratio::median,
-    site::{Site, typed},
+    single_port::{SinglePortSetup, typed_config},
 };
 
 /// A message of 11 bytes behind the prefix of gRPC.
@@ -31,32 +31,32 @@ const IDLE_CLIENTS: usize = 40;
 const IDLE_STREAMS: usize = 100;
 const WARM_UP: Duration = Duration::from_millis(300);
 /// How long a proxy gets to give back the memory that it does not need.
-const SETTLING: Duration = Duration::from_secs(4);
+const SETTLE_TIME: Duration = Duration::from_secs(4);
 
-struct Peer {
+struct ProxyUnderTest {
     name: &'static str,
-    version: &'static [&'static str],
-    start: fn(&Site<'_>) -> Command,
+    version_command: &'static [&'static str],
+    start: fn(&SinglePortSetup<'_>) -> Command,
 }
 
-const PEERS: [Peer; 4] = [
-    Peer {
+const PROXIES: [ProxyUnderTest; 4] = [
+    ProxyUnderTest {
         name: "flotilla",
-        version: &[FLOTILLA, "--version"],
+        version_command: &[FLOTILLA, "--version"],
         start: |site| site.flotilla("upstream = { protocol = \"http2\" }"),
     },
-    Peer {
+    ProxyUnderTest {
         name: "nginx",
-        version: &["nginx", "-v"],
+        version_command: &["nginx", "-v"],
         start: |site| site.nginx("http2", "grpc_pass grpc://app; client_max_body_size 0;"),
     },
-    Peer { name: "haproxy", version: &["haproxy", "-v"], start: |site| site.haproxy("h2") },
-    Peer { name: "envoy", version: &["envoy", "--version"], start: envoy },
+    ProxyUnderTest { name: "haproxy", version_command: &["haproxy", "-v"], start: |site| site.haproxy("h2") },
+    ProxyUnderTest { name: "envoy", version_command: &["envoy", "--version"], start: envoy },
 ];
 
 /// What one operation is.
 #[derive(Clone, Copy)]
-enum Work {
+enum Workload {
     Get,
     Unary,
     /// A message there and back on a stream that stays open.
@@ -74,75 +74,78 @@ const ROWS: [&str; 4] = [
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(rounds: usize, seconds: f64) -> ExitCode {
-    let peers: Vec<&Peer> = PEERS.iter().filter(|peer| is_installed(peer.version)).collect();
-    let targets = [target().await, target().await, target().await];
-    let mut figures = vec![ROWS.map(|_| Vec::new()); peers.len()];
+    let proxies: Vec<&ProxyUnderTest> =
+        PROXIES.iter().filter(|proxy| is_installed(proxy.version_command)).collect();
+    let targets = [start_target().await, start_target().await, start_target().await];
+    let mut samples = vec![ROWS.map(|_| Vec::new()); proxies.len()];
     for round in 0..rounds {
-        for turn in 0..peers.len() {
-            let peer = (turn + round) % peers.len();
-            let [memory, costs @ ..] = &mut figures[peer];
+        for offset in 0..proxies.len() {
+            let proxy = (offset + round) % proxies.len();
+            let [memory, costs @ ..] = &mut samples[proxy];
             if round < crate::FRESH_ROUNDS {
-                memory.push(idle_kib(&Site::serve(&targets, peers[peer].start)).await);
+                memory.push(idle_kib(&SinglePortSetup::serve(&targets, proxies[proxy].start)).await);
             }
-            let running = Site::serve(&targets, peers[peer].start);
-            for (work, costs) in [Work::Get, Work::Unary, Work::Message].into_iter().zip(costs) {
-                drive(&running, work, WARM_UP).await;
-                costs.push(drive(&running, work, Duration::from_secs_f64(seconds)).await);
+            let running = SinglePortSetup::serve(&targets, proxies[proxy].start);
+            for (workload, costs) in
+                [Workload::Get, Workload::Unary, Workload::Message].into_iter().zip(costs)
+            {
+                drive(&running, workload, WARM_UP).await;
+                costs.push(drive(&running, workload, Duration::from_secs_f64(seconds)).await);
             }
         }
     }
-    let names: Vec<_> = peers.iter().map(|peer| peer.name).collect();
-    println!("| work | {} |\n|{}", names.join(" | "), "---|".repeat(peers.len() + 1));
-    for (row, work) in ROWS.iter().enumerate() {
-        let cells: Vec<_> = figures.iter().map(|rows| format!("{:.1}", median(&rows[row]))).collect();
-        println!("| {work} | {} |", cells.join(" | "));
+    let names: Vec<_> = proxies.iter().map(|proxy| proxy.name).collect();
+    println!("| work | {} |\n|{}", names.join(" | "), "---|".repeat(proxies.len() + 1));
+    for (row, workload) in ROWS.iter().enumerate() {
+        let cells: Vec<_> = samples.iter().map(|rows| format!("{:.1}", median(&rows[row]))).collect();
+        println!("| {workload} | {} |", cells.join(" | "));
     }
     ExitCode::SUCCESS
 }
 
 /// Returns the microseconds of CPU that an operation takes the proxy.
-async fn drive(running: &Running, work: Work, run: Duration) -> f64 {
-    let (before, until) = (running.cpu_seconds(), Instant::now() + run);
+async fn drive(running: &RunningProxy, workload: Workload, duration: Duration) -> f64 {
+    let (before, deadline) = (running.cpu_seconds(), Instant::now() + duration);
     let mut streams = JoinSet::new();
     for _ in 0..CONNECTIONS {
         let client = connect(running).await;
         for _ in 0..STREAMS {
-            streams.spawn(repeat(client.clone(), work, until));
+            streams.spawn(repeat(client.clone(), workload, deadline));
         }
     }
     let operations: u32 = streams.join_all().await.into_iter().sum();
     (running.cpu_seconds() - before) / f64::from(operations) * 1e6
 }
 
-async fn repeat(client: SendRequest<Bytes>, work: Work, until: Instant) -> u32 {
+async fn repeat(client: SendRequest<Bytes>, workload: Workload, deadline: Instant) -> u32 {
     let mut operations = 0;
-    while Instant::now() < until {
-        let (mut send, mut answer) = begin(&client, work).await;
+    while Instant::now() < deadline {
+        let (mut send, mut response_body) = open_stream(&client, workload).await;
         operations += 1;
-        if let Work::Message = work {
-            while Instant::now() < until {
+        if let Workload::Message = workload {
+            while Instant::now() < deadline {
                 send.send_data(MESSAGE, false).unwrap();
-                receive(&mut answer).await;
+                receive(&mut response_body).await;
                 operations += 1;
             }
             send.send_data(Bytes::new(), true).unwrap();
         }
-        while let Some(more) = answer.data().await {
+        while let Some(more) = response_body.data().await {
             assert!(more.unwrap().is_empty());
         }
-        if let Work::Unary | Work::Message = work {
-            assert_eq!(answer.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+        if let Workload::Unary | Workload::Message = workload {
+            assert_eq!(response_body.trailers().await.unwrap().unwrap()["grpc-status"], "0");
         }
     }
     operations
 }
 
 /// Returns the memory of a client whose streams have had one message each.
-async fn idle_kib(running: &Running) -> f64 {
+async fn idle_kib(running: &RunningProxy) -> f64 {
     let hold = async || {
         let (client, mut streams) = (connect(running).await, Vec::new());
-        for work in [Work::Message, Work::Watch].into_iter().cycle().take(IDLE_STREAMS) {
-            streams.push(begin(&client, work).await);
+        for workload in [Workload::Message, Workload::Watch].into_iter().cycle().take(IDLE_STREAMS) {
+            streams.push(open_stream(&client, workload).await);
         }
         streams
     };
@@ -152,11 +155,11 @@ async fn idle_kib(running: &Running) -> f64 {
     for _ in 0..IDLE_CLIENTS {
         held.push(hold().await);
     }
-    tokio::time::sleep(SETTLING).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     (running.memory_kib() - before) / IDLE_CLIENTS as f64
 }
 
-async fn connect(running: &Running) -> SendRequest<Bytes> {
+async fn connect(running: &RunningProxy) -> SendRequest<Bytes> {
     let stream = TcpStream::connect(("127.0.0.1", running.ports.http)).await.unwrap();
     stream.set_nodelay(true).unwrap();
     let handshake = h2::client::Builder::new().data_frame_budget(usize::MAX).handshake(stream);
@@ -166,42 +169,42 @@ async fn connect(running: &Running) -> SendRequest<Bytes> {
 }
 
 /// Begins a stream, and reads the first message of its answer.
-async fn begin(client: &SendRequest<Bytes>, work: Work) -> (SendStream<Bytes>, RecvStream) {
+async fn open_stream(client: &SendRequest<Bytes>, workload: Workload) -> (SendStream<Bytes>, RecvStream) {
     let call = |name| {
         Request::post(format!("http://bench.test/bench.Echo/{name}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
     };
-    let request = match work {
-        Work::Get => Request::get("http://bench.test/"),
-        Work::Unary | Work::Message => call("Say"),
-        Work::Watch => call("Watch"),
+    let request = match workload {
+        Workload::Get => Request::get("http://bench.test/"),
+        Workload::Unary | Workload::Message => call("Say"),
+        Workload::Watch => call("Watch"),
     };
     let mut client = client.clone().ready().await.unwrap();
     let (response, mut send) =
-        client.send_request(request.body(()).unwrap(), matches!(work, Work::Get)).unwrap();
-    match work {
-        Work::Get => {}
-        Work::Unary | Work::Watch => send.send_data(MESSAGE, true).unwrap(),
-        Work::Message => send.send_data(MESSAGE, false).unwrap(),
+        client.send_request(request.body(()).unwrap(), matches!(workload, Workload::Get)).unwrap();
+    match workload {
+        Workload::Get => {}
+        Workload::Unary | Workload::Watch => send.send_data(MESSAGE, true).unwrap(),
+        Workload::Message => send.send_data(MESSAGE, false).unwrap(),
     }
-    let (head, mut answer) = response.await.unwrap().into_parts();
+    let (head, mut response_body) = response.await.unwrap().into_parts();
     assert_eq!(head.status, 200);
-    receive(&mut answer).await;
-    (send, answer)
+    receive(&mut response_body).await;
+    (send, response_body)
 }
 
-async fn receive(answer: &mut RecvStream) {
-    let mut left = &MESSAGE[..];
-    while !left.is_empty() {
-        let piece = answer.data().await.expect("a whole message").unwrap();
-        answer.flow_control().release_capacity(piece.len()).unwrap();
-        left = left.strip_prefix(&*piece).expect("the message that was sent");
+async fn receive(response_body: &mut RecvStream) {
+    let mut remaining = &MESSAGE[..];
+    while !remaining.is_empty() {
+        let chunk = response_body.data().await.expect("a whole message").unwrap();
+        response_body.flow_control().release_capacity(chunk.len()).unwrap();
+        remaining = remaining.strip_prefix(&*chunk).expect("the message that was sent");
     }
 }
 
 /// Starts a target, which ends with the runtime.
-async fn target() -> SocketAddr {
+async fn start_target() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -228,10 +231,10 @@ async fn echo(request: Request<RecvStream>, mut respond: SendResponse<Bytes>) ->
     let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
     let is_watch = request.uri().path().ends_with("/Watch");
     let (mut body, mut send) = (request.into_body(), respond.send_response(head, false)?);
-    while let Some(piece) = body.data().await.transpose()? {
-        if !piece.is_empty() {
-            body.flow_control().release_capacity(piece.len())?;
-            send.send_data(piece, false)?;
+    while let Some(chunk) = body.data().await.transpose()? {
+        if !chunk.is_empty() {
+            body.flow_control().release_capacity(chunk.len())?;
+            send.send_data(chunk, false)?;
         }
     }
     if is_watch {
@@ -242,12 +245,12 @@ async fn echo(request: Request<RecvStream>, mut respond: SendResponse<Bytes>) ->
     send.send_trailers(trailers)
 }
 
-fn envoy(site: &Site<'_>) -> Command {
+fn envoy(setup: &SinglePortSetup<'_>) -> Command {
     const OPTIONS: &str = "upstreams.http.v3.HttpProtocolOptions";
-    let http2 = typed(OPTIONS, json!({ "explicit_http_config": { "http2_protocol_options": {} } }));
+    let http2 = typed_config(OPTIONS, json!({ "explicit_http_config": { "http2_protocol_options": {} } }));
     let cluster = json!({
         "typed_extension_protocol_options": { format!("envoy.extensions.{OPTIONS}"): http2 },
         "circuit_breakers": { "thresholds": [{ "max_requests": 100_000 }] },
     });
-    site.envoy(None, cluster)
+    setup.envoy(None, cluster)
 }

@@ -28,62 +28,63 @@ use rustls::{
 };
 
 use crate::{
-    peer::{FLOTILLA, Running, certificate, free_port, is_installed},
+    harness::{Harness, TargetKind},
+    proxy::{FLOTILLA, RunningProxy, free_port, generate_certificate, is_installed},
     ratio::median,
-    world::{Target, World},
 };
 
 /// Connections at once, and requests at once on each that is kept.
 const CONNECTIONS: usize = 16;
 const REQUESTS: usize = 8;
 
-struct Peer {
+struct ProxyUnderTest {
     name: &'static str,
-    version: &'static [&'static str],
+    version_command: &'static [&'static str],
     start: fn(&Path, u16, &[SocketAddr]) -> Command,
 }
 
-const PEERS: [Peer; 3] = [
-    Peer { name: "flotilla", version: &[FLOTILLA, "--version"], start: flotilla },
-    Peer { name: "caddy", version: &["caddy", "version"], start: caddy },
-    Peer { name: "envoy", version: &["envoy", "--version"], start: envoy },
+const PROXIES: [ProxyUnderTest; 3] = [
+    ProxyUnderTest { name: "flotilla", version_command: &[FLOTILLA, "--version"], start: flotilla },
+    ProxyUnderTest { name: "caddy", version_command: &["caddy", "version"], start: caddy },
+    ProxyUnderTest { name: "envoy", version_command: &["envoy", "--version"], start: envoy },
 ];
 
 pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
-    let run = Duration::from_secs_f64(seconds);
+    let duration = Duration::from_secs_f64(seconds);
     let targets = targets();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let peers: Vec<&Peer> = PEERS.iter().filter(|peer| is_installed(peer.version)).collect();
-    let mut costs = vec![[Vec::new(), Vec::new()]; peers.len()];
+    let proxies: Vec<&ProxyUnderTest> =
+        PROXIES.iter().filter(|proxy| is_installed(proxy.version_command)).collect();
+    let mut costs = vec![[Vec::new(), Vec::new()]; proxies.len()];
     for round in 0..rounds {
-        for turn in 0..peers.len() {
-            let peer = (turn + round) % peers.len();
+        for offset in 0..proxies.len() {
+            let proxy = (offset + round) % proxies.len();
             let directory = tempfile::tempdir().unwrap();
-            certificate(directory.path());
+            generate_certificate(directory.path());
             let port = free_port();
-            let command = (peers[peer].start)(directory.path(), port, &targets);
-            let running = Running::launch(&command, directory, Some("0"));
+            let command = (proxies[proxy].start)(directory.path(), port, &targets);
+            let running = RunningProxy::launch(&command, directory, Some("0"));
             let address = SocketAddr::from(([127, 0, 0, 1], port));
             runtime.block_on(async {
                 let endpoint = endpoint();
-                is_ready(&endpoint, address, peers[peer].name).await;
-                let connections = measure(&running, run, async |until, count| {
-                    connect(&endpoint, address, until, count).await;
+                wait_until_ready(&endpoint, address, proxies[proxy].name).await;
+                let connections = measure(&running, duration, async |stop, count| {
+                    connection_load(&endpoint, address, stop, count).await;
                 });
-                costs[peer][0].push(connections.await);
-                let requests = measure(&running, run, async |until, count| {
-                    request(&endpoint, address, until, count).await;
+                costs[proxy][0].push(connections.await);
+                let requests = measure(&running, duration, async |stop, count| {
+                    request_load(&endpoint, address, stop, count).await;
                 });
-                costs[peer][1].push(requests.await);
+                costs[proxy][1].push(requests.await);
             });
         }
     }
     println!("| HTTP/3, per CPU-s of the proxy | by | median | ours divided by theirs |\n|---|---|---|---|");
-    for (name, at) in [("new connections, one request each", 0), ("requests on kept connections", 1)] {
-        for (peer, theirs) in peers.iter().zip(&costs) {
-            let rounds = costs[0][at].iter().zip(&theirs[at]);
+    for (name, index) in [("new connections, one request each", 0), ("requests on kept connections", 1)] {
+        for (proxy, theirs) in proxies.iter().zip(&costs) {
+            let rounds = costs[0][index].iter().zip(&theirs[index]);
             let ratios: Vec<f64> = rounds.map(|(ours, theirs)| ours / theirs).collect();
-            println!("| {name} | {} | {:.0} | {:.2} |", peer.name, median(&theirs[at]), median(&ratios));
+            println!("| {name} | {} | {:.0} | {:.2} |", proxy.name, median(&theirs[index]), median(&ratios));
         }
     }
     ExitCode::SUCCESS
@@ -91,24 +92,28 @@ pub(crate) fn run(rounds: usize, seconds: f64) -> ExitCode {
 
 /// Starts the targets on a thread of their own, which ends with the program.
 fn targets() -> Vec<SocketAddr> {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        let mut world = World::new();
-        tell.send(world.targets(Target::Http, 3)).unwrap();
-        world.serve_until(|| false);
+        let mut harness = Harness::new();
+        sender.send(harness.start_targets(TargetKind::Http, 3)).unwrap();
+        harness.serve_until(|| false);
     });
-    told.recv().unwrap()
+    receiver.recv().unwrap()
 }
 
 /// Lets clients work for `run`. Returns how many operations a second of the proxy's CPU was enough for.
-async fn measure(running: &Running, run: Duration, work: impl AsyncFn(&AtomicBool, &AtomicU64)) -> f64 {
-    let (is_over, count) = (AtomicBool::new(false), AtomicU64::new(0));
+async fn measure(
+    running: &RunningProxy,
+    duration: Duration,
+    work: impl AsyncFn(&AtomicBool, &AtomicU64),
+) -> f64 {
+    let (stop, count) = (AtomicBool::new(false), AtomicU64::new(0));
     let before = running.cpu_seconds();
     let clock = async {
-        tokio::time::sleep(run).await;
-        is_over.store(true, Relaxed);
+        tokio::time::sleep(duration).await;
+        stop.store(true, Relaxed);
     };
-    tokio::join!(clock, work(&is_over, &count));
+    tokio::join!(clock, work(&stop, &count));
     let cpu = running.cpu_seconds() - before;
     #[allow(clippy::cast_precision_loss)]
     let count = count.load(Relaxed) as f64;
@@ -116,9 +121,9 @@ async fn measure(running: &Running, run: Duration, work: impl AsyncFn(&AtomicBoo
     count / cpu
 }
 
-async fn connect(endpoint: &Endpoint, address: SocketAddr, is_over: &AtomicBool, count: &AtomicU64) {
+async fn connection_load(endpoint: &Endpoint, address: SocketAddr, stop: &AtomicBool, count: &AtomicU64) {
     let client = async || {
-        while !is_over.load(Relaxed) {
+        while !stop.load(Relaxed) {
             let connection = endpoint.connect(address, "bench.test").unwrap().await.unwrap();
             get(&open(connection.clone()).await).await;
             connection.close(0x100_u32.into(), b"");
@@ -128,12 +133,12 @@ async fn connect(endpoint: &Endpoint, address: SocketAddr, is_over: &AtomicBool,
     join_all((0..CONNECTIONS).map(|_| client())).await;
 }
 
-async fn request(endpoint: &Endpoint, address: SocketAddr, is_over: &AtomicBool, count: &AtomicU64) {
+async fn request_load(endpoint: &Endpoint, address: SocketAddr, stop: &AtomicBool, count: &AtomicU64) {
     let client = async || {
         let connection = endpoint.connect(address, "bench.test").unwrap().await.unwrap();
         let client = open(connection).await;
         let one = async || {
-            while !is_over.load(Relaxed) {
+            while !stop.load(Relaxed) {
                 get(&client).await;
                 count.fetch_add(1, Relaxed);
             }
@@ -167,7 +172,7 @@ async fn get(client: &Client) {
 }
 
 /// Waits until the proxy answers.
-async fn is_ready(endpoint: &Endpoint, address: SocketAddr, name: &str) {
+async fn wait_until_ready(endpoint: &Endpoint, address: SocketAddr, name: &str) {
     let start = Instant::now();
     loop {
         let connecting = endpoint.connect(address, "bench.test").unwrap();
@@ -184,7 +189,7 @@ fn endpoint() -> Endpoint {
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
     let mut config = builder
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anyone(provider)))
+        .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
         .with_no_client_auth();
     config.alpn_protocols = vec![b"h3".to_vec()];
     // Whole handshakes are measured.
@@ -197,9 +202,9 @@ fn endpoint() -> Endpoint {
 
 /// Believes every certificate: who answers is known, and the proxies are measured, not the client.
 #[derive(Debug)]
-struct Anyone(Arc<CryptoProvider>);
+struct InsecureVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -250,11 +255,11 @@ fn flotilla(directory: &Path, port: u16, targets: &[SocketAddr]) -> Command {
 }
 
 fn caddy(directory: &Path, port: u16, targets: &[SocketAddr]) -> Command {
-    let at = directory.display();
+    let dir = directory.display();
     let targets: Vec<_> = targets.iter().map(SocketAddr::to_string).collect();
     let config = format!(
         "{{\n admin off\n auto_https off\n log default {{\n  level ERROR\n }}\n}}\n\
-         https://bench.test:{port} {{\n bind 127.0.0.1\n tls {at}/cert.pem {at}/key.pem\n \
+         https://bench.test:{port} {{\n bind 127.0.0.1\n tls {dir}/cert.pem {dir}/key.pem\n \
          reverse_proxy {} {{\n  lb_policy random_choose 2\n }}\n}}\n",
         targets.join(" ")
     );
@@ -268,7 +273,7 @@ fn caddy(directory: &Path, port: u16, targets: &[SocketAddr]) -> Command {
 
 fn envoy(directory: &Path, port: u16, targets: &[SocketAddr]) -> Command {
     const EXTENSIONS: &str = "type.googleapis.com/envoy.extensions";
-    let at = directory.display();
+    let dir = directory.display();
     let socket = |address: SocketAddr| {
         format!("socket_address: {{ address: {}, port_value: {} }}", address.ip(), address.port())
     };
@@ -289,8 +294,8 @@ fn envoy(directory: &Path, port: u16, targets: &[SocketAddr]) -> Command {
           downstream_tls_context:
             common_tls_context:
               tls_certificates:
-              - certificate_chain: {{ filename: {at}/cert.pem }}
-                private_key: {{ filename: {at}/key.pem }}
+              - certificate_chain: {{ filename: {dir}/cert.pem }}
+                private_key: {{ filename: {dir}/key.pem }}
       filters:
       - name: http
         typed_config:

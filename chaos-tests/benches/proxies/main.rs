@@ -27,34 +27,34 @@ mod client;
 mod compression;
 mod control;
 mod dns;
+mod external_load;
 mod filters;
 mod grpc;
+mod harness;
 mod http3;
-mod others;
-mod outside;
-mod peer;
+mod noise;
+mod proxy;
 mod ratio;
 mod row;
-mod site;
-mod thesis;
+mod single_port;
+mod three_targets;
 mod workers;
-mod world;
 
 use self::{
-    others::Others,
-    peer::{Can, PEERS, Peer, Running, Targets, is_installed},
-    ratio::Figures,
+    harness::{Harness, TargetKind},
+    noise::NoiseMonitor,
+    proxy::{Capabilities, PROXIES, ProxyUnderTest, RunningProxy, Targets, is_installed},
+    ratio::Results,
     row::{Capacity, ROWS, Row},
-    world::{Target, World},
 };
 
 /// Set in the copy of this program that is pinned.
-const PINNED: &str = "FLOTILLA_BENCH_PINNED";
+const PINNED_VARIABLE: &str = "FLOTILLA_BENCH_PINNED";
 
 /// Rounds of rows that need a proxy of their own: memory does not vary as time does.
 const FRESH_ROUNDS: usize = 3;
 /// Turns after which the proxies are started anew, so that no figure is the luck of one process.
-const TURNS_OF_A_PROCESS: usize = 8;
+const RUNS_PER_PROCESS: usize = 8;
 
 #[derive(Debug, clap::Parser)]
 struct Args {
@@ -86,20 +86,20 @@ fn main() -> ExitCode {
     if let [experiment] = &args.rows[..] {
         match experiment.as_str() {
             "workers" => return workers::run(args.rounds, args.seconds),
-            "control" if args.peers == ["before"] => return control::run(peer::BEFORE, args.seconds),
-            "control" => return control::run(peer::FLOTILLA, args.seconds),
+            "control" if args.peers == ["before"] => return control::run(proxy::BEFORE, args.seconds),
+            "control" => return control::run(proxy::FLOTILLA, args.seconds),
             "dns" => return dns::run(args.rounds, args.seconds),
             _ => {}
         }
     }
-    if std::env::var_os(PINNED).is_none() {
+    if std::env::var_os(PINNED_VARIABLE).is_none() {
         let program = std::env::current_exe().unwrap();
         let mut pinned = Command::new("taskset");
-        pinned.args(["-c", "1"]).arg(program).args(std::env::args_os().skip(1)).env(PINNED, "1");
+        pinned.args(["-c", "1"]).arg(program).args(std::env::args_os().skip(1)).env(PINNED_VARIABLE, "1");
         return if pinned.status().unwrap().success() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     match &args.rows[..] {
-        [row] if row == "thesis" => return thesis::run(args.rounds),
+        [row] if row == "thesis" => return three_targets::run(args.rounds),
         [row] if row == "http3" => return http3::run(args.rounds, args.seconds),
         [row] if row == "grpc" => return grpc::run(args.rounds, args.seconds),
         [row] if row == "compression" => return compression::run(args.rounds, args.seconds),
@@ -112,46 +112,46 @@ fn main() -> ExitCode {
         eprintln!("no row {unknown:?}; there are {}", known.join(", "));
         return ExitCode::FAILURE;
     }
-    let can = Can::find();
-    let wanted = |row: &&Row| args.rows.is_empty() || args.rows.iter().any(|name| name == row.name);
+    let capabilities = Capabilities::detect();
+    let is_selected = |row: &&Row| args.rows.is_empty() || args.rows.iter().any(|name| name == row.name);
     let (rows, skipped): (Vec<&Row>, Vec<&Row>) =
-        ROWS.iter().filter(wanted).partition(|row| row.is_possible(can));
+        ROWS.iter().filter(is_selected).partition(|row| row.is_supported(capabilities));
     for row in skipped {
         println!(
             "SKIPPED {}: this build does not listen for it, or its load generator is not installed",
             row.name
         );
     }
-    let peers: Vec<&Peer> = PEERS
+    let proxies: Vec<&ProxyUnderTest> = PROXIES
         .iter()
-        .filter(|peer| match args.peers.is_empty() {
-            true => peer.is_usual,
-            false => args.peers.iter().any(|name| name == peer.name),
+        .filter(|proxy| match args.peers.is_empty() {
+            true => proxy.is_default,
+            false => args.peers.iter().any(|name| name == proxy.name),
         })
-        .filter(|peer| is_installed(peer.version))
+        .filter(|proxy| is_installed(proxy.version_command))
         .collect();
-    let mut bench = Bench::new(can, peers, &args);
-    let others = Others::watch();
-    let mut figures = bench.measure(&rows, args.rounds);
-    figures.print(&rows);
-    println!("other programs used {:.2} CPUs meanwhile; above 0.15 the machine was not quiet", others.cpus());
+    let mut bench = Bench::new(capabilities, proxies, &args);
+    let noise = NoiseMonitor::start();
+    let mut results = bench.measure(&rows, args.rounds);
+    results.print(&rows);
+    println!("other programs used {:.2} CPUs meanwhile; above 0.15 the machine was not quiet", noise.cpus());
     match (&args.save, &args.check) {
-        (Some(file), _) => figures.save(file),
+        (Some(file), _) => results.save(file),
         (None, Some(file)) => {
-            let baseline = ratio::read(file);
-            let worse = figures.worse_than(&baseline);
+            let baseline = ratio::read_baseline(file);
+            let worse = results.regressions(&baseline);
             if !worse.is_empty() {
                 // A busy machine makes rows look worse by chance: only what stays worse is.
                 println!("again, twice as long: {}", worse.join(", "));
-                let again =
+                let is_worse =
                     |row: &&&Row| worse.iter().any(|name| name.split([' ', '/']).next() == Some(row.name));
-                let rows: Vec<&Row> = rows.iter().filter(again).copied().collect();
-                figures.add(bench.measure(&rows, 2 * args.rounds));
-                figures.print(&rows);
+                let rows: Vec<&Row> = rows.iter().filter(is_worse).copied().collect();
+                results.merge(bench.measure(&rows, 2 * args.rounds));
+                results.print(&rows);
             }
-            let worse = figures.worse_than(&baseline);
+            let worse = results.regressions(&baseline);
             for name in &worse {
-                println!("WORSE {name}: {}, was {}", figures.ratio(name).unwrap(), baseline[name]);
+                println!("WORSE {name}: {}, was {}", results.ratio(name).unwrap(), baseline[name]);
             }
             if !worse.is_empty() {
                 return ExitCode::FAILURE;
@@ -159,83 +159,90 @@ fn main() -> ExitCode {
         }
         (None, None) => {}
     }
-    if figures.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if results.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 struct Bench<'a> {
-    world: World,
+    harness: Harness,
     targets: Targets,
-    can: Can,
-    peers: Vec<&'a Peer>,
-    run: Duration,
+    capabilities: Capabilities,
+    proxies: Vec<&'a ProxyUnderTest>,
+    duration: Duration,
     verbose: bool,
     capacity: Option<Capacity>,
 }
 
 impl<'a> Bench<'a> {
-    fn new(can: Can, peers: Vec<&'a Peer>, args: &Args) -> Bench<'a> {
-        let mut world = World::new();
-        let targets = targets(&mut world);
-        let run = Duration::from_secs_f64(args.seconds);
-        Bench { world, targets, can, peers, run, verbose: args.verbose, capacity: None }
+    fn new(capabilities: Capabilities, proxies: Vec<&'a ProxyUnderTest>, args: &Args) -> Bench<'a> {
+        let mut harness = Harness::new();
+        let targets = targets(&mut harness);
+        let duration = Duration::from_secs_f64(args.seconds);
+        Bench { harness, targets, capabilities, proxies, duration, verbose: args.verbose, capacity: None }
     }
 
     /// Peers in turn, and nobody is always the first.
-    fn measure(&mut self, rows: &[&Row], rounds: usize) -> Figures {
-        let names: Vec<_> = self.peers.iter().map(|peer| peer.name).collect();
-        let mut figures = Figures::new(names);
+    fn measure(&mut self, rows: &[&Row], rounds: usize) -> Results {
+        let names: Vec<_> = self.proxies.iter().map(|proxy| proxy.name).collect();
+        let mut results = Results::new(names);
         if rows.iter().any(|row| row.needs_capacity()) && self.capacity.is_none() {
             self.capacity = Some(self.capacity());
         }
         for row in rows {
             let mut running = Vec::new();
-            for round in 0..row.turns(rounds) {
-                if row.needs_fresh_proxy() || round % TURNS_OF_A_PROCESS == 0 {
-                    running = (0..self.peers.len()).map(|peer| self.start(peer)).collect();
+            for round in 0..row.runs(rounds) {
+                if row.needs_fresh_proxy() || round % RUNS_PER_PROCESS == 0 {
+                    running = (0..self.proxies.len()).map(|proxy| self.start(proxy)).collect();
                 }
-                for turn in 0..self.peers.len() {
-                    let peer = (turn + round) % self.peers.len();
-                    let measured = row.measure(
-                        &mut self.world,
-                        &running[peer],
-                        self.run / u32::from(row.bursts()),
+                for offset in 0..self.proxies.len() {
+                    let proxy = (offset + round) % self.proxies.len();
+                    let measurement = row.measure(
+                        &mut self.harness,
+                        &running[proxy],
+                        self.duration / u32::from(row.bursts()),
                         self.capacity.as_ref(),
                     );
                     if self.verbose {
-                        println!("{round} {} {} {measured}", self.peers[peer].name, row.name);
+                        println!("{round} {} {} {measurement}", self.proxies[proxy].name, row.name);
                     }
-                    figures.record(peer, row, &measured);
+                    results.record(proxy, row, &measurement);
                 }
             }
         }
-        figures
+        results
     }
 
-    fn start(&mut self, peer: usize) -> Running {
-        Running::start(self.peers[peer], &mut self.world, &self.targets, self.can, 1, Some("0"))
+    fn start(&mut self, proxy: usize) -> RunningProxy {
+        RunningProxy::start(
+            self.proxies[proxy],
+            &mut self.harness,
+            &self.targets,
+            self.capabilities,
+            1,
+            Some("0"),
+        )
     }
 
     /// What the slowest can do, twice tried: the same rate for all.
     fn capacity(&mut self) -> Capacity {
-        let mut least = Capacity { http: f64::MAX, echo: f64::MAX };
-        for peer in 0..self.peers.len() {
-            let mut most = Capacity { http: 0.0, echo: 0.0 };
+        let mut slowest = Capacity { http: f64::MAX, echo: f64::MAX };
+        for proxy in 0..self.proxies.len() {
+            let mut best = Capacity { http: 0.0, echo: 0.0 };
             for _ in 0..2 {
-                let running = self.start(peer);
-                let seen = Capacity::of(&mut self.world, &running, self.run);
-                most = Capacity { http: most.http.max(seen.http), echo: most.echo.max(seen.echo) };
+                let running = self.start(proxy);
+                let measured = Capacity::measure(&mut self.harness, &running, self.duration);
+                best = Capacity { http: best.http.max(measured.http), echo: best.echo.max(measured.echo) };
             }
-            least = Capacity { http: least.http.min(most.http), echo: least.echo.min(most.echo) };
+            slowest = Capacity { http: slowest.http.min(best.http), echo: slowest.echo.min(best.echo) };
         }
-        println!("requests per second everybody can do: {:.0} HTTP, {:.0} TCP", least.http, least.echo);
-        least
+        println!("requests per second everybody can do: {:.0} HTTP, {:.0} TCP", slowest.http, slowest.echo);
+        slowest
     }
 }
 
-fn targets(world: &mut World) -> Targets {
+fn targets(harness: &mut Harness) -> Targets {
     Targets {
-        http: world.targets(Target::Http, 3),
-        echo: world.targets(Target::Echo, 3),
-        source: world.targets(Target::Source, 3),
+        http: harness.start_targets(TargetKind::Http, 3),
+        echo: harness.start_targets(TargetKind::Echo, 3),
+        source: harness.start_targets(TargetKind::Source, 3),
     }
 }

@@ -34,7 +34,7 @@ const FILE_VARIABLE: &str = "FLOTILLA_PANIC_FILE";
 /// The environment variable with the name of the test that has started a child process.
 const TEST_VARIABLE: &str = "FLOTILLA_PANIC_TEST";
 
-static RUNNING: Mutex<Running> = Mutex::new(Running(Vec::new()));
+static RUNNING: Mutex<RunningTests> = Mutex::new(RunningTests(Vec::new()));
 
 /// The file to which child processes append a line for each panic. The first use also installs the panic hook.
 static CHILD_PANICS: LazyLock<PathBuf> = LazyLock::new(|| {
@@ -134,9 +134,9 @@ struct Test {
 }
 
 /// The tests that are running.
-struct Running(Vec<Test>);
+struct RunningTests(Vec<Test>);
 
-impl Running {
+impl RunningTests {
     fn find(&self, name: &str) -> Option<usize> {
         self.0.iter().position(|test| test.name == name)
     }
@@ -153,7 +153,7 @@ impl Running {
     }
 }
 
-fn running() -> MutexGuard<'static, Running> {
+fn running() -> MutexGuard<'static, RunningTests> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

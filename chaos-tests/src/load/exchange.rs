@@ -26,7 +26,7 @@ use super::{Exchange, Outcome};
 
 /// Number of loopback addresses that clients come from. One is not enough: a closed connection keeps its port for 60 s,
 /// and one address has 28,000 of them per destination.
-const SOURCES: u64 = 16;
+const SOURCE_ADDRESSES: u64 = 16;
 
 #[derive(Clone, Debug)]
 pub(super) struct Failure {
@@ -48,34 +48,34 @@ pub(super) struct Client<'a> {
     targets: &'a [SocketAddr],
     /// Target of the operation under way, or of the last one.
     target: SocketAddr,
-    kept: Option<Connection>,
+    keep_alive: Option<Connection>,
     pub(super) reconnects: u64,
 }
 
 impl<'a> Client<'a> {
     pub(super) fn new(id: u64, exchange: &'a Exchange, targets: &'a [SocketAddr]) -> Self {
-        Self { id, exchange, targets, target: targets[0], kept: None, reconnects: 0 }
+        Self { id, exchange, targets, target: targets[0], keep_alive: None, reconnects: 0 }
     }
 
     /// Runs one operation, and returns the name of the origin that answered if the protocol tells.
-    pub(super) async fn operate(&mut self, number: u64) -> Result<Option<String>, Failure> {
-        let turn = match self.exchange {
+    pub(super) async fn run_operation(&mut self, number: u64) -> Result<Option<String>, Failure> {
+        let index = match self.exchange {
             Exchange::TcpEcho | Exchange::Http { .. } => number,
             Exchange::HttpKeepAlive { .. } => self.id,
         };
-        self.target = *pick(self.targets, turn);
+        self.target = *pick(self.targets, index);
         let source = source(self.id);
-        let ended = match self.exchange {
+        let result = match self.exchange {
             Exchange::TcpEcho => echo(source, self.target, number).await.map(|()| None),
             Exchange::Http { path } => get_once(source, self.target, path, number).await,
-            Exchange::HttpKeepAlive { path } => self.get_kept(source, path, number).await,
+            Exchange::HttpKeepAlive { path } => self.get_keep_alive(source, path, number).await,
         };
-        ended.map_err(|(outcome, detail)| Failure { outcome, target: self.target, detail })
+        result.map_err(|(outcome, detail)| Failure { outcome, target: self.target, detail })
     }
 
     /// Ends an operation that took too long, and its connection with it.
-    pub(super) fn give_up(&mut self, limit: Duration) -> Failure {
-        self.kept = None;
+    pub(super) fn abort_on_timeout(&mut self, limit: Duration) -> Failure {
+        self.keep_alive = None;
         Failure {
             outcome: Outcome::Timeout,
             target: self.target,
@@ -83,40 +83,45 @@ impl<'a> Client<'a> {
         }
     }
 
-    async fn get_kept(&mut self, source: SocketAddr, path: &str, number: u64) -> Ended<Option<String>> {
+    async fn get_keep_alive(
+        &mut self,
+        source: SocketAddr,
+        path: &str,
+        number: u64,
+    ) -> OperationResult<Option<String>> {
         loop {
-            let mut connection = match self.kept.take() {
+            let mut connection = match self.keep_alive.take() {
                 Some(connection) => connection,
                 None => Connection::open(source, self.target).await?,
             };
             match connection.get(path, number).await {
-                Sent::Answered(response) => {
-                    let answered_by = read_answer(response, number).await?;
-                    self.kept = Some(connection);
-                    return Ok(answered_by);
+                SendResult::Response(response) => {
+                    let origin = read_response(response, number).await?;
+                    self.keep_alive = Some(connection);
+                    return Ok(origin);
                 }
                 // Nothing of the request has been sent, so nothing has failed.
-                Sent::Closed => self.reconnects += 1,
-                Sent::Broken(err) => return Err(name_http(&err)),
+                SendResult::Closed => self.reconnects += 1,
+                SendResult::Failed(err) => return Err(classify_http_error(&err)),
             }
         }
     }
 }
 
 /// The outcome of an operation that failed, and what exactly was seen.
-type Broken = (Outcome, String);
-type Ended<T> = Result<T, Broken>;
+type OperationError = (Outcome, String);
+type OperationResult<T> = Result<T, OperationError>;
 
-fn pick(targets: &[SocketAddr], turn: u64) -> &SocketAddr {
-    &targets[usize::try_from(turn % targets.len() as u64).expect("below the length")]
+fn pick(targets: &[SocketAddr], index: u64) -> &SocketAddr {
+    &targets[usize::try_from(index % targets.len() as u64).expect("below the length")]
 }
 
 fn source(id: u64) -> SocketAddr {
-    let last = u8::try_from(id % SOURCES + 1).expect("SOURCES < 255");
+    let last = u8::try_from(id % SOURCE_ADDRESSES + 1).expect("SOURCES < 255");
     SocketAddrV4::new(Ipv4Addr::new(127, 255, 0, last), 0).into()
 }
 
-async fn connect(source: SocketAddr, target: SocketAddr) -> Ended<TcpStream> {
+async fn connect(source: SocketAddr, target: SocketAddr) -> OperationResult<TcpStream> {
     let connect = async {
         let socket = TcpSocket::new_v4()?;
         // Loopback has addresses to spare, each with all its ports. For any other target there is only one address.
@@ -129,30 +134,35 @@ async fn connect(source: SocketAddr, target: SocketAddr) -> Ended<TcpStream> {
         stream.set_nodelay(true)?;
         Ok(stream)
     };
-    connect.await.map_err(|err| name_io(&err, "connect"))
+    connect.await.map_err(|err| classify_io_error(&err, "connect"))
 }
 
-async fn echo(source: SocketAddr, target: SocketAddr, number: u64) -> Ended<()> {
+async fn echo(source: SocketAddr, target: SocketAddr, number: u64) -> OperationResult<()> {
     let mut stream = connect(source, target).await?;
-    let question = format!("{number:0>63}\n");
-    stream.write_all(question.as_bytes()).await.map_err(|err| name_io(&err, "send"))?;
-    let mut answer = [0; 64];
-    stream.read_exact(&mut answer).await.map_err(|err| name_io(&err, "read"))?;
-    if answer != question.as_bytes() {
+    let request = format!("{number:0>63}\n");
+    stream.write_all(request.as_bytes()).await.map_err(|err| classify_io_error(&err, "send"))?;
+    let mut response = [0; 64];
+    stream.read_exact(&mut response).await.map_err(|err| classify_io_error(&err, "read"))?;
+    if response != request.as_bytes() {
         return Err((
             Outcome::Mismatch,
-            format!("echo of {number} is {:?}", String::from_utf8_lossy(&answer)),
+            format!("echo of {number} is {:?}", String::from_utf8_lossy(&response)),
         ));
     }
     Ok(())
 }
 
-async fn get_once(source: SocketAddr, target: SocketAddr, path: &str, number: u64) -> Ended<Option<String>> {
+async fn get_once(
+    source: SocketAddr,
+    target: SocketAddr,
+    path: &str,
+    number: u64,
+) -> OperationResult<Option<String>> {
     let mut connection = Connection::open(source, target).await?;
     match connection.get(path, number).await {
-        Sent::Answered(response) => read_answer(response, number).await,
-        Sent::Closed => Err((Outcome::Eof, "closed before the first request".to_owned())),
-        Sent::Broken(err) => Err(name_http(&err)),
+        SendResult::Response(response) => read_response(response, number).await,
+        SendResult::Closed => Err((Outcome::Eof, "closed before the first request".to_owned())),
+        SendResult::Failed(err) => Err(classify_http_error(&err)),
     }
 }
 
@@ -164,27 +174,27 @@ struct Connection {
     driver: JoinSet<()>,
 }
 
-enum Sent {
-    Answered(Response<Incoming>),
+enum SendResult {
+    Response(Response<Incoming>),
     /// The server had closed the connection before the request was sent.
     Closed,
-    Broken(hyper::Error),
+    Failed(hyper::Error),
 }
 
 impl Connection {
-    async fn open(source: SocketAddr, target: SocketAddr) -> Ended<Self> {
+    async fn open(source: SocketAddr, target: SocketAddr) -> OperationResult<Self> {
         let stream = connect(source, target).await?;
         let (sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|err| name_http(&err))?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(|err| classify_http_error(&err))?;
         let mut driver = JoinSet::new();
         // The end of the connection is told to the request under way. Without one it does not matter.
         driver.spawn(async move { drop(connection.await) });
         Ok(Self { sender, target, driver })
     }
 
-    async fn get(&mut self, path: &str, number: u64) -> Sent {
+    async fn get(&mut self, path: &str, number: u64) -> SendResult {
         if self.sender.ready().await.is_err() {
-            return Sent::Closed;
+            return SendResult::Closed;
         }
         let request = Request::get(path)
             .header(HOST, self.target.to_string())
@@ -192,32 +202,32 @@ impl Connection {
             .body(Empty::new())
             .expect("the path is valid");
         match self.sender.try_send_request(request).await {
-            Ok(response) => Sent::Answered(response),
+            Ok(response) => SendResult::Response(response),
             Err(mut err) => match err.take_message() {
-                Some(_) => Sent::Closed,
-                None => Sent::Broken(err.into_error()),
+                Some(_) => SendResult::Closed,
+                None => SendResult::Failed(err.into_error()),
             },
         }
     }
 }
 
 /// Reads the whole answer and checks that it is the one to request `number`.
-async fn read_answer(response: Response<Incoming>, number: u64) -> Ended<Option<String>> {
+async fn read_response(response: Response<Incoming>, number: u64) -> OperationResult<Option<String>> {
     let (head, body) = response.into_parts();
-    let body = body.collect().await.map_err(|err| name_http(&err))?.to_bytes();
-    let field = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+    let body = body.collect().await.map_err(|err| classify_http_error(&err))?.to_bytes();
+    let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
     if !head.status.is_success() {
         let text = String::from_utf8_lossy(&body[..body.len().min(200)]).into_owned();
         return Err((Outcome::BadStatus, format!("{}: {text}", head.status)));
     }
-    let token = field("x-token");
+    let token = header("x-token");
     if token != Some(&number.to_string()) {
         return Err((Outcome::Mismatch, format!("the answer to {number} has x-token {token:?}")));
     }
-    Ok(field("x-target").map(str::to_owned))
+    Ok(header("x-target").map(str::to_owned))
 }
 
-fn name_io(err: &io::Error, step: &str) -> Broken {
+fn classify_io_error(err: &io::Error, step: &str) -> OperationError {
     use io::ErrorKind::*;
     let outcome = match err.kind() {
         ConnectionRefused => Outcome::Refused,
@@ -229,7 +239,7 @@ fn name_io(err: &io::Error, step: &str) -> Broken {
     (outcome, format!("{step}: {err}"))
 }
 
-fn name_http(err: &hyper::Error) -> Broken {
+fn classify_http_error(err: &hyper::Error) -> OperationError {
     if err.is_incomplete_message() {
         return (Outcome::Eof, err.to_string());
     }
@@ -237,7 +247,7 @@ fn name_http(err: &hyper::Error) -> Broken {
         return (Outcome::Mismatch, format!("not HTTP: {err}"));
     }
     match err.source().and_then(|source| source.downcast_ref::<io::Error>()) {
-        Some(io) => name_io(io, "http"),
+        Some(io) => classify_io_error(io, "http"),
         None => (Outcome::Other, format!("{err:?}")),
     }
 }

@@ -30,36 +30,41 @@ const DETAILS_MAX: usize = 10;
 
 /// The counts of one client, and later of all clients together.
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct LoadStats {
     outcomes: BTreeMap<Outcome, u64>,
     /// In microseconds, within 1 %: each of thousands of clients has one.
     latency: Histogram<u64>,
-    answered_by: BTreeMap<String, u64>,
+    responses_by_origin: BTreeMap<String, u64>,
     details: Vec<(Duration, Failure)>,
     pub(super) reconnects: u64,
 }
 
-impl Default for Tally {
+impl Default for LoadStats {
     fn default() -> Self {
         Self {
             outcomes: BTreeMap::new(),
             latency: Histogram::new(2).expect("two digits are allowed"),
-            answered_by: BTreeMap::new(),
+            responses_by_origin: BTreeMap::new(),
             details: Vec::new(),
             reconnects: 0,
         }
     }
 }
 
-impl Tally {
+impl LoadStats {
     /// Counts one operation. `ended` is the name of the origin that answered, where that is known, or what went wrong.
-    pub(super) fn count(&mut self, at: Duration, took: Duration, ended: Result<Option<String>, Failure>) {
-        let outcome = match ended {
-            Ok(answered_by) => {
-                let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(super) fn record(
+        &mut self,
+        at: Duration,
+        latency: Duration,
+        result: Result<Option<String>, Failure>,
+    ) {
+        let outcome = match result {
+            Ok(origin) => {
+                let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
                 self.latency.record(micros).expect("it grows with what it counts");
-                if let Some(name) = answered_by {
-                    *self.answered_by.entry(name).or_default() += 1;
+                if let Some(name) = origin {
+                    *self.responses_by_origin.entry(name).or_default() += 1;
                 }
                 Outcome::Ok
             }
@@ -74,34 +79,34 @@ impl Tally {
         *self.outcomes.entry(outcome).or_default() += 1;
     }
 
-    pub(super) fn add(&mut self, other: Self) {
+    pub(super) fn merge(&mut self, other: Self) {
         for (outcome, count) in other.outcomes {
             *self.outcomes.entry(outcome).or_default() += count;
         }
-        for (name, count) in other.answered_by {
-            *self.answered_by.entry(name).or_default() += count;
+        for (name, count) in other.responses_by_origin {
+            *self.responses_by_origin.entry(name).or_default() += count;
         }
         self.latency.add(&other.latency).expect("it grows with what it counts");
         self.details.extend(other.details);
         self.reconnects += other.reconnects;
     }
 
-    pub(super) fn report(mut self, elapsed: Duration) -> Report {
+    pub(super) fn into_report(mut self, elapsed: Duration) -> Report {
         self.details.sort_by_key(|(at, _)| *at);
         self.details.truncate(DETAILS_MAX);
-        Report { elapsed, tally: self }
+        Report { elapsed, stats: self }
     }
 }
 
 #[derive(Debug)]
 pub struct Report {
     elapsed: Duration,
-    tally: Tally,
+    stats: LoadStats,
 }
 
 impl Report {
     pub fn count(&self, outcome: Outcome) -> u64 {
-        self.tally.outcomes.get(&outcome).copied().unwrap_or(0)
+        self.stats.outcomes.get(&outcome).copied().unwrap_or(0)
     }
 
     pub fn ok(&self) -> u64 {
@@ -113,17 +118,17 @@ impl Report {
     }
 
     pub fn total(&self) -> u64 {
-        self.tally.outcomes.values().sum()
+        self.stats.outcomes.values().sum()
     }
 
     /// Number of good answers by the name of the origin that gave them; HTTP only.
-    pub fn answered_by(&self) -> &BTreeMap<String, u64> {
-        &self.tally.answered_by
+    pub fn responses_by_origin(&self) -> &BTreeMap<String, u64> {
+        &self.stats.responses_by_origin
     }
 
     /// Number of kept connections that the server closed between two requests.
     pub fn reconnects(&self) -> u64 {
-        self.tally.reconnects
+        self.stats.reconnects
     }
 
     /// Good operations per second.
@@ -133,7 +138,7 @@ impl Report {
 
     /// Latency of good operations: `per_mille` of 1,000 were as fast or faster.
     pub fn latency(&self, per_mille: u64) -> Duration {
-        let latency = &self.tally.latency;
+        let latency = &self.stats.latency;
         Duration::from_micros(latency.value_at_quantile(per_mille as f64 / 1_000.0))
     }
 
@@ -145,10 +150,10 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { elapsed, tally } = self;
+        let Self { elapsed, stats } = self;
         let total = self.total();
         write!(f, "{total} operations in {elapsed:.2?}, {:.0} good ones per second:", self.throughput())?;
-        for (outcome, count) in &tally.outcomes {
+        for (outcome, count) in &stats.outcomes {
             write!(f, " {outcome:?} {count}")?;
         }
         let at = |per_mille| self.latency(per_mille);
@@ -161,10 +166,10 @@ impl fmt::Display for Report {
             at(999),
             at(1_000)
         )?;
-        for (name, count) in &tally.answered_by {
+        for (name, count) in &stats.responses_by_origin {
             write!(f, "\n  {name} answered {count}")?;
         }
-        for (at, failure) in &tally.details {
+        for (at, failure) in &stats.details {
             write!(f, "\n  after {at:.3?}: {failure}")?;
         }
         Ok(())

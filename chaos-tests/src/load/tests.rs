@@ -25,10 +25,10 @@ fn receive(stream: &mut TcpStream) {
     assert!(stream.read(&mut buffer).unwrap() > 0);
 }
 
-fn answer(answer: impl AsRef<[u8]> + Send + 'static) -> SocketAddr {
+fn responding_with(response: impl AsRef<[u8]> + Send + 'static) -> SocketAddr {
     server(move |mut stream| {
         receive(&mut stream);
-        stream.write_all(answer.as_ref()).unwrap();
+        stream.write_all(response.as_ref()).unwrap();
     })
 }
 
@@ -44,33 +44,40 @@ async fn check(load: Load, expected: Outcome) {
 }
 
 #[tokio::test]
-async fn every_way_in_which_an_echo_fails_is_counted_as_what_it_is() {
+async fn each_kind_of_echo_failure_is_classified_correctly() {
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     check(Load::tcp([closed]), Outcome::Refused).await;
     check(Load::tcp([server(reset)]), Outcome::Reset).await;
-    check(Load::tcp([answer("000")]), Outcome::Eof).await;
-    check(Load::tcp([answer([b'x'; 64])]), Outcome::Mismatch).await;
+    check(Load::tcp([responding_with("000")]), Outcome::Eof).await;
+    check(Load::tcp([responding_with([b'x'; 64])]), Outcome::Mismatch).await;
     let silent = server(|mut stream| drop(stream.read_to_end(&mut Vec::new())));
     check(Load::tcp([silent]), Outcome::Timeout).await;
     check(Load::tcp([origin::Echo::start("echo").address()]), Outcome::Ok).await;
 }
 
 #[tokio::test]
-async fn every_way_in_which_a_request_fails_is_counted_as_what_it_is() {
+async fn each_kind_of_http_failure_is_classified_correctly() {
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     for load in [|to| Load::http([to], "/"), |to| Load::http_keep_alive([to], "/")] {
         check(load(closed), Outcome::Refused).await;
         check(load(server(reset)), Outcome::Reset).await;
-        check(load(answer("")), Outcome::Eof).await;
-        check(load(answer("HTTP/1.1 200 OK\r\ncontent-le")), Outcome::Eof).await;
-        check(load(answer("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nshort")), Outcome::Eof).await;
-        check(load(answer("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n9\r\nshort")), Outcome::Eof)
+        check(load(responding_with("")), Outcome::Eof).await;
+        check(load(responding_with("HTTP/1.1 200 OK\r\ncontent-le")), Outcome::Eof).await;
+        check(load(responding_with("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nshort")), Outcome::Eof).await;
+        check(
+            load(responding_with("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n9\r\nshort")),
+            Outcome::Eof,
+        )
+        .await;
+        check(load(responding_with("HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n")), Outcome::BadStatus)
             .await;
-        check(load(answer("HTTP/1.1 503 No\r\ncontent-length: 0\r\n\r\n")), Outcome::BadStatus).await;
-        check(load(answer("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")), Outcome::Mismatch).await;
-        check(load(answer("HTTP/1.1 200 OK\r\nx-token: 77\r\ncontent-length: 0\r\n\r\n")), Outcome::Mismatch)
-            .await;
-        check(load(answer("SSH-2.0-OpenSSH_9.2\r\n")), Outcome::Mismatch).await;
+        check(load(responding_with("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")), Outcome::Mismatch).await;
+        check(
+            load(responding_with("HTTP/1.1 200 OK\r\nx-token: 77\r\ncontent-length: 0\r\n\r\n")),
+            Outcome::Mismatch,
+        )
+        .await;
+        check(load(responding_with("SSH-2.0-OpenSSH_9.2\r\n")), Outcome::Mismatch).await;
         let silent = server(|mut stream| drop(stream.read_to_end(&mut Vec::new())));
         check(load(silent), Outcome::Timeout).await;
         check(load(origin::Http::start("http").address()), Outcome::Ok).await;
@@ -87,14 +94,14 @@ fn closing_origin(per_connection: usize, announce: bool) -> SocketAddr {
             let Some((_, token)) = request.split_once("x-token: ") else { return };
             let token = token.lines().next().unwrap();
             let close = if announce && served == per_connection { "connection: close\r\n" } else { "" };
-            let reply = format!("HTTP/1.1 200 OK\r\nx-token: {token}\r\n{close}content-length: 0\r\n\r\n");
-            stream.write_all(reply.as_bytes()).unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\nx-token: {token}\r\n{close}content-length: 0\r\n\r\n");
+            stream.write_all(response.as_bytes()).unwrap();
         }
     })
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_ends_between_two_requests_is_no_failure() {
+async fn closing_a_keep_alive_connection_between_requests_is_not_a_failure() {
     // Where the end is not announced, the pace leaves the client time to see it.
     for (announce, per_second) in [(true, 1_000), (false, 20)] {
         let address = closing_origin(2, announce);
@@ -106,11 +113,11 @@ async fn a_kept_connection_that_ends_between_two_requests_is_no_failure() {
 }
 
 #[tokio::test]
-async fn requests_on_a_kept_connection_share_it() {
+async fn keep_alive_requests_reuse_their_connection() {
     let origin = origin::Http::start("one");
     let report = Load::http_keep_alive([origin.address()], "/").clients(3).operations(300).run().await;
     report.assert_clean();
-    assert_eq!(report.answered_by()["one"], 300);
+    assert_eq!(report.responses_by_origin()["one"], 300);
     assert_eq!(origin.connections(), 3);
     let report = Load::http([origin.address()], "/").clients(3).operations(300).run().await;
     report.assert_clean();
@@ -118,7 +125,7 @@ async fn requests_on_a_kept_connection_share_it() {
 }
 
 #[tokio::test]
-async fn the_rate_is_kept_and_the_duration_ends_the_load() {
+async fn the_load_holds_its_rate_and_ends_after_its_duration() {
     let echo = origin::Echo::start("echo");
     let report = Load::tcp([echo.address()]).per_second(500).duration(Duration::from_secs(1)).run().await;
     report.assert_clean();
@@ -126,7 +133,7 @@ async fn the_rate_is_kept_and_the_duration_ends_the_load() {
 }
 
 #[tokio::test]
-async fn a_stopped_load_finishes_what_it_has_begun() {
+async fn a_stopped_load_finishes_its_in_flight_operations() {
     let origin = origin::Http::start("slow");
     let running = Load::http([origin.address()], "/slow?ms=200").clients(4).start();
     crate::poll::eventually("four requests arrive", Duration::from_secs(5), async || {

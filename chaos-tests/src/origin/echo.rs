@@ -11,7 +11,7 @@ use tokio::{
 
 use super::Server;
 
-const QUESTION: &[u8; 7] = b"whoami\n";
+const WHOAMI: &[u8; 7] = b"whoami\n";
 
 #[derive(Debug)]
 pub struct Echo {
@@ -39,29 +39,29 @@ impl Echo {
 }
 
 fn sessions(name: &str) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> + Send + use<> {
-    let answer: Arc<[u8]> = format!("{name}\n").into_bytes().into();
+    let response: Arc<[u8]> = format!("{name}\n").into_bytes().into();
     move |stream| {
-        let answer = answer.clone();
+        let response = response.clone();
         // An error is dropped: a client that cuts the connection counts that itself.
-        Box::pin(async move { drop(session(stream, &answer).await) })
+        Box::pin(async move { drop(session(stream, &response).await) })
     }
 }
 
-async fn session(mut stream: TcpStream, answer: &[u8]) -> io::Result<()> {
-    let mut head = [0; QUESTION.len()];
+async fn session(mut stream: TcpStream, response: &[u8]) -> io::Result<()> {
+    let mut head = [0; WHOAMI.len()];
     loop {
         let mut filled = 0;
-        while filled < head.len() && QUESTION.starts_with(&head[..filled]) {
+        while filled < head.len() && WHOAMI.starts_with(&head[..filled]) {
             match stream.read(&mut head[filled..]).await? {
                 0 => break,
                 read => filled += read,
             }
         }
-        if head[..filled] != *QUESTION {
+        if head[..filled] != *WHOAMI {
             stream.write_all(&head[..filled]).await?;
             break;
         }
-        stream.write_all(answer).await?;
+        stream.write_all(response).await?;
     }
     let (mut read, mut write) = stream.split();
     copy(&mut read, &mut write).await?;

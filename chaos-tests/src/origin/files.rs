@@ -54,15 +54,15 @@ fn sessions(root: Arc<Path>) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> + S
 }
 
 fn respond(root: &Path, path: &str) -> Response<Full<Bytes>> {
-    let mut reply = Response::new(Full::default());
+    let mut response = Response::new(Full::default());
     match read(root, path) {
         Ok((body, content_type)) => {
-            *reply.body_mut() = body.into();
-            reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            *response.body_mut() = body.into();
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
         }
-        Err(_) => *reply.status_mut() = StatusCode::NOT_FOUND,
+        Err(_) => *response.status_mut() = StatusCode::NOT_FOUND,
     }
-    reply
+    response
 }
 
 fn read(root: &Path, path: &str) -> io::Result<(Vec<u8>, &'static str)> {

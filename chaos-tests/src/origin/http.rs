@@ -45,7 +45,7 @@ use tokio::{
 use super::{Server, pattern::Pattern};
 
 /// Size of the pieces in which a body is sent, in bytes.
-const PIECE: u64 = 64 * 1024;
+const CHUNK_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug)]
 pub struct Http {
@@ -57,7 +57,7 @@ pub struct Http {
 struct State {
     name: HeaderValue,
     /// Status that every answer has; 0 = the server answers as it should.
-    failing: AtomicU16,
+    forced_status: AtomicU16,
     requests: AtomicU64,
     connections: AtomicU64,
 }
@@ -71,7 +71,7 @@ impl Http {
     pub fn start_at(name: &str, address: SocketAddr) -> io::Result<Self> {
         let state = Arc::new(State {
             name: HeaderValue::from_str(name).unwrap(),
-            failing: AtomicU16::new(0),
+            forced_status: AtomicU16::new(0),
             requests: AtomicU64::new(0),
             connections: AtomicU64::new(0),
         });
@@ -85,11 +85,11 @@ impl Http {
 
     /// Answers everything with this status from now on, `/healthz` too.
     pub fn fail_with(&self, status: StatusCode) {
-        self.state.failing.store(status.as_u16(), Ordering::Relaxed);
+        self.state.forced_status.store(status.as_u16(), Ordering::Relaxed);
     }
 
     pub fn recover(&self) {
-        self.state.failing.store(0, Ordering::Relaxed);
+        self.state.forced_status.store(0, Ordering::Relaxed);
     }
 
     /// Number of requests received so far, health checks included.
@@ -109,7 +109,7 @@ fn sessions(state: Arc<State>) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> +
         let state = state.clone();
         Box::pin(async move {
             let (upgraded, mut upgrades) = tokio::sync::mpsc::channel(1);
-            let service = service_fn(|request| answer(request, &state, &upgraded));
+            let service = service_fn(|request| handle_request(request, &state, &upgraded));
             let connection = http1::Builder::new()
                 .half_close(true)
                 .serve_connection(TokioIo::new(stream), service)
@@ -123,67 +123,67 @@ fn sessions(state: Arc<State>) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> +
     }
 }
 
-type Reply = Response<BoxBody<Bytes, Infallible>>;
+type BoxResponse = Response<BoxBody<Bytes, Infallible>>;
 
-async fn answer(
+async fn handle_request(
     mut request: Request<Incoming>,
     state: &State,
     upgraded: &tokio::sync::mpsc::Sender<hyper::upgrade::OnUpgrade>,
-) -> Result<Reply, hyper::Error> {
+) -> Result<BoxResponse, hyper::Error> {
     state.requests.fetch_add(1, Ordering::Relaxed);
     let token = request.headers().get("x-token").cloned();
-    let mut reply = match request.headers().get(UPGRADE).cloned() {
+    let mut response = match request.headers().get(UPGRADE).cloned() {
         Some(protocol) => {
             drop(upgraded.try_send(hyper::upgrade::on(&mut request)));
-            switch(protocol)
+            switching_protocols(protocol)
         }
         None => respond(request, state).await?,
     };
-    reply.headers_mut().insert("x-target", state.name.clone());
+    response.headers_mut().insert("x-target", state.name.clone());
     if let Some(token) = token {
-        reply.headers_mut().insert("x-token", token);
+        response.headers_mut().insert("x-token", token);
     }
-    Ok(reply)
+    Ok(response)
 }
 
-async fn respond(request: Request<Incoming>, state: &State) -> Result<Reply, hyper::Error> {
+async fn respond(request: Request<Incoming>, state: &State) -> Result<BoxResponse, hyper::Error> {
     let path = request.uri().path().to_owned();
-    let failing = state.failing.load(Ordering::Relaxed);
-    if failing != 0 {
-        let mut reply = text("failing as told\n".to_owned());
-        *reply.status_mut() = StatusCode::from_u16(failing).expect("a status was stored");
-        return Ok(reply);
+    let forced_status = state.forced_status.load(Ordering::Relaxed);
+    if forced_status != 0 {
+        let mut response = text("failing as told\n".to_owned());
+        *response.status_mut() = StatusCode::from_u16(forced_status).expect("a status was stored");
+        return Ok(response);
     }
     if let Some(count) = path.strip_prefix("/bytes/").and_then(|count| count.parse().ok()) {
-        return Ok(Response::new(PatternBody { left: count, pattern: Pattern::default() }.boxed()));
+        return Ok(Response::new(PatternBody { remaining: count, pattern: Pattern::default() }.boxed()));
     }
     if path == "/slow" {
         let ms = request.uri().query().and_then(|query| query.strip_prefix("ms=")?.parse().ok());
         tokio::time::sleep(Duration::from_millis(ms.unwrap_or(1_000))).await;
     }
     if path == "/fields" {
-        let fields = request
+        let headers = request
             .headers()
             .iter()
             .map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap_or("?")));
-        return Ok(text(fields.collect()));
+        return Ok(text(headers.collect()));
     }
     if path == "/upload" && request.method() == Method::POST {
-        return sink(request.into_body()).await;
+        return verify_upload(request.into_body()).await;
     }
     Ok(text(format!("{}\n", state.name.to_str().expect("it was a str"))))
 }
 
-fn text(text: String) -> Reply {
+fn text(text: String) -> BoxResponse {
     Response::new(Full::from(text).boxed())
 }
 
-fn switch(protocol: HeaderValue) -> Reply {
-    let mut reply = text(String::new());
-    *reply.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    reply.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    reply.headers_mut().insert(UPGRADE, protocol);
-    reply
+fn switching_protocols(protocol: HeaderValue) -> BoxResponse {
+    let mut response = text(String::new());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(UPGRADE, protocol);
+    response
 }
 
 async fn echo(upgrade: hyper::upgrade::OnUpgrade) {
@@ -194,16 +194,16 @@ async fn echo(upgrade: hyper::upgrade::OnUpgrade) {
     }
 }
 
-async fn sink(mut body: Incoming) -> Result<Reply, hyper::Error> {
+async fn verify_upload(mut body: Incoming) -> Result<BoxResponse, hyper::Error> {
     let mut pattern = Pattern::default();
     let mut crc = crc32fast::Hasher::new();
     while let Some(frame) = body.frame().await {
-        let Ok(piece) = frame?.into_data() else { continue };
-        crc.update(&piece);
-        if let Err(position) = pattern.check(&piece) {
-            let mut reply = text(format!("byte {position} is wrong\n"));
-            *reply.status_mut() = StatusCode::BAD_REQUEST;
-            return Ok(reply);
+        let Ok(chunk) = frame?.into_data() else { continue };
+        crc.update(&chunk);
+        if let Err(position) = pattern.check(&chunk) {
+            let mut response = text(format!("byte {position} is wrong\n"));
+            *response.status_mut() = StatusCode::BAD_REQUEST;
+            return Ok(response);
         }
     }
     Ok(text(format!("{} {:08x}\n", pattern.position(), crc.finalize())))
@@ -211,7 +211,7 @@ async fn sink(mut body: Incoming) -> Result<Reply, hyper::Error> {
 
 /// `left` bytes of the pattern, with their number announced.
 struct PatternBody {
-    left: u64,
+    remaining: u64,
     pattern: Pattern,
 }
 
@@ -223,20 +223,20 @@ impl Body for PatternBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Poll::Ready(None);
         }
-        let max = self.left.min(PIECE);
-        let piece = Bytes::copy_from_slice(self.pattern.next(max));
-        self.left -= piece.len() as u64;
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        let max = self.remaining.min(CHUNK_BYTES);
+        let chunk = Bytes::copy_from_slice(self.pattern.next(max));
+        self.remaining -= chunk.len() as u64;
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining)
     }
 }

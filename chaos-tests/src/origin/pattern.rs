@@ -31,9 +31,9 @@ impl Pattern {
 
     /// The next bytes, at most `max` of them; never empty unless `max` is 0.
     pub fn next(&mut self, max: u64) -> &[u8] {
-        let piece = self.peek(usize::try_from(max).unwrap_or(usize::MAX));
-        self.position += (piece.end - piece.start) as u64;
-        &self.period[piece]
+        let chunk = self.peek(usize::try_from(max).unwrap_or(usize::MAX));
+        self.position += (chunk.end - chunk.start) as u64;
+        &self.period[chunk]
     }
 
     /// Compares the next bytes of a stream with the pattern. The error is the position of the first byte that is wrong.
@@ -71,19 +71,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_yielded_is_right_however_it_is_cut() {
+    fn generated_bytes_pass_the_check_with_any_chunk_size() {
         let bytes = bytes(200_000);
         for size in [1, 1_000, 65_521, 65_536, 200_000] {
             let mut pattern = Pattern::default();
-            for piece in bytes.chunks(size) {
-                assert_eq!(pattern.check(piece), Ok(()));
+            for chunk in bytes.chunks(size) {
+                assert_eq!(pattern.check(chunk), Ok(()));
             }
             assert_eq!(pattern.position(), 200_000);
         }
     }
 
     #[test]
-    fn a_missing_doubled_or_changed_piece_is_found_where_it_is() {
+    fn a_missing_duplicated_or_modified_chunk_is_detected_at_its_position() {
         let right = bytes(200_000);
         let cases = [
             [&right[..70_000], &right[86_384..]].concat(),

@@ -12,20 +12,20 @@ async fn exchange(address: SocketAddr, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request).await.unwrap();
     stream.shutdown().await.unwrap();
-    let mut answer = Vec::new();
-    timeout(Duration::from_secs(10), stream.read_to_end(&mut answer)).await.unwrap().unwrap();
-    answer
+    let mut response = Vec::new();
+    timeout(Duration::from_secs(10), stream.read_to_end(&mut response)).await.unwrap().unwrap();
+    response
 }
 
 async fn get(address: SocketAddr, path: &str) -> (String, Vec<u8>) {
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\nx-token: 7\r\n\r\n");
-    let answer = exchange(address, request.as_bytes()).await;
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n").unwrap() + 4;
-    (String::from_utf8(answer[..end].to_vec()).unwrap(), answer[end..].to_vec())
+    let response = exchange(address, request.as_bytes()).await;
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap() + 4;
+    (String::from_utf8(response[..end].to_vec()).unwrap(), response[end..].to_vec())
 }
 
 #[tokio::test]
-async fn an_echo_says_its_name_when_asked_and_echoes_the_rest() {
+async fn an_echo_origin_responds_to_whoami_with_its_name_and_echoes_the_rest() {
     let echo = Echo::start("e1");
     for (sent, received) in [
         ("whoami\n", "e1\n"),
@@ -40,7 +40,7 @@ async fn an_echo_says_its_name_when_asked_and_echoes_the_rest() {
 }
 
 #[tokio::test]
-async fn an_http_origin_names_itself_and_the_request() {
+async fn an_http_origin_returns_its_name_and_the_request_token() {
     let http = Http::start("h1");
     let (head, body) = get(http.address(), "/").await;
     assert!(
@@ -57,7 +57,7 @@ async fn an_http_origin_names_itself_and_the_request() {
 }
 
 #[tokio::test]
-async fn an_http_origin_streams_bytes_down_and_checks_bytes_that_come_up() {
+async fn an_http_origin_streams_downloads_and_verifies_uploads() {
     let http = Http::start("h1");
     let (head, body) = get(http.address(), "/bytes/300000").await;
     assert!(head.contains("content-length: 300000"), "{head}");
@@ -100,7 +100,7 @@ async fn an_upgraded_connection_is_an_echo() {
 }
 
 #[tokio::test]
-async fn a_served_directory_can_be_fetched_as_a_whole() {
+async fn a_served_directory_can_be_fetched_recursively() {
     let Some(wget) = crate::peers::program("wget") else { return };
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(root.path().join("deep/deeper")).unwrap();
@@ -114,8 +114,8 @@ async fn a_served_directory_can_be_fetched_as_a_whole() {
     let status =
         command.arg(format!("http://{}/", files.address())).current_dir(fetched.path()).status().unwrap();
     assert!(status.success());
-    let same = Command::new("diff").arg("-r").args([root.path(), fetched.path()]).output().unwrap();
-    assert!(same.status.success(), "{}", String::from_utf8_lossy(&same.stdout));
+    let diff = Command::new("diff").arg("-r").args([root.path(), fetched.path()]).output().unwrap();
+    assert!(diff.status.success(), "{}", String::from_utf8_lossy(&diff.stdout));
     assert!(get(files.address(), "/../etc/passwd").await.0.starts_with("HTTP/1.1 404"));
 }
 

@@ -8,12 +8,12 @@ use std::{
 
 /// A wall clock that is wrong, for one node or for several.
 #[derive(Clone, Debug)]
-pub struct WrongClock {
+pub struct SkewedClock {
     library: PathBuf,
-    ahead: PathBuf,
+    offset_file: PathBuf,
 }
 
-impl WrongClock {
+impl SkewedClock {
     /// Makes a clock that is so many seconds ahead. `name` is the name of its files in `directory`. The clock is a
     /// library, compiled by the `cc` that Rust links with.
     pub fn new(directory: &Path, name: &str, seconds: i64) -> Self {
@@ -23,7 +23,7 @@ impl WrongClock {
         let compiled =
             Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status().unwrap();
         assert!(compiled.success(), "cc does not compile {}", source.display());
-        let clock = Self { library, ahead: directory.join(name) };
+        let clock = Self { library, offset_file: directory.join(name) };
         clock.set(seconds);
         clock
     }
@@ -31,13 +31,13 @@ impl WrongClock {
     /// Sets how many seconds the clock is ahead from now on; a negative number is behind.
     pub fn set(&self, seconds: i64) {
         // The file is replaced and not rewritten, because a node may read it at any moment.
-        let next = self.ahead.with_extension("next");
+        let next = self.offset_file.with_extension("next");
         fs::write(&next, seconds.to_string()).unwrap();
-        fs::rename(next, &self.ahead).unwrap();
+        fs::rename(next, &self.offset_file).unwrap();
     }
 
     /// Environment variables that give a program this clock.
     pub fn environment(&self) -> [(&'static str, &Path); 2] {
-        [("LD_PRELOAD", &self.library), ("CLOCK_AHEAD", &self.ahead)]
+        [("LD_PRELOAD", &self.library), ("CLOCK_AHEAD", &self.offset_file)]
     }
 }

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 /// How long a command may run before its test fails. No command of the tests takes as long.
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
 pub struct Output {
@@ -22,13 +22,13 @@ pub struct Output {
 
 impl Output {
     /// Fails the test, with all that was said, unless the exit code is this one.
-    pub fn exits(self, code: i32) -> Self {
+    pub fn assert_exit(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         self
     }
 
     /// Fails the test unless the text is on stdout or stderr.
-    pub fn says(self, text: &str) -> Self {
+    pub fn assert_contains(self, text: &str) -> Self {
         assert!(self.stdout.contains(text) || self.stderr.contains(text), "`{text}` is not said: {self}");
         self
     }
@@ -62,7 +62,7 @@ impl Cli {
     }
 
     /// Starts a command that goes on, and returns what it prints line by line. It ends when it is dropped.
-    pub fn follow(&self, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
+    pub fn spawn(&self, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
         let mut child = self.command(arguments).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         (child, lines)
@@ -89,17 +89,17 @@ impl Cli {
         let arguments: Vec<_> = arguments.into_iter().collect();
         let child = self.command(&arguments).stderr(Stdio::piped()).spawn().unwrap();
         let command = arguments.join(" ");
-        match timeout(LIMIT, child.wait_with_output()).await {
-            Ok(ended) => {
-                let ended = ended.unwrap();
+        match timeout(TIMEOUT, child.wait_with_output()).await {
+            Ok(output) => {
+                let output = output.unwrap();
                 Output {
                     command,
-                    code: ended.status.code(),
-                    stdout: String::from_utf8(ended.stdout).unwrap(),
-                    stderr: String::from_utf8(ended.stderr).unwrap(),
+                    code: output.status.code(),
+                    stdout: String::from_utf8(output.stdout).unwrap(),
+                    stderr: String::from_utf8(output.stderr).unwrap(),
                 }
             }
-            Err(_) => panic!("`flotilla {command}` did not end within {LIMIT:?}"),
+            Err(_) => panic!("`flotilla {command}` did not end within {TIMEOUT:?}"),
         }
     }
 }

@@ -13,7 +13,7 @@ use nix::{
 };
 use tokio::net::TcpStream;
 
-use super::{SOON, WrongClock};
+use super::{SOON, SkewedClock};
 use crate::poll::eventually;
 
 const CLUSTER_PORT: u16 = 7400;
@@ -42,11 +42,11 @@ pub struct NodeSettings {
     /// `[raft] heartbeat` in the node file, in milliseconds. Elections begin after three of them.
     pub heartbeat_ms: u32,
     /// Wall clock of the node; `None` = that of the machine.
-    pub clock: Option<WrongClock>,
+    pub clock: Option<SkewedClock>,
     /// Further sections of the node file.
-    pub more: String,
+    pub extra_config: String,
     /// Further lines of `[admin]`.
-    pub admin: String,
+    pub extra_admin_config: String,
     pub log_level: String,
     /// Environment variables of the node's process.
     pub environment: Vec<(String, String)>,
@@ -68,8 +68,8 @@ impl Default for NodeSettings {
             lost_after: "1m".to_owned(),
             heartbeat_ms: 100,
             clock: None,
-            more: String::new(),
-            admin: String::new(),
+            extra_config: String::new(),
+            extra_admin_config: String::new(),
             log_level: "info".to_owned(),
             environment: Vec::new(),
             program: None,
@@ -158,13 +158,13 @@ impl Node {
     /// Starts a process that is expected to end by itself, and waits for that.
     pub async fn start_and_fail(&mut self) -> ExitStatus {
         self.spawn();
-        self.ended().await
+        self.wait_for_exit().await
     }
 
     fn spawn(&mut self) {
         assert!(self.process.is_none(), "{} runs already", self.name);
         let file = self.directory.join("node.toml");
-        fs::write(&file, self.file()).unwrap();
+        fs::write(&file, self.config_toml()).unwrap();
         let log = OpenOptions::new().create(true).append(true).open(self.log_path()).unwrap();
         let program = self.settings.program.as_ref().unwrap_or(&self.program);
         let mut command = match &self.settings.namespace {
@@ -176,7 +176,7 @@ impl Node {
             }
             None => Command::new(program),
         };
-        let clock = self.settings.clock.iter().flat_map(WrongClock::environment);
+        let clock = self.settings.clock.iter().flat_map(SkewedClock::environment);
         let child = command
             .envs(clock)
             .envs(flotilla_panics::child_environment())
@@ -192,16 +192,27 @@ impl Node {
         self.process = Some(child);
     }
 
-    fn file(&self) -> String {
+    fn config_toml(&self) -> String {
         let Self {
             name,
             address,
-            settings: NodeSettings { region, zone, join, drain, lost_after, log_level, more, admin, .. },
+            settings:
+                NodeSettings {
+                    region,
+                    zone,
+                    join,
+                    drain,
+                    lost_after,
+                    log_level,
+                    extra_config,
+                    extra_admin_config,
+                    ..
+                },
             ..
         } = self;
         let traffic = self.traffic_address();
         let join: Vec<_> = join.iter().map(SocketAddr::to_string).collect();
-        let token = settings_token(&self.settings);
+        let token = token_file_setting(&self.settings);
         let data_dir = self.data_dir();
         // By default a fifth of what nodes have, in proportion, so that a test does not wait for elections.
         let heartbeat = self.settings.heartbeat_ms;
@@ -216,7 +227,7 @@ listen = "{address}:{CLUSTER_PORT}"
 lost_after = "{lost_after}"
 [admin]
 listen = "{address}:{ADMIN_PORT}"
-{admin}
+{extra_admin_config}
 [join]
 addresses = {join:?}
 {token}
@@ -230,7 +241,7 @@ election_max = "{}ms"
 [log]
 level = "{log_level}"
 format = "text"
-{more}
+{extra_config}
 "#,
             3 * heartbeat,
             6 * heartbeat
@@ -238,12 +249,12 @@ format = "text"
     }
 
     /// True once the process has ended by itself; it may be started again then.
-    pub fn has_died(&mut self) -> bool {
-        let died = self.process.as_mut().is_some_and(|child| child.try_wait().unwrap().is_some());
-        if died {
+    pub fn has_exited(&mut self) -> bool {
+        let exited = self.process.as_mut().is_some_and(|child| child.try_wait().unwrap().is_some());
+        if exited {
             self.process = None;
         }
-        died
+        exited
     }
 
     /// Kills the process at once, as when the power fails.
@@ -269,7 +280,7 @@ format = "text"
     }
 
     /// Waits until the process has ended by itself, or by a signal sent before.
-    pub async fn ended(&mut self) -> ExitStatus {
+    pub async fn wait_for_exit(&mut self) -> ExitStatus {
         let child = self.process.as_mut().expect("the node runs");
         let status = eventually(&format!("{} ends", self.name), SOON, async || {
             child.try_wait().unwrap().ok_or("it runs")
@@ -282,7 +293,7 @@ format = "text"
     /// Sends SIGTERM and waits for the end of the process.
     pub async fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::SIGTERM);
-        self.ended().await
+        self.wait_for_exit().await
     }
 
     /// Gives the node another address, from its next start on.
@@ -327,7 +338,7 @@ format = "text"
     }
 }
 
-fn settings_token(settings: &NodeSettings) -> String {
+fn token_file_setting(settings: &NodeSettings) -> String {
     settings.token_file.as_ref().map(|path| format!("token_file = {path:?}")).unwrap_or_default()
 }
 

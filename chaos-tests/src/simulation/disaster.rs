@@ -10,64 +10,64 @@ use flotilla_spec::{AppName, AppSpec};
 use tokio::time::Instant;
 
 use super::{
-    disk::{Disk, Kept},
-    history::{History, Outcome},
-    machine::{FIRST, Ground, Machine, Start},
+    disk::{Disk, DurableState},
+    history::{History, RunSummary},
+    machine::{Environment, FIRST_NODE, Machine, StartMode},
     network::{Host, Network},
     random::Random,
 };
 
 const STEP: Duration = Duration::from_millis(100);
 /// Replicas that run and reach each other may differ for so long before one of them raises an alarm.
-const NOTICED_WITHIN: Duration = Duration::from_secs(10);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the cluster gets to become one again, once all machines run and reach each other.
-const HEALED_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What belongs to a machine beside its current store.
 #[derive(Default)]
-struct Records {
+struct MachineRecords {
     /// An older state of the disk, with the ids that the node had then.
-    snapshot: Option<(Kept, ClusterId, NodeId)>,
+    snapshot: Option<(DurableState, ClusterId, NodeId)>,
     /// Stores that were set aside; `lost-1` is the first.
-    set_aside: Vec<Kept>,
+    archived: Vec<DurableState>,
     /// The cluster that the node waits to be admitted to.
     rejoining: Option<(ClusterId, Rejoining)>,
 }
 
 struct Disaster {
-    ground: Ground,
+    env: Environment,
     machines: Vec<Machine>,
-    records: Vec<Records>,
+    records: Vec<MachineRecords>,
     /// Acknowledged writes, each of which has made an app, that must be in the fleet in the end or under an alarm.
-    accountable: BTreeSet<AppName>,
+    acknowledged: BTreeSet<AppName>,
     /// Those of them that must be in the fleet.
     protected: BTreeSet<AppName>,
     is_partitioned: bool,
     /// Since when two replicas have differed without an alarm.
-    unnoticed_since: Option<Instant>,
+    undetected_since: Option<Instant>,
     sequence: u64,
 }
 
 /// Panics with what went wrong. `told`: what happens goes to stderr.
-pub async fn run(seed: u64, told: bool) -> Outcome {
+pub async fn run(seed: u64, verbose: bool) -> RunSummary {
     let random = Random::new(seed);
-    let ground = Ground {
+    let env = Environment {
         random: random.clone(),
-        history: History::forking(told),
+        history: History::forking(verbose),
         network: Network::new(random.clone()),
-        began: Instant::now(),
+        started_at: Instant::now(),
     };
     let mut run = Disaster {
-        ground,
+        env,
         machines: Vec::new(),
         records: Vec::new(),
-        accountable: BTreeSet::new(),
+        acknowledged: BTreeSet::new(),
         protected: BTreeSet::new(),
         is_partitioned: false,
-        unnoticed_since: None,
+        undetected_since: None,
         sequence: 0,
     };
-    run.form(random.pick(&[3, 3, 5])).await;
+    run.form_cluster(random.pick(&[3, 3, 5])).await;
     match seed % 8 {
         0 => run.corrupt_a_replica().await,
         1..4 => run.recover_in_a_partition().await,
@@ -75,96 +75,96 @@ pub async fn run(seed: u64, told: bool) -> Outcome {
     }
     run.heal().await;
     run.check_writes();
-    run.ground.history.outcome()
+    run.env.history.summary()
 }
 
 impl Disaster {
-    async fn form(&mut self, size: usize) {
+    async fn form_cluster(&mut self, size: usize) {
         for number in (1..).take(size) {
-            let machine = Machine::new(&self.ground, format!("n{number}"), number, FIRST);
+            let machine = Machine::new(&self.env, format!("n{number}"), number, FIRST_NODE);
             self.machines.push(Machine { host: Host(number), ..machine });
-            self.records.push(Records::default());
+            self.records.push(MachineRecords::default());
         }
-        self.machines[0].start(&self.ground, Start::Unchecked).await;
+        self.machines[0].start(&self.env, StartMode::Unchecked).await;
         while self.members().iter().all(|member| member.fleet().cluster.controller.term == 0) {
-            self.pass(STEP).await;
+            self.step(STEP).await;
         }
-        for which in 1..size {
-            while !self.join(which, self.members()[0].clone(), None).await {}
+        for index in 1..size {
+            while !self.join(index, self.members()[0].clone(), None).await {}
         }
-        self.live(Duration::from_secs(5)).await;
+        self.run_for(Duration::from_secs(5)).await;
     }
 
     /// Snapshots of different ages are taken. Most machines are put back to theirs, and start in any order.
     async fn restore_disks(&mut self) {
-        let random = self.ground.random.clone();
-        let (size, takes) = (self.machines.len(), random.pick(&[15, 50]));
+        let random = self.env.random.clone();
+        let (size, snapshot_percent) = (self.machines.len(), random.pick(&[15, 50]));
         for round in 0..6 {
-            for which in (0..size).filter(|_| round == 0 || random.chance(takes)) {
-                let machine = &self.machines[which];
-                self.records[which].snapshot =
+            for index in (0..size).filter(|_| round == 0 || random.chance(snapshot_percent)) {
+                let machine = &self.machines[index];
+                self.records[index].snapshot =
                     Some((machine.disk.copy(), machine.cluster.clone(), machine.node));
             }
             if random.chance(25) {
-                self.restart(self.any(), random.within(6_000)).await;
+                self.restart(self.random_machine(), random.duration_up_to(6_000)).await;
             }
             self.write().await;
-            self.live(random.within(1_500)).await;
+            self.run_for(random.duration_up_to(1_500)).await;
         }
         let restored: Vec<usize> = (0..size).filter(|_| random.chance(75)).collect();
-        for &which in &restored {
-            self.machines[which].crash(&self.ground).await;
-            let machine = &mut self.machines[which];
-            let (kept, cluster, node) = self.records[which].snapshot.take().unwrap();
-            self.ground.history.tell(&format!("{} is put back to {}", machine.name, kept.reached()));
-            machine.disk.put_back(kept);
+        for &index in &restored {
+            self.machines[index].crash(&self.env).await;
+            let machine = &mut self.machines[index];
+            let (stored, cluster, node) = self.records[index].snapshot.take().unwrap();
+            self.env.history.log(&format!("{} is put back to {}", machine.name, stored.last_index()));
+            machine.disk.restore(stored);
             (machine.cluster, machine.node) = (cluster, node);
         }
-        for which in (0..size).filter(|_| random.chance(50)) {
-            self.machines[which].crash(&self.ground).await;
+        for index in (0..size).filter(|_| random.chance(50)) {
+            self.machines[index].crash(&self.env).await;
         }
         // What no disk knows to be committed any more, the restore itself has destroyed.
         let fleets: Vec<_> =
             self.machines.iter().map(|machine| machine.disk.copy().committed_fleet()).collect();
-        self.accountable.retain(|app| fleets.iter().any(|fleet| fleet.apps.contains_key(app)));
+        self.acknowledged.retain(|app| fleets.iter().any(|fleet| fleet.apps.contains_key(app)));
         if random.chance(30) {
-            self.partition([self.machines[self.any()].host].into());
+            self.partition([self.machines[self.random_machine()].host].into());
         }
         for _ in 0..2 * size {
-            self.start(self.any()).await;
-            self.live(random.within(5_000)).await;
+            self.start(self.random_machine()).await;
+            self.run_for(random.duration_up_to(5_000)).await;
             self.write().await;
         }
     }
 
     /// One machine is cut off and recovered. Both sides take writes, and nodes restart before and after they meet again.
     async fn recover_in_a_partition(&mut self) {
-        let random = self.ground.random.clone();
+        let random = self.env.random.clone();
         self.write().await;
-        let alone = self.any();
-        self.partition([self.machines[alone].host].into());
-        self.live(Duration::from_secs(6)).await;
+        let isolated = self.random_machine();
+        self.partition([self.machines[isolated].host].into());
+        self.run_for(Duration::from_secs(6)).await;
         if random.chance(50) {
             self.write().await;
         }
-        let original = self.machines[alone].cluster.clone();
-        self.recover(alone).await;
+        let original = self.machines[isolated].cluster.clone();
+        self.recover(isolated).await;
         let heals_at = random.below(5);
         for round in 0..6 {
             if round == heals_at {
                 self.partition(BTreeSet::new());
             }
-            self.live(random.within(4_000)).await;
+            self.run_for(random.duration_up_to(4_000)).await;
             if random.chance(60)
                 && let Some((app, cluster)) = self.write().await
                 && cluster == original
             {
                 self.protected.insert(app);
                 // The followers learn that it is committed.
-                self.live(Duration::from_secs(1)).await;
+                self.run_for(Duration::from_secs(1)).await;
             }
             if random.chance(40) {
-                self.restart(self.any(), random.within(12_000)).await;
+                self.restart(self.random_machine(), random.duration_up_to(12_000)).await;
             }
         }
     }
@@ -172,43 +172,43 @@ impl Disaster {
     /// One replica has another state than its log leads to. It may be the one that is elected next.
     async fn corrupt_a_replica(&mut self) {
         self.write().await;
-        self.live(Duration::from_secs(1)).await;
-        let corrupt = self.any();
+        self.run_for(Duration::from_secs(1)).await;
+        let corrupt = self.random_machine();
         for machine in &mut self.machines {
-            machine.crash(&self.ground).await;
+            machine.crash(&self.env).await;
         }
-        self.machines[corrupt].disk.change(Kept::corrupt);
-        for which in 0..self.machines.len() {
-            self.start(which).await;
+        self.machines[corrupt].disk.update(DurableState::corrupt);
+        for index in 0..self.machines.len() {
+            self.start(index).await;
         }
-        assert!(self.becomes_one().await, "the replicas still differ");
+        assert!(self.converges().await, "the replicas still differ");
         let fleet = self.members()[0].fleet();
-        let blamed: Vec<_> = fleet.recovery.alarms.values().map(|alarm| &alarm.node).collect();
-        assert_eq!((blamed, &*fleet.cluster.name), (vec![&self.machines[corrupt].name], "sim"));
+        let alarmed_nodes: Vec<_> = fleet.recovery.alarms.values().map(|alarm| &alarm.node).collect();
+        assert_eq!((alarmed_nodes, &*fleet.cluster.name), (vec![&self.machines[corrupt].name], "sim"));
     }
 
     /// All machines run and reach each other. If that does not end the alarm, an operator does what it says.
     async fn heal(&mut self) {
         self.partition(BTreeSet::new());
-        for which in 0..self.machines.len() {
-            self.start(which).await;
+        for index in 0..self.machines.len() {
+            self.start(index).await;
         }
-        if self.becomes_one().await {
+        if self.converges().await {
             return;
         }
         let alarms: Vec<_> = self.members().iter().flat_map(|member| member.alarms()).collect();
-        let names_recover = alarms.iter().any(|alarm| alarm.message.contains("cluster recover"));
-        assert!(names_recover, "the cluster stays split, and no alarm says to recover it: {alarms:?}");
-        let running = (0..self.machines.len()).filter(|which| self.machines[*which].process.is_some());
-        let newest = running.max_by_key(|which| self.machines[*which].disk.copy().reached()).unwrap();
+        let suggests_recovery = alarms.iter().any(|alarm| alarm.message.contains("cluster recover"));
+        assert!(suggests_recovery, "the cluster stays split, and no alarm says to recover it: {alarms:?}");
+        let running = (0..self.machines.len()).filter(|index| self.machines[*index].process.is_some());
+        let newest = running.max_by_key(|index| self.machines[*index].disk.copy().last_index()).unwrap();
         self.recover(newest).await;
-        assert!(self.becomes_one().await, "the cluster stays split after a recovery");
+        assert!(self.converges().await, "the cluster stays split after a recovery");
     }
 
-    async fn becomes_one(&mut self) -> bool {
-        let deadline = Instant::now() + HEALED_WITHIN;
+    async fn converges(&mut self) -> bool {
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         while Instant::now() < deadline {
-            self.live(Duration::from_secs(1)).await;
+            self.run_for(Duration::from_secs(1)).await;
             let members = self.members();
             let digests: BTreeSet<_> = members.iter().map(|member| member.fleet().state_digest()).collect();
             let is_settled = |member: &Arc<Member>| member.alarms().iter().all(|alarm| alarm.id != 0);
@@ -227,16 +227,16 @@ impl Disaster {
     fn check_writes(&self) {
         let fleet = self.members()[0].fleet();
         let lost_in = |node: &str, store: &str| {
-            let which = self.machines.iter().position(|machine| machine.name == node).unwrap();
+            let index = self.machines.iter().position(|machine| machine.name == node).unwrap();
             let number: usize = store.strip_prefix("lost-").unwrap().parse().unwrap();
-            self.records[which].set_aside[number - 1].whole_fleet().lost_changes(&fleet).specs
+            self.records[index].archived[number - 1].latest_fleet().lost_changes(&fleet).specs
         };
         let alarms = fleet.recovery.alarms.values();
         let reported: BTreeSet<AppName> = alarms
             .flat_map(|alarm| lost_in(&alarm.node, &alarm.store))
             .map(|spec| spec.name.clone())
             .collect();
-        for app in self.accountable.iter().filter(|app| !fleet.apps.contains_key(*app)) {
+        for app in self.acknowledged.iter().filter(|app| !fleet.apps.contains_key(*app)) {
             assert!(reported.contains(app), "{app} was acknowledged, and is lost without an alarm");
             assert!(
                 !self.protected.contains(app),
@@ -255,74 +255,74 @@ impl Disaster {
             format!(r#"{{"name":"w{number}","listen":[{}],"targets":["10.0.0.1:80"]}}"#, 1_000 + number);
         let spec = AppSpec::from_json(json.as_bytes()).unwrap();
         let (app, cluster) = (spec.name.clone(), leader.identity().cluster.clone());
-        let answer = self.propose(&leader, leader.place(spec)).await;
-        self.ground.history.tell(&format!(
+        let response = self.propose(&leader, leader.place(spec)).await;
+        self.env.history.log(&format!(
             "apply {app} at node {} of {cluster}: {}",
             leader.me(),
-            answer.is_some()
+            response.is_some()
         ));
-        answer?;
-        self.ground.history.acknowledge("operator", number, 0);
-        self.accountable.insert(app.clone());
+        response?;
+        self.env.history.acknowledge("operator", number, 0);
+        self.acknowledged.insert(app.clone());
         Some((app, cluster))
     }
 
     async fn propose(&mut self, leader: &Member, change: Change) -> Option<Reply> {
         self.sequence += 1;
         let request = RequestId { client: "operator".to_owned(), sequence: self.sequence };
-        self.during(leader.propose(request, change)).await?.ok()
+        self.step_until(leader.propose(request, change)).await?.ok()
     }
 
-    async fn recover(&mut self, which: usize) {
-        let machine = &mut self.machines[which];
-        self.ground.history.tell(&format!("{} is recovered", machine.name));
-        machine.crash(&self.ground).await;
+    async fn recover(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        self.env.history.log(&format!("{} is recovered", machine.name));
+        machine.crash(&self.env).await;
         machine.cluster = ClusterId(format!("{}r", machine.cluster));
-        let kept = machine.disk.copy();
-        machine.disk.put_back(kept.recovered(&machine.identity(), self.ground.now()));
-        self.records[which].set_aside.push(kept);
-        machine.start(&self.ground, Start::Unchecked).await;
+        let stored = machine.disk.copy();
+        machine.disk.restore(stored.recovered(&machine.identity(), self.env.now()));
+        self.records[index].archived.push(stored);
+        machine.start(&self.env, StartMode::Unchecked).await;
     }
 
-    async fn restart(&mut self, which: usize, after: Duration) {
-        self.machines[which].crash(&self.ground).await;
-        self.live(after).await;
-        self.start(which).await;
+    async fn restart(&mut self, index: usize, after: Duration) {
+        self.machines[index].crash(&self.env).await;
+        self.run_for(after).await;
+        self.start(index).await;
     }
 
     /// Starts the node, unless it runs or waits to be admitted.
-    async fn start(&mut self, which: usize) {
-        if self.machines[which].process.is_some() || self.records[which].rejoining.is_some() {
+    async fn start(&mut self, index: usize) {
+        if self.machines[index].process.is_some() || self.records[index].rejoining.is_some() {
             return;
         }
         let seeds = self.machines.iter().map(|machine| format!("{}:7400", machine.name)).collect();
-        let (ground, mut machine) = (self.ground.clone(), self.machines.remove(which));
-        let verdict = self.during(machine.start(&ground, Start::Checked(seeds))).await;
-        self.machines.insert(which, machine);
+        let (env, mut machine) = (self.env.clone(), self.machines.remove(index));
+        let verdict = self.step_until(machine.start(&env, StartMode::Checked(seeds))).await;
+        self.machines.insert(index, machine);
         if let Some(verdict) = verdict {
-            self.set_aside(which, verdict).await;
+            self.archive_store(index, verdict).await;
         }
     }
 
-    async fn set_aside(&mut self, which: usize, verdict: Verdict) {
-        let (machine, records) = (&mut self.machines[which], &mut self.records[which]);
-        self.ground.history.tell(&format!("{}: {verdict:?}", machine.name));
+    async fn archive_store(&mut self, index: usize, verdict: Verdict) {
+        let (machine, records) = (&mut self.machines[index], &mut self.records[index]);
+        self.env.history.log(&format!("{}: {verdict:?}", machine.name));
         let Verdict::Rejoin { cluster, has_diverged } = verdict else {
             panic!("{}: {verdict:?}", machine.name)
         };
-        machine.crash(&self.ground).await;
-        records.set_aside.push(machine.disk.copy());
-        machine.disk = Disk::new(self.ground.random.clone());
-        let diverged_store = has_diverged.then(|| format!("lost-{}", records.set_aside.len()));
+        machine.crash(&self.env).await;
+        records.archived.push(machine.disk.copy());
+        machine.disk = Disk::new(self.env.random.clone());
+        let diverged_store = has_diverged.then(|| format!("lost-{}", records.archived.len()));
         records.rejoining = Some((cluster, Rejoining { former: machine.node.0, diverged_store }));
     }
 
-    async fn rejoin(&mut self, which: usize) {
-        let Some((wanted, rejoining)) = self.records[which].rejoining.clone() else { return };
-        let (host, former) = (self.machines[which].host, self.machines[which].cluster.clone());
-        let reached = self.machines.iter().filter(|other| self.ground.network.passes(host, other.host));
+    async fn rejoin(&mut self, index: usize) {
+        let Some((wanted, rejoining)) = self.records[index].rejoining.clone() else { return };
+        let (host, former) = (self.machines[index].host, self.machines[index].cluster.clone());
+        let reachable = self.machines.iter().filter(|other| self.env.network.delivers(host, other.host));
         let leaders: Vec<_> =
-            reached.filter_map(Machine::member).filter(|member| member.leader_term().is_some()).collect();
+            reachable.filter_map(Machine::member).filter(|member| member.leader_term().is_some()).collect();
         let is_wanted =
             |fleet: &Fleet| fleet.cluster.id == wanted || fleet.cluster.formerly.contains(&wanted);
         let of_wanted = leaders
@@ -331,51 +331,51 @@ impl Disaster {
             .max_by_key(|leader| leader.leader_term());
         let leader = of_wanted.or_else(|| leaders.iter().find(|leader| leader.identity().cluster == former));
         if let Some(leader) = leader.map(|leader| Arc::clone(leader)) {
-            self.join(which, leader, Some(rejoining)).await;
+            self.join(index, leader, Some(rejoining)).await;
         }
     }
 
-    async fn join(&mut self, which: usize, leader: Arc<Member>, rejoining: Option<Rejoining>) -> bool {
-        let member = profile(&self.machines[which].name, &self.machines[which].zone);
-        let answer = self.propose(&leader, leader.admit(member, rejoining)).await;
-        let Some(Reply::Member { node }) = answer else { return false };
-        (self.machines[which].cluster, self.machines[which].node) = (leader.identity().cluster.clone(), node);
-        self.records[which].rejoining = None;
-        self.start(which).await;
+    async fn join(&mut self, index: usize, leader: Arc<Member>, rejoining: Option<Rejoining>) -> bool {
+        let member = profile(&self.machines[index].name, &self.machines[index].zone);
+        let response = self.propose(&leader, leader.admit(member, rejoining)).await;
+        let Some(Reply::Member { node }) = response else { return false };
+        (self.machines[index].cluster, self.machines[index].node) = (leader.identity().cluster.clone(), node);
+        self.records[index].rejoining = None;
+        self.start(index).await;
         true
     }
 
     /// Time passes, and nodes do what their checks decide.
-    async fn live(&mut self, time: Duration) {
-        let until = Instant::now() + time;
-        while Instant::now() < until {
-            self.pass(STEP).await;
-            for which in 0..self.machines.len() {
-                if let Some(verdict) = self.machines[which].member().and_then(|member| member.verdict()) {
-                    self.set_aside(which, verdict).await;
+    async fn run_for(&mut self, duration: Duration) {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline {
+            self.step(STEP).await;
+            for index in 0..self.machines.len() {
+                if let Some(verdict) = self.machines[index].member().and_then(|member| member.verdict()) {
+                    self.archive_store(index, verdict).await;
                 }
-                self.rejoin(which).await;
+                self.rejoin(index).await;
             }
         }
     }
 
     /// Waits for `future` while the members keep reporting.
-    async fn during<T>(&mut self, future: impl Future<Output = T>) -> T {
+    async fn step_until<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         loop {
             match tokio::time::timeout(STEP, &mut future).await {
                 Ok(output) => return output,
-                Err(_) => self.pass(Duration::ZERO).await,
+                Err(_) => self.step(Duration::ZERO).await,
             }
         }
     }
 
-    async fn pass(&mut self, time: Duration) {
-        tokio::time::sleep(time).await;
-        self.ground.exchange_reports(&self.machines);
-        self.ground.history.step();
-        if let Some(fault) = self.ground.history.fault() {
-            panic!("{fault}");
+    async fn step(&mut self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+        self.env.exchange_reports(&self.machines);
+        self.env.history.step();
+        if let Some(violation) = self.env.history.violation() {
+            panic!("{violation}");
         }
         let members = self.members();
         let quiet: Vec<_> =
@@ -387,28 +387,28 @@ impl Disaster {
             lacks_history
                 || (one.index == other.index && (&one.cluster, &one.apps) != (&other.cluster, &other.apps))
         };
-        let is_unnoticed =
+        let is_undetected =
             !self.is_partitioned && quiet.iter().any(|one| quiet.iter().any(|other| differ(one, other)));
-        self.unnoticed_since = is_unnoticed.then(|| self.unnoticed_since.unwrap_or_else(Instant::now));
-        let lasted = self.unnoticed_since.map(|since| since.elapsed());
-        assert!(lasted < Some(NOTICED_WITHIN), "replicas have differed for {lasted:?} without an alarm");
+        self.undetected_since = is_undetected.then(|| self.undetected_since.unwrap_or_else(Instant::now));
+        let lasted = self.undetected_since.map(|since| since.elapsed());
+        assert!(lasted < Some(DETECTION_TIMEOUT), "replicas have differed for {lasted:?} without an alarm");
     }
 
-    fn partition(&mut self, island: BTreeSet<Host>) {
-        self.ground.history.tell(&format!("cut off: {island:?}"));
-        self.is_partitioned = !island.is_empty();
-        self.ground.network.cut_off(island);
+    fn partition(&mut self, isolated: BTreeSet<Host>) {
+        self.env.history.log(&format!("cut off: {isolated:?}"));
+        self.is_partitioned = !isolated.is_empty();
+        self.env.network.partition(isolated);
     }
 
     fn members(&self) -> Vec<Arc<Member>> {
         self.machines.iter().filter_map(Machine::member).cloned().collect()
     }
 
-    fn any(&self) -> usize {
+    fn random_machine(&self) -> usize {
         self.below(self.machines.len())
     }
 
     fn below(&self, count: usize) -> usize {
-        usize::try_from(self.ground.random.below(count as u64)).unwrap()
+        usize::try_from(self.env.random.below(count as u64)).unwrap()
     }
 }

@@ -38,22 +38,22 @@ pub struct Disk {
 #[derive(Clone, Debug, Default)]
 struct State {
     /// Whoever opened it before does not change it any more.
-    owner: u64,
-    kept: Kept,
+    epoch: u64,
+    durable: DurableState,
     /// Written, and not synced yet.
     pending: Vec<Entry>,
 }
 
 impl State {
     fn log_end(&self) -> Option<LogId> {
-        let last = self.kept.log.values().next_back().into_iter().chain(&self.pending);
-        last.map(|entry| entry.log_id).max().or(self.kept.purged)
+        let last = self.durable.log.values().next_back().into_iter().chain(&self.pending);
+        last.map(|entry| entry.log_id).max().or(self.durable.purged)
     }
 }
 
 /// What outlives a power cut.
 #[derive(Clone, Debug, Default)]
-pub struct Kept {
+pub struct DurableState {
     vote: Option<Vote>,
     log: BTreeMap<u64, Entry>,
     purged: Option<LogId>,
@@ -63,9 +63,9 @@ pub struct Kept {
     pub progress: Vec<Reached>,
 }
 
-impl Kept {
+impl DurableState {
     /// The highest log index in it.
-    pub fn reached(&self) -> u64 {
+    pub fn last_index(&self) -> u64 {
         let covered = self.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
         let known = [self.purged, covered].into_iter().flatten().map(|id| id.index);
         known.chain(self.log.keys().next_back().copied()).max().unwrap_or(0)
@@ -77,25 +77,25 @@ impl Kept {
     }
 
     /// The fleet when the whole log is applied.
-    pub fn whole_fleet(&self) -> Arc<Fleet> {
+    pub fn latest_fleet(&self) -> Arc<Fleet> {
         self.replay(u64::MAX).fleet
     }
 
     /// The store that `cluster recover` makes of this one.
-    pub fn recovered(&self, founder: &Identity, time: Timestamp) -> Self {
-        let index = self.reached() + 1 + RECOVERY_INDEX_GAP;
-        let fleet = self.whole_fleet().recovered(index, time, founder);
+    pub fn recovered(&self, identity: &Identity, time: Timestamp) -> Self {
+        let index = self.last_index() + 1 + RECOVERY_INDEX_GAP;
+        let fleet = self.latest_fleet().recovered(index, time, identity);
         let term = self.vote.map_or(0, |vote| vote.leader_id.term).max(fleet.cluster.controller.term) + 1;
-        let last = Some(LogId::new(CommittedLeaderId::new(term, founder.node), index));
-        let nodes = BTreeMap::from([(founder.node, BasicNode::new(format!("{}:7400", founder.node_name)))]);
-        let membership = StoredMembership::new(last, Membership::new(vec![[founder.node].into()], nodes));
+        let last = Some(LogId::new(CommittedLeaderId::new(term, identity.node), index));
+        let nodes = BTreeMap::from([(identity.node, BasicNode::new(format!("{}:7400", identity.node_name)))]);
+        let membership = StoredMembership::new(last, Membership::new(vec![[identity.node].into()], nodes));
         let meta = SnapshotMeta {
             last_log_id: last,
             last_membership: membership,
             snapshot_id: "recovered".to_owned(),
         };
         let snapshot = Some((meta, codec::encode_fleet(&fleet)));
-        Self { vote: Some(Vote::new(term, founder.node)), purged: last, snapshot, ..Self::default() }
+        Self { vote: Some(Vote::new(term, identity.node)), purged: last, snapshot, ..Self::default() }
     }
 
     /// Changes the applied state behind the back of the log, as a faulty memory module or a bug would.
@@ -141,17 +141,17 @@ impl Disk {
     }
 
     /// For a process that starts.
-    pub fn open(&self, history: &History) -> (Log, Machine, watch::Receiver<Arc<Fleet>>) {
+    pub fn open(&self, history: &History) -> (LogStore, StateMachine, watch::Receiver<Arc<Fleet>>) {
         let mut state = self.state();
-        state.owner += 1;
-        let log = Log { disk: self.clone(), owner: state.owner };
-        let mut machine = Machine {
+        state.epoch += 1;
+        let log = LogStore { disk: self.clone(), epoch: state.epoch };
+        let mut machine = StateMachine {
             log: log.clone(),
             history: history.clone(),
             state: AppliedState::default(),
             publish: watch::Sender::default(),
         };
-        if let Some((meta, body)) = state.kept.snapshot.clone() {
+        if let Some((meta, body)) = state.durable.snapshot.clone() {
             machine.restore(&meta, &body);
         }
         let fleet = machine.publish.subscribe();
@@ -159,26 +159,26 @@ impl Disk {
     }
 
     /// The power goes: of what was not synced any part may have arrived.
-    pub fn cut(&self) {
+    pub fn lose_power(&self) {
         let mut state = self.state();
-        state.owner += 1;
+        state.epoch += 1;
         let pending = std::mem::take(&mut state.pending);
-        let arrived = usize::try_from(self.random.below(pending.len() as u64 + 1)).unwrap();
-        for entry in pending.into_iter().take(arrived) {
-            state.kept.log.insert(entry.log_id.index, entry);
+        let persisted = usize::try_from(self.random.below(pending.len() as u64 + 1)).unwrap();
+        for entry in pending.into_iter().take(persisted) {
+            state.durable.log.insert(entry.log_id.index, entry);
         }
     }
 
-    pub fn copy(&self) -> Kept {
-        self.state().kept.clone()
+    pub fn copy(&self) -> DurableState {
+        self.state().durable.clone()
     }
 
-    pub fn change(&self, change: impl FnOnce(&mut Kept)) {
-        change(&mut self.state().kept);
+    pub fn update(&self, change: impl FnOnce(&mut DurableState)) {
+        change(&mut self.state().durable);
     }
 
-    pub fn put_back(&self, older: Kept) {
-        self.state().kept = older;
+    pub fn restore(&self, older: DurableState) {
+        self.state().durable = older;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -188,16 +188,16 @@ impl Disk {
 
 /// The log of one process.
 #[derive(Clone, Debug)]
-pub struct Log {
+pub struct LogStore {
     disk: Disk,
-    owner: u64,
+    epoch: u64,
 }
 
-impl Log {
+impl LogStore {
     /// Nothing, where another process has the disk by now.
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.disk.state();
-        if state.owner == self.owner {
+        if state.epoch == self.epoch {
             change(&mut state);
         }
     }
@@ -209,33 +209,33 @@ impl Log {
 
     async fn sync(&self) {
         // A slow disk now and then.
-        let longest = if self.disk.random.chance(2) { 400 } else { 8 };
-        tokio::time::sleep(self.disk.random.within(longest)).await;
+        let max_ms = if self.disk.random.chance(2) { 400 } else { 8 };
+        tokio::time::sleep(self.disk.random.duration_up_to(max_ms)).await;
     }
 }
 
-impl RaftLogReader<TypeConfig> for Log {
+impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
         let state = self.disk.state();
-        let after = |entry: &&Entry| range.contains(&entry.log_id.index);
+        let in_range = |entry: &&Entry| range.contains(&entry.log_id.index);
         let start = match range.start_bound() {
             Bound::Included(start) | Bound::Excluded(start) => *start,
             Bound::Unbounded => 0,
         };
-        let kept = state.kept.log.range(start..).map(|(_, entry)| entry);
-        Ok(kept.chain(&state.pending).filter(after).cloned().collect())
+        let durable = state.durable.log.range(start..).map(|(_, entry)| entry);
+        Ok(durable.chain(&state.pending).filter(in_range).cloned().collect())
     }
 }
 
-impl RaftLogStorage<TypeConfig> for Log {
+impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let state = self.disk.state();
-        Ok(LogState { last_purged_log_id: state.kept.purged, last_log_id: state.log_end() })
+        Ok(LogState { last_purged_log_id: state.durable.purged, last_log_id: state.log_end() })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -244,24 +244,24 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.sync().await;
-        self.change(|state| state.kept.vote = Some(*vote));
+        self.update(|state| state.durable.vote = Some(*vote));
         Ok(())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.disk.state().kept.vote)
+        Ok(self.disk.state().durable.vote)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.change(|state| state.kept.committed = committed);
+        self.update(|state| state.durable.committed = committed);
         Ok(())
     }
 
     /// As the real one, it may be behind; and it never names what the log does not reach.
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         let state = self.disk.state();
-        let reached = state.kept.reached();
-        Ok(state.kept.committed.filter(|committed| committed.index <= reached))
+        let last_index = state.durable.last_index();
+        Ok(state.durable.committed.filter(|committed| committed.index <= last_index))
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
@@ -270,11 +270,11 @@ impl RaftLogStorage<TypeConfig> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.change(|state| state.pending.extend(entries));
+        self.update(|state| state.pending.extend(entries));
         self.sync().await;
-        self.change(|state| {
+        self.update(|state| {
             let synced = std::mem::take(&mut state.pending);
-            state.kept.log.extend(synced.into_iter().map(|entry| (entry.log_id.index, entry)));
+            state.durable.log.extend(synced.into_iter().map(|entry| (entry.log_id.index, entry)));
         });
         callback.log_io_completed(Ok(()));
         Ok(())
@@ -282,14 +282,14 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.sync().await;
-        self.change(|state| drop(state.kept.log.split_off(&log_id.index)));
+        self.update(|state| drop(state.durable.log.split_off(&log_id.index)));
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.change(|state| {
-            state.kept.log = state.kept.log.split_off(&(log_id.index + 1));
-            state.kept.purged = Some(log_id);
+        self.update(|state| {
+            state.durable.log = state.durable.log.split_off(&(log_id.index + 1));
+            state.durable.purged = Some(log_id);
         });
         Ok(())
     }
@@ -297,29 +297,29 @@ impl RaftLogStorage<TypeConfig> for Log {
 
 /// From the log to the fleet, for one process.
 #[derive(Debug)]
-pub struct Machine {
-    log: Log,
+pub struct StateMachine {
+    log: LogStore,
     history: History,
     state: AppliedState,
     publish: watch::Sender<Arc<Fleet>>,
 }
 
-impl Machine {
+impl StateMachine {
     fn restore(&mut self, meta: &SnapshotMeta, body: &[u8]) {
         self.state = AppliedState::read(meta, body).unwrap();
         self.publish.send_replace(self.state.fleet.clone());
     }
 
     fn apply_one(&mut self, entry: Entry) -> ApplyResults {
-        self.history.applies(entry.log_id, || encode_entry(&entry));
-        let answers = self.state.apply(entry);
-        self.history.applied(&self.state.fleet);
-        answers
+        self.history.check_entry(entry.log_id, || encode_entry(&entry));
+        let results = self.state.apply(entry);
+        self.history.check_state(&self.state.fleet);
+        results
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
-    type SnapshotBuilder = Builder;
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotBuilder = FleetSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         Ok((self.state.applied, self.state.membership.clone()))
@@ -330,23 +330,23 @@ impl RaftStateMachine<TypeConfig> for Machine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let answers = entries.into_iter().map(|entry| self.apply_one(entry)).collect();
+        let results = entries.into_iter().map(|entry| self.apply_one(entry)).collect();
         self.publish.send_replace(self.state.fleet.clone());
-        Ok(answers)
+        Ok(results)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> FleetSnapshotBuilder {
         let AppliedState { fleet, applied, membership } = self.state.clone();
         let meta = SnapshotMeta {
             last_log_id: applied,
             last_membership: membership,
             snapshot_id: applied.map_or(String::new(), |applied| applied.to_string()),
         };
-        Builder { log: self.log.clone(), meta, fleet }
+        FleetSnapshotBuilder { log: self.log.clone(), meta, fleet }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<tokio::fs::File>, StorageError> {
-        Ok(file(&[]))
+        Ok(snapshot_file(&[]))
     }
 
     async fn install_snapshot(
@@ -354,51 +354,51 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: Box<tokio::fs::File>,
     ) -> Result<(), StorageError> {
-        let body = contents(snapshot).await;
+        let body = read_snapshot(snapshot).await;
         self.log.sync().await;
-        self.log.change(|state| state.kept.snapshot = Some((meta.clone(), body.clone())));
+        self.log.update(|state| state.durable.snapshot = Some((meta.clone(), body.clone())));
         self.restore(meta, &body);
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let snapshot = self.log.disk.state().kept.snapshot.clone();
-        Ok(snapshot.map(|(meta, body)| Snapshot { meta, snapshot: file(&body) }))
+        let snapshot = self.log.disk.state().durable.snapshot.clone();
+        Ok(snapshot.map(|(meta, body)| Snapshot { meta, snapshot: snapshot_file(&body) }))
     }
 }
 
 #[derive(Debug)]
-pub struct Builder {
-    log: Log,
+pub struct FleetSnapshotBuilder {
+    log: LogStore,
     meta: SnapshotMeta,
     fleet: Arc<Fleet>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for FleetSnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let body = codec::encode_fleet(&self.fleet);
         self.log.sync().await;
         let meta = self.meta.clone();
-        self.log.change(|state| {
+        self.log.update(|state| {
             // One that was received meanwhile may be newer.
-            let known = state.kept.snapshot.as_ref().and_then(|(known, _)| known.last_log_id);
+            let known = state.durable.snapshot.as_ref().and_then(|(known, _)| known.last_log_id);
             if known <= meta.last_log_id {
-                state.kept.snapshot = Some((meta.clone(), body.clone()));
+                state.durable.snapshot = Some((meta.clone(), body.clone()));
             }
         });
-        Ok(Snapshot { meta, snapshot: file(&body) })
+        Ok(Snapshot { meta, snapshot: snapshot_file(&body) })
     }
 }
 
 /// Read and written here and now: work on another thread would take its own time.
-pub(super) fn file(body: &[u8]) -> Box<tokio::fs::File> {
+pub(super) fn snapshot_file(body: &[u8]) -> Box<tokio::fs::File> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(body).unwrap();
     file.rewind().unwrap();
     Box::new(tokio::fs::File::from_std(file))
 }
 
-pub(super) async fn contents(file: Box<tokio::fs::File>) -> Vec<u8> {
+pub(super) async fn read_snapshot(file: Box<tokio::fs::File>) -> Vec<u8> {
     let mut file = file.into_std().await;
     let mut body = Vec::new();
     file.seek(SeekFrom::Start(0)).unwrap();

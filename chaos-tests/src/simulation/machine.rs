@@ -17,7 +17,7 @@ use openraft::{BasicNode, SnapshotPolicy};
 use tokio::time::Instant;
 
 use super::{
-    disk::{Disk, Kept},
+    disk::{Disk, DurableState},
     history::History,
     network::{Host, Network},
     random::Random,
@@ -25,15 +25,15 @@ use super::{
 
 /// The time of day when a run begins.
 const EPOCH_MS: u64 = 1_800_000_000_000;
-pub(super) const FIRST: NodeId = NodeId(1);
+pub(super) const FIRST_NODE: NodeId = NodeId(1);
 
 /// What all machines have in common.
 #[derive(Clone)]
-pub(super) struct Ground {
+pub(super) struct Environment {
     pub(super) random: Random,
     pub(super) history: History,
     pub(super) network: Network,
-    pub(super) began: Instant,
+    pub(super) started_at: Instant,
 }
 
 pub(super) struct Machine {
@@ -45,14 +45,14 @@ pub(super) struct Machine {
     pub(super) node: NodeId,
     pub(super) disk: Disk,
     /// What a restored backup would bring back.
-    pub(super) backup: Option<Kept>,
+    pub(super) backup: Option<DurableState>,
     /// How far its wall clock is ahead, in milliseconds.
-    pub(super) ahead: Arc<AtomicI64>,
+    pub(super) clock_offset_ms: Arc<AtomicI64>,
     pub(super) process: Option<Process>,
 }
 
 /// Whether a node that starts compares its store with the others first, as a real one does.
-pub(super) enum Start {
+pub(super) enum StartMode {
     Unchecked,
     /// It also polls the machines at these addresses.
     Checked(Vec<String>),
@@ -63,10 +63,10 @@ pub(super) struct Process {
     raft: Raft,
 }
 
-impl Ground {
+impl Environment {
     /// The true time of day.
     pub(super) fn now(&self) -> Timestamp {
-        Timestamp(EPOCH_MS + u64::try_from(self.began.elapsed().as_millis()).unwrap())
+        Timestamp(EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap())
     }
 
     /// Every member acts, reports to the leader that it knows, and writes down how far the others are.
@@ -74,32 +74,34 @@ impl Ground {
         let Self { random, network, .. } = self;
         for machine in machines {
             let Some(member) = machine.member() else { continue };
-            machine.disk.change(|kept| kept.progress = member.progress());
-            let Some((leader, said)) = member.reconcile(random.below(3), random.below(400)) else { continue };
+            machine.disk.update(|stored| stored.progress = member.progress());
+            let Some((leader, report)) = member.reconcile(random.below(3), random.below(400)) else {
+                continue;
+            };
             let is_leader = |other: &&Machine| other.node == leader && other.cluster == machine.cluster;
             let Some(other) = machines.iter().find(is_leader) else { continue };
-            let passes = |from, to| from == to || network.passes(from, to);
-            if let Some(there) = other.member().filter(|_| passes(machine.host, other.host))
-                && let Some(reached) = there.handle_report(machine.node, said)
-                && passes(other.host, machine.host)
+            let delivers = |from, to| from == to || network.delivers(from, to);
+            if let Some(leader_member) = other.member().filter(|_| delivers(machine.host, other.host))
+                && let Some(high_water_marks) = leader_member.handle_report(machine.node, report)
+                && delivers(other.host, machine.host)
             {
-                member.handle_report_ack(reached);
+                member.handle_report_ack(high_water_marks);
             }
         }
     }
 }
 
 impl Machine {
-    pub(super) fn new(ground: &Ground, name: String, zone: u64, node: NodeId) -> Self {
+    pub(super) fn new(env: &Environment, name: String, zone: u64, node: NodeId) -> Self {
         Self {
             name,
             zone: format!("z{zone}"),
             host: Host(node.0),
             cluster: ClusterId("c1".to_owned()),
             node,
-            disk: Disk::new(ground.random.clone()),
+            disk: Disk::new(env.random.clone()),
             backup: None,
-            ahead: Arc::default(),
+            clock_offset_ms: Arc::default(),
             process: None,
         }
     }
@@ -114,12 +116,12 @@ impl Machine {
     }
 
     /// Returns the verdict of a check that has kept the node from starting.
-    pub(super) async fn start(&mut self, ground: &Ground, start: Start) -> Option<Verdict> {
-        ground.history.tell(&format!("{} starts as node {} of {}", self.name, self.node, self.cluster));
-        self.disk.change(|kept| kept.resign(self.node));
-        let (log, machine, fleet) = self.disk.open(&ground.history);
+    pub(super) async fn start(&mut self, env: &Environment, start: StartMode) -> Option<Verdict> {
+        env.history.log(&format!("{} starts as node {} of {}", self.name, self.node, self.cluster));
+        self.disk.update(|stored| stored.resign(self.node));
+        let (log, machine, fleet) = self.disk.open(&env.history);
         let store = Store { fleet, log_end: log.end(), progress: self.disk.copy().progress };
-        let wire = ground.network.wire(self.host, self.identity());
+        let transport = env.network.transport(self.host, self.identity());
         let config = openraft::Config {
             enable_elect: false,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(60),
@@ -128,41 +130,42 @@ impl Machine {
             ..recommended_config(Timings::PRODUCTION)
         };
         let config = Arc::new(config.validate().unwrap());
-        let raft = Raft::new(self.node, config, wire.clone(), log, machine).await.unwrap();
-        if self.node == FIRST && !raft.is_initialized().await.unwrap() {
+        let raft = Raft::new(self.node, config, transport.clone(), log, machine).await.unwrap();
+        if self.node == FIRST_NODE && !raft.is_initialized().await.unwrap() {
             let first = BasicNode::new(format!("{}:7400", self.name));
-            raft.initialize([(FIRST, first)].into_iter().collect::<std::collections::BTreeMap<_, _>>())
+            raft.initialize([(FIRST_NODE, first)].into_iter().collect::<std::collections::BTreeMap<_, _>>())
                 .await
                 .unwrap();
         }
-        let (clock, ahead) = (ground.clone(), self.ahead.clone());
-        let wall = move || Timestamp(clock.now().0.saturating_add_signed(ahead.load(Ordering::Relaxed)));
-        let mut member = Member::new(self.identity(), &self.zone, raft.clone(), store, wall);
-        let caller = wire.clone();
-        let recall = move |address, request| caller.clone().recall(address, request);
+        let (clock, offset_ms) = (env.clone(), self.clock_offset_ms.clone());
+        let wall_clock =
+            move || Timestamp(clock.now().0.saturating_add_signed(offset_ms.load(Ordering::Relaxed)));
+        let mut member = Member::new(self.identity(), &self.zone, raft.clone(), store, wall_clock);
+        let caller = transport.clone();
+        let recall = move |address, request| caller.clone().query_high_water_mark(address, request);
         let mut poller = Poller { seeds: Vec::new(), recall };
-        if let Start::Checked(seeds) = start {
+        if let StartMode::Checked(seeds) = start {
             poller.seeds = seeds;
             if let Some(verdict) = member.check_at_start(&poller).await {
                 self.process = Some(Process { member: Arc::new(member), raft });
-                self.crash(ground).await;
+                self.crash(env).await;
                 return Some(verdict);
             }
         }
-        let voter = wire.clone();
-        member.run(move |node, last| voter.clone().canvass(node, last), poller);
+        let voter = transport.clone();
+        member.run(move |node, last| voter.clone().pre_vote(node, last), poller);
         let member = Arc::new(member);
-        ground.network.attach(&wire, member.clone());
+        env.network.attach(&transport, member.clone());
         self.process = Some(Process { member, raft });
         None
     }
 
     /// The power goes.
-    pub(super) async fn crash(&mut self, ground: &Ground) {
+    pub(super) async fn crash(&mut self, env: &Environment) {
         let Some(Process { member, raft }) = self.process.take() else { return };
-        ground.history.tell(&format!("{} dies", self.name));
-        ground.network.detach(self.host);
-        self.disk.cut();
+        env.history.log(&format!("{} dies", self.name));
+        env.network.detach(self.host);
+        self.disk.lose_power();
         drop(member);
         // What is left of it reaches neither the disk nor the network.
         drop(tokio::time::timeout(Duration::from_secs(5), raft.shutdown()).await);

@@ -21,7 +21,7 @@ use openraft::{
 };
 
 use super::{
-    disk::{contents, file},
+    disk::{read_snapshot, snapshot_file},
     random::Random,
 };
 
@@ -43,24 +43,24 @@ pub struct Network {
 struct State {
     /// Processes that run, and which start on their machine they are.
     running: BTreeMap<Host, (u64, Arc<Member>)>,
-    starts: u64,
+    incarnations: u64,
     /// Machines that reach only each other.
-    island: BTreeSet<Host>,
+    isolated: BTreeSet<Host>,
     /// Messages that are lost, in percent.
-    loss: u64,
+    loss_percent: u64,
 }
 
 /// A message, or the answer to it, did not arrive.
 #[derive(Debug)]
-pub struct Lost;
+pub struct MessageLost;
 
-impl fmt::Display for Lost {
+impl fmt::Display for MessageLost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("no answer")
     }
 }
 
-impl std::error::Error for Lost {}
+impl std::error::Error for MessageLost {}
 
 impl Network {
     pub fn new(random: Random) -> Self {
@@ -68,14 +68,14 @@ impl Network {
     }
 
     /// For one start of a node. It may poll the others at once, and is reached after [`Network::attach`].
-    pub fn wire(&self, host: Host, identity: Identity) -> Wire {
+    pub fn transport(&self, host: Host, identity: Identity) -> Transport {
         let mut state = self.state();
-        state.starts += 1;
-        Wire { network: self.clone(), host, identity, start: state.starts }
+        state.incarnations += 1;
+        Transport { network: self.clone(), host, identity, incarnation: state.incarnations }
     }
 
-    pub fn attach(&self, wire: &Wire, member: Arc<Member>) {
-        self.state().running.insert(wire.host, (wire.start, member));
+    pub fn attach(&self, transport: &Transport, member: Arc<Member>) {
+        self.state().running.insert(transport.host, (transport.incarnation, member));
     }
 
     pub fn detach(&self, host: Host) {
@@ -83,21 +83,21 @@ impl Network {
     }
 
     /// These reach each other and no other machine.
-    pub fn cut_off(&self, island: BTreeSet<Host>) {
-        self.state().island = island;
+    pub fn partition(&self, isolated: BTreeSet<Host>) {
+        self.state().isolated = isolated;
     }
 
-    pub fn lose(&self, percent: u64) {
-        self.state().loss = percent;
+    pub fn set_loss(&self, percent: u64) {
+        self.state().loss_percent = percent;
     }
 
     /// Whether a message arrives that is sent now.
-    pub fn passes(&self, from: Host, to: Host) -> bool {
+    pub fn delivers(&self, from: Host, to: Host) -> bool {
         let state = self.state();
-        let together = state.island.contains(&from) == state.island.contains(&to);
-        let loss = state.loss;
+        let same_partition = state.isolated.contains(&from) == state.isolated.contains(&to);
+        let loss = state.loss_percent;
         drop(state);
-        together && !self.random.chance(loss)
+        same_partition && !self.random.chance(loss)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -107,30 +107,32 @@ impl Network {
 
 /// What one process sends by.
 #[derive(Clone)]
-pub struct Wire {
+pub struct Transport {
     network: Network,
     host: Host,
     identity: Identity,
-    start: u64,
+    incarnation: u64,
 }
 
-impl Wire {
+impl Transport {
     /// Asks a member whether it would vote for this one. `None`: it does not run.
-    pub async fn canvass(self, target: NodeId, last: Option<LogId>) -> Option<CanvassReply> {
+    pub async fn pre_vote(self, target: NodeId, last: Option<LogId>) -> Option<CanvassReply> {
         let (me, host) = (self.identity.node, self.host_of(target)?);
         self.member()?;
         self.call(host, CALL_TIMEOUT, async |member| member.handle_pre_vote(me, last)).await.ok()
     }
 
     /// Polls the node at `address`, whichever id and cluster it has.
-    pub async fn recall(self, address: String, request: RecallRequest) -> Option<RecallReply> {
+    pub async fn query_high_water_mark(self, address: String, request: RecallRequest) -> Option<RecallReply> {
         let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
         self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?
     }
 
     /// The member that sends by this wire, while it runs.
     fn member(&self) -> Option<Arc<Member>> {
-        self.process(self.host).filter(|(start, _)| *start == self.start).map(|(_, member)| member)
+        self.process(self.host)
+            .filter(|(incarnation, _)| *incarnation == self.incarnation)
+            .map(|(_, member)| member)
     }
 
     /// The process that runs on a machine now, and which start it is.
@@ -143,9 +145,9 @@ impl Wire {
         self.find(|identity| identity.node == node && identity.cluster == self.identity.cluster)
     }
 
-    fn find(&self, is_wanted: impl Fn(&Identity) -> bool) -> Option<Host> {
+    fn find(&self, matches: impl Fn(&Identity) -> bool) -> Option<Host> {
         let state = self.network.state();
-        state.running.iter().find(|(_, (_, member))| is_wanted(member.identity())).map(|(host, _)| *host)
+        state.running.iter().find(|(_, (_, member))| matches(member.identity())).map(|(host, _)| *host)
     }
 
     /// Sends, and waits for the answer as long as the caller is prepared to.
@@ -153,64 +155,64 @@ impl Wire {
         &self,
         to: Host,
         timeout: Duration,
-        answer: impl FnOnce(Arc<Member>) -> F,
-    ) -> Result<T, Lost> {
-        let started = self.process(to).map(|(start, _)| start);
-        let receiver = || self.process(to).filter(|(start, _)| Some(*start) == started);
+        response: impl FnOnce(Arc<Member>) -> F,
+    ) -> Result<T, MessageLost> {
+        let initial = self.process(to).map(|(incarnation, _)| incarnation);
+        let receiver = || self.process(to).filter(|(incarnation, _)| Some(*incarnation) == initial);
         let exchange = async {
-            self.travel(self.host, to).await;
+            self.transmit(self.host, to).await;
             let Some((_, member)) = receiver() else { return std::future::pending().await };
-            let answer = answer(member).await;
+            let response = response(member).await;
             // What a process says after its end is not received.
             if receiver().is_none() {
                 return std::future::pending().await;
             }
-            self.travel(to, self.host).await;
-            answer
+            self.transmit(to, self.host).await;
+            response
         };
-        tokio::time::timeout(timeout, exchange).await.map_err(|_| Lost)
+        tokio::time::timeout(timeout, exchange).await.map_err(|_| MessageLost)
     }
 
     /// Waits while a message is on its way: for ever, where it does not arrive.
-    async fn travel(&self, from: Host, to: Host) {
+    async fn transmit(&self, from: Host, to: Host) {
         let network = &self.network;
         // One in twenty is overtaken by what is sent after it.
-        let longest = if network.random.chance(5) { 250 } else { 10 };
-        let delay = network.random.within(longest);
-        if !network.passes(from, to) {
+        let max_ms = if network.random.chance(5) { 250 } else { 10 };
+        let delay = network.random.duration_up_to(max_ms);
+        if !network.delivers(from, to) {
             return std::future::pending().await;
         }
         tokio::time::sleep(delay).await;
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Wire {
-    type Network = Line;
+impl RaftNetworkFactory<TypeConfig> for Transport {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, _node: &BasicNode) -> Line {
-        Line { wire: self.clone(), target }
+    async fn new_client(&mut self, target: NodeId, _node: &BasicNode) -> PeerClient {
+        PeerClient { transport: self.clone(), target }
     }
 }
 
-pub struct Line {
-    wire: Wire,
+pub struct PeerClient {
+    transport: Transport,
     target: NodeId,
 }
 
-impl Line {
+impl PeerClient {
     /// A message of Raft. It is lost unless both ends run, from when it is sent until it is answered.
     async fn call<T, F: Future<Output = T>>(
         &self,
         timeout: Duration,
-        answer: impl FnOnce(Arc<Member>) -> F,
-    ) -> Result<T, Lost> {
-        let wire = &self.wire;
-        let Some(host) = wire.host_of(self.target).filter(|_| wire.member().is_some()) else {
+        response: impl FnOnce(Arc<Member>) -> F,
+    ) -> Result<T, MessageLost> {
+        let transport = &self.transport;
+        let Some(host) = transport.host_of(self.target).filter(|_| transport.member().is_some()) else {
             tokio::time::sleep(timeout).await;
-            return Err(Lost);
+            return Err(MessageLost);
         };
-        let answer = wire.call(host, timeout, answer).await?;
-        wire.member().map(|_| answer).ok_or(Lost)
+        let response = transport.call(host, timeout, response).await?;
+        transport.member().map(|_| response).ok_or(MessageLost)
     }
 }
 
@@ -218,26 +220,26 @@ type RpcError<E> = RPCError<NodeId, BasicNode, E>;
 
 /// As a network error and not as "unreachable": after one of those openraft waits for whichever comes first of two
 /// things, and which does where both are there is not up to the seed.
-async fn lost<E: std::error::Error>(lost: Lost) -> RpcError<E> {
+async fn network_error<E: std::error::Error>(lost: MessageLost) -> RpcError<E> {
     tokio::time::sleep(Duration::from_millis(20)).await;
     RPCError::Network(NetworkError::new(&lost))
 }
 
-impl RaftNetwork<TypeConfig> for Line {
+impl RaftNetwork<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError<RaftError<NodeId>>> {
         let request = rpc.clone();
-        let answer =
+        let response =
             self.call(option.hard_ttl(), |member| async move { member.append_entries(request).await });
-        let answer = answer.await.ok().flatten();
+        let response = response.await.ok().flatten();
         let accepted =
-            |answer: &_| self.wire.member().is_some_and(|me| me.accepts(self.target, &rpc, answer));
-        match answer.filter(accepted) {
-            Some(answer) => Ok(answer),
-            None => Err(lost(Lost).await),
+            |response: &_| self.transport.member().is_some_and(|me| me.accepts(self.target, &rpc, response));
+        match response.filter(accepted) {
+            Some(response) => Ok(response),
+            None => Err(network_error(MessageLost).await),
         }
     }
 
@@ -246,11 +248,11 @@ impl RaftNetwork<TypeConfig> for Line {
         rpc: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError<RaftError<NodeId>>> {
-        let me = self.wire.identity.node;
+        let me = self.transport.identity.node;
         match self.call(option.hard_ttl(), |member| async move { member.vote(me, rpc).await }).await {
-            Ok(Some(Ok(answer))) => Ok(answer),
-            Ok(Some(Err(_)) | None) => Err(lost(Lost).await),
-            Err(none) => Err(lost(none).await),
+            Ok(Some(Ok(response))) => Ok(response),
+            Ok(Some(Err(_)) | None) => Err(network_error(MessageLost).await),
+            Err(none) => Err(network_error(none).await),
         }
     }
 
@@ -261,15 +263,15 @@ impl RaftNetwork<TypeConfig> for Line {
         _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
-        let (meta, body) = (snapshot.meta, contents(snapshot.snapshot).await);
+        let (meta, body) = (snapshot.meta, read_snapshot(snapshot.snapshot).await);
         let install = |member: Arc<Member>| async move {
-            member.install_snapshot(vote, Snapshot { meta, snapshot: file(&body) }).await
+            member.install_snapshot(vote, Snapshot { meta, snapshot: snapshot_file(&body) }).await
         };
         match self.call(option.hard_ttl(), install).await {
-            Ok(Some(answer)) => Ok(answer),
-            Ok(None) | Err(Lost) => {
+            Ok(Some(response)) => Ok(response),
+            Ok(None) | Err(MessageLost) => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                Err(StreamingError::Network(NetworkError::new(&Lost)))
+                Err(StreamingError::Network(NetworkError::new(&MessageLost)))
             }
         }
     }

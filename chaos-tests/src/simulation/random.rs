@@ -32,11 +32,11 @@ impl Random {
     }
 
     /// Up to so many milliseconds.
-    pub fn within(&self, millis: u64) -> Duration {
+    pub fn duration_up_to(&self, millis: u64) -> Duration {
         Duration::from_millis(1 + self.below(millis))
     }
 
-    pub fn pick<T: Clone>(&self, of: &[T]) -> T {
-        of[usize::try_from(self.below(of.len() as u64)).unwrap()].clone()
+    pub fn pick<T: Clone>(&self, items: &[T]) -> T {
+        items[usize::try_from(self.below(items.len() as u64)).unwrap()].clone()
     }
 }

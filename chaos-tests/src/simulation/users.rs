@@ -14,9 +14,9 @@ use super::{history::History, random::Random};
 pub(super) const APPS: [&str; 3] = ["one", "two", "three"];
 
 /// The members that run now.
-pub(super) type Running = Arc<Mutex<Vec<Arc<Member>>>>;
+pub(super) type RunningMembers = Arc<Mutex<Vec<Arc<Member>>>>;
 
-fn leader(running: &Running) -> Option<Arc<Member>> {
+fn leader(running: &RunningMembers) -> Option<Arc<Member>> {
     let running = running.lock().unwrap_or_else(PoisonError::into_inner);
     running
         .iter()
@@ -27,7 +27,7 @@ fn leader(running: &Running) -> Option<Arc<Member>> {
 
 /// Returns the fleet's answer, or `None` when there was none for a while.
 pub(super) async fn write(
-    running: &Running,
+    running: &RunningMembers,
     history: &History,
     request: RequestId,
     change: Change,
@@ -35,62 +35,62 @@ pub(super) async fn write(
 ) -> Option<flotilla_raft_store::ApplyResult> {
     for _ in 0..attempts {
         if let Some(leader) = leader(running)
-            && let Some(answer) = leader.propose(request.clone(), change.clone()).await
+            && let Some(result) = leader.propose(request.clone(), change.clone()).await
         {
             history.acknowledge(&request.client, request.sequence, leader.fleet().index);
-            return Some(answer);
+            return Some(result);
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     None
 }
 
-pub(super) async fn work(running: Running, history: History, random: Random, client: String) {
+pub(super) async fn run_user(running: RunningMembers, history: History, random: Random, client: String) {
     let mut sequence = 0;
     loop {
-        tokio::time::sleep(random.within(2_500)).await;
+        tokio::time::sleep(random.duration_up_to(2_500)).await;
         let Some(member) = leader(&running) else { continue };
         sequence += 1;
-        let change = change(&member, &random);
+        let change = random_change(&member, &random);
         drop(member);
         let request = RequestId { client: client.clone(), sequence };
-        let told = format!("{client} {sequence}: {}", words(&change));
-        let answer = write(&running, &history, request, change, u32::MAX).await;
-        let answer = answer.map(|answer| answer.map(drop).map_err(|rejection| rejection.to_string()));
-        history.tell(&format!("{told} -> {answer:?}"));
+        let description = format!("{client} {sequence}: {}", describe(&change));
+        let result = write(&running, &history, request, change, u32::MAX).await;
+        let result = result.map(|result| result.map(drop).map_err(|rejection| rejection.to_string()));
+        history.log(&format!("{description} -> {result:?}"));
     }
 }
 
-fn words(change: &Change) -> String {
+fn describe(change: &Change) -> String {
     match change {
         Change::ApplyApps { apps } => format!("apply {} on {:?}", apps[0].spec.name, apps[0].placed),
         other => format!("{other:?}"),
     }
 }
 
-fn change(member: &Member, random: &Random) -> Change {
+fn random_change(member: &Member, random: &Random) -> Change {
     let name = AppName::parse(random.pick(&APPS)).unwrap();
     match random.below(12) {
         0 => Change::DeleteApp { app: name, if_version: None },
         1 => {
             let fleet = member.fleet();
-            let Some(app) = fleet.apps.get(&name) else { return member.place(spec(&name, random)) };
+            let Some(app) = fleet.apps.get(&name) else { return member.place(random_spec(&name, random)) };
             let Change::ApplyApps { apps } = member.place((*app.spec).clone()) else { unreachable!() };
             Change::Rollback { app: name, to: None, if_version: None, placed: apps[0].placed.clone() }
         }
         2 => {
-            let steer = random.pick(&[
+            let action = random.pick(&[
                 RolloutAction::Resume,
                 RolloutAction::Promote { full: true },
                 RolloutAction::Abort,
             ]);
-            Change::Steer { app: name, if_version: None, steer }
+            Change::Steer { app: name, if_version: None, steer: action }
         }
-        _ => member.place(spec(&name, random)),
+        _ => member.place(random_spec(&name, random)),
     }
 }
 
-fn spec(name: &AppName, random: &Random) -> AppSpec {
+fn random_spec(name: &AppName, random: &Random) -> AppSpec {
     let port = if random.chance(30) { 0 } else { 80 + random.below(4) };
     let replicas = random.pick(&["\"all\"", "1", "2", "3"]);
     let strategy = random.pick(&[

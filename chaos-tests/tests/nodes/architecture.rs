@@ -10,7 +10,7 @@ use std::{
 use flotilla_chaos_tests::peers;
 
 /// What each of our crates may import of the others.
-const MAY_IMPORT: [(&str, &[&str]); 10] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 10] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-spec", &[]),
@@ -83,9 +83,9 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn crates_import_only_those_they_may_know() {
+fn crates_have_only_their_allowed_dependencies() {
     let imports = imports();
-    let rules: BTreeMap<_, _> = MAY_IMPORT.into_iter().collect();
+    let rules: BTreeMap<_, _> = ALLOWED_DEPENDENCIES.into_iter().collect();
     for (name, imported) in &imports {
         let allowed = rules
             .get(name.as_str())
@@ -98,7 +98,7 @@ fn crates_import_only_those_they_may_know() {
 }
 
 #[test]
-fn every_test_program_with_tasks_or_threads_has_the_panic_guard() {
+fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
     for package in ["raft-store", "node", "node/proxy", "cli", "chaos-tests"].map(|name| root().join(name)) {
         let tests =
             fs::read_dir(package.join("tests")).into_iter().flatten().map(|entry| entry.unwrap().path());
@@ -112,14 +112,14 @@ fn every_test_program_with_tasks_or_threads_has_the_panic_guard() {
 }
 
 #[test]
-fn the_command_line_knows_nodes_only_where_it_starts_them() {
+fn the_cli_uses_the_node_crate_only_where_it_starts_nodes() {
     let cli = root().join("cli/src");
-    let knows = |(path, text): (PathBuf, String)| {
+    let uses_node_crate = |(path, text): (PathBuf, String)| {
         text.contains("flotilla_node").then(|| path.strip_prefix(&cli).unwrap().to_str().unwrap().to_owned())
     };
-    let knowing: BTreeSet<_> = sources(&cli).into_iter().filter_map(knows).collect();
-    assert!(knowing.contains("node.rs"), "it starts nodes: {knowing:?}");
-    for path in &knowing {
+    let dependents: BTreeSet<_> = sources(&cli).into_iter().filter_map(uses_node_crate).collect();
+    assert!(dependents.contains("node.rs"), "it starts nodes: {dependents:?}");
+    for path in &dependents {
         assert!(
             matches!(path.as_str(), "node.rs" | "node/upgrade.rs" | "proxy.rs" | "dev.rs")
                 || path.starts_with("dev/")
@@ -131,15 +131,15 @@ fn the_command_line_knows_nodes_only_where_it_starts_them() {
 }
 
 #[test]
-fn the_data_plane_does_not_know_that_there_is_a_cluster() {
+fn the_data_plane_does_not_refer_to_the_control_plane() {
     // Whose calls it carries is no secret to a test of it.
-    let knows_tonic = |path: &Path| path.ends_with("tests/it/grpc.rs") || path.ends_with("Cargo.toml");
+    let may_use_tonic = |path: &Path| path.ends_with("tests/it/grpc.rs") || path.ends_with("Cargo.toml");
     for (path, text) in sources(&root().join("node/proxy")) {
         for word in words(&text) {
             let word = word.to_ascii_lowercase();
-            let is_known = word == "tonic" && knows_tonic(&path);
+            let is_allowed = word == "tonic" && may_use_tonic(&path);
             assert!(
-                is_known || !["raft", "openraft", "tonic", "protobuf"].contains(&word.as_str()),
+                is_allowed || !["raft", "openraft", "tonic", "protobuf"].contains(&word.as_str()),
                 "`{word}` in {}",
                 path.display()
             );
@@ -148,7 +148,7 @@ fn the_data_plane_does_not_know_that_there_is_a_cluster() {
 }
 
 #[test]
-fn the_top_level_is_the_map_of_the_house() {
+fn the_repository_root_has_only_the_expected_entries() {
     let Some(git) = peers::program("git") else { return };
     let listed = Command::new(git).args(["ls-files", "-z"]).current_dir(root()).output().unwrap();
     if !listed.status.success() {

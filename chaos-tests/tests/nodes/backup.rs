@@ -8,23 +8,25 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{SOON, TestFleet},
     spec,
-    wasm::idle_filter,
+    wasm::noop_filter,
 };
 use serde_json::Value;
 
 use crate::{
     PROGRAM,
-    https::{authority::Authority, orders::all_serve},
-    machines::{address, as_user, check, machines, members, nodes, with},
+    https::{acme_server::AcmeServer, orders::wait_for_https_on_all_nodes},
+    machines::{
+        address, as_user, as_user_with_env, assert_output, setup_machines, start_nodes, wait_for_members,
+    },
 };
 
 /// Runs a command that must succeed, and returns its stdout.
 async fn run(fleet: &TestFleet, command: &str) -> String {
-    fleet.cli(command.split(' ')).await.exits(0).stdout
+    fleet.cli(command.split(' ')).await.assert_exit(0).stdout
 }
 
 /// The given fields of each item that a command lists.
-async fn listed(fleet: &TestFleet, command: &str, fields: &[&str]) -> BTreeSet<String> {
+async fn list_fields(fleet: &TestFleet, command: &str, fields: &[&str]) -> BTreeSet<String> {
     let list: Value = serde_json::from_str(&run(fleet, &format!("{command} -o json")).await).unwrap();
     let row = |item: &Value| {
         assert!(fields.iter().all(|field| !item[field].is_null()), "{item}");
@@ -41,7 +43,7 @@ async fn replace_cluster(fleet: &mut TestFleet) {
     }
     fleet.node_mut(0).start().await;
     run(fleet, "cluster init --name successor").await;
-    members(fleet, 1).await;
+    wait_for_members(fleet, 1).await;
 }
 
 fn https_app(name: &str, port: u16, tls: &str, target: &origin::Http) -> String {
@@ -50,13 +52,17 @@ fn https_app(name: &str, port: u16, tls: &str, target: &origin::Http) -> String 
 }
 
 #[tokio::test]
-async fn one_restore_on_the_first_node_brings_back_ports_certificates_secrets_and_balancers() {
+async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_balancers() {
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
-    let Some(acme) = Authority::start(&fleet, 0).await else { return };
-    acme.is_believed(&fleet).await;
-    fleet.cli(["cluster", "backup", "keyless"]).await.exits(0).says("no recovery key");
+    let Some(acme) = AcmeServer::start(&fleet, 0).await else { return };
+    acme.install_ca(&fleet).await;
+    fleet.cli(["cluster", "backup", "keyless"]).await.assert_exit(0).assert_contains("no recovery key");
     run(&fleet, "cluster recovery-key create old.key").await;
-    fleet.cli(["cluster", "recovery-key", "create", "old.key"]).await.exits(2).says("never overwritten");
+    fleet
+        .cli(["cluster", "recovery-key", "create", "old.key"])
+        .await
+        .assert_exit(2)
+        .assert_contains("never overwritten");
 
     let (web, [shop, admin]) = (origin::Http::start("web"), ["shop", "admin"].map(origin::Echo::start));
     let bought = rcgen::generate_simple_self_signed(["bought.example".to_owned()]).unwrap();
@@ -69,9 +75,9 @@ async fn one_restore_on_the_first_node_brings_back_ports_certificates_secrets_an
     fleet
         .cli(["cluster", "recovery-key", "create", "fra.key"])
         .await
-        .exits(0)
-        .says("earlier backups still need");
-    fs::write(fleet.directory().join("idle.wasm"), idle_filter(b"")).unwrap();
+        .assert_exit(0)
+        .assert_contains("earlier backups still need");
+    fs::write(fleet.directory().join("idle.wasm"), noop_filter(b"")).unwrap();
     let filter = "filter = [{ name = \"idle\", wasm = \"idle.wasm\" }]";
     let apps = [
         acme.settings(""),
@@ -81,25 +87,29 @@ async fn one_restore_on_the_first_node_brings_back_ports_certificates_secrets_an
         spec::app("filtered", "\"http:9080\"", &[web.address()], filter),
         spec::app("shop", "0", &[shop.address(), admin.address()], ""),
     ];
-    fleet.apply(&apps.concat()).await.exits(0);
-    fleet.apply(&spec::app("admin", "0", &[admin.address()], "")).await.exits(0);
+    fleet.apply(&apps.concat()).await.assert_exit(0);
+    fleet.apply(&spec::app("admin", "0", &[admin.address()], "")).await.assert_exit(0);
     run(&fleet, &format!("target drain shop {}", admin.address())).await;
     let socket = fleet.directory().join("haproxy.sock");
     fleet.cli(format!("balancer add haproxy edge --node n2 --address {}", socket.display()).split(' ')).await;
     let internal_root = fleet.file("internal.pem", &run(&fleet, "cert ca").await);
     let state = async |fleet: &TestFleet| {
-        let ports = listed(fleet, "app ports", &["node", "app", "port"]).await;
+        let ports = list_fields(fleet, "app ports", &["node", "app", "port"]).await;
         (
             ports,
-            listed(fleet, "cert list", &["name", "serial"]).await,
-            listed(fleet, "balancer list", &["name"]).await,
+            list_fields(fleet, "cert list", &["name", "serial"]).await,
+            list_fields(fleet, "balancer list", &["name"]).await,
         )
     };
     let before = state(&fleet).await;
     assert_eq!((before.0.len(), before.1.len(), before.2.len()), (12, 3, 1), "{before:?}");
     let recipient = run(&fleet, "cluster recovery-key show").await;
-    fleet.cli(["cluster", "backup", "backup"]).await.exits(0).says(recipient.trim());
-    fleet.cli("cluster verify backup --recovery-key fra.key".split(' ')).await.exits(0).says("restores keys");
+    fleet.cli(["cluster", "backup", "backup"]).await.assert_exit(0).assert_contains(recipient.trim());
+    fleet
+        .cli("cluster verify backup --recovery-key fra.key".split(' '))
+        .await
+        .assert_exit(0)
+        .assert_contains("restores keys");
 
     replace_cluster(&mut fleet).await;
     let audit = run(&fleet, "audit").await;
@@ -110,20 +120,25 @@ async fn one_restore_on_the_first_node_brings_back_ports_certificates_secrets_an
         ("backup --yes --recovery-key absent", "failed to read"),
         ("keyless --yes --recovery-key fra.key", "made without a recovery key"),
     ] {
-        fleet.cli(format!("cluster restore {arguments}").split(' ')).await.exits(2).says(error).says("E0530");
+        fleet
+            .cli(format!("cluster restore {arguments}").split(' '))
+            .await
+            .assert_exit(2)
+            .assert_contains(error)
+            .assert_contains("E0530");
     }
     let without = fleet.cli("cluster restore backup --without-keys --dry-run".split(' ')).await;
-    without.exits(1).says("flotilla cert import bought");
+    without.assert_exit(1).assert_contains("flotilla cert import bought");
     let restore = "cluster restore backup --recovery-key fra.key";
     let plan = run(&fleet, &format!("{restore} --dry-run")).await;
     for part in ["secret pebble", "internal CA", "ACME account", "drain of target", "when node n2 joins"] {
         assert!(plan.contains(part), "`{part}` is not in {plan}");
     }
     assert_eq!(run(&fleet, "audit").await, audit, "nothing has changed so far");
-    assert!(listed(&fleet, "app list", &["name"]).await.is_empty());
+    assert!(list_fields(&fleet, "app list", &["name"]).await.is_empty());
 
     // The leader dies before the apps serve, and the command is repeated.
-    let first = fleet.cli(format!("{restore} --yes --no-wait").split(' ')).await.exits(0);
+    let first = fleet.cli(format!("{restore} --yes --no-wait").split(' ')).await.assert_exit(0);
     assert!(first.stderr.contains(plan.trim()), "the dry run differs:\n{plan}\n{first}");
     fleet.node_mut(0).kill();
     fleet.node_mut(0).start().await;
@@ -136,21 +151,25 @@ async fn one_restore_on_the_first_node_brings_back_ports_certificates_secrets_an
         if after == before { Ok(()) } else { Err(format!("{after:?}\nwas {before:?}")) }
     })
     .await;
-    all_serve(&fleet, 9443, "ordered.example", &acme.root(), SOON).await;
-    all_serve(&fleet, 9444, "inner.example", Path::new(&internal_root), SOON).await;
-    all_serve(&fleet, 9445, "bought.example", Path::new(&bought_root), SOON).await;
+    wait_for_https_on_all_nodes(&fleet, 9443, "ordered.example", &acme.root(), SOON).await;
+    wait_for_https_on_all_nodes(&fleet, 9444, "inner.example", Path::new(&internal_root), SOON).await;
+    wait_for_https_on_all_nodes(&fleet, 9445, "bought.example", Path::new(&bought_root), SOON).await;
     for address in fleet.port(20_000) {
         eventually("shop listens", SOON, async || whoami(address).await).await;
         for _ in 0..8 {
             assert_eq!(whoami(address).await.unwrap(), "shop", "the other target is still drained");
         }
     }
-    fleet.cli(format!("{restore} --yes").split(' ')).await.exits(0).says("has all of it already");
+    fleet
+        .cli(format!("{restore} --yes").split(' '))
+        .await
+        .assert_exit(0)
+        .assert_contains("has all of it already");
     assert_eq!(run(&fleet, "cluster recovery-key show").await, recipient);
 
     // The internal CA signs under its old name, and a renewal uses the old ACME account.
-    fleet.apply(&https_app("later", 9446, "internal = true", &web)).await.exits(0);
-    all_serve(&fleet, 9446, "later.example", Path::new(&internal_root), SOON).await;
+    fleet.apply(&https_app("later", 9446, "internal = true", &web)).await.assert_exit(0);
+    wait_for_https_on_all_nodes(&fleet, 9446, "later.example", Path::new(&internal_root), SOON).await;
     let count = |text: &str| fs::read_to_string(acme.directory().join("log")).unwrap().matches(text).count();
     assert_eq!(count("Added order"), 1);
     run(&fleet, "cert renew ordered.example").await;
@@ -177,18 +196,18 @@ async fn one_restore_on_the_first_node_brings_back_ports_certificates_secrets_an
 
 #[tokio::test]
 async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
-    if !machines() {
+    if !setup_machines() {
         return;
     }
-    let mut fleet = nodes(1).await;
+    let mut fleet = start_nodes(1).await;
     run(&fleet, "cluster init --name fra").await;
-    members(&fleet, 1).await;
+    wait_for_members(&fleet, 1).await;
     let token = async |fleet: &TestFleet, name: &str, options: &str| {
         fleet.file(&format!("{name}.token"), &run(fleet, &format!("cluster user add {name} {options}")).await)
     };
     let enrol = async |fleet: &TestFleet, name: &str, options: &str| {
         let file = token(fleet, name, options).await;
-        check(as_user(fleet, name, &format!("context add fra --token-file {file}")), 0, name);
+        assert_output(as_user(fleet, name, &format!("context add fra --token-file {file}")), 0, name);
     };
     // Ann misses a CA rotation before the backup.
     enrol(&fleet, "ann", "--role deployer --app shop-*").await;
@@ -199,9 +218,9 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     enrol(&fleet, "eve", "--role admin").await;
     let ci = token(&fleet, "ci", "--role viewer --uses 5").await;
     let laptop = fleet.file("admin.toml", &run(&fleet, "context export fra").await);
-    check(as_user(&fleet, "laptop", &format!("context add fra -f {laptop}")), 0, "kept");
+    assert_output(as_user(&fleet, "laptop", &format!("context add fra -f {laptop}")), 0, "kept");
     run(&fleet, "cluster token create").await;
-    check(as_user(&fleet, "bob", "cluster recovery-key create own.key"), 1, "needs the role admin");
+    assert_output(as_user(&fleet, "bob", "cluster recovery-key create own.key"), 1, "needs the role admin");
     assert!(!fleet.directory().join("bob/own.key").exists());
     run(&fleet, "cluster backup backup").await;
     // A context with the key and certificate on the disk of the node that is about to be lost.
@@ -212,8 +231,8 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     let (certificate, key) =
         (pem(node["own"].as_str().unwrap()), fs::read_to_string(trust.join("node.key")).unwrap());
     let lost = fleet.file("lost.toml", &format!("{head}certificate = {certificate:?}\nkey = {key:?}\n"));
-    check(as_user(&fleet, "lost", &format!("context add fra -f {lost}")), 0, "kept");
-    check(as_user(&fleet, "lost", "cluster user list"), 0, "ann");
+    assert_output(as_user(&fleet, "lost", &format!("context add fra -f {lost}")), 0, "kept");
+    assert_output(as_user(&fleet, "lost", "cluster user list"), 0, "ann");
 
     run(&fleet, "context remove fra").await;
     replace_cluster(&mut fleet).await;
@@ -222,33 +241,45 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     fleet
         .cli(restore())
         .await
-        .exits(0)
-        .says("ann (deployer)")
-        .says("! user eve")
-        .says("join tokens are not restored");
+        .assert_exit(0)
+        .assert_contains("ann (deployer)")
+        .assert_contains("! user eve")
+        .assert_contains("join tokens are not restored");
     eventually("the node presents the cross certificate", SOON, async || {
-        let (code, said) = as_user(&fleet, "laptop", "cluster user list");
-        if code == Some(0) { Ok(()) } else { Err(said) }
+        let (code, output) = as_user(&fleet, "laptop", "cluster user list");
+        if code == Some(0) { Ok(()) } else { Err(output) }
     })
     .await;
     let app = |name: &str| {
         fleet.file(&format!("{name}.toml"), &spec::app(name, "0", &["127.0.0.1:9"], "check = \"none\""))
     };
-    check(as_user(&fleet, "ann", &format!("app apply --no-wait -f {}", app("shop-web"))), 0, "shop-web");
-    check(as_user(&fleet, "ann", &format!("app apply --no-wait -f {}", app("bank"))), 1, "may change shop-*");
-    check(with(&fleet, "ci", [("FLOTILLA_TOKEN_FILE", Path::new(&ci))], "app list"), 0, "shop-web");
+    assert_output(
+        as_user(&fleet, "ann", &format!("app apply --no-wait -f {}", app("shop-web"))),
+        0,
+        "shop-web",
+    );
+    assert_output(
+        as_user(&fleet, "ann", &format!("app apply --no-wait -f {}", app("bank"))),
+        1,
+        "may change shop-*",
+    );
+    assert_output(
+        as_user_with_env(&fleet, "ci", [("FLOTILLA_TOKEN_FILE", Path::new(&ci))], "app list"),
+        0,
+        "shop-web",
+    );
     for rejected in ["eve", "lost"] {
-        check(as_user(&fleet, rejected, &format!("--addr {} app list", address(1))), 1, "E0602");
+        assert_output(as_user(&fleet, rejected, &format!("--addr {} app list", address(1))), 1, "E0602");
     }
     assert!(!run(&fleet, "cluster token list").await.contains("nodes with the token"));
 
     // Bob first connects after another rotation. Repeating the restore does not undo a removal.
     run(&fleet, "cluster ca rotate").await;
     run(&fleet, "cluster ca rotate --finish").await;
-    check(as_user(&fleet, "bob", "secret list"), 0, "");
+    assert_output(as_user(&fleet, "bob", "secret list"), 0, "");
     run(&fleet, "cluster user remove bob").await;
-    fleet.cli(restore()).await.exits(0).says("has all of it already");
-    check(as_user(&fleet, "bob", "secret list"), 1, "E0602");
+    fleet.cli(restore()).await.assert_exit(0).assert_contains("has all of it already");
+    assert_output(as_user(&fleet, "bob", "secret list"), 1, "E0602");
 }
 
 /// A certificate in hexadecimal DER as PEM.
@@ -260,26 +291,31 @@ fn pem(hex: &str) -> String {
 }
 
 #[tokio::test]
-async fn ports_need_no_recovery_key_and_one_that_another_process_holds_is_reported() {
+async fn ports_are_restored_without_a_recovery_key_and_a_port_in_use_is_reported() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let origins = ["zulu", "mike", "alfa"].map(|name| (name, origin::Echo::start(name)));
     for (name, origin) in &origins {
-        fleet.apply(&spec::app(name, "0", &[origin.address()], "")).await.exits(0);
+        fleet.apply(&spec::app(name, "0", &[origin.address()], "")).await.assert_exit(0);
     }
     run(&fleet, "cluster backup backup").await;
     replace_cluster(&mut fleet).await;
     let _other_process = TcpListener::bind(fleet.node(0).port(20_001)).unwrap();
-    let restored = fleet.cli(["cluster", "restore", "backup", "--yes"]).await.exits(0);
-    restored.says("port 20001 of app mike on node n1: it cannot be kept; the app has port 20003 there");
+    let restored = fleet.cli(["cluster", "restore", "backup", "--yes"]).await.assert_exit(0);
+    restored.assert_contains(
+        "port 20001 of app mike on node n1: it cannot be kept; the app has port 20003 there",
+    );
     for (port, name) in [(20_000, "zulu"), (20_003, "mike"), (20_002, "alfa")] {
         assert_eq!(whoami(fleet.node(0).port(port)).await.unwrap(), name);
     }
 
     // A backup of version 0.2 has no recovery key, so its keys are named as missing.
     let released = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/released/0.2/fra.flotilla");
-    fleet.cli(["cluster", "verify", released]).await.exits(0).says("no recovery key");
-    let plan = fleet.cli(["cluster", "restore", released, "--dry-run"]).await.exits(1);
-    plan.says("web (").says("[acme]").says("flotilla secret put users").says("flotilla cert import bought");
+    fleet.cli(["cluster", "verify", released]).await.assert_exit(0).assert_contains("no recovery key");
+    let plan = fleet.cli(["cluster", "restore", released, "--dry-run"]).await.assert_exit(1);
+    plan.assert_contains("web (")
+        .assert_contains("[acme]")
+        .assert_contains("flotilla secret put users")
+        .assert_contains("flotilla cert import bought");
 }
 
 #[tokio::test]
@@ -293,19 +329,23 @@ async fn keys_are_interchangeable_with_the_age_tool() {
         output.stdout
     };
     let recipient_of = |file: &str| String::from_utf8(tool(&keygen, &format!("-y {file}"))).unwrap();
-    fleet.cli(["cluster", "recovery-key", "show"]).await.exits(6);
+    fleet.cli(["cluster", "recovery-key", "show"]).await.assert_exit(6);
     run(&fleet, "cluster recovery-key create ours.key").await;
     assert_eq!(run(&fleet, "cluster recovery-key show").await, recipient_of("ours.key"));
 
     tool(&keygen, "-o theirs.key");
     let identity = fs::read_to_string(fleet.directory().join("theirs.key")).unwrap();
     let private = identity.lines().last().unwrap();
-    let rejected = fleet.cli(["cluster", "recovery-key", "set", private]).await.exits(2);
+    let rejected = fleet.cli(["cluster", "recovery-key", "set", private]).await.assert_exit(2);
     assert!(!rejected.stderr.contains(private));
     let low_order_point = "age1qqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqq5cu47z";
-    fleet.cli(["cluster", "recovery-key", "set", low_order_point]).await.exits(2).says("E0530");
+    fleet
+        .cli(["cluster", "recovery-key", "set", low_order_point])
+        .await
+        .assert_exit(2)
+        .assert_contains("E0530");
     assert!(!fleet.node(0).log().contains("panicked"));
-    fleet.cli(["cluster", "recovery-key", "set", &recipient_of("theirs.key")]).await.exits(0);
+    fleet.cli(["cluster", "recovery-key", "set", &recipient_of("theirs.key")]).await.assert_exit(0);
     run(&fleet, "cluster backup backup").await;
     run(&fleet, "cluster verify backup --recovery-key theirs.key").await;
     let backup = flotilla_api::backup::read(&fs::read(fleet.directory().join("backup")).unwrap()).unwrap();

@@ -30,7 +30,7 @@ async fn origin(fails: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     #[allow(clippy::disallowed_methods, reason = "it serves until the runtime of the test ends")]
-    let _serves = tokio::spawn(async move {
+    let _server = tokio::spawn(async move {
         let mut sessions = JoinSet::new();
         for number in 0_u64.. {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -39,8 +39,8 @@ async fn origin(fails: bool) -> SocketAddr {
                 // A check that only connects is no request.
                 let Ok(1..) = stream.read(&mut head).await else { return };
                 let status = if fails && number % 10 == 0 { "500 Oh" } else { "200 OK" };
-                let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-                let _gone = stream.write_all(answer.as_bytes()).await;
+                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                let _result = stream.write_all(response.as_bytes()).await;
             });
             while sessions.try_join_next().is_some() {}
         }
@@ -55,27 +55,27 @@ async fn request(client: u64, node: SocketAddr) -> std::io::Result<String> {
     socket.bind(SocketAddr::from(([127, 1, third, fourth], 0)))?;
     let mut stream = socket.connect(node).await?;
     stream.write_all(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer.split(' ').nth(1).unwrap_or_default().to_owned())
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response.split(' ').nth(1).unwrap_or_default().to_owned())
 }
 
 /// Some node has this line in its metrics.
-async fn shown(fleet: &TestFleet, line: &str) -> Result<(), String> {
+async fn has_metric(fleet: &TestFleet, line: &str) -> Result<(), String> {
     let name = line.split('{').next().unwrap_or(line);
     let mut others = Vec::new();
     for node in fleet.nodes() {
         let (_, text) = get(node.admin_address(), "/metrics").await?;
-        if text.lines().any(|shown| shown == line) {
+        if text.lines().any(|sample| sample == line) {
             return Ok(());
         }
-        others.extend(text.lines().filter(|shown| shown.starts_with(name)).map(str::to_owned));
+        others.extend(text.lines().filter(|sample| sample.starts_with(name)).map(str::to_owned));
     }
     Err(others.join("\n"))
 }
 
 #[tokio::test]
-async fn a_generation_that_turns_its_clients_away_is_reverted() {
+async fn a_generation_that_rejects_its_clients_is_rolled_back() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let target = origin::Http::start("origin");
     let app = |listen: &str| {
@@ -84,7 +84,7 @@ async fn a_generation_that_turns_its_clients_away_is_reverted() {
             target.address()
         )
     };
-    fleet.apply(&app("\"http:8080\"")).await.exits(0);
+    fleet.apply(&app("\"http:8080\"")).await.assert_exit(0);
     let load = Load::http(fleet.port(8080), "/").per_second(100).start();
     // What clients do now is what the next version is compared with.
     eventually("clients are answered", SOON, async || match load.finished() {
@@ -93,10 +93,14 @@ async fn a_generation_that_turns_its_clients_away_is_reverted() {
     })
     .await;
     // A header that a balancer would send, and that nobody does.
-    let refusing = "{ port = 8080, protocol = \"http\", proxy_protocol = \"require\", trusted_proxies = [\"127.0.0.0/8\"] }";
-    fleet.apply(&app(refusing)).await.exits(1).says("were refused before they asked for anything");
-    let then = load.finished();
-    eventually("clients go on", SOON, async || match load.finished() - then {
+    let rejecting = "{ port = 8080, protocol = \"http\", proxy_protocol = \"require\", trusted_proxies = [\"127.0.0.0/8\"] }";
+    fleet
+        .apply(&app(rejecting))
+        .await
+        .assert_exit(1)
+        .assert_contains("were refused before they asked for anything");
+    let baseline = load.finished();
+    eventually("clients go on", SOON, async || match load.finished() - baseline {
         100.. => Ok(()),
         count => Err(count),
     })
@@ -106,23 +110,23 @@ async fn a_generation_that_turns_its_clients_away_is_reverted() {
 }
 
 #[tokio::test]
-async fn a_generation_that_fails_one_request_in_ten_is_reverted_at_the_canary() {
+async fn a_generation_that_fails_one_request_in_ten_is_rolled_back_at_the_canary_step() {
     let (good, bad) = (origin(false).await, origin(true).await);
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let check = "check = \"none\"";
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[good], check)).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[good], check)).await.assert_exit(0);
     let (stop, ok, failed) =
         (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let nodes = fleet.port(8080);
     let mut clients = JoinSet::new();
-    for lane in 0..6_u64 {
+    for task in 0..6_u64 {
         let (stop, ok, failed, nodes) = (stop.clone(), ok.clone(), failed.clone(), nodes.clone());
         clients.spawn(async move {
-            for turn in 0_u64.. {
+            for round in 0_u64.. {
                 if stop.load(SeqCst) {
                     return;
                 }
-                let client = turn * 6 + lane;
+                let client = round * 6 + task;
                 let node = nodes[usize::try_from(client % 3).unwrap()];
                 let count = if request(client, node).await.unwrap() == "200" { &ok } else { &failed };
                 count.fetch_add(1, SeqCst);
@@ -135,17 +139,17 @@ async fn a_generation_that_fails_one_request_in_ten_is_reverted_at_the_canary() 
          rollout = {{ strategy = \"canary\", steps = [20, 100], min_healthy = \"30s\" }}\n"
     );
     let monitored = eventually("the metrics show the bake", SOON * 2, async || {
-        shown(&fleet, "flotilla_rollout_phase{app=\"web\",phase=\"monitoring\"} 1").await
+        has_metric(&fleet, "flotilla_rollout_phase{app=\"web\",phase=\"monitoring\"} 1").await
     });
     let (applied, ()) = tokio::join!(fleet.apply(&bad), monitored);
-    let applied = applied.exits(1);
-    let (seen, answered) = (failed.load(SeqCst), ok.load(SeqCst));
-    eprintln!("{applied:?}\n{seen} requests failed, {answered} were answered well");
-    applied.says("rolled back");
-    assert!((3..100).contains(&seen), "{seen} requests failed");
+    let applied = applied.assert_exit(1);
+    let (failures, successes) = (failed.load(SeqCst), ok.load(SeqCst));
+    eprintln!("{applied:?}\n{failures} requests failed, {successes} were answered well");
+    applied.assert_contains("rolled back");
+    assert!((3..100).contains(&failures), "{failures} requests failed");
     // The old generation has everything again: hundreds of answers later no further one was bad.
-    let (before, then) = (failed.load(SeqCst), ok.load(SeqCst));
-    eventually("clients are answered", SOON, async || match ok.load(SeqCst) - then {
+    let (before, baseline) = (failed.load(SeqCst), ok.load(SeqCst));
+    eventually("clients are answered", SOON, async || match ok.load(SeqCst) - baseline {
         300.. => Ok(()),
         more => Err(format!("{more} more")),
     })
@@ -154,7 +158,7 @@ async fn a_generation_that_fails_one_request_in_ten_is_reverted_at_the_canary() 
     for line in ["rollouts_total{app=\"web\",result=\"rolled_back\"} 1", "rollout_in_progress{app=\"web\"} 0"]
     {
         eventually("the metrics show the end", SOON, async || {
-            shown(&fleet, &format!("flotilla_{line}")).await
+            has_metric(&fleet, &format!("flotilla_{line}")).await
         })
         .await;
     }

@@ -17,7 +17,7 @@ fn zone(number: usize) -> NodeSettings {
 
 /// The role of each node, as the cluster's status says.
 async fn roles(fleet: &TestFleet) -> BTreeMap<String, String> {
-    let status = fleet.cli(["cluster", "status", "-o", "json"]).await.exits(0).json();
+    let status = fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json();
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
     status["nodes"]
         .as_array()
@@ -28,13 +28,13 @@ async fn roles(fleet: &TestFleet) -> BTreeMap<String, String> {
 }
 
 fn count(roles: &BTreeMap<String, String>, role: &str) -> usize {
-    roles.values().filter(|&has| has == role).count()
+    roles.values().filter(|&actual| actual == role).count()
 }
 
 #[tokio::test]
-async fn three_nodes_form_a_cluster_that_may_lose_one() {
+async fn three_nodes_form_a_cluster_that_tolerates_one_failure() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    let status = fleet.cli(["cluster", "status", "-o", "json"]).await.exits(0).json();
+    let status = fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json();
     assert_eq!(status["health"], "healthy");
     assert_eq!(status["name"], "test");
     assert_eq!(
@@ -43,14 +43,20 @@ async fn three_nodes_form_a_cluster_that_may_lose_one() {
     );
     let roles = roles(&fleet).await;
     assert_eq!((count(&roles, "leader"), count(&roles, "follower")), (1, 2), "{roles:?}");
-    fleet.cli(["node", "list"]).await.exits(0).says("n1").says("n2").says("n3");
+    fleet
+        .cli(["node", "list"])
+        .await
+        .assert_exit(0)
+        .assert_contains("n1")
+        .assert_contains("n2")
+        .assert_contains("n3");
 }
 
 #[tokio::test]
-async fn nodes_that_found_a_cluster_log_a_few_short_lines_and_no_error() {
+async fn nodes_that_bootstrap_a_cluster_log_a_few_short_lines_and_no_error() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origin = Http::start("origin");
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.assert_exit(0);
     for node in fleet.nodes() {
         let log = node.log();
         let lines: Vec<_> = log.lines().collect();
@@ -85,7 +91,7 @@ async fn learners_are_promoted_in_pairs_until_five_nodes_vote_in_all_zones() {
     grow(4, 5).await;
     grow(5, 5).await;
     grow(6, 5).await;
-    let status = fleet.cli(["cluster", "status", "-o", "json"]).await.exits(0).json();
+    let status = fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json();
     assert_eq!((&status["voters"], &status["tolerates"]), (&5.into(), &2.into()));
     let voting = status["nodes"].as_array().unwrap().iter().filter(|node| node["role"] != "learner");
     let zones: std::collections::BTreeSet<_> = voting.map(|node| node["zone"].as_str().unwrap()).collect();
@@ -93,9 +99,9 @@ async fn learners_are_promoted_in_pairs_until_five_nodes_vote_in_all_zones() {
 }
 
 #[tokio::test]
-async fn people_say_who_votes_and_who_leads() {
+async fn operators_can_change_the_voters_and_transfer_leadership() {
     let fleet = TestFleet::start(PROGRAM, 4).await;
-    let voters_are = async |expected: [&str; 3]| {
+    let wait_for_voters = async |expected: [&str; 3]| {
         eventually(&format!("{expected:?} vote"), SOON, async || {
             let status = fleet.node(0).status().await.map_err(|err| err.message().to_owned())?;
             let voters = status.nodes.into_iter().filter(|node| node.role != "learner");
@@ -104,19 +110,23 @@ async fn people_say_who_votes_and_who_leads() {
         })
         .await;
     };
-    voters_are(["n1", "n2", "n3"]).await;
-    fleet.cli(["cluster", "transfer-leader", "n2"]).await.exits(0).says("n2 leads");
+    wait_for_voters(["n1", "n2", "n3"]).await;
+    fleet.cli(["cluster", "transfer-leader", "n2"]).await.assert_exit(0).assert_contains("n2 leads");
     assert_eq!(fleet.leader().await, 1);
-    fleet.cli(["cluster", "transfer-leader", "n4"]).await.exits(1).says("node n4 has no vote");
-    fleet.cli(["cluster", "demote", "n2"]).await.exits(0);
-    voters_are(["n1", "n3", "n4"]).await;
-    fleet.cli(["cluster", "promote", "n2"]).await.exits(0);
-    voters_are(["n1", "n2", "n3"]).await;
-    fleet.cli(["cluster", "transfer-leader"]).await.exits(0);
+    fleet
+        .cli(["cluster", "transfer-leader", "n4"])
+        .await
+        .assert_exit(1)
+        .assert_contains("node n4 has no vote");
+    fleet.cli(["cluster", "demote", "n2"]).await.assert_exit(0);
+    wait_for_voters(["n1", "n3", "n4"]).await;
+    fleet.cli(["cluster", "promote", "n2"]).await.assert_exit(0);
+    wait_for_voters(["n1", "n2", "n3"]).await;
+    fleet.cli(["cluster", "transfer-leader"]).await.assert_exit(0);
 }
 
 #[tokio::test]
-async fn nodes_that_are_told_whom_to_join_need_no_command() {
+async fn nodes_with_join_addresses_join_automatically() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let first = fleet.add(zone(1)).await;
     let seed = fleet.node(first).cluster_address();
@@ -125,17 +135,17 @@ async fn nodes_that_are_told_whom_to_join_need_no_command() {
     }
     // They wait for a cluster to be there, and do not make one of their own.
     fleet.init(first).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
 }
 
 #[tokio::test]
-async fn a_cluster_is_made_once() {
+async fn a_cluster_member_rejects_init_and_join() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
-    fleet.cli_at(0, ["cluster", "init"]).await.exits(1).says("E0501");
-    let stranger = fleet.add(zone(1)).await;
-    fleet.init(stranger).await;
+    fleet.cli_at(0, ["cluster", "init"]).await.assert_exit(1).assert_contains("E0501");
+    let other_cluster = fleet.add(zone(1)).await;
+    fleet.init(other_cluster).await;
     let member = fleet.node(0).cluster_address().to_string();
-    fleet.cli_at(stranger, ["cluster", "join", &member]).await.exits(1).says("E0501");
+    fleet.cli_at(other_cluster, ["cluster", "join", &member]).await.assert_exit(1).assert_contains("E0501");
     // Nor does a node make one that was told which to join.
     let seeds = vec![fleet.node(0).cluster_address()];
     let third = fleet.add(NodeSettings { join: seeds, ..zone(1) }).await;
@@ -144,14 +154,19 @@ async fn a_cluster_is_made_once() {
         (status.nodes.len() == 2).then_some(()).ok_or(format!("{} nodes", status.nodes.len()))
     })
     .await;
-    fleet.cli_at(third, ["cluster", "init"]).await.exits(1).says("E0501");
+    fleet.cli_at(third, ["cluster", "init"]).await.assert_exit(1).assert_contains("E0501");
 }
 
 #[tokio::test]
-async fn a_node_without_a_cluster_says_so() {
+async fn a_node_without_a_cluster_reports_it_and_is_not_ready() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(zone(1)).await;
-    fleet.cli(["app", "list"]).await.exits(1).says("E0502").says("flotilla cluster init");
+    fleet
+        .cli(["app", "list"])
+        .await
+        .assert_exit(1)
+        .assert_contains("E0502")
+        .assert_contains("flotilla cluster init");
     let (status, body) =
         flotilla_chaos_tests::client::get(fleet.node(0).admin_address(), "/readyz").await.unwrap();
     assert_eq!(status, 503, "{body}");
@@ -161,7 +176,7 @@ async fn a_node_without_a_cluster_says_so() {
 }
 
 #[tokio::test]
-async fn the_death_of_the_leader_is_followed_by_an_election() {
+async fn a_new_leader_is_elected_after_the_leader_is_killed() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let old = fleet.leader().await;
     fleet.node_mut(old).kill();
@@ -171,13 +186,13 @@ async fn the_death_of_the_leader_is_followed_by_an_election() {
     })
     .await;
     fleet.node_mut(old).start().await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     assert_eq!(fleet.leader().await, new, "the old leader follows when it returns");
 }
 
 /// As a playbook does it. The fourth node comes later.
 #[tokio::test]
-async fn nodes_that_make_a_cluster_at_once_make_one() {
+async fn concurrent_inits_create_a_single_cluster() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=4 {
         fleet.prepare(zone(number));
@@ -192,15 +207,15 @@ async fn nodes_that_make_a_cluster_at_once_make_one() {
     let init = ["cluster", "init", "--name", "test", "-o", "json"];
     let (first, second, third) =
         tokio::join!(fleet.cli_at(0, init), fleet.cli_at(1, init), fleet.cli_at(2, init));
-    let answers = [first, second, third].map(|answer| answer.exits(0).json());
+    let replies = [first, second, third].map(|reply| reply.assert_exit(0).json());
     let ids: std::collections::BTreeSet<_> =
-        answers.iter().map(|answer| answer["clusterId"].as_str().unwrap()).collect();
-    assert_eq!(ids.len(), 1, "{answers:?}");
-    let makers: Vec<_> = answers.iter().filter(|answer| answer["kind"] == "ClusterMade").collect();
-    assert_eq!(makers.len(), 1, "{answers:?}");
-    assert_eq!(makers[0]["silent"], serde_json::json!([all[3].to_string()]));
-    fleet.settled().await;
+        replies.iter().map(|reply| reply["clusterId"].as_str().unwrap()).collect();
+    assert_eq!(ids.len(), 1, "{replies:?}");
+    let creators: Vec<_> = replies.iter().filter(|reply| reply["kind"] == "ClusterMade").collect();
+    assert_eq!(creators.len(), 1, "{replies:?}");
+    assert_eq!(creators[0]["silent"], serde_json::json!([all[3].to_string()]));
+    fleet.wait_until_settled().await;
 
     fleet.node_mut(3).start().await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
 }

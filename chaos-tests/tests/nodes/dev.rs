@@ -17,17 +17,17 @@ use nix::{
 
 use crate::PROGRAM;
 
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-static TURN: AtomicU32 = AtomicU32::new(0);
+static NEXT_PORT_SLOT: AtomicU32 = AtomicU32::new(0);
 
-struct Dev {
+struct DevProcess {
     process: Child,
     directory: tempfile::TempDir,
 }
 
-impl Dev {
-    fn start(more: &[&str]) -> Self {
+impl DevProcess {
+    fn start(extra_args: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("tmp")).unwrap();
         // A browser that only notes where it was sent.
@@ -39,7 +39,7 @@ impl Dev {
         let (app, api) = (free_ports(1).to_string(), free_ports(2).to_string());
         let process = Command::new(PROGRAM)
             .args(["dev", "--port", &app, "--api-port", &api])
-            .args(more)
+            .args(extra_args)
             .env("TMPDIR", directory.path().join("tmp"))
             .env("NO_COLOR", "1")
             .env("BROWSER", browser)
@@ -51,17 +51,17 @@ impl Dev {
         Self { process, directory }
     }
 
-    fn said(&self) -> String {
+    fn output(&self) -> String {
         let read = |name| std::fs::read_to_string(self.directory.path().join(name)).unwrap();
         read("stdout") + &read("stderr")
     }
 
     /// Everything that is printed, once the last line of it is.
     async fn banner(&mut self) -> String {
-        eventually("the banner is printed", START, async || {
-            let said = self.said();
-            assert_eq!(self.process.try_wait().unwrap(), None, "it ended: {said}");
-            if said.contains("Ctrl-C") { Ok(said) } else { Err(said) }
+        eventually("the banner is printed", START_TIMEOUT, async || {
+            let output = self.output();
+            assert_eq!(self.process.try_wait().unwrap(), None, "it ended: {output}");
+            if output.contains("Ctrl-C") { Ok(output) } else { Err(output) }
         })
         .await
     }
@@ -74,15 +74,17 @@ impl Dev {
         kill(Pid::from_raw(i32::try_from(self.process.id()).unwrap()), signal).unwrap();
     }
 
-    async fn ended(&mut self) -> Option<i32> {
-        eventually("dev ends", START, async || self.process.try_wait().unwrap().ok_or("it runs")).await.code()
+    async fn wait_for_exit(&mut self) -> Option<i32> {
+        eventually("dev ends", START_TIMEOUT, async || self.process.try_wait().unwrap().ok_or("it runs"))
+            .await
+            .code()
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("flotilla dev said:\n{}", self.said());
+            eprintln!("flotilla dev said:\n{}", self.output());
         }
         // Nodes that are left notice that their parent is gone, or a test has failed that says so.
         drop(self.process.kill());
@@ -95,8 +97,8 @@ impl Drop for Dev {
 fn free_ports(count: u16) -> u16 {
     let free = |port| (1..=3).all(|node| TcpListener::bind((Ipv4Addr::new(127, 0, 0, node), port)).is_ok());
     // Ten apart, so that tests that run at the same time do not choose the same ones.
-    let turn = TURN.fetch_add(1, Ordering::Relaxed) + std::process::id();
-    let candidates = (0..1_400).map(|offset| 10_000 + u16::try_from((turn + offset) % 1_400).unwrap() * 10);
+    let slot = NEXT_PORT_SLOT.fetch_add(1, Ordering::Relaxed) + std::process::id();
+    let candidates = (0..1_400).map(|offset| 10_000 + u16::try_from((slot + offset) % 1_400).unwrap() * 10);
     candidates.into_iter().find(|port| (*port..port + count).all(free)).expect("a free port")
 }
 
@@ -133,9 +135,9 @@ fn commands(banner: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_dev_prints_works_when_pasted_and_ctrl_c_leaves_nothing_behind() {
+async fn the_commands_that_dev_prints_work_and_ctrl_c_cleans_up() {
     let Some(_) = peers::program("curl") else { return };
-    let mut dev = Dev::start(&[]);
+    let mut dev = DevProcess::start(&[]);
     let banner = dev.banner().await;
     let commands = commands(&banner);
     let kinds = ["curl ", "app apply -f", "cluster status", "kill -9 "];
@@ -147,7 +149,7 @@ async fn what_dev_prints_works_when_pasted_and_ctrl_c_leaves_nothing_behind() {
     let output = tokio::process::Command::new("sh").args(["-c", &pasted]).output().await.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     // The last command killed the leader, which dev starts again.
-    eventually("the first command works again", START, async || {
+    eventually("the first command works again", START_TIMEOUT, async || {
         let curl = tokio::process::Command::new("sh").args(["-c", &commands[0]]).output().await.unwrap();
         if curl.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&curl.stderr).into_owned()) }
     })
@@ -156,8 +158,8 @@ async fn what_dev_prints_works_when_pasted_and_ctrl_c_leaves_nothing_behind() {
     let processes = dev.descendants();
     assert!(!processes.is_empty());
     dev.signal(Signal::SIGINT);
-    let code = dev.ended().await;
-    assert_eq!(code, Some(0), "{}", dev.said());
+    let code = dev.wait_for_exit().await;
+    assert_eq!(code, Some(0), "{}", dev.output());
     let left: Vec<_> = processes.into_iter().filter(|&pid| is_alive(pid)).collect();
     assert!(left.is_empty(), "processes are left: {left:?}");
     let left: Vec<_> = std::fs::read_dir(dev.directory.path().join("tmp")).unwrap().collect();
@@ -165,10 +167,10 @@ async fn what_dev_prints_works_when_pasted_and_ctrl_c_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn dev_sends_a_browser_to_the_dashboard_if_it_is_asked_to() {
-    let mut dev = Dev::start(&["--open"]);
+async fn dev_with_the_open_flag_opens_the_dashboard_in_a_browser() {
+    let mut dev = DevProcess::start(&["--open"]);
     dev.banner().await;
-    let url = eventually("a browser is sent", START, async || {
+    let url = eventually("a browser is sent", START_TIMEOUT, async || {
         std::fs::read_to_string(dev.directory.path().join("browser.sent")).map_err(|err| err.to_string())
     })
     .await;
@@ -179,12 +181,12 @@ async fn dev_sends_a_browser_to_the_dashboard_if_it_is_asked_to() {
 
 #[tokio::test]
 async fn nodes_do_not_outlive_a_dev_that_is_killed() {
-    let mut dev = Dev::start(&["--no-demo"]);
+    let mut dev = DevProcess::start(&["--no-demo"]);
     dev.banner().await;
     let processes = dev.descendants();
     assert!(processes.len() >= 3, "{processes:?}");
     dev.signal(Signal::SIGKILL);
-    dev.ended().await;
+    dev.wait_for_exit().await;
     eventually("the nodes end", Duration::from_secs(20), async || {
         let left: Vec<_> = processes.iter().filter(|&&pid| is_alive(pid)).collect();
         left.is_empty().then_some(()).ok_or(format!("{left:?} run"))

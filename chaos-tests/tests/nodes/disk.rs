@@ -29,10 +29,10 @@ fn snapshots(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn a_log_that_came_back_shorter_is_lost_and_its_node_serves_on_and_comes_back_as_a_new_member() {
+async fn a_node_with_a_truncated_log_keeps_serving_and_rejoins_as_a_new_member() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.assert_exit(0);
     let id = async |fleet: &TestFleet| {
         let status = fleet.node(0).status().await.unwrap();
         status.nodes.into_iter().find(|node| node.name == "n3").map(|node| node.id)
@@ -50,7 +50,7 @@ async fn a_log_that_came_back_shorter_is_lost_and_its_node_serves_on_and_comes_b
         Some(_) => Ok(()),
     })
     .await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     assert!(fleet.node(2).log().contains("the store is lost"), "{}", fleet.node(2).log());
     eventually("the new member serves", SOON, async || serves(&fleet).await).await;
 }
@@ -65,14 +65,14 @@ async fn a_data_directory_belongs_to_one_process() {
     let status = node.start_and_fail().await;
     assert_eq!(status.code(), Some(1), "{}", node.log());
     assert!(node.log().contains(&format!("in use by process {pid}")), "{}", node.log());
-    fleet.cli_at(0, ["cluster", "status"]).await.exits(0);
+    fleet.cli_at(0, ["cluster", "status"]).await.assert_exit(0);
 }
 
 #[tokio::test]
-async fn a_truncated_snapshot_is_noticed_and_nothing_is_forgotten() {
+async fn a_truncated_snapshot_is_detected_and_no_state_is_lost() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.assert_exit(0);
     // A snapshot is taken after 32 MiB of log. Rejected changes fill it without starting rollouts, which would time out on a
     // busy machine.
     let padding = format!("description = \"{}\"", "x".repeat(900_000));
@@ -90,7 +90,7 @@ async fn a_truncated_snapshot_is_noticed_and_nothing_is_forgotten() {
         eventually("a snapshot is taken", SOON, async || snapshots(&data_dir).pop().ok_or("there is none"))
             .await;
     }
-    let before = described(&fleet, 0).await;
+    let before = version_and_digest(&fleet, 0).await;
 
     let data_dir = fleet.node(2).data_dir();
     fleet.node_mut(2).kill();
@@ -100,12 +100,12 @@ async fn a_truncated_snapshot_is_noticed_and_nothing_is_forgotten() {
         fleet.node(2).log().contains("snapshot damaged").then_some(()).ok_or("nothing is said")
     })
     .await;
-    fleet.settled().await;
-    assert_eq!(described(&fleet, 2).await, before);
+    fleet.wait_until_settled().await;
+    assert_eq!(version_and_digest(&fleet, 2).await, before);
 }
 
 /// Version and digest of the app, as one node knows them.
-async fn described(fleet: &TestFleet, node: usize) -> (serde_json::Value, serde_json::Value) {
-    let described = fleet.cli_at(node, ["app", "describe", "web", "-o", "json"]).await.exits(0).json();
+async fn version_and_digest(fleet: &TestFleet, node: usize) -> (serde_json::Value, serde_json::Value) {
+    let described = fleet.cli_at(node, ["app", "describe", "web", "-o", "json"]).await.assert_exit(0).json();
     (described["app"]["version"].clone(), described["digest"].clone())
 }

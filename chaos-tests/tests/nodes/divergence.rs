@@ -14,9 +14,9 @@ use serde_json::Value;
 
 use crate::{
     PROGRAM,
-    faults::nft,
-    machines::{HERE, address, machines, members, members_at, nodes},
-    recovery::serves,
+    machines::{TEST_HOST, address, setup_machines, start_nodes, wait_for_members, wait_for_members_at},
+    partitions::nft,
+    recovery::wait_until_served,
 };
 
 /// Copies the data directory of a node that is stopped or paused.
@@ -45,17 +45,22 @@ fn app(name: &str, port: u16, origin: &origin::Echo) -> String {
 }
 
 /// Waits until the status, as `node` answers it, meets a condition.
-async fn status_where(fleet: &TestFleet, node: usize, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+async fn wait_for_status(
+    fleet: &TestFleet,
+    node: usize,
+    what: &str,
+    condition: impl Fn(&Value) -> bool,
+) -> Value {
     eventually(what, SOON, async || {
-        let said = fleet.cli_at(node, ["cluster", "status", "-o", "json"]).await;
-        serde_json::from_str(&said.stdout).ok().filter(&holds).ok_or(said)
+        let output = fleet.cli_at(node, ["cluster", "status", "-o", "json"]).await;
+        serde_json::from_str(&output.stdout).ok().filter(&condition).ok_or(output)
     })
     .await
 }
 
 /// Waits until `node` has written down that the member `name` has everything that is committed now.
-async fn remembers(fleet: &TestFleet, node: usize, name: &str) {
-    let status = status_where(fleet, 0, "three voters", |status| status["voters"] == 3).await;
+async fn wait_for_persisted_progress(fleet: &TestFleet, node: usize, name: &str) {
+    let status = wait_for_status(fleet, 0, "three voters", |status| status["voters"] == 3).await;
     let (id, file) =
         (member(&status, name)["id"].to_string(), fleet.node(node).data_dir().join("progress.json"));
     eventually(&format!("the progress of {name} is on disk"), SOON, async || {
@@ -73,29 +78,29 @@ fn member<'a>(status: &'a Value, name: &str) -> &'a Value {
 }
 
 /// Waits until all three nodes vote, and there are so many alarms, each with an id.
-async fn alarms(fleet: &TestFleet, count: usize) -> Vec<Value> {
+async fn wait_for_alarms(fleet: &TestFleet, count: usize) -> Vec<Value> {
     let has_alarms =
         |alarms: &Vec<Value>| alarms.len() == count && alarms.iter().all(|alarm| alarm["id"].is_u64());
-    let is_whole =
+    let is_expected =
         |status: &Value| status["votersLive"] == 3 && status["alarms"].as_array().is_some_and(has_alarms);
-    let status = status_where(fleet, 0, &format!("three voters and {count} alarms"), is_whole).await;
+    let status = wait_for_status(fleet, 0, &format!("three voters and {count} alarms"), is_expected).await;
     assert_eq!(status["health"], if count == 0 { "healthy" } else { "degraded" });
     status["alarms"].as_array().unwrap().clone()
 }
 
 #[tokio::test]
-async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_again() {
+async fn a_quorum_of_restored_disks_wins_and_lost_changes_can_be_reapplied() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let [old, lost, new] = ["old", "lost", "new"].map(origin::Echo::start);
-    fleet.apply(&app("web", 9000, &old)).await.exits(0);
+    fleet.apply(&app("web", 9000, &old)).await.assert_exit(0);
     (0..3).for_each(|node| fleet.node_mut(node).kill());
     (1..3).for_each(|node| snapshot(&fleet, node));
     for node in 0..3 {
         fleet.node_mut(node).start().await;
     }
-    fleet.settled().await;
-    fleet.apply(&app("web", 9000, &lost)).await.exits(0);
-    fleet.apply(&app("mail", 9001, &lost)).await.exits(0);
+    fleet.wait_until_settled().await;
+    fleet.apply(&app("web", 9000, &lost)).await.assert_exit(0);
+    fleet.apply(&app("mail", 9001, &lost)).await.assert_exit(0);
 
     fleet.node_mut(0).kill();
     (1..3).for_each(|node| restore(&mut fleet, node));
@@ -103,16 +108,20 @@ async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_a
         fleet.node_mut(node).start().await;
     }
     fleet.leader().await;
-    fleet.apply(&app("web", 9000, &new)).await.exits(0);
+    fleet.apply(&app("web", 9000, &new)).await.assert_exit(0);
     fleet.node_mut(0).start().await;
-    let raised = alarms(&fleet, 1).await;
-    serves(&fleet, 9000, "new").await;
+    let raised = wait_for_alarms(&fleet, 1).await;
+    wait_until_served(&fleet, 9000, "new").await;
     eventually("the app of the lost history is no longer served", SOON, async || {
         whoami(fleet.node(0).port(9001)).await.map_or(Ok(()), Err)
     })
     .await;
-    fleet.cli(["cluster", "status"]).await.says("ALARM").says("flotilla node diff n1 --store lost-1");
-    fleet.cli(["check"]).await.says("W0724");
+    fleet
+        .cli(["cluster", "status"])
+        .await
+        .assert_contains("ALARM")
+        .assert_contains("flotilla node diff n1 --store lost-1");
+    fleet.cli(["check"]).await.assert_contains("W0724");
     let (_, metrics) = get(fleet.node(1).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("\nflotilla_cluster_alarms 1"), "{metrics}");
     assert!(fleet.node(0).log().contains("the store has diverged"));
@@ -120,74 +129,74 @@ async fn a_live_quorum_of_restored_disks_wins_and_what_it_lacks_can_be_applied_a
     // The alarm outlasts a restart, and any node passes the question on to the one with the store.
     fleet.node_mut(0).kill();
     fleet.node_mut(0).start().await;
-    assert_eq!(alarms(&fleet, 1).await, raised);
-    fleet.cli_at(2, ["node", "diff", "n1", "--store", "../n2"]).await.says("E0526");
-    let diff = fleet.cli_at(2, ["node", "diff", "n1"]).await.exits(0).says("has 2 apps");
-    fleet.apply(&diff.stdout).await.exits(0);
-    serves(&fleet, 9000, "lost").await;
-    serves(&fleet, 9001, "lost").await;
-    fleet.cli(["node", "diff", "n1"]).await.exits(0).says("has 0 apps");
-    fleet.cli(["cluster", "alarm", "clear", &raised[0]["id"].to_string()]).await.exits(0);
-    alarms(&fleet, 0).await;
+    assert_eq!(wait_for_alarms(&fleet, 1).await, raised);
+    fleet.cli_at(2, ["node", "diff", "n1", "--store", "../n2"]).await.assert_contains("E0526");
+    let diff = fleet.cli_at(2, ["node", "diff", "n1"]).await.assert_exit(0).assert_contains("has 2 apps");
+    fleet.apply(&diff.stdout).await.assert_exit(0);
+    wait_until_served(&fleet, 9000, "lost").await;
+    wait_until_served(&fleet, 9001, "lost").await;
+    fleet.cli(["node", "diff", "n1"]).await.assert_exit(0).assert_contains("has 0 apps");
+    fleet.cli(["cluster", "alarm", "clear", &raised[0]["id"].to_string()]).await.assert_exit(0);
+    wait_for_alarms(&fleet, 0).await;
 }
 
 #[tokio::test]
-async fn disks_of_three_ages_wait_for_the_newest_and_lose_nothing() {
+async fn nodes_with_outdated_disks_wait_for_the_newest_and_lose_nothing() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
     live_snapshot(&fleet, 2);
-    fleet.apply(&app("first", 9000, &echo)).await.exits(0);
-    remembers(&fleet, 1, "n3").await;
+    fleet.apply(&app("first", 9000, &echo)).await.assert_exit(0);
+    wait_for_persisted_progress(&fleet, 1, "n3").await;
     live_snapshot(&fleet, 1);
-    fleet.apply(&app("second", 9001, &echo)).await.exits(0);
+    fleet.apply(&app("second", 9001, &echo)).await.assert_exit(0);
 
     fleet.node_mut(0).kill();
     (1..3).for_each(|node| restore(&mut fleet, node));
     fleet.node_mut(1).start().await;
-    status_where(&fleet, 1, "n2 has opened its store", |status| status["health"] == "no quorum").await;
+    wait_for_status(&fleet, 1, "n2 has opened its store", |status| status["health"] == "no quorum").await;
     fleet.node_mut(2).start().await;
     let waits = |status: &Value| status["alarms"].to_string().contains("n3 has an outdated data directory");
-    assert_eq!(status_where(&fleet, 1, "n2 reports n3 as outdated", waits).await["health"], "no quorum");
-    fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.exits(1).says("E0525");
+    assert_eq!(wait_for_status(&fleet, 1, "n2 reports n3 as outdated", waits).await["health"], "no quorum");
+    fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.assert_exit(1).assert_contains("E0525");
     fleet.node_mut(0).start().await;
-    alarms(&fleet, 0).await;
-    serves(&fleet, 9001, "echo").await;
+    wait_for_alarms(&fleet, 0).await;
+    wait_until_served(&fleet, 9001, "echo").await;
 }
 
 #[tokio::test]
 async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&app("web", 9000, &echo)).await.exits(0);
-    fleet.cli(["node", "cordon", "n3"]).await.exits(0);
-    fleet.cli(["cluster", "demote", "n3"]).await.exits(0);
+    fleet.apply(&app("web", 9000, &echo)).await.assert_exit(0);
+    fleet.cli(["node", "cordon", "n3"]).await.assert_exit(0);
+    fleet.cli(["cluster", "demote", "n3"]).await.assert_exit(0);
     let mut id =
-        member(&status_where(&fleet, 0, "two voters", |status| status["voters"] == 2).await, "n3")["id"]
+        member(&wait_for_status(&fleet, 0, "two voters", |status| status["voters"] == 2).await, "n3")["id"]
             .clone();
     let mut has_rejoined = async |fleet: &TestFleet, state: &str| {
         let is_back = |status: &Value| {
             let n3 = member(status, "n3");
             n3["id"] != id && n3["state"] == state && n3["applied"] == status["commit"]
         };
-        let status = status_where(fleet, 0, &format!("n3 is back, and {state}"), is_back).await;
+        let status = wait_for_status(fleet, 0, &format!("n3 is back, and {state}"), is_back).await;
         assert_eq!((&status["voters"], &status["alarms"]), (&2.into(), &Value::Array(Vec::new())));
         id = member(&status, "n3")["id"].clone();
     };
     live_snapshot(&fleet, 2);
-    fleet.apply(&app("later", 9001, &echo)).await.exits(0);
+    fleet.apply(&app("later", 9001, &echo)).await.assert_exit(0);
     for _ in 0..2 {
         restore(&mut fleet, 2);
         fleet.node_mut(2).start().await;
         has_rejoined(&fleet, "cordoned").await;
     }
 
-    serves(&fleet, 9000, "echo").await;
+    wait_until_served(&fleet, 9000, "echo").await;
     let load = Load::tcp([fleet.node(2).port(9000)]).per_second(100).start();
-    fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.exits(0);
+    fleet.cli_at(2, ["cluster", "rejoin", "--yes"]).await.assert_exit(0);
     has_rejoined(&fleet, "cordoned").await;
     load.stop().await.assert_clean();
 
-    fleet.cli(["node", "drain", "n3", "--quiet-for", "100ms", "--deadline", "5s"]).await.exits(0);
+    fleet.cli(["node", "drain", "n3", "--quiet-for", "100ms", "--deadline", "5s"]).await.assert_exit(0);
     assert!(fleet.node_mut(2).stop().await.success());
     for file in ["node.a", "node.b"] {
         fs::write(fleet.node(2).data_dir().join(file), "").unwrap();
@@ -200,14 +209,14 @@ async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
 async fn apply_at(fleet: &TestFleet, node: usize, name: &str, port: &str, origin: &origin::Http) {
     let file = fleet.file("app.toml", &spec::app(name, port, &[origin.address()], ""));
     eventually(&format!("{name} is applied"), SOON, async || {
-        let said = fleet.cli_at(node, ["app", "apply", "--no-wait", "-f", &file]).await;
-        if said.code == Some(0) { Ok(()) } else { Err(said) }
+        let output = fleet.cli_at(node, ["app", "apply", "--no-wait", "-f", &file]).await;
+        if output.code == Some(0) { Ok(()) } else { Err(output) }
     })
     .await;
 }
 
 /// Drops all packets between `node` and the first two nodes.
-fn cut_off(node: usize) {
+fn partition(node: usize) {
     let others = format!("{}-{}", address(1), address(2));
     for (hook, end) in [("input", "saddr"), ("output", "daddr")] {
         let chain = format!("type filter hook {hook} priority 0; ip {end} {others} drop;");
@@ -217,37 +226,37 @@ fn cut_off(node: usize) {
 
 #[tokio::test]
 async fn a_quorum_that_made_no_change_joins_the_recovered_node_without_an_alarm() {
-    if peers::program("nft").is_none() || !machines() {
+    if peers::program("nft").is_none() || !setup_machines() {
         return;
     }
-    let fleet = nodes(3).await;
-    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
-    let origin = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
-    alarms(&fleet, 0).await;
-    cut_off(2);
+    let fleet = start_nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
+    let origin = origin::Http::start_at("web", (TEST_HOST, 0).into()).unwrap();
+    wait_for_alarms(&fleet, 0).await;
+    partition(2);
     recover(&fleet, 2).await;
     apply_at(&fleet, 2, "alone", "9001", &origin).await;
     nft(2, "delete table ip cut");
 
-    members_at(&fleet, 2, 3).await;
-    alarms(&fleet, 0).await;
-    fleet.cli_at(0, ["app", "list"]).await.exits(0).says("alone");
+    wait_for_members_at(&fleet, 2, 3).await;
+    wait_for_alarms(&fleet, 0).await;
+    fleet.cli_at(0, ["app", "list"]).await.assert_exit(0).assert_contains("alone");
 }
 
 #[tokio::test]
-async fn the_nodes_of_a_side_that_is_given_up_rejoin_the_other_side() {
-    if peers::program("nft").is_none() || !machines() {
+async fn nodes_of_the_discarded_side_of_a_split_brain_rejoin_the_other_side() {
+    if peers::program("nft").is_none() || !setup_machines() {
         return;
     }
-    let fleet = nodes(4).await;
-    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
-    let origin = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
-    members(&fleet, 4).await;
-    fleet.cli(["cluster", "demote", "n4"]).await.exits(0);
-    alarms(&fleet, 0).await;
-    (2..4).for_each(cut_off);
+    let fleet = start_nodes(4).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
+    let origin = origin::Http::start_at("web", (TEST_HOST, 0).into()).unwrap();
+    wait_for_members(&fleet, 4).await;
+    fleet.cli(["cluster", "demote", "n4"]).await.assert_exit(0);
+    wait_for_alarms(&fleet, 0).await;
+    (2..4).for_each(partition);
     recover(&fleet, 2).await;
-    members_at(&fleet, 2, 2).await;
+    wait_for_members_at(&fleet, 2, 2).await;
     apply_at(&fleet, 2, "minority", "9001", &origin).await;
     apply_at(&fleet, 0, "quorum", "9002", &origin).await;
     for node in 2..4 {
@@ -256,30 +265,32 @@ async fn the_nodes_of_a_side_that_is_given_up_rejoin_the_other_side() {
 
     for node in [3, 2] {
         eventually("the node has found the other side", SOON, async || {
-            let said = fleet.cli_at(node, ["cluster", "rejoin", "--dry-run", "-o", "json"]).await;
-            (said.code == Some(0) && said.json()["otherCluster"] == true).then_some(()).ok_or(said)
+            let output = fleet.cli_at(node, ["cluster", "rejoin", "--dry-run", "-o", "json"]).await;
+            (output.code == Some(0) && output.json()["otherCluster"] == true).then_some(()).ok_or(output)
         })
         .await;
-        fleet.cli_at(node, ["cluster", "rejoin", "--yes"]).await.exits(0);
+        fleet.cli_at(node, ["cluster", "rejoin", "--yes"]).await.assert_exit(0);
         eventually("the node has the apps of the other side", SOON, async || {
-            let said = fleet.cli_at(node, ["app", "list"]).await;
-            (said.stdout.contains("quorum") && !said.stdout.contains("minority")).then_some(()).ok_or(said)
+            let output = fleet.cli_at(node, ["app", "list"]).await;
+            (output.stdout.contains("quorum") && !output.stdout.contains("minority"))
+                .then_some(())
+                .ok_or(output)
         })
         .await;
     }
-    members(&fleet, 4).await;
+    wait_for_members(&fleet, 4).await;
 }
 
 #[tokio::test]
-async fn a_node_that_was_recovered_while_only_cut_off_gives_way_to_the_quorum() {
-    if peers::program("nft").is_none() || !machines() {
+async fn a_node_that_was_recovered_during_a_partition_yields_to_the_quorum() {
+    if peers::program("nft").is_none() || !setup_machines() {
         return;
     }
-    let mut fleet = nodes(3).await;
-    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
-    let origin = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
-    alarms(&fleet, 0).await;
-    cut_off(2);
+    let mut fleet = start_nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
+    let origin = origin::Http::start_at("web", (TEST_HOST, 0).into()).unwrap();
+    wait_for_alarms(&fleet, 0).await;
+    partition(2);
     recover(&fleet, 2).await;
     apply_at(&fleet, 2, "alone", "9001", &origin).await;
     apply_at(&fleet, 0, "quorum", "9002", &origin).await;
@@ -288,46 +299,46 @@ async fn a_node_that_was_recovered_while_only_cut_off_gives_way_to_the_quorum() 
     fleet.node_mut(1).start().await;
     nft(2, "delete table ip cut");
 
-    alarms(&fleet, 1).await;
-    let listed = fleet.cli_at(2, ["app", "list"]).await.exits(0).stdout;
+    wait_for_alarms(&fleet, 1).await;
+    let listed = fleet.cli_at(2, ["app", "list"]).await.assert_exit(0).stdout;
     assert!(listed.contains("quorum") && !listed.contains("alone"), "{listed}");
-    let diff = fleet.cli_at(0, ["node", "diff", "n3"]).await.exits(0).stdout;
+    let diff = fleet.cli_at(0, ["node", "diff", "n3"]).await.assert_exit(0).stdout;
     assert!(diff.contains("\"alone\"") && !diff.contains("\"quorum\""), "{diff}");
 }
 
 #[tokio::test]
 async fn after_a_recovery_nodes_join_with_empty_and_older_disks_and_keep_their_settings() {
-    if !machines() {
+    if !setup_machines() {
         return;
     }
-    let mut fleet = nodes(3).await;
-    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.exits(0);
-    members(&fleet, 3).await;
+    let mut fleet = start_nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
+    wait_for_members(&fleet, 3).await;
     live_snapshot(&fleet, 1);
-    fleet.cli(["node", "cordon", "n1"]).await.exits(0);
+    fleet.cli(["node", "cordon", "n1"]).await.assert_exit(0);
     let commit = fleet.cli(["cluster", "status", "-o", "json"]).await.json()["commit"].as_u64();
     let has_all =
         |status: &Value| member(status, "n3")["applied"].as_u64() >= commit && status["voters"] == 3;
-    status_where(&fleet, 0, "n3 knows of the cordon", has_all).await;
-    remembers(&fleet, 2, "n2").await;
+    wait_for_status(&fleet, 0, "n3 knows of the cordon", has_all).await;
+    wait_for_persisted_progress(&fleet, 2, "n2").await;
     fleet.node_mut(0).kill();
     fleet.node_mut(0).wipe();
     restore(&mut fleet, 1);
     // Alone with n3 it would make a majority, were it not known to be outdated.
     fleet.node_mut(1).start().await;
     recover(&fleet, 2).await;
-    members_at(&fleet, 2, 2).await;
+    wait_for_members_at(&fleet, 2, 2).await;
     fleet.node_mut(0).start().await;
     let is_back = |status: &Value| member(status, "n1")["state"] == "cordoned" && status["votersLive"] == 3;
-    assert_eq!(status_where(&fleet, 2, "n1 is back, and cordoned", is_back).await["health"], "healthy");
-    let open = fleet.cli_at(2, ["cluster", "token", "list", "-o", "json"]).await.exits(0).json();
-    assert_eq!(open["items"], Value::Array(Vec::new()), "no invitation outlasts the return of its node");
+    assert_eq!(wait_for_status(&fleet, 2, "n1 is back, and cordoned", is_back).await["health"], "healthy");
+    let tokens = fleet.cli_at(2, ["cluster", "token", "list", "-o", "json"]).await.assert_exit(0).json();
+    assert_eq!(tokens["items"], Value::Array(Vec::new()), "no invitation outlasts the return of its node");
 }
 
 async fn recover(fleet: &TestFleet, node: usize) {
     eventually("the node finds that it has no quorum", SOON + Duration::from_secs(10), async || {
-        let said = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
-        if said.code == Some(0) { Ok(()) } else { Err(said) }
+        let output = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
+        if output.code == Some(0) { Ok(()) } else { Err(output) }
     })
     .await;
 }

@@ -21,23 +21,23 @@ use flotilla_chaos_tests::{
 
 use crate::PROGRAM;
 
-const DRAIN: [&str; 4] = ["--deadline", "20s", "--quiet-for", "2s"];
+const DRAIN_ARGS: [&str; 4] = ["--deadline", "20s", "--quiet-for", "2s"];
 
 async fn drain(fleet: &TestFleet, node: &str) -> flotilla_chaos_tests::process::Output {
-    fleet.cli(["node", "drain", node].into_iter().chain(DRAIN)).await
+    fleet.cli(["node", "drain", node].into_iter().chain(DRAIN_ARGS)).await
 }
 
 struct Balancer {
     process: Child,
-    front: SocketAddr,
+    address: SocketAddr,
 }
 
 impl Balancer {
     /// What it says goes to `balancer.log`.
-    fn start(fleet: &TestFleet, front: SocketAddr, command: &mut Command) -> Self {
+    fn start(fleet: &TestFleet, address: SocketAddr, command: &mut Command) -> Self {
         let log = File::create(fleet.directory().join("balancer.log")).unwrap();
         let process = command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn();
-        Self { process: process.unwrap(), front }
+        Self { process: process.unwrap(), address }
     }
 
     fn signal(&self, signal: nix::sys::signal::Signal) {
@@ -53,13 +53,13 @@ impl Drop for Balancer {
     }
 }
 
-fn front(fleet: &TestFleet) -> SocketAddr {
+fn balancer_address(fleet: &TestFleet) -> SocketAddr {
     (fleet.spare_address(9), 8080).into()
 }
 
 /// Connections to the apps' port; whether to send more is asked of `/readyz` on the admin port, and a
 /// server that says no keeps what it has.
-fn haproxy(fleet: &TestFleet) -> Option<Balancer> {
+fn start_haproxy(fleet: &TestFleet) -> Option<Balancer> {
     let program = peers::program("haproxy")?;
     let servers: Vec<_> = fleet
         .nodes()
@@ -78,11 +78,11 @@ fn haproxy(fleet: &TestFleet) -> Option<Balancer> {
         "defaults\n  mode tcp\n  timeout connect 2s\n  timeout client 1m\n  timeout server 1m\n\
          listen web\n  bind {}\n  balance roundrobin\n  option httpchk GET /readyz\n  \
          default-server inter 200ms fall 1 rise 1\n{}\n",
-        front(fleet),
+        balancer_address(fleet),
         servers.join("\n")
     );
     let file = fleet.file("haproxy.cfg", &config);
-    Some(Balancer::start(fleet, front(fleet), Command::new(program).args(["-db", "-f", &file])))
+    Some(Balancer::start(fleet, balancer_address(fleet), Command::new(program).args(["-db", "-f", &file])))
 }
 
 fn nginx_config(fleet: &TestFleet, without: Option<&str>) -> String {
@@ -101,17 +101,17 @@ fn nginx_config(fleet: &TestFleet, without: Option<&str>) -> String {
          server {{ listen {}; proxy_pass web; }}\n}}\n",
         fleet.directory().join("nginx.pid").display(),
         servers.join("\n"),
-        front(fleet)
+        balancer_address(fleet)
     )
 }
 
-fn nginx(fleet: &TestFleet) -> Option<Balancer> {
+fn start_nginx(fleet: &TestFleet) -> Option<Balancer> {
     let program = peers::program("nginx")?;
     let file = fleet.file("nginx.conf", &nginx_config(fleet, None));
-    Some(Balancer::start(fleet, front(fleet), Command::new(program).args(["-c", &file])))
+    Some(Balancer::start(fleet, balancer_address(fleet), Command::new(program).args(["-c", &file])))
 }
 
-fn envoy(fleet: &TestFleet) -> Option<Balancer> {
+fn start_envoy(fleet: &TestFleet) -> Option<Balancer> {
     let program = peers::program("envoy")?;
     let endpoints: Vec<_> = fleet
         .nodes()
@@ -135,37 +135,33 @@ fn envoy(fleet: &TestFleet) -> Option<Balancer> {
          connect_timeout: 2s\n    health_checks:\n    - timeout: 1s\n      interval: 0.2s\n      \
          no_traffic_interval: 0.2s\n      unhealthy_threshold: 1\n      healthy_threshold: 1\n      http_health_check: {{path: /readyz}}\n    \
          load_assignment:\n      cluster_name: web\n      endpoints:\n      - lb_endpoints:\n{}\n",
-        front(fleet).ip(),
-        front(fleet).port(),
+        balancer_address(fleet).ip(),
+        balancer_address(fleet).port(),
         endpoints.join("\n")
     );
     let file = fleet.file("envoy.yaml", &config);
     let base = (fleet.nodes()[0].pid() % 60_000).to_string();
     let arguments = ["-c", &file, "--base-id", &base, "--concurrency", "1", "--log-level", "warning"];
-    Some(Balancer::start(fleet, front(fleet), Command::new(program).args(arguments)))
+    Some(Balancer::start(fleet, balancer_address(fleet), Command::new(program).args(arguments)))
 }
 
 /// An app, a load through the balancer, and each node in turn drained and taken back meanwhile.
 /// `take_out`: what an operator does when the node has become a lame duck.
-async fn drain_every_node_under_load(
-    fleet: &TestFleet,
-    balancer: &Balancer,
-    take_out: impl Fn(Option<&str>),
-) {
+async fn drain_nodes_under_load(fleet: &TestFleet, balancer: &Balancer, mark_down: impl Fn(Option<&str>)) {
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
     eventually("the balancer forwards", SOON, async || {
         let log = || fs::read_to_string(fleet.directory().join("balancer.log")).unwrap();
-        whoami(balancer.front).await.map_err(|err| format!("{err}\n{}", log()))
+        whoami(balancer.address).await.map_err(|err| format!("{err}\n{}", log()))
     })
     .await;
-    let load = Load::tcp([balancer.front]).per_second(200).start();
+    let load = Load::tcp([balancer.address]).per_second(200).start();
     for node in fleet.nodes().iter().take(2) {
-        take_out(Some(node.name()));
+        mark_down(Some(node.name()));
         let drained = drain(fleet, node.name()).await;
-        drained.exits(0);
-        take_out(None);
-        fleet.cli(["node", "undrain", node.name()]).await.exits(0);
+        drained.assert_exit(0);
+        mark_down(None);
+        fleet.cli(["node", "undrain", node.name()]).await.assert_exit(0);
     }
     let report = load.stop().await;
     eprintln!("{report}");
@@ -173,28 +169,28 @@ async fn drain_every_node_under_load(
 }
 
 #[tokio::test]
-async fn nodes_are_drained_behind_haproxy_and_no_client_notices() {
+async fn nodes_are_drained_behind_haproxy_without_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    let Some(balancer) = haproxy(&fleet) else { return };
-    drain_every_node_under_load(&fleet, &balancer, |_| {}).await;
+    let Some(balancer) = start_haproxy(&fleet) else { return };
+    drain_nodes_under_load(&fleet, &balancer, |_| {}).await;
 }
 
 #[tokio::test]
-async fn nodes_are_drained_behind_nginx_and_no_client_notices() {
+async fn nodes_are_drained_behind_nginx_without_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    let Some(balancer) = nginx(&fleet) else { return };
-    let take_out = |node: Option<&str>| {
+    let Some(balancer) = start_nginx(&fleet) else { return };
+    let mark_down = |node: Option<&str>| {
         fleet.file("nginx.conf", &nginx_config(&fleet, node));
         balancer.signal(nix::sys::signal::Signal::SIGHUP);
     };
-    drain_every_node_under_load(&fleet, &balancer, take_out).await;
+    drain_nodes_under_load(&fleet, &balancer, mark_down).await;
 }
 
 #[tokio::test]
-async fn nodes_are_drained_behind_envoy_and_no_client_notices() {
+async fn nodes_are_drained_behind_envoy_without_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    let Some(balancer) = envoy(&fleet) else { return };
-    drain_every_node_under_load(&fleet, &balancer, |_| {}).await;
+    let Some(balancer) = start_envoy(&fleet) else { return };
+    drain_nodes_under_load(&fleet, &balancer, |_| {}).await;
 }
 
 #[tokio::test]
@@ -212,9 +208,9 @@ async fn a_member_leaves_and_a_dead_voter_is_replaced_by_the_fourth_node() {
     for node in 1..4 {
         fleet.join(node, 0).await;
     }
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
 
     // A voter that does not lead dies, and the learner takes its vote.
     let leader = fleet.leader().await;
@@ -241,34 +237,34 @@ async fn a_member_leaves_and_a_dead_voter_is_replaced_by_the_fourth_node() {
     .await;
 
     // It will not come back.
-    fleet.cli(["node", "remove", &name, "--force", "--yes"]).await.exits(0);
+    fleet.cli(["node", "remove", &name, "--force", "--yes"]).await.assert_exit(0);
     assert_eq!(fleet.node(leader).status().await.unwrap().nodes.len(), 3);
 
     // The leader leaves: it is drained, another one leads, and its process ends by itself.
     let leaving = fleet.node(leader).name().to_owned();
-    let arguments = ["node", "remove", &leaving, "--yes"].into_iter().chain(DRAIN);
-    fleet.cli(arguments).await.exits(0);
-    assert!(fleet.node_mut(leader).ended().await.success());
+    let arguments = ["node", "remove", &leaving, "--yes"].into_iter().chain(DRAIN_ARGS);
+    fleet.cli(arguments).await.assert_exit(0);
+    assert!(fleet.node_mut(leader).wait_for_exit().await.success());
     let other = fleet.leader().await;
     let status = fleet.node(other).status().await.unwrap();
     assert_eq!((status.nodes.len(), status.voters), (2, 2));
-    fleet.apply(&spec::app("web", "8081", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8081", &[echo.address()], "")).await.assert_exit(0);
 }
 
 #[tokio::test]
-async fn a_drain_shows_its_phases_and_is_called_off_in_any_of_them() {
+async fn a_drain_reports_its_phases_and_can_be_cancelled_in_any_of_them() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
     let node = fleet.node(2);
     // Between two leaders a node answers by what it knows, or not at all.
-    let phase_is = async |wanted: &str| {
+    let wait_for_phase = async |wanted: &str| {
         eventually(&format!("the phase is {wanted}"), SOON, async || {
             let mut client = node.client().await.map_err(|err| err.to_string())?;
             let request = flotilla_api::v1::ListNodesRequest {};
             let nodes = client.list_nodes(request).await.map_err(|err| err.to_string())?.into_inner().nodes;
-            let shown = nodes.into_iter().find(|shown| shown.name == node.name());
-            let phase = shown.and_then(|shown| shown.drain).map_or("none".to_owned(), |drain| drain.phase);
+            let entry = nodes.into_iter().find(|entry| entry.name == node.name());
+            let phase = entry.and_then(|entry| entry.drain).map_or("none".to_owned(), |drain| drain.phase);
             if phase == wanted { Ok(()) } else { Err(phase) }
         })
         .await;
@@ -278,40 +274,40 @@ async fn a_drain_shows_its_phases_and_is_called_off_in_any_of_them() {
     fleet
         .cli(["node", "drain", node.name(), "--quiet-for", "1h", "--deadline", "3h", "--no-wait"])
         .await
-        .exits(0);
-    phase_is("quiet").await;
+        .assert_exit(0);
+    wait_for_phase("quiet").await;
     whoami(node.port(8080)).await.unwrap();
-    fleet.cli(["node", "undrain", node.name()]).await.exits(0);
-    phase_is("none").await;
+    fleet.cli(["node", "undrain", node.name()]).await.assert_exit(0);
+    wait_for_phase("none").await;
 
     // A connection that stays open keeps it from being empty.
     let open = tokio::net::TcpStream::connect(node.port(8080)).await.unwrap();
-    fleet.cli(["node", "drain", node.name(), "--quiet-for", "1s", "--no-wait"]).await.exits(0);
-    phase_is("draining").await;
+    fleet.cli(["node", "drain", node.name(), "--quiet-for", "1s", "--no-wait"]).await.assert_exit(0);
+    wait_for_phase("draining").await;
     whoami(node.port(8080)).await.unwrap();
-    fleet.cli(["node", "cordon", node.name()]).await.exits(1);
+    fleet.cli(["node", "cordon", node.name()]).await.assert_exit(1);
     drop(open);
     let drained = drain(&fleet, node.name()).await;
-    drained.exits(0);
-    phase_is("empty").await;
-    fleet.cli(["node", "undrain", node.name()]).await.exits(0);
-    fleet.cli(["node", "cordon", node.name()]).await.exits(0);
-    fleet.cli(["node", "uncordon", node.name()]).await.exits(0);
+    drained.assert_exit(0);
+    wait_for_phase("empty").await;
+    fleet.cli(["node", "undrain", node.name()]).await.assert_exit(0);
+    fleet.cli(["node", "cordon", node.name()]).await.assert_exit(0);
+    fleet.cli(["node", "uncordon", node.name()]).await.assert_exit(0);
 
     // At the deadline what is left is cut.
     let other = fleet.node(1);
     let _open = tokio::net::TcpStream::connect(other.port(8080)).await.unwrap();
-    let terms = ["--deadline", "4s", "--quiet-for", "500ms"];
-    fleet.cli(["node", "drain", other.name()].into_iter().chain(terms)).await.exits(1);
+    let options = ["--deadline", "4s", "--quiet-for", "500ms"];
+    fleet.cli(["node", "drain", other.name()].into_iter().chain(options)).await.assert_exit(1);
 }
 
 #[tokio::test]
-async fn the_last_node_of_an_app_says_that_the_app_ends_with_it() {
+async fn draining_the_last_node_of_an_app_warns_that_the_app_goes_down() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
     let quick = ["--deadline", "4s", "--quiet-for", "100ms"];
-    let drained = fleet.cli(["node", "drain", "n1"].into_iter().chain(quick)).await.exits(0);
+    let drained = fleet.cli(["node", "drain", "n1"].into_iter().chain(quick)).await.assert_exit(0);
     assert!(drained.stderr.contains("n1 is the last node that serves `web`"), "{drained}");
     assert!(drained.stdout.contains("no node serves `web`"), "{drained}");
     eventually("the app is down", SOON, async || {
@@ -319,7 +315,7 @@ async fn the_last_node_of_an_app_says_that_the_app_ends_with_it() {
         if list.json()["items"][0]["state"] == "down" { Ok(()) } else { Err(list) }
     })
     .await;
-    fleet.cli(["node", "undrain", "n1"]).await.exits(0);
+    fleet.cli(["node", "undrain", "n1"]).await.assert_exit(0);
     eventually("it serves again", SOON, async || whoami(fleet.node(0).port(8080)).await.map(drop)).await;
 
     // Where another node takes it there is nothing to tell.
@@ -329,8 +325,8 @@ async fn the_last_node_of_an_app_says_that_the_app_ends_with_it() {
         whoami(fleet.node(second).port(8080)).await.map(drop)
     })
     .await;
-    fleet.settled().await;
-    let drained = fleet.cli(["node", "drain", "n1"].into_iter().chain(quick)).await.exits(0);
+    fleet.wait_until_settled().await;
+    let drained = fleet.cli(["node", "drain", "n1"].into_iter().chain(quick)).await.assert_exit(0);
     assert!(!drained.stderr.contains("last node"), "{drained}");
     assert_eq!(whoami(fleet.node(second).port(8080)).await.unwrap(), "echo");
 }

@@ -24,10 +24,10 @@ use crate::PROGRAM;
 
 const NODES: usize = 3;
 /// So many that under this load each is idle for a second now and then, as a bucket in use is not moved;
-/// and so few that the share of the least weight next to `MUCH` is none of them.
+/// and so few that the share of the least weight next to `FULL_WEIGHT` is none of them.
 const BUCKETS: u32 = 256;
-const MUCH: u32 = 250;
-const LITTLE: u32 = 1;
+const FULL_WEIGHT: u32 = 250;
+const MIN_WEIGHT: u32 = 1;
 const PORT: u16 = 9000;
 
 /// A router and three namespaces for nodes behind it. This machine is the client in front. In a corner
@@ -35,19 +35,19 @@ const PORT: u16 = 9000;
 struct Network {
     ip: PathBuf,
     /// A number for this process: tests of other processes have others.
-    number: u8,
+    subnet: u8,
 }
 
 impl Network {
     /// `None`, and said why, where it cannot be had.
     fn build() -> Option<Self> {
         let ip = peers::program("ip")?;
-        let number = u8::try_from(process::id() % 256).expect("below 256");
-        let network = Self { ip, number };
+        let subnet = u8::try_from(process::id() % 256).expect("below 256");
+        let network = Self { ip, subnet };
         match network.try_build() {
             Ok(()) => Some(network),
-            Err(why) => {
-                eprintln!("SKIPPED: no network namespaces or no resilient groups of next hops here: {why}");
+            Err(error) => {
+                eprintln!("SKIPPED: no network namespaces or no resilient groups of next hops here: {error}");
                 None
             }
         }
@@ -56,12 +56,12 @@ impl Network {
     fn try_build(&self) -> Result<(), String> {
         let router = self.router();
         self.run(&format!("netns add {router}"))?;
-        let front = self.front();
-        let (here, there) = (self.address(0, 1), self.address(0, 2));
-        self.run(&format!("link add {front} type veth peer name front netns {router}"))?;
-        self.run(&format!("addr add {here}/30 dev {front}"))?;
-        self.run(&format!("link set {front} up"))?;
-        self.run(&format!("-n {router} addr add {there}/30 dev front"))?;
+        let client_link = self.client_link();
+        let (client_ip, router_ip) = (self.address(0, 1), self.address(0, 2));
+        self.run(&format!("link add {client_link} type veth peer name front netns {router}"))?;
+        self.run(&format!("addr add {client_ip}/30 dev {client_link}"))?;
+        self.run(&format!("link set {client_link} up"))?;
+        self.run(&format!("-n {router} addr add {router_ip}/30 dev front"))?;
         self.run(&format!("-n {router} link set front up"))?;
         self.run(&format!("-n {router} link set lo up"))?;
         for setting in [
@@ -75,40 +75,40 @@ impl Network {
             self.run(&format!("netns exec {router} sh -c \"echo {value} > {path}\""))?;
         }
         for node in 0..NODES {
-            let (space, link) = (self.node(node), format!("node{node}"));
+            let (namespace, link) = (self.node(node), format!("node{node}"));
             let (gateway, address) = (self.address(node + 1, 1), self.address(node + 1, 2));
-            self.run(&format!("netns add {space}"))?;
-            self.run(&format!("-n {router} link add {link} type veth peer name uplink netns {space}"))?;
+            self.run(&format!("netns add {namespace}"))?;
+            self.run(&format!("-n {router} link add {link} type veth peer name uplink netns {namespace}"))?;
             self.run(&format!("-n {router} addr add {gateway}/30 dev {link}"))?;
             self.run(&format!("-n {router} link set {link} up"))?;
-            self.run(&format!("-n {space} link set lo up"))?;
-            self.run(&format!("-n {space} addr add {address}/30 dev uplink"))?;
-            self.run(&format!("-n {space} link set uplink up"))?;
-            self.run(&format!("-n {space} addr add {}/32 dev lo", self.shared()))?;
-            self.run(&format!("-n {space} route add default via {gateway}"))?;
+            self.run(&format!("-n {namespace} link set lo up"))?;
+            self.run(&format!("-n {namespace} addr add {address}/30 dev uplink"))?;
+            self.run(&format!("-n {namespace} link set uplink up"))?;
+            self.run(&format!("-n {namespace} addr add {}/32 dev lo", self.virtual_ip()))?;
+            self.run(&format!("-n {namespace} route add default via {gateway}"))?;
             self.run(&format!("-n {router} nexthop add id {} via {address} dev {link}", node + 1))?;
         }
-        self.group("add", &[MUCH; NODES])?;
-        self.run(&format!("-n {router} route add {}/32 nhid 10", self.shared()))?;
-        self.run(&format!("route add 198.18.{}.0/24 via {there} dev {front}", self.number))
+        self.set_weights("add", &[FULL_WEIGHT; NODES])?;
+        self.run(&format!("-n {router} route add {}/32 nhid 10", self.virtual_ip()))?;
+        self.run(&format!("route add 198.18.{}.0/24 via {router_ip} dev {client_link}", self.subnet))
     }
 
     /// Spreads new connections by these weights.
-    fn group(&self, verb: &str, weights: &[u32]) -> Result<(), String> {
+    fn set_weights(&self, action: &str, weights: &[u32]) -> Result<(), String> {
         let members = weights.iter().enumerate().map(|(node, weight)| format!("{},{weight}", node + 1));
         let members = members.collect::<Vec<_>>().join("/");
         self.run(&format!(
-            "-n {} nexthop {verb} id 10 group {members} type resilient buckets {BUCKETS} idle_timer 1",
+            "-n {} nexthop {action} id 10 group {members} type resilient buckets {BUCKETS} idle_timer 1",
             self.router()
         ))
     }
 
     /// As one types it, with `sh -c` for its quotes.
-    fn run(&self, words: &str) -> Result<(), String> {
-        let command = format!("{} {words}", self.ip.display());
+    fn run(&self, args: &str) -> Result<(), String> {
+        let command = format!("{} {args}", self.ip.display());
         let output = Command::new("sh").args(["-c", &command]).output().map_err(|err| err.to_string())?;
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        if output.status.success() { Ok(()) } else { Err(format!("ip {words}: {said}")) }
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        if output.status.success() { Ok(()) } else { Err(format!("ip {args}: {stderr}")) }
     }
 
     fn router(&self) -> String {
@@ -120,18 +120,18 @@ impl Network {
     }
 
     /// Names of links are short.
-    fn front(&self) -> String {
+    fn client_link(&self) -> String {
         format!("flt{}", process::id())
     }
 
     /// A /30 for each link.
     fn address(&self, link: usize, end: u8) -> Ipv4Addr {
-        Ipv4Addr::new(198, 18, self.number, u8::try_from(link * 4).unwrap() + end)
+        Ipv4Addr::new(198, 18, self.subnet, u8::try_from(link * 4).unwrap() + end)
     }
 
     /// Where all nodes take traffic.
-    fn shared(&self) -> Ipv4Addr {
-        Ipv4Addr::new(198, 18, self.number, 100)
+    fn virtual_ip(&self) -> Ipv4Addr {
+        Ipv4Addr::new(198, 18, self.subnet, 100)
     }
 }
 
@@ -145,12 +145,12 @@ impl Drop for Network {
     }
 }
 
-async fn fleet_in(network: &Network) -> TestFleet {
+async fn start_fleet(network: &Network) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 0..NODES {
         let node = fleet.prepare(NodeSettings {
             zone: format!("z{number}"),
-            traffic: Some(network.shared()),
+            traffic: Some(network.virtual_ip()),
             namespace: Some(network.node(number)),
             ..NodeSettings::default()
         });
@@ -158,16 +158,16 @@ async fn fleet_in(network: &Network) -> TestFleet {
         fleet.node_mut(node).start().await;
     }
     // What the test asks the nodes from here it asks as anyone.
-    fleet.cli_at(0, ["cluster", "init", "--name", "test", "--open"]).await.exits(0);
+    fleet.cli_at(0, ["cluster", "init", "--name", "test", "--open"]).await.assert_exit(0);
     for node in 1..NODES {
         fleet.join(node, 0).await;
     }
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     fleet
 }
 
 /// Connections that the node has taken so far.
-async fn opened(fleet: &TestFleet, node: usize) -> u64 {
+async fn accepted_connections(fleet: &TestFleet, node: usize) -> u64 {
     let (_, text) = get(fleet.node(node).admin_address(), "/metrics").await.unwrap();
     let of_app = |line: &&str| line.starts_with("flotilla_connections_opened_total{");
     let values = text.lines().filter(of_app).filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
@@ -177,34 +177,38 @@ async fn opened(fleet: &TestFleet, node: usize) -> u64 {
 }
 
 #[tokio::test]
-async fn a_node_behind_a_router_is_drained_and_no_client_notices() {
+async fn a_node_behind_an_ecmp_router_is_drained_without_client_errors() {
     let Some(network) = Network::build() else { return };
-    let fleet = fleet_in(&network).await;
+    let fleet = start_fleet(&network).await;
     let echo = origin::Echo::start_at("echo", (network.address(0, 1), 0).into()).unwrap();
-    fleet.apply(&spec::app("web", &PORT.to_string(), &[echo.address()], "")).await.exits(0);
-    let front = SocketAddr::from((network.shared(), PORT));
-    eventually("the router forwards", SOON, async || whoami(front).await.map(drop)).await;
+    fleet.apply(&spec::app("web", &PORT.to_string(), &[echo.address()], "")).await.assert_exit(0);
+    let address = SocketAddr::from((network.virtual_ip(), PORT));
+    eventually("the router forwards", SOON, async || whoami(address).await.map(drop)).await;
 
-    let load = Load::tcp([front]).per_second(200).start();
+    let load = Load::tcp([address]).per_second(200).start();
     eventually("all nodes take connections", SOON, async || {
         let mut counts = Vec::new();
         for node in 0..NODES {
-            counts.push(opened(&fleet, node).await);
+            counts.push(accepted_connections(&fleet, node).await);
         }
         if counts.iter().all(|count| *count >= 50) { Ok(()) } else { Err(format!("{counts:?}")) }
     })
     .await;
 
-    network.group("replace", &[MUCH, LITTLE, MUCH]).unwrap();
-    let drained = ["node", "drain", "n2", "--deadline", "90s", "--quiet-for", "3s"];
-    fleet.cli(drained).await.exits(0);
-    let at_rest = opened(&fleet, 1).await;
+    network.set_weights("replace", &[FULL_WEIGHT, MIN_WEIGHT, FULL_WEIGHT]).unwrap();
+    let drain_command = ["node", "drain", "n2", "--deadline", "90s", "--quiet-for", "3s"];
+    fleet.cli(drain_command).await.assert_exit(0);
+    let after_drain = accepted_connections(&fleet, 1).await;
     let before = load.finished();
     eventually("the load goes on", SOON, async || {
         (load.finished() - before >= 400).then_some(()).ok_or("slowly")
     })
     .await;
-    assert_eq!(opened(&fleet, 1).await, at_rest, "the drained node still takes connections");
+    assert_eq!(
+        accepted_connections(&fleet, 1).await,
+        after_drain,
+        "the drained node still takes connections"
+    );
 
     let report = load.stop().await;
     eprintln!("{report}");

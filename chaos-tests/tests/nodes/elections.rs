@@ -20,7 +20,7 @@ use crate::PROGRAM;
 /// Changes something all the time, at whichever node answers, and remembers the longest wait for one.
 struct Writer {
     stop: Arc<AtomicBool>,
-    longest: Arc<Mutex<Duration>>,
+    longest_gap: Arc<Mutex<Duration>>,
     written: Arc<AtomicU64>,
     task: JoinSet<()>,
 }
@@ -29,9 +29,9 @@ impl Writer {
     fn start(fleet: &TestFleet) -> Self {
         let addresses: Vec<String> =
             fleet.nodes().iter().map(|node| format!("http://{}", node.cluster_address())).collect();
-        let (stop, longest) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Duration::ZERO)));
+        let (stop, longest_gap) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Duration::ZERO)));
         let written = Arc::new(AtomicU64::new(0));
-        let (stopped, seen, count) = (stop.clone(), longest.clone(), written.clone());
+        let (stopped, max_gap, count) = (stop.clone(), longest_gap.clone(), written.clone());
         let mut task = JoinSet::new();
         task.spawn(async move {
             let mut last = Instant::now();
@@ -43,18 +43,18 @@ impl Writer {
                     if count.load(Ordering::Relaxed) % 2 == 0 { Action::Cordon } else { Action::Uncordon };
                 if write(address, action).await {
                     count.fetch_add(1, Ordering::Relaxed);
-                    let mut longest = seen.lock().unwrap();
-                    *longest = last.elapsed().max(*longest);
+                    let mut longest_gap = max_gap.lock().unwrap();
+                    *longest_gap = last.elapsed().max(*longest_gap);
                     last = Instant::now();
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
-        Self { stop, longest, written, task }
+        Self { stop, longest_gap, written, task }
     }
 
     /// Waits for some more changes.
-    async fn goes_on(&self) {
+    async fn wait_for_progress(&self) {
         let before = self.written.load(Ordering::Relaxed);
         eventually("changes are taken", SOON, async || match self.written.load(Ordering::Relaxed) {
             written if written > before + 5 => Ok(()),
@@ -64,10 +64,10 @@ impl Writer {
     }
 
     /// How many there were, and the longest time without one.
-    async fn end(mut self) -> (u64, Duration) {
+    async fn finish(mut self) -> (u64, Duration) {
         self.stop.store(true, Ordering::Relaxed);
         self.task.join_next().await.unwrap().unwrap();
-        (self.written.load(Ordering::Relaxed), *self.longest.lock().unwrap())
+        (self.written.load(Ordering::Relaxed), *self.longest_gap.lock().unwrap())
     }
 }
 
@@ -79,19 +79,19 @@ async fn write(address: &str, action: Action) -> bool {
             SetNodeRequest { node: "n1".to_owned(), action: action.into(), ..SetNodeRequest::default() };
         client.set_node(request).await.ok()
     };
-    tokio::time::timeout(Duration::from_secs(1), attempt).await.is_ok_and(|answer| answer.is_some())
+    tokio::time::timeout(Duration::from_secs(1), attempt).await.is_ok_and(|response| response.is_some())
 }
 
 /// By a stop, a kill and a standstill that is longer than any patience with a leader, in turns.
 #[tokio::test]
-async fn of_twenty_nodes_that_come_back_none_topples_the_leader() {
+async fn twenty_follower_restarts_and_pauses_do_not_disrupt_the_leader() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;
     let followers: Vec<usize> = (0..3).filter(|&index| index != leader).collect();
     let before = fleet.node(leader).status().await.unwrap().term;
-    for turn in 0..20 {
-        let node = followers[turn % 2];
-        match turn % 3 {
+    for round in 0..20 {
+        let node = followers[round % 2];
+        match round % 3 {
             0 => assert!(fleet.node_mut(node).stop().await.success()),
             1 => fleet.node_mut(node).kill(),
             _ => {
@@ -103,7 +103,7 @@ async fn of_twenty_nodes_that_come_back_none_topples_the_leader() {
         if !fleet.node(node).is_running() {
             fleet.node_mut(node).start().await;
         }
-        fleet.settled().await;
+        fleet.wait_until_settled().await;
     }
     let after = fleet.node(leader).status().await.unwrap();
     eprintln!("20 returns, {} elections", after.term - before);
@@ -111,21 +111,21 @@ async fn of_twenty_nodes_that_come_back_none_topples_the_leader() {
 }
 
 #[tokio::test]
-async fn a_leader_that_stops_hands_over_and_one_that_is_killed_is_replaced() {
+async fn a_stopped_leader_transfers_leadership_and_a_killed_one_is_replaced() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     for how in ["stopped", "killed"] {
         let leader = fleet.leader().await;
         let before = fleet.node(leader).status().await.unwrap().term;
         let writer = Writer::start(&fleet);
-        writer.goes_on().await;
+        writer.wait_for_progress().await;
         match how {
             "stopped" => assert!(fleet.node_mut(leader).stop().await.success()),
             _ => fleet.node_mut(leader).kill(),
         }
         let next = fleet.leader().await;
         assert_ne!(next, leader);
-        writer.goes_on().await;
-        let (written, longest) = writer.end().await;
+        writer.wait_for_progress().await;
+        let (written, longest) = writer.finish().await;
         let term = fleet.node(next).status().await.unwrap().term;
         eprintln!(
             "leader {how}: {written} changes, the longest wait {longest:?}, {} elections",
@@ -140,22 +140,22 @@ async fn a_leader_that_stops_hands_over_and_one_that_is_killed_is_replaced() {
             );
         }
         fleet.node_mut(leader).start().await;
-        fleet.settled().await;
+        fleet.wait_until_settled().await;
     }
 }
 
 /// Its disk has room for what others decide, and for no changes of its own.
 #[tokio::test]
-async fn a_leader_without_room_lets_one_lead_that_has_it() {
+async fn a_leader_low_on_disk_space_transfers_leadership_to_a_healthy_node() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;
     // As good as a full disk.
     let full = "[limits]\nfree_space_min_bytes = 9000000000000000000";
     for index in (0..3).filter(|&index| index != leader) {
         assert!(fleet.node_mut(index).stop().await.success());
-        full.clone_into(&mut fleet.node_mut(index).settings_mut().more);
+        full.clone_into(&mut fleet.node_mut(index).settings_mut().extra_config);
         fleet.node_mut(index).start().await;
-        fleet.settled().await;
+        fleet.wait_until_settled().await;
     }
     // Nobody else may take over now, so one without room has to.
     fleet.node_mut(leader).kill();
@@ -167,6 +167,6 @@ async fn a_leader_without_room_lets_one_lead_that_has_it() {
     })
     .await;
     for node in 0..3 {
-        fleet.cli_at(node, ["node", "cordon", "n1"]).await.exits(0);
+        fleet.cli_at(node, ["node", "cordon", "n1"]).await.assert_exit(0);
     }
 }

@@ -18,36 +18,36 @@ use tokio::{
 use crate::PROGRAM;
 
 /// `flotilla events -f`, asked of some nodes.
-struct Followed {
+struct EventStream {
     _process: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Followed {
+impl EventStream {
     fn start(fleet: &TestFleet, nodes: &[usize]) -> Self {
-        let cli = fleet.cli_of(Path::new(PROGRAM), nodes);
-        let (_process, lines) = cli.follow(&["events", "-f", "-o", "json"]);
+        let cli = fleet.cli_with_program(Path::new(PROGRAM), nodes);
+        let (_process, lines) = cli.spawn(&["events", "-f", "-o", "json"]);
         Self { _process, lines }
     }
 
     /// The first event from here on that `is` true of.
-    async fn until(&mut self, what: &str, is: impl Fn(&str) -> bool) -> Value {
-        let mut seen = Vec::new();
+    async fn wait_for(&mut self, what: &str, predicate: impl Fn(&str) -> bool) -> Value {
+        let mut skipped = Vec::new();
         loop {
             let Ok(line) = timeout(SOON * 2, self.lines.next_line()).await else {
-                panic!("it was never told that {what}: {seen:#?}");
+                panic!("it was never told that {what}: {skipped:#?}");
             };
             let event: Value = serde_json::from_str(&line.unwrap().expect("it is followed")).unwrap();
-            if is(event["message"].as_str().unwrap()) {
+            if predicate(event["message"].as_str().unwrap()) {
                 return event;
             }
-            seen.push(event["message"].clone());
+            skipped.push(event["message"].clone());
         }
     }
 }
 
 /// What a command that lists events does, asked of one node.
-async fn told(fleet: &TestFleet, node: usize, command: &[&str]) -> Result<Vec<String>, String> {
+async fn list_events(fleet: &TestFleet, node: usize, command: &[&str]) -> Result<Vec<String>, String> {
     let output = fleet.cli_at(node, command.iter().copied().chain(["-o", "json"])).await;
     if output.code != Some(0) {
         return Err(output.to_string());
@@ -58,10 +58,10 @@ async fn told(fleet: &TestFleet, node: usize, command: &[&str]) -> Result<Vec<St
 }
 
 /// Waits until a node tells something that begins like this.
-async fn is_told(fleet: &TestFleet, node: usize, beginning: &str) {
-    eventually(&format!("`{beginning}…` is told"), SOON, async || {
-        let messages = told(fleet, node, &["events"]).await?;
-        match messages.iter().any(|message| message.starts_with(beginning)) {
+async fn wait_for_event(fleet: &TestFleet, node: usize, prefix: &str) {
+    eventually(&format!("`{prefix}…` is told"), SOON, async || {
+        let messages = list_events(fleet, node, &["events"]).await?;
+        match messages.iter().any(|message| message.starts_with(prefix)) {
             true => Ok(()),
             false => Err(format!("{messages:#?}")),
         }
@@ -70,44 +70,44 @@ async fn is_told(fleet: &TestFleet, node: usize, beginning: &str) {
 }
 
 #[tokio::test]
-async fn what_happened_is_told_by_every_node_and_goes_on_after_the_death_of_the_leader() {
+async fn every_node_lists_events_and_the_stream_continues_after_the_leader_dies() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (old, new) = (Echo::start("old"), Echo::start("new"));
-    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.assert_exit(0);
     let leader = fleet.leader().await;
     let others: Vec<usize> = (0..3).filter(|&node| node != leader).collect();
-    let mut followed = Followed::start(&fleet, &[leader, others[0]]);
-    let serves = followed.until("it serves", |message| message.ends_with(" serves")).await;
+    let mut stream = EventStream::start(&fleet, &[leader, others[0]]);
+    let serves = stream.wait_for("it serves", |message| message.ends_with(" serves")).await;
     assert_eq!((serves["kind"].as_str(), serves["app"].as_str()), (Some("Event"), Some("web")));
 
     fleet.node_mut(leader).kill();
     let same = format!("node {} leads", fleet.node(leader).name());
     let leads = |message: &str| message.contains(" leads (term ") && !message.starts_with(&same);
-    followed.until("another node leads", leads).await;
+    stream.wait_for("another node leads", leads).await;
 
-    fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.assert_exit(0);
     let wave = |message: &str| message.contains(" takes 100 % on ");
-    followed.until("the new generation takes traffic", wave).await;
-    followed.until("it serves", |message| message.ends_with(" serves")).await;
+    stream.wait_for("the new generation takes traffic", wave).await;
+    stream.wait_for("it serves", |message| message.ends_with(" serves")).await;
 
     let name = fleet.node(leader).name().to_owned();
-    is_told(&fleet, others[0], &format!("node {name} is down: ")).await;
+    wait_for_event(&fleet, others[0], &format!("node {name} is down: ")).await;
     fleet.node_mut(leader).start().await;
-    is_told(&fleet, others[0], &format!("node {name} is up again after ")).await;
+    wait_for_event(&fleet, others[0], &format!("node {name} is up again after ")).await;
     for node in 0..3 {
         eventually(&format!("node {node} tells both rollouts"), SOON, async || {
-            let told = told(&fleet, node, &["rollout", "events", "web"]).await?;
-            let has = |what: &str| told.iter().any(|message| message.contains(what));
+            let messages = list_events(&fleet, node, &["rollout", "events", "web"]).await?;
+            let has = |what: &str| messages.iter().any(|message| message.contains(what));
             let all = ["version 1 accepted", "version 2 accepted", " takes 100 % on "].into_iter().all(has);
             // What the gate saw; nobody came.
             let all = all && has("no request came");
-            if all && told.iter().filter(|message| message.ends_with(" serves")).count() == 2 {
+            if all && messages.iter().filter(|message| message.ends_with(" serves")).count() == 2 {
                 Ok(())
             } else {
-                Err(format!("{told:#?}"))
+                Err(format!("{messages:#?}"))
             }
         })
         .await;
     }
-    fleet.cli(["rollout", "events", "wbe"]).await.exits(6).says("did you mean `web`?");
+    fleet.cli(["rollout", "events", "wbe"]).await.assert_exit(6).assert_contains("did you mean `web`?");
 }

@@ -47,24 +47,24 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use crate::PROGRAM;
 
 /// Where both apps listen, and where one of them does alone.
-const SHARED: u16 = 8443;
-const ALONE: u16 = 8080;
+const SHARED_PORT: u16 = 8443;
+const DEDICATED_PORT: u16 = 8080;
 const SECRET: &[u8] = b"a key that tokens are signed with";
 /// A machine under load is ten times slower.
-const PATIENCE: Duration = Duration::from_secs(30);
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An authority, and where its certificates are.
-struct Authority {
+struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: PathBuf,
 }
 
-impl Authority {
-    fn new(directory: &Path) -> Authority {
+impl TestCa {
+    fn new(directory: &Path) -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        Authority { issuer, directory: directory.to_owned() }
+        TestCa { issuer, directory: directory.to_owned() }
     }
 
     fn path(&self, file: &str) -> String {
@@ -77,9 +77,9 @@ impl Authority {
         let params = CertificateParams::new(vec![host.to_owned()]).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         for (extension, content) in [("key", key.serialize_pem()), ("pem", certificate.pem())] {
-            let fresh = self.path("fresh");
-            std::fs::write(&fresh, content).unwrap();
-            std::fs::rename(&fresh, self.path(&format!("{file}.{extension}"))).unwrap();
+            let temp_path = self.path("fresh");
+            std::fs::write(&temp_path, content).unwrap();
+            std::fs::rename(&temp_path, self.path(&format!("{file}.{extension}"))).unwrap();
         }
         certificate.der().clone()
     }
@@ -97,53 +97,53 @@ impl Authority {
 
 /// HTTP/1.1 behind a socket file: it says which path it was asked for, in text that is worth compressing. The answer to
 /// `/held` ends when it is let go.
-struct FileOrigin {
+struct UnixOrigin {
     requests: Arc<AtomicUsize>,
     /// Connections that are open now.
     open: Arc<AtomicUsize>,
-    let_go: watch::Sender<bool>,
+    release: watch::Sender<bool>,
     _tasks: JoinSet<()>,
 }
 
 type Body = BoxBody<Bytes, Infallible>;
 
-impl FileOrigin {
-    fn start(path: &Path) -> FileOrigin {
+impl UnixOrigin {
+    fn start(path: &Path) -> UnixOrigin {
         let listener = UnixListener::bind(path).unwrap();
         let (requests, open) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
-        let (let_go, held) = watch::channel(false);
-        let (count, is_open) = (Arc::clone(&requests), Arc::clone(&open));
+        let (release, held) = watch::channel(false);
+        let (count, open_count) = (Arc::clone(&requests), Arc::clone(&open));
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let mut sessions = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (count, is_open, held) = (Arc::clone(&count), Arc::clone(&is_open), held.clone());
+                let (count, open_count, held) = (Arc::clone(&count), Arc::clone(&open_count), held.clone());
                 sessions.spawn(async move {
-                    is_open.fetch_add(1, SeqCst);
+                    open_count.fetch_add(1, SeqCst);
                     let service = service_fn(|request: Request<hyper::body::Incoming>| {
                         count.fetch_add(1, SeqCst);
-                        let answer = Self::answer(request.uri().path(), held.clone());
-                        async { Ok::<_, Infallible>(answer) }
+                        let response = Self::respond(request.uri().path(), held.clone());
+                        async { Ok::<_, Infallible>(response) }
                     });
                     // A node that goes away breaks it off.
-                    let _ended = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
-                    is_open.fetch_sub(1, SeqCst);
+                    let _result = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+                    open_count.fetch_sub(1, SeqCst);
                 });
             }
         });
-        FileOrigin { requests, open, let_go, _tasks: tasks }
+        UnixOrigin { requests, open, release, _tasks: tasks }
     }
 
-    fn answer(path: &str, held: watch::Receiver<bool>) -> Response<Body> {
+    fn respond(path: &str, held: watch::Receiver<bool>) -> Response<Body> {
         let body = match path {
             "/held" => {
                 let parts = stream::unfold((held, 0), |(mut held, part)| async move {
                     if part == 1 {
-                        held.wait_for(|let_go| *let_go).await.ok()?;
+                        held.wait_for(|is_released| *is_released).await.ok()?;
                     }
-                    let said = *["begun ", "and ended"].get(part)?;
-                    Some((Ok(Frame::data(Bytes::from_static(said.as_bytes()))), (held, part + 1)))
+                    let text = *["begun ", "and ended"].get(part)?;
+                    Some((Ok(Frame::data(Bytes::from_static(text.as_bytes()))), (held, part + 1)))
                 });
                 StreamBody::new(parts).boxed()
             }
@@ -154,13 +154,13 @@ impl FileOrigin {
 }
 
 /// Sends every message of a call back as it comes, and ends with a status.
-struct Calls {
+struct GrpcEcho {
     address: SocketAddr,
     _tasks: JoinSet<()>,
 }
 
-impl Calls {
-    async fn start() -> Calls {
+impl GrpcEcho {
+    async fn start() -> GrpcEcho {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut tasks = JoinSet::new();
@@ -168,13 +168,13 @@ impl Calls {
             let mut sessions = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                sessions.spawn(Self::session(stream));
+                sessions.spawn(Self::serve_connection(stream));
             }
         });
-        Calls { address, _tasks: tasks }
+        GrpcEcho { address, _tasks: tasks }
     }
 
-    async fn session(stream: TcpStream) {
+    async fn serve_connection(stream: TcpStream) {
         // A check only connects.
         let Ok(mut connection) = h2::server::handshake(stream).await else { return };
         let mut calls = JoinSet::new();
@@ -189,20 +189,24 @@ impl Calls {
                     send.send_data(message, false).unwrap();
                 }
                 let status = [("grpc-status".parse().unwrap(), "0".parse().unwrap())];
-                let _gone = send.send_trailers(status.into_iter().collect());
+                let _result = send.send_trailers(status.into_iter().collect());
             });
         }
     }
 }
 
-async fn tls(connector: &TlsConnector, address: SocketAddr, host: &'static str) -> TlsStream<TcpStream> {
+async fn connect_tls(
+    connector: &TlsConnector,
+    address: SocketAddr,
+    host: &'static str,
+) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(address).await.unwrap();
     let name = ServerName::try_from(host).unwrap();
-    timeout(PATIENCE, connector.connect(name, stream)).await.expect("a handshake in time").unwrap()
+    timeout(IO_TIMEOUT, connector.connect(name, stream)).await.expect("a handshake in time").unwrap()
 }
 
 /// One connection in HTTP/2, which is watched.
-struct Client {
+struct H2Client {
     send: SendRequest<Bytes>,
     certificate: CertificateDer<'static>,
     host: &'static str,
@@ -210,65 +214,65 @@ struct Client {
 }
 
 /// Whoever has not asked before, so that no rate is exceeded.
-fn nobody() -> String {
+fn unique_client_id() -> String {
     static LAST: AtomicUsize = AtomicUsize::new(0);
     format!("nobody-{}", LAST.fetch_add(1, SeqCst))
 }
 
 /// What was answered, whole.
-struct Answer {
+struct FullResponse {
     status: StatusCode,
-    fields: HeaderMap,
+    headers: HeaderMap,
     body: Vec<u8>,
 }
 
-impl Answer {
-    fn field(&self, name: &str) -> Option<&str> {
-        self.fields.get(name).map(|value| value.to_str().unwrap())
+impl FullResponse {
+    fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 }
 
-impl Client {
-    async fn connect(connector: &TlsConnector, address: SocketAddr, host: &'static str) -> Client {
-        let stream = tls(connector, address, host).await;
+impl H2Client {
+    async fn connect(connector: &TlsConnector, address: SocketAddr, host: &'static str) -> H2Client {
+        let stream = connect_tls(connector, address, host).await;
         let session = stream.get_ref().1;
         assert_eq!(session.alpn_protocol(), Some(&b"h2"[..]));
         let certificate = session.peer_certificates().unwrap()[0].clone().into_owned();
         let (send, running) = h2::client::handshake(stream).await.unwrap();
         let mut connection = JoinSet::new();
         connection.spawn(running);
-        Client { send, certificate, host, connection }
+        H2Client { send, certificate, host, connection }
     }
 
-    async fn begin(
+    async fn send_request(
         &self,
         method: Method,
         path: &str,
-        fields: &[(&str, &str)],
-        is_whole: bool,
+        headers: &[(&str, &str)],
+        end_of_stream: bool,
     ) -> (Response<RecvStream>, SendStream<Bytes>) {
         let mut request = Request::builder().method(method).uri(format!("https://{}{path}", self.host));
-        for (name, value) in fields {
+        for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        if !fields.iter().any(|(name, _)| *name == "x-client") {
-            request = request.header("x-client", nobody());
+        if !headers.iter().any(|(name, _)| *name == "x-client") {
+            request = request.header("x-client", unique_client_id());
         }
         let mut send = self.send.clone().ready().await.unwrap();
-        let (response, body) = send.send_request(request.body(()).unwrap(), is_whole).unwrap();
-        (timeout(PATIENCE, response).await.expect("an answer in time").unwrap(), body)
+        let (response, body) = send.send_request(request.body(()).unwrap(), end_of_stream).unwrap();
+        (timeout(IO_TIMEOUT, response).await.expect("an answer in time").unwrap(), body)
     }
 
-    async fn get(&self, path: &str, fields: &[(&str, &str)]) -> Answer {
-        let (response, _) = self.begin(Method::GET, path, fields, true).await;
+    async fn get(&self, path: &str, headers: &[(&str, &str)]) -> FullResponse {
+        let (response, _) = self.send_request(Method::GET, path, headers, true).await;
         let (head, mut body) = response.into_parts();
         let mut read = Vec::new();
-        while let Some(data) = timeout(PATIENCE, body.data()).await.expect("a body in time") {
+        while let Some(data) = timeout(IO_TIMEOUT, body.data()).await.expect("a body in time") {
             let data = data.unwrap();
             body.flow_control().release_capacity(data.len()).unwrap();
             read.extend_from_slice(&data);
         }
-        Answer { status: head.status, fields: head.headers, body: read }
+        FullResponse { status: head.status, headers: head.headers, body: read }
     }
 
     fn assert_open(&mut self, when: &str) {
@@ -278,55 +282,59 @@ impl Client {
 }
 
 /// Connections at one node, with something under way on each.
-struct Held {
-    shop: Client,
+struct OpenConnections {
+    shop: H2Client,
     download: RecvStream,
-    old: TlsStream<TcpStream>,
-    alone: TcpStream,
-    api: Client,
+    h1_tls: TlsStream<TcpStream>,
+    h1_plain: TcpStream,
+    api: H2Client,
     call: SendStream<Bytes>,
     messages: RecvStream,
 }
 
-impl Held {
-    async fn open(stage: &Stage, node: usize) -> Held {
-        let (shared, alone) = (stage.fleet.port(SHARED)[node], stage.fleet.port(ALONE)[node]);
-        let shop = Client::connect(&stage.h2, shared, "shop.test").await;
-        let (response, _) = shop.begin(Method::GET, "/held", &[("authorization", &stage.ann)], true).await;
+impl OpenConnections {
+    async fn open(fixture: &Fixture, node: usize) -> OpenConnections {
+        let (shared, h1_plain) =
+            (fixture.fleet.port(SHARED_PORT)[node], fixture.fleet.port(DEDICATED_PORT)[node]);
+        let shop = H2Client::connect(&fixture.h2, shared, "shop.test").await;
+        let (response, _) =
+            shop.send_request(Method::GET, "/held", &[("authorization", &fixture.basic)], true).await;
         let mut download = response.into_body();
-        let begun = timeout(PATIENCE, download.data()).await.expect("a body in time").unwrap().unwrap();
-        assert_eq!(begun, "begun ");
-        let api = Client::connect(&stage.h2, shared, "api.test").await;
-        let fields =
-            [("authorization", &*stage.bearer), ("content-type", "application/grpc"), ("te", "trailers")];
-        let (response, call) = api.begin(Method::POST, "/test.Talk/Chat", &fields, false).await;
+        let first_chunk =
+            timeout(IO_TIMEOUT, download.data()).await.expect("a body in time").unwrap().unwrap();
+        assert_eq!(first_chunk, "begun ");
+        let api = H2Client::connect(&fixture.h2, shared, "api.test").await;
+        let headers =
+            [("authorization", &*fixture.bearer), ("content-type", "application/grpc"), ("te", "trailers")];
+        let (response, call) = api.send_request(Method::POST, "/test.Talk/Chat", &headers, false).await;
         assert_eq!(response.status(), 200);
-        let old = tls(&stage.h1, shared, "shop.test").await;
-        let alone = TcpStream::connect(alone).await.unwrap();
-        let mut held = Held { shop, download, old, alone, api, call, messages: response.into_body() };
-        held.assert_well(stage, "at first").await;
+        let h1_tls = connect_tls(&fixture.h1, shared, "shop.test").await;
+        let h1_plain = TcpStream::connect(h1_plain).await.unwrap();
+        let mut held =
+            OpenConnections { shop, download, h1_tls, h1_plain, api, call, messages: response.into_body() };
+        held.assert_usable(fixture, "at first").await;
         held
     }
 
     /// Every connection goes on with what is under way, and takes a further request where that is its way.
-    async fn assert_well(&mut self, stage: &Stage, when: &str) {
+    async fn assert_usable(&mut self, fixture: &Fixture, when: &str) {
         self.call.send_data(Bytes::copy_from_slice(when.as_bytes()), false).unwrap();
-        let back = timeout(PATIENCE, self.messages.data()).await.expect("a message in time");
-        assert_eq!(back.unwrap().unwrap(), when);
-        let answer = self.shop.get("/h2", &[("authorization", &stage.ann)]).await;
-        assert_eq!((answer.status.as_u16(), &answer.body[..4]), (200, &b"/h2 "[..]), "{when}");
-        assert_eq!(get(&mut self.old, "shop.test", &stage.ann).await, 200, "{when}");
-        assert_eq!(get(&mut self.alone, "shop.test", &stage.ann).await, 200, "{when}");
+        let echoed = timeout(IO_TIMEOUT, self.messages.data()).await.expect("a message in time");
+        assert_eq!(echoed.unwrap().unwrap(), when);
+        let response = self.shop.get("/h2", &[("authorization", &fixture.basic)]).await;
+        assert_eq!((response.status.as_u16(), &response.body[..4]), (200, &b"/h2 "[..]), "{when}");
+        assert_eq!(get(&mut self.h1_tls, "shop.test", &fixture.basic).await, 200, "{when}");
+        assert_eq!(get(&mut self.h1_plain, "shop.test", &fixture.basic).await, 200, "{when}");
         self.shop.assert_open(when);
         self.api.assert_open(when);
     }
 
     async fn finish(mut self) {
-        let ended = timeout(PATIENCE, self.download.data()).await.expect("a body in time");
-        assert_eq!(ended.unwrap().unwrap(), "and ended");
+        let last_chunk = timeout(IO_TIMEOUT, self.download.data()).await.expect("a body in time");
+        assert_eq!(last_chunk.unwrap().unwrap(), "and ended");
         assert!(self.download.data().await.is_none());
         self.call.send_data(Bytes::new(), true).unwrap();
-        assert!(timeout(PATIENCE, self.messages.data()).await.expect("an end in time").is_none());
+        assert!(timeout(IO_TIMEOUT, self.messages.data()).await.expect("an end in time").is_none());
         let status = self.messages.trailers().await.unwrap().unwrap();
         assert_eq!(status["grpc-status"], "0");
     }
@@ -334,87 +342,86 @@ impl Held {
 
 /// `GET /h1` on a connection that stays: the status.
 async fn get<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, host: &str, authorization: &str) -> u16 {
-    let client = nobody();
+    let client = unique_client_id();
     let request = format!(
         "GET /h1 HTTP/1.1\r\nhost: {host}\r\nauthorization: {authorization}\r\nx-client: {client}\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(timeout(PATIENCE, stream.read_u8()).await.expect("a head in time").unwrap());
+        head.push(timeout(IO_TIMEOUT, stream.read_u8()).await.expect("a head in time").unwrap());
     }
     let head = String::from_utf8(head).unwrap().to_ascii_lowercase();
     assert!(!head.contains("connection: close"), "{head}");
     let length = head.split("content-length: ").nth(1).and_then(|rest| rest.split("\r\n").next());
     let mut body = vec![0; length.unwrap_or_else(|| panic!("no length: {head}")).parse().unwrap()];
-    timeout(PATIENCE, stream.read_exact(&mut body)).await.expect("a body in time").unwrap();
+    timeout(IO_TIMEOUT, stream.read_exact(&mut body)).await.expect("a body in time").unwrap();
     head.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
-struct Stage {
+struct Fixture {
     fleet: TestFleet,
-    authority: Authority,
+    ca: TestCa,
     h1: TlsConnector,
     h2: TlsConnector,
     /// Values of `Authorization`.
-    ann: String,
+    basic: String,
     bearer: String,
-    file: FileOrigin,
+    unix_origin: UnixOrigin,
     canary: origin::Http,
     shadow: origin::Http,
-    calls: Calls,
+    grpc: GrpcEcho,
 }
 
 /// What changes of the first app.
 #[derive(Clone, Copy)]
-struct Shop {
+struct ShopSettings {
     /// What `x-beta` must be for the canary.
     beta: &'static str,
     certificate: &'static str,
     nodelay: bool,
 }
 
-impl Stage {
-    async fn new() -> Stage {
+impl Fixture {
+    async fn new() -> Fixture {
         let fleet = TestFleet::start(PROGRAM, 3).await;
         let directory = fleet.directory().join("certificates");
         std::fs::create_dir(&directory).unwrap();
-        let authority = Authority::new(&directory);
-        let file = FileOrigin::start(&fleet.directory().join("app.sock"));
+        let ca = TestCa::new(&directory);
+        let unix_origin = UnixOrigin::start(&fleet.directory().join("app.sock"));
         let key = serde_json::json!({ "kty": "oct", "kid": "one", "k": URL_SAFE_NO_PAD.encode(SECRET) });
         fleet.file("keys.json", &serde_json::json!({ "keys": [key] }).to_string());
         // 2100-01-01.
         let claims = serde_json::json!({ "iss": "id", "aud": "api", "exp": 4_102_444_800_u64 });
         let header = Header { kid: Some("one".to_owned()), ..Header::default() };
         let token = encode(&header, &claims, &EncodingKey::from_secret(SECRET)).unwrap();
-        Stage {
-            h1: authority.connector("http/1.1"),
-            h2: authority.connector("h2"),
+        Fixture {
+            h1: ca.connector("http/1.1"),
+            h2: ca.connector("h2"),
             fleet,
-            authority,
-            ann: format!("Basic {}", STANDARD.encode("ann:secret")),
+            ca,
+            basic: format!("Basic {}", STANDARD.encode("ann:secret")),
             bearer: format!("Bearer {token}"),
-            file,
+            unix_origin,
             canary: origin::Http::start("canary"),
             shadow: origin::Http::start("shadow"),
-            calls: Calls::start().await,
+            grpc: GrpcEcho::start().await,
         }
     }
 
     fn listen(&self, host: &str, certificate: &str) -> String {
-        let (cert, key) = (
-            self.authority.path(&format!("{certificate}.pem")),
-            self.authority.path(&format!("{certificate}.key")),
-        );
+        let (cert, key) =
+            (self.ca.path(&format!("{certificate}.pem")), self.ca.path(&format!("{certificate}.key")));
         format!(
-            "{{ port = {SHARED}, protocol = \"http\", hosts = [\"{host}\"], \
+            "{{ port = {SHARED_PORT}, protocol = \"http\", hosts = [\"{host}\"], \
              tls = {{ certificate = {{ cert = \"{cert}\", key = \"{key}\" }} }} }}"
         )
     }
 
-    fn shop(&self, Shop { beta, certificate, nodelay }: Shop) -> String {
-        let alone = format!("{{ port = {ALONE}, protocol = \"http\", socket = {{ nodelay = {nodelay} }} }}");
-        let listen = format!("{}, {alone}", self.listen("shop.test", certificate));
+    fn shop(&self, ShopSettings { beta, certificate, nodelay }: ShopSettings) -> String {
+        let dedicated =
+            format!("{{ port = {DEDICATED_PORT}, protocol = \"http\", socket = {{ nodelay = {nodelay} }} }}");
+        let listen = format!("{}, {dedicated}", self.listen("shop.test", certificate));
         let target = format!("unix:{}", self.fleet.directory().join("app.sock").display());
         let (canary, shadow) = (self.canary.address(), self.shadow.address());
         let hash = bcrypt::hash("secret", 4).unwrap();
@@ -462,104 +469,115 @@ algorithms = ["hs256"]
 "#,
             self.fleet.directory().join("keys.json").display()
         );
-        spec::app("api", &self.listen("api.test", "api"), &[self.calls.address], &more)
+        spec::app("api", &self.listen("api.test", "api"), &[self.grpc.address], &more)
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn features_work_together_through_the_cluster_and_changes_close_nothing() {
-    let stage = Stage::new().await;
-    let first = stage.authority.issue("shop", "shop.test");
-    stage.authority.issue("api", "api.test");
-    let shop = Shop { beta: "1", certificate: "shop", nodelay: true };
-    stage.fleet.apply(&(stage.shop(shop) + &stage.api())).await.exits(0);
+async fn features_work_together_and_config_changes_close_no_connection() {
+    let fixture = Fixture::new().await;
+    let first = fixture.ca.issue("shop", "shop.test");
+    fixture.ca.issue("api", "api.test");
+    let shop = ShopSettings { beta: "1", certificate: "shop", nodelay: true };
+    fixture.fleet.apply(&(fixture.shop(shop) + &fixture.api())).await.assert_exit(0);
 
     eventually("connections are opened ahead", SOON, async || {
-        let open = stage.file.open.load(SeqCst);
+        let open = fixture.unix_origin.open.load(SeqCst);
         if open >= 6 { Ok(()) } else { Err(format!("{open} are open")) }
     })
     .await;
-    assert_eq!(stage.file.requests.load(SeqCst), 0, "and nobody has asked");
+    assert_eq!(fixture.unix_origin.requests.load(SeqCst), 0, "and nobody has asked");
 
-    let ann = ("authorization", &*stage.ann);
-    for (node, address) in stage.fleet.port(SHARED).into_iter().enumerate() {
-        let client = Client::connect(&stage.h2, address, "shop.test").await;
+    let basic = ("authorization", &*fixture.basic);
+    for (node, address) in fixture.fleet.port(SHARED_PORT).into_iter().enumerate() {
+        let client = H2Client::connect(&fixture.h2, address, "shop.test").await;
         assert_eq!(client.certificate, first);
         // Who may ask, how often, for what.
         assert_eq!(client.get("/", &[]).await.status, 401);
-        let answer = client.get("/a", &[ann]).await;
-        assert_eq!((answer.status.as_u16(), &*answer.body), (200, "/a from a file, ".repeat(100).as_bytes()));
-        let eager = [ann, ("x-client", &*format!("eager-{node}"))];
-        let answers = join_all((0..20).map(|_| client.get("/", &eager))).await;
-        let count = |status: u16| answers.iter().filter(|answer| answer.status == status).count();
+        let response = client.get("/a", &[basic]).await;
+        assert_eq!(
+            (response.status.as_u16(), &*response.body),
+            (200, "/a from a file, ".repeat(100).as_bytes())
+        );
+        let same_client = [basic, ("x-client", &*format!("eager-{node}"))];
+        let responses = join_all((0..20).map(|_| client.get("/", &same_client))).await;
+        let count = |status: u16| responses.iter().filter(|response| response.status == status).count();
         assert!(count(200) >= 2 && count(429) >= 1 && count(200) + count(429) == 20, "{}", count(200));
-        let answer = client.get("/gzip", &[ann, ("accept-encoding", "gzip")]).await;
-        assert_eq!((answer.status.as_u16(), answer.field("content-encoding")), (200, Some("gzip")));
-        assert_eq!(&answer.body[..2], b"\x1f\x8b");
-        let answer = client.get("/", &[ann, ("x-beta", "1")]).await;
-        assert_eq!((answer.status.as_u16(), answer.field("x-target")), (200, Some("canary")));
-        let answer = client.get("/", &[ann, ("x-beta", "2")]).await;
-        assert_eq!((answer.status.as_u16(), answer.field("x-target")), (200, None));
-        let copies = stage.shadow.requests();
-        assert_eq!(client.get("/copied", &[ann]).await.status, 200);
+        let response = client.get("/gzip", &[basic, ("accept-encoding", "gzip")]).await;
+        assert_eq!((response.status.as_u16(), response.header("content-encoding")), (200, Some("gzip")));
+        assert_eq!(&response.body[..2], b"\x1f\x8b");
+        let response = client.get("/", &[basic, ("x-beta", "1")]).await;
+        assert_eq!((response.status.as_u16(), response.header("x-target")), (200, Some("canary")));
+        let response = client.get("/", &[basic, ("x-beta", "2")]).await;
+        assert_eq!((response.status.as_u16(), response.header("x-target")), (200, None));
+        let mirrored = fixture.shadow.requests();
+        assert_eq!(client.get("/copied", &[basic]).await.status, 200);
         eventually("the copy arrives", SOON, async || {
-            if stage.shadow.requests() == copies + 1 { Ok(()) } else { Err("none") }
+            if fixture.shadow.requests() == mirrored + 1 { Ok(()) } else { Err("none") }
         })
         .await;
         // The other app, by the name in the hello and by the host of a request.
-        let client = Client::connect(&stage.h2, address, "api.test").await;
+        let client = H2Client::connect(&fixture.h2, address, "api.test").await;
         assert_ne!(client.certificate, first);
         assert_eq!(client.get("/", &[]).await.status, 401);
-        assert_eq!(client.get("/", &[ann]).await.status, 401);
-        let answer = client.get("/", &[("authorization", &stage.bearer)]).await;
-        assert_eq!((answer.status.as_u16(), answer.field("content-type")), (200, Some("application/grpc")));
+        assert_eq!(client.get("/", &[basic]).await.status, 401);
+        let response = client.get("/", &[("authorization", &fixture.bearer)]).await;
+        assert_eq!(
+            (response.status.as_u16(), response.header("content-type")),
+            (200, Some("application/grpc"))
+        );
         // Nobody has this name.
-        let stranger = Client { host: "nobody.test", ..client };
-        assert_eq!(stranger.get("/", &[]).await.status, 421);
+        let misdirected = H2Client { host: "nobody.test", ..client };
+        assert_eq!(misdirected.get("/", &[]).await.status, 421);
     }
 
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     for node in 0..3 {
-        held.push(Held::open(&stage, node).await);
+        connections.push(OpenConnections::open(&fixture, node).await);
     }
     // C0: a route, which reaches connections that are there.
-    let shop = Shop { beta: "2", ..shop };
-    stage.fleet.apply(&stage.shop(shop)).await.exits(0);
-    for held in &mut held {
-        let answer = held.shop.get("/", &[ann, ("x-beta", "2")]).await;
-        assert_eq!((answer.status.as_u16(), answer.field("x-target")), (200, Some("canary")));
-        let answer = held.shop.get("/", &[ann, ("x-beta", "1")]).await;
-        assert_eq!((answer.status.as_u16(), answer.field("x-target")), (200, None));
-        held.assert_well(&stage, "after a change of routes").await;
+    let shop = ShopSettings { beta: "2", ..shop };
+    fixture.fleet.apply(&fixture.shop(shop)).await.assert_exit(0);
+    for connections in &mut connections {
+        let response = connections.shop.get("/", &[basic, ("x-beta", "2")]).await;
+        assert_eq!((response.status.as_u16(), response.header("x-target")), (200, Some("canary")));
+        let response = connections.shop.get("/", &[basic, ("x-beta", "1")]).await;
+        assert_eq!((response.status.as_u16(), response.header("x-target")), (200, None));
+        connections.assert_usable(&fixture, "after a change of routes").await;
     }
     // C1: another certificate, by the spec and then by the file.
-    let other = stage.authority.issue("other", "shop.test");
-    let shop = Shop { certificate: "other", ..shop };
-    stage.fleet.apply(&stage.shop(shop)).await.exits(0);
-    for (address, held) in stage.fleet.port(SHARED).into_iter().zip(&mut held) {
-        assert_eq!(Client::connect(&stage.h2, address, "shop.test").await.certificate, other);
-        held.assert_well(&stage, "after a change of certificates").await;
+    let other = fixture.ca.issue("other", "shop.test");
+    let shop = ShopSettings { certificate: "other", ..shop };
+    fixture.fleet.apply(&fixture.shop(shop)).await.assert_exit(0);
+    for (address, connections) in fixture.fleet.port(SHARED_PORT).into_iter().zip(&mut connections) {
+        assert_eq!(H2Client::connect(&fixture.h2, address, "shop.test").await.certificate, other);
+        connections.assert_usable(&fixture, "after a change of certificates").await;
     }
-    let renewed = stage.authority.issue("other", "shop.test");
-    for (address, held) in stage.fleet.port(SHARED).into_iter().zip(&mut held) {
+    let renewed = fixture.ca.issue("other", "shop.test");
+    for (address, connections) in fixture.fleet.port(SHARED_PORT).into_iter().zip(&mut connections) {
         eventually("the renewed certificate is shown", SOON, async || {
-            let shown = Client::connect(&stage.h2, address, "shop.test").await.certificate;
-            if shown == renewed { Ok(()) } else { Err("another one is") }
+            let presented = H2Client::connect(&fixture.h2, address, "shop.test").await.certificate;
+            if presented == renewed { Ok(()) } else { Err("another one is") }
         })
         .await;
-        held.assert_well(&stage, "after a renewal").await;
+        connections.assert_usable(&fixture, "after a renewal").await;
     }
     // C2: an option of the listening sockets.
-    let shop = Shop { nodelay: false, ..shop };
-    let file = stage.fleet.file("shop.toml", &stage.shop(shop));
-    stage.fleet.cli(["app", "plan", "-f", &file, "--exit-code"]).await.exits(10).says("C2");
-    stage.fleet.cli(["app", "apply", "-f", &file]).await.exits(0);
-    for held in &mut held {
-        held.assert_well(&stage, "after a change of a socket option").await;
+    let shop = ShopSettings { nodelay: false, ..shop };
+    let file = fixture.fleet.file("shop.toml", &fixture.shop(shop));
+    fixture
+        .fleet
+        .cli(["app", "plan", "-f", &file, "--exit-code"])
+        .await
+        .assert_exit(10)
+        .assert_contains("C2");
+    fixture.fleet.cli(["app", "apply", "-f", &file]).await.assert_exit(0);
+    for connections in &mut connections {
+        connections.assert_usable(&fixture, "after a change of a socket option").await;
     }
     // What was under way all the time ends as it should have.
-    stage.file.let_go.send_replace(true);
-    for held in held {
-        held.finish().await;
+    fixture.unix_origin.release.send_replace(true);
+    for connections in connections {
+        connections.finish().await;
     }
 }

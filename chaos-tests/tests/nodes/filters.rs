@@ -1,196 +1,210 @@
 //! Filters that people write for Envoy, in Envoy and here. What Envoy does with each is written down in `testdata/filters`;
 //! `UPDATE=1` writes it anew, from Envoy alone.
 
-mod calls;
-mod page;
+mod docs;
+mod grpc;
+mod harness;
 mod proxy;
-mod stage;
 mod targets;
 
 use flotilla_chaos_tests::process::SOON;
 
 use self::{
-    proxy::Program,
-    stage::{Stage, get, plays, post, refusal},
+    harness::{Harness, check_scenario, get, post, startup_error},
+    proxy::ProxyKind,
 };
 
 #[tokio::test]
-async fn fields_and_paths_are_edited() {
-    plays("headers", &[("headers", "")], async |stage| {
+async fn headers_and_paths_are_rewritten() {
+    check_scenario("headers", &[("headers", "")], async |harness| {
         let many = [("x-many", "1"), ("x-many", "2"), ("x-role", "admin"), ("cookie", "a=b")];
-        stage.sees(get("/old/page?a=1").with(&many)).await;
-        stage.sees(get("/all").with(&many)).await;
-        stage.sees(get("/status/404")).await;
-        stage.sees(get("/status/500")).await;
+        harness.record_request(get("/old/page?a=1").with_headers(&many)).await;
+        harness.record_request(get("/all").with_headers(&many)).await;
+        harness.record_request(get("/status/404")).await;
+        harness.record_request(get("/status/500")).await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn bodies_are_rewritten_in_both_directions() {
-    plays("rewrite", &[("rewrite", "")], async |stage| {
-        stage.sees(post("/echo", &["hello"])).await;
-        stage.sees(post("/echo", &["in two ", "parts"])).await;
-        stage.sees(get("/echo")).await;
-        stage.sees(get("/large")).await;
+    check_scenario("rewrite", &[("rewrite", "")], async |harness| {
+        harness.record_request(post("/echo", &["hello"])).await;
+        harness.record_request(post("/echo", &["in two ", "parts"])).await;
+        harness.record_request(get("/echo")).await;
+        harness.record_request(get("/large")).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_request_waits_until_its_body_is_complete_and_may_be_answered_by_the_filter() {
-    plays("guard", &[("guard", "")], async |stage| {
-        stage.sees(post("/echo", &["all ", "is well"])).await;
-        stage.sees(post("/echo", &["an att", "ack"])).await;
-        stage.sees(get("/secret")).await;
-        stage.sees(get("/cut")).await;
-        stage.sees(get("/status/500")).await;
-        stage.sees(get("/echo")).await;
+async fn a_filter_buffers_the_request_body_and_may_send_a_local_response() {
+    check_scenario("guard", &[("guard", "")], async |harness| {
+        harness.record_request(post("/echo", &["all ", "is well"])).await;
+        harness.record_request(post("/echo", &["an att", "ack"])).await;
+        harness.record_request(get("/secret")).await;
+        harness.record_request(get("/cut")).await;
+        harness.record_request(get("/status/500")).await;
+        harness.record_request(get("/echo")).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_request_waits_for_the_answer_of_another_service() {
-    plays("auth", &[("auth", "")], async |stage| {
-        stage.sees(get("/echo").with(&[("x-ask", "auth"), ("x-key", "good"), ("x-user", "root")])).await;
-        stage.sees(post("/echo", &["with a ", "body"]).with(&[("x-ask", "auth"), ("x-key", "good")])).await;
-        stage.sees(get("/echo").with(&[("x-ask", "auth"), ("x-key", "bad")])).await;
-        stage.sees(get("/echo").with(&[("x-ask", "auth"), ("x-key", "slow")])).await;
-        stage.sees(get("/echo").with(&[("x-ask", "gone"), ("x-key", "good")])).await;
-        stage.sees(get("/echo").with(&[("x-ask", "unknown"), ("x-key", "good")])).await;
+async fn a_request_waits_for_the_response_to_a_filters_http_call() {
+    check_scenario("auth", &[("auth", "")], async |harness| {
+        harness
+            .record_request(get("/echo").with_headers(&[
+                ("x-ask", "auth"),
+                ("x-key", "good"),
+                ("x-user", "root"),
+            ]))
+            .await;
+        harness
+            .record_request(
+                post("/echo", &["with a ", "body"]).with_headers(&[("x-ask", "auth"), ("x-key", "good")]),
+            )
+            .await;
+        harness.record_request(get("/echo").with_headers(&[("x-ask", "auth"), ("x-key", "bad")])).await;
+        harness.record_request(get("/echo").with_headers(&[("x-ask", "auth"), ("x-key", "slow")])).await;
+        harness.record_request(get("/echo").with_headers(&[("x-ask", "gone"), ("x-key", "good")])).await;
+        harness.record_request(get("/echo").with_headers(&[("x-ask", "unknown"), ("x-key", "good")])).await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_filter_sets_content_length_and_reads_a_missing_response() {
-    plays("framing", &[("framing", "")], async |stage| {
-        stage.sees(post("/length", &["hello"])).await;
-        stage.sees(post("/length", &["in two ", "parts"])).await;
-        stage.sees(post("/copy", &["hello"])).await;
-        stage.sees(get("/no-length")).await;
+    check_scenario("framing", &[("framing", "")], async |harness| {
+        harness.record_request(post("/length", &["hello"])).await;
+        harness.record_request(post("/length", &["in two ", "parts"])).await;
+        harness.record_request(post("/copy", &["hello"])).await;
+        harness.record_request(get("/no-length")).await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_filter_makes_grpc_calls_and_rejects_them() {
-    plays("grpc", &[("grpc", "")], async |stage| {
-        stage.sees(get("/").with(&[("x-pool", "calls")])).await;
-        stage.sees(get("/").with(&[("x-pool", "gone")])).await;
-        stage.sees(get("/").with(&[("x-pool", "unknown")])).await;
-        stage.calls("/test.Echo/Say").await;
+    check_scenario("grpc", &[("grpc", "")], async |harness| {
+        harness.record_request(get("/").with_headers(&[("x-pool", "calls")])).await;
+        harness.record_request(get("/").with_headers(&[("x-pool", "gone")])).await;
+        harness.record_request(get("/").with_headers(&[("x-pool", "unknown")])).await;
+        harness.record_grpc_call("/test.Echo/Say").await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_filter_has_its_configuration() {
-    plays("greeting", &[("greeting", "greeting = hello")], async |stage| {
-        stage.sees(get("/echo")).await;
+async fn a_filter_receives_its_configuration() {
+    check_scenario("greeting", &[("greeting", "greeting = hello")], async |harness| {
+        harness.record_request(get("/echo")).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn responses_pass_filters_in_the_opposite_order() {
-    plays("order", &[("greeting", "greeting = one"), ("greeting", "greeting = two")], async |stage| {
-        stage.sees(get("/echo")).await;
-    })
+async fn responses_pass_through_filters_in_reverse_order() {
+    check_scenario(
+        "order",
+        &[("greeting", "greeting = one"), ("greeting", "greeting = two")],
+        async |harness| {
+            harness.record_request(get("/echo")).await;
+        },
+    )
     .await;
 }
 
 #[tokio::test]
 async fn workers_share_data_and_metrics() {
-    plays("counts", &[("counts", "")], async |stage| {
-        stage.sees(get("/")).await;
-        stage.sees(get("/")).await;
+    check_scenario("counts", &[("counts", "")], async |harness| {
+        harness.record_request(get("/")).await;
+        harness.record_request(get("/")).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_filter_does_something_again_and_again() {
-    plays("refresh", &[("refresh", "")], async |stage| {
-        stage.until(SOON, get("/echo"), 200).await;
-        stage.sees(get("/echo")).await;
+async fn a_filter_runs_periodically_on_a_timer() {
+    check_scenario("refresh", &[("refresh", "")], async |harness| {
+        harness.wait_for_status(SOON, get("/echo"), 200).await;
+        harness.record_request(get("/echo")).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn what_is_put_into_a_queue_arrives() {
-    plays("queue", &[("queue", "")], async |stage| {
-        stage.sees(get("/one")).await;
-        stage.sees(get("/two")).await;
-        stage.until_body(SOON, get("/paths"), "/one\n/two\n").await;
+async fn messages_in_a_shared_queue_are_delivered() {
+    check_scenario("queue", &[("queue", "")], async |harness| {
+        harness.record_request(get("/one")).await;
+        harness.record_request(get("/two")).await;
+        harness.wait_for_body(SOON, get("/paths"), "/one\n/two\n").await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_filter_asks_for_properties_of_requests() {
-    plays("properties", &[("properties", "")], async |stage| {
-        let fields =
+async fn a_filter_reads_request_properties() {
+    check_scenario("properties", &[("properties", "")], async |harness| {
+        let headers =
             [("x-a", "b"), ("referer", "http://here.test/"), ("user-agent", "test"), ("x-request-id", "7")];
-        stage.sees(post("/echo?a=1&b", &["12345"]).with(&fields)).await;
+        harness.record_request(post("/echo?a=1&b", &["12345"]).with_headers(&headers)).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_filter_logs_and_hears_of_the_end_of_each_request() {
-    plays("logs", &[("logs", "")], async |stage| {
-        stage.sees(get("/status/404")).await;
-        stage.says("done").await;
+async fn a_filter_logs_and_is_notified_at_the_end_of_each_request() {
+    check_scenario("logs", &[("logs", "")], async |harness| {
+        harness.record_request(get("/status/404")).await;
+        harness.record_log("done").await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_system_answers_what_standard_libraries_ask() {
-    plays("system", &[("system", "")], async |stage| {
-        stage.sees(get("/")).await;
-        stage.says("to the errors").await;
+async fn the_wasi_calls_of_standard_libraries_are_supported() {
+    check_scenario("system", &[("system", "")], async |harness| {
+        harness.record_request(get("/")).await;
+        harness.record_log("to the errors").await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn trailers_of_grpc_are_edited() {
-    plays("trailers", &[("trailers", "")], async |stage| {
-        stage.calls("/test.Echo/Say").await;
-        stage.calls("/test.Echo/Refuse").await;
+async fn grpc_trailers_are_rewritten() {
+    check_scenario("trailers", &[("trailers", "")], async |harness| {
+        harness.record_grpc_call("/test.Echo/Say").await;
+        harness.record_grpc_call("/test.Echo/Refuse").await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_filter_that_fails_takes_nothing_with_it_but_its_request() {
-    let Some(stage) = Stage::of(Program::Flotilla, &[("faults", "")]).await else { return };
-    for how in ["/panic", "/loop", "/memory", "/fail-later/panic"] {
-        assert_eq!(stage.status(get(how)).await, 500, "{how}");
-        assert_eq!(stage.status(get("/echo")).await, 200, "after {how}");
+async fn a_filter_failure_affects_only_its_own_request() {
+    let Some(harness) = Harness::start(ProxyKind::Flotilla, &[("faults", "")]).await else { return };
+    for path in ["/panic", "/loop", "/memory", "/fail-later/panic"] {
+        assert_eq!(harness.status(get(path)).await, 500, "{path}");
+        assert_eq!(harness.status(get("/echo")).await, 200, "after {path}");
     }
 }
 
 /// That is why the test above is about us alone. It would also wait for the endless loop for ever.
 #[tokio::test]
-async fn envoy_refuses_all_requests_once_a_filter_has_failed() {
+async fn envoy_rejects_all_requests_once_a_filter_has_failed() {
     if flotilla_chaos_tests::peers::program("envoy").is_none() {
         return;
     }
-    let Some(stage) = Stage::of(Program::Envoy, &[("faults", "")]).await else { return };
-    assert_eq!(stage.status(get("/echo")).await, 200);
+    let Some(harness) = Harness::start(ProxyKind::Envoy, &[("faults", "")]).await else { return };
+    assert_eq!(harness.status(get("/echo")).await, 200);
     for path in ["/panic", "/echo"] {
-        assert_eq!(stage.status(get(path)).await, 503, "{path}");
+        assert_eq!(harness.status(get(path)).await, 503, "{path}");
     }
 }
 
 #[tokio::test]
-async fn an_app_whose_filter_refuses_its_configuration_does_not_serve() {
-    let Some(said) = refusal(&[("greeting", "nonsense")]).await else { return };
-    assert!(said.contains("greeting-1") && said.contains("`config`"), "{said}");
-    assert!(said.contains("`nonsense` is no greeting"), "{said}");
+async fn an_app_whose_filter_rejects_its_configuration_does_not_serve() {
+    let Some(output) = startup_error(&[("greeting", "nonsense")]).await else { return };
+    assert!(output.contains("greeting-1") && output.contains("`config`"), "{output}");
+    assert!(output.contains("`nonsense` is no greeting"), "{output}");
 }

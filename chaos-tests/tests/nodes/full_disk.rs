@@ -17,14 +17,14 @@ const DISK: &str = "/mnt/disk";
 const MOUNT: &str = "ip link set lo up; mount -t tmpfs none /mnt; mkdir /mnt/disk; mount -t tmpfs -o size=160m none /mnt/disk";
 
 /// Three nodes, the last of them on the small disk, and an app that says `one`.
-async fn fleet(more: &str, one: &origin::Echo) -> TestFleet {
+async fn start_fleet(extra_config: &str, one: &origin::Echo) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {
         let on_disk = number == 3;
         let settings = NodeSettings {
             zone: format!("z{number}"),
             data_dir: on_disk.then(|| PathBuf::from(DISK).join("data")),
-            more: if on_disk { more.to_owned() } else { String::new() },
+            extra_config: if on_disk { extra_config.to_owned() } else { String::new() },
             ..NodeSettings::default()
         };
         fleet.add(settings).await;
@@ -32,13 +32,13 @@ async fn fleet(more: &str, one: &origin::Echo) -> TestFleet {
     fleet.init(0).await;
     fleet.join(1, 0).await;
     fleet.join(2, 0).await;
-    fleet.settled().await;
-    fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.exits(0);
+    fleet.wait_until_settled().await;
+    fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.assert_exit(0);
     fleet
 }
 
 /// Leaves nothing free.
-fn fill() {
+fn fill_disk() {
     let junk = format!("cat /dev/zero >{DISK}/junk");
     assert!(
         !Command::new("sh").args(["-c", &junk]).status().unwrap().success(),
@@ -46,18 +46,18 @@ fn fill() {
     );
 }
 
-async fn serves(fleet: &TestFleet, node: usize, name: &str) {
+async fn wait_for_origin(fleet: &TestFleet, node: usize, name: &str) {
     eventually(&format!("n{} says `{name}`", node + 1), SOON, async || {
         match whoami(fleet.node(node).port(9000)).await {
-            Ok(said) if said == name => Ok(()),
-            said => Err(format!("{said:?}")),
+            Ok(response) if response == name => Ok(()),
+            response => Err(format!("{response:?}")),
         }
     })
     .await;
 }
 
 /// What the fleet and the node itself say of its disk.
-async fn is_named(fleet: &TestFleet) {
+async fn assert_disk_failure_reported(fleet: &TestFleet) {
     eventually("the status names the disk", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
         (status.contains("node n3:") && status.contains("takes no changes")).then_some(()).ok_or(status)
@@ -68,47 +68,53 @@ async fn is_named(fleet: &TestFleet) {
     assert!(text.contains("disk: "), "{text}");
     let (_, metrics) = get(fleet.node(2).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("flotilla_store_takes_changes 0"), "{metrics}");
-    fleet.cli_at(0, ["check"]).await.exits(1).says("takes no changes");
+    fleet.cli_at(0, ["check"]).await.assert_exit(1).assert_contains("takes no changes");
     // The node knows at most its own ports, so it forwards the request.
-    fleet.cli_at(2, ["app", "ports"]).await.exits(0).says("n1").says("n2").says("n3");
+    fleet
+        .cli_at(2, ["app", "ports"])
+        .await
+        .assert_exit(0)
+        .assert_contains("n1")
+        .assert_contains("n2")
+        .assert_contains("n3");
 }
 
 #[tokio::test]
-async fn a_node_on_a_full_disk_serves_on_also_after_a_restart_and_catches_up_when_there_is_room() {
-    if !network::is_own(MOUNT) {
+async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when_space_is_freed() {
+    if !network::enter_namespace(MOUNT) {
         return;
     }
     let (one, two) = (origin::Echo::start("one"), origin::Echo::start("two"));
-    let mut fleet = fleet("", &one).await;
-    fill();
+    let mut fleet = start_fleet("", &one).await;
+    fill_disk();
     // Nobody waits for the node that cannot follow.
-    fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.exits(0);
-    serves(&fleet, 0, "two").await;
-    serves(&fleet, 2, "one").await;
-    is_named(&fleet).await;
-    for stops in [true, false] {
-        match stops {
+    fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.assert_exit(0);
+    wait_for_origin(&fleet, 0, "two").await;
+    wait_for_origin(&fleet, 2, "one").await;
+    assert_disk_failure_reported(&fleet).await;
+    for is_graceful in [true, false] {
+        match is_graceful {
             true => assert!(fleet.node_mut(2).stop().await.success()),
             false => fleet.node_mut(2).kill(),
         }
         fleet.node_mut(2).start().await;
-        serves(&fleet, 2, "one").await;
-        is_named(&fleet).await;
+        wait_for_origin(&fleet, 2, "one").await;
+        assert_disk_failure_reported(&fleet).await;
     }
     fs::remove_file(format!("{DISK}/junk")).unwrap();
-    serves(&fleet, 2, "two").await;
-    fleet.settled().await;
+    wait_for_origin(&fleet, 2, "two").await;
+    fleet.wait_until_settled().await;
 }
 
 /// Without a watermark the log is written to until the disk refuses, in the middle of an append.
 #[tokio::test]
-async fn a_store_that_failed_is_opened_anew_and_nothing_acknowledged_is_missing() {
-    if !network::is_own(MOUNT) {
+async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
+    if !network::enter_namespace(MOUNT) {
         return;
     }
     let one = origin::Echo::start("one");
-    let fleet = fleet("[limits]\nfree_space_min_bytes = 0", &one).await;
-    fill();
+    let fleet = start_fleet("[limits]\nfree_space_min_bytes = 0", &one).await;
+    fill_disk();
     let padding = "x".repeat(900_000);
     let change = |round: usize| {
         spec::app("web", "9000", &[one.address()], &format!("description = \"{round} {padding}\""))
@@ -116,22 +122,23 @@ async fn a_store_that_failed_is_opened_anew_and_nothing_acknowledged_is_missing(
     let failed = || fleet.node(2).log().contains("store failed");
     for round in 0..40 {
         let file = fleet.file("web.toml", &change(round));
-        fleet.cli_at(0, ["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+        fleet.cli_at(0, ["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
         if failed() {
             break;
         }
     }
     eventually("the store fails", SOON, async || failed().then_some(()).ok_or("it takes everything")).await;
-    serves(&fleet, 2, "one").await;
-    is_named(&fleet).await;
+    wait_for_origin(&fleet, 2, "one").await;
+    assert_disk_failure_reported(&fleet).await;
     let process = fleet.node(2).pid();
     fs::remove_file(format!("{DISK}/junk")).unwrap();
     let version = async |node: usize| {
-        let described = fleet.cli_at(node, ["app", "describe", "web", "-o", "json"]).await.exits(0).json();
+        let described =
+            fleet.cli_at(node, ["app", "describe", "web", "-o", "json"]).await.assert_exit(0).json();
         described["app"]["version"].clone()
     };
-    fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.exits(0);
-    fleet.settled().await;
+    fleet.apply(&spec::app("web", "9000", &[one.address()], "")).await.assert_exit(0);
+    fleet.wait_until_settled().await;
     let wanted = version(0).await;
     eventually("it has caught up", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
@@ -145,7 +152,7 @@ async fn a_store_that_failed_is_opened_anew_and_nothing_acknowledged_is_missing(
 
 #[tokio::test]
 async fn a_node_starts_on_a_read_only_disk_and_serves() {
-    if !network::is_own(MOUNT) {
+    if !network::enter_namespace(MOUNT) {
         return;
     }
     let remount = |how: &str| {
@@ -153,15 +160,15 @@ async fn a_node_starts_on_a_read_only_disk_and_serves() {
         assert!(Command::new("mount").args(["-o", &options, DISK]).status().unwrap().success(), "{options}");
     };
     let one = origin::Echo::start("one");
-    let mut fleet = fleet("", &one).await;
+    let mut fleet = start_fleet("", &one).await;
     assert!(fleet.node_mut(2).stop().await.success());
     remount("ro");
     fleet.node_mut(2).start().await;
-    serves(&fleet, 2, "one").await;
-    is_named(&fleet).await;
+    wait_for_origin(&fleet, 2, "one").await;
+    assert_disk_failure_reported(&fleet).await;
     remount("rw");
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let two = origin::Echo::start("two");
-    fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.exits(0);
-    serves(&fleet, 2, "two").await;
+    fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.assert_exit(0);
+    wait_for_origin(&fleet, 2, "two").await;
 }

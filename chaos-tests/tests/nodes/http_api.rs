@@ -24,9 +24,9 @@ use crate::PROGRAM;
 
 const JSON: &str = "content-type: application/json";
 
-fn curl(at: SocketAddr, verb: &str, path: &str, headers: &[&str], body: Option<&Value>) -> Command {
+fn curl(at: SocketAddr, method: &str, path: &str, headers: &[&str], body: Option<&Value>) -> Command {
     let mut curl = Command::new("curl");
-    curl.args(["--silent", "--show-error", "--max-time", "20", "--request", verb]);
+    curl.args(["--silent", "--show-error", "--max-time", "20", "--request", method]);
     curl.args(headers.iter().flat_map(|header| ["--header", header]));
     curl.args(body.iter().flat_map(|body| ["--data".to_owned(), body.to_string()]));
     curl.arg(format!("http://{at}{path}"));
@@ -34,42 +34,42 @@ fn curl(at: SocketAddr, verb: &str, path: &str, headers: &[&str], body: Option<&
 }
 
 /// Status and document of the answer.
-fn ask(at: SocketAddr, verb: &str, path: &str, headers: &[&str], body: Option<&Value>) -> (u16, Value) {
-    let mut curl = curl(at, verb, path, headers, body);
+fn send(at: SocketAddr, method: &str, path: &str, headers: &[&str], body: Option<&Value>) -> (u16, Value) {
+    let mut curl = curl(at, method, path, headers, body);
     let Output { stdout, stderr, .. } = curl.args(["--write-out", "\n%{http_code}"]).output().unwrap();
-    let said = String::from_utf8(stdout).unwrap();
-    let (document, status) = said.rsplit_once('\n').unwrap();
+    let text = String::from_utf8(stdout).unwrap();
+    let (document, status) = text.rsplit_once('\n').unwrap();
     assert_ne!(status, "000", "{}", String::from_utf8_lossy(&stderr));
     (status.parse().unwrap(), serde_json::from_str(document).unwrap_or_else(|_| document.into()))
 }
 
 fn get(at: SocketAddr, path: &str) -> Value {
-    let (status, document) = ask(at, "GET", path, &[], None);
+    let (status, document) = send(at, "GET", path, &[], None);
     assert_eq!(status, 200, "{path}: {document}");
     document
 }
 
-fn change(at: SocketAddr, verb: &str, path: &str, body: &Value) -> Value {
-    let (status, document) = ask(at, verb, path, &[JSON], Some(body));
-    assert_eq!(status, 200, "{verb} {path}: {document}");
+fn send_json(at: SocketAddr, method: &str, path: &str, body: &Value) -> Value {
+    let (status, document) = send(at, method, path, &[JSON], Some(body));
+    assert_eq!(status, 200, "{method} {path}: {document}");
     document
 }
 
 /// A stream of events, which ends when this is dropped.
-struct Stream {
+struct SseStream {
     _curl: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 /// The lines of an event, up to the empty one.
 #[derive(Debug, Default)]
-struct Event {
+struct SseEvent {
     kind: String,
     id: String,
     data: Value,
 }
 
-impl Stream {
+impl SseStream {
     fn open(at: SocketAddr, path: &str, last: Option<&str>) -> Self {
         let last = last.map(|id| format!("last-event-id: {id}"));
         let headers: Vec<_> = ["accept: text/event-stream"].into_iter().chain(last.as_deref()).collect();
@@ -81,8 +81,8 @@ impl Stream {
     }
 
     /// `None`: the stream is over.
-    async fn next(&mut self) -> Option<Event> {
-        let mut event = Event::default();
+    async fn next(&mut self) -> Option<SseEvent> {
+        let mut event = SseEvent::default();
         loop {
             let line = timeout(SOON, self.lines.next_line()).await.expect("an event comes").unwrap()?;
             match line.split_once(": ").unwrap_or((&line, "")) {
@@ -95,17 +95,17 @@ impl Stream {
         }
     }
 
-    async fn until(&mut self, what: &str, is_it: impl Fn(&Event) -> bool) -> Event {
+    async fn wait_for(&mut self, what: &str, predicate: impl Fn(&SseEvent) -> bool) -> SseEvent {
         loop {
             let event = self.next().await.unwrap_or_else(|| panic!("the stream ended before {what}"));
-            if is_it(&event) {
+            if predicate(&event) {
                 return event;
             }
         }
     }
 }
 
-fn says(event: &Event, text: &str) -> bool {
+fn has_message(event: &SseEvent, text: &str) -> bool {
     let mut events = event.data["events"].as_array().into_iter().flatten();
     events.any(|event| event["app"] == "web" && event["message"].as_str().unwrap().contains(text))
 }
@@ -115,7 +115,7 @@ fn spec(name: &str, target: SocketAddr) -> Value {
 }
 
 #[tokio::test]
-async fn programs_change_and_watch_a_fleet_through_any_node() {
+async fn api_clients_change_and_watch_a_fleet_through_any_node() {
     let Some(_) = peers::program("curl") else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let web = origin::Http::start("web");
@@ -124,18 +124,18 @@ async fn programs_change_and_watch_a_fleet_through_any_node() {
 
     // As short as in a file, and planned before it is done.
     let apps = json!({ "apps": [{ "spec": spec("web", web.address()), "ifVersion": 0 }] });
-    assert_eq!(change(at, "POST", "/v1/plan", &apps)["apps"][0]["outcome"], "created");
+    assert_eq!(send_json(at, "POST", "/v1/plan", &apps)["apps"][0]["outcome"], "created");
     assert_eq!(get(at, "/v1/apps")["apps"], json!([]));
-    assert_eq!(change(at, "PUT", "/v1/apps", &apps)["apps"][0]["outcome"], "created");
+    assert_eq!(send_json(at, "PUT", "/v1/apps", &apps)["apps"][0]["outcome"], "created");
 
     // The stream of a rollout ends with it, and who comes back is told so.
-    let mut rollout = Stream::open(at, "/v1/rollouts/web", None);
-    rollout.until("the rollout is done", |event| event.data["state"] == "completed").await;
+    let mut rollout = SseStream::open(at, "/v1/rollouts/web", None);
+    rollout.wait_for("the rollout is done", |event| event.data["state"] == "completed").await;
     let end = rollout.next().await.unwrap();
     assert_eq!((end.kind.as_str(), end.id.as_str()), ("end", "end"));
     assert!(rollout.next().await.is_none());
     assert_eq!(
-        ask(at, "GET", "/v1/rollouts/web", &["accept: text/event-stream", "last-event-id: end"], None).0,
+        send(at, "GET", "/v1/rollouts/web", &["accept: text/event-stream", "last-event-id: end"], None).0,
         204
     );
     assert_eq!(get(at, "/v1/rollouts/web")["state"], "completed");
@@ -144,28 +144,28 @@ async fn programs_change_and_watch_a_fleet_through_any_node() {
     assert_eq!(described["spec"]["name"], "web");
     assert_eq!(described["app"]["state"], "serving");
     // What a stream of apps has seen changes by itself.
-    let mut apps_now = Stream::open(at, "/v1/apps", None);
-    apps_now.until("the app is there", |event| event.data["apps"][0]["version"] == 1).await;
+    let mut apps_now = SseStream::open(at, "/v1/apps", None);
+    apps_now.wait_for("the app is there", |event| event.data["apps"][0]["version"] == 1).await;
 
     // Events go on at another node where they stopped at this one, although the leader dies meanwhile.
-    let mut events = Stream::open(at, "/v1/events", None);
-    let seen = events.until("the app serves", |event| says(event, "serves")).await;
+    let mut events = SseStream::open(at, "/v1/events", None);
+    let last_event = events.wait_for("the app serves", |event| has_message(event, "serves")).await;
     drop(events);
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let other = (0..3).find(|node| *node != leader && *node != follower).unwrap_or(follower);
     fleet.leader().await;
-    let scaled = change(at, "PUT", "/v1/apps/web/scale", &json!({ "replicas": 1 }));
+    let scaled = send_json(at, "PUT", "/v1/apps/web/scale", &json!({ "replicas": 1 }));
     assert_eq!(scaled["outcome"], "changed");
     let other = fleet.node(other).admin_address();
-    let mut events = Stream::open(other, "/v1/events", Some(&seen.id));
+    let mut events = SseStream::open(other, "/v1/events", Some(&last_event.id));
     let first = events.next().await.unwrap();
-    let last: u64 = seen.id.parse().unwrap();
+    let last: u64 = last_event.id.parse().unwrap();
     let new = first.data["events"].as_array().unwrap();
     assert!(new.iter().all(|event| event["index"].as_u64().unwrap() > last), "{new:?} after {last}");
 
     // Refusals have the codes of gRPC.
-    for (verb, path, body, status, code) in [
+    for (method, path, body, status, code) in [
         ("GET", "/v1/apps/none", None, 404, "E0301"),
         ("DELETE", "/v1/apps/web?ifVersion=77", None, 409, "E0302"),
         ("PUT", "/v1/apps", Some(json!({ "apps": [{ "spec": { "name": "Web" } }] })), 400, "E0702"),
@@ -174,24 +174,24 @@ async fn programs_change_and_watch_a_fleet_through_any_node() {
         ("POST", "/v1/apps", Some(json!({})), 405, "E0701"),
         ("GET", "/v1/events?after=soon", None, 400, "E0702"),
     ] {
-        let (found, problem) = ask(at, verb, path, &[JSON], body.as_ref());
-        assert_eq!((found, problem["code"].as_str()), (status, Some(code)), "{verb} {path}: {problem}");
+        let (found, problem) = send(at, method, path, &[JSON], body.as_ref());
+        assert_eq!((found, problem["code"].as_str()), (status, Some(code)), "{method} {path}: {problem}");
         assert!(!problem["help"].as_str().unwrap().is_empty(), "{problem}");
     }
-    let (status, deleted) = ask(at, "DELETE", "/v1/apps/web", &[], None);
+    let (status, deleted) = send(at, "DELETE", "/v1/apps/web", &[], None);
     assert_eq!((status, &deleted["outcome"]), (200, &json!("deleted")));
 }
 
 #[tokio::test]
-async fn programs_name_the_authority_and_renew_certificates() {
+async fn api_clients_set_the_acme_issuer_and_renew_certificates() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let web = origin::Http::start("web");
     let at = fleet.node(0).admin_address();
     let acme = json!({ "settings": { "directory": "https://127.0.0.9:1/dir", "terms_agreed": true } });
-    change(at, "PUT", "/v1/acme", &acme);
+    send_json(at, "PUT", "/v1/acme", &acme);
     let (status, problem) =
-        ask(at, "PUT", "/v1/acme", &[JSON], Some(&json!({ "settings": { "key": "p1" } })));
+        send(at, "PUT", "/v1/acme", &[JSON], Some(&json!({ "settings": { "key": "p1" } })));
     assert!(status == 400 && problem.to_string().contains("p256"), "{status}: {problem}");
 
     let app = json!({
@@ -201,7 +201,7 @@ async fn programs_name_the_authority_and_renew_certificates() {
         "tls": { "internal": true },
         "targets": [web.address().to_string()],
     });
-    change(at, "PUT", "/v1/apps", &json!({ "apps": [{ "spec": app }] }));
+    send_json(at, "PUT", "/v1/apps", &json!({ "apps": [{ "spec": app }] }));
     let (_, serial) = eventually("the certificate is there", SOON, async || {
         let all = get(at, "/v1/certificates");
         let one = all["certificates"].as_array().and_then(|all| all.first()).cloned().unwrap_or_default();
@@ -211,19 +211,19 @@ async fn programs_name_the_authority_and_renew_certificates() {
     .await;
     let root = get(at, "/v1/authority");
     assert!(root["certificate"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----"), "{root}");
-    change(at, "POST", "/v1/certificates/web.internal/renew", &json!({}));
+    send_json(at, "POST", "/v1/certificates/web.internal/renew", &json!({}));
     eventually("there is a new one", SOON, async || {
         let all = get(at, "/v1/certificates");
         let now = all["certificates"][0]["serial"].as_str().unwrap_or_default();
         if now.is_empty() || now == serial { Err(all.to_string()) } else { Ok(()) }
     })
     .await;
-    let (status, problem) = ask(at, "POST", "/v1/certificates/none/renew", &[JSON], Some(&json!({})));
+    let (status, problem) = send(at, "POST", "/v1/certificates/none/renew", &[JSON], Some(&json!({})));
     assert_eq!(status, 404, "{problem}");
 }
 
 #[tokio::test]
-async fn requests_are_in_the_log_once_however_often_a_client_comes_back() {
+async fn the_log_stream_delivers_each_request_once_across_reconnects() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let web = origin::Http::start("web");
@@ -231,7 +231,7 @@ async fn requests_are_in_the_log_once_however_often_a_client_comes_back() {
         "[[app]]\nname = \"web\"\nlisten = [\"http:8080\"]\ntargets = [\"{}\"]\n[app.log]\noutput = \"none\"\n",
         web.address()
     );
-    fleet.apply(&spec).await.exits(0);
+    fleet.apply(&spec).await.assert_exit(0);
     let (mut last, mut paths) = (None::<String>, Vec::new());
     for round in 0..3 {
         for node in 0..2 {
@@ -242,7 +242,7 @@ async fn requests_are_in_the_log_once_however_often_a_client_comes_back() {
             .await;
         }
         let mut logs =
-            Stream::open(fleet.node(round % 2).admin_address(), "/v1/logs?app=web", last.as_deref());
+            SseStream::open(fleet.node(round % 2).admin_address(), "/v1/logs?app=web", last.as_deref());
         while paths.len() < 2 * (round + 1) {
             let event = logs.next().await.unwrap();
             let records = event.data["records"].as_array().unwrap();
@@ -258,7 +258,7 @@ async fn requests_are_in_the_log_once_however_often_a_client_comes_back() {
 }
 
 #[tokio::test]
-async fn no_other_website_can_use_the_rights_of_who_looks_at_it() {
+async fn cross_site_requests_cannot_use_the_permissions_of_the_browsers_user() {
     let Some(_) = peers::program("curl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let at = fleet.node(0).admin_address();
@@ -273,20 +273,20 @@ async fn no_other_website_can_use_the_rights_of_who_looks_at_it() {
         (&["content-type: text/plain"], 415, "E0702"),
         (&[JSON, "authorization: Bearer flotilla-guess"], 403, "E0610"),
     ] {
-        let (found, problem) = ask(at, "POST", "/v1/nodes/n1", headers, Some(&cordon));
+        let (found, problem) = send(at, "POST", "/v1/nodes/n1", headers, Some(&cordon));
         assert_eq!((found, problem["code"].as_str()), (status, Some(code)), "{headers:?}: {problem}");
     }
     // A browser asks first whether it may send what is no form.
-    let asked = ["origin: https://evil.example", "access-control-request-method: PUT"];
-    let mut preflight = curl(at, "OPTIONS", "/v1/apps", &asked, None);
+    let preflight_headers = ["origin: https://evil.example", "access-control-request-method: PUT"];
+    let mut preflight = curl(at, "OPTIONS", "/v1/apps", &preflight_headers, None);
     let head = preflight.arg("--include").output().unwrap().stdout;
     assert!(!String::from_utf8_lossy(&head).to_lowercase().contains("access-control-allow"));
     assert_eq!(get(at, "/v1/nodes")["nodes"][0]["state"], "ready");
-    assert_eq!(change(at, "POST", "/v1/nodes/n1", &cordon)["state"], "cordoned");
+    assert_eq!(send_json(at, "POST", "/v1/nodes/n1", &cordon)["state"], "cordoned");
 }
 
 #[tokio::test]
-async fn the_description_of_the_api_is_valid() {
+async fn the_openapi_document_is_valid() {
     let Some(_) = peers::program("curl") else { return };
     let Some(validate) = peers::program("openapi-spec-validator") else { return };
     // A node describes it before it belongs to a cluster.
@@ -296,26 +296,26 @@ async fn the_description_of_the_api_is_valid() {
     let file = fleet.file("openapi.json", &document.to_string());
     let validated = Command::new(validate).arg(file).output().unwrap();
     assert!(validated.status.success(), "{}", String::from_utf8_lossy(&validated.stdout));
-    let (status, problem) = ask(fleet.node(0).admin_address(), "GET", "/v1/apps", &[], None);
+    let (status, problem) = send(fleet.node(0).admin_address(), "GET", "/v1/apps", &[], None);
     assert_eq!((status, problem["code"].as_str()), (409, Some("E0502")), "{problem}");
 }
 
 #[tokio::test]
-async fn grpc_clients_find_out_what_there_is_and_whether_it_is_well() {
+async fn grpc_reflection_and_health_checks_work() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let web = origin::Http::start("web");
     fleet
         .apply(&flotilla_chaos_tests::spec::app("web", "\"http:8080\"", &[web.address()], ""))
         .await
-        .exits(0);
+        .assert_exit(0);
     let address = format!("http://{}", fleet.node(0).cluster_address());
     let channel = Endpoint::from_shared(address).unwrap().connect().await.unwrap();
 
     let mut health = HealthClient::new(channel.clone());
     for service in ["", "flotilla.v1.Fleet", "web"] {
-        let asked = HealthCheckRequest { service: service.to_owned() };
+        let request = HealthCheckRequest { service: service.to_owned() };
         eventually(&format!("`{service}` serves"), SOON, async || {
-            match health.clone().check(asked.clone()).await {
+            match health.clone().check(request.clone()).await {
                 Ok(reply) if reply.get_ref().status == 1 => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -326,24 +326,26 @@ async fn grpc_clients_find_out_what_there_is_and_whether_it_is_well() {
     assert_eq!(health.check(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
 
     let mut reflection = v1::server_reflection_client::ServerReflectionClient::new(channel.clone());
-    let asked = v1::ServerReflectionRequest {
+    let request = v1::ServerReflectionRequest {
         host: String::new(),
         message_request: Some(v1::server_reflection_request::MessageRequest::ListServices(String::new())),
     };
-    let asked = Request::new(futures_util::stream::iter([asked]));
-    let reply = reflection.server_reflection_info(asked).await.unwrap().into_inner().message().await.unwrap();
-    let said = format!("{reply:?}");
-    assert!(said.contains("flotilla.v1.Fleet") && said.contains("grpc.health.v1.Health"), "{said}");
+    let request = Request::new(futures_util::stream::iter([request]));
+    let reply =
+        reflection.server_reflection_info(request).await.unwrap().into_inner().message().await.unwrap();
+    let text = format!("{reply:?}");
+    assert!(text.contains("flotilla.v1.Fleet") && text.contains("grpc.health.v1.Health"), "{text}");
 
     let mut reflection = v1alpha::server_reflection_client::ServerReflectionClient::new(channel);
     let symbol = "flotilla.v1.Fleet.ListApps".to_owned();
-    let asked = v1alpha::ServerReflectionRequest {
+    let request = v1alpha::ServerReflectionRequest {
         host: String::new(),
         message_request: Some(v1alpha::server_reflection_request::MessageRequest::FileContainingSymbol(
             symbol,
         )),
     };
-    let asked = Request::new(futures_util::stream::iter([asked]));
-    let reply = reflection.server_reflection_info(asked).await.unwrap().into_inner().message().await.unwrap();
+    let request = Request::new(futures_util::stream::iter([request]));
+    let reply =
+        reflection.server_reflection_info(request).await.unwrap().into_inner().message().await.unwrap();
     assert!(format!("{reply:?}").contains("FileDescriptorResponse"), "{reply:?}");
 }

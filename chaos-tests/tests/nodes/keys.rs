@@ -28,10 +28,10 @@ use crate::PROGRAM;
 
 const SOON: Duration = Duration::from_secs(20);
 /// So many letters in a row are no coincidence.
-const TELLING: usize = 20;
+const LEAK_WINDOW: usize = 20;
 
 /// An authority `ca`, `shop.test` with an RSA key issued by it, and keys in the forms that openssl has.
-const MAKE: &str = r#"
+const SETUP_SCRIPT: &str = r#"
 set -e
 new() { openssl req -newkey "$@" 2>/dev/null; }
 new ec -pkeyopt ec_paramgen_curve:prime256v1 -x509 -nodes -keyout ca.key -out ca.pem -subj /CN=authority -days 2
@@ -45,16 +45,16 @@ cat shop.pem ca.pem > chain.pem
 "#;
 
 /// Files in a directory, and an address for a proxy.
-struct Place {
+struct Fixture {
     // For its block of addresses, and what removes it all.
     fleet: TestFleet,
 }
 
-impl Place {
-    fn new() -> Place {
-        let place = Place { fleet: TestFleet::empty(PROGRAM) };
-        place.run(MAKE);
-        place
+impl Fixture {
+    fn new() -> Fixture {
+        let fixture = Fixture { fleet: TestFleet::empty(PROGRAM) };
+        fixture.run(SETUP_SCRIPT);
+        fixture
     }
 
     fn path(&self, file: &str) -> PathBuf {
@@ -78,7 +78,7 @@ impl Place {
     }
 
     /// Starts `flotilla proxy`, which says all it can, and waits until it listens. `Err`: what it said when it ended.
-    async fn proxy(&self, arguments: &[&str]) -> Result<Proxy, String> {
+    async fn start_proxy(&self, arguments: &[&str]) -> Result<Proxy, String> {
         let log = self.path("log");
         let process = Command::new(PROGRAM)
             .args(["-vv", "proxy", "--workers", "1"])
@@ -96,20 +96,21 @@ impl Place {
                 Some(_) => Ok(false),
                 None => TcpStream::connect(self.address()).await.map(|_| true),
             });
-        if is_up.await { Ok(proxy) } else { Err(proxy.said()) }
+        if is_up.await { Ok(proxy) } else { Err(proxy.output()) }
     }
 
     /// With one certificate, in front of nobody.
-    async fn https(&self, certificate: &str, key: &str) -> Result<Proxy, String> {
+    async fn start_https_proxy(&self, certificate: &str, key: &str) -> Result<Proxy, String> {
         let listen = format!("https:{}", self.address());
-        self.proxy(&["--listen", &listen, "--cert", certificate, "--key", key, "--to", "127.0.0.1:1"]).await
+        self.start_proxy(&["--listen", &listen, "--cert", certificate, "--key", key, "--to", "127.0.0.1:1"])
+            .await
     }
 
     /// What `openssl s_client` says of a handshake.
-    fn handshake(&self, more: &str) -> String {
+    fn handshake(&self, extra_args: &str) -> String {
         let address = self.address();
         self.run(&format!(
-            "openssl s_client -connect {address} -CAfile ca.pem {more} </dev/null 2>&1 || true"
+            "openssl s_client -connect {address} -CAfile ca.pem {extra_args} </dev/null 2>&1 || true"
         ))
     }
 }
@@ -120,26 +121,27 @@ struct Proxy {
 }
 
 impl Proxy {
-    fn said(&self) -> String {
+    fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        let _ended = self.process.kill();
+        let _killed = self.process.kill();
         let _status = self.process.wait();
     }
 }
 
 /// What nobody may see.
 #[derive(Default)]
-struct Secrets(HashSet<[u8; TELLING]>);
+struct Secrets(HashSet<[u8; LEAK_WINDOW]>);
 
 impl Secrets {
     /// Every piece of it, so that a part gives it away, too.
     fn add(&mut self, secret: &[u8]) {
-        self.0.extend(secret.windows(TELLING).map(|piece| <[u8; TELLING]>::try_from(piece).unwrap()));
+        self.0
+            .extend(secret.windows(LEAK_WINDOW).map(|window| <[u8; LEAK_WINDOW]>::try_from(window).unwrap()));
     }
 
     /// A key in PEM: in the text of its lines, and as it is in them.
@@ -157,8 +159,8 @@ impl Secrets {
     fn assert_not_in(&self, what: &str, bytes: &[u8]) {
         let found = |bytes: &[u8]| {
             bytes
-                .windows(TELLING)
-                .position(|piece| self.0.contains(<&[u8; TELLING]>::try_from(piece).unwrap()))
+                .windows(LEAK_WINDOW)
+                .position(|window| self.0.contains(<&[u8; LEAK_WINDOW]>::try_from(window).unwrap()))
         };
         let numbers: Vec<u8> = bytes
             .split(|byte| !byte.is_ascii_digit())
@@ -172,11 +174,11 @@ impl Secrets {
 }
 
 #[tokio::test]
-async fn certificates_and_keys_are_taken_as_people_save_them() {
+async fn certificates_and_keys_are_accepted_in_common_formats() {
     if peers::program("openssl").is_none() {
         return;
     }
-    let place = Place::new();
+    let fixture = Fixture::new();
     for (what, script) in [
         ("as they are", "cp chain.pem c; cp shop.key k"),
         ("the issuer first", "cat ca.pem shop.pem > c; cp shop.key k"),
@@ -202,28 +204,30 @@ async fn certificates_and_keys_are_taken_as_people_save_them() {
         ("PKCS #1", "cp chain.pem c; openssl rsa -traditional -in shop.key -out k 2>/dev/null"),
         ("DER", "cp chain.pem c; openssl pkey -in shop.key -outform der -out k"),
     ] {
-        place.run(script);
-        let _proxy = place.https("c", "k").await.unwrap_or_else(|said| panic!("{what}: {said}"));
-        let said = place.handshake("-servername shop.test -showcerts");
-        let shown = said.matches("BEGIN CERTIFICATE").count();
+        fixture.run(script);
+        let _proxy =
+            fixture.start_https_proxy("c", "k").await.unwrap_or_else(|output| panic!("{what}: {output}"));
+        let output = fixture.handshake("-servername shop.test -showcerts");
+        let printed = output.matches("BEGIN CERTIFICATE").count();
         // Once more where the server's own is shown.
-        assert!(shown == 3 || shown == 2, "{what}: {said}");
-        assert!(said.contains("Verify return code: 0 (ok)"), "{what}: {said}");
-        assert!(said.contains(" 1 s:"), "{what}: both are sent: {said}");
+        assert!(printed == 3 || printed == 2, "{what}: {output}");
+        assert!(output.contains("Verify return code: 0 (ok)"), "{what}: {output}");
+        assert!(output.contains(" 1 s:"), "{what}: both are sent: {output}");
     }
     // SEC 1, behind its parameters.
-    let _proxy = place.https("curve.pem", "curve.key").await.unwrap_or_else(|said| panic!("{said}"));
+    let _proxy =
+        fixture.start_https_proxy("curve.pem", "curve.key").await.unwrap_or_else(|output| panic!("{output}"));
 }
 
 #[tokio::test]
-async fn what_cannot_be_used_is_named_and_no_key_is_in_what_is_said() {
+async fn unusable_files_are_reported_without_leaking_a_key() {
     if peers::program("openssl").is_none() {
         return;
     }
-    let place = Place::new();
+    let fixture = Fixture::new();
     let mut secrets = Secrets::default();
-    place.run("openssl rsa -traditional -in shop.key -out old.key 2>/dev/null");
-    ["shop.key", "curve.key", "old.key"].iter().for_each(|file| secrets.add_key(&place.read(file)));
+    fixture.run("openssl rsa -traditional -in shop.key -out old.key 2>/dev/null");
+    ["shop.key", "curve.key", "old.key"].iter().for_each(|file| secrets.add_key(&fixture.read(file)));
     for (script, expected) in [
         (
             "cp shop.key c; cp shop.pem k",
@@ -258,54 +262,59 @@ async fn what_cannot_be_used_is_named_and_no_key_is_in_what_is_said() {
         ("cp shop.pem c; sed 's/-----.*-----//; 3s/^./-----BEGIN /' shop.key > k", "k: line 3: "),
         ("cat shop.pem shop.key > c; head -c 500 ca.pem >> c; cp c k", "c: line "),
     ] {
-        place.run(script);
-        let said = place.https("c", "k").await.map(|_| ()).expect_err(script);
-        assert!(said.contains(expected), "{script}: {said}");
-        secrets.assert_not_in(script, said.as_bytes());
+        fixture.run(script);
+        let output = fixture.start_https_proxy("c", "k").await.map(|_| ()).expect_err(script);
+        assert!(output.contains(expected), "{script}: {output}");
+        secrets.assert_not_in(script, output.as_bytes());
     }
     // The content in place of a path.
     for key in ["shop.key", "curve.key", "old.key"] {
-        let (key, bare) =
-            (place.read(key), place.read(key).lines().filter(|line| !line.contains('-')).collect::<String>());
+        let (key, bare) = (
+            fixture.read(key),
+            fixture.read(key).lines().filter(|line| !line.contains('-')).collect::<String>(),
+        );
         for key in [key.as_str(), &bare] {
             for (certificate, key) in [("shop.pem", key), (key, "shop.key"), (key, key)] {
-                let said = place.https(certificate, key).await.map(|_| ()).unwrap_err();
-                assert!(said.contains("private key"), "{said}");
-                secrets.assert_not_in("the command line", said.as_bytes());
+                let output = fixture.start_https_proxy(certificate, key).await.map(|_| ()).unwrap_err();
+                assert!(output.contains("private key"), "{output}");
+                secrets.assert_not_in("the command line", output.as_bytes());
             }
         }
     }
     // An expired one is served, and it is said that it has expired.
-    place.run(
+    fixture.run(
         "openssl x509 -req -in shop.csr -CA ca.pem -CAkey ca.key -days -1 -out late.pem 2>/dev/null || true",
     );
-    if fs::metadata(place.path("late.pem")).is_ok_and(|about| about.len() > 0) {
-        let proxy = place.https("late.pem", "shop.key").await.unwrap_or_else(|said| panic!("{said}"));
-        assert!(proxy.said().contains("a certificate has expired"), "{}", proxy.said());
+    if fs::metadata(fixture.path("late.pem")).is_ok_and(|metadata| metadata.len() > 0) {
+        let proxy = fixture
+            .start_https_proxy("late.pem", "shop.key")
+            .await
+            .unwrap_or_else(|output| panic!("{output}"));
+        assert!(proxy.output().contains("a certificate has expired"), "{}", proxy.output());
     }
 }
 
 #[tokio::test]
-async fn a_client_gets_the_certificate_that_it_can_use_the_most_exact_first() {
+async fn a_client_gets_the_most_specific_certificate_that_it_supports() {
     if peers::program("openssl").is_none() {
         return;
     }
-    let place = Place::new();
-    place.run(
+    let fixture = Fixture::new();
+    fixture.run(
         "mkdir certificates; cp curve.pem certificates/exact.pem; cp curve.key certificates/exact.key
         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=wide -addext 'subjectAltName=DNS:*.test' -days 2 \
         -keyout certificates/wide.key -out certificates/wide.crt 2>/dev/null",
     );
-    let address = place.address();
+    let address = fixture.address();
     let listen = format!(
         r#"{{ port = {}, address = "{}", protocol = "http", tls = {{ certificate = ["exact.pem", "wide"] }} }}"#,
         address.port(),
         address.ip()
     );
-    fs::write(place.path("web.toml"), spec::app("web", &listen, &["127.0.0.1:1"], "")).unwrap();
-    let _proxy = place.proxy(&["-f", "web.toml"]).await.unwrap_or_else(|said| panic!("{said}"));
+    fs::write(fixture.path("web.toml"), spec::app("web", &listen, &["127.0.0.1:1"], "")).unwrap();
+    let _proxy = fixture.start_proxy(&["-f", "web.toml"]).await.unwrap_or_else(|output| panic!("{output}"));
     const RSA_ONLY: &str = "-tls1_2 -cipher ECDHE-RSA-AES128-GCM-SHA256";
-    for (asked, subject) in [
+    for (client_args, subject) in [
         ("-servername shop.test".to_owned(), "CN = shop.test"),
         ("-servername SHOP.test".to_owned(), "CN = shop.test"),
         (format!("-servername shop.test {RSA_ONLY}"), "CN = wide"),
@@ -314,22 +323,22 @@ async fn a_client_gets_the_certificate_that_it_can_use_the_most_exact_first() {
         ("-noservername".to_owned(), "CN = shop.test"),
         (format!("-noservername {RSA_ONLY}"), "CN = wide"),
     ] {
-        let said = place.handshake(&asked);
-        assert!(said.contains(&format!("subject={subject}")), "{asked}: {said}");
+        let output = fixture.handshake(&client_args);
+        assert!(output.contains(&format!("subject={subject}")), "{client_args}: {output}");
     }
 }
 
 #[tokio::test]
-async fn a_fleet_keeps_and_tells_no_secret() {
+async fn a_fleet_neither_stores_nor_outputs_secrets() {
     let Some(_) = peers::program("curl") else { return };
     if peers::program("openssl").is_none() {
         return;
     }
-    let place = Place::new();
+    let fixture = Fixture::new();
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings { log_level: "trace".to_owned(), ..NodeSettings::default() }).await;
     fleet.init(0).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let origin = origin::Http::start("web");
     let target = [origin.address()];
 
@@ -344,10 +353,10 @@ async fn a_fleet_keeps_and_tells_no_secret() {
         secrets.add(secret.as_bytes());
     }
     secrets.add(symmetric);
-    ["shop.key", "curve.key"].iter().for_each(|file| secrets.add_key(&place.read(file)));
+    ["shop.key", "curve.key"].iter().for_each(|file| secrets.add_key(&fixture.read(file)));
 
-    let path = |file: &str| place.path(file).to_str().unwrap().to_owned();
-    let write = |file: &str, content: &str| fs::write(place.path(file), content).unwrap();
+    let path = |file: &str| fixture.path(file).to_str().unwrap().to_owned();
+    let write = |file: &str, content: &str| fs::write(fixture.path(file), content).unwrap();
     write("users", &format!("ann:{hash}\n"));
     write("broken-users", &format!("{hash}\n"));
     write("plain-users", "ann:a password that nobody else has\n");
@@ -355,22 +364,22 @@ async fn a_fleet_keeps_and_tells_no_secret() {
     write("keys", &format!(r#"{{"keys":[{private},{{"kty":"RSA","d":"{encoded}","n":"{encoded}"}}]}}"#));
     write("broken-keys", &format!(r#"{{"keys":"{encoded}"}}"#));
     write("cut-keys", &format!(r#"{{"keys":[{{"kty":"oct","k":"{encoded}"#));
-    let one_line = place.read("shop.key").replace('\n', " ");
+    let one_line = fixture.read("shop.key").replace('\n', " ");
     write("cut.key", &one_line[..900]);
 
-    let mut said = String::new();
+    let mut all_output = String::new();
     let mut apply = async |listen: &str, more: &str, code: i32| {
         let output = fleet.apply(&spec::app("web", listen, &target, more)).await;
-        said += &output.to_string();
-        output.exits(code);
+        all_output += &output.to_string();
+        output.assert_exit(code);
     };
-    let guards = |users: &str, keys: &str| {
+    let auth_config = |users: &str, keys: &str| {
         let (users, keys) = (path(users), path(keys));
         format!(
             "[app.access]\nbasic = {{ file = {users:?} }}\njwt = {{ jwks = {keys:?}, header = \"x-token\", algorithms = [\"hs256\"] }}"
         )
     };
-    apply("\"http:9000\"", &guards("users", "keys"), 0).await;
+    apply("\"http:9000\"", &auth_config("users", "keys"), 0).await;
     for (users, keys) in [
         ("broken-users", "keys"),
         ("plain-users", "keys"),
@@ -380,7 +389,7 @@ async fn a_fleet_keeps_and_tells_no_secret() {
         ("shop.key", "keys"),
         ("users", "none"),
     ] {
-        apply("\"http:9000\"", &guards(users, keys), 1).await;
+        apply("\"http:9000\"", &auth_config(users, keys), 1).await;
     }
     let https = |certificate: &str, key: &str| {
         format!(
@@ -391,36 +400,36 @@ async fn a_fleet_keeps_and_tells_no_secret() {
         apply(&https(&path(certificate), &path(key)), "", 1).await;
     }
     // The key itself in place of its name.
-    for key in [place.read("shop.key"), one_line] {
+    for key in [fixture.read("shop.key"), one_line] {
         apply(&https(&path("shop.pem"), &key), "", 2).await;
         apply("9001", &format!("description = {key:?}"), 2).await;
         apply("9001", &format!("upstream = {{ tls = {{ ca = {key:?} }} }}"), 2).await;
     }
 
     let address = fleet.node(0).port(9000);
-    let ask = |fields: &str| {
-        place.run(&format!("curl -s -o /dev/null -w '%{{http_code}}' {fields} http://{address}/"))
+    let status_with = |headers: &str| {
+        fixture.run(&format!("curl -s -o /dev/null -w '%{{http_code}}' {headers} http://{address}/"))
     };
-    let known = format!("-H 'Authorization: Basic {basic}'");
-    assert_eq!(ask(&format!("{known} -H 'X-Token: {token}'")), "200");
-    assert_eq!(ask(&format!("{known} -H 'X-Token: {token}x'")), "401");
-    assert_eq!(ask(&format!("-H 'X-Token: {token}'")), "401");
-    for verb in
+    let basic_header = format!("-H 'Authorization: Basic {basic}'");
+    assert_eq!(status_with(&format!("{basic_header} -H 'X-Token: {token}'")), "200");
+    assert_eq!(status_with(&format!("{basic_header} -H 'X-Token: {token}x'")), "401");
+    assert_eq!(status_with(&format!("-H 'X-Token: {token}'")), "401");
+    for args in
         [&["events"][..], &["app", "describe", "web"], &["app", "history", "web"], &["rollout", "list"]]
     {
-        said += &fleet.cli(verb.iter().copied()).await.to_string();
+        all_output += &fleet.cli(args.iter().copied()).await.to_string();
     }
-    said += &get(fleet.node(0).admin_address(), "/metrics").await.unwrap().1;
-    secrets.assert_not_in("what is answered", said.as_bytes());
+    all_output += &get(fleet.node(0).admin_address(), "/metrics").await.unwrap().1;
+    secrets.assert_not_in("what is answered", all_output.as_bytes());
     fleet.node_mut(0).stop().await;
-    let mut looked_at = 0;
+    let mut scanned = 0;
     let found = files(&fleet.node(0).data_dir()).into_iter().chain(files(&fleet.directory().join("n1")));
     // A socket has nothing in it.
     for file in found.filter(|file| file.is_file()) {
         secrets.assert_not_in(&file.display().to_string(), &fs::read(&file).unwrap());
-        looked_at += 1;
+        scanned += 1;
     }
-    assert!(looked_at > 5, "the log and the store are in there");
+    assert!(scanned > 5, "the log and the store are in there");
 }
 
 fn files(directory: &Path) -> Vec<PathBuf> {

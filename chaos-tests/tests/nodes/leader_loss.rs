@@ -10,7 +10,7 @@ use flotilla_chaos_tests::{
     load::Load,
     origin::Echo,
     poll::eventually,
-    process::{NodeSettings, SOON, TestFleet, WrongClock},
+    process::{NodeSettings, SOON, SkewedClock, TestFleet},
     spec,
 };
 use tokio::{
@@ -38,7 +38,7 @@ const PHASES: [Phase; 6] =
     [Phase::Proposed, Phase::Preparing, Phase::Ready, Phase::MidShift, Phase::Monitoring, Phase::Draining];
 
 impl Phase {
-    fn is_now(self, rollout: &Rollout) -> bool {
+    fn is_current(self, rollout: &Rollout) -> bool {
         let any = |step: &str| rollout.steps.iter().any(|known| known.step == step);
         match self {
             Self::Proposed => true,
@@ -53,17 +53,17 @@ impl Phase {
 }
 
 #[derive(Debug, Default)]
-struct Told {
+struct Totals {
     completed: u32,
     rolled_back: u32,
     operations: u64,
 }
 
 /// One rollout whose leader dies at `phase`. `round` makes it another spec than the one before.
-async fn lose_the_leader_at(fleet: &mut TestFleet, phase: Phase, round: usize, told: &mut Told) {
+async fn kill_leader_in_phase(fleet: &mut TestFleet, phase: Phase, round: usize, totals: &mut Totals) {
     let (old, new) = (Echo::start("old"), Echo::start(&format!("new-{round}")));
-    fleet.settled().await;
-    fleet.apply(&app(&old, "100ms", round)).await.exits(0);
+    fleet.wait_until_settled().await;
+    fleet.apply(&app(&old, "100ms", round)).await.assert_exit(0);
     let leader = fleet.leader().await;
     let others: Vec<_> = (0..3).filter(|&node| node != leader).collect();
     let addresses: Vec<SocketAddr> = others.iter().map(|&node| fleet.node(node).port(9000)).collect();
@@ -72,22 +72,22 @@ async fn lose_the_leader_at(fleet: &mut TestFleet, phase: Phase, round: usize, t
     session.write_all(b"hello").await.unwrap();
     session.read_exact(&mut [0; 5]).await.unwrap();
 
-    let before = newest(fleet, leader).await.unwrap().to;
+    let before = newest_rollout(fleet, leader).await.unwrap().to;
     let load = Load::tcp(addresses.iter().copied()).per_second(200).start();
     let file = fleet.file("next.toml", &app(&new, "800ms", round));
-    fleet.cli_at(others[0], ["app", "apply", "-f", &file, "--wait=committed"]).await.exits(0);
+    fleet.cli_at(others[0], ["app", "apply", "-f", &file, "--wait=committed"]).await.assert_exit(0);
     // What is committed is proposed: that one needs no look.
     if phase != Phase::Proposed {
-        see(fleet, leader, phase).await;
+        wait_for_phase(fleet, leader, phase).await;
     }
     fleet.node_mut(leader).kill();
     let died = Instant::now();
 
     let rollout = loop {
-        let rollout = newest(fleet, others[0]).await;
+        let rollout = newest_rollout(fleet, others[0]).await;
         if let Ok(rollout) = &rollout {
-            let taking = |step: &&str| matches!(*step, "shifting" | "monitoring");
-            let waves = rollout.steps.iter().map(|step| step.step.as_str()).filter(taking).count();
+            let is_active = |step: &&str| matches!(*step, "shifting" | "monitoring");
+            let waves = rollout.steps.iter().map(|step| step.step.as_str()).filter(is_active).count();
             assert!(waves <= 1, "two waves at once after {phase:?}: {rollout:?}");
             // The leader may die before it tells this node that the newest one is committed.
             let is_ours = rollout.to > before;
@@ -101,28 +101,28 @@ async fn lose_the_leader_at(fleet: &mut TestFleet, phase: Phase, round: usize, t
         assert!(died.elapsed() < DEADLINE, "it does not end after {phase:?}: {rollout:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    let serves = match rollout.state.as_str() {
+    let expected_origin = match rollout.state.as_str() {
         "completed" => {
-            told.completed += 1;
+            totals.completed += 1;
             format!("new-{round}")
         }
         "rolled back" => {
-            told.rolled_back += 1;
+            totals.rolled_back += 1;
             "old".to_owned()
         }
         other => panic!("{other} after {phase:?}: {rollout:?}"),
     };
     for &address in &addresses {
-        answers(address, &serves).await;
+        wait_for_origin(address, &expected_origin).await;
     }
     let report = load.stop().await;
-    let (state, why) = (&rollout.state, &rollout.reason);
-    eprintln!("{phase:?}: {state} {} ms after the death: {why}; {report}", died.elapsed().as_millis());
-    told.operations += report.total();
+    let (state, reason) = (&rollout.state, &rollout.reason);
+    eprintln!("{phase:?}: {state} {} ms after the death: {reason}; {report}", died.elapsed().as_millis());
+    totals.operations += report.total();
     report.assert_clean();
 
     fleet.node_mut(leader).start().await;
-    answers(fleet.node(leader).port(9000), &serves).await;
+    wait_for_origin(fleet.node(leader).port(9000), &expected_origin).await;
     // The other generation is let go of everywhere, at its deadline at the latest.
     let kept = eventually("one generation is left", DEADLINE, async || {
         let mut client = fleet.node(others[0]).client().await.map_err(|err| err.to_string())?;
@@ -142,17 +142,17 @@ async fn lose_the_leader_at(fleet: &mut TestFleet, phase: Phase, round: usize, t
 }
 
 /// Looks at the leader until the rollout is in `phase`.
-async fn see(fleet: &TestFleet, leader: usize, phase: Phase) {
-    let began = Instant::now();
+async fn wait_for_phase(fleet: &TestFleet, leader: usize, phase: Phase) {
+    let started = Instant::now();
     loop {
-        let rollout = newest(fleet, leader).await;
+        let rollout = newest_rollout(fleet, leader).await;
         if let Ok(rollout) = &rollout {
-            if phase.is_now(rollout) {
+            if phase.is_current(rollout) {
                 return;
             }
             assert!(!rollout.finished, "{phase:?} was not seen: {rollout:?}");
         }
-        assert!(began.elapsed() < DEADLINE, "never {phase:?}: {rollout:?}");
+        assert!(started.elapsed() < DEADLINE, "never {phase:?}: {rollout:?}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -172,55 +172,55 @@ interval = "250ms"
         .replace("min_healthy = \"100ms\"", &format!("min_healthy = \"{bake}\""))
 }
 
-async fn newest(fleet: &TestFleet, node: usize) -> Result<Rollout, String> {
+async fn newest_rollout(fleet: &TestFleet, node: usize) -> Result<Rollout, String> {
     let mut client = fleet.node(node).client().await.map_err(|err| err.to_string())?;
     let request = ListRolloutsRequest { app: "web".to_owned() };
     let rollouts = client.list_rollouts(request).await.map_err(|err| err.to_string())?.into_inner().rollouts;
     rollouts.into_iter().max_by_key(|rollout| rollout.to).ok_or_else(|| "there is no rollout".to_owned())
 }
 
-async fn answers(address: SocketAddr, name: &str) {
+async fn wait_for_origin(address: SocketAddr, name: &str) {
     eventually(&format!("{name} answers at {address}"), SOON, async || match whoami(address).await {
-        Ok(answer) if answer == name => Ok(()),
-        Ok(answer) => Err(answer),
+        Ok(response) if response == name => Ok(()),
+        Ok(response) => Err(response),
         Err(err) => Err(err.to_string()),
     })
     .await;
 }
 
-async fn lose_leaders(times: usize) {
+async fn kill_leader_in_each_phase(times: usize) {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
-    let mut told = Told::default();
+    let mut totals = Totals::default();
     for round in 0..times {
         for (number, phase) in PHASES.into_iter().enumerate() {
-            lose_the_leader_at(&mut fleet, phase, round * PHASES.len() + number, &mut told).await;
+            kill_leader_in_phase(&mut fleet, phase, round * PHASES.len() + number, &mut totals).await;
         }
     }
-    eprintln!("{} leaders lost: {told:?}", times * PHASES.len());
-    assert_eq!((told.completed + told.rolled_back) as usize, times * PHASES.len());
+    eprintln!("{} leaders lost: {totals:?}", times * PHASES.len());
+    assert_eq!((totals.completed + totals.rolled_back) as usize, times * PHASES.len());
 }
 
 #[tokio::test]
 async fn a_rollout_ends_whatever_phase_its_leader_dies_in() {
-    lose_leaders(1).await;
+    kill_leader_in_each_phase(1).await;
 }
 
 /// `cargo test --workspace --test nodes -- leader_loss:: --ignored --nocapture`
 #[tokio::test]
 #[ignore = "minutes"]
 async fn ten_leaders_lost_at_each_phase() {
-    lose_leaders(10).await;
+    kill_leader_in_each_phase(10).await;
 }
 
 /// Each clock is an hour or more away from the others, and the leader's jumps.
 #[tokio::test]
-async fn bakes_and_drains_last_as_long_whoever_leads_and_whatever_the_clocks_say() {
+async fn bake_and_drain_timers_are_unaffected_by_leader_changes_and_clock_jumps() {
     const HOUR: i64 = 3_600;
     let mut fleet = TestFleet::empty(PROGRAM);
     let clocks: Vec<_> = [-2 * HOUR, 0, 3 * HOUR]
         .into_iter()
         .zip(1..)
-        .map(|(seconds, number)| WrongClock::new(fleet.directory(), &format!("clock-{number}"), seconds))
+        .map(|(seconds, number)| SkewedClock::new(fleet.directory(), &format!("clock-{number}"), seconds))
         .collect();
     for clock in &clocks {
         fleet.add(NodeSettings { clock: Some(clock.clone()), ..NodeSettings::default() }).await;
@@ -229,18 +229,18 @@ async fn bakes_and_drains_last_as_long_whoever_leads_and_whatever_the_clocks_say
     for node in [1, 2] {
         fleet.join(node, 0).await;
     }
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let leader = fleet.leader().await;
     let origins = [Echo::start("old"), Echo::start("new")];
-    fleet.apply(&app(&origins[0], "100ms", 0)).await.exits(0);
-    let patient = app(&origins[1], "10m", 0).replace("_deadline = \"", "_deadline = \"10");
-    let file = fleet.file("next.toml", &patient);
-    fleet.cli(["app", "apply", "-f", &file, "--wait=committed"]).await.exits(0);
-    see(&fleet, leader, Phase::Monitoring).await;
+    fleet.apply(&app(&origins[0], "100ms", 0)).await.assert_exit(0);
+    let long_bake = app(&origins[1], "10m", 0).replace("_deadline = \"", "_deadline = \"10");
+    let file = fleet.file("next.toml", &long_bake);
+    fleet.cli(["app", "apply", "-f", &file, "--wait=committed"]).await.assert_exit(0);
+    wait_for_phase(&fleet, leader, Phase::Monitoring).await;
     let drained = fleet.node((leader + 1) % 3).name().to_owned();
-    let terms = ["--deadline", "20m", "--quiet-for", "9m", "--no-wait"];
-    fleet.cli(["node", "drain", &drained].into_iter().chain(terms)).await.exits(0);
-    unmoved(&fleet, &drained).await;
+    let options = ["--deadline", "20m", "--quiet-for", "9m", "--no-wait"];
+    fleet.cli(["node", "drain", &drained].into_iter().chain(options)).await.assert_exit(0);
+    assert_still_in_progress(&fleet, &drained).await;
 
     // Another one leads, by a clock that is hours away.
     fleet.node(leader).pause();
@@ -251,21 +251,21 @@ async fn bakes_and_drains_last_as_long_whoever_leads_and_whatever_the_clocks_say
     })
     .await;
     fleet.node(leader).resume();
-    unmoved(&fleet, &drained).await;
+    assert_still_in_progress(&fleet, &drained).await;
 
     // Its clock is put right, or wrong.
     for seconds in [24 * HOUR, -24 * HOUR] {
         clocks[next].set(seconds);
-        unmoved(&fleet, &drained).await;
+        assert_still_in_progress(&fleet, &drained).await;
     }
 }
 
 /// The coordinator has planned since, and both the bake and the drain go on.
-async fn unmoved(fleet: &TestFleet, drained: &str) {
+async fn assert_still_in_progress(fleet: &TestFleet, drained: &str) {
     let origin = Echo::start("other");
     let other = spec::app("other", "9001", &[origin.address()], "");
-    fleet.apply(&other).await.exits(0);
-    let rollout = newest(fleet, fleet.leader().await).await.unwrap();
+    fleet.apply(&other).await.assert_exit(0);
+    let rollout = newest_rollout(fleet, fleet.leader().await).await.unwrap();
     assert_eq!(rollout.state, "progressing", "{rollout:?}");
     assert!(rollout.steps.iter().all(|step| step.step != "done"), "{rollout:?}");
     let status = fleet.node(fleet.leader().await).status().await.unwrap();

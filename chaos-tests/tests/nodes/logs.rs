@@ -21,9 +21,9 @@ use tokio::time::timeout;
 use crate::PROGRAM;
 
 /// The records that a node tells, asked with these arguments.
-async fn told(fleet: &TestFleet, node: usize, arguments: &[&str]) -> Vec<Value> {
+async fn fetch_logs(fleet: &TestFleet, node: usize, arguments: &[&str]) -> Vec<Value> {
     let command = ["logs", "-o", "json"].into_iter().chain(arguments.iter().copied());
-    let output = fleet.cli_at(node, command).await.exits(0);
+    let output = fleet.cli_at(node, command).await.assert_exit(0);
     output.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -36,17 +36,17 @@ fn paths(records: &[Value]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn requests_at_all_nodes_are_told_by_each_in_order_with_what_happened_to_the_app() {
+async fn every_node_lists_the_requests_of_all_nodes_in_order_with_the_apps_events() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origin = Http::start("origin");
     let file = "log = { output = \"file:web.log\" }";
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], file)).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], file)).await.assert_exit(0);
     for (node, path) in [(2, "/a"), (0, "/b/1"), (1, "/c")] {
         assert_eq!(get(fleet.node(node).port(8080), path).await.unwrap().0, 200);
     }
     for node in 0..3 {
         eventually("every node tells all of them", SOON, async || {
-            let records = told(&fleet, node, &["web"]).await;
+            let records = fetch_logs(&fleet, node, &["web"]).await;
             let times: Vec<_> = records.iter().map(|record| record["time"].as_str().unwrap()).collect();
             assert!(times.is_sorted(), "{records:#?}");
             let has_events = records.iter().any(is_accepted);
@@ -58,40 +58,43 @@ async fn requests_at_all_nodes_are_told_by_each_in_order_with_what_happened_to_t
         })
         .await;
     }
-    assert_eq!(paths(&told(&fleet, 0, &["web", "--path", "/b"]).await), ["/b/1"]);
-    assert_eq!(paths(&told(&fleet, 0, &["--node", fleet.node(1).name(), "--status", "2xx"]).await), ["/c"]);
-    assert_eq!(paths(&told(&fleet, 0, &["web", "--status", "5xx"]).await), [""; 0]);
+    assert_eq!(paths(&fetch_logs(&fleet, 0, &["web", "--path", "/b"]).await), ["/b/1"]);
+    assert_eq!(
+        paths(&fetch_logs(&fleet, 0, &["--node", fleet.node(1).name(), "--status", "2xx"]).await),
+        ["/c"]
+    );
+    assert_eq!(paths(&fetch_logs(&fleet, 0, &["web", "--status", "5xx"]).await), [""; 0]);
     let file = fleet.node(1).data_dir().join("logs/web.log");
     eventually("the line is in the node's file", SOON, async || {
         let text = fs::read_to_string(&file).unwrap_or_default();
         if text.lines().count() == 1 && text.contains("\"path\":\"/c\"") { Ok(()) } else { Err(text) }
     })
     .await;
-    fleet.cli(["logs", "wbe"]).await.exits(6).says("did you mean `web`?");
+    fleet.cli(["logs", "wbe"]).await.assert_exit(6).assert_contains("did you mean `web`?");
 }
 
 /// Mounts a `/run` of its own, in which a journal can run beside that of the machine.
-const RUN: &str = "
+const PRIVATE_RUN_SCRIPT: &str = "
     ip link set lo up
     mount -t tmpfs none /run
     mkdir -p /run/systemd/journal /run/log/journal";
 
 #[tokio::test]
-async fn the_journal_has_a_line_for_each_request_once_it_is_there() {
-    if !network::is_own(RUN) {
+async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
+    if !network::enter_namespace(PRIVATE_RUN_SCRIPT) {
         return;
     }
     let Some(journalctl) = peers::program("journalctl") else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = Http::start("origin");
     let journal = "log = { output = \"journal\" }";
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], journal)).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], journal)).await.assert_exit(0);
     let node = fleet.node(0);
     assert_eq!(get(node.port(8080), "/before").await.unwrap().0, 200);
     eventually("the line without a journal is counted", SOON, async || {
-        let (_, page) = get(node.admin_address(), "/metrics").await?;
+        let (_, metrics) = get(node.admin_address(), "/metrics").await?;
         let lost = "flotilla_log_lines_lost_total{reason=\"receiver\"} 1\n";
-        if page.contains(lost) { Ok(()) } else { Err(page) }
+        if metrics.contains(lost) { Ok(()) } else { Err(metrics) }
     })
     .await;
     let mut journald = Command::new("/lib/systemd/systemd-journald")
@@ -126,26 +129,27 @@ async fn the_journal_has_a_line_for_each_request_once_it_is_there() {
 }
 
 #[tokio::test]
-async fn an_app_without_a_log_is_recorded_while_somebody_follows_it() {
+async fn an_app_without_an_access_log_is_recorded_while_its_logs_are_followed() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let origin = Http::start("origin");
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.exits(0);
-    let cli = fleet.cli_of(Path::new(PROGRAM), &[0]);
-    let (_process, mut lines) = cli.follow(&["logs", "web", "-f", "-o", "json"]);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.assert_exit(0);
+    let cli = fleet.cli_with_program(Path::new(PROGRAM), &[0]);
+    let (_process, mut lines) = cli.spawn(&["logs", "web", "-f", "-o", "json"]);
     // The events that are told first say that all nodes listen.
-    let mut seen = Vec::new();
+    let mut records = Vec::new();
     for wanted in ["", "/0", "/1"] {
         if let Some(node) = wanted.strip_prefix('/') {
             let node = fleet.node(node.parse().unwrap());
             assert_eq!(get(node.port(8080), wanted).await.unwrap().0, 200);
         }
         loop {
-            let line =
-                timeout(SOON, lines.next_line()).await.unwrap_or_else(|_| panic!("no {wanted}: {seen:#?}"));
+            let line = timeout(SOON, lines.next_line())
+                .await
+                .unwrap_or_else(|_| panic!("no {wanted}: {records:#?}"));
             let record: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
-            let is_it = record["path"] == wanted || wanted.is_empty() && is_accepted(&record);
-            seen.push(record);
-            if is_it {
+            let is_match = record["path"] == wanted || wanted.is_empty() && is_accepted(&record);
+            records.push(record);
+            if is_match {
                 break;
             }
         }

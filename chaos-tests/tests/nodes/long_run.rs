@@ -7,7 +7,7 @@ use std::{env, fmt, fs, path::PathBuf};
 
 use flotilla_chaos_tests::{
     client::whoami,
-    load::{Load, Report, Running},
+    load::{Load, Report, RunningLoad},
     origin,
     poll::eventually,
     process::{SOON, TestFleet},
@@ -52,12 +52,12 @@ async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals 
     let echoes = NAMES.map(origin::Echo::start);
     let https = NAMES.map(origin::Http::start);
     let specs = |shift: u64| {
-        let turn = usize::try_from(shift % 2).unwrap();
+        let index = usize::try_from(shift % 2).unwrap();
         let more = format!("description = \"{shift}\"");
-        spec::app("raw", "9000", &[echoes[turn].address()], &more)
-            + &spec::app("web", "\"http:8080\"", &[https[turn].address()], &more)
+        spec::app("raw", "9000", &[echoes[index].address()], &more)
+            + &spec::app("web", "\"http:8080\"", &[https[index].address()], &more)
     };
-    fleet.apply(&specs(totals.shifts)).await.exits(0);
+    fleet.apply(&specs(totals.shifts)).await.assert_exit(0);
     while totals.shifts < goal.shifts {
         let left = goal.connections.saturating_sub(totals.connections);
         let share = left.div_ceil(goal.shifts - totals.shifts);
@@ -78,7 +78,7 @@ async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals 
             assert_eq!(whoami(address).await.unwrap(), name, "after shift {shift} at {address}");
         }
         eventually("the share of this shift is done", SOON * 100, async || {
-            let finished: u64 = loads.iter().map(Running::finished).sum();
+            let finished: u64 = loads.iter().map(RunningLoad::finished).sum();
             if finished >= share { Ok(()) } else { Err(format!("{finished} of {share}")) }
         })
         .await;
@@ -98,12 +98,12 @@ async fn run(goal: Totals, mut totals: Totals, file: Option<PathBuf>) -> Totals 
     totals
 }
 
-fn number(name: &str, default: u64) -> u64 {
+fn env_number(name: &str, default: u64) -> u64 {
     env::var(name).map_or(default, |text| text.replace('_', "").parse().expect("a number"))
 }
 
 #[tokio::test]
-async fn a_short_run_counts_what_it_does_and_goes_on_where_it_stood() {
+async fn a_short_run_resumes_from_previous_totals_and_saves_them() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("totals");
     let before = Totals { connections: 1_000, failed: 0, shifts: 5 };
@@ -120,7 +120,7 @@ async fn ten_million_connections_over_a_thousand_shifts() {
     let file = env::var_os("TOTALS").map(PathBuf::from);
     let text = file.as_ref().and_then(|file| fs::read_to_string(file).ok());
     let before = text.map_or(Totals::default(), |text| Totals::parse(&text).expect("totals"));
-    let (connections, shifts) = (number("CONNECTIONS", 10_000_000), number("SHIFTS", 1_000));
+    let (connections, shifts) = (env_number("CONNECTIONS", 10_000_000), env_number("SHIFTS", 1_000));
     let totals = run(Totals { connections, failed: 0, shifts }, before, file).await;
     eprintln!("done: {totals}");
     assert_eq!(totals.failed, 0, "{totals}");

@@ -3,7 +3,7 @@
 use std::{cell::Cell, net::Ipv4Addr, path::Path, process::Command};
 
 use flotilla_chaos_tests::{
-    load::{Load, Running},
+    load::{Load, RunningLoad},
     network, origin,
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
@@ -14,10 +14,10 @@ use futures_util::future::join_all;
 use crate::PROGRAM;
 
 /// The machine of the test.
-pub(crate) const HERE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
+pub(crate) const TEST_HOST: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 
 /// Four machines on one link, and this one. In a corner of 198.18.0.0/15, which is for such tests (RFC 2544).
-const MACHINES: &str = "
+const SETUP_SCRIPT: &str = "
     ip link set lo up
     mkdir -p /run/netns
     mount -t tmpfs none /run/netns
@@ -33,9 +33,9 @@ const MACHINES: &str = "
         ip -n m$n link set lo up
     done";
 
-/// Whether the caller has them: see [`network::is_own`].
-pub(crate) fn machines() -> bool {
-    network::is_own(MACHINES)
+/// Whether the caller has them: see [`network::enter_namespace`].
+pub(crate) fn setup_machines() -> bool {
+    network::enter_namespace(SETUP_SCRIPT)
 }
 
 pub(crate) fn address(machine: u8) -> Ipv4Addr {
@@ -43,7 +43,7 @@ pub(crate) fn address(machine: u8) -> Ipv4Addr {
 }
 
 /// A node on each of the first machines; each knows all of them. None belongs to a cluster.
-pub(crate) async fn nodes(machines: u8) -> TestFleet {
+pub(crate) async fn start_nodes(machines: u8) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for machine in 1..=machines {
         let settings = NodeSettings {
@@ -52,23 +52,23 @@ pub(crate) async fn nodes(machines: u8) -> TestFleet {
             heartbeat_ms: 400,
             ..NodeSettings::default()
         };
-        add(&mut fleet, machine, settings).await;
+        add_node(&mut fleet, machine, settings).await;
     }
     fleet
 }
 
-pub(crate) async fn add(fleet: &mut TestFleet, machine: u8, settings: NodeSettings) -> usize {
+pub(crate) async fn add_node(fleet: &mut TestFleet, machine: u8, settings: NodeSettings) -> usize {
     let node = fleet.prepare(NodeSettings { namespace: Some(format!("m{machine}")), ..settings });
     fleet.node_mut(node).move_to(address(machine));
     fleet.node_mut(node).start().await;
     node
 }
 
-pub(crate) async fn members(fleet: &TestFleet, count: usize) {
-    members_at(fleet, 0, count).await;
+pub(crate) async fn wait_for_members(fleet: &TestFleet, count: usize) {
+    wait_for_members_at(fleet, 0, count).await;
 }
 
-pub(crate) async fn members_at(fleet: &TestFleet, node: usize, count: usize) {
+pub(crate) async fn wait_for_members_at(fleet: &TestFleet, node: usize, count: usize) {
     eventually(&format!("{count} nodes are members"), SOON, async || {
         let listed = fleet.cli_at(node, ["cluster", "status", "-o", "json"]).await;
         let nodes = serde_json::from_str::<serde_json::Value>(&listed.stdout).unwrap_or_default();
@@ -80,11 +80,11 @@ pub(crate) async fn members_at(fleet: &TestFleet, node: usize, count: usize) {
 
 /// From here, as somebody with a home of his own.
 pub(crate) fn as_user(fleet: &TestFleet, home: &str, arguments: &str) -> (Option<i32>, String) {
-    with(fleet, home, [], arguments)
+    as_user_with_env(fleet, home, [], arguments)
 }
 
 /// The same, with more environment variables.
-pub(crate) fn with<'a>(
+pub(crate) fn as_user_with_env<'a>(
     fleet: &TestFleet,
     home: &str,
     environment: impl IntoIterator<Item = (&'a str, &'a Path)>,
@@ -101,60 +101,64 @@ pub(crate) fn with<'a>(
         .envs(environment)
         .output()
         .unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&said).into_owned())
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8_lossy(&text).into_owned())
 }
 
 #[track_caller]
-pub(crate) fn check((code, said): (Option<i32>, String), expected: i32, text: &str) {
-    assert_eq!(code, Some(expected), "{said}");
-    assert!(said.contains(text), "`{text}` is not said: {said}");
+pub(crate) fn assert_output((code, output): (Option<i32>, String), expected: i32, expected_text: &str) {
+    assert_eq!(code, Some(expected), "{output}");
+    assert!(output.contains(expected_text), "`{expected_text}` is not said: {output}");
 }
 
 /// On the machine itself, as `user` and without any certificate.
 pub(crate) fn on_machine(machine: u8, user: &str, arguments: &str) -> (Option<i32>, String) {
-    let words = format!(
+    let script = format!(
         "ip netns exec m{machine} setpriv --reuid={user} --clear-groups env -u XDG_CONFIG_HOME HOME=/nowhere {PROGRAM} --addr {} {arguments}",
         address(machine)
     );
-    let output = Command::new("sh").args(["-c", &words]).output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&said).into_owned())
+    let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8_lossy(&text).into_owned())
 }
 
 /// An app on all nodes, and requests to it that are counted. They end when both are dropped.
-pub(crate) async fn traffic(fleet: &TestFleet) -> (origin::Http, Running) {
-    let web = origin::Http::start_at("web", (HERE, 0).into()).unwrap();
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.exits(0);
+pub(crate) async fn start_traffic(fleet: &TestFleet) -> (origin::Http, RunningLoad) {
+    let web = origin::Http::start_at("web", (TEST_HOST, 0).into()).unwrap();
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.assert_exit(0);
     let load = Load::http(fleet.port(8080), "/").per_second(200).clients(16).start();
     (web, load)
 }
 
 /// Apps that are added through each node at least.
-const CHANGES: usize = 10;
+const MIN_WRITES: usize = 10;
 
 /// Adds apps through every node at once, as long as `during` goes on and somewhat longer. None may be refused, and none may be
 /// missing after it.
-pub(crate) async fn changed<T>(fleet: &TestFleet, kind: &str, during: impl Future<Output = T>) -> T {
-    let is_over = Cell::new(false);
+pub(crate) async fn with_concurrent_writes<T>(
+    fleet: &TestFleet,
+    kind: &str,
+    during: impl Future<Output = T>,
+) -> T {
+    let is_done = Cell::new(false);
     let change = async |node: usize| {
         let mut names = Vec::new();
-        while !is_over.get() || names.len() < CHANGES {
+        while !is_done.get() || names.len() < MIN_WRITES {
             let name = format!("{kind}-{node}-{}", names.len());
             let spec = spec::app(&name, "0", &["127.0.0.1:9"], "check = \"none\"");
             let file = fleet.file(&format!("{name}.toml"), &spec);
-            fleet.cli_at(node, ["app", "apply", "--no-wait", "-f", &file]).await.exits(0);
+            fleet.cli_at(node, ["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
             names.push(name);
         }
         names
     };
     let during = async {
         let outcome = during.await;
-        is_over.set(true);
+        is_done.set(true);
         outcome
     };
     let (names, outcome) = tokio::join!(join_all((0..fleet.nodes().len()).map(change)), during);
-    let listed = fleet.cli(["app", "list", "-o", "json"]).await.exits(0).stdout;
+    let listed = fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).stdout;
     let names = names.concat();
     let missing: Vec<_> = names.iter().filter(|name| !listed.contains(&format!("\"{name}\""))).collect();
     assert!(missing.is_empty(), "{missing:?} are lost: {listed}");

@@ -22,9 +22,9 @@ use tokio::{
     task::JoinSet,
 };
 
-mod receiver;
+mod collector;
 
-use receiver::{Receiver, Way};
+use collector::{Collector, Transport};
 
 use crate::PROGRAM;
 
@@ -42,19 +42,19 @@ impl Target {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, heads) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<String>>>::default());
         let mut tasks = JoinSet::new();
-        let seen = Arc::clone(&heads);
+        let recorded = Arc::clone(&heads);
         tasks.spawn(async move {
             let mut sessions = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                sessions.spawn(answer(stream, Arc::clone(&seen)));
+                sessions.spawn(serve_connection(stream, Arc::clone(&recorded)));
             }
         });
         Self { address, heads, _tasks: tasks }
     }
 
     /// The `traceparent` that came with a request for this path.
-    fn parent(&self, path: &str) -> Option<String> {
+    fn traceparent(&self, path: &str) -> Option<String> {
         let heads = self.heads.lock().unwrap();
         let head = heads.iter().find(|head| head.starts_with(&format!("GET {path} "))).unwrap();
         head.lines()
@@ -62,7 +62,7 @@ impl Target {
     }
 }
 
-async fn answer(mut stream: TcpStream, heads: Arc<Mutex<Vec<String>>>) {
+async fn serve_connection(mut stream: TcpStream, heads: Arc<Mutex<Vec<String>>>) {
     let mut head = Vec::new();
     loop {
         // A check, or a connection that is not needed any more.
@@ -76,23 +76,23 @@ async fn answer(mut stream: TcpStream, heads: Arc<Mutex<Vec<String>>>) {
     }
 }
 
-async fn node(otlp: String) -> TestFleet {
+async fn start_node(otlp: String) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
-    fleet.add(NodeSettings { more: otlp, ..NodeSettings::default() }).await;
+    fleet.add(NodeSettings { extra_config: otlp, ..NodeSettings::default() }).await;
     fleet.init(0).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     fleet
 }
 
 /// Sends a request with a `traceparent`.
-async fn traced(address: SocketAddr, path: &str, parent: &str) {
+async fn send_traced(address: SocketAddr, path: &str, parent: &str) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request =
         format!("GET {path} HTTP/1.1\r\nhost: web\r\nconnection: close\r\ntraceparent: {parent}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -109,49 +109,49 @@ fn attribute(attributes: &[KeyValue], key: &str) -> Option<String> {
 }
 
 /// The span of the request for a path, and those inside it.
-async fn spans(receiver: &Receiver, path: &str) -> (Span, Vec<Span>) {
+async fn wait_for_trace(collector: &Collector, path: &str) -> (Span, Vec<Span>) {
     eventually(&format!("the receiver has the trace of {path}"), SOON, async || {
-        let spans = receiver.spans();
-        let is_it = |span: &&Span| attribute(&span.attributes, "url.path").as_deref() == Some(path);
-        let request = spans.iter().find(is_it).cloned().ok_or(format!("{} others", spans.len()))?;
-        let inside = spans.into_iter().filter(|span| span.parent_span_id == request.span_id).collect();
-        Ok::<_, String>((request, inside))
+        let spans = collector.spans();
+        let is_match = |span: &&Span| attribute(&span.attributes, "url.path").as_deref() == Some(path);
+        let request = spans.iter().find(is_match).cloned().ok_or(format!("{} others", spans.len()))?;
+        let children = spans.into_iter().filter(|span| span.parent_span_id == request.span_id).collect();
+        Ok::<_, String>((request, children))
     })
     .await
 }
 
 #[tokio::test]
-async fn a_request_is_a_trace_of_its_choices_and_attempts_and_metrics_come_too() {
-    let receiver = Receiver::start(Way::Grpc).await;
-    let endpoint = receiver.address();
-    let fleet = node(format!(
+async fn a_trace_has_spans_for_endpoint_picks_and_attempts_and_metrics_are_exported() {
+    let collector = Collector::start(Transport::Grpc).await;
+    let endpoint = collector.address();
+    let fleet = start_node(format!(
         "[otlp]\nendpoint = \"http://{endpoint}\"\nheaders = {{ authorization = \"Bearer x\" }}\nmetrics_every = \"1s\""
     ))
     .await;
     let target = Target::start().await;
     // Its port is closed again, so every connection there is refused.
-    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let more = "check = \"none\"\ntrace = { sample = 1.0 }";
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[gone, target.address], more)).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[closed, target.address], more)).await.assert_exit(0);
     let address = fleet.node(0).port(8080);
 
     for path in ["/1", "/2"] {
         assert_eq!(get(address, path).await.unwrap().0, 200);
     }
     for path in ["/1", "/2"] {
-        let (request, inside) = spans(&receiver, path).await;
+        let (request, children) = wait_for_trace(&collector, path).await;
         assert_eq!((request.name.as_str(), request.kind()), ("GET", SpanKind::Server));
         assert!(request.parent_span_id.is_empty(), "it begins here");
         assert_eq!(attribute(&request.attributes, "http.response.status_code").as_deref(), Some("200"));
         assert_eq!(attribute(&request.attributes, "flotilla.app").as_deref(), Some("web"));
         let sent = format!("00-{}-{}-01", hex(&request.trace_id), hex(&request.span_id));
-        assert_eq!(target.parent(path), Some(sent), "the target goes on with the trace");
-        let of_kind = |kind| inside.iter().filter(move |span| span.kind() == kind).collect::<Vec<_>>();
-        let (choices, attempts) = (of_kind(SpanKind::Internal), of_kind(SpanKind::Client));
-        assert_eq!(choices.len(), attempts.len(), "{inside:#?}");
-        for span in &inside {
+        assert_eq!(target.traceparent(path), Some(sent), "the target goes on with the trace");
+        let of_kind = |kind| children.iter().filter(move |span| span.kind() == kind).collect::<Vec<_>>();
+        let (picks, attempts) = (of_kind(SpanKind::Internal), of_kind(SpanKind::Client));
+        assert_eq!(picks.len(), attempts.len(), "{children:#?}");
+        for span in &children {
             assert_eq!(span.trace_id, request.trace_id);
-            assert!(request.start_time_unix_nano <= span.start_time_unix_nano + 1_000_000, "{inside:#?}");
+            assert!(request.start_time_unix_nano <= span.start_time_unix_nano + 1_000_000, "{children:#?}");
             assert!(span.start_time_unix_nano <= span.end_time_unix_nano);
         }
         let last = attempts.last().unwrap();
@@ -160,78 +160,80 @@ async fn a_request_is_a_trace_of_its_choices_and_attempts_and_metrics_come_too()
     }
     let failed = eventually("a request is first sent where nobody is", SOON, async || {
         assert_eq!(get(address, "/more").await?.0, 200);
-        let is_it = |span: &Span| attribute(&span.attributes, "flotilla.result").as_deref() == Some("failed");
-        receiver.spans().into_iter().find(is_it).ok_or("not yet".to_owned())
+        let is_match =
+            |span: &Span| attribute(&span.attributes, "flotilla.result").as_deref() == Some("failed");
+        collector.spans().into_iter().find(is_match).ok_or("not yet".to_owned())
     })
     .await;
-    assert_eq!(attribute(&failed.attributes, "server.port"), Some(gone.port().to_string()));
+    assert_eq!(attribute(&failed.attributes, "server.port"), Some(closed.port().to_string()));
     assert_eq!(failed.status.unwrap().code(), StatusCode::Error);
-    let next = receiver.spans().into_iter().filter(|span| span.parent_span_id == failed.parent_span_id);
+    let next = collector.spans().into_iter().filter(|span| span.parent_span_id == failed.parent_span_id);
     let next = next.filter_map(|span| attribute(&span.attributes, "http.request.resend_count"));
     assert_eq!(next.collect::<Vec<_>>(), ["1"]);
 
     // The sender of a trace has decided whether it is recorded.
-    let [is_sampled, is_not] = ["01", "00"].map(|flags| format!("00-{TRACE}-00f067aa0ba902b7-{flags}"));
-    traced(address, "/not", &is_not).await;
-    traced(address, "/sampled", &is_sampled).await;
-    let (request, _) = spans(&receiver, "/sampled").await;
+    let [sampled, unsampled] = ["01", "00"].map(|flags| format!("00-{TRACE}-00f067aa0ba902b7-{flags}"));
+    send_traced(address, "/not", &unsampled).await;
+    send_traced(address, "/sampled", &sampled).await;
+    let (request, _) = wait_for_trace(&collector, "/sampled").await;
     assert_eq!(
         (hex(&request.trace_id), hex(&request.parent_span_id)),
         (TRACE.to_owned(), "00f067aa0ba902b7".to_owned())
     );
-    assert_eq!(target.parent("/sampled"), Some(format!("00-{TRACE}-{}-01", hex(&request.span_id))));
-    assert_eq!(target.parent("/not"), Some(is_not), "it goes on unchanged");
-    let paths = receiver.spans();
+    assert_eq!(target.traceparent("/sampled"), Some(format!("00-{TRACE}-{}-01", hex(&request.span_id))));
+    assert_eq!(target.traceparent("/not"), Some(unsampled), "it goes on unchanged");
+    let paths = collector.spans();
     assert!(paths.iter().all(|span| attribute(&span.attributes, "url.path").as_deref() != Some("/not")));
 
     eventually("the metrics come as well", SOON, async || {
-        receiver.metric("flotilla_http_requests_total").filter(|count| *count > 4).ok_or("not all")
+        collector.metric("flotilla_http_requests_total").filter(|count| *count > 4).ok_or("not all")
     })
     .await;
-    assert_eq!(receiver.authorization().as_deref(), Some("Bearer x"));
+    assert_eq!(collector.authorization().as_deref(), Some("Bearer x"));
 }
 
 #[tokio::test]
-async fn traces_travel_as_http_with_tls() {
-    let receiver = Receiver::start(Way::Https).await;
-    let ca = receiver.authority();
-    let port = receiver.address().port();
-    let fleet = node(format!(
+async fn traces_are_exported_over_https() {
+    let collector = Collector::start(Transport::Https).await;
+    let ca = collector.ca_file();
+    let port = collector.address().port();
+    let fleet = start_node(format!(
         "[otlp]\nendpoint = \"https://localhost:{port}/otlp\"\nprotocol = \"http\"\nca = {ca:?}\nmetrics_every = \"1s\""
     ))
     .await;
     let target = Target::start().await;
     let more = "trace = { sample = 1.0 }\n[[app.route]]\nname = \"api\"\nmatch = { path_prefix = \"/api\" }\npool = \"default\"";
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[target.address], more)).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[target.address], more)).await.assert_exit(0);
     assert_eq!(get(fleet.node(0).port(8080), "/api/1").await.unwrap().0, 200);
-    let (request, inside) = spans(&receiver, "/api/1").await;
-    assert_eq!((request.name.as_str(), inside.len()), ("GET api", 2));
+    let (request, children) = wait_for_trace(&collector, "/api/1").await;
+    assert_eq!((request.name.as_str(), children.len()), ("GET api", 2));
     eventually("the metrics come as well", SOON, async || {
-        receiver.metric("flotilla_http_requests_total").filter(|count| *count == 1).ok_or("none")
+        collector.metric("flotilla_http_requests_total").filter(|count| *count == 1).ok_or("none")
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_receiver_that_is_absent_or_silent_costs_its_traces_and_delays_no_request() {
+async fn an_unreachable_or_unresponsive_collector_loses_traces_but_delays_no_request() {
     // Connections are accepted by the kernel, and nobody ever says a word there.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let absent = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     for endpoint in [silent.local_addr().unwrap(), absent] {
-        let fleet = node(format!("[otlp]\nendpoint = \"http://{endpoint}\"\nmetrics_every = \"0s\"")).await;
+        let fleet =
+            start_node(format!("[otlp]\nendpoint = \"http://{endpoint}\"\nmetrics_every = \"0s\"")).await;
         let target = Target::start().await;
         fleet
             .apply(&spec::app("web", "\"http:8080\"", &[target.address], "trace = { sample = 1.0 }"))
             .await
-            .exits(0);
+            .assert_exit(0);
         let node = fleet.node(0);
         for number in 0..100 {
             assert_eq!(get(node.port(8080), &format!("/{number}")).await.unwrap().0, 200);
         }
         if endpoint == absent {
             eventually("the losses are counted, and told once", SOON, async || {
-                let (_, page) = get(node.admin_address(), "/metrics").await?;
-                let lost = page
+                let (_, metrics) = get(node.admin_address(), "/metrics").await?;
+                let lost = metrics
                     .lines()
                     .find_map(|line| line.strip_prefix("flotilla_traces_lost_total{reason=\"receiver\"} "));
                 if lost == Some("100") { Ok(()) } else { Err(format!("{lost:?}")) }
@@ -243,26 +245,26 @@ async fn a_receiver_that_is_absent_or_silent_costs_its_traces_and_delays_no_requ
                 "{}",
                 node.log()
             );
-            let receiver = Receiver::at(Way::Grpc, absent).await;
+            let collector = Collector::start_at(Transport::Grpc, absent).await;
             assert_eq!(get(node.port(8080), "/again").await.unwrap().0, 200);
-            spans(&receiver, "/again").await;
+            wait_for_trace(&collector, "/again").await;
         }
     }
 }
 
 #[tokio::test]
-async fn without_an_authority_in_the_settings_those_of_the_machine_count() {
-    let receiver = Receiver::start(Way::Https).await;
-    let port = receiver.address().port();
-    let more = format!(
+async fn without_a_configured_ca_the_system_roots_are_used() {
+    let collector = Collector::start(Transport::Https).await;
+    let port = collector.address().port();
+    let extra_config = format!(
         "[otlp]\nendpoint = \"https://localhost:{port}/otlp\"\nprotocol = \"http\"\nmetrics_every = \"1s\""
     );
-    let environment = vec![("SSL_CERT_FILE".to_owned(), receiver.authority().display().to_string())];
+    let environment = vec![("SSL_CERT_FILE".to_owned(), collector.ca_file().display().to_string())];
     let mut fleet = TestFleet::empty(PROGRAM);
-    fleet.add(NodeSettings { more, environment, ..NodeSettings::default() }).await;
+    fleet.add(NodeSettings { extra_config, environment, ..NodeSettings::default() }).await;
     fleet.init(0).await;
     eventually("metrics come", SOON, async || {
-        receiver.metric("flotilla_raft_leader_changes_total").ok_or("none")
+        collector.metric("flotilla_raft_leader_changes_total").ok_or("none")
     })
     .await;
 }

@@ -27,24 +27,24 @@ enum Supervisor {
 
 /// Applies a generation that has `fault`, restarts the node that dies of it as its supervisor would, and
 /// checks that nobody else is harmed.
-async fn costs_one_node_once(fault: &str, bake_seconds: u64, supervisor: Supervisor) {
+async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor: Supervisor) {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (good, bad) = (origin::Echo::start("good"), origin::Echo::start("bad"));
-    fleet.apply(&spec::app("web", "9000", &[good.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[good.address()], "")).await.assert_exit(0);
     let poison = spec::app("web", "9000", &[bad.address()], &format!("labels = {{ fault = \"{fault}\" }}"))
         .replace("min_healthy = \"100ms\"", &format!("min_healthy = \"{bake_seconds}s\""))
         .replace("progress_deadline = \"20s\"", "progress_deadline = \"60s\"");
     let file = fleet.file("poison.toml", &poison);
-    fleet.cli(["app", "apply", "-f", &file, "--wait=committed"]).await.exits(0);
+    fleet.cli(["app", "apply", "-f", &file, "--wait=committed"]).await.assert_exit(0);
 
     let victim = eventually("one node dies of it", SOON, async || {
-        (0..3).find(|&node| fleet.node_mut(node).has_died()).ok_or("all live")
+        (0..3).find(|&node| fleet.node_mut(node).has_exited()).ok_or("all live")
     })
     .await;
     let others: Vec<_> = (0..3).filter(|&node| node != victim).collect();
     let load = Load::tcp(others.iter().map(|&node| fleet.node(node).port(9000))).per_second(100).start();
     let name = fleet.node(victim).name().to_owned();
-    let back = async |fleet: &TestFleet| {
+    let wait_for_rollback = async |fleet: &TestFleet| {
         eventually("the rollout goes back", SOON * 2, async || {
             let output = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
             if output.stdout.contains("\"rolled back\"") { Ok(output) } else { Err(output) }
@@ -53,8 +53,8 @@ async fn costs_one_node_once(fault: &str, bake_seconds: u64, supervisor: Supervi
     };
     match supervisor {
         Supervisor::Prompt => {}
-        Supervisor::Slow => holds_its_place(&fleet, &name, Duration::from_secs(3 * bake_seconds)).await,
-        Supervisor::Absent => drop(back(&fleet).await),
+        Supervisor::Slow => assert_rollout_waits(&fleet, &name, Duration::from_secs(3 * bake_seconds)).await,
+        Supervisor::Absent => drop(wait_for_rollback(&fleet).await),
     }
     fleet.node_mut(victim).start().await;
     let address = fleet.node(victim).port(9000);
@@ -64,25 +64,25 @@ async fn costs_one_node_once(fault: &str, bake_seconds: u64, supervisor: Supervi
         Err(err) => Err(err.to_string()),
     })
     .await;
-    let why = match supervisor {
+    let reason = match supervisor {
         Supervisor::Prompt | Supervisor::Slow => "crash: the node went down once",
         Supervisor::Absent => "went down while it took the generation, and is not back after 10s",
     };
-    let output = back(&fleet).await;
-    assert!(output.stdout.contains(&format!("node {name}: {why}")), "{output}");
+    let output = wait_for_rollback(&fleet).await;
+    assert!(output.stdout.contains(&format!("node {name}: {reason}")), "{output}");
     load.stop().await.assert_clean();
     for node in 0..3 {
-        assert!(!fleet.node_mut(node).has_died(), "node {node} died, too");
+        assert!(!fleet.node_mut(node).has_exited(), "node {node} died, too");
         assert_eq!(whoami(fleet.node(node).port(9000)).await.unwrap(), "good");
     }
     // What is good is taken as if nothing had been.
     let next = origin::Echo::start("next");
-    fleet.apply(&spec::app("web", "9000", &[next.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[next.address()], "")).await.assert_exit(0);
     assert_eq!(whoami(address).await.unwrap(), "next");
 }
 
 /// For so long no other node takes what `victim` died of.
-async fn holds_its_place(fleet: &TestFleet, victim: &str, time: Duration) {
+async fn assert_rollout_waits(fleet: &TestFleet, victim: &str, time: Duration) {
     let until = Instant::now() + time;
     while Instant::now() < until {
         // Between two leaders there is nobody to ask.
@@ -90,56 +90,56 @@ async fn holds_its_place(fleet: &TestFleet, victim: &str, time: Duration) {
         if status.code == Some(0) {
             let rollout = status.json();
             let steps = rollout["items"][0]["steps"].as_array().unwrap_or_else(|| panic!("{status}"));
-            let took = |step: &&serde_json::Value| {
+            let has_activated = |step: &&serde_json::Value| {
                 ["shifting", "monitoring", "done"].contains(&step["step"].as_str().unwrap())
             };
             // The victim may have led, and a follower may not know yet that it took its turn.
-            let others = steps.iter().filter(took).any(|step| step["node"] != victim);
+            let others = steps.iter().filter(has_activated).any(|step| step["node"] != victim);
             assert!(!others, "{status}");
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let why = format!("node {victim}: went down while it took generation");
+    let reason = format!("node {victim}: went down while it took generation");
     eventually("the wait is explained", SOON, async || {
         let status = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
-        if status.stdout.contains(&why) { Ok(()) } else { Err(status) }
+        if status.stdout.contains(&reason) { Ok(()) } else { Err(status) }
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_generation_that_crashes_a_node_costs_one_node_once() {
-    costs_one_node_once("abort", 5, Supervisor::Prompt).await;
+async fn a_crashing_generation_takes_down_only_one_node_once() {
+    check_only_one_node_crashes("abort", 5, Supervisor::Prompt).await;
 }
 
 #[tokio::test]
-async fn a_node_that_is_restarted_late_keeps_the_others_from_what_it_died_of() {
-    costs_one_node_once("abort", 1, Supervisor::Slow).await;
+async fn the_rollout_waits_for_a_crashed_node_that_is_restarted_late() {
+    check_only_one_node_crashes("abort", 1, Supervisor::Slow).await;
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_come_back_has_failed() {
-    costs_one_node_once("abort", 1, Supervisor::Absent).await;
+async fn a_crashed_node_that_stays_down_fails_the_rollout() {
+    check_only_one_node_crashes("abort", 1, Supervisor::Absent).await;
 }
 
 #[tokio::test]
-async fn a_generation_that_stalls_a_node_costs_one_node_once() {
-    costs_one_node_once("stall", 20, Supervisor::Prompt).await;
+async fn a_stalling_generation_takes_down_only_one_node_once() {
+    check_only_one_node_crashes("stall", 20, Supervisor::Prompt).await;
 }
 
 #[tokio::test]
-async fn a_generation_that_cannot_be_compiled_in_time_or_at_all_is_a_clear_rejection() {
+async fn a_generation_whose_compilation_panics_or_times_out_is_rejected_with_the_reason() {
     flotilla_panics::allow("asked to");
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let good = origin::Echo::start("good");
-    fleet.apply(&spec::app("web", "9000", &[good.address()], "")).await.exits(0);
-    for (fault, why) in
+    fleet.apply(&spec::app("web", "9000", &[good.address()], "")).await.assert_exit(0);
+    for (fault, reason) in
         [("panic", "compiling it panicked: asked to"), ("slow", "compiling it took longer than 5s")]
     {
         let labels = format!("labels = {{ fault = \"{fault}\" }}");
-        let refused = fleet.apply(&spec::app("web", "9000", &[good.address()], &labels)).await.exits(1);
-        assert!(refused.stderr.contains(why), "{refused}");
+        let refused = fleet.apply(&spec::app("web", "9000", &[good.address()], &labels)).await.assert_exit(1);
+        assert!(refused.stderr.contains(reason), "{refused}");
         assert_eq!(whoami(fleet.node(0).port(9000)).await.unwrap(), "good");
     }
-    assert!(!fleet.node_mut(0).has_died());
+    assert!(!fleet.node_mut(0).has_exited());
 }

@@ -31,9 +31,9 @@ use self::{deployment::Deployment, site::Site, steps::Step};
 async fn the_reference_deployment_survives_the_runbook() {
     let Some(site) = Site::create().await else { return };
     let steps = selected_steps();
-    let duration = number("MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
+    let duration = env_number("MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     let random = duration.map(|_| {
-        let seed = number("SEED").unwrap_or_else(|| std::hash::RandomState::new().hash_one(0));
+        let seed = env_number("SEED").unwrap_or_else(|| std::hash::RandomState::new().hash_one(0));
         eprintln!("SEED={seed}");
         Random::new(seed)
     });
@@ -63,7 +63,7 @@ async fn the_reference_deployment_survives_the_runbook() {
     );
 }
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     let text = env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number")))
 }

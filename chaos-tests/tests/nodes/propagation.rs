@@ -16,16 +16,16 @@ use tokio::time::Instant;
 use crate::PROGRAM;
 
 /// Apps of one log entry.
-const BATCH: usize = 250;
+const APPS_PER_ENTRY: usize = 250;
 /// Ports of the apps that are only there.
 const FIRST_PORT: usize = 10_000;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sorted when they are shown.
-struct Times(Vec<Duration>);
+struct Latencies(Vec<Duration>);
 
-impl Times {
-    fn show(&mut self, what: &str) {
+impl Latencies {
+    fn print(&mut self, what: &str) {
         self.0.sort_unstable();
         let at = |per_mille: usize| self.0[(self.0.len() * per_mille / 1_000).min(self.0.len() - 1)];
         let ms = |time: Duration| time.as_secs_f64() * 1_000.0;
@@ -40,10 +40,10 @@ impl Times {
 }
 
 /// When `address` first answers with `name`.
-async fn serves(address: SocketAddr, name: String) -> Instant {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_until_served(address: SocketAddr, name: String) -> Instant {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if whoami(address).await.is_ok_and(|answer| answer == name) {
+        if whoami(address).await.is_ok_and(|response| response == name) {
             return Instant::now();
         }
         assert!(Instant::now() < deadline, "{name} does not answer at {address}");
@@ -64,13 +64,19 @@ fn spec(name: &str, port: usize, target: SocketAddr, replicas: &str) -> String {
     )
 }
 
-async fn fill(fleet: &TestFleet, leader: usize, present: &mut usize, wanted: usize, target: SocketAddr) {
-    while *present < wanted {
-        let next = (*present + BATCH).min(wanted);
+async fn add_idle_apps(
+    fleet: &TestFleet,
+    leader: usize,
+    present: &mut usize,
+    count: usize,
+    target: SocketAddr,
+) {
+    while *present < count {
+        let next = (*present + APPS_PER_ENTRY).min(count);
         let specs = (*present..next).map(|app| spec(&format!("app-{app}"), FIRST_PORT + app, target, "1"));
         apply(fleet, leader, specs).await;
         *present = next;
-        complete(fleet, leader, PATIENCE * 5).await;
+        wait_for_rollouts(fleet, leader, TIMEOUT * 5).await;
     }
 }
 
@@ -86,20 +92,20 @@ async fn from_committed_to_serving_on_three_nodes() {
     let leader = fleet.leader().await;
     let mut present = 0;
     for size in sizes.split(',').map(|size| size.parse::<usize>().unwrap()) {
-        fill(&fleet, leader, &mut present, size - 1, idle.address()).await;
-        let mut times = Times(Vec::new());
-        let mut first = Times(Vec::new());
+        add_idle_apps(&fleet, leader, &mut present, size - 1, idle.address()).await;
+        let mut times = Latencies(Vec::new());
+        let mut first = Latencies(Vec::new());
         for change in 0..changes {
             let origin = &origins[change % 2];
             let committed =
                 apply(&fleet, leader, [spec("web", 9_000, origin.address(), "\"all\"")].into_iter()).await;
             let name = ["even", "odd"][change % 2].to_owned();
-            let nodes = fleet.port(9_000).into_iter().map(|address| serves(address, name.clone()));
+            let nodes = fleet.port(9_000).into_iter().map(|address| wait_until_served(address, name.clone()));
             let served = futures_util::future::join_all(nodes).await;
             times.0.push(served.iter().max().unwrap().saturating_duration_since(committed));
             first.0.push(served.iter().min().unwrap().saturating_duration_since(committed));
             // A change of an unfinished rollout would supersede it.
-            eventually("the rollout completes", PATIENCE, async || {
+            eventually("the rollout completes", TIMEOUT, async || {
                 let mut client = fleet.node(leader).client().await.map_err(|err| err.to_string())?;
                 let apps =
                     client.list_apps(ListAppsRequest {}).await.map_err(|err| err.to_string())?.into_inner();
@@ -108,17 +114,17 @@ async fn from_committed_to_serving_on_three_nodes() {
             })
             .await;
         }
-        first.show(&format!("{size} apps: on the first node"));
-        times.show(&format!("{size} apps: on all three nodes"));
+        first.print(&format!("{size} apps: on the first node"));
+        times.print(&format!("{size} apps: on all three nodes"));
     }
-    told_by_file("HAProxy, file and reload", haproxy).await;
-    told_by_file("Envoy, xDS from files", envoy).await;
+    measure_file_reload("HAProxy, file and reload", haproxy).await;
+    measure_file_reload("Envoy, xDS from files", envoy).await;
 }
 
 /// `APPS=1000 cargo test --release --workspace --test nodes -- many_apps --ignored --nocapture`
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn many_apps_changed_by_one_apply_roll_out_side_by_side() {
+async fn many_apps_changed_by_one_apply_roll_out_concurrently() {
     let count: usize = std::env::var("APPS").map_or(1_000, |text| text.parse().unwrap());
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origins = [Echo::start("even"), Echo::start("odd")];
@@ -127,7 +133,7 @@ async fn many_apps_changed_by_one_apply_roll_out_side_by_side() {
         let specs =
             (0..count).map(|app| spec(&format!("app-{app}"), FIRST_PORT + app, origin.address(), "\"all\""));
         let committed = apply(&fleet, leader, specs).await;
-        complete(&fleet, leader, PATIENCE * 10).await;
+        wait_for_rollouts(&fleet, leader, TIMEOUT * 10).await;
         let took = committed.elapsed().as_secs_f64();
         eprintln!(
             "{count} apps {what} on three nodes by one apply: {took:.2} s, {:.0} rollouts/s",
@@ -141,63 +147,65 @@ async fn many_apps_changed_by_one_apply_roll_out_side_by_side() {
     }
 }
 
-async fn complete(fleet: &TestFleet, leader: usize, patience: Duration) {
-    eventually("every rollout completes", patience, async || {
+async fn wait_for_rollouts(fleet: &TestFleet, leader: usize, timeout: Duration) {
+    eventually("every rollout completes", timeout, async || {
         let mut client = fleet.node(leader).client().await.map_err(|err| err.to_string())?;
         let apps = client.list_apps(ListAppsRequest {}).await.map_err(|err| err.to_string())?;
-        let moving = apps.into_inner().apps.iter().filter(|app| app.serving != app.wanted).count();
-        if moving == 0 { Ok(()) } else { Err(format!("{moving} apps are on their way")) }
+        let pending = apps.into_inner().apps.iter().filter(|app| app.serving != app.wanted).count();
+        if pending == 0 { Ok(()) } else { Err(format!("{pending} apps are on their way")) }
     })
     .await;
 }
 
 /// A proxy that runs, and how it is told its one target.
-struct Peer {
+struct ExternalProxy {
     child: Child,
     listen: SocketAddr,
-    tell: Box<dyn Fn(SocketAddr)>,
+    set_target: Box<dyn Fn(SocketAddr)>,
     /// Whether it has come to rest after its start or a change, and may be told of the next one.
-    rests: Box<dyn Fn() -> bool>,
+    is_ready_for_reload: Box<dyn Fn() -> bool>,
     _files: tempfile::TempDir,
 }
 
-impl Drop for Peer {
+impl Drop for ExternalProxy {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-async fn told_by_file(what: &str, start: fn(SocketAddr) -> Option<Peer>) {
+async fn measure_file_reload(what: &str, start: fn(SocketAddr) -> Option<ExternalProxy>) {
     let origins = [Echo::start("even"), Echo::start("odd")];
-    let Some(peer) = start(origins[0].address()) else { return };
-    serves(peer.listen, "even".to_owned()).await;
-    let mut times = Times(Vec::new());
+    let Some(proxy) = start(origins[0].address()) else { return };
+    wait_until_served(proxy.listen, "even".to_owned()).await;
+    let mut times = Latencies(Vec::new());
     for change in 1..=40 {
-        eventually("it rests", PATIENCE, async || if (peer.rests)() { Ok(()) } else { Err("it does not") })
-            .await;
-        let told = Instant::now();
-        (peer.tell)(origins[change % 2].address());
-        let served = serves(peer.listen, ["even", "odd"][change % 2].to_owned()).await;
-        times.0.push(served.saturating_duration_since(told));
+        eventually("it rests", TIMEOUT, async || {
+            if (proxy.is_ready_for_reload)() { Ok(()) } else { Err("it does not") }
+        })
+        .await;
+        let changed_at = Instant::now();
+        (proxy.set_target)(origins[change % 2].address());
+        let served = wait_until_served(proxy.listen, ["even", "odd"][change % 2].to_owned()).await;
+        times.0.push(served.saturating_duration_since(changed_at));
     }
-    times.show(what);
+    times.print(what);
 }
 
-fn free() -> SocketAddr {
+fn free_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 /// Readers see the old file or the new one.
-fn replace(path: &Path, text: &str) {
-    let fresh = path.with_extension("new");
-    fs::write(&fresh, text).unwrap();
-    fs::rename(&fresh, path).unwrap();
+fn write_atomically(path: &Path, text: &str) {
+    let temp = path.with_extension("new");
+    fs::write(&temp, text).unwrap();
+    fs::rename(&temp, path).unwrap();
 }
 
-fn haproxy(target: SocketAddr) -> Option<Peer> {
+fn haproxy(target: SocketAddr) -> Option<ExternalProxy> {
     let program = peers::program("haproxy")?;
-    let (files, listen) = (tempfile::tempdir().unwrap(), free());
+    let (files, listen) = (tempfile::tempdir().unwrap(), free_address());
     let path = files.path().join("haproxy.cfg");
     let text = move |target: SocketAddr| {
         format!(
@@ -205,7 +213,7 @@ fn haproxy(target: SocketAddr) -> Option<Peer> {
              listen web\n bind {listen}\n server s {target}\n"
         )
     };
-    replace(&path, &text(target));
+    write_atomically(&path, &text(target));
     let child = Command::new(program)
         .args(["-W", "-f"])
         .arg(&path)
@@ -214,8 +222,8 @@ fn haproxy(target: SocketAddr) -> Option<Peer> {
         .spawn()
         .unwrap();
     let master = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
-    let tell = Box::new(move |target| {
-        replace(&path, &text(target));
+    let set_target = Box::new(move |target| {
+        write_atomically(&path, &text(target));
         nix::sys::signal::kill(master, nix::sys::signal::Signal::SIGUSR2).unwrap();
     });
     // A reload that is asked for while the worker before is still there may be lost. One that is asked for
@@ -223,12 +231,12 @@ fn haproxy(target: SocketAddr) -> Option<Peer> {
     let children = format!("/proc/{master}/task/{master}/children");
     let has_one =
         move || fs::read_to_string(&children).is_ok_and(|text| text.split_whitespace().count() == 1);
-    let rests = move || has_one() && takes_signal(master, nix::sys::signal::Signal::SIGUSR2);
-    Some(Peer { child, listen, tell, rests: Box::new(rests), _files: files })
+    let rests = move || has_one() && handles_signal(master, nix::sys::signal::Signal::SIGUSR2);
+    Some(ExternalProxy { child, listen, set_target, is_ready_for_reload: Box::new(rests), _files: files })
 }
 
 /// Whether the process has a handler for the signal, and does not hold it back.
-fn takes_signal(process: nix::unistd::Pid, signal: nix::sys::signal::Signal) -> bool {
+fn handles_signal(process: nix::unistd::Pid, signal: nix::sys::signal::Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     // `SigCgt: 0000000100716a03`, a bit for each signal from 1 on: proc(5).
     let is_in = |set: &str| {
@@ -239,13 +247,13 @@ fn takes_signal(process: nix::unistd::Pid, signal: nix::sys::signal::Signal) -> 
     is_in("SigCgt:") && !is_in("SigBlk:")
 }
 
-fn envoy(target: SocketAddr) -> Option<Peer> {
+fn envoy(target: SocketAddr) -> Option<ExternalProxy> {
     let found = peers::program("envoy")?;
     // The wheel puts a script there, and the program beside its package.
-    let asked = Command::new("python3").args(["-c", "import envoy; print(envoy.__path__[0])"]).output();
-    let package = asked.ok().map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    let beside = package.map(|path| PathBuf::from(path).join("_bin/envoy")).filter(|path| path.is_file());
-    let (files, listen) = (tempfile::tempdir().unwrap(), free());
+    let query = Command::new("python3").args(["-c", "import envoy; print(envoy.__path__[0])"]).output();
+    let package = query.ok().map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    let bundled = package.map(|path| PathBuf::from(path).join("_bin/envoy")).filter(|path| path.is_file());
+    let (files, listen) = (tempfile::tempdir().unwrap(), free_address());
     let at = |name: &str| files.path().join(name);
     let source = |name: &str| {
         format!(r#"{{"path_config_source":{{"path":{:?}}},"resource_api_version":"V3"}}"#, at(name))
@@ -266,9 +274,9 @@ fn envoy(target: SocketAddr) -> Option<Peer> {
         )
     };
     fs::write(at("lds.json"), listener).unwrap();
-    replace(&at("cds.json"), &cluster(target));
+    write_atomically(&at("cds.json"), &cluster(target));
     fs::write(at("bootstrap.json"), bootstrap).unwrap();
-    let child = Command::new(beside.unwrap_or(found))
+    let child = Command::new(bundled.unwrap_or(found))
         .arg("-c")
         .arg(at("bootstrap.json"))
         .args(["--use-dynamic-base-id", "--concurrency", "1", "--log-level", "error"])
@@ -277,11 +285,11 @@ fn envoy(target: SocketAddr) -> Option<Peer> {
         .spawn()
         .unwrap();
     let path = at("cds.json");
-    Some(Peer {
+    Some(ExternalProxy {
         child,
         listen,
-        tell: Box::new(move |target| replace(&path, &cluster(target))),
-        rests: Box::new(|| true),
+        set_target: Box::new(move |target| write_atomically(&path, &cluster(target))),
+        is_ready_for_reload: Box::new(|| true),
         _files: files,
     })
 }

@@ -58,24 +58,24 @@ impl Runbook {
         Self { exported: commands("operations.md", "").iter().map(variable).collect() }
     }
 
-    async fn follow(&self, page: &str, heading: &str, fleet: &mut TestFleet) {
+    async fn run_section(&self, page: &str, heading: &str, fleet: &mut TestFleet) {
         for command in commands(page, heading) {
             eprintln!("$ {command}");
             match command.strip_prefix("ssh ") {
-                Some(there) => on_machine(fleet, there).await,
-                None => self.in_shell(fleet, &command),
+                Some(remote) => run_ssh_command(fleet, remote).await,
+                None => self.run_in_shell(fleet, &command),
             }
         }
     }
 
-    fn in_shell(&self, fleet: &TestFleet, command: &str) {
+    fn run_in_shell(&self, fleet: &TestFleet, command: &str) {
         let bin = fleet.directory().join("bin");
         if !bin.exists() {
             fs::create_dir(&bin).unwrap();
             std::os::unix::fs::symlink(PROGRAM, bin.join("flotilla")).unwrap();
         }
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-        let ended = Command::new("sh")
+        let output = Command::new("sh")
             .args(["-c", command])
             .current_dir(fleet.directory())
             .envs(&self.exported)
@@ -86,26 +86,26 @@ impl Runbook {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&ended.stdout) + String::from_utf8_lossy(&ended.stderr);
-        eprintln!("{said}");
-        assert!(ended.status.success(), "`{command}` ended with {}: {said}", ended.status);
+        let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        eprintln!("{text}");
+        assert!(output.status.success(), "`{command}` ended with {}: {text}", output.status);
     }
 }
 
 /// `10.0.0.12 systemctl start flotilla`
-async fn on_machine(fleet: &mut TestFleet, command: &str) {
+async fn run_ssh_command(fleet: &mut TestFleet, command: &str) {
     let words: Vec<&str> = command.split('#').next().unwrap().split_whitespace().collect();
-    let [address, "systemctl", verb, "flotilla"] = words[..] else { panic!("what is `{command}`?") };
+    let [address, "systemctl", subcommand, "flotilla"] = words[..] else { panic!("what is `{command}`?") };
     let address: Ipv4Addr = address.parse().unwrap();
     let node = (0..3).find(|&node| fleet.node(node).cluster_address().ip() == address).unwrap();
-    match verb {
+    match subcommand {
         "start" => fleet.node_mut(node).start().await,
         "stop" => assert!(fleet.node_mut(node).stop().await.success()),
         _ => panic!("what is `{command}`?"),
     }
 }
 
-async fn fleet() -> TestFleet {
+async fn start_fleet() -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 11..=13 {
         let others = (11..=13).filter(|other| *other != number);
@@ -116,12 +116,12 @@ async fn fleet() -> TestFleet {
         fleet.node_mut(node).start().await;
     }
     fleet.init(0).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     fleet
 }
 
 /// Waits until the origin `name` answers on this port of every node.
-pub(crate) async fn serves(fleet: &TestFleet, port: u16, name: &str) {
+pub(crate) async fn wait_until_served(fleet: &TestFleet, port: u16, name: &str) {
     for address in fleet.port(port) {
         eventually(&format!("{address} is served by {name}"), SOON, async || match whoami(address).await {
             Ok(found) if found == name => Ok(()),
@@ -132,32 +132,32 @@ pub(crate) async fn serves(fleet: &TestFleet, port: u16, name: &str) {
 }
 
 #[tokio::test]
-async fn the_runbook_leads_back_from_each_loss() {
-    if !network::is_own(NETWORK) {
+async fn the_runbook_recovers_from_each_kind_of_loss() {
+    if !network::enter_namespace(NETWORK) {
         return;
     }
-    let mut fleet = fleet().await;
+    let mut fleet = start_fleet().await;
     let [web, wrong, mail] = ["web", "wrong", "mail"].map(origin::Echo::start);
     let app = |name: &str, port: &str, origin: &origin::Echo| spec::app(name, port, &[origin.address()], "");
-    fleet.apply(&app("web", "9000", &wrong)).await.exits(0);
-    fleet.apply(&app("web", "9000", &web)).await.exits(0);
-    fleet.apply(&app("mail", "9001", &mail)).await.exits(0);
-    let book = Runbook::open();
+    fleet.apply(&app("web", "9000", &wrong)).await.assert_exit(0);
+    fleet.apply(&app("web", "9000", &web)).await.assert_exit(0);
+    fleet.apply(&app("mail", "9001", &mail)).await.assert_exit(0);
+    let runbook = Runbook::open();
     fleet.file("web.toml", &app("web", "9000", &wrong));
-    book.follow("rollouts.md", "Deploy a change", &mut fleet).await;
-    serves(&fleet, 9000, "web").await;
-    book.follow("backup.md", "Make a backup", &mut fleet).await;
+    runbook.run_section("rollouts.md", "Deploy a change", &mut fleet).await;
+    wait_until_served(&fleet, 9000, "web").await;
+    runbook.run_section("backup.md", "Make a backup", &mut fleet).await;
 
     // Somebody has had a bad day.
-    fleet.apply(&app("web", "9000", &wrong)).await.exits(0);
-    fleet.cli(["app", "delete", "mail", "--yes"]).await.exits(0);
+    fleet.apply(&app("web", "9000", &wrong)).await.assert_exit(0);
+    fleet.cli(["app", "delete", "mail", "--yes"]).await.assert_exit(0);
     let load = Load::tcp(fleet.port(9000)).per_second(100).start();
-    book.follow("backup.md", "Restore apps from a backup", &mut fleet).await;
-    book.follow("operations.md", "Choose voters and the leader", &mut fleet).await;
-    fleet.settled().await;
+    runbook.run_section("backup.md", "Restore apps from a backup", &mut fleet).await;
+    runbook.run_section("operations.md", "Choose voters and the leader", &mut fleet).await;
+    fleet.wait_until_settled().await;
     load.stop().await.assert_clean();
-    serves(&fleet, 9000, "web").await;
-    serves(&fleet, 9001, "mail").await;
+    wait_until_served(&fleet, 9000, "web").await;
+    wait_until_served(&fleet, 9001, "mail").await;
 
     // Two machines burn. One of the disks is found again.
     fleet.node_mut(0).kill();
@@ -169,118 +169,118 @@ async fn the_runbook_leads_back_from_each_loss() {
         if status.leader == 0 { Ok(()) } else { Err(status.leader_name) }
     })
     .await;
-    book.follow("backup.md", "Recover from a permanent loss of quorum", &mut fleet).await;
+    runbook.run_section("backup.md", "Recover from a permanent loss of quorum", &mut fleet).await;
     load.stop().await.assert_clean();
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let lost = fs::read_dir(fleet.node(1).data_dir()).unwrap();
     let lost = lost.filter(|entry| entry.as_ref().unwrap().file_name() == "lost-1").count();
     assert_eq!(lost, 1, "the disk that was found again has joined as a new one");
-    serves(&fleet, 9000, "web").await;
-    fleet.apply(&app("web", "9000", &wrong)).await.exits(0);
-    serves(&fleet, 9000, "wrong").await;
+    wait_until_served(&fleet, 9000, "web").await;
+    fleet.apply(&app("web", "9000", &wrong)).await.assert_exit(0);
+    wait_until_served(&fleet, 9000, "wrong").await;
 
     for node in 0..3 {
         fleet.node_mut(node).kill();
         fleet.node_mut(node).wipe();
     }
-    book.follow("backup.md", "Restore after the loss of all nodes", &mut fleet).await;
-    fleet.settled().await;
-    serves(&fleet, 9000, "web").await;
-    serves(&fleet, 9001, "mail").await;
+    runbook.run_section("backup.md", "Restore after the loss of all nodes", &mut fleet).await;
+    fleet.wait_until_settled().await;
+    wait_until_served(&fleet, 9000, "web").await;
+    wait_until_served(&fleet, 9001, "mail").await;
     // With its versions: what was wrong before it was right can be gone back to.
-    fleet.cli(["app", "rollback", "web", "--to", "1"]).await.exits(0);
-    serves(&fleet, 9000, "wrong").await;
+    fleet.cli(["app", "rollback", "web", "--to", "1"]).await.assert_exit(0);
+    wait_until_served(&fleet, 9000, "wrong").await;
 }
 
 #[tokio::test]
-async fn of_two_of_five_one_founds_the_cluster_anew_and_the_other_follows_and_no_client_notices() {
+async fn with_two_of_five_nodes_left_one_recovers_the_cluster_and_the_other_rejoins_without_client_errors() {
     let mut fleet = TestFleet::start(PROGRAM, 5).await;
     let [old, new] = ["old", "new"].map(origin::Echo::start);
-    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.assert_exit(0);
     // The one that led has the most to let go of.
     let leader = fleet.leader().await;
-    let left = [leader, (leader + 1) % 5];
-    for node in (0..5).filter(|node| !left.contains(node)) {
+    let survivors = [leader, (leader + 1) % 5];
+    for node in (0..5).filter(|node| !survivors.contains(node)) {
         fleet.node_mut(node).kill();
     }
     let load = Load::tcp(fleet.port(9000)).per_second(50).start();
     eventually("the one that knows most may do it", SOON, async || {
-        let mut refusals = Vec::new();
-        for node in left {
-            let said = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
-            if said.code == Some(0) {
+        let mut errors = Vec::new();
+        for node in survivors {
+            let output = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
+            if output.code == Some(0) {
                 return Ok(());
             }
-            refusals.push(said.stderr);
+            errors.push(output.stderr);
         }
-        Err(refusals.concat())
+        Err(errors.concat())
     })
     .await;
-    fleet.settled().await;
-    fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.exits(0);
-    serves(&fleet, 9000, "new").await;
+    fleet.wait_until_settled().await;
+    fleet.apply(&spec::app("web", "9000", &[new.address()], "")).await.assert_exit(0);
+    wait_until_served(&fleet, 9000, "new").await;
     load.stop().await.assert_clean();
     // A majority that is there is nothing to recover.
-    fleet.cli_at(left[0], ["cluster", "recover", "--yes"]).await.exits(1).says("E0521");
+    fleet.cli_at(survivors[0], ["cluster", "recover", "--yes"]).await.assert_exit(1).assert_contains("E0521");
 }
 
 #[tokio::test]
-async fn a_folder_is_the_whole_truth_when_it_is_said_to_be() {
+async fn apply_with_prune_deletes_apps_that_are_not_in_the_directory() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Echo::start("echo");
     let app = |name: &str, port: &str| spec::app(name, port, &[echo.address()], "");
     for (name, port) in [("web", "9000"), ("mail", "9001"), ("old", "9002")] {
-        fleet.apply(&app(name, port)).await.exits(0);
+        fleet.apply(&app(name, port)).await.assert_exit(0);
     }
     // What there is, in each form, is what apply takes, and changes nothing.
     for format in ["toml", "yaml", "json"] {
-        let all = fleet.cli(["app", "get", "--all", "-o", format]).await.exits(0);
+        let all = fleet.cli(["app", "get", "--all", "-o", format]).await.assert_exit(0);
         let file = fleet.file(&format!("all.{format}"), &all.stdout);
         fleet
             .cli(["app", "apply", "-f", &file, "--dry-run"])
             .await
-            .exits(0)
-            .says("0 apps change, 3 unchanged");
+            .assert_exit(0)
+            .assert_contains("0 apps change, 3 unchanged");
     }
 
     let folder = fleet.directory().join("apps");
-    let apply = async |more: &[&str]| {
+    let apply = async |extra: &[&str]| {
         let arguments = ["app", "apply", "-f", folder.to_str().unwrap(), "--prune"];
-        fleet.cli(arguments.into_iter().chain(more.iter().copied())).await
+        fleet.cli(arguments.into_iter().chain(extra.iter().copied())).await
     };
     let names = async || {
-        let listed = fleet.cli(["app", "list", "-o", "json"]).await.exits(0).json();
+        let listed = fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json();
         let apps = listed["items"].as_array().unwrap().iter();
         let apps = apps.filter(|app| app["state"] != "deleting");
         apps.map(|app| app["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     fs::create_dir(&folder).unwrap();
-    apply(&["--yes"]).await.exits(2).says("there is no *.toml");
+    apply(&["--yes"]).await.assert_exit(2).assert_contains("there is no *.toml");
     fs::write(folder.join("web.toml"), app("web", "9000")).unwrap();
     fs::write(folder.join("mail.toml"), "[[app]\n").unwrap();
-    apply(&["--yes"]).await.exits(2);
+    apply(&["--yes"]).await.assert_exit(2);
     assert_eq!(names().await, ["mail", "old", "web"], "an empty folder, or a broken file, deletes nothing");
 
     fs::write(folder.join("mail.toml"), app("mail", "9001")).unwrap();
-    apply(&["--dry-run"]).await.exits(0).says("- old   deleted   version 1");
-    apply(&[]).await.exits(2).says("nobody can be asked");
+    apply(&["--dry-run"]).await.assert_exit(0).assert_contains("- old   deleted   version 1");
+    apply(&[]).await.assert_exit(2).assert_contains("nobody can be asked");
     assert_eq!(names().await, ["mail", "old", "web"]);
-    apply(&["--yes"]).await.exits(0);
+    apply(&["--yes"]).await.assert_exit(0);
     assert_eq!(names().await, ["mail", "web"]);
 }
 
 #[tokio::test]
-async fn a_backup_goes_through_pipes_and_a_bad_one_changes_nothing() {
+async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.assert_exit(0);
     let path = |name: &str| fleet.directory().join(name).to_str().unwrap().to_owned();
     let good = path("good");
-    fleet.cli(["cluster", "backup", &good]).await.exits(0).says("1 app");
+    fleet.cli(["cluster", "backup", &good]).await.assert_exit(0).assert_contains("1 app");
     let file = fs::read(&good).unwrap();
     let mut altered = file.clone();
     altered[file.len() / 2] ^= 1;
-    for (name, bytes, why) in [
+    for (name, bytes, reason) in [
         ("empty", &[][..], "is empty"),
         ("cut", &file[..file.len() - 1], "is cut off"),
         ("altered", &altered, "was altered or damaged"),
@@ -288,15 +288,20 @@ async fn a_backup_goes_through_pipes_and_a_bad_one_changes_nothing() {
         ("newer", &[b"flotback\x09", &file[9..]].concat(), "was written by a newer version"),
     ] {
         fs::write(path(name), bytes).unwrap();
-        for verb in [&["verify"][..], &["restore", "--yes"]] {
-            let said =
-                fleet.cli(["cluster"].into_iter().chain(verb.iter().copied()).chain([&*path(name)])).await;
-            let said = said.exits(2).says(why);
-            assert_eq!(said.stderr.matches("error").count(), 1, "{said}");
+        for subcommand in [&["verify"][..], &["restore", "--yes"]] {
+            let output = fleet
+                .cli(["cluster"].into_iter().chain(subcommand.iter().copied()).chain([&*path(name)]))
+                .await;
+            let output = output.assert_exit(2).assert_contains(reason);
+            assert_eq!(output.stderr.matches("error").count(), 1, "{output}");
         }
     }
-    fleet.cli(["cluster", "restore", &good, "--yes"]).await.exits(0).says("has all of it already");
-    fleet.cli(["cluster", "restore", &path("none"), "--yes"]).await.exits(2);
+    fleet
+        .cli(["cluster", "restore", &good, "--yes"])
+        .await
+        .assert_exit(0)
+        .assert_contains("has all of it already");
+    fleet.cli(["cluster", "restore", &path("none"), "--yes"]).await.assert_exit(2);
 
     let address = fleet.node(0).cluster_address().to_string();
     let pipe = format!("{PROGRAM} cluster backup - | {PROGRAM} cluster verify - -o json");
@@ -307,38 +312,41 @@ async fn a_backup_goes_through_pipes_and_a_bad_one_changes_nothing() {
 
 /// The whole fleet loses its power while it takes a new version.
 #[tokio::test]
-async fn a_power_cut_is_not_held_against_what_was_new_then() {
+async fn a_power_failure_does_not_roll_back_the_generation_being_activated() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let [old, new] = ["old", "new"].map(origin::Echo::start);
-    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "9000", &[old.address()], "")).await.assert_exit(0);
     let next = spec::app("web", "9000", &[new.address()], "")
         .replace("min_healthy = \"100ms\"", "min_healthy = \"3s\"")
         .replace("progress_deadline = \"20s\"", "progress_deadline = \"2m\"")
         .replace("healthy_deadline = \"10s\"", "healthy_deadline = \"1m\"");
     let file = fleet.file("next.toml", &next);
-    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
     let journal = |fleet: &TestFleet, node: usize| fleet.node(node).data_dir().join("trials");
     eventually("a node takes it", SOON, async || {
-        let trials =
+        let entries =
             (0..3).map(|node| fs::read_to_string(journal(&fleet, node)).unwrap()).collect::<String>();
-        if trials.contains("activating") { Ok(()) } else { Err(trials) }
+        if entries.contains("activating") { Ok(()) } else { Err(entries) }
     })
     .await;
     for node in 0..3 {
         fleet.node_mut(node).kill();
         // The kernel has started anew since.
-        let trials = fs::read_to_string(journal(&fleet, node)).unwrap();
-        let boot = trials.lines().find(|line| line.starts_with("boot ")).unwrap();
-        fs::write(journal(&fleet, node), trials.replace(boot, "boot before-the-power-went")).unwrap();
+        let entries = fs::read_to_string(journal(&fleet, node)).unwrap();
+        let boot = entries.lines().find(|line| line.starts_with("boot ")).unwrap();
+        fs::write(journal(&fleet, node), entries.replace(boot, "boot before-the-power-went")).unwrap();
     }
     for node in 0..3 {
         fleet.node_mut(node).start().await;
     }
     eventually("the rollout completes", SOON * 3, async || {
-        let said = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
-        assert!(!said.stdout.contains("rolled back") && !said.stdout.contains("rolling back"), "{said}");
-        if said.stdout.contains("\"completed\"") { Ok(()) } else { Err(said) }
+        let output = fleet.cli(["rollout", "status", "web", "-o", "json"]).await;
+        assert!(
+            !output.stdout.contains("rolled back") && !output.stdout.contains("rolling back"),
+            "{output}"
+        );
+        if output.stdout.contains("\"completed\"") { Ok(()) } else { Err(output) }
     })
     .await;
-    serves(&fleet, 9000, "new").await;
+    wait_until_served(&fleet, 9000, "new").await;
 }

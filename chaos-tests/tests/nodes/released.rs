@@ -4,17 +4,17 @@
 mod data;
 mod log;
 mod mixed;
-mod surface;
+mod public_interface;
 mod upgrade;
 mod wire;
 
 /// A file of `testdata/released`.
-fn file(name: &str) -> std::path::PathBuf {
+fn fixture_path(name: &str) -> std::path::PathBuf {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/released").join(name)
 }
 
-fn text(name: &str) -> String {
-    std::fs::read_to_string(file(name)).unwrap()
+fn read_fixture(name: &str) -> String {
+    std::fs::read_to_string(fixture_path(name)).unwrap()
 }
 
 fn from_hex(digits: &str) -> Vec<u8> {

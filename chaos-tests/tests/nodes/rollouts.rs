@@ -23,7 +23,7 @@ fn canary(target: SocketAddr) -> String {
 
 async fn start_canary(fleet: &TestFleet, target: SocketAddr) {
     let file = fleet.file("web.toml", &canary(target));
-    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
     wait_for_canary(fleet).await;
 }
 
@@ -35,7 +35,7 @@ async fn wait_for_canary(fleet: &TestFleet) {
     .await;
 }
 
-async fn serves(fleet: &TestFleet, nodes: &[usize], origin: &str) {
+async fn wait_until_served(fleet: &TestFleet, nodes: &[usize], origin: &str) {
     for &node in nodes {
         eventually(&format!("n{} serves {origin}", node + 1), SOON, async || {
             match whoami(fleet.node(node).port(8080)).await {
@@ -48,45 +48,45 @@ async fn serves(fleet: &TestFleet, nodes: &[usize], origin: &str) {
 }
 
 #[tokio::test]
-async fn nodes_come_and_go_during_a_canary_and_rollbacks_need_no_promotion() {
+async fn nodes_join_and_drain_during_a_canary_and_rollbacks_need_no_promotion() {
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
-    fleet.apply(&canary(blue.address())).await.exits(0);
+    fleet.apply(&canary(blue.address())).await.assert_exit(0);
     let backup = fleet.directory().join("fleet.backup").display().to_string();
-    fleet.cli(["cluster", "backup", &backup]).await.exits(0);
+    fleet.cli(["cluster", "backup", &backup]).await.assert_exit(0);
     start_canary(&fleet, green.address()).await;
 
     let joined = fleet.add(NodeSettings { zone: "z3".to_owned(), ..NodeSettings::default() }).await;
     fleet.join(joined, 0).await;
-    serves(&fleet, &[joined], "blue").await;
-    fleet.cli(["node", "drain", "n2", "--quiet-for", "100ms"]).await.exits(0);
+    wait_until_served(&fleet, &[joined], "blue").await;
+    fleet.cli(["node", "drain", "n2", "--quiet-for", "100ms"]).await.assert_exit(0);
     eventually("n2 has given the app back", SOON, async || {
         let described = fleet.cli(["app", "describe", "web", "-o", "json"]).await.json();
         let serves = |node: &Value| node["node"] == "n2" && node["desired"] == "serve";
         if described["nodes"].as_array().unwrap().iter().any(serves) { Err(described) } else { Ok(()) }
     })
     .await;
-    fleet.cli(["node", "undrain", "n2"]).await.exits(0);
-    serves(&fleet, &[1], "blue").await;
+    fleet.cli(["node", "undrain", "n2"]).await.assert_exit(0);
+    wait_until_served(&fleet, &[1], "blue").await;
 
     // From here on no session fails, also on the nodes that joined the rollout late.
     let load = Load::tcp(fleet.port(8080)).per_second(100).start();
     let promote = async || {
-        fleet.cli(["rollout", "promote", "web"]).await.exits(0);
-        fleet.cli(["rollout", "status", "web", "--watch"]).await.exits(0);
-        serves(&fleet, &[0, 1, 2], "green").await;
+        fleet.cli(["rollout", "promote", "web"]).await.assert_exit(0);
+        fleet.cli(["rollout", "status", "web", "--watch"]).await.assert_exit(0);
+        wait_until_served(&fleet, &[0, 1, 2], "green").await;
     };
     promote().await;
-    fleet.cli(["app", "rollback", "web"]).await.exits(0);
-    serves(&fleet, &[0, 1, 2], "blue").await;
+    fleet.cli(["app", "rollback", "web"]).await.assert_exit(0);
+    wait_until_served(&fleet, &[0, 1, 2], "blue").await;
 
     // The spec of version 2 is in its canary phase again when an operator rolls back to it.
     start_canary(&fleet, green.address()).await;
-    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.exits(0);
-    serves(&fleet, &[0, 1, 2], "green").await;
+    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.assert_exit(0);
+    wait_until_served(&fleet, &[0, 1, 2], "green").await;
 
-    fleet.cli(["cluster", "restore", &backup, "--yes"]).await.exits(0);
-    serves(&fleet, &[0, 1, 2], "blue").await;
+    fleet.cli(["cluster", "restore", &backup, "--yes"]).await.assert_exit(0);
+    wait_until_served(&fleet, &[0, 1, 2], "blue").await;
     load.stop().await.assert_clean();
 }
 
@@ -94,13 +94,13 @@ async fn nodes_come_and_go_during_a_canary_and_rollbacks_need_no_promotion() {
 async fn a_canary_waits_for_its_promotion_when_no_other_node_is_left() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));
-    fleet.apply(&canary(blue.address())).await.exits(0);
+    fleet.apply(&canary(blue.address())).await.assert_exit(0);
     let file = fleet.file("web.toml", &canary(green.address()).replace("[20, 100]", "[100]"));
-    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
     wait_for_canary(&fleet).await;
-    serves(&fleet, &[0], "green").await;
-    fleet.cli(["rollout", "abort", "web"]).await.exits(0);
-    serves(&fleet, &[0], "blue").await;
+    wait_until_served(&fleet, &[0], "green").await;
+    fleet.cli(["rollout", "abort", "web"]).await.assert_exit(0);
+    wait_until_served(&fleet, &[0], "blue").await;
 }
 
 #[tokio::test]
@@ -109,32 +109,33 @@ async fn after_a_failed_apply_every_view_shows_the_serving_version() {
     let blue = origin::Echo::start("blue");
     // Nothing listens on the second target.
     let (good, bad) = (blue.address().to_string(), "127.0.0.1:2");
-    fleet.apply(&spec::app("web", "8080", &[&good], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8080", &[&good], "")).await.assert_exit(0);
     let failing = spec::app("web", "8081", &[bad], "").replace("\"10s\"", "\"500ms\"");
-    fleet.apply(&failing).await.exits(1);
+    fleet.apply(&failing).await.assert_exit(1);
 
     let file = fleet.file("failing.toml", &failing);
     let folder = fleet.directory().join("apps");
     std::fs::create_dir(&folder).unwrap();
     std::fs::copy(&file, folder.join("web.toml")).unwrap();
     let (folder, change) = (folder.display().to_string(), format!("{good} → {bad}"));
-    for (command, shown) in [
+    for (command, expected) in [
         (&["app", "list"][..], "1 (2 failed)"),
         (&["app", "get", "web"], "--version 2"),
         (&["app", "describe", "web"], "1 (2 failed)"),
         (&["app", "plan", "-f", &file], &change),
         (&["sync", &folder, "--dry-run"], &change),
     ] {
-        let output = fleet.cli(command.iter().copied()).await.exits(0).says(shown);
-        let output = output.says("the last apply failed: version 2 of web was rolled back to version 1");
+        let output = fleet.cli(command.iter().copied()).await.assert_exit(0).assert_contains(expected);
+        let output =
+            output.assert_contains("the last apply failed: version 2 of web was rolled back to version 1");
         assert!(output.stdout.contains(&good), "{output}");
     }
-    let targets = fleet.cli(["target", "list", "web"]).await.exits(0).says(&good);
+    let targets = fleet.cli(["target", "list", "web"]).await.assert_exit(0).assert_contains(&good);
     assert!(!targets.stdout.contains(bad), "{targets}");
     // Only the serving version has this target, and it has no other.
-    let refused = fleet.cli(["target", "drain", "web", &good]).await.says("last");
+    let refused = fleet.cli(["target", "drain", "web", &good]).await.assert_contains("last");
     assert_ne!(refused.code, Some(0), "{refused}");
-    fleet.cli(["target", "weight", "web", &good, "7"]).await.exits(0);
+    fleet.cli(["target", "weight", "web", &good, "7"]).await.assert_exit(0);
     let described = fleet.cli(["app", "describe", "web", "-o", "json"]).await.json();
     assert_eq!(described["app"]["targetSettings"][0]["weight"], 7);
     assert_eq!(described["spec"]["targets"], json!([good]));
@@ -143,7 +144,7 @@ async fn after_a_failed_apply_every_view_shows_the_serving_version() {
     let versions = [&app["version"], &app["servingVersion"], &app["failedApply"]["version"]];
     assert_eq!(versions, [2, 1, 2]);
 
-    fleet.apply(&spec::app("web", "8080", &[&good], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8080", &[&good], "")).await.assert_exit(0);
     let listed = fleet.cli(["app", "list", "-o", "json"]).await.json();
     assert_eq!(listed["items"][0]["failedApply"], Value::Null);
 }

@@ -23,7 +23,7 @@ fn app(listen: &str, target: SocketAddr, autoscale: &str) -> String {
 }
 
 /// Where the app takes traffic, in the order of the nodes.
-async fn serving(fleet: &TestFleet) -> Result<Vec<usize>, String> {
+async fn serving_nodes(fleet: &TestFleet) -> Result<Vec<usize>, String> {
     let output = fleet.cli(["app", "ports", "web", "-o", "json"]).await;
     if output.code != Some(0) {
         return Err(output.to_string());
@@ -36,23 +36,23 @@ async fn serving(fleet: &TestFleet) -> Result<Vec<usize>, String> {
     Ok((0..fleet.nodes().len()).filter(served).collect())
 }
 
-async fn serves_on(fleet: &TestFleet, replicas: std::ops::RangeInclusive<usize>) -> Vec<usize> {
+async fn wait_for_replicas(fleet: &TestFleet, replicas: std::ops::RangeInclusive<usize>) -> Vec<usize> {
     eventually(&format!("it serves on {replicas:?} nodes"), SOON * 2, async || {
-        let nodes = serving(fleet).await?;
+        let nodes = serving_nodes(fleet).await?;
         if replicas.contains(&nodes.len()) { Ok(nodes) } else { Err(format!("{nodes:?}")) }
     })
     .await
 }
 
 /// Some leader has said this of its decisions.
-fn decided(fleet: &TestFleet, what: &str) -> bool {
-    let said = |node: &flotilla_chaos_tests::process::Node| {
+fn logged_decision(fleet: &TestFleet, what: &str) -> bool {
+    let has_logged = |node: &flotilla_chaos_tests::process::Node| {
         node.log().lines().any(|line| line.contains("replicas") && line.contains(what))
     };
-    fleet.nodes().iter().any(said)
+    fleet.nodes().iter().any(has_logged)
 }
 
-async fn metric_is(fleet: &TestFleet, line: &str) {
+async fn wait_for_metric(fleet: &TestFleet, line: &str) {
     eventually(&format!("the metrics have `{line}`"), SOON, async || {
         let (_, text) = get(fleet.node(0).admin_address(), "/metrics").await?;
         let name = line.split([' ', '{']).next().unwrap();
@@ -63,7 +63,7 @@ async fn metric_is(fleet: &TestFleet, line: &str) {
 }
 
 /// Sessions that stay open.
-async fn held(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+async fn open_sessions(address: SocketAddr, count: usize) -> Vec<TcpStream> {
     let mut sessions = Vec::new();
     for _ in 0..count {
         let mut session = TcpStream::connect(address).await.unwrap();
@@ -75,80 +75,80 @@ async fn held(address: SocketAddr, count: usize) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
-async fn an_app_grows_with_its_connections_asks_for_a_node_and_shrinks_when_they_are_gone() {
+async fn an_app_scales_up_with_connections_recommends_a_node_and_scales_down_when_they_close() {
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&app("9000", echo.address(), "target_connections = 10")).await.exits(0);
-    let first = serves_on(&fleet, 1..=1).await[0];
-    let sessions = held(fleet.node(first).port(9000), 25).await;
-    serves_on(&fleet, 2..=2).await;
+    fleet.apply(&app("9000", echo.address(), "target_connections = 10")).await.assert_exit(0);
+    let first = wait_for_replicas(&fleet, 1..=1).await[0];
+    let sessions = open_sessions(fleet.node(first).port(9000), 25).await;
+    wait_for_replicas(&fleet, 2..=2).await;
     for address in fleet.port(9000) {
         eventually("the second node answers, too", SOON, async || whoami(address).await.map(drop)).await;
     }
-    let short = "no node has room for 1 of 3 replicas: the fleet should grow";
+    let shortage = "no node has room for 1 of 3 replicas: the fleet should grow";
     eventually("it says that a node is missing", SOON, async || {
-        decided(&fleet, short).then_some(()).ok_or("")
+        logged_decision(&fleet, shortage).then_some(()).ok_or("")
     })
     .await;
-    metric_is(&fleet, "flotilla_fleet_nodes_recommended 1").await;
-    metric_is(&fleet, "flotilla_app_replicas_wanted{app=\"web\"} 3").await;
-    assert!(decided(&fleet, " connections, of which 10 are for one replica"));
+    wait_for_metric(&fleet, "flotilla_fleet_nodes_recommended 1").await;
+    wait_for_metric(&fleet, "flotilla_app_replicas_wanted{app=\"web\"} 3").await;
+    assert!(logged_decision(&fleet, " connections, of which 10 are for one replica"));
     eventually("both are events", SOON, async || {
         let output = fleet.cli(["rollout", "events", "web"]).await;
-        let told = |what: &str| output.stdout.contains(what);
-        if told(short) && told("scales from ") { Ok(()) } else { Err(output) }
+        let has_event = |what: &str| output.stdout.contains(what);
+        if has_event(shortage) && has_event("scales from ") { Ok(()) } else { Err(output) }
     })
     .await;
 
     let third = fleet.add(NodeSettings { zone: "z3".to_owned(), ..NodeSettings::default() }).await;
     fleet.join(third, 0).await;
-    serves_on(&fleet, 3..=3).await;
-    metric_is(&fleet, "flotilla_fleet_nodes_recommended 0").await;
-    assert!(decided(&fleet, "there is room for all replicas again"));
+    wait_for_replicas(&fleet, 3..=3).await;
+    wait_for_metric(&fleet, "flotilla_fleet_nodes_recommended 0").await;
+    assert!(logged_decision(&fleet, "there is room for all replicas again"));
 
     drop(sessions);
-    let last = serves_on(&fleet, 1..=1).await[0];
-    assert!(decided(&fleet, " to 1: "), "the reason is told");
-    metric_is(&fleet, "flotilla_app_replicas_wanted{app=\"web\"} 1").await;
+    let last = wait_for_replicas(&fleet, 1..=1).await[0];
+    assert!(logged_decision(&fleet, " to 1: "), "the reason is told");
+    wait_for_metric(&fleet, "flotilla_app_replicas_wanted{app=\"web\"} 1").await;
     assert_eq!(whoami(fleet.node(last).port(9000)).await.unwrap(), "echo");
 }
 
 #[tokio::test]
-async fn an_app_grows_with_its_requests_and_shrinks_after_them() {
+async fn an_app_scales_up_and_down_with_its_request_rate() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origin = origin::Http::start("origin");
     let rules = "target_requests_per_second = 20";
-    fleet.apply(&app("\"http:8080\"", origin.address(), rules)).await.exits(0);
-    let first = serves_on(&fleet, 1..=1).await[0];
+    fleet.apply(&app("\"http:8080\"", origin.address(), rules)).await.assert_exit(0);
+    let first = wait_for_replicas(&fleet, 1..=1).await[0];
     let load = Load::http_keep_alive([fleet.node(first).port(8080)], "/").per_second(100).start();
-    serves_on(&fleet, 3..=3).await;
-    assert!(decided(&fleet, " requests per second, of which 20 are for one replica"));
+    wait_for_replicas(&fleet, 3..=3).await;
+    assert!(logged_decision(&fleet, " requests per second, of which 20 are for one replica"));
     load.stop().await.assert_clean();
-    serves_on(&fleet, 1..=1).await;
-    assert!(decided(&fleet, " requests per second, of which 20 are for one replica at most"));
+    wait_for_replicas(&fleet, 1..=1).await;
+    assert!(logged_decision(&fleet, " requests per second, of which 20 are for one replica at most"));
 }
 
 #[tokio::test]
-async fn a_user_says_how_many_nodes_whatever_the_load() {
+async fn manual_scaling_overrides_autoscaling() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&app("9000", echo.address(), "target_connections = 10")).await.exits(0);
-    serves_on(&fleet, 1..=1).await;
-    fleet.cli(["app", "scale", "web", "2"]).await.exits(0);
-    serves_on(&fleet, 2..=2).await;
-    fleet.cli(["app", "scale", "web", "all"]).await.exits(0);
-    serves_on(&fleet, 3..=3).await;
-    let asked = tokio::time::Instant::now();
+    fleet.apply(&app("9000", echo.address(), "target_connections = 10")).await.assert_exit(0);
+    wait_for_replicas(&fleet, 1..=1).await;
+    fleet.cli(["app", "scale", "web", "2"]).await.assert_exit(0);
+    wait_for_replicas(&fleet, 2..=2).await;
+    fleet.cli(["app", "scale", "web", "all"]).await.assert_exit(0);
+    wait_for_replicas(&fleet, 3..=3).await;
+    let scaled_at = tokio::time::Instant::now();
     // Twice the cooldown: the rules would have it back by then.
-    while asked.elapsed() < Duration::from_secs(4) {
-        assert_eq!(serves_on(&fleet, 3..=3).await.len(), 3);
+    while scaled_at.elapsed() < Duration::from_secs(4) {
+        assert_eq!(wait_for_replicas(&fleet, 3..=3).await.len(), 3);
     }
-    fleet.cli(["app", "scale", "web", "--auto"]).await.exits(0);
-    serves_on(&fleet, 1..=1).await;
+    fleet.cli(["app", "scale", "web", "--auto"]).await.assert_exit(0);
+    wait_for_replicas(&fleet, 1..=1).await;
     // The ports of the others have not closed yet: they take the app again before they do.
-    fleet.cli(["app", "scale", "web", "9"]).await.exits(0).says("there are only 3 for it");
-    serves_on(&fleet, 3..=3).await;
-    fleet.cli(["app", "list"]).await.exits(0).says("scaled to 9");
+    fleet.cli(["app", "scale", "web", "9"]).await.assert_exit(0).assert_contains("there are only 3 for it");
+    wait_for_replicas(&fleet, 3..=3).await;
+    fleet.cli(["app", "list"]).await.assert_exit(0).assert_contains("scaled to 9");
     eventually("all nodes report that they serve it", SOON, async || {
         let output = fleet.cli(["app", "describe", "web", "-o", "json"]).await;
         if output.code != Some(0) {
@@ -162,14 +162,14 @@ async fn a_user_says_how_many_nodes_whatever_the_load() {
 }
 
 #[tokio::test]
-async fn an_app_grows_with_the_processor_time_of_its_nodes() {
+async fn an_app_scales_up_with_the_cpu_usage_of_its_nodes() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
     let origin = origin::Http::start("origin");
-    fleet.apply(&app("\"http:8080\"", origin.address(), "target_cpu_percent = 1")).await.exits(0);
+    fleet.apply(&app("\"http:8080\"", origin.address(), "target_cpu_percent = 1")).await.assert_exit(0);
     // Raft alone may be enough on a small machine.
-    let first = serves_on(&fleet, 1..=2).await[0];
+    let first = wait_for_replicas(&fleet, 1..=2).await[0];
     let load = Load::http([fleet.node(first).port(8080)], "/").start();
-    serves_on(&fleet, 2..=2).await;
-    assert!(decided(&fleet, " percent of a node's processors, of which 1 are for one replica"));
+    wait_for_replicas(&fleet, 2..=2).await;
+    assert!(logged_decision(&fleet, " percent of a node's processors, of which 1 are for one replica"));
     load.stop().await.assert_clean();
 }

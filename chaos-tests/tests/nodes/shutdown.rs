@@ -14,10 +14,10 @@ use nix::sys::signal::Signal;
 use crate::PROGRAM;
 
 #[tokio::test]
-async fn sigterm_and_sigint_end_a_node_after_the_requests_under_way() {
+async fn sigterm_and_sigint_stop_a_node_after_in_flight_requests_finish() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let origin = origin::Http::start("slow");
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.assert_exit(0);
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let node = fleet.node_mut(0);
         let before = origin.requests();
@@ -29,20 +29,20 @@ async fn sigterm_and_sigint_end_a_node_after_the_requests_under_way() {
             })
             .await;
             node.signal(signal);
-            let (status, why) = eventually("the node is no longer ready", SOON, async || {
+            let (status, readiness) = eventually("the node is no longer ready", SOON, async || {
                 let (status, body) = get(admin, "/readyz").await?;
                 if status == 200 { Err(body) } else { Ok((status, body)) }
             })
             .await;
-            assert_eq!(status, 503, "{why}");
-            node.ended().await
+            assert_eq!(status, 503, "{readiness}");
+            node.wait_for_exit().await
         };
-        let (answer, status) = tokio::join!(request, stop);
-        assert_eq!(answer.map(|(status, _)| status.as_u16()), Ok(200), "{signal}");
+        let (response, status) = tokio::join!(request, stop);
+        assert_eq!(response.map(|(status, _)| status.as_u16()), Ok(200), "{signal}");
         assert!(status.success(), "{signal}: {status}");
         node.start().await;
-        fleet.settled().await;
-        serves_again(address).await;
+        fleet.wait_until_settled().await;
+        wait_until_serving(address).await;
     }
 }
 
@@ -52,13 +52,13 @@ async fn a_node_with_probes_stops_without_an_error() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = origin::Http::start("web");
     let app = spec::app("web", "\"http:8080\"", &[origin.address()], "probe = [{ name = \"home\" }]");
-    fleet.apply(&app).await.exits(0);
+    fleet.apply(&app).await.assert_exit(0);
     assert!(fleet.node_mut(0).stop().await.success());
     let log = fleet.node(0).log();
     assert!(!log.contains("ERROR"), "{log}");
 }
 
-async fn serves_again(address: std::net::SocketAddr) {
+async fn wait_until_serving(address: std::net::SocketAddr) {
     eventually("the node serves again", SOON, async || match get(address, "/").await? {
         (status, _) if status == 200 => Ok(()),
         (status, body) => Err(format!("{status}: {body}")),
@@ -67,23 +67,23 @@ async fn serves_again(address: std::net::SocketAddr) {
 }
 
 #[tokio::test]
-async fn a_session_that_does_not_end_is_cut_at_the_deadline() {
+async fn a_session_that_stays_open_is_aborted_at_the_drain_deadline() {
     use tokio::{io::AsyncReadExt as _, io::AsyncWriteExt as _, net::TcpStream, time::Instant};
     let mut fleet = TestFleet::empty(PROGRAM);
     let settings = NodeSettings { drain: "2s".to_owned(), ..Default::default() };
     fleet.add(settings).await;
     fleet.init(0).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.assert_exit(0);
     let mut session = TcpStream::connect(fleet.node(0).port(9000)).await.unwrap();
     session.write_all(b"hold\n").await.unwrap();
     session.read_exact(&mut [0; 5]).await.unwrap();
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let status = fleet.node_mut(0).stop().await;
     assert!(status.success(), "{status}");
-    let took = begun.elapsed();
+    let took = started.elapsed();
     assert!(took >= Duration::from_secs(2) && took < Duration::from_secs(8), "{took:?}");
     // Cut, not finished: whether that is an end or a reset depends on what is still in the buffers.
     assert!(matches!(session.read(&mut [0; 1]).await, Ok(0) | Err(_)));
@@ -91,7 +91,7 @@ async fn a_session_that_does_not_end_is_cut_at_the_deadline() {
 
 /// What is opened after the ports were closed would be waited for until the deadline.
 #[tokio::test]
-async fn a_node_without_sessions_ends_long_before_its_deadline_while_apps_change() {
+async fn a_node_without_sessions_exits_long_before_its_deadline_while_apps_change() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {
         let zone = format!("z{number}");
@@ -100,7 +100,7 @@ async fn a_node_without_sessions_ends_long_before_its_deadline_while_apps_change
     fleet.init(0).await;
     fleet.join(1, 0).await;
     fleet.join(2, 0).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let echo = origin::Echo::start("echo");
     let change = async |round: usize| {
         let apps: String = (0..10)
@@ -111,10 +111,10 @@ async fn a_node_without_sessions_ends_long_before_its_deadline_while_apps_change
         let file = fleet.file("apps.toml", &apps);
         fleet.cli_at(0, ["app", "apply", "-f", &file, "--no-wait"]).await
     };
-    change(0).await.exits(0);
+    change(0).await.assert_exit(0);
     fleet.node(2).signal(Signal::SIGTERM);
     for round in 1..8 {
-        change(round).await.exits(0);
+        change(round).await.assert_exit(0);
     }
-    assert!(fleet.node_mut(2).ended().await.success());
+    assert!(fleet.node_mut(2).wait_for_exit().await.success());
 }

@@ -25,12 +25,12 @@ fn app(name: &str, port: u16, text: &str) -> String {
 }
 
 /// Waits until the app at `port` of every node says this.
-async fn says(fleet: &TestFleet, port: u16, text: &str) {
+async fn wait_for_body(fleet: &TestFleet, port: u16, text: &str) {
     eventually(&format!("port {port} says {text:?}"), SOON, async || {
         for address in fleet.port(port) {
-            let said = get(address, "/").await?.1;
-            if said != text {
-                return Err(format!("{said:?} at {address}"));
+            let body = get(address, "/").await?.1;
+            if body != text {
+                return Err(format!("{body:?} at {address}"));
             }
         }
         Ok(())
@@ -39,27 +39,27 @@ async fn says(fleet: &TestFleet, port: u16, text: &str) {
 }
 
 /// Waits until the fleet has let go of an app, whose last sessions may still have their time.
-async fn is_deleted(fleet: &TestFleet, app: &str) {
+async fn wait_until_deleted(fleet: &TestFleet, app: &str) {
     eventually(&format!("{app} is deleted"), SOON, async || {
-        let list = fleet.cli(["app", "list", "-o", "json"]).await.exits(0).json();
-        let is_there = |item: &serde_json::Value| item["name"] == app && item["state"] != "deleting";
-        if list["items"].as_array().unwrap().iter().any(is_there) { Err(list.to_string()) } else { Ok(()) }
+        let list = fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json();
+        let is_present = |item: &serde_json::Value| item["name"] == app && item["state"] != "deleting";
+        if list["items"].as_array().unwrap().iter().any(is_present) { Err(list.to_string()) } else { Ok(()) }
     })
     .await;
 }
 
-async fn events_say(fleet: &TestFleet, text: &str) {
+async fn wait_for_event(fleet: &TestFleet, text: &str) {
     eventually(&format!("an event says {text}"), SOON, async || {
-        let events = fleet.cli(["events"]).await.exits(0).stdout;
+        let events = fleet.cli(["events"]).await.assert_exit(0).stdout;
         if events.contains(text) { Ok(()) } else { Err(events) }
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_fleet_follows_a_folder_and_loses_only_what_came_from_it() {
+async fn sync_watches_a_directory_and_prunes_only_its_own_apps() {
     let fleet = TestFleet::start(PROGRAM, 2).await;
-    fleet.apply(&app("own", 9010, "by hand")).await.exits(0);
+    fleet.apply(&app("own", 9010, "by hand")).await.assert_exit(0);
     // As the kubelet mounts a ConfigMap: the files are links, and one link changes all of them.
     let mount = fleet.directory().join("mount");
     let version = |number: u32, files: &[(&str, String)]| {
@@ -83,63 +83,67 @@ async fn a_fleet_follows_a_folder_and_loses_only_what_came_from_it() {
     let folder = mount.to_str().unwrap();
     // Two of them, on two machines for example, agree.
     let sync = ["sync", folder, "--name", "shop", "--prune"];
-    let nodes = [0, 1].map(|node| fleet.cli_of(Path::new(PROGRAM), &[node]));
-    let _running = nodes.each_ref().map(|cli| cli.follow(&sync));
-    says(&fleet, 9011, "one").await;
-    says(&fleet, 9012, "mail").await;
+    let nodes = [0, 1].map(|node| fleet.cli_with_program(Path::new(PROGRAM), &[node]));
+    let _running = nodes.each_ref().map(|cli| cli.spawn(&sync));
+    wait_for_body(&fleet, 9011, "one").await;
+    wait_for_body(&fleet, 9012, "mail").await;
     version(2, &[web("two"), mail.clone()]);
-    says(&fleet, 9011, "two").await;
+    wait_for_body(&fleet, 9011, "two").await;
 
     version(3, &[("web.toml", "[[app]]\nname = \"web\"\nlisten = [\"http:x\"]\n".to_owned()), mail]);
-    events_say(&fleet, "sync from shop: nothing is changed").await;
-    says(&fleet, 9011, "two").await;
+    wait_for_event(&fleet, "sync from shop: nothing is changed").await;
+    wait_for_body(&fleet, 9011, "two").await;
     version(4, &[web("four")]);
-    events_say(&fleet, "sync from shop: all is in order again").await;
-    says(&fleet, 9011, "four").await;
-    is_deleted(&fleet, "mail").await;
+    wait_for_event(&fleet, "sync from shop: all is in order again").await;
+    wait_for_body(&fleet, 9011, "four").await;
+    wait_until_deleted(&fleet, "mail").await;
 
     fs::rename(&mount, fleet.directory().join("elsewhere")).unwrap();
-    events_say(&fleet, "No such file").await;
-    says(&fleet, 9011, "four").await;
-    says(&fleet, 9010, "by hand").await;
+    wait_for_event(&fleet, "No such file").await;
+    wait_for_body(&fleet, 9011, "four").await;
+    wait_for_body(&fleet, 9010, "by hand").await;
 }
 
 #[tokio::test]
-async fn a_folder_is_brought_once_or_only_looked_at() {
+async fn sync_can_run_once_or_as_a_dry_run() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let folder = fleet.directory().join("apps");
     fs::create_dir(&folder).unwrap();
     let at = folder.to_str().unwrap();
-    fleet.cli(["sync", at, "--once"]).await.exits(2).says("there is no *.toml");
+    fleet.cli(["sync", at, "--once"]).await.assert_exit(2).assert_contains("there is no *.toml");
     for (name, port) in [("web", 9011), ("mail", 9012)] {
         fs::write(folder.join(format!("{name}.toml")), app(name, port, name)).unwrap();
     }
-    fleet.cli(["sync", at, "--dry-run"]).await.exits(0).says("2 apps change");
-    fleet.cli(["app", "list", "-o", "json"]).await.exits(0).says("\"items\": []");
-    fleet.cli(["sync", at, "--once", "--name", "shop"]).await.exits(0);
-    says(&fleet, 9011, "web").await;
-    fleet.cli(["sync", at, "--once", "--name", "office"]).await.exits(5).says("comes from the sync `shop`");
+    fleet.cli(["sync", at, "--dry-run"]).await.assert_exit(0).assert_contains("2 apps change");
+    fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).assert_contains("\"items\": []");
+    fleet.cli(["sync", at, "--once", "--name", "shop"]).await.assert_exit(0);
+    wait_for_body(&fleet, 9011, "web").await;
+    fleet
+        .cli(["sync", at, "--once", "--name", "office"])
+        .await
+        .assert_exit(5)
+        .assert_contains("comes from the sync `shop`");
     fs::remove_file(folder.join("web.toml")).unwrap();
     let prune = ["sync", at, "--once", "--name", "shop", "--prune"];
-    fleet.cli([&prune[..], &["--dry-run"]].concat()).await.exits(0).says("1 app deleted");
-    fleet.cli(prune).await.exits(0).says("web is being deleted");
-    is_deleted(&fleet, "web").await;
+    fleet.cli([&prune[..], &["--dry-run"]].concat()).await.assert_exit(0).assert_contains("1 app deleted");
+    fleet.cli(prune).await.assert_exit(0).assert_contains("web is being deleted");
+    wait_until_deleted(&fleet, "web").await;
     // Another folder in the place of the right one.
     fs::rename(folder.join("mail.toml"), fleet.directory().join("mail.toml")).unwrap();
     fs::write(folder.join("new.toml"), app("new", 9013, "new")).unwrap();
-    fleet.cli(prune).await.exits(1).says("not deleted: mail");
-    says(&fleet, 9012, "mail").await;
+    fleet.cli(prune).await.assert_exit(1).assert_contains("not deleted: mail");
+    wait_for_body(&fleet, 9012, "mail").await;
 }
 
 /// Podman with a place of its own, and its service. Both end with the test.
 struct Podman {
-    place: PathBuf,
+    directory: PathBuf,
     service: Child,
 }
 
 impl Podman {
-    fn command(place: &Path) -> Command {
-        let at = |name: &str| format!("--{name}={}", place.join(name).display());
+    fn command(directory: &Path) -> Command {
+        let at = |name: &str| format!("--{name}={}", directory.join(name).display());
         let mut command = Command::new("podman");
         let runtime =
             ["--storage-driver=vfs", "--runtime=runc", "--cgroup-manager=cgroupfs", "--events-backend=file"];
@@ -147,22 +151,22 @@ impl Podman {
         command
     }
 
-    fn start(place: &Path) -> Self {
-        let address = format!("unix://{}", place.join("api.sock").display());
-        let mut service = Self::command(place);
+    fn start(directory: &Path) -> Self {
+        let address = format!("unix://{}", directory.join("api.sock").display());
+        let mut service = Self::command(directory);
         service.args(["system", "service", "--time=0", &address]).stdout(Stdio::null()).stderr(Stdio::null());
-        Self { place: place.to_owned(), service: service.spawn().unwrap() }
+        Self { directory: directory.to_owned(), service: service.spawn().unwrap() }
     }
 
     #[track_caller]
-    fn does(&self, arguments: &[&str]) {
-        let done = Self::command(&self.place).args(arguments).output().unwrap();
-        assert!(done.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&done.stderr));
+    fn execute(&self, arguments: &[&str]) {
+        let output = Self::command(&self.directory).args(arguments).output().unwrap();
+        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     /// Runs a container that passes connections on to `target`. It shares the programs and the network of this machine.
-    fn run(&self, name: &str, port: u16, target: std::net::SocketAddr, more: &[&str]) {
-        let root = self.place.join(name);
+    fn run(&self, name: &str, port: u16, target: std::net::SocketAddr, extra: &[&str]) {
+        let root = self.directory.join(name);
         ["proc", "dev", "sys", "tmp", "etc", "usr", "run"]
             .iter()
             .for_each(|folder| fs::create_dir_all(root.join(folder)).unwrap());
@@ -184,57 +188,57 @@ impl Podman {
         let listen = format!("TCP-LISTEN:{port},fork,reuseaddr,bind=127.0.0.1");
         let (root, target) = (root.display().to_string(), format!("TCP:{target}"));
         let program = ["--rootfs", &root, "socat", &listen, &target];
-        self.does(&[&run[..], &limits, more, &program].concat());
+        self.execute(&[&run[..], &limits, extra, &program].concat());
     }
 }
 
 impl Drop for Podman {
     fn drop(&mut self) {
         // They are gone already if all went well.
-        let _gone = Self::command(&self.place).args(["rm", "--all", "--force", "--time=0"]).output();
+        let _gone = Self::command(&self.directory).args(["rm", "--all", "--force", "--time=0"]).output();
         let _ended = self.service.kill().and_then(|()| self.service.wait());
     }
 }
 
 #[tokio::test]
-async fn containers_are_targets_while_their_engine_says_that_they_are_well() {
+async fn containers_are_targets_while_their_engine_reports_them_healthy() {
     let needed = ["podman", "runc", "socat"].map(peers::program);
     if needed.iter().any(Option::is_none) || !peers::is_root() {
         return;
     }
-    let place = tempfile::tempdir().unwrap();
-    let podman = Podman::start(place.path());
+    let directory = tempfile::tempdir().unwrap();
+    let podman = Podman::start(directory.path());
     let origins = ["one", "two"].map(origin::Http::start);
     let free = |_| std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let ports = [0, 1].map(free);
     podman.run("one", ports[0], origins[0].address(), &[]);
-    let socket = format!("unix://{}", place.path().join("api.sock").display());
-    let web = place.path().join("web.toml");
+    let socket = format!("unix://{}", directory.path().join("api.sock").display());
+    let web = directory.path().join("web.toml");
     let listen = free(2);
     fs::write(&web, format!("[[app]]\nname = \"web\"\nlisten = [\"http:127.0.0.1:{listen}\"]\ntargets = [\"docker:app=web\"]\n"))
         .unwrap();
     let mut proxy = Command::new(PROGRAM);
     proxy.args(["proxy", "-f", web.to_str().unwrap()]).env("DOCKER_HOST", socket);
     let mut proxy = proxy.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
-    let answer = async |wanted: &[&str]| {
-        eventually(&format!("{wanted:?} answer"), SOON, async || {
-            let mut seen = std::collections::BTreeSet::new();
+    let wait_for_origins = async |expected: &[&str]| {
+        eventually(&format!("{expected:?} answer"), SOON, async || {
+            let mut responders = std::collections::BTreeSet::new();
             for _ in 0..12 {
-                seen.insert(get(([127, 0, 0, 1], listen).into(), "/").await?.1.trim().to_owned());
+                responders.insert(get(([127, 0, 0, 1], listen).into(), "/").await?.1.trim().to_owned());
             }
-            let is_it = seen.iter().eq(wanted.iter());
-            if is_it { Ok(()) } else { Err(format!("{seen:?}")) }
+            let is_expected = responders.iter().eq(expected.iter());
+            if is_expected { Ok(()) } else { Err(format!("{responders:?}")) }
         })
         .await;
     };
-    answer(&["one"]).await;
+    wait_for_origins(&["one"]).await;
     let check = ["--health-cmd=test -f /tmp/well", "--health-interval=disable"];
     podman.run("two", ports[1], origins[1].address(), &check);
-    answer(&["one"]).await;
-    fs::write(place.path().join("two/tmp/well"), "").unwrap();
-    podman.does(&["healthcheck", "run", "two"]);
-    answer(&["one", "two"]).await;
-    podman.does(&["stop", "--time=0", "one"]);
-    answer(&["two"]).await;
+    wait_for_origins(&["one"]).await;
+    fs::write(directory.path().join("two/tmp/well"), "").unwrap();
+    podman.execute(&["healthcheck", "run", "two"]);
+    wait_for_origins(&["one", "two"]).await;
+    podman.execute(&["stop", "--time=0", "one"]);
+    wait_for_origins(&["two"]).await;
     proxy.kill().and_then(|()| proxy.wait()).unwrap();
 }

@@ -10,12 +10,12 @@ use std::{
 };
 
 use flotilla_chaos_tests::{
-    client::{get, get_of},
+    client::{get, get_with_host},
     network, origin,
     poll::eventually,
     process::{NodeSettings, Output, SOON, TestFleet},
     spec,
-    wasm::idle_filter,
+    wasm::noop_filter,
 };
 use flotilla_raft_store::LastKnownGoodFile;
 use rcgen::{CertificateParams, KeyPair};
@@ -24,7 +24,7 @@ use tokio::{net::UdpSocket, process::Command, task::JoinSet, time::timeout};
 
 use crate::{
     PROGRAM,
-    https::{authority::Authority, http3, orders},
+    https::{acme_server::AcmeServer, http3, orders},
 };
 
 /// The node that is restarted. The others have ordinary disks.
@@ -56,7 +56,7 @@ impl Deployment {
         fleet.init(0).await;
         fleet.join(1, 0).await;
         fleet.join(2, 0).await;
-        fleet.settled().await;
+        fleet.wait_until_settled().await;
 
         let (origin, udp) = (origin::Http::start("origin"), UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let (target, udp_target) = ([origin.address()], [udp.local_addr().unwrap()]);
@@ -69,11 +69,11 @@ impl Deployment {
         });
         let (imported, secret) = (self_signed("imported.test"), self_signed("secret.test"));
         let (cert, key) = (fleet.file("imported.pem", &imported.0), fleet.file("imported.key", &imported.1));
-        fleet.cli(["cert", "import", "imported.test", "--cert", &cert, "--key", &key]).await.exits(0);
-        put(&fleet, "site", &format!("{}{}", secret.0, secret.1)).await.exits(0);
-        put(&fleet, "users", &users("ann")).await.exits(0);
-        fs::write(fleet.directory().join("idle.wasm"), idle_filter(b"start")).unwrap();
-        let app = |name, listen, more: &str| spec::app(name, listen, &target, more);
+        fleet.cli(["cert", "import", "imported.test", "--cert", &cert, "--key", &key]).await.assert_exit(0);
+        put_secret(&fleet, "site", &format!("{}{}", secret.0, secret.1)).await.assert_exit(0);
+        put_secret(&fleet, "users", &users("ann")).await.assert_exit(0);
+        fs::write(fleet.directory().join("idle.wasm"), noop_filter(b"start")).unwrap();
+        let app = |name, listen, extra: &str| spec::app(name, listen, &target, extra);
         let apps = [
             app("imported", "\"https:9443\"", "hosts = [\"imported.test\"]\ntls = {}"),
             app(
@@ -98,15 +98,15 @@ impl Deployment {
             ),
             spec::app("udp", "\"udp:9053\"", &udp_target, "check = \"none\""),
         ];
-        fleet.apply(&apps.concat()).await.exits(0);
+        fleet.apply(&apps.concat()).await.assert_exit(0);
 
         // One app is the target of another, and requires the client certificate that the internal CA issues to it.
-        let internal_ca = fleet.cli(["cert", "ca"]).await.exits(0).stdout;
-        put(&fleet, "ca", &internal_ca).await.exits(0);
+        let internal_ca = fleet.cli(["cert", "ca"]).await.assert_exit(0).stdout;
+        put_secret(&fleet, "ca", &internal_ca).await.assert_exit(0);
         let strict = "hosts = [\"strict.internal\"]\ntls = { internal = true, client_ca = \"secret:ca\" }";
         let caller = "check = \"none\"\nupstream = { tls = { ca = \"secret:ca\", server_name = \"strict.internal\", internal = true } }";
         let caller = spec::app("caller", "\"http:9080\"", &[fleet.node(NODE).port(9446)], caller);
-        fleet.apply(&(app("strict", "\"https:9446\"", strict) + &caller)).await.exits(0);
+        fleet.apply(&(app("strict", "\"https:9446\"", strict) + &caller)).await.assert_exit(0);
 
         let roots = fleet.file("roots.pem", &[internal_ca, imported.0, secret.0].concat());
         let sites = vec![("imported.test", 9443), ("shop.internal", 9444), ("secret.test", 9445)];
@@ -116,12 +116,15 @@ impl Deployment {
 
     /// Adds an app with a certificate from ACME, if the test CA is installed.
     async fn add_acme(&mut self) {
-        let Some(authority) = Authority::start(&self.fleet, 0).await else { return };
-        authority.is_believed(&self.fleet).await;
+        let Some(authority) = AcmeServer::start(&self.fleet, 0).await else { return };
+        authority.install_ca(&self.fleet).await;
         let app =
             orders::app("acme", "\"https:9447\"", "\"acme.example\"", &self.origin.address().to_string());
-        self.fleet.apply(&(authority.settings("") + &app)).await.exits(0);
-        put(&self.fleet, "pebble", "no CA").await.exits(2).says("`[acme]` cannot use");
+        self.fleet.apply(&(authority.settings("") + &app)).await.assert_exit(0);
+        put_secret(&self.fleet, "pebble", "no CA")
+            .await
+            .assert_exit(2)
+            .assert_contains("`[acme]` cannot use");
         let roots =
             [&self.roots.clone().into(), &authority.root()].map(|path: &PathBuf| fs::read(path).unwrap());
         fs::write(&self.roots, roots.concat()).unwrap();
@@ -150,9 +153,9 @@ impl Deployment {
     }
 
     /// Waits until the last known good state on the node's disk has every app.
-    async fn until_remembered(&self) {
+    async fn wait_until_persisted(&self) {
         let node = self.fleet.node(NODE);
-        let apps = self.fleet.cli(["app", "list", "-o", "json"]).await.exits(0).json()["items"]
+        let apps = self.fleet.cli(["app", "list", "-o", "json"]).await.assert_exit(0).json()["items"]
             .as_array()
             .unwrap()
             .len();
@@ -173,7 +176,7 @@ impl Deployment {
             if id == old_id { Err("it has its old id".to_owned()) } else { Ok(()) }
         })
         .await;
-        self.fleet.settled().await;
+        self.fleet.wait_until_settled().await;
         self.assert_serves("after a rejoin").await;
     }
 
@@ -204,12 +207,12 @@ fn users(name: &str) -> String {
     format!("{name}:{}\n", bcrypt::hash("password", 4).unwrap())
 }
 
-async fn put(fleet: &TestFleet, name: &str, content: &str) -> Output {
+async fn put_secret(fleet: &TestFleet, name: &str, content: &str) -> Output {
     fleet.cli(["secret", "put", name, "-f", &fleet.file("secret", content)]).await
 }
 
 async fn chosen_port(fleet: &TestFleet) -> Option<u16> {
-    let ports = fleet.cli_at(0, ["app", "ports", "filter", "-o", "json"]).await.exits(0).json();
+    let ports = fleet.cli_at(0, ["app", "ports", "filter", "-o", "json"]).await.assert_exit(0).json();
     let port = ports["items"].as_array()?.iter().find(|port| port["node"] == fleet.node(NODE).name())?;
     u16::try_from(port["port"].as_u64()?).ok()
 }
@@ -229,9 +232,9 @@ async fn udp_echo(address: SocketAddr) -> std::io::Result<()> {
     let socket = UdpSocket::bind("127.0.0.1:0").await?;
     socket.connect(address).await?;
     socket.send(b"ping").await?;
-    let mut answer = [0; 4];
-    timeout(Duration::from_secs(1), socket.recv(&mut answer)).await??;
-    assert_eq!(&answer, b"ping");
+    let mut reply = [0; 4];
+    timeout(Duration::from_secs(1), socket.recv(&mut reply)).await??;
+    assert_eq!(&reply, b"ping");
     Ok(())
 }
 
@@ -247,9 +250,9 @@ async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_fil
     let mut deployment = Deployment::start(NodeSettings::default(), NodeSettings::default()).await;
     deployment.add_acme().await;
     deployment.assert_serves("at first").await;
-    deployment.upgrade().await.exits(0);
+    deployment.upgrade().await.assert_exit(0);
     deployment.assert_serves("after an upgrade").await;
-    deployment.until_remembered().await;
+    deployment.wait_until_persisted().await;
 
     deployment.fleet.node_mut(0).kill();
     deployment.fleet.node_mut(1).kill();
@@ -262,7 +265,7 @@ async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_fil
     fs::write(data_dir.join("log/db"), "damaged").unwrap();
     fs::write(data_dir.join("trust/certificates.json"), "damaged").unwrap();
     deployment.start_and_assert_serves("with a damaged store and node certificate").await;
-    deployment.upgrade().await.exits(0);
+    deployment.upgrade().await.assert_exit(0);
     deployment.assert_serves("after an upgrade without a store").await;
 
     deployment.fleet.node_mut(0).start().await;
@@ -273,36 +276,45 @@ async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_fil
 
 #[tokio::test]
 async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_disk() {
-    if !network::is_own(MOUNT) {
+    if !network::enter_namespace(MOUNT) {
         return;
     }
     let on_disk = NodeSettings { data_dir: Some(Path::new(DISK).join("data")), ..NodeSettings::default() };
     let mut deployment = Deployment::start(NodeSettings::default(), on_disk).await;
-    deployment.until_remembered().await;
+    deployment.wait_until_persisted().await;
 
     deployment.stop().await;
     assert!(!sh(&format!("cat /dev/zero >{DISK}/junk")).await, "it ends when the disk is full");
     deployment.start_and_assert_serves("on a full disk").await;
-    deployment.upgrade().await.exits(0);
+    deployment.upgrade().await.assert_exit(0);
     deployment.assert_serves("after an upgrade on a full disk").await;
 
     deployment.stop().await;
     assert!(sh(&format!("rm {DISK}/junk && mount -o remount,ro {DISK}")).await);
     deployment.start_and_assert_serves("on a read-only disk").await;
-    deployment.fleet.cli_at(NODE, ["cert", "ca"]).await.exits(0).says("BEGIN CERTIFICATE");
+    deployment.fleet.cli_at(NODE, ["cert", "ca"]).await.assert_exit(0).assert_contains("BEGIN CERTIFICATE");
     // The old process resumes although it cannot open its store either.
     let script = format!("#!/bin/sh\nFLOTILLA_FAILS_TO_TAKE_OVER=1 exec {PROGRAM} \"$@\"\n");
     let failing = deployment.fleet.file("failing", &script);
     assert!(sh(&format!("chmod +x {failing}")).await);
     let arguments = ["node", "upgrade", "--data-dir", &format!("{DISK}/data"), "--binary", &failing];
-    deployment.fleet.cli_at(NODE, arguments).await.exits(1).says("the node goes on as it was");
+    deployment
+        .fleet
+        .cli_at(NODE, arguments)
+        .await
+        .assert_exit(1)
+        .assert_contains("the node goes on as it was");
     deployment.assert_serves("after a failed upgrade on a read-only disk").await;
-    deployment.upgrade().await.exits(0);
+    deployment.upgrade().await.assert_exit(0);
     deployment.assert_serves("after an upgrade on a read-only disk").await;
 
     assert!(sh(&format!("mount -o remount,rw {DISK}")).await);
-    deployment.fleet.apply(&spec::app("later", "9000", &[deployment.origin.address()], "")).await.exits(0);
-    deployment.until_remembered().await;
+    deployment
+        .fleet
+        .apply(&spec::app("later", "9000", &[deployment.origin.address()], ""))
+        .await
+        .assert_exit(0);
+    deployment.wait_until_persisted().await;
 
     // The node is killed right after it has decided to rejoin, and its disk fails.
     let status = deployment.fleet.node(0).status().await.unwrap();
@@ -314,7 +326,7 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
     fs::write(format!("{DISK}/data/rejoin.json"), rejoin.to_string()).unwrap();
     assert!(sh(&format!("mount -o remount,ro {DISK}")).await);
     deployment.start_and_assert_serves("in the middle of a rejoin on a read-only disk").await;
-    deployment.upgrade().await.exits(0);
+    deployment.upgrade().await.assert_exit(0);
     deployment.assert_serves("after an upgrade in the middle of a rejoin").await;
     assert!(sh(&format!("mount -o remount,rw {DISK}")).await);
     deployment.assert_serves_until_rejoined(before).await;
@@ -336,17 +348,21 @@ async fn every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
     point_to(&released);
     let old = |program: &Path| NodeSettings { program: Some(program.to_owned()), ..NodeSettings::default() };
     let mut deployment = Deployment::start(old(&released), old(&link)).await;
-    deployment.until_remembered().await;
+    deployment.wait_until_persisted().await;
     point_to(Path::new(PROGRAM));
-    deployment.upgrade().await.exits(0).says(&format!("runs {}", env!("CARGO_PKG_VERSION")));
+    deployment.upgrade().await.assert_exit(0).assert_contains(&format!("runs {}", env!("CARGO_PKG_VERSION")));
     deployment.assert_serves("after an upgrade from 0.2").await;
 
     // Version 0.2 rewrites the last known good state, without the certificates.
     deployment.stop().await;
     point_to(&released);
     deployment.fleet.node_mut(NODE).start().await;
-    deployment.fleet.apply(&spec::app("later", "9000", &[deployment.origin.address()], "")).await.exits(0);
-    deployment.until_remembered().await;
+    deployment
+        .fleet
+        .apply(&spec::app("later", "9000", &[deployment.origin.address()], ""))
+        .await
+        .assert_exit(0);
+    deployment.wait_until_persisted().await;
     (0..3).for_each(|node| deployment.fleet.node_mut(node).kill());
     point_to(Path::new(PROGRAM));
     deployment.start_and_assert_serves("without a quorum, from the files of 0.2").await;
@@ -354,15 +370,15 @@ async fn every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
 }
 
 #[tokio::test]
-async fn a_node_is_not_ready_while_a_remembered_port_is_closed() {
+async fn a_node_is_not_ready_while_a_previously_served_port_is_closed() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = origin::Echo::start("echo");
     let app = |name, port| spec::app(name, port, &[echo.address()], "");
-    fleet.apply(&(app("web", "9000") + &app("mail", "9001"))).await.exits(0);
+    fleet.apply(&(app("web", "9000") + &app("mail", "9001"))).await.assert_exit(0);
     let admin = fleet.node(0).admin_address();
     // A port that only a new app wants does not count.
     let _taken = TcpListener::bind(fleet.node(0).port(9002)).unwrap();
-    fleet.apply(&app("new", "9002")).await.exits(1);
+    fleet.apply(&app("new", "9002")).await.assert_exit(1);
     assert_eq!(get(admin, "/readyz").await.unwrap().0, 200);
 
     assert!(fleet.node_mut(0).stop().await.success());
@@ -396,9 +412,10 @@ async fn a_shared_port_accepts_only_when_all_of_its_apps_serve() {
         let hosts = format!("hosts = [\"app-{number}.test\"]\ncheck = \"none\"");
         spec::app(&format!("app-{number}"), "\"http:9000\"", &[origin.address()], &hosts)
     };
-    fleet.apply(&(100..180).map(app).collect::<String>()).await.exits(0);
+    fleet.apply(&(100..180).map(app).collect::<String>()).await.assert_exit(0);
     let address = fleet.node(0).port(9000);
-    let status = async || get_of(address, "app-179.test", "/").await.map(|(status, _)| status.as_u16());
+    let status =
+        async || get_with_host(address, "app-179.test", "/").await.map(|(status, _)| status.as_u16());
 
     let file = fleet.directory().join(fleet.node(0).name()).join("node.toml");
     let client = async {
@@ -408,7 +425,7 @@ async fn a_shared_port_accepts_only_when_all_of_its_apps_serve() {
     };
     // Cancel-safe: the client is not needed after the upgrade.
     tokio::select! {
-        upgraded = fleet.cli_at(0, ["node", "upgrade", "-f", file.to_str().unwrap()]) => drop(upgraded.exits(0)),
+        upgraded = fleet.cli_at(0, ["node", "upgrade", "-f", file.to_str().unwrap()]) => drop(upgraded.assert_exit(0)),
         () = client => {}
     }
 
@@ -460,12 +477,12 @@ async fn an_upgrade_starts_the_current_target_of_the_link_however_the_node_was_s
         for name in ["two", "one"] {
             point_to(name);
             let file = format!("{root}/n1/node.toml");
-            let said = eventually("the node is upgraded", SOON, async || {
+            let output = eventually("the node is upgraded", SOON, async || {
                 let run = fleet.cli_at(0, ["node", "upgrade", "-f", &file]).await;
                 if run.code == Some(0) { Ok(run.stdout + &run.stderr) } else { Err(run.stderr) }
             })
             .await;
-            let pid = said.split_once("(process ").and_then(|(_, rest)| rest.split_once(')')).unwrap().0;
+            let pid = output.split_once("(process ").and_then(|(_, rest)| rest.split_once(')')).unwrap().0;
             let runs = fs::read_link(format!("/proc/{pid}/exe")).unwrap();
             assert_eq!(runs, release(name).canonicalize().unwrap(), "{command}");
         }
@@ -474,12 +491,12 @@ async fn an_upgrade_starts_the_current_target_of_the_link_however_the_node_was_s
 }
 
 #[tokio::test]
-async fn a_secret_is_refused_if_a_generation_that_serves_or_rolls_out_cannot_load_it() {
+async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let origin = origin::Http::start("origin");
     let ((cert, key), (next_cert, next_key)) = (self_signed("a.test"), self_signed("a.test"));
     let pair = format!("{cert}{key}");
-    let tls = |more: &str| format!("tls = {{ certificate = \"secret:pair\"{more} }}");
+    let tls = |extra: &str| format!("tls = {{ certificate = \"secret:pair\"{extra} }}");
     let jwt =
         |fields: &str| format!("access = {{ jwt = {{ {fields}, issuer = \"i\", audience = [\"a\"] }} }}");
     let upstream = |fields: &str| format!("upstream = {{ tls = {{ {fields} }} }}");
@@ -520,41 +537,51 @@ async fn a_secret_is_refused_if_a_generation_that_serves_or_rolls_out_cannot_loa
             "the CA of a JWKS server",
         ),
     ];
-    put(&fleet, "cert", &cert).await.exits(0);
+    put_secret(&fleet, "cert", &cert).await.assert_exit(0);
     let mut apps = String::new();
     for (port, (name, good, using, _)) in (9000..).zip(&uses) {
-        put(&fleet, name, good).await.exits(0);
+        put_secret(&fleet, name, good).await.assert_exit(0);
         let listen = format!("\"http{}:{port}\"", if using.starts_with("tls") { "s" } else { "" });
         apps += &spec::app(name, &listen, &[origin.address()], &format!("check = \"none\"\n{using}"));
     }
     let file = fleet.file("apps.toml", &apps);
     // It does not matter whether they serve yet.
-    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
     for (name, good, _, role) in &uses {
-        let refused = put(&fleet, name, "bob:$apr1$abcdefgh$0123456789abcdefghijk.\n").await.exits(2);
-        let refused = refused.says(&format!("secret `{name}` as {role}")).says(&format!("secret:{name}"));
+        let refused =
+            put_secret(&fleet, name, "bob:$apr1$abcdefgh$0123456789abcdefghijk.\n").await.assert_exit(2);
+        let refused = refused
+            .assert_contains(&format!("secret `{name}` as {role}"))
+            .assert_contains(&format!("secret:{name}"));
         assert!(!refused.stderr.contains("0123456789abcdefghijk"), "{}", refused.stderr);
-        put(&fleet, name, good).await.exits(0);
+        put_secret(&fleet, name, good).await.assert_exit(0);
     }
-    put(&fleet, "unused", "anything").await.exits(0);
+    put_secret(&fleet, "unused", "anything").await.assert_exit(0);
 
     // A pair in two secrets is replaced without a moment in which it does not match.
-    put(&fleet, "cert", &next_cert).await.exits(2).says("secret:key is not the key of secret:cert");
+    put_secret(&fleet, "cert", &next_cert)
+        .await
+        .assert_exit(2)
+        .assert_contains("secret:key is not the key of secret:cert");
     for (name, content) in [("key", &format!("{key}{next_key}")), ("cert", &next_cert), ("key", &next_key)] {
-        put(&fleet, name, content).await.exits(0);
+        put_secret(&fleet, name, content).await.assert_exit(0);
     }
 
     // The generation that serves counts while its successor, which does not use the secret, is not ready.
     let listen = "\"http:9100\"";
     let with_secret = "access = { basic = { file = \"secret:staff\" } }";
-    put(&fleet, "staff", &users("ann")).await.exits(0);
-    fleet.apply(&spec::app("staff", listen, &[origin.address()], with_secret)).await.exits(0);
+    put_secret(&fleet, "staff", &users("ann")).await.assert_exit(0);
+    fleet.apply(&spec::app("staff", listen, &[origin.address()], with_secret)).await.assert_exit(0);
     let closed = SocketAddr::from((fleet.spare_address(0), 1));
     let file = fleet.file("next.toml", &spec::app("staff", listen, &[closed], ""));
-    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.exits(0);
-    put(&fleet, "staff", "# no users").await.exits(2).says("app staff cannot use");
-    fleet.cli(["secret", "remove", "staff"]).await.exits(1).says("app staff uses secret `staff`");
-    fleet.apply(&spec::app("staff", listen, &[origin.address()], "")).await.exits(0);
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
+    put_secret(&fleet, "staff", "# no users").await.assert_exit(2).assert_contains("app staff cannot use");
+    fleet
+        .cli(["secret", "remove", "staff"])
+        .await
+        .assert_exit(1)
+        .assert_contains("app staff uses secret `staff`");
+    fleet.apply(&spec::app("staff", listen, &[origin.address()], "")).await.assert_exit(0);
     eventually("the secret is unused", SOON, async || {
         let run = fleet.cli(["secret", "remove", "staff"]).await;
         if run.code == Some(0) { Ok(()) } else { Err(run.stderr) }

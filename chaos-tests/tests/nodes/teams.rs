@@ -18,13 +18,13 @@ struct User(Cli);
 
 impl User {
     async fn add(fleet: &TestFleet, name: &str, flags: &str, node: usize) -> Self {
-        let token = admin(fleet, &format!("cluster user add {name} {flags}")).await.exits(0).stdout;
+        let token = admin(fleet, &format!("cluster user add {name} {flags}")).await.assert_exit(0).stdout;
         let home = fleet.directory().join(name);
         fs::create_dir(&home).unwrap();
         let user = Self(Cli::new(PROGRAM, home, &fleet.node(node).cluster_address().to_string()));
         user.run(&format!("context add fra --token-file {}", fleet.file(&format!("{name}.token"), &token)))
             .await
-            .exits(0);
+            .assert_exit(0);
         user
     }
 
@@ -38,17 +38,17 @@ async fn admin(fleet: &TestFleet, command: &str) -> Output {
 }
 
 /// Writes a spec into a folder of its own, and returns the folder.
-fn folder(fleet: &TestFleet, name: &str, spec: &str) -> String {
+fn write_spec_dir(fleet: &TestFleet, name: &str, spec: &str) -> String {
     let folder = fleet.directory().join(name);
     fs::create_dir_all(&folder).unwrap();
     fs::write(folder.join("app.toml"), spec).unwrap();
     folder.display().to_string()
 }
 
-async fn serves(address: SocketAddr, expected: bool) {
+async fn wait_for_serving(address: SocketAddr, expected: bool) {
     eventually(&format!("{address} serves: {expected}"), SOON, async || match whoami(address).await {
-        answer if answer.as_ref().is_ok_and(|name| !name.is_empty()) == expected => Ok(()),
-        answer => Err(format!("{answer:?}")),
+        result if result.as_ref().is_ok_and(|name| !name.is_empty()) == expected => Ok(()),
+        result => Err(format!("{result:?}")),
     })
     .await;
 }
@@ -59,36 +59,54 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
     let follower = 1 - fleet.leader().await;
     let echo = Echo::start("echo");
     let (target, net) = ([echo.address()], echo.address().ip());
-    admin(&fleet, &format!("team add shop --port 9000-9009 --target-net {net} --max-apps 2")).await.exits(0);
-    admin(&fleet, "cluster user add eve --role deployer --team shpo").await.says("there is no team shpo");
+    admin(&fleet, &format!("team add shop --port 9000-9009 --target-net {net} --max-apps 2"))
+        .await
+        .assert_exit(0);
+    admin(&fleet, "cluster user add eve --role deployer --team shpo")
+        .await
+        .assert_contains("there is no team shpo");
     let ann = User::add(&fleet, "ann", "--role deployer --team shop", follower).await;
-    admin(&fleet, "cluster user add ann --role deployer").await.exits(0).says("in team shop");
+    admin(&fleet, "cluster user add ann --role deployer")
+        .await
+        .assert_exit(0)
+        .assert_contains("in team shop");
     let viewer = User::add(&fleet, "viv", "--role viewer --team shop", follower).await;
 
     // The first version of `old` is outside the grants. The team can have the app only once it serves another.
-    fleet.apply(&spec::app("bank", "9100", &target, "log = { output = \"none\" }")).await.exits(0);
-    fleet.apply(&spec::app("old", "9200", &target, "")).await.exits(0);
-    admin(&fleet, "team assign shop --app old").await.exits(1).says("flotilla team grant shop --port 9200");
-    fleet.apply(&spec::app("old", "9001", &target, "")).await.exits(0);
-    admin(&fleet, "team assign shop --app old").await.exits(0);
-    ann.run("app rollback old --to 1").await.exits(1).says("no grant for port 9200");
+    fleet.apply(&spec::app("bank", "9100", &target, "log = { output = \"none\" }")).await.assert_exit(0);
+    fleet.apply(&spec::app("old", "9200", &target, "")).await.assert_exit(0);
+    admin(&fleet, "team assign shop --app old")
+        .await
+        .assert_exit(1)
+        .assert_contains("flotilla team grant shop --port 9200");
+    fleet.apply(&spec::app("old", "9001", &target, "")).await.assert_exit(0);
+    admin(&fleet, "team assign shop --app old").await.assert_exit(0);
+    ann.run("app rollback old --to 1").await.assert_exit(1).assert_contains("no grant for port 9200");
 
-    let outside = folder(&fleet, "outside", &spec::app("web", "9300", &target, ""));
+    let outside = write_spec_dir(&fleet, "outside", &spec::app("web", "9300", &target, ""));
     for command in ["app apply -f", "app plan -f", "app apply --dry-run -f", "sync --once"] {
-        ann.run(&format!("{command} {outside}")).await.exits(1).says("flotilla team grant shop --port 9300");
+        ann.run(&format!("{command} {outside}"))
+            .await
+            .assert_exit(1)
+            .assert_contains("flotilla team grant shop --port 9300");
     }
-    let web = folder(&fleet, "web", &spec::app("web", "9000", &target, "log = { output = \"none\" }"));
-    viewer.run(&format!("app apply -f {web}")).await.exits(1).says("needs the role deployer");
-    ann.run(&format!("app apply -f {web}")).await.exits(0);
-    let third = folder(&fleet, "third", &spec::app("third", "9002", &target, ""));
+    let web =
+        write_spec_dir(&fleet, "web", &spec::app("web", "9000", &target, "log = { output = \"none\" }"));
+    viewer
+        .run(&format!("app apply -f {web}"))
+        .await
+        .assert_exit(1)
+        .assert_contains("needs the role deployer");
+    ann.run(&format!("app apply -f {web}")).await.assert_exit(0);
+    let third = write_spec_dir(&fleet, "third", &spec::app("third", "9002", &target, ""));
     for command in ["app plan", "app apply"] {
-        ann.run(&format!("{command} -f {third}")).await.says("--max-apps 3");
+        ann.run(&format!("{command} -f {third}")).await.assert_contains("--max-apps 3");
     }
 
     let file = fleet.file("secret", "content");
-    admin(&fleet, &format!("secret put bank -f {file}")).await.exits(0);
-    ann.run(&format!("secret put own -f {file}")).await.exits(0);
-    assert_eq!(ann.run("secret list").await.exits(0).stdout.trim(), "own");
+    admin(&fleet, &format!("secret put bank -f {file}")).await.assert_exit(0);
+    ann.run(&format!("secret put own -f {file}")).await.assert_exit(0);
+    assert_eq!(ann.run("secret list").await.assert_exit(0).stdout.trim(), "own");
     for command in [
         "secret remove bank",
         &format!("secret put bank -f {file}"),
@@ -101,11 +119,11 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
     for command in
         ["node cordon n1", "audit", "balancer list", "team grant shop --port 80", "cluster user list"]
     {
-        ann.run(command).await.exits(1).says("confined to a team");
+        ann.run(command).await.assert_exit(1).assert_contains("confined to a team");
     }
 
     for address in [9000, 9100].into_iter().flat_map(|port| fleet.port(port)) {
-        serves(address, true).await;
+        wait_for_serving(address, true).await;
     }
     eventually("both apps have logged", SOON, async || {
         let logs = admin(&fleet, "logs -o json").await.stdout;
@@ -114,41 +132,46 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
     })
     .await;
     for command in ["app list", "app ports", "rollout list", "target list", "events", "logs", "team list"] {
-        let shown = viewer.run(&format!("{command} -o json")).await.exits(0).stdout;
-        assert!(shown.contains("web") && !shown.contains("bank"), "{command}: {shown}");
+        let stdout = viewer.run(&format!("{command} -o json")).await.assert_exit(0).stdout;
+        assert!(stdout.contains("web") && !stdout.contains("bank"), "{command}: {stdout}");
     }
     for command in ["app describe", "app get", "app history", "rollout status", "rollout events", "logs"] {
-        viewer.run(&format!("{command} bank")).await.exits(6);
+        viewer.run(&format!("{command} bank")).await.assert_exit(6);
     }
 
-    ann.run(&format!("app apply -f {web} --prune --yes")).await.exits(0).says("old is being deleted");
-    serves(fleet.node(0).port(9100), true).await;
-    admin(&fleet, "team remove shop").await.exits(1).says("is still a member");
+    ann.run(&format!("app apply -f {web} --prune --yes"))
+        .await
+        .assert_exit(0)
+        .assert_contains("old is being deleted");
+    wait_for_serving(fleet.node(0).port(9100), true).await;
+    admin(&fleet, "team remove shop").await.assert_exit(1).assert_contains("is still a member");
 }
 
 #[tokio::test]
-async fn nodes_hold_a_team_to_its_networks_and_its_connections() {
+async fn nodes_enforce_the_target_networks_and_connection_quota_of_a_team() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = Echo::start("echo");
-    admin(&fleet, "team add shop --port 9000-9001 --target-net ::1 --max-connections 2").await.exits(0);
+    admin(&fleet, "team add shop --port 9000-9001 --target-net ::1 --max-connections 2").await.assert_exit(0);
     let ann = User::add(&fleet, "ann", "--role deployer --team shop", 0).await;
 
     // The name passes the leader's check, because the team has one of its addresses. The server listens at the other.
     let target = [format!("localhost:{}", echo.address().port())];
     let apps = spec::app("one", "9000", &target, "resolve = { family = \"v4\" }")
         + &spec::app("two", "9001", &target, "resolve = { family = \"v4\" }\ncheck = \"none\"");
-    ann.run(&format!("app apply --no-wait -f {}", folder(&fleet, "apps", &apps))).await.exits(0);
+    ann.run(&format!("app apply --no-wait -f {}", write_spec_dir(&fleet, "apps", &apps)))
+        .await
+        .assert_exit(0);
     eventually("the node refuses the address", SOON, async || {
-        let shown = ann.run("app describe one -o json").await.stdout;
-        if shown.contains("outside the target networks") { Ok(()) } else { Err(shown) }
+        let stdout = ann.run("app describe one -o json").await.stdout;
+        if stdout.contains("outside the target networks") { Ok(()) } else { Err(stdout) }
     })
     .await;
-    admin(&fleet, "team grant shop --target-net 127.0.0.1").await.exits(0);
+    admin(&fleet, "team grant shop --target-net 127.0.0.1").await.assert_exit(0);
     let [one, two] = [9000, 9001].map(|port| fleet.node(0).port(port));
     for app in ["one", "two"] {
-        ann.run(&format!("rollout status {app} --watch")).await.exits(0);
+        ann.run(&format!("rollout status {app} --watch")).await.assert_exit(0);
     }
-    fleet.apply(&spec::app("other", "9002", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("other", "9002", &[echo.address()], "")).await.assert_exit(0);
 
     let mut held = Vec::new();
     eventually("two connections to one app use up the quota of both", SOON, async || {
@@ -160,31 +183,37 @@ async fn nodes_hold_a_team_to_its_networks_and_its_connections() {
     })
     .await;
     assert!(held.len() >= 2);
-    serves(fleet.node(0).port(9002), true).await;
+    wait_for_serving(fleet.node(0).port(9002), true).await;
     drop(held);
-    serves(two, true).await;
+    wait_for_serving(two, true).await;
 
-    admin(&fleet, "team revoke shop --port 9000-9001").await.exits(1).says("nothing was changed");
-    admin(&fleet, "team revoke shop --target-net 127.0.0.1").await.exits(0);
-    serves(one, false).await;
-    serves(two, false).await;
+    admin(&fleet, "team revoke shop --port 9000-9001")
+        .await
+        .assert_exit(1)
+        .assert_contains("nothing was changed");
+    admin(&fleet, "team revoke shop --target-net 127.0.0.1").await.assert_exit(0);
+    wait_for_serving(one, false).await;
+    wait_for_serving(two, false).await;
     assert!(fleet.node_mut(0).stop().await.success());
     fleet.node_mut(0).start().await;
-    serves(fleet.node(0).port(9002), true).await;
-    serves(two, false).await;
+    wait_for_serving(fleet.node(0).port(9002), true).await;
+    wait_for_serving(two, false).await;
 }
 
 #[tokio::test]
-async fn a_limited_deployer_neither_prunes_other_apps_nor_borrows_the_key_of_an_admin() {
+async fn a_limited_deployer_can_neither_prune_other_apps_nor_use_the_key_of_an_admin() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let echo = Echo::start("echo");
     let app = |name, port| spec::app(name, port, &[echo.address()], "");
-    fleet.apply(&(app("bank", "9000") + &app("shop-old", "9001"))).await.exits(0);
+    fleet.apply(&(app("bank", "9000") + &app("shop-old", "9001"))).await.assert_exit(0);
     let ann = User::add(&fleet, "ann", "--role deployer --app shop-*", 0).await;
     let output = ann
-        .run(&format!("app apply -f {} --prune --yes", folder(&fleet, "apps", &app("shop-web", "9002"))))
+        .run(&format!(
+            "app apply -f {} --prune --yes",
+            write_spec_dir(&fleet, "apps", &app("shop-web", "9002"))
+        ))
         .await;
-    assert!(!output.exits(0).says("shop-old is being deleted").stderr.contains("bank"));
+    assert!(!output.assert_exit(0).assert_contains("shop-old is being deleted").stderr.contains("bank"));
 
     let contexts = fs::read_dir(fleet.directory().join(".config/flotilla/contexts")).unwrap();
     let mut files = contexts.map(|entry| entry.unwrap().path());
@@ -192,9 +221,14 @@ async fn a_limited_deployer_neither_prunes_other_apps_nor_borrows_the_key_of_an_
     let tls = format!(
         "upstream.tls = {{ certificate = {{ cert = {context:?}, key = {context:?} }}, ca = {context:?} }}"
     );
-    let door =
-        folder(&fleet, "door", &spec::app("shop-door", "9003", &[fleet.node(0).cluster_address()], &tls));
-    ann.run(&format!("app apply -f {door}")).await.says("identifies a node or a user of the cluster");
+    let spec_dir = write_spec_dir(
+        &fleet,
+        "door",
+        &spec::app("shop-door", "9003", &[fleet.node(0).cluster_address()], &tls),
+    );
+    ann.run(&format!("app apply -f {spec_dir}"))
+        .await
+        .assert_contains("identifies a node or a user of the cluster");
 
-    admin(&fleet, "check").await.says("user ann is limited to the apps shop-* but is in no team");
+    admin(&fleet, "check").await.assert_contains("user ann is limited to the apps shop-* but is in no team");
 }

@@ -25,12 +25,12 @@ const PORT: u16 = 5300;
 const QUERY: &[u8] = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01a\x04test\x00\x00\x01\x00\x01";
 
 /// A dnsmasq that knows an address for every name below `test`.
-struct NameServer {
+struct DnsServer {
     process: Child,
     address: SocketAddr,
 }
 
-impl NameServer {
+impl DnsServer {
     fn start(dnsmasq: &Path) -> Self {
         let free = loop {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -55,7 +55,7 @@ impl NameServer {
     }
 }
 
-impl Drop for NameServer {
+impl Drop for DnsServer {
     fn drop(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
@@ -63,17 +63,17 @@ impl Drop for NameServer {
 }
 
 /// Asks for the address of a name until there is an answer.
-async fn answers(at: SocketAddr) {
+async fn wait_for_dns_response(address: SocketAddr) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    eventually(&format!("{at} answers"), SOON, async || {
-        socket.send_to(QUERY, at).map_err(|err| err.to_string())?;
-        let mut answer = [0; 512];
-        let length = socket.recv(&mut answer).map_err(|err| err.to_string())?;
-        if answer[..length].ends_with(&[192, 0, 2, 1]) {
+    eventually(&format!("{address} answers"), SOON, async || {
+        socket.send_to(QUERY, address).map_err(|err| err.to_string())?;
+        let mut response = [0; 512];
+        let length = socket.recv(&mut response).map_err(|err| err.to_string())?;
+        if response[..length].ends_with(&[192, 0, 2, 1]) {
             Ok(())
         } else {
-            Err(format!("{:?}", &answer[..length]))
+            Err(format!("{:?}", &response[..length]))
         }
     })
     .await;
@@ -81,9 +81,9 @@ async fn answers(at: SocketAddr) {
 
 /// Starts to ask for names, until it is told to stop. The buffers of all sockets hold what comes in a second, so that a busy
 /// machine loses nothing.
-fn ask(dnsperf: &Path, names: &str, at: SocketAddr) -> Child {
+fn start_dnsperf(dnsperf: &Path, names: &str, address: SocketAddr) -> Child {
     Command::new(dnsperf)
-        .args(["-s", &at.ip().to_string(), "-p", &at.port().to_string(), "-d", names])
+        .args(["-s", &address.ip().to_string(), "-p", &address.port().to_string(), "-d", names])
         .args(["-c", "20", "-Q", "100", "-l", "600"])
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -92,20 +92,20 @@ fn ask(dnsperf: &Path, names: &str, at: SocketAddr) -> Child {
 }
 
 /// Stops asking, and returns how many queries were completed and how many were lost.
-fn stop(dnsperf: Child) -> (u64, u64) {
+fn stop_dnsperf(dnsperf: Child) -> (u64, u64) {
     kill(Pid::from_raw(dnsperf.id().try_into().unwrap()), Signal::SIGINT).unwrap();
-    let said = String::from_utf8(dnsperf.wait_with_output().unwrap().stdout).unwrap();
+    let output = String::from_utf8(dnsperf.wait_with_output().unwrap().stdout).unwrap();
     let number = |what: &str| -> u64 {
-        let line = said.lines().find_map(|line| line.trim().strip_prefix(what));
-        line.unwrap_or_else(|| panic!("{what} {said}")).split_whitespace().next().unwrap().parse().unwrap()
+        let line = output.lines().find_map(|line| line.trim().strip_prefix(what));
+        line.unwrap_or_else(|| panic!("{what} {output}")).split_whitespace().next().unwrap().parse().unwrap()
     };
     (number("Queries completed:"), number("Queries lost:"))
 }
 
-fn dns(servers: &[&NameServer], more: &str) -> String {
+fn dns(servers: &[&DnsServer], extra: &str) -> String {
     let targets: Vec<_> = servers.iter().map(|server| server.address).collect();
     let listen = format!("{{ port = {PORT}, protocol = \"udp\", answers = 1 }}");
-    spec::app("dns", &listen, &targets, more)
+    spec::app("dns", &listen, &targets, extra)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,28 +113,29 @@ async fn no_query_is_lost_while_an_app_changes_and_a_node_is_upgraded() {
     let programs = [peers::program("dnsmasq"), peers::program("dnsperf")];
     let [Some(dnsmasq), Some(dnsperf)] = programs else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    let (one, other) = (NameServer::start(&dnsmasq), NameServer::start(&dnsmasq));
-    fleet.apply(&dns(&[&one], "")).await.exits(0);
+    let (one, other) = (DnsServer::start(&dnsmasq), DnsServer::start(&dnsmasq));
+    fleet.apply(&dns(&[&one], "")).await.assert_exit(0);
     // The same number over TCP belongs to another app.
     let tcp = format!("[[app]]\nname = \"tcp\"\nlisten = [{PORT}]\ntargets = [\"{}\"]\n", one.address);
-    fleet.apply(&tcp).await.exits(0);
-    fleet.cli(["app", "ports"]).await.exits(0).says("udp");
-    for at in fleet.port(PORT) {
-        answers(at).await;
+    fleet.apply(&tcp).await.assert_exit(0);
+    fleet.cli(["app", "ports"]).await.assert_exit(0).assert_contains("udp");
+    for address in fleet.port(PORT) {
+        wait_for_dns_response(address).await;
     }
     let names = fleet.file("names", "a.test A\nb.test A\nc.test A\n");
-    let asked: Vec<Child> = fleet.port(PORT).into_iter().map(|at| ask(&dnsperf, &names, at)).collect();
+    let clients: Vec<Child> =
+        fleet.port(PORT).into_iter().map(|address| start_dnsperf(&dnsperf, &names, address)).collect();
     for round in 0..4 {
         let servers = if round % 2 == 0 { [&other] } else { [&one] };
-        fleet.apply(&dns(&servers, &format!("description = \"{round}\""))).await.exits(0);
+        fleet.apply(&dns(&servers, &format!("description = \"{round}\""))).await.assert_exit(0);
         if round < 2 {
             let file = fleet.directory().join(fleet.node(round).name()).join("node.toml");
             let upgrade = ["node", "upgrade", "-f", file.to_str().unwrap()];
-            fleet.cli_at(round, upgrade).await.exits(0).says("runs 0.");
+            fleet.cli_at(round, upgrade).await.assert_exit(0).assert_contains("runs 0.");
         }
     }
-    for dnsperf in asked {
-        let (completed, lost) = stop(dnsperf);
+    for dnsperf in clients {
+        let (completed, lost) = stop_dnsperf(dnsperf);
         assert!(completed > 100 && lost == 0, "{completed} completed, {lost} lost");
     }
 }

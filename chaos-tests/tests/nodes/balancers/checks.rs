@@ -15,45 +15,47 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::support::{Process, fleet_with_web, forwards};
+use super::support::{Process, fleet_with_web, wait_until_forwarding};
 
-async fn agent(address: SocketAddr, app: &str) -> Result<String, String> {
+async fn query_agent(address: SocketAddr, app: &str) -> Result<String, String> {
     let mut stream = TcpStream::connect(address).await.map_err(|err| err.to_string())?;
     stream.write_all(format!("{app}\n").as_bytes()).await.map_err(|err| err.to_string())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.map_err(|err| err.to_string())?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.map_err(|err| err.to_string())?;
+    Ok(response)
 }
 
-async fn agent_says(fleet: &TestFleet, node: usize, app: &str, expected: &str) {
+async fn wait_for_agent_response(fleet: &TestFleet, node: usize, app: &str, expected: &str) {
     let address = fleet.node(node).port(7402);
-    eventually(&format!("the agent of {node} says {expected:?} of {app}"), SOON, async || {
-        match agent(address, app).await {
-            Ok(answer) if answer == expected => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    eventually(&format!("the agent of {node} says {expected:?} of {app}"), SOON, async || match query_agent(
+        address, app,
+    )
+    .await
+    {
+        Ok(response) if response == expected => Ok(()),
+        other => Err(format!("{other:?}")),
     })
     .await;
 }
 
 #[tokio::test]
-async fn nodes_say_how_an_app_is_to_those_that_ask() {
+async fn nodes_report_app_health_through_agent_checks_check_ports_and_readyz() {
     let (fleet, _echo) = fleet_with_web().await;
-    fleet.cli(["balancer", "add", "agent-check", "agents", "--port", "7402"]).await.exits(0);
+    fleet.cli(["balancer", "add", "agent-check", "agents", "--port", "7402"]).await.assert_exit(0);
     let check = ["balancer", "add", "tcp-check", "check", "--port", "7410", "--app", "web"];
-    fleet.cli(check).await.exits(0);
+    fleet.cli(check).await.assert_exit(0);
     let strict =
         ["balancer", "add", "tcp-check", "strict", "--port", "7411", "--app", "web", "--closes-on-drain"];
-    fleet.cli(strict).await.exits(0);
-    agent_says(&fleet, 1, "web", "ready up 100%\n").await;
-    agent_says(&fleet, 1, "mail", "maint\n").await;
-    agent_says(&fleet, 1, "No App", "down #no such app\n").await;
+    fleet.cli(strict).await.assert_exit(0);
+    wait_for_agent_response(&fleet, 1, "web", "ready up 100%\n").await;
+    wait_for_agent_response(&fleet, 1, "mail", "maint\n").await;
+    wait_for_agent_response(&fleet, 1, "No App", "down #no such app\n").await;
     // HAProxy sends `agent-send` as it is written, perhaps without an end of line.
     let mut stream = TcpStream::connect(fleet.node(1).port(7402)).await.unwrap();
     stream.write_all(b"web").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert_eq!(answer, "ready up 100%\n");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert_eq!(response, "ready up 100%\n");
     let open = async |port: u16| TcpStream::connect(fleet.node(1).port(port)).await.is_ok();
     eventually("both check ports are open", SOON, async || {
         if open(7410).await && open(7411).await { Ok(()) } else { Err("closed") }
@@ -77,12 +79,12 @@ async fn nodes_say_how_an_app_is_to_those_that_ask() {
 }
 
 #[tokio::test]
-async fn haproxy_drains_a_node_whose_agent_says_so() {
+async fn haproxy_drains_a_node_whose_agent_check_reports_drain() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let (fleet, _echo) = fleet_with_web().await;
-    fleet.cli(["balancer", "add", "agent-check", "agents", "--port", "7402"]).await.exits(0);
+    fleet.cli(["balancer", "add", "agent-check", "agents", "--port", "7402"]).await.assert_exit(0);
     let address = fleet.spare_address(9);
-    let (front, runtime) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9999)));
+    let (frontend, runtime) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9999)));
     let servers: Vec<String> = fleet
         .nodes()
         .iter()
@@ -94,30 +96,30 @@ async fn haproxy_drains_a_node_whose_agent_says_so() {
     let config = format!(
         "global\n    stats socket ipv4@{runtime} level admin\ndefaults\n    mode tcp\n    timeout connect 2s\n    \
          timeout client 1m\n    timeout server 1m\n    retries 2\n    option redispatch 1\nfrontend web\n    bind \
-         {front}\n    default_backend web\nbackend web\n{}\n",
+         {frontend}\n    default_backend web\nbackend web\n{}\n",
         servers.join("\n")
     );
     let file = fleet.file("haproxy.cfg", &config);
     let _haproxy = Process::start(Command::new(haproxy).args(["-db", "-f", &file]), fleet.directory());
-    forwards(front).await;
-    let ask = async |command: &str| {
+    wait_until_forwarding(frontend).await;
+    let runtime_command = async |command: &str| {
         let mut stream = TcpStream::connect(runtime).await.unwrap();
         stream.write_all(format!("{command}\n").as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     };
     let mut held = TcpStream::connect(fleet.node(1).port(8080)).await.unwrap();
     held.write_all(b"whoami\n").await.unwrap();
     held.read_u8().await.unwrap();
     fleet.node(1).signal(Signal::SIGTERM);
     eventually("HAProxy has drained n2", SOON, async || {
-        let state = ask("show servers state web").await;
+        let state = runtime_command("show servers state web").await;
         let line = state.lines().find(|line| line.contains(" n2 ")).unwrap_or_default().to_owned();
         let admin: u32 = line.split(' ').nth(6).and_then(|bits| bits.parse().ok()).unwrap_or(0);
         if admin & 0x08 != 0 { Ok(()) } else { Err(state) }
     })
     .await;
-    Load::tcp([front]).operations(300).run().await.assert_clean();
+    Load::tcp([frontend]).operations(300).run().await.assert_clean();
     drop(held);
 }

@@ -15,11 +15,11 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::support::{Process, fleet_with_web, forwards, seen, status};
+use super::support::{Process, fleet_with_web, status, wait_for_balancer, wait_until_forwarding};
 
 pub(crate) struct Envoy {
     _process: Process,
-    front: SocketAddr,
+    frontend: SocketAddr,
     admin: SocketAddr,
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct Envoy {
 pub(crate) fn start(fleet: &TestFleet, delta: bool) -> Option<Envoy> {
     let envoy = peers::program("envoy")?;
     let address = fleet.spare_address(9);
-    let (front, admin) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9901)));
+    let (frontend, admin) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9901)));
     let api = if delta { "DELTA_GRPC" } else { "GRPC" };
     let nodes: Vec<String> = fleet
         .nodes()
@@ -79,7 +79,7 @@ static_resources:
       endpoints: [ {{ lb_endpoints: [ {nodes} ] }} ]
 "#,
         admin.ip(),
-        front.ip()
+        frontend.ip()
     );
     let file = fleet.file("envoy.yaml", &config);
     let process = Process::start(
@@ -94,24 +94,24 @@ static_resources:
         ]),
         fleet.directory(),
     );
-    Some(Envoy { _process: process, front, admin })
+    Some(Envoy { _process: process, frontend, admin })
 }
 
-async fn follows(delta: bool) {
+async fn check_endpoint_updates(delta: bool) {
     if peers::program("envoy").is_none() {
         return;
     }
     let (mut fleet, _echo) = fleet_with_web().await;
     let envoy = start(&fleet, delta).unwrap();
     let admin = envoy.admin.to_string();
-    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403", "--admin", &admin]).await.exits(0);
+    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403", "--admin", &admin]).await.assert_exit(0);
     let all = ["n1 ready", "n2 ready", "n3 ready"];
-    let status = seen(&fleet, "mesh", "in sync", &all).await;
+    let status = wait_for_balancer(&fleet, "mesh", "in sync", &all).await;
     let client = &status["clients"][0];
     assert_eq!(client["id"], "edge-1", "{status:#}");
     assert_eq!(client["sent"], client["acknowledged"], "{status:#}");
-    forwards(envoy.front).await;
-    Load::tcp([envoy.front]).operations(300).run().await.assert_clean();
+    wait_until_forwarding(envoy.frontend).await;
+    Load::tcp([envoy.frontend]).operations(300).run().await.assert_clean();
 
     let mut held = TcpStream::connect(fleet.node(1).port(8080)).await.unwrap();
     held.write_all(b"whoami\n").await.unwrap();
@@ -124,25 +124,25 @@ async fn follows(delta: bool) {
         if lines.any(|line| line.contains("draining")) { Ok(()) } else { Err(clusters) }
     })
     .await;
-    Load::tcp([envoy.front]).operations(300).run().await.assert_clean();
+    Load::tcp([envoy.frontend]).operations(300).run().await.assert_clean();
     drop(held);
-    fleet.node_mut(1).ended().await;
+    fleet.node_mut(1).wait_for_exit().await;
     fleet.node_mut(1).start().await;
-    seen(&fleet, "mesh", "in sync", &all).await;
+    wait_for_balancer(&fleet, "mesh", "in sync", &all).await;
 }
 
 #[tokio::test]
-async fn envoy_follows_the_nodes_by_the_state_of_the_world() {
-    follows(false).await;
+async fn envoy_tracks_the_nodes_with_state_of_the_world_xds() {
+    check_endpoint_updates(false).await;
 }
 
 #[tokio::test]
-async fn envoy_follows_the_nodes_incrementally() {
-    follows(true).await;
+async fn envoy_tracks_the_nodes_with_delta_xds() {
+    check_endpoint_updates(true).await;
 }
 
 /// Half of this drain is an hour: it goes on because Envoy has confirmed.
-async fn drains(delta: bool, looks: bool) {
+async fn check_drain(delta: bool, with_admin: bool) {
     if peers::program("envoy").is_none() {
         return;
     }
@@ -150,15 +150,15 @@ async fn drains(delta: bool, looks: bool) {
     let envoy = start(&fleet, delta).unwrap();
     let admin = envoy.admin.to_string();
     let mut add = vec!["balancer", "add", "envoy", "mesh", "--port", "7403"];
-    if looks {
+    if with_admin {
         add.extend(["--admin", &admin]);
     }
-    fleet.cli(add).await.exits(0);
-    seen(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
-    forwards(envoy.front).await;
-    let load = Load::tcp([envoy.front]).per_second(100).start();
+    fleet.cli(add).await.assert_exit(0);
+    wait_for_balancer(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
+    wait_until_forwarding(envoy.frontend).await;
+    let load = Load::tcp([envoy.frontend]).per_second(100).start();
     let drain = ["node", "drain", "n2", "--deadline", "2h", "--quiet-for", "1s"];
-    fleet.cli(drain).await.exits(0).says("phase=empty");
+    fleet.cli(drain).await.assert_exit(0).assert_contains("phase=empty");
     load.stop().await.assert_clean();
     let confirmed =
         |node: &flotilla_chaos_tests::process::Node| node.log().contains("the balancers have confirmed");
@@ -166,40 +166,40 @@ async fn drains(delta: bool, looks: bool) {
 }
 
 #[tokio::test]
-async fn a_drain_goes_on_when_envoy_has_acknowledged() {
-    drains(false, false).await;
+async fn a_drain_proceeds_once_envoy_has_acknowledged() {
+    check_drain(false, false).await;
 }
 
 #[tokio::test]
-async fn a_drain_goes_on_when_envoy_was_seen_to_send_nothing() {
-    drains(true, true).await;
+async fn a_drain_proceeds_once_the_envoy_admin_api_confirms_it() {
+    check_drain(true, true).await;
 }
 
 #[tokio::test]
-async fn envoy_keeps_what_it_has_while_the_leader_changes_and_follows_the_next() {
+async fn envoy_keeps_its_endpoints_during_a_leader_change_and_syncs_with_the_new_leader() {
     if peers::program("envoy").is_none() {
         return;
     }
     let (mut fleet, _echo) = fleet_with_web().await;
     let envoy = start(&fleet, false).unwrap();
-    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.exits(0);
-    seen(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
-    forwards(envoy.front).await;
+    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
+    wait_for_balancer(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
+    wait_until_forwarding(envoy.frontend).await;
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let expected: Vec<String> = (0..3)
         .map(|node| format!("n{} {}", node + 1, if node == leader { "maint" } else { "ready" }))
         .collect();
     let expected: Vec<&str> = expected.iter().map(String::as_str).collect();
-    let status = seen(&fleet, "mesh", "in sync", &expected).await;
+    let status = wait_for_balancer(&fleet, "mesh", "in sync", &expected).await;
     assert_eq!(status["clients"].as_array().unwrap().len(), 1, "{status:#}");
-    Load::tcp([envoy.front]).operations(300).run().await.assert_clean();
+    Load::tcp([envoy.frontend]).operations(300).run().await.assert_clean();
 }
 
 #[tokio::test]
-async fn an_envoy_that_nobody_started_is_waited_for() {
+async fn an_envoy_balancer_is_waiting_until_an_envoy_connects() {
     let (fleet, _echo) = fleet_with_web().await;
-    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.exits(0);
+    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
     eventually("it is waited for", SOON, async || match status(&fleet, "mesh").await {
         status if status["state"] == "waiting" => Ok(()),
         other => Err(format!("{other}")),
@@ -209,20 +209,20 @@ async fn an_envoy_that_nobody_started_is_waited_for() {
 
 /// By default Envoy would send to all of them as soon as fewer than half are healthy.
 #[tokio::test]
-async fn an_envoy_sends_nothing_to_nodes_that_drain_though_they_are_the_most() {
+async fn envoy_sends_nothing_to_draining_nodes_even_if_they_are_the_majority() {
     if peers::program("envoy").is_none() {
         return;
     }
     let (fleet, _echo) = fleet_with_web().await;
     let envoy = start(&fleet, true).unwrap();
-    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.exits(0);
-    seen(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
-    forwards(envoy.front).await;
+    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
+    wait_for_balancer(&fleet, "mesh", "in sync", &["n1 ready", "n2 ready", "n3 ready"]).await;
+    wait_until_forwarding(envoy.frontend).await;
     for node in ["n2", "n3"] {
         let drain = ["node", "drain", node, "--quiet-for", "1h", "--deadline", "3h", "--no-wait"];
-        fleet.cli(drain).await.exits(0);
+        fleet.cli(drain).await.assert_exit(0);
     }
-    seen(&fleet, "mesh", "in sync", &["n1 ready", "n2 drain", "n3 drain"]).await;
+    wait_for_balancer(&fleet, "mesh", "in sync", &["n1 ready", "n2 drain", "n3 drain"]).await;
     let opened = async || {
         let mut opened = Vec::new();
         for node in fleet.nodes() {
@@ -240,7 +240,7 @@ async fn an_envoy_sends_nothing_to_nodes_that_drain_though_they_are_the_most() {
         }
     })
     .await;
-    Load::tcp([envoy.front]).operations(300).run().await.assert_clean();
+    Load::tcp([envoy.frontend]).operations(300).run().await.assert_clean();
     eventually("the first node has counted them", SOON, async || {
         let now = opened().await;
         if now[0] != before[0] { Ok(()) } else { Err(format!("{now:?}")) }

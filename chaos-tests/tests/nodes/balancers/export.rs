@@ -17,18 +17,18 @@ use flotilla_chaos_tests::{
 use super::support::{Process, fleet_with_web};
 use crate::PROGRAM;
 
-fn check(command: &mut Command) {
+fn assert_succeeds(command: &mut Command) {
     let output = command.output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&said));
+    let text = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&text));
 }
 
 #[tokio::test]
-async fn what_is_exported_is_accepted_by_the_programs_it_is_for() {
+async fn exported_configs_are_accepted_by_their_load_balancers() {
     let (fleet, _echo) = fleet_with_web().await;
     let export = async |format: &str, name: &str| {
         let file = fleet.directory().join(name).to_str().unwrap().to_owned();
-        fleet.cli(["lb", "export", format, "--file", &file]).await.exits(0);
+        fleet.cli(["lb", "export", format, "--file", &file]).await.assert_exit(0);
         let text = std::fs::read_to_string(&file).unwrap();
         for node in fleet.nodes() {
             assert!(text.contains(&node.cluster_address().ip().to_string()), "{}: {text}", node.name());
@@ -36,7 +36,7 @@ async fn what_is_exported_is_accepted_by_the_programs_it_is_for() {
         (file, text)
     };
     if let Some(haproxy) = peers::program("haproxy") {
-        check(Command::new(haproxy).args(["-c", "-f", &export("haproxy", "exported.cfg").await.0]));
+        assert_succeeds(Command::new(haproxy).args(["-c", "-f", &export("haproxy", "exported.cfg").await.0]));
     }
     let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
     if let Some(nginx) = peers::program("nginx") {
@@ -45,21 +45,21 @@ async fn what_is_exported_is_accepted_by_the_programs_it_is_for() {
             std::fs::write(&file, format!("load_module {};\n{text}", module.display())).unwrap();
         }
         let settings = format!("pid {}; error_log stderr;", fleet.directory().join("pid").display());
-        check(Command::new(nginx).args(["-t", "-g", &settings, "-c", &file]));
+        assert_succeeds(Command::new(nginx).args(["-t", "-g", &settings, "-c", &file]));
     }
     if let Some(envoy) = peers::program("envoy") {
         let (file, _) = export("envoy", "exported.json").await;
-        check(Command::new(envoy).args(["--mode", "validate", "-c", &file]));
+        assert_succeeds(Command::new(envoy).args(["--mode", "validate", "-c", &file]));
     }
     let services: serde_json::Value = serde_json::from_str(&export("json", "services.json").await.1).unwrap();
     assert_eq!(services["items"][0]["endpoints"][2]["state"], "ready", "{services:#}");
     let nodes: serde_json::Value = serde_json::from_str(&export("prometheus-sd", "sd.json").await.1).unwrap();
     assert_eq!(nodes[1]["labels"]["node"], "n2", "{nodes:#}");
-    fleet.cli(["lb", "export", "json", "--app", "nobody"]).await.exits(6).says("nobody");
+    fleet.cli(["lb", "export", "json", "--app", "nobody"]).await.assert_exit(6).assert_contains("nobody");
 }
 
 #[tokio::test]
-async fn exported_udp_ports_carry_datagrams_through_the_programs_they_are_for() {
+async fn exported_udp_ports_forward_datagrams_through_nginx_and_envoy() {
     const PORT: u16 = 5300;
     let echo = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let target = echo.local_addr().unwrap();
@@ -68,29 +68,29 @@ async fn exported_udp_ports_carry_datagrams_through_the_programs_they_are_for() 
         let mut datagram = [0; 64];
         loop {
             let (length, from) = echo.recv_from(&mut datagram).await.unwrap();
-            let _gone = echo.send_to(&datagram[..length], from).await;
+            let _result = echo.send_to(&datagram[..length], from).await;
         }
     });
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let listen = format!("{{ port = {PORT}, protocol = \"udp\" }}");
-    fleet.apply(&spec::app("game", &listen, &[target], "")).await.exits(0);
+    fleet.apply(&spec::app("game", &listen, &[target], "")).await.assert_exit(0);
     let export = async |format: &str, name: &str| {
         let file = fleet.directory().join(name).to_str().unwrap().to_owned();
-        fleet.cli(["lb", "export", format, "--file", &file]).await.exits(0);
+        fleet.cli(["lb", "export", format, "--file", &file]).await.assert_exit(0);
         file
     };
     // The balancers listen on every address, and the nodes on their own ones, which are closer.
-    let front = (fleet.spare_address(5), PORT);
-    let forwards = async |balancer: &str| {
+    let frontend = (fleet.spare_address(5), PORT);
+    let wait_for_forwarding = async |balancer: &str| {
         let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        client.connect(front).await.unwrap();
+        client.connect(frontend).await.unwrap();
         eventually(&format!("{balancer} forwards"), SOON, async || {
             client.send(b"ping").await.map_err(|err| err.to_string())?;
-            let mut answer = [0; 64];
-            let received = tokio::time::timeout(Duration::from_millis(500), client.recv(&mut answer)).await;
+            let mut response = [0; 64];
+            let received = tokio::time::timeout(Duration::from_millis(500), client.recv(&mut response)).await;
             match received.map_err(|_| "no answer")?.map_err(|err| err.to_string())? {
-                4 if answer.starts_with(b"ping") => Ok(()),
-                length => Err(format!("{:?}", &answer[..length])),
+                4 if response.starts_with(b"ping") => Ok(()),
+                length => Err(format!("{:?}", &response[..length])),
             }
         })
         .await;
@@ -106,28 +106,28 @@ async fn exported_udp_ports_carry_datagrams_through_the_programs_they_are_for() 
         let settings = format!("daemon off; pid {}; error_log stderr;", pid.display());
         let _nginx =
             Process::start(Command::new(nginx).args(["-g", &settings, "-c", &file]), fleet.directory());
-        forwards("nginx").await;
+        wait_for_forwarding("nginx").await;
     }
     if let Some(envoy) = peers::program("envoy") {
         let file = export("envoy", "exported.json").await;
         let arguments = ["--disable-hot-restart", "--concurrency", "1", "-c", &file];
         let _envoy = Process::start(Command::new(envoy).args(arguments), fleet.directory());
-        forwards("envoy").await;
+        wait_for_forwarding("envoy").await;
     }
 }
 
 /// Waits until the file says this of the nodes, and the command that is run after each change has seen it.
-async fn says(file: &Path, copy: &Path, states: [&str; 3]) {
+async fn wait_for_export(file: &Path, copy: &Path, states: [&str; 3]) {
     eventually(&format!("the export says {states:?}"), SOON, async || {
         let text = fs::read_to_string(file).map_err(|err| err.to_string())?;
         let services: serde_json::Value = serde_json::from_str(&text).expect("nobody reads half a file");
         let endpoints = services["items"][0]["endpoints"].as_array().ok_or_else(|| text.clone())?;
-        let said: Vec<_> = endpoints.iter().filter_map(|endpoint| endpoint["state"].as_str()).collect();
+        let actual: Vec<_> = endpoints.iter().filter_map(|endpoint| endpoint["state"].as_str()).collect();
         let copied = fs::read_to_string(copy).unwrap_or_default();
-        if said == states && copied == text {
+        if actual == states && copied == text {
             Ok(())
         } else {
-            Err(format!("{said:?}; the command saw {copied}"))
+            Err(format!("{actual:?}; the command saw {copied}"))
         }
     })
     .await;
@@ -142,32 +142,35 @@ fn watch(fleet: &TestFleet, file: &Path, command: &str) -> Process {
 }
 
 #[tokio::test]
-async fn a_watched_export_follows_drains_and_deaths_and_runs_its_command_after_each() {
+async fn a_watched_export_tracks_drains_and_crashes_and_runs_its_command_after_each() {
     let (mut fleet, _echo) = fleet_with_web().await;
     let path = |name: &str| -> PathBuf { fleet.directory().join(name) };
     let (file, copy) = (path("services.json"), path("copy.json"));
     let command = format!("cp {} {}", file.display(), copy.display());
     let _watch = watch(&fleet, &file, &command);
-    says(&file, &copy, ["ready", "ready", "ready"]).await;
+    wait_for_export(&file, &copy, ["ready", "ready", "ready"]).await;
 
-    fleet.cli(["node", "drain", "n2", "--quiet-for", "1h", "--deadline", "3h", "--no-wait"]).await.exits(0);
-    says(&file, &copy, ["ready", "drain", "ready"]).await;
-    fleet.cli(["node", "undrain", "n2"]).await.exits(0);
-    says(&file, &copy, ["ready", "ready", "ready"]).await;
+    fleet
+        .cli(["node", "drain", "n2", "--quiet-for", "1h", "--deadline", "3h", "--no-wait"])
+        .await
+        .assert_exit(0);
+    wait_for_export(&file, &copy, ["ready", "drain", "ready"]).await;
+    fleet.cli(["node", "undrain", "n2"]).await.assert_exit(0);
+    wait_for_export(&file, &copy, ["ready", "ready", "ready"]).await;
 
     // The one that knows dies.
     let leader = fleet.leader().await;
     fleet.node_mut(leader).kill();
     let mut states = ["ready"; 3];
     states[leader] = "down";
-    says(&file, &copy, states).await;
+    wait_for_export(&file, &copy, states).await;
 }
 
 #[tokio::test]
-async fn a_command_that_fails_after_an_export_is_told() {
+async fn a_command_that_fails_after_an_export_is_reported() {
     let (fleet, _echo) = fleet_with_web().await;
     let file = fleet.directory().join("services.json").to_str().unwrap().to_owned();
     let export = ["lb", "export", "json", "--file", &file, "--exec", "exit 3"];
-    fleet.cli(export).await.exits(1).says("`exit 3` ended with exit status: 3");
+    fleet.cli(export).await.assert_exit(1).assert_contains("`exit 3` ended with exit status: 3");
     assert!(Path::new(&file).exists());
 }

@@ -15,19 +15,19 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::support::{Process, fleet_with_web, forwards, seen, status};
+use super::support::{Process, fleet_with_web, status, wait_for_balancer, wait_until_forwarding};
 use crate::PROGRAM;
 
 pub(crate) struct Haproxy {
     _process: Process,
-    front: SocketAddr,
+    frontend: SocketAddr,
     runtime: SocketAddr,
 }
 
 /// `slots`: of the backend's `server-template`.
 fn config(fleet: &TestFleet, slots: usize) -> (String, SocketAddr, SocketAddr) {
     let address = fleet.spare_address(9);
-    let (front, runtime) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9999)));
+    let (frontend, runtime) = (SocketAddr::from((address, 8080)), SocketAddr::from((address, 9999)));
     let template = match slots {
         0 => String::new(),
         slots => format!("server-template flotilla {slots} 127.0.0.1:1 check inter 200ms disabled"),
@@ -46,7 +46,7 @@ defaults
     retries 2
     option redispatch 1
 frontend web
-    bind {front}
+    bind {frontend}
     default_backend web
 backend web
     balance roundrobin
@@ -54,21 +54,21 @@ backend web
 ",
         socket.display()
     );
-    (config, front, runtime)
+    (config, frontend, runtime)
 }
 
 pub(crate) fn start(fleet: &TestFleet, slots: usize) -> Option<Haproxy> {
     let haproxy = peers::program("haproxy")?;
-    let (config, front, runtime) = config(fleet, slots);
+    let (config, frontend, runtime) = config(fleet, slots);
     let file = fleet.file("haproxy.cfg", &config);
     // With a master, so that it can be reloaded.
     let process = Process::start(Command::new(haproxy).args(["-W", "-db", "-f", &file]), fleet.directory());
-    Some(Haproxy { _process: process, front, runtime })
+    Some(Haproxy { _process: process, frontend, runtime })
 }
 
 impl Haproxy {
-    async fn ask(&self, command: &str) -> std::io::Result<String> {
-        ask(self.runtime, command).await
+    async fn runtime_command(&self, command: &str) -> std::io::Result<String> {
+        runtime_command(self.runtime, command).await
     }
 
     async fn pid(&self) -> std::io::Result<String> {
@@ -77,17 +77,17 @@ impl Haproxy {
 }
 
 /// Over its runtime API.
-pub(crate) async fn ask(runtime: SocketAddr, command: &str) -> std::io::Result<String> {
+pub(crate) async fn runtime_command(runtime: SocketAddr, command: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(runtime).await?;
     stream.write_all(format!("{command}\n").as_bytes()).await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 /// The process id of the worker that answers.
 pub(crate) async fn pid(runtime: SocketAddr) -> std::io::Result<String> {
-    let info = ask(runtime, "show info").await?;
+    let info = runtime_command(runtime, "show info").await?;
     let pid = info.lines().find_map(|line| line.strip_prefix("Pid: ").map(str::to_owned));
     pid.ok_or_else(|| std::io::Error::other(info))
 }
@@ -96,13 +96,13 @@ pub(crate) async fn add(fleet: &TestFleet, haproxy: &Haproxy) {
     let address = haproxy.runtime.to_string();
     let options = "check inter 200ms";
     let add = ["balancer", "add", "haproxy", "edge", "--address", &address, "--options", options];
-    fleet.cli(add).await.exits(0).says("balancer edge is told where apps serve");
+    fleet.cli(add).await.assert_exit(0).assert_contains("balancer edge is told where apps serve");
 }
 
-const ALL: [&str; 3] = ["n1 ready", "n2 ready", "n3 ready"];
+const ALL_READY: [&str; 3] = ["n1 ready", "n2 ready", "n3 ready"];
 
 #[tokio::test]
-async fn haproxy_follows_the_nodes_in_slots_and_with_servers_of_its_own() {
+async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
     if peers::program("haproxy").is_none() {
         return;
     }
@@ -110,44 +110,44 @@ async fn haproxy_follows_the_nodes_in_slots_and_with_servers_of_its_own() {
     // Two slots for three nodes: the third is added at run time.
     let haproxy = start(&fleet, 2).unwrap();
     add(&fleet, &haproxy).await;
-    seen(&fleet, "edge", "in sync", &ALL).await;
-    let state = haproxy.ask("show servers state web").await.unwrap();
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
+    let state = haproxy.runtime_command("show servers state web").await.unwrap();
     assert!(state.contains(" flotilla1 ") && state.contains(" flotilla2 "), "{state}");
     assert!(state.contains(" flotilla-n"), "{state}");
-    forwards(haproxy.front).await;
-    Load::tcp([haproxy.front]).operations(300).run().await.assert_clean();
+    wait_until_forwarding(haproxy.frontend).await;
+    Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 
     // A session holds the node while it stops: HAProxy sends nothing new, and keeps the session.
     let mut held = TcpStream::connect(fleet.node(1).port(8080)).await.unwrap();
     held.write_all(b"whoami\n").await.unwrap();
     fleet.node(1).signal(Signal::SIGTERM);
-    seen(&fleet, "edge", "in sync", &["n1 ready", "n2 drain", "n3 ready"]).await;
+    wait_for_balancer(&fleet, "edge", "in sync", &["n1 ready", "n2 drain", "n3 ready"]).await;
     drop(held);
-    fleet.node_mut(1).ended().await;
-    seen(&fleet, "edge", "in sync", &["n1 ready", "n2 maint", "n3 ready"]).await;
-    Load::tcp([haproxy.front]).operations(300).run().await.assert_clean();
+    fleet.node_mut(1).wait_for_exit().await;
+    wait_for_balancer(&fleet, "edge", "in sync", &["n1 ready", "n2 maint", "n3 ready"]).await;
+    Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 
     fleet.node_mut(1).start().await;
-    seen(&fleet, "edge", "in sync", &ALL).await;
-    fleet.cli(["app", "delete", "web", "--yes", "--no-wait"]).await.exits(0);
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
+    fleet.cli(["app", "delete", "web", "--yes", "--no-wait"]).await.assert_exit(0);
     // A server that was added at run time and carries nothing may be gone before it is seen draining.
     eventually("HAProxy sends nothing to the nodes", SOON, async || {
         let status = status(&fleet, "edge").await;
         let servers = status["servers"].as_array().cloned().unwrap_or_default();
-        let quiet = |server: &serde_json::Value| server["seen"] == "drain" || server["seen"] == "absent";
-        match status["state"] == "in sync" && servers.iter().all(quiet) {
+        let is_drained = |server: &serde_json::Value| server["seen"] == "drain" || server["seen"] == "absent";
+        match status["state"] == "in sync" && servers.iter().all(is_drained) {
             true => Ok(()),
             false => Err(format!("{status:#}")),
         }
     })
     .await;
-    fleet.cli(["balancer", "remove", "edge"]).await.exits(0);
+    fleet.cli(["balancer", "remove", "edge"]).await.assert_exit(0);
     assert!(status(&fleet, "edge").await.is_null());
 }
 
 /// This one neither checks its servers nor tries another one: it knows only what it is told, and late.
 #[tokio::test]
-async fn a_node_that_stops_takes_what_comes_until_haproxy_was_seen_to_send_nothing() {
+async fn a_stopping_node_accepts_connections_until_haproxy_confirms_the_drain() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {
@@ -157,39 +157,39 @@ async fn a_node_that_stops_takes_what_comes_until_haproxy_was_seen_to_send_nothi
     fleet.init(0).await;
     fleet.join(1, 0).await;
     fleet.join(2, 0).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.exits(0);
-    let (config, front, runtime) = config(&fleet, 0);
+    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
+    let (config, frontend, runtime) = config(&fleet, 0);
     let file = fleet.file("haproxy.cfg", &config.replace("retries 2\n    option redispatch 1", "retries 0"));
     let _process = Process::start(Command::new(haproxy).args(["-db", "-f", &file]), fleet.directory());
     let runtime = runtime.to_string();
     let add = ["balancer", "add", "haproxy", "edge", "--address", &runtime, "--options", "maxconn 10000"];
-    fleet.cli(add.into_iter().chain(["--min-interval", "2s"])).await.exits(0);
-    seen(&fleet, "edge", "in sync", &ALL).await;
-    forwards(front).await;
+    fleet.cli(add.into_iter().chain(["--min-interval", "2s"])).await.assert_exit(0);
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
+    wait_until_forwarding(frontend).await;
 
-    let load = Load::tcp([front]).per_second(200).start();
+    let load = Load::tcp([frontend]).per_second(200).start();
     // The leader, too, knows when it may go.
     for node in [(fleet.leader().await + 1) % 3, fleet.leader().await] {
         fleet.node_mut(node).stop().await;
         assert!(fleet.node(node).log().contains("no balancer sends anything new"), "node {node}");
         fleet.node_mut(node).start().await;
-        fleet.settled().await;
-        seen(&fleet, "edge", "in sync", &ALL).await;
+        fleet.wait_until_settled().await;
+        wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     }
     load.stop().await.assert_clean();
 }
 
 #[tokio::test]
-async fn a_haproxy_that_forgets_at_a_reload_is_told_again() {
+async fn haproxy_is_synced_again_after_a_reload() {
     if peers::program("haproxy").is_none() {
         return;
     }
     let (fleet, _echo) = fleet_with_web().await;
     let haproxy = start(&fleet, 2).unwrap();
     add(&fleet, &haproxy).await;
-    seen(&fleet, "edge", "in sync", &ALL).await;
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     let before = haproxy.pid().await.unwrap();
     haproxy._process.signal(Signal::SIGUSR2);
     eventually("a new worker answers", SOON, async || match haproxy.pid().await {
@@ -199,7 +199,7 @@ async fn a_haproxy_that_forgets_at_a_reload_is_told_again() {
     .await;
     // The status may still be that of the worker before; the new one is asked itself.
     eventually("the new worker has the nodes", SOON, async || {
-        let state = haproxy.ask("show servers state web").await.map_err(|err| err.to_string())?;
+        let state = haproxy.runtime_command("show servers state web").await.map_err(|err| err.to_string())?;
         let serving = fleet.nodes().iter().filter(|node| {
             // In operation, and with its weight.
             let address = format!(" {} 2 ", node.cluster_address().ip());
@@ -208,12 +208,12 @@ async fn a_haproxy_that_forgets_at_a_reload_is_told_again() {
         if serving.count() == 3 { Ok(()) } else { Err(state) }
     })
     .await;
-    seen(&fleet, "edge", "in sync", &ALL).await;
-    Load::tcp([haproxy.front]).operations(300).run().await.assert_clean();
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
+    Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 }
 
 #[tokio::test]
-async fn what_keeps_haproxy_from_being_told_is_said() {
+async fn haproxy_sync_errors_are_reported() {
     if peers::program("haproxy").is_none() {
         return;
     }
@@ -221,36 +221,42 @@ async fn what_keeps_haproxy_from_being_told_is_said() {
     let (_, _, runtime) = config(&fleet, 0);
     let address = runtime.to_string();
     let add = ["balancer", "add", "haproxy", "edge", "--address", &address];
-    fleet.cli(add).await.exits(0).says("as soon as it can be reached").says("refused");
+    fleet
+        .cli(add)
+        .await
+        .assert_exit(0)
+        .assert_contains("as soon as it can be reached")
+        .assert_contains("refused");
     // Nobody listens.
-    let status = seen(&fleet, "edge", "failing", &[]).await;
+    let status = wait_for_balancer(&fleet, "edge", "failing", &[]).await;
     assert!(status["problems"][0].as_str().unwrap().contains("refused"), "{status}");
     // Its name is taken, and a path says nothing about the machine.
-    let again = ["balancer", "add", "haproxy", "edge", "--address", "127.0.0.1:1"];
-    fleet.cli(again).await.exits(1).says("E0321");
+    let duplicate = ["balancer", "add", "haproxy", "edge", "--address", "127.0.0.1:1"];
+    fleet.cli(duplicate).await.assert_exit(1).assert_contains("E0321");
     let socket = ["balancer", "add", "haproxy", "other", "--address", "/run/haproxy.sock"];
-    fleet.cli(socket).await.exits(2).says("a unix socket is on one machine");
+    fleet.cli(socket).await.assert_exit(2).assert_contains("a unix socket is on one machine");
     let portless = ["balancer", "add", "haproxy", "other", "--address", "10.0.0.9"];
-    fleet.cli(portless).await.exits(2).says("`10.0.0.9` has no port: write `10.0.0.9:9999`");
-    let nobody = ["balancer", "add", "haproxy", "other", "--address", "10.0.0.9:9999", "--app", "wbe"];
-    fleet.cli(nobody).await.exits(6).says("wbe");
+    fleet.cli(portless).await.assert_exit(2).assert_contains("`10.0.0.9` has no port: write `10.0.0.9:9999`");
+    let unknown_app = ["balancer", "add", "haproxy", "other", "--address", "10.0.0.9:9999", "--app", "wbe"];
+    fleet.cli(unknown_app).await.assert_exit(6).assert_contains("wbe");
 
     let haproxy = start(&fleet, 0).unwrap();
-    seen(&fleet, "edge", "in sync", &ALL).await;
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     let wrong = [add.as_slice(), &["--replace", "--backend", "be_{app}"]].concat();
-    fleet.cli(wrong).await.exits(0);
-    let status = seen(&fleet, "edge", "drifting", &["n1 absent", "n2 absent", "n3 absent"]).await;
+    fleet.cli(wrong).await.assert_exit(0);
+    let status =
+        wait_for_balancer(&fleet, "edge", "drifting", &["n1 absent", "n2 absent", "n3 absent"]).await;
     let problems = status["problems"].as_array().unwrap();
     assert_eq!(problems.len(), 1, "{status}");
     assert!(
         problems[0].as_str().unwrap().starts_with("backend be_web: No such backend: write it"),
         "{status}"
     );
-    forwards(haproxy.front).await;
+    wait_until_forwarding(haproxy.frontend).await;
 }
 
 #[tokio::test]
-async fn a_node_reaches_haproxys_socket_for_the_leader() {
+async fn a_node_uses_its_local_haproxy_socket_on_behalf_of_the_leader() {
     if peers::program("haproxy").is_none() {
         return;
     }
@@ -260,20 +266,23 @@ async fn a_node_reaches_haproxys_socket_for_the_leader() {
     let socket = socket.to_str().unwrap();
     let follower = (fleet.leader().await + 1) % 3;
     let node = fleet.node(follower).name().to_owned();
-    fleet.cli(["balancer", "add", "haproxy", "edge", "--address", socket, "--node", &node]).await.exits(0);
-    seen(&fleet, "edge", "in sync", &ALL).await;
-    forwards(haproxy.front).await;
+    fleet
+        .cli(["balancer", "add", "haproxy", "edge", "--address", socket, "--node", &node])
+        .await
+        .assert_exit(0);
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
+    wait_until_forwarding(haproxy.frontend).await;
 }
 
 #[tokio::test]
-async fn a_new_leader_takes_the_balancer_over_and_the_old_one_leaves_it_alone() {
+async fn a_new_leader_takes_over_the_balancer_and_the_old_one_stops_updating_it() {
     if peers::program("haproxy").is_none() {
         return;
     }
     let (mut fleet, echo) = fleet_with_web().await;
     let haproxy = start(&fleet, 3).unwrap();
     add(&fleet, &haproxy).await;
-    seen(&fleet, "edge", "in sync", &ALL).await;
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
 
     // The leader stands still with all it knows, and the next one changes what HAProxy has.
     let old = fleet.leader().await;
@@ -292,21 +301,21 @@ async fn a_new_leader_takes_the_balancer_over_and_the_old_one_leaves_it_alone() 
         state.lines().find(|line| line.contains(&address)).map(str::to_owned)
     };
     // Bit 0: in maintenance because somebody said so.
-    let is_out = |state: &str| {
+    let is_in_maintenance = |state: &str| {
         let line = old_slot(state).unwrap_or_default();
         line.split(' ').nth(6).and_then(|admin| admin.parse::<u32>().ok()).is_some_and(|admin| admin & 1 == 1)
     };
     eventually("the new leader has taken the silent node out", SOON, async || {
-        let state = haproxy.ask("show servers state web").await.map_err(|err| err.to_string())?;
-        if is_out(&state) { Ok(()) } else { Err(state) }
+        let state = haproxy.runtime_command("show servers state web").await.map_err(|err| err.to_string())?;
+        if is_in_maintenance(&state) { Ok(()) } else { Err(state) }
     })
     .await;
     // Back, it believes for a moment that it leads. It may only come in again when the new leader says so.
     let spec = spec::app("web", "8080", &[echo.address()], "[app.labels]\nround = \"2\"");
     fleet.node(old).resume();
-    fleet.settled().await;
-    fleet.apply(&spec).await.exits(0);
-    seen(&fleet, "edge", "in sync", &ALL).await;
+    fleet.wait_until_settled().await;
+    fleet.apply(&spec).await.assert_exit(0);
+    wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     assert_ne!(fleet.leader().await, old, "the old leader was elected again: the test shows nothing");
 
     // And when the leader dies for good.
@@ -316,29 +325,29 @@ async fn a_new_leader_takes_the_balancer_over_and_the_old_one_leaves_it_alone() 
         .map(|node| format!("n{} {}", node + 1, if node == leader { "maint" } else { "ready" }))
         .collect();
     let expected: Vec<&str> = expected.iter().map(String::as_str).collect();
-    seen(&fleet, "edge", "in sync", &expected).await;
-    Load::tcp([haproxy.front]).operations(300).run().await.assert_clean();
+    wait_for_balancer(&fleet, "edge", "in sync", &expected).await;
+    Load::tcp([haproxy.frontend]).operations(300).run().await.assert_clean();
 }
 
 /// HAProxy refuses all weights but those of its file there, and servers that are added at run time.
 #[tokio::test]
-async fn a_backend_with_a_static_algorithm_gets_in_sync_and_says_when_it_has_too_few_slots() {
+async fn a_backend_with_a_static_algorithm_syncs_and_reports_too_few_slots() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let (fleet, _echo) = fleet_with_web().await;
-    let (config, front, runtime) = config(&fleet, 3);
+    let (config, frontend, runtime) = config(&fleet, 3);
     let start = |algorithm: &str, slots: &str| {
         let config = config.replace("roundrobin", algorithm).replace("flotilla 3 ", slots);
         let file = fleet.file("haproxy.cfg", &config);
         Process::start(Command::new(&haproxy).args(["-db", "-f", &file]), fleet.directory())
     };
     let enough = start("source", "flotilla 3 ");
-    fleet.cli(["balancer", "add", "haproxy", "edge", "--address", &runtime.to_string()]).await.exits(0);
-    let status = seen(&fleet, "edge", "in sync", &ALL).await;
+    fleet.cli(["balancer", "add", "haproxy", "edge", "--address", &runtime.to_string()]).await.assert_exit(0);
+    let status = wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     assert_eq!(status["problems"], serde_json::json!([]), "{status:#}");
-    forwards(front).await;
+    wait_until_forwarding(frontend).await;
     drop(enough);
     let _too_few = start("static-rr", "flotilla 2 ");
-    let status = seen(&fleet, "edge", "drifting", &["n1 ready", "n2 ready", "n3 absent"]).await;
+    let status = wait_for_balancer(&fleet, "edge", "drifting", &["n1 ready", "n2 ready", "n3 absent"]).await;
     assert!(
         status["problems"][0].as_str().unwrap().contains("write a longer `server-template`"),
         "{status:#}"

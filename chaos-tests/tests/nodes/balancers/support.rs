@@ -44,7 +44,7 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         // Asked, it ends its workers too.
-        let _gone = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGTERM);
+        let _result = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGTERM);
         drop(self.child.wait());
         if std::thread::panicking() {
             eprintln!("---- the balancer said\n{}", std::fs::read_to_string(&self.log).unwrap_or_default());
@@ -56,23 +56,29 @@ impl Drop for Process {
 pub(crate) async fn fleet_with_web() -> (TestFleet, origin::Echo) {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
-    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "8080", &[echo.address()], "")).await.assert_exit(0);
     (fleet, echo)
 }
 
 /// What `balancer list` says of one.
 pub(crate) async fn status(fleet: &TestFleet, balancer: &str) -> Value {
-    let listed = fleet.cli(["balancer", "list", "-o", "json"]).await.exits(0).json();
+    let listed = fleet.cli(["balancer", "list", "-o", "json"]).await.assert_exit(0).json();
     let found = listed["items"].as_array().unwrap().iter().find(|item| item["name"] == balancer).cloned();
     found.unwrap_or(Value::Null)
 }
 
 /// Waits until `balancer list` shows these servers: `n1 ready`, in the order of the nodes.
-pub(crate) async fn seen(fleet: &TestFleet, balancer: &str, state: &str, servers: &[&str]) -> Value {
+pub(crate) async fn wait_for_balancer(
+    fleet: &TestFleet,
+    balancer: &str,
+    state: &str,
+    servers: &[&str],
+) -> Value {
     eventually(&format!("{balancer} is {state} with {servers:?}"), SOON, async || {
         let status = status(fleet, balancer).await;
-        let has: Vec<String> = status["servers"].as_array().into_iter().flatten().map(server).collect();
-        match status["state"] == state && has == servers {
+        let actual: Vec<String> =
+            status["servers"].as_array().into_iter().flatten().map(format_server).collect();
+        match status["state"] == state && actual == servers {
             true => Ok(status),
             false => Err(format!("{status:#}")),
         }
@@ -80,11 +86,11 @@ pub(crate) async fn seen(fleet: &TestFleet, balancer: &str, state: &str, servers
     .await
 }
 
-fn server(server: &Value) -> String {
+fn format_server(server: &Value) -> String {
     format!("{} {}", server["node"].as_str().unwrap(), server["seen"].as_str().unwrap())
 }
 
 /// Waits until a client gets through.
-pub(crate) async fn forwards(front: SocketAddr) {
-    eventually("the balancer forwards", SOON, async || whoami(front).await.map(drop)).await;
+pub(crate) async fn wait_until_forwarding(frontend: SocketAddr) {
+    eventually("the balancer forwards", SOON, async || whoami(frontend).await.map(drop)).await;
 }

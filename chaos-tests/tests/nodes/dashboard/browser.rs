@@ -19,20 +19,20 @@ use tokio::{
 };
 
 /// How long the browser may take to answer: it starts on a machine that also runs a fleet.
-const LIMIT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Between two looks at the page.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Browser {
     _process: Child,
-    to: pipe::Sender,
-    from: BufReader<pipe::Receiver>,
-    calls: u64,
+    writer: pipe::Sender,
+    reader: BufReader<pipe::Receiver>,
+    last_call_id: u64,
     /// The page.
     session: Option<String>,
     /// What the page complained of: exceptions, and what its policy forbids.
-    pub(crate) complaints: Vec<String>,
+    pub(crate) errors: Vec<String>,
     _directory: tempfile::TempDir,
 }
 
@@ -74,49 +74,50 @@ impl Browser {
             .stderr(Stdio::null());
         // Both ends at once, so that neither waits for the other.
         let mut open = pipe::OpenOptions::new();
-        let to = open.read_write(true).open_sender(path("in")).unwrap();
-        let from = BufReader::new(open.open_receiver(path("out")).unwrap());
+        let writer = open.read_write(true).open_sender(path("in")).unwrap();
+        let reader = BufReader::new(open.open_receiver(path("out")).unwrap());
         let process = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
         let mut browser = Self {
             _process: process,
-            to,
-            from,
-            calls: 0,
+            writer,
+            reader,
+            last_call_id: 0,
             session: None,
-            complaints: Vec::new(),
+            errors: Vec::new(),
             _directory: directory,
         };
         let page = browser.call("Target.createTarget", json!({ "url": "about:blank" })).await;
-        let asked = json!({ "targetId": page["targetId"], "flatten": true });
-        let attached = browser.call("Target.attachToTarget", asked).await;
+        let params = json!({ "targetId": page["targetId"], "flatten": true });
+        let attached = browser.call("Target.attachToTarget", params).await;
         browser.session = attached["sessionId"].as_str().map(str::to_owned);
-        for part in ["Page", "Runtime", "Log"] {
-            browser.call(&format!("{part}.enable"), json!({})).await;
+        for domain in ["Page", "Runtime", "Log"] {
+            browser.call(&format!("{domain}.enable"), json!({})).await;
         }
         Some(browser)
     }
 
     pub(crate) async fn call(&mut self, method: &str, parameters: Value) -> Value {
-        self.calls += 1;
-        let mut message = json!({ "id": self.calls, "method": method, "params": parameters });
+        self.last_call_id += 1;
+        let mut message = json!({ "id": self.last_call_id, "method": method, "params": parameters });
         if let Some(session) = &self.session {
             message["sessionId"] = json!(session);
         }
-        self.to.write_all(format!("{message}\0").as_bytes()).await.unwrap();
+        self.writer.write_all(format!("{message}\0").as_bytes()).await.unwrap();
         loop {
-            let answer = timeout(LIMIT, self.read()).await.expect("the browser answers").unwrap();
-            if answer["id"] == self.calls {
-                assert!(answer["error"].is_null(), "{method}: {answer}");
-                return answer["result"].clone();
+            let response =
+                timeout(RESPONSE_TIMEOUT, self.read()).await.expect("the browser answers").unwrap();
+            if response["id"] == self.last_call_id {
+                assert!(response["error"].is_null(), "{method}: {response}");
+                return response["result"].clone();
             }
-            let parameters = &answer["params"];
-            match answer["method"].as_str() {
+            let parameters = &response["params"];
+            match response["method"].as_str() {
                 Some("Runtime.exceptionThrown") => {
-                    self.complaints.push(parameters["exceptionDetails"].to_string())
+                    self.errors.push(parameters["exceptionDetails"].to_string())
                 }
                 // What a node refuses is in the log, too.
                 Some("Log.entryAdded") if parameters["entry"]["source"] != "network" => {
-                    self.complaints.push(parameters["entry"]["text"].to_string());
+                    self.errors.push(parameters["entry"]["text"].to_string());
                 }
                 _ => {}
             }
@@ -125,44 +126,44 @@ impl Browser {
 
     async fn read(&mut self) -> io::Result<Value> {
         let mut message = Vec::new();
-        self.from.read_until(0, &mut message).await?;
+        self.reader.read_until(0, &mut message).await?;
         message.pop();
         Ok(serde_json::from_slice(&message)?)
     }
 
     pub(crate) async fn open(&mut self, url: &str) {
         self.call("Page.navigate", json!({ "url": url })).await;
-        self.until("the page is there", "document.readyState === 'complete'").await;
+        self.wait_until("the page is there", "document.readyState === 'complete'").await;
     }
 
     /// The value of an expression in the page.
-    pub(crate) async fn value(&mut self, expression: &str) -> Value {
-        let asked = json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
-        let answer = self.call("Runtime.evaluate", asked).await;
-        assert!(answer["exceptionDetails"].is_null(), "{expression}: {answer}");
-        answer["result"]["value"].clone()
+    pub(crate) async fn evaluate(&mut self, expression: &str) -> Value {
+        let params = json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
+        let response = self.call("Runtime.evaluate", params).await;
+        assert!(response["exceptionDetails"].is_null(), "{expression}: {response}");
+        response["result"]["value"].clone()
     }
 
     /// The text of an element; empty: it is not there.
     pub(crate) async fn text(&mut self, selector: &str) -> String {
-        let text = self.value(&format!("document.querySelector({selector:?})?.innerText ?? ''")).await;
+        let text = self.evaluate(&format!("document.querySelector({selector:?})?.innerText ?? ''")).await;
         text.as_str().unwrap().to_owned()
     }
 
     /// Waits until an expression in the page is true.
-    pub(crate) async fn until(&mut self, what: &str, expression: &str) {
+    pub(crate) async fn wait_until(&mut self, what: &str, expression: &str) {
         let deadline = Instant::now() + 2 * SOON;
-        while self.value(&format!("Boolean({expression})")).await != true {
+        while self.evaluate(&format!("Boolean({expression})")).await != true {
             if Instant::now() >= deadline {
                 panic!("not within {:?}: {what}; instead: {}", 2 * SOON, self.text("body").await);
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// With the mouse, in the middle of the first element that fits and can be seen.
     pub(crate) async fn click(&mut self, selector: &str) {
-        self.until(
+        self.wait_until(
             &format!("{selector} can be clicked"),
             &format!("document.querySelector({selector:?})?.offsetParent"),
         )
@@ -171,7 +172,7 @@ impl Browser {
             "(() => {{ const e = document.querySelector({selector:?}); e.scrollIntoView({{ block: 'center' }}); \
              const r = e.getBoundingClientRect(); return [r.x + r.width / 2, r.y + r.height / 2]; }})()"
         );
-        let at = self.value(&middle).await;
+        let at = self.evaluate(&middle).await;
         for kind in ["mousePressed", "mouseReleased"] {
             let event = json!({ "type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1 });
             self.call("Input.dispatchMouseEvent", event).await;
@@ -179,7 +180,7 @@ impl Browser {
     }
 
     /// Into what has the focus.
-    pub(crate) async fn write(&mut self, text: &str) {
+    pub(crate) async fn type_text(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text })).await;
     }
 
@@ -204,7 +205,7 @@ impl Browser {
     }
 
     /// Size of the window, in pixels, and the colours that the user likes.
-    pub(crate) async fn look(&mut self, width: u32, height: u32, scheme: &str) {
+    pub(crate) async fn set_viewport(&mut self, width: u32, height: u32, scheme: &str) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", size).await;
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
@@ -212,8 +213,8 @@ impl Browser {
     }
 
     /// For people who look.
-    pub(crate) async fn picture(&mut self, path: &Path) {
-        let picture = self.call("Page.captureScreenshot", json!({ "format": "png" })).await;
-        std::fs::write(path, BASE64.decode(picture["data"].as_str().unwrap()).unwrap()).unwrap();
+    pub(crate) async fn screenshot(&mut self, path: &Path) {
+        let capture = self.call("Page.captureScreenshot", json!({ "format": "png" })).await;
+        std::fs::write(path, BASE64.decode(capture["data"].as_str().unwrap()).unwrap()).unwrap();
     }
 }

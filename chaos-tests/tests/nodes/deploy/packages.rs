@@ -11,7 +11,7 @@ use std::{
 
 use flotilla_chaos_tests::{client::get, network, peers, poll::eventually};
 
-use super::{check, deploy};
+use super::{assert_succeeds, deploy_path};
 use crate::PROGRAM;
 
 /// An app that needs no target, below port 1024.
@@ -22,9 +22,9 @@ listen = ["http:80"]
 route = [{ name = "all", respond = { status = 204 } }]
 "#;
 
-fn package(kind: &str, into: &Path, version: &str) {
-    check(
-        Command::new(deploy("package"))
+fn build_package(kind: &str, into: &Path, version: &str) {
+    assert_succeeds(
+        Command::new(deploy_path("package"))
             .args([kind, PROGRAM])
             .env("PACKAGES", into)
             .env("DEB_VERSION", version)
@@ -48,24 +48,24 @@ fn the_debian_package_installs_starts_upgrades_with_its_ports_open_and_purges() 
     if !peers::is_root() || peers::program("dpkg-deb").is_none() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for version in ["1", "2"] {
-        package("deb", folder.path(), version);
+        build_package("deb", dir.path(), version);
     }
-    fs::write(folder.path().join("web.toml"), WEB).unwrap();
-    let script = folder.path().join("script");
+    fs::write(dir.path().join("web.toml"), WEB).unwrap();
+    let script = dir.path().join("script");
     fs::write(&script, include_str!("debian.sh")).unwrap();
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     let booted = Command::new(unshare)
         .args(["--mount", "--propagation", "private", "sh", "-ec", BOOT, "boot"])
-        .arg(folder.path())
+        .arg(dir.path())
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let said = fs::read_to_string(folder.path().join("said")).unwrap_or_default();
+    let script_output = fs::read_to_string(dir.path().join("said")).unwrap_or_default();
     let errors = String::from_utf8_lossy(&booted.stderr);
-    let is_done = booted.status.success() && said.trim_end().ends_with("everything was tried");
-    assert!(is_done, "{}\n{errors}\n{said}", booted.status);
+    let is_done = booted.status.success() && script_output.trim_end().ends_with("everything was tried");
+    assert!(is_done, "{}\n{errors}\n{script_output}", booted.status);
 }
 
 /// Removes the container when the test ends, whatever becomes of it.
@@ -82,29 +82,29 @@ impl Container {
 impl Drop for Container {
     fn drop(&mut self) {
         // It is gone already if all went well.
-        let _gone = self.podman(&["rm", "--force", "--time", "0", "--volumes", "node"]).output();
+        let _result = self.podman(&["rm", "--force", "--time", "0", "--volumes", "node"]).output();
     }
 }
 
 #[tokio::test]
 async fn the_container_image_runs_a_node_that_serves_below_port_1024() {
     let (Some(_), Some(_)) = (peers::program("podman"), peers::program("runc")) else { return };
-    if !network::is_own("ip link set lo up") {
+    if !network::enter_namespace("ip link set lo up") {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let place = |name: &str| format!("--{name}={}", folder.path().join(name).display());
+    let dir = tempfile::tempdir().unwrap();
+    let path_flag = |name: &str| format!("--{name}={}", dir.path().join(name).display());
     let container = Container(vec![
-        place("root"),
-        place("runroot"),
+        path_flag("root"),
+        path_flag("runroot"),
         "--storage-driver=vfs".to_owned(),
         "--runtime=runc".to_owned(),
         // There may be neither systemd nor a journal.
         "--cgroup-manager=cgroupfs".to_owned(),
         "--events-backend=file".to_owned(),
     ]);
-    check(
-        Command::new(deploy("package"))
+    assert_succeeds(
+        Command::new(deploy_path("package"))
             .args(["image", PROGRAM])
             .env("ENGINE", format!("podman {}", container.0.join(" ")))
             .stdin(Stdio::null()),
@@ -114,22 +114,30 @@ async fn the_container_image_runs_a_node_that_serves_below_port_1024() {
     let settings = ["--env=FLOTILLA_NODE_NAME=n1", "--env=FLOTILLA_CLUSTER_LISTEN=127.0.0.1:7400"];
     let run = ["run", "--detach", "--name=node", "--network=host", "--cap-add=NET_BIND_SERVICE"];
     let node = [&run[..], &limits, &settings, &["flotilla", "node", "run"]].concat();
-    check(&mut container.podman(&node));
+    assert_succeeds(&mut container.podman(&node));
     let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     eventually("the node lives", Duration::from_secs(10), async || get(at(7401), "/livez").await).await;
 
-    let web = folder.path().join("web.toml");
+    let web = dir.path().join("web.toml");
     fs::write(&web, WEB).unwrap();
-    check(&mut container.podman(&["exec", "node", "/flotilla", "cluster", "init", "--name", "image"]));
+    assert_succeeds(&mut container.podman(&[
+        "exec",
+        "node",
+        "/flotilla",
+        "cluster",
+        "init",
+        "--name",
+        "image",
+    ]));
     let apply = ["exec", "--interactive", "node", "/flotilla", "app", "apply", "-f", "-"];
-    check(container.podman(&apply).stdin(fs::File::open(&web).unwrap()));
+    assert_succeeds(container.podman(&apply).stdin(fs::File::open(&web).unwrap()));
     assert_eq!(get(at(80), "/").await.unwrap().0, 204);
     // Without CA certificates in the image, an app with TLS to its targets is rejected.
     let tls = "[[app]]\nname = \"tls\"\nlisten = [\"http:81\"]\ntargets = [\"127.0.0.1:1\"]\ncheck = \"none\"\n\
                upstream = { tls = {} }";
     fs::write(&web, tls).unwrap();
-    check(container.podman(&apply).stdin(fs::File::open(&web).unwrap()));
-    check(&mut container.podman(&["stop", "--time=60", "node"]));
-    let ended = container.podman(&["inspect", "--format={{.State.ExitCode}}", "node"]).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&ended.stdout).trim(), "0");
+    assert_succeeds(container.podman(&apply).stdin(fs::File::open(&web).unwrap()));
+    assert_succeeds(&mut container.podman(&["stop", "--time=60", "node"]));
+    let inspected = container.podman(&["inspect", "--format={{.State.ExitCode}}", "node"]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&inspected.stdout).trim(), "0");
 }

@@ -9,21 +9,21 @@ use std::{
 use flotilla_chaos_tests::peers;
 use flotilla_node::config::ConfigFile;
 
-use super::{check, transcripts};
+use super::{assert_succeeds, transcripts};
 use crate::PROGRAM;
 
-fn node_settings(text: &str) -> Result<ConfigFile, String> {
+fn parse_node_config(text: &str) -> Result<ConfigFile, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), text).unwrap();
     ConfigFile::read(file.path()).map_err(|error| format!("{error:#}"))
 }
 
-struct Page {
+struct DocPage {
     path: PathBuf,
     text: String,
 }
 
-struct Block {
+struct CodeBlock {
     language: String,
     text: String,
 }
@@ -32,33 +32,33 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-fn pages() -> Vec<Page> {
+fn pages() -> Vec<DocPage> {
     let mut paths = vec![root().join("README.md")];
     for folder in ["docs", "deploy/load-balancer", "deploy/observe", "deploy/production"] {
         let files = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().path());
         paths.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     }
     assert!(paths.len() > 10, "{paths:?}");
-    let read = |path: PathBuf| Page { text: fs::read_to_string(&path).unwrap(), path };
+    let read = |path: PathBuf| DocPage { text: fs::read_to_string(&path).unwrap(), path };
     paths.into_iter().map(read).collect()
 }
 
-impl Page {
+impl DocPage {
     /// What stands between fences, and what is indented by four spaces after an empty line.
-    fn blocks(&self) -> Vec<Block> {
-        let mut blocks: Vec<Block> = Vec::new();
+    fn blocks(&self) -> Vec<CodeBlock> {
+        let mut blocks: Vec<CodeBlock> = Vec::new();
         let (mut is_fenced, mut is_indented, mut after_empty) = (false, false, true);
         for line in self.text.lines() {
             if let Some(language) = line.strip_prefix("```") {
                 is_fenced = !is_fenced;
                 if is_fenced {
-                    blocks.push(Block { language: language.to_owned(), text: String::new() });
+                    blocks.push(CodeBlock { language: language.to_owned(), text: String::new() });
                 }
                 continue;
             }
             let indented = line.strip_prefix("    ").filter(|_| !is_fenced && (is_indented || after_empty));
             if indented.is_some() && !is_indented {
-                blocks.push(Block { language: String::new(), text: String::new() });
+                blocks.push(CodeBlock { language: String::new(), text: String::new() });
             }
             is_indented = indented.is_some();
             after_empty = line.is_empty();
@@ -77,8 +77,8 @@ impl Page {
 }
 
 #[test]
-fn every_command_in_the_pages_is_run_by_a_transcript() {
-    // The tests `filters::page` and `https::page` run these, with a compiler and a certificate authority.
+fn every_command_in_the_docs_is_run_by_a_transcript() {
+    // The tests `filters::docs` and `https::docs` run these, with a compiler and a certificate authority.
     let elsewhere = [
         "flotilla proxy -f greet.toml",
         "curl http://localhost:8080/hello",
@@ -113,7 +113,7 @@ fn write_specs(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for page in pages() {
         for block in page.blocks().iter().filter(|block| block.language == "toml") {
-            if node_settings(&block.text).is_ok() {
+            if parse_node_config(&block.text).is_ok() {
                 continue;
             }
             let mut text = String::new();
@@ -136,22 +136,22 @@ fn write_specs(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_spec_and_setting_in_the_pages_is_taken() {
+fn every_spec_and_setting_in_the_docs_is_valid() {
     let directory = tempfile::tempdir().unwrap();
     // A spec may name a filter beside it: this is the smallest module there is.
     fs::write(directory.path().join("greet.wasm"), b"\0asm\x01\0\0\0").unwrap();
     for file in write_specs(directory.path()) {
-        check(Command::new(PROGRAM).args(["app", "validate", "-f"]).arg(&file));
+        assert_succeeds(Command::new(PROGRAM).args(["app", "validate", "-f"]).arg(&file));
     }
 }
 
 #[test]
-fn the_json_schema_accepts_the_specs_of_the_pages_and_rejects_mistakes() {
+fn the_json_schema_accepts_the_specs_in_the_docs_and_rejects_invalid_ones() {
     let Some(python) = peers::python_with("jsonschema, tomllib") else { return };
     let directory = tempfile::tempdir().unwrap();
     let schema = directory.path().join("schema.json");
-    check(Command::new(PROGRAM).args(["app", "schema", "-o", "json", "--file"]).arg(&schema));
-    check(
+    assert_succeeds(Command::new(PROGRAM).args(["app", "schema", "-o", "json", "--file"]).arg(&schema));
+    assert_succeeds(
         Command::new(python)
             .arg(root().join("chaos-tests/testdata/pages/json_schema.py"))
             .args([schema.as_path(), root()])
@@ -181,7 +181,7 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn every_link_between_the_pages_leads_somewhere() {
+fn every_relative_link_in_the_docs_resolves() {
     let (mut links, mut broken) = (0, Vec::new());
     for page in pages() {
         for link in page.text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
@@ -222,14 +222,14 @@ fn the_readme_and_the_index_link_to_every_page() {
 fn the_page_of_node_settings_has_every_setting() {
     let page = fs::read_to_string(root().join("docs/node.md")).unwrap();
     let known = |text: &str| -> Vec<String> {
-        let error = node_settings(text).unwrap_err();
+        let error = parse_node_config(text).unwrap_err();
         let (_, expected) = error.split_once("expected").unwrap_or_else(|| panic!("{error}"));
         expected.split('`').skip(1).step_by(2).map(str::to_owned).collect()
     };
     let mut settings = 0;
     for name in known("no-such-setting = 1") {
         let text = format!("[{name}]\nno-such-setting = 1");
-        let is_section = node_settings(&text).unwrap_err().contains("unknown field");
+        let is_section = parse_node_config(&text).unwrap_err().contains("unknown field");
         let fields = if is_section { known(&text) } else { vec![name.clone()] };
         for field in fields {
             assert!(

@@ -50,9 +50,9 @@ transcripts!(tutorial, one_machine, apps, nodes, people, balancers, compose);
 struct Step {
     prompt: String,
     command: String,
-    prints: Vec<String>,
-    exit: i32,
-    typed: Option<String>,
+    expected_output: Vec<String>,
+    exit_code: i32,
+    terminal_input: Option<String>,
 }
 
 /// A command that was started.
@@ -69,16 +69,16 @@ fn steps(transcript: &str) -> Vec<Step> {
     let mut steps = Vec::new();
     let text = fs::read_to_string(file(transcript).with_extension("txt")).unwrap();
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let Some(said) = line.strip_prefix("  ") else {
+        let Some(expectation) = line.strip_prefix("  ") else {
             let (prompt, command) = line.split_once(' ').unwrap_or((line, ""));
             steps.push(Step { prompt: prompt.to_owned(), command: command.to_owned(), ..Step::default() });
             continue;
         };
         let step = steps.last_mut().unwrap();
-        match said.strip_suffix(']').and_then(|said| said.split_once(' ')) {
-            Some(("[exit", code)) => step.exit = code.parse().unwrap(),
-            Some(("[type", text)) => step.typed = Some(text.to_owned()),
-            _ => step.prints.push(said.to_owned()),
+        match expectation.strip_suffix(']').and_then(|expectation| expectation.split_once(' ')) {
+            Some(("[exit", code)) => step.exit_code = code.parse().unwrap(),
+            Some(("[type", text)) => step.terminal_input = Some(text.to_owned()),
+            _ => step.expected_output.push(expectation.to_owned()),
         }
     }
     steps
@@ -91,15 +91,17 @@ pub(super) fn commands() -> Vec<String> {
 
 /// All texts that the commands of a transcript must print.
 pub(super) fn output(transcript: &str) -> Vec<String> {
-    steps(transcript).into_iter().flat_map(|step| step.prints).collect()
+    steps(transcript).into_iter().flat_map(|step| step.expected_output).collect()
 }
 
 async fn follow(transcript: &str) {
-    let lacks = |program: &&str| peers::program(program).is_none();
-    if ["haproxy", "nginx", "curl", "htpasswd", "jq", "less", "openssl", "script", "socat"].iter().any(lacks)
-        || transcript == "tutorial" && lacks(&"/usr/bin/python3")
-        || transcript == "compose" && lacks(&"podman-compose")
-        || !network::is_own(&fs::read_to_string(file("machines.sh")).unwrap())
+    let is_missing = |program: &&str| peers::program(program).is_none();
+    if ["haproxy", "nginx", "curl", "htpasswd", "jq", "less", "openssl", "script", "socat"]
+        .iter()
+        .any(is_missing)
+        || transcript == "tutorial" && is_missing(&"/usr/bin/python3")
+        || transcript == "compose" && is_missing(&"podman-compose")
+        || !network::enter_namespace(&fs::read_to_string(file("machines.sh")).unwrap())
     {
         return;
     }
@@ -109,11 +111,11 @@ async fn follow(transcript: &str) {
     for step in steps(transcript) {
         eprintln!("{} {}", step.prompt, step.command);
         match step.prompt.as_str() {
-            "$" => step.run(home.path()).await.unwrap_or_else(|wrong| panic!("{}: {wrong}", step.command)),
+            "$" => step.run(home.path()).await.unwrap_or_else(|error| panic!("{}: {error}", step.command)),
             "?" => eventually(&step.command, SOON, async || step.run(home.path()).await).await,
             "&" => {
                 let job = step.start(home.path());
-                eventually(&step.command, 2 * SOON, async || step.has_printed(&job)).await;
+                eventually(&step.command, 2 * SOON, async || step.check_output(&job)).await;
                 jobs.push(job);
             }
             "^C" => jobs.pop().unwrap().interrupt().await,
@@ -128,7 +130,7 @@ impl Step {
         let mut shell = Command::new("env");
         // Tests that were started in the background ignore Ctrl-C, and their children would inherit that.
         shell.arg("--default-signal=INT");
-        match &self.typed {
+        match &self.terminal_input {
             Some(typed) => {
                 writeln!(input, "{typed}").unwrap();
                 shell.args(["script", "-qec", &self.command, "/dev/null"]).stdin(input.reopen().unwrap())
@@ -156,20 +158,20 @@ impl Step {
     async fn run(&self, home: &Path) -> Result<(), String> {
         let mut job = self.start(home);
         match timeout(4 * SOON, job.child.wait()).await {
-            Ok(Ok(ended)) if ended.code() == Some(self.exit) => self.has_printed(&job),
-            ended => Err(format!("{ended:?}\n{}", job.printed())),
+            Ok(Ok(status)) if status.code() == Some(self.exit_code) => self.check_output(&job),
+            status => Err(format!("{status:?}\n{}", job.read_output())),
         }
     }
 
-    fn has_printed(&self, job: &Job) -> Result<(), String> {
-        let printed = job.printed();
-        let missing = self.prints.iter().find(|text| !printed.contains(*text));
+    fn check_output(&self, job: &Job) -> Result<(), String> {
+        let printed = job.read_output();
+        let missing = self.expected_output.iter().find(|text| !printed.contains(*text));
         missing.map_or(Ok(()), |text| Err(format!("`{text}` is not in:\n{printed}")))
     }
 }
 
 impl Job {
-    fn printed(&self) -> String {
+    fn read_output(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.output.path()).unwrap()).into_owned()
     }
 
@@ -177,7 +179,7 @@ impl Job {
     async fn interrupt(mut self) {
         let group = Pid::from_raw(self.child.id().unwrap().cast_signed());
         killpg(group, Signal::SIGINT).unwrap();
-        let ended = timeout(2 * SOON, self.child.wait()).await.expect("Ctrl-C ends it").unwrap();
-        assert!(matches!(ended.code(), None | Some(0 | 130)), "{ended}\n{}", self.printed());
+        let status = timeout(2 * SOON, self.child.wait()).await.expect("Ctrl-C ends it").unwrap();
+        assert!(matches!(status.code(), None | Some(0 | 130)), "{status}\n{}", self.read_output());
     }
 }

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use flotilla_chaos_tests::process::Block;
+use flotilla_chaos_tests::process::AddressBlock;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -23,24 +23,24 @@ const EXTENSIONS: &str = "type.googleapis.com/envoy.extensions";
 const TARGETS: [&str; 6] = ["default", "second", "auth", "words", "calls", "gone"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Program {
+pub(crate) enum ProxyKind {
     Envoy,
     Flotilla,
 }
 
 /// Addresses and files of one scene.
-pub(crate) struct Place {
-    block: Block,
+pub(crate) struct TestEnv {
+    block: AddressBlock,
     directory: tempfile::TempDir,
 }
 
-impl Place {
-    pub(crate) fn new() -> Place {
-        Place { block: Block::reserve(), directory: tempfile::tempdir().unwrap() }
+impl TestEnv {
+    pub(crate) fn new() -> TestEnv {
+        TestEnv { block: AddressBlock::reserve(), directory: tempfile::tempdir().unwrap() }
     }
 
     /// Where the proxy listens.
-    pub(crate) fn front(&self) -> SocketAddr {
+    pub(crate) fn proxy_address(&self) -> SocketAddr {
         (self.block.address(0), 8080).into()
     }
 
@@ -49,7 +49,7 @@ impl Place {
     }
 
     /// The text with names in place of addresses that differ from run to run.
-    pub(crate) fn without_addresses(&self, text: &str) -> String {
+    pub(crate) fn normalize_addresses(&self, text: &str) -> String {
         let address = Regex::new(r"127\.\d+\.\d+\.(\d+)(:\d+)?").unwrap();
         let name = |found: &Captures<'_>| match &found[1] {
             "1" if found.get(2).is_some_and(|port| port.as_str() != ":8080") => "CLIENT".to_owned(),
@@ -60,25 +60,25 @@ impl Place {
 }
 
 pub(crate) struct Proxy {
-    program: Program,
+    kind: ProxyKind,
     child: Child,
     log: PathBuf,
 }
 
 impl Proxy {
-    pub(crate) fn start(program: Program, place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Proxy {
-        let mut command = match program {
-            Program::Envoy => envoy(place, modules, filters),
-            Program::Flotilla => flotilla(place, modules, filters),
+    pub(crate) fn start(kind: ProxyKind, env: &TestEnv, modules: &Path, filters: &[(&str, &str)]) -> Proxy {
+        let mut command = match kind {
+            ProxyKind::Envoy => envoy_command(env, modules, filters),
+            ProxyKind::Flotilla => flotilla_command(env, modules, filters),
         };
-        let log = place.directory.path().join("log");
+        let log = env.directory.path().join("log");
         let file = File::create(&log).unwrap();
         command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
-        Proxy { program, child: command.spawn().unwrap(), log }
+        Proxy { kind, child: command.spawn().unwrap(), log }
     }
 
     /// Whether the process still runs; else what it has said.
-    pub(crate) fn goes_on(&self) -> Result<(), String> {
+    pub(crate) fn check_running(&self) -> Result<(), String> {
         // Signal 0 only asks, and a child that has ended is there until it is waited for.
         let state = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap_or_default();
         match state.contains(") Z ") {
@@ -92,10 +92,10 @@ impl Proxy {
     }
 
     /// What the filter has logged, as `level text`. Its lines begin with `says:`.
-    pub(crate) fn said(&self) -> String {
-        let line = match self.program {
-            Program::Envoy => Regex::new(r"(?m)^\[[^\]]*\]\[\d+\]\[(\w+)\].*says: (.*)$"),
-            Program::Flotilla => Regex::new(r"(?m)^\S+ +(\w+).*?says: (.*?)(?: app=.*)?$"),
+    pub(crate) fn filter_log(&self) -> String {
+        let line = match self.kind {
+            ProxyKind::Envoy => Regex::new(r"(?m)^\[[^\]]*\]\[\d+\]\[(\w+)\].*says: (.*)$"),
+            ProxyKind::Flotilla => Regex::new(r"(?m)^\S+ +(\w+).*?says: (.*?)(?: app=.*)?$"),
         };
         let log = self.log();
         let line = line.unwrap();
@@ -105,27 +105,28 @@ impl Proxy {
             "critical" => "error".to_owned(),
             level => level.to_owned(),
         };
-        let said = line.captures_iter(&log).map(|said| format!("{} {}\n", level(&said[1]), &said[2]));
-        said.collect()
+        let matched =
+            line.captures_iter(&log).map(|matched| format!("{} {}\n", level(&matched[1]), &matched[2]));
+        matched.collect()
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        let _gone = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGKILL);
+        let _result = kill(Pid::from_raw(i32::try_from(self.child.id()).unwrap()), Signal::SIGKILL);
         drop(self.child.wait());
         if std::thread::panicking() {
-            eprintln!("---- {:?} said\n{}", self.program, self.log());
+            eprintln!("---- {:?} said\n{}", self.kind, self.log());
         }
     }
 }
 
 /// A filter's name: two of them may be the same module.
-fn name(module: &str, index: usize) -> String {
+fn filter_name(module: &str, index: usize) -> String {
     format!("{module}-{}", index + 1)
 }
 
-fn envoy(place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Command {
+fn envoy_command(env: &TestEnv, modules: &Path, filters: &[(&str, &str)]) -> Command {
     let socket = |address: SocketAddr| json!({ "socket_address": { "address": address.ip(), "port_value": address.port() } });
     let typed = |kind: &str, mut value: Value| {
         value["@type"] = format!("{EXTENSIONS}.{kind}").into();
@@ -148,7 +149,7 @@ fn envoy(place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Command {
     let route = |prefix: &str, cluster: &str| json!({ "match": { "prefix": prefix }, "route": { "cluster": cluster } });
     let routes = [route("/new/second/", "second"), route("/test.", "calls"), route("/", "default")];
     let filter = |(index, (module, settings)): (usize, &(&str, &str))| {
-        let name = name(module, index);
+        let name = filter_name(module, index);
         let config = json!({ "@type": "type.googleapis.com/google.protobuf.StringValue", "value": settings });
         let code = json!({ "local": { "filename": modules.join(module).with_extension("wasm") } });
         let vm = json!({ "runtime": "envoy.wasm.runtime.v8", "code": code });
@@ -168,11 +169,11 @@ fn envoy(place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Command {
     );
     let listener = json!({
         "name": "web",
-        "address": socket(place.front()),
+        "address": socket(env.proxy_address()),
         "filter_chains": [{ "filters": [{ "name": "http", "typed_config": http }] }],
     });
-    let clusters: Vec<_> = place.targets().map(cluster).collect();
-    let file = place.directory.path().join("envoy.json");
+    let clusters: Vec<_> = env.targets().map(cluster).collect();
+    let file = env.directory.path().join("envoy.json");
     let config = json!({ "static_resources": { "listeners": [listener], "clusters": clusters } });
     fs::write(&file, config.to_string()).unwrap();
     let mut command = Command::new("envoy");
@@ -181,13 +182,13 @@ fn envoy(place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Command {
     command
 }
 
-fn flotilla(place: &Place, modules: &Path, filters: &[(&str, &str)]) -> Command {
-    let directory = place.directory.path();
-    let address = |wanted: &str| place.targets().find(|(name, _)| *name == wanted).unwrap().1;
+fn flotilla_command(env: &TestEnv, modules: &Path, filters: &[(&str, &str)]) -> Command {
+    let directory = env.directory.path();
+    let address = |wanted: &str| env.targets().find(|(name, _)| *name == wanted).unwrap().1;
     let pools = TARGETS.iter().filter(|name| **name != "default");
     let pools = pools.map(|name| format!("[app.pool.{name}]\ntargets = [\"{}\"]\n", address(name)));
     let filter = |(index, (module, settings)): (usize, &(&str, &str))| {
-        let name = name(module, index);
+        let name = filter_name(module, index);
         fs::copy(modules.join(module).with_extension("wasm"), directory.join(&name)).unwrap();
         format!("[[app.filter]]\nname = {name:?}\nwasm = {name:?}\nconfig = {settings:?}\n\n")
     };
@@ -213,7 +214,7 @@ pool = "calls"
 [app.route.match]
 path_prefix = "/test.Echo"
 "#,
-        place.front(),
+        env.proxy_address(),
         address("default"),
         pools.collect::<String>(),
     );

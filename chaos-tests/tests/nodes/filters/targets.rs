@@ -18,18 +18,18 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::calls;
+use super::grpc;
 
 /// Fields of requests that every proxy adds in its own way.
-const OF_PROXIES: &[&str] =
+const PROXY_SPECIFIC_HEADERS: &[&str] =
     &["x-forwarded-", "x-envoy-", "x-request-id", "x-real-ip", "forwarded", "via", "date", "server"];
 
 /// What targets have received, request by request, in the order of their ends.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen(Arc<Mutex<String>>);
+pub(crate) struct RequestLog(Arc<Mutex<String>>);
 
-impl Seen {
-    pub(crate) fn note(&self, text: &str) {
+impl RequestLog {
+    pub(crate) fn record(&self, text: &str) {
         self.0.lock().unwrap().push_str(text);
     }
 
@@ -39,57 +39,63 @@ impl Seen {
 }
 
 /// Fields as lines, sorted, without those that tell the proxies apart.
-pub(crate) fn lines(fields: &HeaderMap) -> String {
-    let lines =
-        fields.iter().map(|(name, value)| format!("{name}: {}\n", String::from_utf8_lossy(value.as_bytes())));
+pub(crate) fn format_headers(headers: &HeaderMap) -> String {
+    let lines = headers
+        .iter()
+        .map(|(name, value)| format!("{name}: {}\n", String::from_utf8_lossy(value.as_bytes())));
     let mut lines: Vec<_> =
-        lines.filter(|line| !OF_PROXIES.iter().any(|own| line.starts_with(own))).collect();
+        lines.filter(|line| !PROXY_SPECIFIC_HEADERS.iter().any(|prefix| line.starts_with(prefix))).collect();
     // The values of one field keep their order.
     lines.sort_by(|one, other| one.split(':').next().cmp(&other.split(':').next()));
     lines.concat()
 }
 
 /// Serves at an address until the set is dropped.
-pub(crate) async fn serve(tasks: &mut JoinSet<()>, name: &'static str, address: SocketAddr, seen: Seen) {
+pub(crate) async fn serve(
+    tasks: &mut JoinSet<()>,
+    name: &'static str,
+    address: SocketAddr,
+    request_log: RequestLog,
+) {
     let listener = TcpListener::bind(address).await.unwrap();
     tasks.spawn(async move {
         let mut sessions = JoinSet::new();
         while let Ok((stream, _)) = listener.accept().await {
-            let seen = seen.clone();
+            let request_log = request_log.clone();
             sessions.spawn(async move {
                 match name {
-                    "calls" => calls::answer(stream, seen).await,
-                    _ => session(name, stream, seen).await,
+                    "calls" => grpc::serve_connection(stream, request_log).await,
+                    _ => serve_connection(name, stream, request_log).await,
                 }
             });
         }
     });
 }
 
-async fn session(name: &str, stream: TcpStream, seen: Seen) {
-    let service = service_fn(async |request| answer(name, request, &seen).await);
+async fn serve_connection(name: &str, stream: TcpStream, request_log: RequestLog) {
+    let service = service_fn(async |request| respond(name, request, &request_log).await);
     // A client that goes away is what some of the tests are about.
-    let _ended = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+    let _result = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
 }
 
-async fn answer(
+async fn respond(
     name: &str,
     request: Request<Incoming>,
-    seen: &Seen,
+    request_log: &RequestLog,
 ) -> hyper::Result<Response<BoxBody<Bytes, Infallible>>> {
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
     let body = String::from_utf8_lossy(&body);
     let path = head.uri.path();
     if name != "words" {
-        let mut text = format!("{name}: {} {}\n{}", head.method, head.uri, lines(&head.headers));
+        let mut text = format!("{name}: {} {}\n{}", head.method, head.uri, format_headers(&head.headers));
         if !body.is_empty() {
             writeln!(text, "\n{body}").unwrap();
         }
-        seen.note(&text);
+        request_log.record(&text);
     }
     let mut response = Response::builder().header("x-answer", "yes");
-    let said = match (name, path) {
+    let response_body = match (name, path) {
         ("auth", _) => match head.headers.get("x-key").map(|key| key.as_bytes()) {
             Some(b"good") => {
                 response = response.header("x-user", "ann");
@@ -116,5 +122,5 @@ async fn answer(
             format!("{name} got {} bytes", body.len())
         }
     };
-    Ok(response.body(Full::from(said).boxed()).unwrap())
+    Ok(response.body(Full::from(response_body).boxed()).unwrap())
 }

@@ -12,22 +12,22 @@ use flotilla_chaos_tests::{
 };
 
 use super::{
-    authority::{Authority, HTTP_PORT, TLS_PORT},
-    orders::serves,
+    acme_server::{AcmeServer, HTTP_PORT, TLS_PORT},
+    orders::wait_for_https,
 };
 use crate::{PROGRAM, balancers::support::Process};
 
 const NGINX_STREAM: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
-fn front(fleet: &TestFleet) -> Ipv4Addr {
+fn balancer_ip(fleet: &TestFleet) -> Ipv4Addr {
     fleet.spare_address(8)
 }
 
 /// Applies an app that requires PROXY headers on these ports, and checks that no validation fails on the way to HTTPS
 /// through the balancer. The first port is the service `web`.
 async fn check_first_certificate(fleet: &TestFleet, ports: &[u16]) {
-    let Some(ca) = Authority::resolving_to(fleet, front(fleet).into()).await else { return };
-    ca.is_believed(fleet).await;
+    let Some(ca) = AcmeServer::resolving_to(fleet, balancer_ip(fleet).into()).await else { return };
+    ca.install_ca(fleet).await;
     let target = origin::Http::start("in");
     let listen = ports.iter().map(|&port| {
         let tls = if port == TLS_PORT { "tls = { acme = true }" } else { "redirect_https = true" };
@@ -40,8 +40,8 @@ async fn check_first_certificate(fleet: &TestFleet, ports: &[u16]) {
         listen.collect::<Vec<_>>().join(", "),
         target.address()
     );
-    fleet.apply(&(ca.settings("") + &app)).await.exits(0);
-    serves(SocketAddr::from((front(fleet), TLS_PORT)), "shop.example", &ca.root(), SOON).await;
+    fleet.apply(&(ca.settings("") + &app)).await.assert_exit(0);
+    wait_for_https(SocketAddr::from((balancer_ip(fleet), TLS_PORT)), "shop.example", &ca.root(), SOON).await;
     let log = std::fs::read_to_string(ca.directory().join("log")).unwrap();
     assert!(log.contains("set VALID") && !log.contains("set INVALID"), "{log}");
 }
@@ -50,26 +50,26 @@ fn start_haproxy(fleet: &TestFleet, program: &Path, proxies: &str) -> Process {
     let config = format!(
         "global\n stats socket ipv4@{}:9999 level admin\ndefaults\n mode tcp\n timeout connect 2s\n timeout client 1m\n \
          timeout server 1m\n{proxies}",
-        front(fleet)
+        balancer_ip(fleet)
     );
     let file = fleet.file("haproxy.cfg", &config);
     Process::start(Command::new(program).args(["-db", "-f", &file]), fleet.directory())
 }
 
 #[tokio::test]
-async fn a_driven_haproxy_forwards_the_first_http_challenge() {
+async fn a_managed_haproxy_forwards_the_first_http_challenge() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let proxies = [("web".to_owned(), HTTP_PORT), (format!("web-{TLS_PORT}"), TLS_PORT)].map(|(name, port)| {
         format!(
             "listen {name}\n bind {}:{port}\n balance leastconn\n default-server check inter 1s rise 2 send-proxy-v2\n \
              server-template flotilla 3 127.0.0.1:1 disabled\n",
-            front(&fleet)
+            balancer_ip(&fleet)
         )
     });
     let _haproxy = start_haproxy(&fleet, &haproxy, &proxies.concat());
-    let runtime = format!("{}:9999", front(&fleet));
-    fleet.cli(["balancer", "add", "haproxy", "edge", "--address", &runtime]).await.exits(0);
+    let runtime = format!("{}:9999", balancer_ip(&fleet));
+    fleet.cli(["balancer", "add", "haproxy", "edge", "--address", &runtime]).await.assert_exit(0);
     check_first_certificate(&fleet, &[HTTP_PORT, TLS_PORT]).await;
 }
 
@@ -81,7 +81,7 @@ async fn a_balancer_that_polls_readyz_forwards_the_first_challenge() {
     let proxy = format!(
         "listen web\n bind {}:{TLS_PORT}\n option httpchk GET /readyz?app=web\n \
          server n1 {node} send-proxy-v2 check addr {} port {} inter 500ms fall 1 rise 3\n",
-        front(&fleet),
+        balancer_ip(&fleet),
         admin.ip(),
         admin.port()
     );
@@ -90,7 +90,7 @@ async fn a_balancer_that_polls_readyz_forwards_the_first_challenge() {
 }
 
 #[tokio::test]
-async fn a_driven_nginx_forwards_the_first_tls_challenge() {
+async fn a_managed_nginx_forwards_the_first_tls_challenge() {
     let Some(nginx) = peers::program("nginx") else { return };
     let mut fleet = TestFleet::empty(PROGRAM);
     let upstreams = fleet.file("upstreams.conf", "upstream web { server 127.0.0.1:1 down; }\n");
@@ -103,18 +103,18 @@ async fn a_driven_nginx_forwards_the_first_tls_challenge() {
     let config = format!(
         "{module}pid {pid};\nerror_log stderr;\ndaemon off;\nevents {{}}\nstream {{\n include {upstreams};\n \
          server {{ listen {}:{TLS_PORT}; proxy_pass web; proxy_protocol on; }}\n}}\n",
-        front(&fleet)
+        balancer_ip(&fleet)
     );
     let config = fleet.file("nginx.conf", &config);
-    let more = format!(
+    let extra_config = format!(
         "[nginx]\nprogram = \"{}\"\nconfig = \"{config}\"\nupstreams = \"{upstreams}\"\npid = \"{pid}\"\n",
         nginx.display()
     );
-    fleet.add(NodeSettings { more, ..NodeSettings::default() }).await;
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
     fleet.init(0).await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     let _nginx = Process::start(Command::new(nginx).args(["-c", &config]), fleet.directory());
-    fleet.cli(["balancer", "add", "nginx", "local", "--node", "n1"]).await.exits(0);
+    fleet.cli(["balancer", "add", "nginx", "local", "--node", "n1"]).await.assert_exit(0);
     check_first_certificate(&fleet, &[TLS_PORT]).await;
 }
 
@@ -128,11 +128,11 @@ async fn the_shipped_envoy_forwards_the_first_tls_challenge() {
         shipped.filter(|line| !line.contains("10.0.0.12") && !line.contains("10.0.0.13")).collect();
     let config = lines
         .join("\n")
-        .replace("127.0.0.1", &front(&fleet).to_string())
+        .replace("127.0.0.1", &balancer_ip(&fleet).to_string())
         .replace("10.0.0.11", &node)
-        .replace("0.0.0.0, port_value: 8080", &format!("{}, port_value: {TLS_PORT}", front(&fleet)));
+        .replace("0.0.0.0, port_value: 8080", &format!("{}, port_value: {TLS_PORT}", balancer_ip(&fleet)));
     let file = fleet.file("envoy.yaml", &config);
-    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.exits(0);
+    fleet.cli(["balancer", "add", "envoy", "mesh", "--port", "7403"]).await.assert_exit(0);
     let arguments = ["-c", &file, "--disable-hot-restart", "--concurrency", "1", "-l", "warning"];
     let _envoy = Process::start(Command::new(envoy).args(arguments), fleet.directory());
     check_first_certificate(&fleet, &[TLS_PORT]).await;

@@ -49,9 +49,10 @@ pub(crate) async fn connect(endpoint: &Endpoint, address: SocketAddr) -> Result<
 }
 
 /// The client has no timeout of its own, so only the next process can have told it.
-async fn hears_of_the_death(connection: Connection) {
-    let end = timeout(SOON, connection.closed()).await.expect("the client hears that its connection is gone");
-    assert_eq!(end, ConnectionError::Reset);
+async fn assert_stateless_reset(connection: Connection) {
+    let error =
+        timeout(SOON, connection.closed()).await.expect("the client hears that its connection is gone");
+    assert_eq!(error, ConnectionError::Reset);
 }
 
 fn spec(listen: &str, tls: &str, target: SocketAddr) -> String {
@@ -62,14 +63,14 @@ fn spec(listen: &str, tls: &str, target: SocketAddr) -> String {
 }
 
 #[tokio::test]
-async fn one_word_in_a_spec_makes_http3_on_all_nodes() {
+async fn one_spec_setting_enables_http3_on_all_nodes() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Http::start("in");
-    fleet.apply(&spec("9443", "internal = true", echo.address())).await.exits(0);
+    fleet.apply(&spec("9443", "internal = true", echo.address())).await.assert_exit(0);
     let root = fleet.directory().join("root.pem");
-    fs::write(&root, fleet.cli(["cert", "ca"]).await.exits(0).stdout).unwrap();
+    fs::write(&root, fleet.cli(["cert", "ca"]).await.assert_exit(0).stdout).unwrap();
     let endpoint = client(&root);
-    let ask = async |address| {
+    let fetch_alt_svc = async |address| {
         let connection = connect(&endpoint, address).await.unwrap();
         let (mut driver, mut send) = h3::client::new(h3_quinn::Connection::new(connection)).await.unwrap();
         let mut tasks = JoinSet::new();
@@ -82,22 +83,22 @@ async fn one_word_in_a_spec_makes_http3_on_all_nodes() {
         response.headers()["alt-svc"].to_str().unwrap().to_owned()
     };
     for address in fleet.port(9443) {
-        assert_eq!(ask(address).await, "h3=\":9443\"; ma=86400");
+        assert_eq!(fetch_alt_svc(address).await, "h3=\":9443\"; ma=86400");
     }
 
     let connection = connect(&endpoint, fleet.port(9443)[0]).await.unwrap();
     fleet.node_mut(0).kill();
     fleet.node_mut(0).start().await;
-    hears_of_the_death(connection).await;
+    assert_stateless_reset(connection).await;
 }
 
 #[tokio::test]
-async fn clients_of_a_killed_proxy_hear_that_their_connection_is_gone() {
+async fn clients_of_a_killed_proxy_get_a_stateless_reset() {
     let directory = tempfile::tempdir().unwrap();
     let [certificate, key, file] = ["web.pem", "web.key", "web.toml"].map(|name| directory.path().join(name));
     let pair = KeyPair::generate().unwrap();
-    let own = CertificateParams::new(["shop.internal".to_owned()]).unwrap().self_signed(&pair).unwrap();
-    fs::write(&certificate, own.pem()).unwrap();
+    let leaf = CertificateParams::new(["shop.internal".to_owned()]).unwrap().self_signed(&pair).unwrap();
+    fs::write(&certificate, leaf.pem()).unwrap();
     fs::write(&key, pair.serialize_pem()).unwrap();
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let tls = format!("certificate = {{ cert = {certificate:?}, key = {key:?} }}");
@@ -116,6 +117,6 @@ async fn clients_of_a_killed_proxy_hear_that_their_connection_is_gone() {
     .await;
     proxy.kill().and_then(|()| proxy.wait()).unwrap();
     let mut next = start();
-    hears_of_the_death(connection).await;
+    assert_stateless_reset(connection).await;
     next.kill().and_then(|()| next.wait()).unwrap();
 }

@@ -8,11 +8,11 @@ use flotilla_chaos_tests::{
     process::{NodeSettings, SOON, TestFleet},
 };
 
-use super::authority::{Authority, HTTP_PORT, TLS_PORT};
+use super::acme_server::{AcmeServer, HTTP_PORT, TLS_PORT};
 use crate::PROGRAM;
 
 /// How long a certificate may take: proofs that the authority looks at late, answers that it refuses for no reason.
-pub(crate) const ISSUED: Duration = Duration::from_secs(120);
+pub(crate) const ISSUANCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn app(name: &str, listen: &str, hosts: &str, target: &str) -> String {
     format!(
@@ -22,14 +22,20 @@ pub(crate) fn app(name: &str, listen: &str, hosts: &str, target: &str) -> String
 }
 
 /// Whether `curl` gets an answer for `host` on each node, with a certificate that leads to `root`.
-pub(crate) async fn all_serve(fleet: &TestFleet, port: u16, host: &str, root: &Path, within: Duration) {
+pub(crate) async fn wait_for_https_on_all_nodes(
+    fleet: &TestFleet,
+    port: u16,
+    host: &str,
+    root: &Path,
+    within: Duration,
+) {
     for address in fleet.port(port) {
-        serves(address, host, root, within).await;
+        wait_for_https(address, host, root, within).await;
     }
 }
 
 /// The same at one address.
-pub(crate) async fn serves(address: SocketAddr, host: &str, root: &Path, within: Duration) {
+pub(crate) async fn wait_for_https(address: SocketAddr, host: &str, root: &Path, within: Duration) {
     let port = address.port();
     eventually(&format!("{address} serves {host}"), within, async || {
         let run = Command::new("curl")
@@ -44,38 +50,38 @@ pub(crate) async fn serves(address: SocketAddr, host: &str, root: &Path, within:
 }
 
 #[tokio::test]
-async fn one_apply_makes_https_on_all_nodes() {
+async fn one_apply_enables_https_on_all_nodes() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
-    let Some(authority) = Authority::start(&fleet, 1).await else { return };
-    authority.is_believed(&fleet).await;
+    let Some(acme) = AcmeServer::start(&fleet, 1).await else { return };
+    acme.install_ca(&fleet).await;
     let echo = origin::Http::start("in");
     let target = echo.address().to_string();
     let web = app("web", "\"https:9443\"", "\"shop.example\"", &target);
-    fleet.apply(&web).await.exits(1).says("terms_agreed = true");
-    fleet.apply(&(authority.settings("") + &web)).await.exits(0);
-    let root = authority.root();
-    all_serve(&fleet, 9443, "shop.example", &root, SOON).await;
+    fleet.apply(&web).await.assert_exit(1).assert_contains("terms_agreed = true");
+    fleet.apply(&(acme.settings("") + &web)).await.assert_exit(0);
+    let root = acme.root();
+    wait_for_https_on_all_nodes(&fleet, 9443, "shop.example", &root, SOON).await;
     fleet
         .cli(["cert", "list"])
         .await
-        .exits(0)
-        .says("shop.example")
-        .says("Pebble")
-        .says("ordered")
-        .says("web");
+        .assert_exit(0)
+        .assert_contains("shop.example")
+        .assert_contains("Pebble")
+        .assert_contains("ordered")
+        .assert_contains("web");
 
     // A second app has the port where the authority asks, and sends everybody else to https.
     let listen =
         format!("{{ port = {HTTP_PORT}, protocol = \"http\", redirect_https = true }}, \"https:9444\"");
-    fleet.apply(&app("two", &listen, "\"two.example\"", &target)).await.exits(0);
-    all_serve(&fleet, 9444, "two.example", &root, SOON).await;
+    fleet.apply(&app("two", &listen, "\"two.example\"", &target)).await.assert_exit(0);
+    wait_for_https_on_all_nodes(&fleet, 9444, "two.example", &root, SOON).await;
     // A name more needs a certificate; meanwhile the app serves as before.
     let hosts = "\"two.example\", \"three.example\"";
-    fleet.apply(&app("two", &listen, hosts, &target)).await.exits(0);
-    all_serve(&fleet, 9444, "three.example", &root, SOON).await;
+    fleet.apply(&app("two", &listen, hosts, &target)).await.assert_exit(0);
+    wait_for_https_on_all_nodes(&fleet, 9444, "three.example", &root, SOON).await;
     let before = serial(&fleet).await;
-    fleet.cli(["cert", "renew", "shop.example"]).await.exits(0);
-    eventually("another certificate comes", ISSUED, async || match serial(&fleet).await {
+    fleet.cli(["cert", "renew", "shop.example"]).await.assert_exit(0);
+    eventually("another certificate comes", ISSUANCE_TIMEOUT, async || match serial(&fleet).await {
         serial if serial == before => Err(serial),
         _ => Ok(()),
     })
@@ -83,56 +89,56 @@ async fn one_apply_makes_https_on_all_nodes() {
 }
 
 pub(crate) async fn serial(fleet: &TestFleet) -> String {
-    let known = fleet.cli(["-o", "json", "cert", "inspect", "shop.example"]).await.exits(0).json();
-    known["serial"].as_str().unwrap_or_default().to_owned()
+    let inspected = fleet.cli(["-o", "json", "cert", "inspect", "shop.example"]).await.assert_exit(0).json();
+    inspected["serial"].as_str().unwrap_or_default().to_owned()
 }
 
 #[tokio::test]
-async fn certificates_are_proven_by_tls_and_by_the_dns() {
+async fn certificates_are_issued_with_tls_alpn_01_and_dns_01() {
     let mut fleet = TestFleet::empty(PROGRAM);
     // The program is written once the addresses are known.
     let command = fleet.directory().join("authority/dns");
     let more = format!("[certificates]\ndns_command = {command:?}");
     for _ in 0..3 {
-        fleet.add(NodeSettings { more: more.clone(), ..NodeSettings::default() }).await;
+        fleet.add(NodeSettings { extra_config: more.clone(), ..NodeSettings::default() }).await;
     }
     fleet.init(0).await;
     fleet.join(1, 0).await;
     fleet.join(2, 0).await;
-    fleet.settled().await;
-    let Some(authority) = Authority::start(&fleet, 2).await else { return };
-    assert_eq!(authority.dns_command(), command);
-    authority.is_believed(&fleet).await;
+    fleet.wait_until_settled().await;
+    let Some(acme) = AcmeServer::start(&fleet, 2).await else { return };
+    assert_eq!(acme.dns_command(), command);
+    acme.install_ca(&fleet).await;
     let echo = origin::Http::start("in");
     let target = echo.address().to_string();
-    let settings = authority.settings("challenges = [\"tls-alpn-01\", \"dns-01\"]");
+    let settings = acme.settings("challenges = [\"tls-alpn-01\", \"dns-01\"]");
     let one = app("one", "\"https:9443\"", "\"shop.example\"", &target);
     let two = app("two", &format!("\"https:{TLS_PORT}\""), "\"*.two.example\", \"a.two.example\"", &target);
-    fleet.apply(&(settings + &one + &two)).await.exits(0);
-    let root = authority.root();
-    all_serve(&fleet, 9443, "shop.example", &root, SOON).await;
-    all_serve(&fleet, TLS_PORT, "a.two.example", &root, SOON).await;
-    all_serve(&fleet, TLS_PORT, "b.two.example", &root, SOON).await;
+    fleet.apply(&(settings + &one + &two)).await.assert_exit(0);
+    let root = acme.root();
+    wait_for_https_on_all_nodes(&fleet, 9443, "shop.example", &root, SOON).await;
+    wait_for_https_on_all_nodes(&fleet, TLS_PORT, "a.two.example", &root, SOON).await;
+    wait_for_https_on_all_nodes(&fleet, TLS_PORT, "b.two.example", &root, SOON).await;
 }
 
 #[tokio::test]
-async fn another_leader_goes_on_with_many_orders_and_the_authority_may_be_away() {
+async fn many_orders_complete_despite_an_acme_outage_and_a_leader_change() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;
-    let Some(mut authority) = Authority::start(&fleet, (leader + 1) % 3).await else { return };
-    authority.is_believed(&fleet).await;
+    let Some(mut acme) = AcmeServer::start(&fleet, (leader + 1) % 3).await else { return };
+    acme.install_ca(&fleet).await;
     let echo = origin::Http::start("in");
     let target = echo.address().to_string();
-    authority.go_away();
+    acme.stop_pebble();
     // `HOSTS=500` needs some minutes.
     let count: usize = std::env::var("HOSTS").map_or(30, |count| count.parse().unwrap());
     let hosts: Vec<String> = (0..count).map(|number| format!("\"h{number}.example\"")).collect();
-    let spec = authority.settings("") + &app("web", "\"https:9443\"", &hosts.join(", "), &target);
+    let spec = acme.settings("") + &app("web", "\"https:9443\"", &hosts.join(", "), &target);
     let file = fleet.file("many.toml", &spec);
-    fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.exits(0);
+    fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
     eventually("it is said what is waited for", SOON, async || {
-        let said = fleet.cli(["rollout", "status", "web"]).await;
-        let text = said.stdout.clone() + &said.stderr;
+        let output = fleet.cli(["rollout", "status", "web"]).await;
+        let text = output.stdout.clone() + &output.stderr;
         if text.contains("waits for a certificate for h") && text.contains("refused") {
             Ok(())
         } else {
@@ -140,57 +146,65 @@ async fn another_leader_goes_on_with_many_orders_and_the_authority_may_be_away()
         }
     })
     .await;
-    authority.come_back().await;
-    eventually("orders are open", ISSUED, async || {
-        let events = fleet.cli(["cert", "list"]).await.stdout;
-        let there = events.lines().filter(|line| line.contains("Pebble")).count();
-        if there >= 3 { Ok(()) } else { Err(events) }
+    acme.start_pebble().await;
+    eventually("orders are open", ISSUANCE_TIMEOUT, async || {
+        let listed = fleet.cli(["cert", "list"]).await.stdout;
+        let issued = listed.lines().filter(|line| line.contains("Pebble")).count();
+        if issued >= 3 { Ok(()) } else { Err(listed) }
     })
     .await;
     fleet.node_mut(leader).kill();
-    let patience = ISSUED * u32::try_from(count.div_ceil(30)).unwrap();
-    eventually("the app serves", patience, async || {
-        let said = fleet.cli(["rollout", "status", "web"]).await;
-        let text = said.stdout.clone() + &said.stderr;
+    let timeout = ISSUANCE_TIMEOUT * u32::try_from(count.div_ceil(30)).unwrap();
+    eventually("the app serves", timeout, async || {
+        let output = fleet.cli(["rollout", "status", "web"]).await;
+        let text = output.stdout.clone() + &output.stderr;
         if text.contains("completed") { Ok(()) } else { Err(text) }
     })
     .await;
-    let root = authority.root();
+    let root = acme.root();
     for host in ["h0.example".to_owned(), format!("h{}.example", count - 1)] {
-        all_serve(&fleet, 9443, &host, &root, patience).await;
+        wait_for_https_on_all_nodes(&fleet, 9443, &host, &root, timeout).await;
     }
     // One that comes back has all certificates before it serves.
     fleet.node_mut(leader).start().await;
-    all_serve(&fleet, 9443, "h17.example", &root, patience).await;
+    wait_for_https_on_all_nodes(&fleet, 9443, "h17.example", &root, timeout).await;
 }
 
 #[tokio::test]
-async fn a_backup_leads_back_to_https_with_an_authority_that_knows_its_customers() {
+async fn a_restored_backup_serves_https_with_external_account_binding() {
     let (old, new) = (TestFleet::start(PROGRAM, 1).await, TestFleet::start(PROGRAM, 1).await);
-    let Some(mut authority) = Authority::start(&new, 0).await else { return };
+    let Some(mut acme) = AcmeServer::start(&new, 0).await else { return };
     let key = "c2hhcmVkLXdpdGgtdGhlLWF1dGhvcml0eS1hbG9uZS0wMTIz";
-    authority.serve_only("shop", key).await;
+    acme.require_external_account("shop", key).await;
     let put_secrets = async |fleet: &TestFleet| {
-        authority.is_believed(fleet).await;
-        fleet.cli(["secret", "put", "eab", "-f", &fleet.file("eab", &format!("{key}\n"))]).await.exits(0);
+        acme.install_ca(fleet).await;
+        fleet
+            .cli(["secret", "put", "eab", "-f", &fleet.file("eab", &format!("{key}\n"))])
+            .await
+            .assert_exit(0);
     };
     put_secrets(&old).await;
-    old.cli(["secret", "put", "spare", "-f", &old.file("spare", "x")]).await.exits(0);
+    old.cli(["secret", "put", "spare", "-f", &old.file("spare", "x")]).await.assert_exit(0);
     let backup = old.directory().join("backup").display().to_string();
-    old.cli(["cluster", "backup", &backup]).await.exits(0);
-    old.cli(["secret", "remove", "spare"]).await.exits(0);
-    old.cli(["cluster", "restore", &backup, "--yes"]).await.exits(0).says("secret spare");
-    old.cli(["secret", "remove", "spare"]).await.exits(0);
+    old.cli(["cluster", "backup", &backup]).await.assert_exit(0);
+    old.cli(["secret", "remove", "spare"]).await.assert_exit(0);
+    old.cli(["cluster", "restore", &backup, "--yes"]).await.assert_exit(0).assert_contains("secret spare");
+    old.cli(["secret", "remove", "spare"]).await.assert_exit(0);
 
     let target = origin::Http::start("in");
-    let settings = authority.settings("external_account = { id = \"shop\", key = \"secret:eab\" }");
+    let settings = acme.settings("external_account = { id = \"shop\", key = \"secret:eab\" }");
     let web = app("web", "\"https:9443\"", "\"shop.example\"", &target.address().to_string());
-    old.cli(["app", "apply", "--no-wait", "-f", &old.file("web.toml", &(settings + &web))]).await.exits(0);
+    old.cli(["app", "apply", "--no-wait", "-f", &old.file("web.toml", &(settings + &web))])
+        .await
+        .assert_exit(0);
     let backup = new.directory().join("backup").display().to_string();
-    old.cli(["cluster", "backup", &backup]).await.exits(0);
+    old.cli(["cluster", "backup", &backup]).await.assert_exit(0);
     drop(old);
-    new.cli(["cluster", "restore", &backup, "--dry-run"]).await.exits(1).says("flotilla secret put eab");
+    new.cli(["cluster", "restore", &backup, "--dry-run"])
+        .await
+        .assert_exit(1)
+        .assert_contains("flotilla secret put eab");
     put_secrets(&new).await;
-    new.cli(["cluster", "restore", &backup, "--yes"]).await.exits(0).says("[acme]");
-    all_serve(&new, 9443, "shop.example", &authority.root(), ISSUED).await;
+    new.cli(["cluster", "restore", &backup, "--yes"]).await.assert_exit(0).assert_contains("[acme]");
+    wait_for_https_on_all_nodes(&new, 9443, "shop.example", &acme.root(), ISSUANCE_TIMEOUT).await;
 }

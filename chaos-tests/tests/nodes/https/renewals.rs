@@ -20,8 +20,8 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    authority::Authority,
-    orders::{ISSUED, app, serial},
+    acme_server::AcmeServer,
+    orders::{ISSUANCE_TIMEOUT, app, serial},
 };
 use crate::PROGRAM;
 
@@ -29,15 +29,15 @@ const PORT: u16 = 14_001;
 
 /// The part that Debian's `pebble` does not have: a directory that names the resource, and the resource. The window of the
 /// first certificate has passed, and that of all others is far away.
-struct Renewals {
+struct AriServer {
     /// The certificates that were asked about, as the standard names them.
-    asked: Arc<Mutex<Vec<String>>>,
+    queried: Arc<Mutex<Vec<String>>>,
     _tasks: JoinSet<()>,
 }
 
-impl Renewals {
-    async fn start(authority: &Authority) -> Self {
-        let (address, files) = (authority.address(), authority.directory());
+impl AriServer {
+    async fn start(acme: &AcmeServer) -> Self {
+        let (address, files) = (acme.address(), acme.directory());
         let directory = Command::new("curl")
             .args(["-sSf", "--cacert", files.join("ca.pem").to_str().unwrap()])
             .arg(format!("https://{address}:14000/dir"))
@@ -56,24 +56,24 @@ impl Renewals {
             .unwrap();
         let tls = TlsAcceptor::from(Arc::new(tls));
         let listener = TcpListener::bind((address, PORT)).await.unwrap();
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let (known, mut tasks) = (Arc::clone(&asked), JoinSet::new());
+        let queried = Arc::new(Mutex::new(Vec::new()));
+        let (known, mut tasks) = (Arc::clone(&queried), JoinSet::new());
         tasks.spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
                 // Whoever breaks off asks again.
-                let _gone = answer(&tls, stream, &directory, &known).await;
+                let _result = respond(&tls, stream, &directory, &known).await;
             }
         });
-        Self { asked, _tasks: tasks }
+        Self { queried, _tasks: tasks }
     }
 }
 
-async fn answer(
+async fn respond(
     tls: &TlsAcceptor,
     stream: TcpStream,
     directory: &Value,
-    asked: &Mutex<Vec<String>>,
+    queried: &Mutex<Vec<String>>,
 ) -> std::io::Result<()> {
     let mut stream = tls.accept(stream).await?;
     let mut head = Vec::new();
@@ -82,48 +82,48 @@ async fn answer(
     }
     let head = String::from_utf8(head).unwrap();
     let path = head.split(' ').nth(1).unwrap();
-    let answer = match path.strip_prefix("/renewal/") {
+    let body = match path.strip_prefix("/renewal/") {
         None => directory.clone(),
         Some(certificate) => {
-            let mut asked = asked.lock().unwrap();
-            if !asked.iter().any(|known| known == certificate) {
-                asked.push(certificate.to_owned());
+            let mut queried = queried.lock().unwrap();
+            if !queried.iter().any(|known| known == certificate) {
+                queried.push(certificate.to_owned());
             }
-            let year = if asked[0] == certificate { 2020 } else { 2120 };
+            let year = if queried[0] == certificate { 2020 } else { 2120 };
             json!({ "suggestedWindow": {
                 "start": format!("{year}-01-02T04:00:00Z"), "end": format!("{year}-01-03T04:00:00Z"),
             } })
         }
     }
     .to_string();
-    let length = answer.len();
+    let length = body.len();
     let head = format!(
         "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nRetry-After: 21600\r\nConnection: close\r\n\r\n"
     );
-    stream.write_all((head + &answer).as_bytes()).await?;
+    stream.write_all((head + &body).as_bytes()).await?;
     stream.shutdown().await
 }
 
 #[tokio::test]
-async fn a_certificate_is_renewed_at_once_when_its_authority_asks_for_it() {
+async fn a_certificate_is_renewed_immediately_when_its_ari_window_has_passed() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
-    let Some(authority) = Authority::start(&fleet, 0).await else { return };
-    authority.is_believed(&fleet).await;
-    let renewals = Renewals::start(&authority).await;
-    let settings = authority.settings("").replace(":14000/", &format!(":{PORT}/"));
+    let Some(acme) = AcmeServer::start(&fleet, 0).await else { return };
+    acme.install_ca(&fleet).await;
+    let ari = AriServer::start(&acme).await;
+    let settings = acme.settings("").replace(":14000/", &format!(":{PORT}/"));
     let echo = origin::Http::start("in");
     let web = app("web", "\"https:9443\"", "\"shop.example\"", &echo.address().to_string());
-    fleet.apply(&(settings + &web)).await.exits(0);
-    let next = eventually("the next certificate has come", ISSUED, async || {
-        match &renewals.asked.lock().unwrap()[..] {
+    fleet.apply(&(settings + &web)).await.assert_exit(0);
+    let next = eventually("the next certificate has come", ISSUANCE_TIMEOUT, async || {
+        match &ari.queried.lock().unwrap()[..] {
             [_, next] => Ok(next.clone()),
-            asked => Err(format!("{asked:?}")),
+            queried => Err(format!("{queried:?}")),
         }
     })
     .await;
     // The second part names the serial number (RFC 9773 §4.1).
     let number = URL_SAFE_NO_PAD.decode(next.split_once('.').unwrap().1).unwrap();
     let number: String = number.iter().map(|byte| format!("{byte:02x}")).collect();
-    let plain = |number: &str| number.replace(':', "").trim_start_matches('0').to_lowercase();
-    assert_eq!(plain(&serial(&fleet).await), plain(&number), "it is the one that serves");
+    let normalize = |number: &str| number.replace(':', "").trim_start_matches('0').to_lowercase();
+    assert_eq!(normalize(&serial(&fleet).await), normalize(&number), "it is the one that serves");
 }

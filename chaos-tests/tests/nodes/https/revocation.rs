@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::internal::root;
+use super::internal_ca::export_root_ca;
 use crate::PROGRAM;
 
 struct Ca(CertifiedIssuer<'static, KeyPair>);
@@ -87,7 +87,7 @@ async fn assert_closed(session: &mut TlsStream<TcpStream>) {
     assert!(timeout(SOON, session.read_u8()).await.expect("the session is closed").is_err());
 }
 
-async fn succeeds(fleet: &TestFleet, arguments: &[&str]) {
+async fn retry_command(fleet: &TestFleet, arguments: &[&str]) {
     eventually("the command succeeds", SOON, async || {
         let run = fleet.cli(arguments.iter().copied()).await;
         if run.code == Some(0) { Ok(()) } else { Err(run.stderr) }
@@ -95,19 +95,19 @@ async fn succeeds(fleet: &TestFleet, arguments: &[&str]) {
     .await;
 }
 
-async fn put(fleet: &TestFleet, name: &str, content: &str) {
-    succeeds(fleet, &["secret", "put", name, "-f", &fleet.file(name, content)]).await;
+async fn put_secret(fleet: &TestFleet, name: &str, content: &str) {
+    retry_command(fleet, &["secret", "put", name, "-f", &fleet.file(name, content)]).await;
 }
 
 #[tokio::test]
-async fn processes_that_drain_after_upgrades_or_a_stop_close_sessions_that_are_no_longer_admitted() {
+async fn processes_that_drain_after_an_upgrade_or_stop_close_sessions_of_revoked_clients() {
     let mut fleet = TestFleet::empty(PROGRAM);
     fleet.add(NodeSettings { drain: "10m".to_owned(), ..NodeSettings::default() }).await;
     fleet.init(0).await;
     let (staff, guests, echo) = (Ca::new("staff"), Ca::new("guests"), origin::Echo::start("db"));
-    put(&fleet, "both", &(staff.0.pem() + &guests.0.pem())).await;
-    put(&fleet, "staff", &staff.0.pem()).await;
-    put(&fleet, "crl", &staff.crl(&[])).await;
+    put_secret(&fleet, "both", &(staff.0.pem() + &guests.0.pem())).await;
+    put_secret(&fleet, "staff", &staff.0.pem()).await;
+    put_secret(&fleet, "crl", &staff.crl(&[])).await;
     let app = |ca: &str| {
         let tls =
             format!("tls = {{ internal = true, client_ca = 'secret:{ca}', client_crl = 'secret:crl' }}");
@@ -118,24 +118,28 @@ async fn processes_that_drain_after_upgrades_or_a_stop_close_sessions_that_are_n
             &format!("hosts = ['db.test']\n{tls}\ncheck = 'none'"),
         )
     };
-    fleet.apply(&app("both")).await.exits(0);
+    fleet.apply(&app("both")).await.assert_exit(0);
     let foreign = fleet.file("foreign", &Ca::new("staff").crl(&[]));
-    fleet.cli(["secret", "put", "crl", "-f", &foreign]).await.exits(2).says("is not signed by the CA");
-    let (address, server_ca) = (fleet.port(9443)[0], root(&fleet).await);
+    fleet
+        .cli(["secret", "put", "crl", "-f", &foreign])
+        .await
+        .assert_exit(2)
+        .assert_contains("is not signed by the CA");
+    let (address, server_ca) = (fleet.port(9443)[0], export_root_ca(&fleet).await);
     let session = async |ca: &Ca, serial| ca.session(serial, address, &server_ca).await;
     let node_file = fleet.directory().join("n1/node.toml");
     let upgrade = ["node", "upgrade", "-f", node_file.to_str().unwrap()];
 
     let (mut ann, mut guest, mut valid) =
         (session(&staff, 1).await, session(&guests, 1).await, session(&staff, 9).await);
-    succeeds(&fleet, &upgrade).await;
-    put(&fleet, "crl", &staff.crl(&[1])).await;
+    retry_command(&fleet, &upgrade).await;
+    put_secret(&fleet, "crl", &staff.crl(&[1])).await;
     assert_closed(&mut ann).await;
     assert_open(&mut guest).await;
 
     // The first process outlives the second, and follows the third.
-    succeeds(&fleet, &upgrade).await;
-    succeeds(&fleet, &["app", "apply", "--no-wait", "-f", &fleet.file("db.toml", &app("staff"))]).await;
+    retry_command(&fleet, &upgrade).await;
+    retry_command(&fleet, &["app", "apply", "--no-wait", "-f", &fleet.file("db.toml", &app("staff"))]).await;
     assert_closed(&mut guest).await;
 
     let mut bob = session(&staff, 2).await;
@@ -144,9 +148,9 @@ async fn processes_that_drain_after_upgrades_or_a_stop_close_sessions_that_are_n
         TcpStream::connect(address).await.err().ok_or("it is open")
     })
     .await;
-    put(&fleet, "crl", &staff.crl(&[1, 2])).await;
+    put_secret(&fleet, "crl", &staff.crl(&[1, 2])).await;
     assert_closed(&mut bob).await;
     assert_open(&mut valid).await;
     drop(valid);
-    assert!(fleet.node_mut(0).ended().await.success());
+    assert!(fleet.node_mut(0).wait_for_exit().await.success());
 }

@@ -19,7 +19,7 @@ use super::{
 };
 
 /// How long the fleet may take to converge. Elections, health checks and bakes run at their shipped pace.
-const CONVERGE: Duration = Duration::from_secs(90);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) struct Deployment {
     pub(super) traffic: Traffic,
@@ -29,7 +29,7 @@ pub(super) struct Deployment {
     pub(super) targets: Targets,
     pub(super) pki: Pki,
     pub(super) credentials: Arc<Credentials>,
-    pub(super) expected: Expected,
+    pub(super) expected: ExpectedState,
     /// Where the apps served at the oracle's last check.
     pub(super) placement: Placement,
     pub(super) logs: oracle::Logs,
@@ -39,7 +39,7 @@ pub(super) struct Deployment {
 }
 
 /// The state that the steps have asked for. It never comes from the fleet, except for certificates that the fleet issues.
-pub(super) struct Expected {
+pub(super) struct ExpectedState {
     /// The version of the targets, for the apps that change.
     pub(super) versions: BTreeMap<&'static str, u16>,
     /// The node that serves a canary of `shop`, and its version.
@@ -61,7 +61,7 @@ pub(super) enum Role {
 }
 
 /// The apps whose certificates the fleet orders or signs, with the names of these.
-pub(super) const ISSUED: [(&str, &str); 3] =
+pub(super) const ISSUED_CERTIFICATES: [(&str, &str); 3] =
     [("www", "www.example.com"), ("admin", "admin.internal"), ("orders", "orders.internal")];
 
 impl Deployment {
@@ -102,10 +102,10 @@ impl Deployment {
             Arc::new(Credentials { roots, staff: pki.staff.issue(&["ann"]), token: pki.token() });
         let mut certificates = BTreeMap::from(["shop", "api", "files"].map(|app| (app, shop.clone())));
         certificates.insert("chat", chat);
-        for (app, name) in ISSUED {
+        for (app, name) in ISSUED_CERTIFICATES {
             certificates.insert(app, issued_certificate(name).await);
         }
-        let expected = Expected {
+        let expected = ExpectedState {
             versions: BTreeMap::from([("shop", VERSIONS[0]), ("api", VERSIONS[0])]),
             canary: None,
             is_rolled_back: false,
@@ -134,7 +134,7 @@ impl Deployment {
         let node = &mut self.nodes[index];
         node.start().await;
         node.state = state;
-        eventually(&format!("{} is ready", node.name), CONVERGE, async || {
+        eventually(&format!("{} is ready", node.name), CONVERGE_TIMEOUT, async || {
             match node.get("/readyz").await? {
                 (status, _) if status == 200 => Ok(()),
                 (_, reason) => Err(reason),
@@ -176,7 +176,7 @@ pub(super) async fn create_teams() {
 
 /// Runs a command of the operator that must succeed.
 pub(super) async fn flotilla(arguments: &str) -> Output {
-    try_flotilla(arguments).await.exits(0)
+    try_flotilla(arguments).await.assert_exit(0)
 }
 
 pub(super) async fn try_flotilla(arguments: &str) -> Output {
@@ -195,7 +195,7 @@ pub(super) async fn wait_until<T, E: Display>(
     mut attempt: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
     let (started, mut last_error) = (Instant::now(), String::new());
-    let value = eventually(what, CONVERGE, async || {
+    let value = eventually(what, CONVERGE_TIMEOUT, async || {
         let result = attempt().await.map_err(|error| format!("{error:#}"));
         if let Err(error) = &result {
             last_error.clone_from(error);

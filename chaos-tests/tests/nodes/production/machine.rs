@@ -143,7 +143,7 @@ impl Machine {
     pub(super) async fn signal_all(&self, signal: Signal) {
         for pid in self.processes().await {
             // It may have exited meanwhile.
-            let _gone = kill(pid, signal);
+            let _result = kill(pid, signal);
         }
     }
 

@@ -65,7 +65,7 @@ impl Site {
         let postgres = postgres_directory()?;
         let build = format!("build --locked --release --target {}", filters::TARGET);
         let filter = filters::build(&shipped().join("filter"), &build)?.join("block_debug.wasm");
-        if !network::is_own(NETWORK) {
+        if !network::enter_namespace(NETWORK) {
             return None;
         }
         let logs = tempfile::Builder::new().prefix("flotilla-production-").tempdir().unwrap();

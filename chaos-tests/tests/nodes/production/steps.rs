@@ -27,8 +27,8 @@ pub(super) static UPGRADE_FROM_RELEASE: Step = Step {
     expected_errors: &[],
 };
 
-const NO_STORE: &[&str] = &["the store cannot be opened", "store failed"];
-const DAMAGED: &[&str] = &["the store is damaged"];
+const STORE_UNAVAILABLE: &[&str] = &["the store cannot be opened", "store failed"];
+const STORE_DAMAGED: &[&str] = &["the store is damaged"];
 
 #[rustfmt::skip]
 pub(super) static RUNBOOK: [Step; 18] = [
@@ -44,10 +44,10 @@ pub(super) static RUNBOOK: [Step; 18] = [
     Step { name: "secrets",            run: |d| Box::pin(keys::change_secrets(d)),         expected_errors: &[] },
     Step { name: "ca-rotation",        run: |d| Box::pin(keys::rotate_ca(d)),              expected_errors: &[] },
     Step { name: "no-quorum",          run: |d| Box::pin(restarts::without_quorum(d)),     expected_errors: &[] },
-    Step { name: "full-disk",          run: |d| Box::pin(disks::full(d)),                  expected_errors: NO_STORE },
-    Step { name: "read-only-disk",     run: |d| Box::pin(disks::read_only(d)),             expected_errors: NO_STORE },
-    Step { name: "damaged-disk",       run: |d| Box::pin(disks::damaged(d)),               expected_errors: DAMAGED },
-    Step { name: "older-disk",         run: |d| Box::pin(disks::older(d)),                 expected_errors: &[] },
+    Step { name: "full-disk",          run: |d| Box::pin(disks::full(d)),                  expected_errors: STORE_UNAVAILABLE },
+    Step { name: "read-only-disk",     run: |d| Box::pin(disks::read_only(d)),             expected_errors: STORE_UNAVAILABLE },
+    Step { name: "damaged-disk",       run: |d| Box::pin(disks::damaged(d)),               expected_errors: STORE_DAMAGED },
+    Step { name: "older-disk",         run: |d| Box::pin(disks::restored_from_snapshot(d)),                 expected_errors: &[] },
     Step { name: "recover",            run: |d| Box::pin(disasters::recover(d)),           expected_errors: &[] },
     Step { name: "restore",            run: |d| Box::pin(disasters::restore(d)),           expected_errors: &[] },
 ];

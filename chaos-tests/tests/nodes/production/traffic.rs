@@ -64,7 +64,7 @@ impl Traffic {
         let clients = CLIENTS.iter().flat_map(|client| std::iter::repeat_n(client, client.concurrency));
         for (worker, client) in clients.enumerate() {
             results.lock().unwrap().finished.push(Instant::now());
-            workers.spawn(work(worker, client, Arc::clone(credentials), Arc::clone(&results)));
+            workers.spawn(run_worker(worker, client, Arc::clone(credentials), Arc::clone(&results)));
         }
         Self { results, outages: Vec::new(), _workers: workers }
     }
@@ -73,8 +73,8 @@ impl Traffic {
         self.outages.push(Outage { killed, from: Instant::now(), until: None });
     }
 
-    pub(super) fn end_outages(&mut self, is_over: impl Fn(Killed) -> bool) {
-        for outage in self.outages.iter_mut().filter(|outage| is_over(outage.killed)) {
+    pub(super) fn end_outages(&mut self, has_ended: impl Fn(Killed) -> bool) {
+        for outage in self.outages.iter_mut().filter(|outage| has_ended(outage.killed)) {
             outage.until.get_or_insert_with(Instant::now);
         }
     }
@@ -124,7 +124,7 @@ impl Traffic {
     }
 }
 
-async fn work(
+async fn run_worker(
     worker: usize,
     client: &'static Client,
     credentials: Arc<Credentials>,

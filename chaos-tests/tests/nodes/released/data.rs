@@ -5,7 +5,7 @@
 use std::{net::Ipv4Addr, path::Path, process::Command};
 
 use flotilla_chaos_tests::{
-    client::{get, get_of},
+    client::{get, get_with_host},
     network,
     origin::Http,
     poll::eventually,
@@ -13,12 +13,12 @@ use flotilla_chaos_tests::{
 };
 use serde_json::Value;
 
-use super::{file, text};
+use super::{fixture_path, read_fixture};
 use crate::PROGRAM;
 
 /// Unpacks a file of `testdata/released`.
 pub(super) fn unpack(name: &str, into: &Path) {
-    let unpacked = Command::new("tar").arg("xzf").arg(file(name)).arg("-C").arg(into).status();
+    let unpacked = Command::new("tar").arg("xzf").arg(fixture_path(name)).arg("-C").arg(into).status();
     assert!(unpacked.unwrap().success());
 }
 
@@ -43,38 +43,38 @@ pub(super) fn prepare(version: &str) -> TestFleet {
 }
 
 /// Whether everything that was said then is said now; more may be.
-pub(super) fn keeps(then: &Value, now: &Value, path: &str) -> Result<(), String> {
-    match (then, now) {
-        (Value::Object(then), Value::Object(now)) => then.iter().try_for_each(|(key, then)| {
+pub(super) fn check_preserved(old: &Value, current: &Value, path: &str) -> Result<(), String> {
+    match (old, current) {
+        (Value::Object(old), Value::Object(current)) => old.iter().try_for_each(|(key, old)| {
             let path = format!("{path}.{key}");
-            if is_of_the_moment(&path) {
+            if is_volatile(&path) {
                 return Ok(());
             }
-            keeps(then, now.get(key).ok_or_else(|| format!("{path} is gone"))?, &path)
+            check_preserved(old, current.get(key).ok_or_else(|| format!("{path} is gone"))?, &path)
         }),
-        (Value::Array(then), Value::Array(now)) if then.len() <= now.len() => then
+        (Value::Array(old), Value::Array(current)) if old.len() <= current.len() => old
             .iter()
-            .zip(now)
+            .zip(current)
             .enumerate()
-            .try_for_each(|(at, (then, now))| keeps(then, now, &format!("{path}[{at}]"))),
-        _ if then == now => Ok(()),
-        _ => Err(format!("{path} was {then} and is {now}")),
+            .try_for_each(|(at, (old, current))| check_preserved(old, current, &format!("{path}[{at}]"))),
+        _ if old == current => Ok(()),
+        _ => Err(format!("{path} was {old} and is {current}")),
     }
 }
 
 /// What says how a node does, and not what was stored.
-fn is_of_the_moment(path: &str) -> bool {
-    let soft = [".applied", ".storeBytes", ".connections", ".cpuPercent", ".role", "AgeMs"];
+fn is_volatile(path: &str) -> bool {
+    let volatile = [".applied", ".storeBytes", ".connections", ".cpuPercent", ".role", "AgeMs"];
     // The index of the whole answer, not those of the events in it; the version of a binary, not that of an app.
-    soft.iter().any(|key| path.ends_with(key))
+    volatile.iter().any(|key| path.ends_with(key))
         || path.ends_with("list.index")
         || path.ends_with("events.index")
         || (path.starts_with("node list") && path.ends_with(".version"))
 }
 
 #[tokio::test]
-async fn the_data_of_version_0_1_opens_whole() {
-    if !network::is_own("ip link set lo up") {
+async fn the_data_of_version_0_1_is_loaded_completely() {
+    if !network::enter_namespace("ip link set lo up") {
         return;
     }
     let _targets =
@@ -83,8 +83,8 @@ async fn the_data_of_version_0_1_opens_whole() {
     for node in 0..3 {
         fleet.node_mut(node).start().await;
     }
-    fleet.settled().await;
-    for (command, said) in [
+    fleet.wait_until_settled().await;
+    for (command, fixture) in [
         ("app list", "app-list"),
         ("app history web", "web-history"),
         ("app history mail", "mail-history"),
@@ -93,10 +93,10 @@ async fn the_data_of_version_0_1_opens_whole() {
         ("node list", "nodes"),
         ("events", "events"),
     ] {
-        let then: Value = serde_json::from_str(&text(&format!("0.1/{said}.json"))).unwrap();
+        let old: Value = serde_json::from_str(&read_fixture(&format!("0.1/{fixture}.json"))).unwrap();
         eventually(&format!("`{command}` says what it said"), SOON, async || {
-            let now = fleet.cli(command.split(' ').chain(["-o", "json"])).await.exits(0).json();
-            keeps(&then, &now, command)
+            let current = fleet.cli(command.split(' ').chain(["-o", "json"])).await.assert_exit(0).json();
+            check_preserved(&old, &current, command)
         })
         .await;
     }
@@ -104,7 +104,7 @@ async fn the_data_of_version_0_1_opens_whole() {
         let port = |port| (Ipv4Addr::new(127, 0, 0, number), port).into();
         eventually(&format!("n{number} serves what it served"), SOON, async || {
             let tea = get(port(8080), "/tea").await?;
-            let shop = get_of(port(8081), "shop.example", "/v1/").await?;
+            let shop = get_with_host(port(8081), "shop.example", "/v1/").await?;
             let mail = get(port(2525), "/").await?;
             match (tea.0.as_u16(), shop.0.as_u16(), mail.0.as_u16()) {
                 (418, 200, 200) => Ok(()),
@@ -115,8 +115,12 @@ async fn the_data_of_version_0_1_opens_whole() {
     }
     // The same files again change nothing: specs have the digests that they had.
     for spec in ["web.toml", "mail.yaml", "auto.json"] {
-        let path = file(&format!("0.1/{spec}"));
-        fleet.cli(["app", "apply", "-f", path.to_str().unwrap()]).await.exits(0).says("unchanged");
+        let path = fixture_path(&format!("0.1/{spec}"));
+        fleet
+            .cli(["app", "apply", "-f", path.to_str().unwrap()])
+            .await
+            .assert_exit(0)
+            .assert_contains("unchanged");
     }
-    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.exits(0);
+    fleet.cli(["app", "rollback", "web", "--to", "2"]).await.assert_exit(0);
 }

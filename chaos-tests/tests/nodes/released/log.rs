@@ -8,11 +8,11 @@ use std::{collections::BTreeSet, fs};
 use flotilla_raft_store::{Fleet, Timestamp, codec};
 use regex::Regex;
 
-use super::{from_hex, surface, text};
+use super::{from_hex, public_interface, read_fixture};
 
 /// Later fields of messages that version 0.1 has, with the reason why its members never miss them. They ignore a field
 /// that they do not know, and would go on with another fleet than the rest.
-const LATER: [(&str, &str); 42] = [
+const ADDED_FIELDS: [(&str, &str); 42] = [
     ("App 120", "comes from a `Change` that is refused until then"),
     ("Change 40", "refused until all members know it (`level.rs`)"),
     ("Change 41", "refused until all members know it"),
@@ -60,35 +60,37 @@ const LATER: [(&str, &str); 42] = [
 /// A line has an entry of the log, and a checksum of its answers and the fleet after it. An empty line begins a new
 /// fleet.
 #[test]
-fn each_entry_of_a_0_1_log_has_the_effect_that_it_had() {
-    let logs = text("0.1/log-entries.txt");
+fn each_entry_of_a_0_1_log_has_the_same_effect_as_in_0_1() {
+    let logs = read_fixture("0.1/log-entries.txt");
     for (log, lines) in logs.trim().split("\n\n").enumerate() {
         let mut fleet = Fleet::default();
         for (index, line) in (1..).zip(lines.lines()) {
-            let (entry, then) = line.split_once(' ').unwrap();
+            let (entry, expected) = line.split_once(' ').unwrap();
             let entry = from_hex(entry);
             let batch = codec::decode_batch(&entry).unwrap();
             assert_eq!(codec::encode_batch(&batch), entry, "log {log}, entry {index} is written as it was");
-            let answers: Vec<_> = batch.0.iter().map(|command| fleet.apply(index, command)).collect();
+            let replies: Vec<_> = batch.0.iter().map(|command| fleet.apply(index, command)).collect();
             // Fleets of that version had no time of their own.
-            let as_then = Fleet { time: Timestamp(0), ..fleet.clone() };
-            let bytes = [codec::encode_results(&answers), codec::encode_fleet(&as_then)].concat();
-            let now = format!("{:08x}", crc32fast::hash(&bytes));
-            assert_eq!(now, then, "log {log}, entry {index}: {batch:#?} {answers:#?}");
+            let without_time = Fleet { time: Timestamp(0), ..fleet.clone() };
+            let bytes = [codec::encode_results(&replies), codec::encode_fleet(&without_time)].concat();
+            let current = format!("{:08x}", crc32fast::hash(&bytes));
+            assert_eq!(current, expected, "log {log}, entry {index}: {batch:#?} {replies:#?}");
         }
     }
 }
 
 /// Messages of the log with the numbers of their fields, as the source has them.
-fn fields_of_the_log() -> BTreeSet<String> {
+fn log_fields() -> BTreeSet<String> {
     let message = Regex::new(r#"\b(?:struct|enum) (\w+)|#\[prost\([^\]]*?\btag = "(\d+)""#).unwrap();
     let mut found = BTreeSet::new();
-    for path in surface::files(&surface::project().join("raft-store/src/codec"), "rs") {
+    for path in
+        public_interface::find_files(&public_interface::project_root().join("raft-store/src/codec"), "rs")
+    {
         let source = fs::read_to_string(path).unwrap();
         let mut name = "";
         for part in message.captures_iter(&source) {
             match (part.get(1), part.get(2)) {
-                (Some(begun), _) => name = begun.as_str(),
+                (Some(declared), _) => name = declared.as_str(),
                 (_, Some(tag)) => drop(found.insert(format!("{name} {}", tag.as_str()))),
                 (None, None) => {}
             }
@@ -98,18 +100,21 @@ fn fields_of_the_log() -> BTreeSet<String> {
 }
 
 #[test]
-fn members_of_0_1_miss_no_field_of_the_log() {
-    let now = fields_of_the_log();
-    let released = text("0.1/log-fields.txt");
+fn every_log_field_added_since_0_1_is_safe_for_0_1_members() {
+    let current = log_fields();
+    let released = read_fixture("0.1/log-fields.txt");
     let released: BTreeSet<&str> = released.lines().collect();
-    let gone: Vec<_> = released.iter().filter(|field| !now.contains(**field)).collect();
-    assert!(gone.is_empty(), "the log of version 0.1 has these fields: {gone:?}");
+    let removed: Vec<_> = released.iter().filter(|field| !current.contains(**field)).collect();
+    assert!(removed.is_empty(), "the log of version 0.1 has these fields: {removed:?}");
     let messages: BTreeSet<&str> = released.iter().filter_map(|field| field.split(' ').next()).collect();
-    let later = |field: &&String| {
+    let is_added = |field: &&String| {
         let is_new_in_old = field.split(' ').next().is_some_and(|message| messages.contains(message));
         is_new_in_old && !released.contains(field.as_str())
     };
-    let unexplained: Vec<_> =
-        now.iter().filter(later).filter(|field| LATER.iter().all(|(known, _)| known != field)).collect();
+    let unexplained: Vec<_> = current
+        .iter()
+        .filter(is_added)
+        .filter(|field| ADDED_FIELDS.iter().all(|(known, _)| known != field))
+        .collect();
     assert!(unexplained.is_empty(), "say in `LATER` why members of version 0.1 do not miss {unexplained:?}");
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use flotilla_chaos_tests::{
-    load::{Load, Running},
+    load::{Load, RunningLoad},
     network,
     origin::Http,
     poll::eventually,
@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 
 use crate::PROGRAM;
 
-fn released() -> Option<PathBuf> {
+fn released_binary() -> Option<PathBuf> {
     let program = env::var_os("FLOTILLA_RELEASED").map(PathBuf::from);
     if program.is_none() {
         eprintln!("SKIPPED: FLOTILLA_RELEASED names no program of a released version");
@@ -37,18 +37,18 @@ fn released() -> Option<PathBuf> {
 }
 
 /// Three nodes of the released version, made one cluster by its own command.
-async fn fleet_of(old: &Path) -> TestFleet {
+async fn start_released_fleet(old: &Path) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     for number in 1..=3 {
         let (zone, program) = (format!("z{number}"), Some(old.to_owned()));
         fleet.add(NodeSettings { zone, program, ..NodeSettings::default() }).await;
     }
-    fleet.cli_of(old, &[0]).run(["cluster", "init", "--name", "test"]).await.exits(0);
+    fleet.cli_with_program(old, &[0]).run(["cluster", "init", "--name", "test"]).await.assert_exit(0);
     let first = fleet.node(0).cluster_address().to_string();
     for node in 1..3 {
-        fleet.cli_of(old, &[node]).run(["cluster", "join", &first]).await.exits(0);
+        fleet.cli_with_program(old, &[node]).run(["cluster", "join", &first]).await.assert_exit(0);
     }
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
     fleet
 }
 
@@ -57,16 +57,16 @@ async fn restart(fleet: &mut TestFleet, node: usize, program: Option<&Path>) {
     assert!(fleet.node_mut(node).stop().await.success(), "{}", fleet.node(node).log());
     fleet.node_mut(node).settings_mut().program = program.map(Path::to_owned);
     fleet.node_mut(node).start().await;
-    fleet.settled().await;
+    fleet.wait_until_settled().await;
 }
 
-fn load(fleet: &TestFleet, node: usize) -> [Running; 2] {
+fn start_load(fleet: &TestFleet, node: usize) -> [RunningLoad; 2] {
     let port = [fleet.node(node).port(8080)];
     [Load::http(port, "/").per_second(40), Load::http_keep_alive(port, "/").per_second(20)]
         .map(|load| load.clients(8).timeout(Duration::from_secs(30)).start())
 }
 
-async fn stop(loads: [Running; 2], what: &str) {
+async fn stop_load(loads: [RunningLoad; 2], what: &str) {
     for load in loads {
         let report = load.stop().await;
         println!("{what}: {report}");
@@ -93,11 +93,11 @@ impl Writer {
             while !stopped.load(Ordering::Relaxed) {
                 number += 1;
                 let app = format!("written-{}", number % 5);
-                let more = format!("description = \"change {number}\"");
+                let extra = format!("description = \"change {number}\"");
                 let file = directory.join("written.toml");
-                std::fs::write(&file, spec::app(&app, "0", &[&target], &more)).unwrap();
+                std::fs::write(&file, spec::app(&app, "0", &[&target], &extra)).unwrap();
                 let arguments = ["app", "apply", "-f", file.to_str().unwrap()];
-                clients[number % 2].run(arguments).await.exits(0);
+                clients[number % 2].run(arguments).await.assert_exit(0);
                 last.insert(app, number);
             }
             (last, number)
@@ -111,28 +111,28 @@ impl Writer {
         let (last, count) = self.task.join_next().await.unwrap().unwrap();
         println!("{count} changes acknowledged");
         for (app, number) in last {
-            let app = fleet.cli(["app", "get", &app, "-o", "json"]).await.exits(0);
+            let app = fleet.cli(["app", "get", &app, "-o", "json"]).await.assert_exit(0);
             assert!(app.stdout.contains(&format!("change {number}\"")), "change {number} is lost: {app}");
         }
     }
 }
 
 /// Runs a command that has to succeed. A busy machine may keep a node from answering in time.
-async fn done(cli: &Cli, arguments: &str) {
+async fn run_with_retry(cli: &Cli, arguments: &str) {
     eventually(arguments, SOON, async || {
-        let said = cli.run(arguments.split(' ')).await;
-        if said.code == Some(3) { Err(said) } else { Ok(said.exits(0)) }
+        let output = cli.run(arguments.split(' ')).await;
+        if output.code == Some(3) { Err(output) } else { Ok(output.assert_exit(0)) }
     })
     .await;
 }
 
 /// Asks each node alone by the command of the other version, and changes something there.
-async fn nodes_understand_the_other_command(fleet: &TestFleet, old: &Path, target: &str, upgraded: usize) {
+async fn check_cli_of_other_version(fleet: &TestFleet, old: &Path, target: &str, upgraded: usize) {
     for node in 0..3 {
         let (version, program) =
             if node <= upgraded { ("released", old) } else { ("today", Path::new(PROGRAM)) };
-        let cli = fleet.cli_of(program, &[node]);
-        for question in [
+        let cli = fleet.cli_with_program(program, &[node]);
+        for command in [
             "cluster status",
             "node list",
             "app list",
@@ -144,31 +144,31 @@ async fn nodes_understand_the_other_command(fleet: &TestFleet, old: &Path, targe
             "balancer list",
             "events",
         ] {
-            done(&cli, question).await;
+            run_with_retry(&cli, command).await;
         }
-        let more = format!("description = \"{version} by n{}\"", node + 1);
-        let file = fleet.file("web.toml", &spec::app("web", "\"http:8080\"", &[target], &more));
-        done(&cli, &format!("app plan -f {file}")).await;
-        done(&cli, &format!("app apply -f {file}")).await;
-        done(&cli, "app rollback web").await;
-        done(&cli, "node cordon n1").await;
-        done(&cli, "node uncordon n1").await;
+        let extra = format!("description = \"{version} by n{}\"", node + 1);
+        let file = fleet.file("web.toml", &spec::app("web", "\"http:8080\"", &[target], &extra));
+        run_with_retry(&cli, &format!("app plan -f {file}")).await;
+        run_with_retry(&cli, &format!("app apply -f {file}")).await;
+        run_with_retry(&cli, "app rollback web").await;
+        run_with_retry(&cli, "node cordon n1").await;
+        run_with_retry(&cli, "node uncordon n1").await;
     }
 }
 
 /// Every node says the same of apps, ports, history and events to a command.
-async fn all_nodes_agree(fleet: &TestFleet, program: &Path) {
-    for question in ["app list", "app history web", "app ports", "events"] {
-        eventually(&format!("all nodes say the same of `{question}`"), SOON, async || {
-            let mut said: Vec<Value> = Vec::new();
+async fn assert_nodes_agree(fleet: &TestFleet, program: &Path) {
+    for command in ["app list", "app history web", "app ports", "events"] {
+        eventually(&format!("all nodes say the same of `{command}`"), SOON, async || {
+            let mut outputs: Vec<Value> = Vec::new();
             for node in 0..fleet.nodes().len() {
-                let cli = fleet.cli_of(program, &[node]);
-                let mut one = cli.run(question.split(' ').chain(["-o", "json"])).await.json();
+                let cli = fleet.cli_with_program(program, &[node]);
+                let mut one = cli.run(command.split(' ').chain(["-o", "json"])).await.json();
                 one.as_object_mut().unwrap().remove("index");
-                said.push(one);
+                outputs.push(one);
             }
-            let same = said.iter().all(|one| *one == said[0]);
-            if same { Ok(()) } else { Err(format!("{said:#?}")) }
+            let same = outputs.iter().all(|one| *one == outputs[0]);
+            if same { Ok(()) } else { Err(format!("{outputs:#?}")) }
         })
         .await;
     }
@@ -176,66 +176,67 @@ async fn all_nodes_agree(fleet: &TestFleet, program: &Path) {
 
 #[tokio::test]
 async fn a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_changes() {
-    let Some(old) = released() else { return };
-    if !network::is_own("ip link set lo up") {
+    let Some(old) = released_binary() else { return };
+    if !network::enter_namespace("ip link set lo up") {
         return;
     }
-    let mut fleet = fleet_of(&old).await;
+    let mut fleet = start_released_fleet(&old).await;
     let web = Http::start("web");
     let target = web.address().to_string();
     let file = fleet.file("web.toml", &spec::app("web", "\"http:8080\"", &[&target], ""));
-    fleet.cli_of(&old, &[0]).run(["app", "apply", "-f", &file]).await.exits(0);
-    let clients = [&*old, Path::new(PROGRAM)].map(|program| fleet.cli_of(program, &[0, 1, 2]));
+    fleet.cli_with_program(&old, &[0]).run(["app", "apply", "-f", &file]).await.assert_exit(0);
+    let clients = [&*old, Path::new(PROGRAM)].map(|program| fleet.cli_with_program(program, &[0, 1, 2]));
     let writer = Writer::start(&fleet, clients, &target);
     for node in 0..3 {
-        let others: Vec<_> = (0..3).filter(|&other| other != node).map(|other| load(&fleet, other)).collect();
+        let others: Vec<_> =
+            (0..3).filter(|&other| other != node).map(|other| start_load(&fleet, other)).collect();
         restart(&mut fleet, node, None).await;
-        let here = load(&fleet, node);
-        nodes_understand_the_other_command(&fleet, &old, &target, node).await;
-        stop(here, &format!("n{} after its upgrade", node + 1)).await;
+        let upgraded_load = start_load(&fleet, node);
+        check_cli_of_other_version(&fleet, &old, &target, node).await;
+        stop_load(upgraded_load, &format!("n{} after its upgrade", node + 1)).await;
         for other in others {
-            stop(other, &format!("others than n{}", node + 1)).await;
+            stop_load(other, &format!("others than n{}", node + 1)).await;
         }
     }
     writer.check(&fleet).await;
-    all_nodes_agree(&fleet, Path::new(PROGRAM)).await;
+    assert_nodes_agree(&fleet, Path::new(PROGRAM)).await;
     let new = spec::app("web", "\"http:8080\"", &[&target], "timeouts = { stream_idle = \"5m\" }");
-    fleet.apply(&new).await.exits(0);
+    fleet.apply(&new).await.assert_exit(0);
 }
 
 /// One line of what is tried while a node is old: the arguments, and what the refusal says, or nothing.
-type Try<'a> = (&'a str, &'a str);
+type CommandCase<'a> = (&'a str, &'a str);
 
 /// Tries commands in order. `@` stands for the folder of the test.
-async fn try_all(fleet: &TestFleet, tries: &[Try<'_>]) {
+async fn check_commands(fleet: &TestFleet, cases: &[CommandCase<'_>]) {
     let directory = fleet.directory().to_str().unwrap();
-    for (arguments, refusal) in tries {
+    for (arguments, expected_error) in cases {
         let arguments = arguments.replace('@', directory);
-        let said = fleet.cli_at(0, arguments.split(' ')).await;
-        match refusal.is_empty() {
-            true => drop(said.exits(0)),
-            false => drop(said.exits(1).says(refusal)),
+        let output = fleet.cli_at(0, arguments.split(' ')).await;
+        match expected_error.is_empty() {
+            true => drop(output.assert_exit(0)),
+            false => drop(output.assert_exit(1).assert_contains(expected_error)),
         }
     }
 }
 
 #[tokio::test]
-async fn a_node_that_stays_old_gets_nothing_that_it_does_not_know() {
-    let Some(old) = released() else { return };
-    if !network::is_own("ip link set lo up") {
+async fn a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
+    let Some(old) = released_binary() else { return };
+    if !network::enter_namespace("ip link set lo up") {
         return;
     }
-    let mut fleet = fleet_of(&old).await;
+    let mut fleet = start_released_fleet(&old).await;
     let web = Http::start("web");
     let target = web.address().to_string();
-    let app = |name: &str, more: &str| spec::app(name, "\"http:8080\"", &[&target], more);
-    fleet.apply(&app("web", "")).await.exits(0);
+    let app = |name: &str, extra: &str| spec::app(name, "\"http:8080\"", &[&target], extra);
+    fleet.apply(&app("web", "")).await.assert_exit(0);
     restart(&mut fleet, 0, None).await;
     restart(&mut fleet, 1, None).await;
     while fleet.leader().await == 2 {
         restart(&mut fleet, 2, Some(&old)).await;
     }
-    let loads = [0, 1, 2].map(|node| load(&fleet, node));
+    let loads = [0, 1, 2].map(|node| start_load(&fleet, node));
     for (name, content) in [
         ("new.toml", app("web", "timeouts = { stream_idle = \"5m\" }")),
         ("value.toml", app("web", "timeouts = { response_header = \"30s\" }")),
@@ -244,13 +245,13 @@ async fn a_node_that_stays_old_gets_nothing_that_it_does_not_know() {
     ] {
         fleet.file(name, &content);
     }
-    let old_one = "n3 runs 0.1.0, which does not know";
-    try_all(
+    let unsupported = "n3 runs 0.1.0, which does not know";
+    check_commands(
         &fleet,
         &[
-            ("app plan -f @/new.toml", old_one),
-            ("app apply -f @/new.toml", old_one),
-            ("app apply -f @/value.toml", old_one),
+            ("app plan -f @/new.toml", unsupported),
+            ("app apply -f @/new.toml", unsupported),
+            ("app apply -f @/value.toml", unsupported),
             ("app apply -f @/known.toml", ""),
             ("cluster secure", "n3"),
             ("cluster token create", "this cluster is open"),
@@ -263,34 +264,38 @@ async fn a_node_that_stays_old_gets_nothing_that_it_does_not_know() {
             ("app scale web 2", ""),
             ("app scale web all", ""),
             ("balancer add tcp-check edge --port 7410 --app web", ""),
-            ("cluster demote n2", old_one),
+            ("cluster demote n2", unsupported),
             ("cluster transfer-leader n3", "n3 runs 0.1.0, which cannot be asked to lead: upgrade it first"),
             ("node upgrade -f @/n1/node.toml", ""),
         ],
     )
     .await;
     // What the old command asks for is what the old node can say.
-    all_nodes_agree(&fleet, &old).await;
+    assert_nodes_agree(&fleet, &old).await;
     for loads in loads {
-        stop(loads, "a mixed fleet").await;
+        stop_load(loads, "a mixed fleet").await;
     }
 
     // A node may get its old program again, as long as nothing new was written.
     restart(&mut fleet, 1, Some(&old)).await;
-    fleet.apply(&app("web", "description = \"with one upgraded node\"")).await.exits(0);
+    fleet.apply(&app("web", "description = \"with one upgraded node\"")).await.assert_exit(0);
     restart(&mut fleet, 1, None).await;
 
     // The old node is the only one that can be elected once it knows more than the one other node that runs.
     fleet.node_mut(0).kill();
     fleet.leader().await;
-    fleet.cli(["node", "cordon", "n2"]).await.exits(0);
-    fleet.cli(["node", "uncordon", "n2"]).await.exits(0);
+    fleet.cli(["node", "cordon", "n2"]).await.assert_exit(0);
+    fleet.cli(["node", "uncordon", "n2"]).await.assert_exit(0);
     fleet.node_mut(1).kill();
     fleet.node_mut(0).start().await;
     assert_eq!(fleet.leader().await, 2);
     fleet.node_mut(1).start().await;
     assert_eq!(fleet.leader().await, 2);
-    fleet.apply(&app("web", "description = \"led by the old node\"")).await.exits(0);
-    fleet.apply(&app("web", "timeouts = { stream_idle = \"5m\" }")).await.exits(2).says("stream_idle");
-    all_nodes_agree(&fleet, &old).await;
+    fleet.apply(&app("web", "description = \"led by the old node\"")).await.assert_exit(0);
+    fleet
+        .apply(&app("web", "timeouts = { stream_idle = \"5m\" }"))
+        .await
+        .assert_exit(2)
+        .assert_contains("stream_idle");
+    assert_nodes_agree(&fleet, &old).await;
 }

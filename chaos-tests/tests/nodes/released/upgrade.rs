@@ -24,46 +24,49 @@ async fn upgrade(fleet: &TestFleet, node: usize, binary: Option<&str>) -> Output
         .await
 }
 
-async fn echoes(stream: &mut TcpStream, text: &[u8]) {
-    let mut answer = vec![0; text.len()];
+async fn assert_echo(stream: &mut TcpStream, text: &[u8]) {
+    let mut echo = vec![0; text.len()];
     stream.write_all(text).await.unwrap();
-    stream.read_exact(&mut answer).await.unwrap();
-    assert_eq!(answer, text);
+    stream.read_exact(&mut echo).await.unwrap();
+    assert_eq!(echo, text);
 }
 
-fn number(name: &str, otherwise: u64) -> u64 {
-    env::var(name).map_or(otherwise, |number| number.parse().unwrap())
+fn env_number(name: &str, fallback: u64) -> u64 {
+    env::var(name).map_or(fallback, |number| number.parse().unwrap())
 }
 
 /// `UPGRADES=100 PER_SECOND=1000` for the full number.
 #[tokio::test]
 #[allow(clippy::print_stderr, reason = "what was counted is said")]
-async fn a_node_is_taken_over_again_and_again_and_no_client_notices() {
+async fn repeated_hot_restarts_cause_no_client_errors() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let (web, echo) = (Http::start("web"), Echo::start("echo"));
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.exits(0);
-    fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.exits(0);
-    let (upgrades, per_second) = (number("UPGRADES", 6), number("PER_SECOND", 200));
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.assert_exit(0);
+    fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.assert_exit(0);
+    let (upgrades, per_second) = (env_number("UPGRADES", 6), env_number("PER_SECOND", 200));
     let started = |load: Load| load.clients(64).timeout(Duration::from_secs(30)).start();
     let new = started(Load::http(fleet.port(8080), "/").per_second(per_second));
-    let kept = started(Load::http_keep_alive(fleet.port(8080), "/").per_second(50));
+    let keep_alive = started(Load::http_keep_alive(fleet.port(8080), "/").per_second(50));
     let mut session = TcpStream::connect(fleet.node(0).port(9000)).await.unwrap();
-    echoes(&mut session, b"before").await;
+    assert_echo(&mut session, b"before").await;
     for round in 0..upgrades {
         let node = usize::try_from(round % 3).unwrap();
-        upgrade(&fleet, node, None).await.exits(0).says("runs 0.");
+        upgrade(&fleet, node, None).await.assert_exit(0).assert_contains("runs 0.");
         if round == 0 {
-            echoes(&mut session, b"after").await;
+            assert_echo(&mut session, b"after").await;
         }
     }
-    for (what, load) in [("new connections", new), ("kept ones", kept)] {
+    for (what, load) in [("new connections", new), ("kept ones", keep_alive)] {
         let report = load.stop().await;
         eprintln!("{upgrades} upgrades, {what}: {report}");
         report.assert_clean();
     }
     // The nodes are members as before, under the processes that were there first.
-    fleet.settled().await;
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "description = \"new\"")).await.exits(0);
+    fleet.wait_until_settled().await;
+    fleet
+        .apply(&spec::app("web", "\"http:8080\"", &[web.address()], "description = \"new\""))
+        .await
+        .assert_exit(0);
     let mut fleet = fleet;
     for node in 0..3 {
         assert!(fleet.node_mut(node).stop().await.success(), "{}", fleet.node(node).log());
@@ -72,13 +75,13 @@ async fn a_node_is_taken_over_again_and_again_and_no_client_notices() {
 }
 
 #[tokio::test]
-async fn a_successor_that_fails_at_any_step_leaves_the_node_as_it_was() {
+async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let web = Http::start("web");
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.exits(0);
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "")).await.assert_exit(0);
     let load = Load::http(fleet.port(8080), "/").per_second(100).start();
     let leader = fleet.leader().await;
-    for (name, script, why) in [
+    for (name, script, reason) in [
         ("ends", "exit 3".to_owned(), "ended before it has answered (exit status: 3)"),
         ("hangs", "exec sleep 100".to_owned(), "was there for too long"),
         ("babbles", "echo hello >&0; exec sleep 100".to_owned(), "is another program"),
@@ -90,23 +93,30 @@ async fn a_successor_that_fails_at_any_step_leaves_the_node_as_it_was() {
     ] {
         let path = fleet.file(name, &format!("#!/bin/sh\n{script}\n"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-        upgrade(&fleet, leader, Some(&path)).await.exits(1).says("the node goes on as it was").says(why);
-        fleet.settled().await;
+        upgrade(&fleet, leader, Some(&path))
+            .await
+            .assert_exit(1)
+            .assert_contains("the node goes on as it was")
+            .assert_contains(reason);
+        fleet.wait_until_settled().await;
     }
-    upgrade(&fleet, leader, Some("/nowhere")).await.exits(1).says("find /nowhere");
+    upgrade(&fleet, leader, Some("/nowhere")).await.assert_exit(1).assert_contains("find /nowhere");
     load.stop().await.assert_clean();
-    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], "description = \"new\"")).await.exits(0);
+    fleet
+        .apply(&spec::app("web", "\"http:8080\"", &[web.address()], "description = \"new\""))
+        .await
+        .assert_exit(0);
 }
 
 /// The next message for systemd.
-async fn told(systemd: &UnixDatagram) -> String {
+async fn recv_notification(systemd: &UnixDatagram) -> String {
     let mut text = [0; 64];
     let count = timeout(SOON, systemd.recv(&mut text)).await.unwrap().unwrap();
     String::from_utf8(text[..count].to_vec()).unwrap()
 }
 
 #[tokio::test]
-async fn systemd_hears_from_a_node_and_from_the_process_that_takes_over() {
+async fn systemd_is_notified_by_the_node_before_and_after_a_hot_restart() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let path = fleet.directory().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
@@ -116,10 +126,10 @@ async fn systemd_hears_from_a_node_and_from_the_process_that_takes_over() {
     fleet.init(0).await;
     // Once when it has started, and then again and again.
     for expected in ["READY=1", "WATCHDOG=1", "WATCHDOG=1"] {
-        assert_eq!(told(&systemd).await, expected);
+        assert_eq!(recv_notification(&systemd).await, expected);
     }
-    let successor_starts = async { while told(&systemd).await != "READY=1" {} };
-    let (upgraded, ()) = tokio::join!(upgrade(&fleet, 0, None), successor_starts);
-    upgraded.exits(0);
-    assert_eq!(told(&systemd).await, "WATCHDOG=1");
+    let new_process_ready = async { while recv_notification(&systemd).await != "READY=1" {} };
+    let (upgraded, ()) = tokio::join!(upgrade(&fleet, 0, None), new_process_ready);
+    upgraded.assert_exit(0);
+    assert_eq!(recv_notification(&systemd).await, "WATCHDOG=1");
 }

@@ -25,7 +25,7 @@ use prost::Message;
 use serde_json::Value;
 use tokio::{net::TcpListener, task::JoinSet};
 
-use super::{data, from_hex, text};
+use super::{data, from_hex, read_fixture};
 use crate::PROGRAM;
 
 /// Code of gRPC for a call that the other side does not know.
@@ -34,8 +34,8 @@ const UNIMPLEMENTED: &str = "12";
 /// A member that votes for whoever asks, takes all entries, and knows no call that came after version 0.1.
 #[derive(Default)]
 struct OldMember {
-    taken: Mutex<Vec<Command>>,
-    unknown: Mutex<BTreeSet<String>>,
+    received: Mutex<Vec<Command>>,
+    unknown_rpcs: Mutex<BTreeSet<String>>,
 }
 
 impl OldMember {
@@ -53,7 +53,7 @@ impl OldMember {
                     let Ok(mut connection) = handshake(stream).await else { return };
                     while let Some(Ok((request, respond))) = connection.accept().await {
                         let member = member.clone();
-                        calls.spawn(async move { drop(member.hear(request, respond).await) });
+                        calls.spawn(async move { drop(member.handle(request, respond).await) });
                     }
                 });
             }
@@ -61,32 +61,36 @@ impl OldMember {
         member
     }
 
-    async fn hear(&self, request: Request<RecvStream>, mut to: SendResponse<Bytes>) -> Result<(), h2::Error> {
+    async fn handle(
+        &self,
+        request: Request<RecvStream>,
+        mut respond: SendResponse<Bytes>,
+    ) -> Result<(), h2::Error> {
         let path = request.uri().path().to_owned();
         let (mut body, mut message) = (request.into_body(), BytesMut::new());
-        while let Some(some) = body.data().await {
-            let some = some?;
-            body.flow_control().release_capacity(some.len())?;
-            message.extend(some);
+        while let Some(chunk) = body.data().await {
+            let chunk = chunk?;
+            body.flow_control().release_capacity(chunk.len())?;
+            message.extend(chunk);
         }
         let head = Response::builder().header("content-type", "application/grpc");
         // A message begins with a byte for its compression, and four for its length.
-        let Some(answer) = self.answer(&path, message.get(5..).unwrap_or_default()) else {
-            self.unknown.lock().unwrap().insert(path);
-            to.send_response(head.header("grpc-status", UNIMPLEMENTED).body(()).unwrap(), true)?;
+        let Some(response) = self.reply_to(&path, message.get(5..).unwrap_or_default()) else {
+            self.unknown_rpcs.lock().unwrap().insert(path);
+            respond.send_response(head.header("grpc-status", UNIMPLEMENTED).body(()).unwrap(), true)?;
             return Ok(());
         };
-        let mut stream = to.send_response(head.body(()).unwrap(), false)?;
+        let mut stream = respond.send_response(head.body(()).unwrap(), false)?;
         let mut framed = BytesMut::new();
         framed.put_u8(0);
-        framed.put_u32(u32::try_from(answer.len()).unwrap());
-        framed.extend(answer);
+        framed.put_u32(u32::try_from(response.len()).unwrap());
+        framed.extend(response);
         stream.send_data(framed.freeze(), false)?;
         stream.send_trailers(HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from(0))]))
     }
 
     /// `None` if version 0.1 does not know the call, or this test has no answer to it.
-    fn answer(&self, path: &str, message: &[u8]) -> Option<Vec<u8>> {
+    fn reply_to(&self, path: &str, message: &[u8]) -> Option<Vec<u8>> {
         match path.strip_prefix("/flotilla.v1.Peer/")? {
             "Vote" => {
                 let request = v1::VoteRequest::decode(message).unwrap();
@@ -95,10 +99,10 @@ impl OldMember {
             }
             "AppendEntries" => {
                 let request = v1::AppendEntriesRequest::decode(message).unwrap();
-                let mut taken = self.taken.lock().unwrap();
+                let mut received = self.received.lock().unwrap();
                 for entry in request.entries {
                     if let EntryPayload::Normal(batch) = decode_entry(&entry).unwrap().payload {
-                        taken.extend(batch.0);
+                        received.extend(batch.0);
                     }
                 }
                 let result = Some(v1::append_entries_reply::Result::Success(true));
@@ -110,16 +114,16 @@ impl OldMember {
 }
 
 /// What the upgraded node says of itself.
-fn announced(taken: &[Command]) -> Option<&Member> {
-    taken.iter().find_map(|command| match &command.change {
+fn announced_member(received: &[Command]) -> Option<&Member> {
+    received.iter().find_map(|command| match &command.change {
         Change::UpdateMember { member, .. } => Some(member),
         _ => None,
     })
 }
 
 /// A fleet with a member of version 0.1, for [`Fleet::check_supported`].
-fn fleet_of_0_1(taken: &[Command]) -> Fleet {
-    let announced = announced(taken).expect("n1 says that it is upgraded").clone();
+fn fleet_of_0_1(received: &[Command]) -> Fleet {
+    let announced = announced_member(received).expect("n1 says that it is upgraded").clone();
     let member = Member { binary_version: "0.1.0".to_owned(), ..announced };
     let change = Change::InitCluster { id: ClusterId("1".to_owned()), name: String::new(), member };
     let mut fleet = Fleet::default();
@@ -129,8 +133,8 @@ fn fleet_of_0_1(taken: &[Command]) -> Fleet {
 
 /// The data of version 0.1, opened by one node, whose former companions are still of that version.
 #[tokio::test]
-async fn members_of_0_1_elect_a_node_of_today_and_hear_nothing_that_they_do_not_know() {
-    if !network::is_own("ip link set lo up") {
+async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries() {
+    if !network::enter_namespace("ip link set lo up") {
         return;
     }
     let mut tasks = JoinSet::new();
@@ -143,36 +147,37 @@ async fn members_of_0_1_elect_a_node_of_today_and_hear_nothing_that_they_do_not_
     })
     .await;
     eventually("the others hear that the node is upgraded", SOON, async || {
-        let heard = old.iter().all(|member| announced(&member.taken.lock().unwrap()).is_some());
-        if heard { Ok(()) } else { Err("no new record of n1".to_owned()) }
+        let all_received =
+            old.iter().all(|member| announced_member(&member.received.lock().unwrap()).is_some());
+        if all_received { Ok(()) } else { Err("no new record of n1".to_owned()) }
     })
     .await;
-    let app = |more: &str| spec::app("more", "9100", &["127.0.0.1:3001"], more);
+    let app = |extra: &str| spec::app("more", "9100", &["127.0.0.1:3001"], extra);
     let apply = async |spec: String| {
         let file = fleet.file("more.toml", &spec);
         fleet.cli_at(0, ["app", "apply", "--no-wait", "-f", &file]).await
     };
-    apply(app("")).await.exits(0);
-    let refusal =
+    apply(app("")).await.assert_exit(0);
+    let expected_error =
         "n2 runs 0.1.0 and n3 runs 0.1.0, which do not know `timeouts.stream_idle`: upgrade them first";
-    apply(app("timeouts = { stream_idle = \"5m\" }")).await.exits(1).says(refusal);
+    apply(app("timeouts = { stream_idle = \"5m\" }")).await.assert_exit(1).assert_contains(expected_error);
     for member in old {
-        let taken = member.taken.lock().unwrap();
-        let before = fleet_of_0_1(&taken);
-        let applied = taken.iter().any(|command| matches!(command.change, Change::ApplyApps { .. }));
-        assert!(applied, "{taken:?}");
-        for command in &*taken {
+        let received = member.received.lock().unwrap();
+        let before = fleet_of_0_1(&received);
+        let applied = received.iter().any(|command| matches!(command.change, Change::ApplyApps { .. }));
+        assert!(applied, "{received:?}");
+        for command in &*received {
             before.check_supported(&command.change).unwrap();
         }
         // The node asks them things that they do not know, and goes on without an answer.
-        assert!(!member.unknown.lock().unwrap().is_empty());
+        assert!(!member.unknown_rpcs.lock().unwrap().is_empty());
     }
 }
 
 /// A line has a message of a leader of version 0.1, and the answer of a follower of that version.
 #[tokio::test]
-async fn a_node_of_today_follows_a_leader_of_0_1() {
-    if !network::is_own("ip link set lo up") {
+async fn a_current_node_follows_a_leader_of_0_1() {
+    if !network::enter_namespace("ip link set lo up") {
         return;
     }
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -184,24 +189,25 @@ async fn a_node_of_today_follows_a_leader_of_0_1() {
     fleet.node_mut(node).start().await;
     let endpoint = tonic::transport::Endpoint::from_static("http://127.0.0.3:7400");
     let leader = PeerClient::new(endpoint.connect().await.unwrap());
-    for line in text("0.1/follower/appends.txt").lines() {
-        let (asked, answered) = line.split_once(' ').unwrap();
-        let request = v1::AppendEntriesRequest::decode(&*from_hex(asked)).unwrap();
+    for line in read_fixture("0.1/follower/appends.txt").lines() {
+        let (request_hex, reply_hex) = line.split_once(' ').unwrap();
+        let request = v1::AppendEntriesRequest::decode(&*from_hex(request_hex)).unwrap();
         // It refuses while it opens its store.
         let reply = eventually("the node answers its leader", SOON, async || {
-            let answer = leader.clone().append_entries(request.clone()).await;
-            answer.map_err(|status| status.message().to_owned())
+            let response = leader.clone().append_entries(request.clone()).await;
+            response.map_err(|status| status.message().to_owned())
         });
-        let then = v1::AppendEntriesReply::decode(&*from_hex(answered)).unwrap();
-        assert_eq!(reply.await.into_inner(), then, "{request:?}");
+        let expected = v1::AppendEntriesReply::decode(&*from_hex(reply_hex)).unwrap();
+        assert_eq!(reply.await.into_inner(), expected, "{request:?}");
     }
-    for (command, said) in
+    for (command, fixture) in
         [("app history web", "web-history"), ("app history mail", "mail-history"), ("events", "events")]
     {
-        let then: Value = serde_json::from_str(&text(&format!("0.1/follower/{said}.json"))).unwrap();
+        let expected: Value =
+            serde_json::from_str(&read_fixture(&format!("0.1/follower/{fixture}.json"))).unwrap();
         eventually(&format!("`{command}` says what it said"), SOON, async || {
-            let now = fleet.cli(command.split(' ').chain(["-o", "json"])).await.exits(0).json();
-            data::keeps(&then, &now, command)
+            let current = fleet.cli(command.split(' ').chain(["-o", "json"])).await.assert_exit(0).json();
+            data::check_preserved(&expected, &current, command)
         })
         .await;
     }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use flotilla_chaos_tests::{poll::eventually, process::SOON};
 use futures_util::future::try_join_all;
 
-use super::views::serves;
+use super::views::should_serve;
 use crate::production::{
     clients::{self, CLIENTS, Client, Route, Session},
     deployment::Deployment,
@@ -25,14 +25,14 @@ impl fmt::Display for WrongKey {
 }
 
 pub(in crate::production) async fn probe_all(deployment: &Deployment) -> Result<()> {
-    let nodes = deployment.nodes.iter().filter(|node| serves(node));
+    let nodes = deployment.nodes.iter().filter(|node| should_serve(node));
     try_join_all(nodes.map(|node| probe_node(deployment, node))).await.map(drop)
 }
 
 pub(in crate::production) async fn probe_node(deployment: &Deployment, node: &Machine) -> Result<()> {
     let probes = async {
         try_join_all(CLIENTS.iter().map(|client| probe(deployment, node, client))).await?;
-        passwords(deployment, node).await
+        check_passwords(deployment, node).await
     };
     probes.await.with_context(|| format!("a probe of {} failed", node.name))
 }
@@ -63,13 +63,13 @@ async fn probe(deployment: &Deployment, node: &Machine, client: &Client) -> Resu
         );
     }
     if (app, port, node.state) == ("www", 443, State::Up) {
-        access_log(node, &session).await;
+        wait_for_access_log(node, &session).await;
     }
     Ok(())
 }
 
 /// The current password must work, and the previous one must not.
-async fn passwords(deployment: &Deployment, node: &Machine) -> Result<()> {
+async fn check_passwords(deployment: &Deployment, node: &Machine) -> Result<()> {
     let current = deployment.expected.users;
     for (version, wanted) in [(current, 200), (current - 1, 401)] {
         let route = Route::Node(SocketAddrV4::new(node.address, 443));
@@ -81,7 +81,7 @@ async fn passwords(deployment: &Deployment, node: &Machine) -> Result<()> {
     Ok(())
 }
 
-async fn access_log(node: &Machine, session: &Session) {
+async fn wait_for_access_log(node: &Machine, session: &Session) {
     let (file, path) = (format!("{}/logs/www.log", node.disk()), format!("\"/{}/0\"", session.id));
     eventually(&format!("{file} has the probe"), SOON, async || {
         fs::read_to_string(&file).unwrap_or_default().contains(&path).then_some(()).ok_or("it is missing")

@@ -13,7 +13,7 @@ use super::Placement;
 use crate::production::{
     balancer::Balancer,
     clients::CLIENTS,
-    deployment::{Expected, try_flotilla, wait_until},
+    deployment::{ExpectedState, try_flotilla, wait_until},
     machine::{Machine, State},
     shell::try_sh,
 };
@@ -25,7 +25,7 @@ const NO_LEADER: i32 = 4;
 pub(in crate::production) async fn converge(
     nodes: &[Machine],
     balancer: &Balancer,
-    expected: &Expected,
+    expected: &ExpectedState,
 ) -> Placement {
     match expected.has_quorum {
         true => wait_until("`cluster status` agrees", async || cluster_status(nodes).await).await,
@@ -50,7 +50,7 @@ pub(in crate::production) async fn converge(
 }
 
 /// Whether a node is expected to take traffic.
-pub(super) fn serves(node: &Machine) -> bool {
+pub(super) fn should_serve(node: &Machine) -> bool {
     match node.state {
         State::Up | State::BadDisk => true,
         State::NotAMember | State::Down | State::Drained => false,
@@ -117,7 +117,7 @@ async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
         let is_assigned = |node: &Machine| assigned.contains_key(&node.name);
         let is_complete = match app {
             "reports" => assigned.len() == 2,
-            _ => nodes.iter().filter(|node| serves(node)).all(is_assigned),
+            _ => nodes.iter().filter(|node| should_serve(node)).all(is_assigned),
         };
         let on_drained = nodes.iter().any(|node| node.state == State::Drained && is_assigned(node));
         ensure!(is_complete && !on_drained, "{app} is assigned to {assigned:?}");
@@ -127,7 +127,7 @@ async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
 }
 
 fn serving_nodes(nodes: &[Machine], placement: &Placement, app: &str) -> BTreeSet<IpAddr> {
-    let serving = nodes.iter().filter(|node| serves(node) && placement[app].contains_key(&node.name));
+    let serving = nodes.iter().filter(|node| should_serve(node) && placement[app].contains_key(&node.name));
     serving.map(|node| node.address.into()).collect()
 }
 
@@ -138,7 +138,7 @@ async fn readyz(nodes: &[Machine], placement: &Placement) -> Result<()> {
         for (path, is_assigned) in apps.chain([("/readyz".to_owned(), true)]) {
             let (status, reason) =
                 node.get(&path).await.map_err(|error| anyhow!("{}: {error}", node.name))?;
-            let wanted = if serves(node) && is_assigned { 200 } else { 503 };
+            let wanted = if should_serve(node) && is_assigned { 200 } else { 503 };
             ensure!(status == wanted, "{}{path} is {status}: {reason}", node.name);
         }
     }
@@ -164,7 +164,7 @@ async fn balancer_describe() -> Result<()> {
     Ok(())
 }
 
-async fn app_list(nodes: &[Machine], placement: &Placement, expected: &Expected) -> Result<()> {
+async fn app_list(nodes: &[Machine], placement: &Placement, expected: &ExpectedState) -> Result<()> {
     let list = json("app list").await?;
     let names: Vec<_> = items(&list["items"]).map(|app| text(&app["name"])).collect();
     ensure!(names.iter().eq(placement.keys()), "the apps are {names:?}");
@@ -226,7 +226,7 @@ async fn applied_index(node: &Machine) -> Result<String> {
 }
 
 /// `check` must pass exactly when nothing is broken.
-async fn check_command(nodes: &[Machine], expected: &Expected) -> Result<()> {
+async fn check_command(nodes: &[Machine], expected: &ExpectedState) -> Result<()> {
     let is_broken =
         !expected.has_quorum || nodes.iter().any(|node| matches!(node.state, State::Down | State::BadDisk));
     let output = try_flotilla("check -o short").await;

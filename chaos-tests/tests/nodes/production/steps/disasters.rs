@@ -17,7 +17,7 @@ pub(super) async fn recover(deployment: &mut Deployment) {
     deployment.nodes[without_disk].wipe().await;
 
     let recover = format!("--addr {} cluster recover", deployment.nodes[survivor].address);
-    succeeds_eventually(&format!("{recover} --dry-run")).await;
+    retry_until_success(&format!("{recover} --dry-run")).await;
     flotilla(&format!("{recover} --yes")).await;
     deployment.start_empty_node(with_disk).await;
     deployment.start_empty_node(without_disk).await;
@@ -58,7 +58,7 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     assert!(ports.iter().all(is_kept), "the ports of `reports` were {ports_before:?}, and are {ports:?}");
 }
 
-async fn succeeds_eventually(arguments: &str) {
+async fn retry_until_success(arguments: &str) {
     wait_until(arguments, async || {
         let output = try_flotilla(arguments).await;
         if output.code == Some(0) { Ok(()) } else { Err(output) }

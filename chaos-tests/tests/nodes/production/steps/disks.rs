@@ -44,7 +44,7 @@ pub(super) async fn damaged(deployment: &mut Deployment) {
 }
 
 /// The machine is reverted to a snapshot from before the last rollout.
-pub(super) async fn older(deployment: &mut Deployment) {
+pub(super) async fn restored_from_snapshot(deployment: &mut Deployment) {
     let index = deployment.choose(Role::Follower).await;
     let node = &deployment.nodes[index];
     let (disk, snapshot) = (node.disk(), format!("{}/snapshot", node.root()));

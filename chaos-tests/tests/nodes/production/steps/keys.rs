@@ -1,7 +1,7 @@
 //! Changes of certificates, secrets and the cluster's CA. None of them is a rollout.
 
 use crate::production::{
-    deployment::{Deployment, ISSUED, flotilla, issued_certificate, try_flotilla, wait_until},
+    deployment::{Deployment, ISSUED_CERTIFICATES, flotilla, issued_certificate, try_flotilla, wait_until},
     oracle, pki,
     shell::sh,
     site::WORK,
@@ -13,7 +13,7 @@ pub(super) async fn renew_certificates(deployment: &mut Deployment) {
     flotilla("cert import shop --cert secrets/shop.pem").await;
     let certificates = &mut deployment.expected.certificates;
     certificates.extend(["shop", "api", "files"].map(|app| (app, shop.clone())));
-    for (app, name) in ISSUED {
+    for (app, name) in ISSUED_CERTIFICATES {
         flotilla(&format!("cert renew {name}")).await;
         let renewed = wait_until(&format!("{name} is renewed"), async || {
             let certificate = issued_certificate(name).await;

@@ -93,10 +93,10 @@ pub(super) async fn upgrade_from_release(deployment: &mut Deployment) {
 
 async fn wait_for_old_processes(nodes: &[Machine]) {
     for node in nodes {
-        let wanted = [PathBuf::from(site::binary(node.release))];
-        wait_until(&format!("{} runs only {wanted:?}", node.name), async || {
+        let expected = [PathBuf::from(site::binary(node.release))];
+        wait_until(&format!("{} runs only {expected:?}", node.name), async || {
             let running = node.running_binaries().await;
-            (running == wanted).then_some(()).ok_or(format!("{running:?}"))
+            (running == expected).then_some(()).ok_or(format!("{running:?}"))
         })
         .await;
     }

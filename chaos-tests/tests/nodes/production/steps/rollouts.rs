@@ -20,8 +20,8 @@ pub(super) async fn apply(deployment: &mut Deployment) {
     }
     as_deployer("app apply -f apps/api.toml").await;
     deployment.expected.versions.insert("api", new);
-    let refusal = try_as_deployer("app rollback postgres").await.unwrap_err();
-    assert!(refusal.contains("E060"), "the deployer must be refused for an app of another team: {refusal}");
+    let error = try_as_deployer("app rollback postgres").await.unwrap_err();
+    assert!(error.contains("E060"), "the deployer must be refused for an app of another team: {error}");
     check_teams().await;
 }
 
@@ -126,8 +126,8 @@ pub(super) async fn check_teams() {
     let list = try_as_deployer("app list --no-headers").await.unwrap();
     let apps: Vec<_> = list.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(apps, ["api", "shop"]);
-    let refusal = try_as_deployer("app apply -f apps/chat.toml").await.unwrap_err();
-    assert!(refusal.contains("does not belong to team shop"), "{refusal}");
+    let error = try_as_deployer("app apply -f apps/chat.toml").await.unwrap_err();
+    assert!(error.contains("does not belong to team shop"), "{error}");
 }
 
 /// Runs a command with the token of the setup, in an empty home directory.

@@ -1,0 +1,120 @@
+//! Load generators of others, for what ours does not speak.
+
+use std::{
+    io::Read,
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use crate::{client::LoadResult, harness::Harness};
+
+/// `wrk`, 64 connections over TLS.
+pub(crate) fn wrk_tls(harness: &mut Harness, port: u16, duration: Duration) -> LoadResult {
+    wrk(harness, &format!("https://127.0.0.1:{port}/"), 64, duration)
+}
+
+/// `wrk` counts what it got and what failed. It takes whole seconds only.
+pub(crate) fn wrk(harness: &mut Harness, url: &str, connections: usize, duration: Duration) -> LoadResult {
+    let seconds = duration.as_secs().max(1);
+    let mut command = Command::new("wrk");
+    command.args(["-t1", "--latency", &format!("-c{connections}"), &format!("-d{seconds}s"), url]);
+    let (stdout, elapsed) = run_to_completion(harness, &mut command);
+    let number = |before: &str| {
+        let line = stdout.lines().find(|line| line.contains(before))?;
+        line.split(before).next()?.split_whitespace().next_back()?.parse::<u64>().ok()
+    };
+    let failed = stdout.lines().find(|line| line.contains("Socket errors") || line.contains("Non-2xx"));
+    let p99 = stdout.lines().find_map(|line| line.trim().strip_prefix("99%")).and_then(parse_micros);
+    LoadResult {
+        operations: number(" requests in ").unwrap_or_else(|| panic!("wrk said {stdout}")),
+        failed: u64::from(failed.is_some()),
+        first_error: failed.map(str::to_owned),
+        seconds: elapsed,
+        latencies_us: p99.into_iter().collect(),
+        ..LoadResult::default()
+    }
+}
+
+/// `1.23ms` and the like.
+fn parse_micros(text: &str) -> Option<u32> {
+    let text = text.trim();
+    let (number, unit) = text.split_at(text.find(|c: char| c.is_alphabetic())?);
+    let factor = match unit {
+        "us" => 1.0,
+        "ms" => 1e3,
+        _ => 1e6,
+    };
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    Some((number.parse::<f64>().ok()? * factor) as u32)
+}
+
+/// `h2load`, with these options.
+pub(crate) fn h2load(harness: &mut Harness, url: &str, options: &[&str], run: Duration) -> LoadResult {
+    let mut command = Command::new("h2load");
+    let duration = format!("{}ms", run.as_millis());
+    command.args(options).args(["-t1", "-D", &duration, url]);
+    let (stdout, elapsed) = run_to_completion(harness, &mut command);
+    let line =
+        stdout.lines().find(|line| line.starts_with("requests:")).unwrap_or_else(|| panic!("{stdout}"));
+    let count = |label: &str| {
+        let before = line.split(label).next().unwrap_or_default();
+        before.split_whitespace().next_back().and_then(|number| number.parse().ok()).unwrap_or(0)
+    };
+    let failed = count(" failed");
+    let bodies = stdout.split_once(") data").and_then(|(before, _)| before.rsplit('(').next()?.parse().ok());
+    LoadResult {
+        operations: count(" succeeded"),
+        bytes: bodies.unwrap_or_else(|| panic!("h2load said {stdout}")),
+        failed,
+        first_error: (failed > 0).then(|| line.to_owned()),
+        seconds: elapsed,
+        ..LoadResult::default()
+    }
+}
+
+/// `openssl s_time`: one connection after the other, each with a full handshake and one request.
+pub(crate) fn handshakes(harness: &mut Harness, port: u16, duration: Duration) -> LoadResult {
+    let mut command = Command::new("openssl");
+    let (address, seconds) = (format!("127.0.0.1:{port}"), duration.as_secs().max(1).to_string());
+    command.args(["s_time", "-new", "-www", "/", "-connect", &address, "-time", &seconds]);
+    let (stdout, seconds) = run_to_completion(harness, &mut command);
+    let count = stdout.lines().find_map(|line| line.split_once(" connections in ")?.0.parse().ok());
+    LoadResult {
+        operations: count.unwrap_or_else(|| panic!("openssl said {stdout}")),
+        seconds,
+        ..LoadResult::default()
+    }
+}
+
+/// `hey`, so many requests over so many connections: how the thesis measured.
+pub(crate) fn hey(harness: &mut Harness, url: &str, requests: u64, connections: usize) -> LoadResult {
+    let mut command = Command::new("hey");
+    command.args(["-n", &requests.to_string(), "-c", &connections.to_string(), url]);
+    let (stdout, _) = run_to_completion(harness, &mut command);
+    let after = |text: &str| stdout.lines().find_map(|line| line.trim().strip_prefix(text)).map(str::trim);
+    let ok = after("[200]").and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0);
+    let seconds: f64 =
+        after("Total:").and_then(|rest| rest.split_whitespace().next()?.parse().ok()).unwrap_or(f64::NAN);
+    let p99: Option<f64> = after("99% in").and_then(|rest| rest.split_whitespace().next()?.parse().ok());
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    let micros = p99.map(|seconds| (seconds * 1e6) as u32);
+    LoadResult {
+        operations: ok,
+        failed: requests - ok,
+        first_error: (ok != requests).then(|| "not every answer was 200".to_owned()),
+        seconds,
+        latencies_us: micros.into_iter().collect(),
+        ..LoadResult::default()
+    }
+}
+
+/// Serves the targets until the program has ended.
+fn run_to_completion(harness: &mut Harness, command: &mut Command) -> (String, f64) {
+    let start = Instant::now();
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    // All of them say less than a pipe holds before they end.
+    harness.serve_until(|| child.try_wait().unwrap().is_some());
+    let mut stdout = String::new();
+    child.stdout.take().expect("it is piped").read_to_string(&mut stdout).unwrap();
+    (stdout, start.elapsed().as_secs_f64())
+}

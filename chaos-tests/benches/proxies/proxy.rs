@@ -1,0 +1,460 @@
+//! The proxies under test: how each is told to do the same, and what it used meanwhile.
+//!
+//! One worker on CPU 0, three targets behind each listener, a choice between two of them at random by load,
+//! connections to targets kept, splice where it is offered.
+
+use std::{
+    fs,
+    net::{SocketAddr, TcpListener, TcpStream},
+    path::Path,
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use tempfile::TempDir;
+
+use crate::harness::Harness;
+
+pub(crate) const FLOTILLA: &str = env!("CARGO_BIN_EXE_flotilla-under-test");
+/// Another build to compare with, found on the `PATH`.
+pub(crate) const BEFORE: &str = "flotilla-before";
+/// How nginx passes a request on: on a connection that is kept, and without files for bodies.
+pub(crate) const NGINX_PASS: &str =
+    "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";
+    proxy_buffer_size 8k; proxy_buffers 8 32k; proxy_busy_buffers_size 128k; proxy_max_temp_file_size 0;
+    proxy_request_buffering off; client_body_buffer_size 128k; client_max_body_size 0;";
+
+/// Where the targets of each kind are.
+pub(crate) struct Targets {
+    pub(crate) http: Vec<SocketAddr>,
+    pub(crate) echo: Vec<SocketAddr>,
+    pub(crate) source: Vec<SocketAddr>,
+}
+
+/// Where the proxy listens. The last two only where it can.
+#[derive(Default)]
+pub(crate) struct Ports {
+    pub(crate) http: u16,
+    pub(crate) echo: u16,
+    pub(crate) source: u16,
+    pub(crate) h2c: u16,
+    pub(crate) tls: u16,
+}
+
+/// Everything a configuration is made of.
+pub(crate) struct ProxySettings<'a> {
+    pub(crate) directory: &'a Path,
+    pub(crate) targets: &'a Targets,
+    pub(crate) ports: &'a Ports,
+    pub(crate) workers: usize,
+    pub(crate) capabilities: Capabilities,
+}
+
+/// What this build of ours and this machine can do; a peer is not asked for more than we are.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Capabilities {
+    pub(crate) h2c: bool,
+    pub(crate) tls: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct ProxyUnderTest {
+    pub(crate) name: &'static str,
+    /// Found, or there is nothing to compare with.
+    pub(crate) version_command: &'static [&'static str],
+    /// Whether it is measured without being named.
+    pub(crate) is_default: bool,
+    start: fn(&ProxySettings<'_>) -> Command,
+}
+
+/// We are the first.
+pub(crate) const PROXIES: [ProxyUnderTest; 5] = [
+    ProxyUnderTest {
+        name: "flotilla",
+        version_command: &[FLOTILLA, "--version"],
+        is_default: true,
+        start: flotilla,
+    },
+    ProxyUnderTest {
+        name: "before",
+        version_command: &[BEFORE, "--version"],
+        is_default: false,
+        start: before,
+    },
+    // Ours, which writes a line of JSON for each request and session to a file.
+    ProxyUnderTest {
+        name: "logging",
+        version_command: &[FLOTILLA, "--version"],
+        is_default: false,
+        start: logging,
+    },
+    ProxyUnderTest { name: "nginx", version_command: &["nginx", "-v"], is_default: true, start: nginx },
+    ProxyUnderTest { name: "haproxy", version_command: &["haproxy", "-v"], is_default: true, start: haproxy },
+];
+
+impl Capabilities {
+    pub(crate) fn detect() -> Capabilities {
+        let help = Command::new(FLOTILLA).args(["proxy", "--help"]).output().unwrap();
+        let help = String::from_utf8_lossy(&help.stdout).into_owned();
+        let mentions = |word: &str| help.split(|c: char| !c.is_alphanumeric()).any(|token| token == word);
+        Capabilities {
+            h2c: mentions("h2c") && is_installed(&["h2load", "--version"]),
+            tls: mentions("https") && is_installed(&["openssl", "version"]) && is_installed(&["wrk", "-v"]),
+        }
+    }
+}
+
+pub(crate) fn is_installed(command: &[&str]) -> bool {
+    // `wrk -v` ends with 1: that it started is enough.
+    quiet(Command::new(command[0]).args(&command[1..])).status().is_ok()
+}
+
+fn quiet(command: &mut Command) -> Command {
+    let mut quiet = Command::new(command.get_program());
+    quiet.args(command.get_args()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    quiet
+}
+
+/// A proxy that serves. Killed when dropped.
+pub(crate) struct RunningProxy {
+    process: Child,
+    pub(crate) ports: Ports,
+    _directory: TempDir,
+}
+
+impl RunningProxy {
+    /// `cpus` as taskset has it; `None`: wherever the kernel likes.
+    pub(crate) fn start(
+        proxy: &ProxyUnderTest,
+        harness: &mut Harness,
+        targets: &Targets,
+        capabilities: Capabilities,
+        workers: usize,
+        cpus: Option<&str>,
+    ) -> RunningProxy {
+        let directory = tempfile::tempdir().unwrap();
+        let [http, echo, source, h2c, tls] = free_ports();
+        let ports = Ports { http, echo, source, h2c, tls };
+        if capabilities.tls {
+            generate_certificate(directory.path());
+        }
+        let settings =
+            ProxySettings { directory: directory.path(), targets, ports: &ports, workers, capabilities };
+        let command = (proxy.start)(&settings);
+        let mut running = RunningProxy::launch(&command, directory, cpus);
+        running.ports = ports;
+        let start = Instant::now();
+        let mut pending = vec![running.ports.http, running.ports.echo, running.ports.source];
+        pending.extend(capabilities.h2c.then_some(running.ports.h2c));
+        pending.extend(capabilities.tls.then_some(running.ports.tls));
+        harness.serve_until(|| {
+            assert!(start.elapsed() < Duration::from_secs(20), "{} does not listen", proxy.name);
+            pending.retain(|port| TcpStream::connect(("127.0.0.1", *port)).is_err());
+            pending.is_empty()
+        });
+        // What it begins with is over: first checks, worker processes.
+        harness.serve_for(Duration::from_millis(300));
+        running
+    }
+
+    /// Starts a proxy that keeps its files in `directory`, without waiting for it.
+    pub(crate) fn launch(command: &Command, directory: TempDir, cpus: Option<&str>) -> RunningProxy {
+        // This process is pinned, and a child would inherit that.
+        let mut pinned = Command::new("taskset");
+        let all_cpus =
+            format!("0-{}", std::thread::available_parallelism().map_or(0, |n| n.get() - 1).max(1));
+        pinned.args(["-c", cpus.unwrap_or(&all_cpus)]).arg(command.get_program()).args(command.get_args());
+        let process = quiet(&mut pinned).env("FLOTILLA_UNDER_TEST", "1").spawn().unwrap();
+        RunningProxy { process, ports: Ports::default(), _directory: directory }
+    }
+
+    fn pids(&self) -> Vec<u32> {
+        with_children(self.process.id())
+    }
+
+    /// Seconds on a CPU so far, user and system, all threads and children.
+    pub(crate) fn cpu_seconds(&self) -> f64 {
+        cpu_seconds(&self.pids())
+    }
+
+    /// Seconds on a CPU so far of each thread that has used any, by its name.
+    pub(crate) fn cpu_seconds_by_thread(&self) -> Vec<(String, f64)> {
+        let mut threads = Vec::new();
+        for pid in self.pids() {
+            let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { continue };
+            for task in tasks.filter_map(Result::ok) {
+                let name = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+                let stat = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
+                let nanos = stat.split(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0);
+                threads.push((name.trim().to_owned(), Duration::from_nanos(nanos).as_secs_f64()));
+            }
+        }
+        threads
+    }
+
+    /// Its share of the memory that it has written to. Pages of files do not count: the kernel drops them when it likes.
+    pub(crate) fn memory_kib(&self) -> f64 {
+        let pss = |pid: u32| -> Option<f64> {
+            let smaps = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+            let line = smaps.lines().find_map(|line| line.strip_prefix("Pss_Anon:"))?;
+            line.trim().trim_end_matches(" kB").parse().ok()
+        };
+        self.pids().into_iter().filter_map(pss).sum()
+    }
+}
+
+/// A process and its children.
+pub(crate) fn with_children(pid: u32) -> Vec<u32> {
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+    children.split_whitespace().filter_map(|pid| pid.parse().ok()).chain([pid]).collect()
+}
+
+/// Seconds that these processes were on a CPU so far, user and system, all threads.
+pub(crate) fn cpu_seconds(pids: &[u32]) -> f64 {
+    let mut nanos = 0;
+    for pid in pids {
+        let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { continue };
+        for task in tasks.filter_map(Result::ok) {
+            let stat = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
+            nanos += stat.split(' ').next().and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
+        }
+    }
+    Duration::from_nanos(nanos).as_secs_f64()
+}
+
+impl Drop for RunningProxy {
+    fn drop(&mut self) {
+        for pid in self.pids() {
+            // It may have ended by itself, which the next measurement would have shown.
+            let _ended = Command::new("kill").args(["-9", &pid.to_string()]).output();
+        }
+        let _status = self.process.wait();
+    }
+}
+
+pub(crate) fn free_port() -> u16 {
+    free_ports()[0]
+}
+
+fn free_ports() -> [u16; 5] {
+    let listeners = [(); 5].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    listeners.map(|listener| listener.local_addr().unwrap().port())
+}
+
+pub(crate) fn generate_certificate(directory: &Path) {
+    let [cert, key, both] = ["cert.pem", "key.pem", "both.pem"].map(|name| directory.join(name));
+    let subject = ["-subj", "/CN=bench.test", "-addext", "subjectAltName=DNS:bench.test"];
+    let output = Command::new("openssl")
+        .args([
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-days",
+            "2",
+        ])
+        .args(subject)
+        .arg("-out")
+        .arg(&cert)
+        .arg("-keyout")
+        .arg(&key)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    fs::write(both, [fs::read(cert).unwrap(), fs::read(key).unwrap()].concat()).unwrap();
+}
+
+fn flotilla(settings: &ProxySettings<'_>) -> Command {
+    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
+    let mut command = Command::new(FLOTILLA);
+    command.args(["-q", "proxy", "--max-connections-per-source", "0", "--workers", &workers.to_string()]);
+    let mut listen = |protocol: &str, port: u16, to: &[SocketAddr], is_first: bool| {
+        if !is_first {
+            command.arg("--and");
+        }
+        command.arg("--listen").arg(format!("{protocol}:127.0.0.1:{port}"));
+        for target in to {
+            command.arg("--to").arg(target.to_string());
+        }
+        if protocol == "https" {
+            command.arg("--cert").arg(directory.join("cert.pem"));
+            command.arg("--key").arg(directory.join("key.pem"));
+        }
+    };
+    listen("http", ports.http, &targets.http, true);
+    listen("tcp", ports.echo, &targets.echo, false);
+    listen("tcp", ports.source, &targets.source, false);
+    if capabilities.h2c {
+        listen("h2c", ports.h2c, &targets.http, false);
+    }
+    if capabilities.tls {
+        listen("https", ports.tls, &targets.http, false);
+    }
+    command
+}
+
+fn before(settings: &ProxySettings<'_>) -> Command {
+    let mut command = Command::new(BEFORE);
+    command.args(flotilla(settings).get_args());
+    command
+}
+
+/// What [`flotilla`] serves, from a file that asks for access logs as well.
+fn logging(settings: &ProxySettings<'_>) -> Command {
+    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
+    let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.join(name));
+    let tls = format!(", tls = {{ certificate = {{ cert = {cert:?}, key = {key:?} }} }}");
+    let app = |name: &str, protocol: &str, port: u16, to: &[SocketAddr], tls: &str| {
+        let to: Vec<_> = to.iter().map(SocketAddr::to_string).collect();
+        format!(
+            "[[app]]\nname = {name:?}\ntargets = {to:?}\nlog = {{ output = \"file:access.log\" }}\n\
+             listen = [{{ port = {port}, address = \"127.0.0.1\", protocol = {protocol:?}{tls} }}]\n"
+        )
+    };
+    let mut apps = app("http", "http", ports.http, &targets.http, "");
+    apps += &app("echo", "tcp", ports.echo, &targets.echo, "");
+    apps += &app("source", "tcp", ports.source, &targets.source, "");
+    if capabilities.h2c {
+        apps += &app("h2c", "http", ports.h2c, &targets.http, "");
+    }
+    if capabilities.tls {
+        apps += &app("https", "http", ports.tls, &targets.http, &tls);
+    }
+    let file = directory.join("apps.toml");
+    fs::write(&file, apps).unwrap();
+    let mut command = Command::new(FLOTILLA);
+    command.args(["-q", "proxy", "--max-connections-per-source", "0", "--workers", &workers.to_string()]);
+    command.arg("--logs").arg(directory).arg("-f").arg(file);
+    command
+}
+
+fn nginx(settings: &ProxySettings<'_>) -> Command {
+    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
+    let dir = directory.display();
+    let [echo, source] = [&targets.echo, &targets.source].map(|to| nginx_servers(to));
+    let mut extra_listeners = String::new();
+    if capabilities.h2c {
+        extra_listeners += &format!("listen 127.0.0.1:{} http2 reuseport backlog=4096;", ports.h2c);
+    }
+    if capabilities.tls {
+        extra_listeners += &format!(
+            "listen 127.0.0.1:{} ssl reuseport backlog=4096; ssl_protocols TLSv1.3;
+             ssl_certificate {dir}/cert.pem; ssl_certificate_key {dir}/key.pem; ssl_session_cache shared:s:4m;",
+            ports.tls
+        );
+    }
+    let server = format!(
+        "listen 127.0.0.1:{} reuseport backlog=4096; {extra_listeners}
+        location / {{ {NGINX_PASS} }}
+        location /ws {{
+          proxy_pass http://app; proxy_http_version 1.1;
+          proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;
+        }}",
+        ports.http
+    );
+    let stream = format!(
+        "stream {{
+          access_log off;
+          upstream echo {{ random two least_conn; {echo} }}
+          upstream source {{ random two least_conn; {source} }}
+          server {{
+            listen 127.0.0.1:{} reuseport backlog=4096; proxy_pass echo; tcp_nodelay on; proxy_buffer_size 16k;
+          }}
+          server {{ listen 127.0.0.1:{} reuseport backlog=4096; proxy_pass source; proxy_buffer_size 64k; }}
+        }}\n",
+        ports.echo,
+        ports.source,
+    );
+    nginx_with(directory, *workers, &targets.http, &server, &stream)
+}
+
+fn nginx_servers(targets: &[SocketAddr]) -> String {
+    targets.iter().map(|target| format!("server {target}; ")).collect()
+}
+
+/// nginx with one HTTP `server`, to which `targets` are known as `app`, and the sections in `more`.
+pub(crate) fn nginx_with(
+    directory: &Path,
+    workers: usize,
+    targets: &[SocketAddr],
+    server: &str,
+    more: &str,
+) -> Command {
+    let (dir, http) = (directory.display(), nginx_servers(targets));
+    let temporary =
+        ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {dir};"));
+    // Debian builds the stream module apart.
+    let module = "/usr/lib/nginx/modules/ngx_stream_module.so";
+    let module = if Path::new(module).exists() { format!("load_module {module};") } else { String::new() };
+    let config = format!(
+        "daemon off; user root; pid {dir}/pid; error_log {dir}/error.log error; {module}
+        worker_processes {workers}; worker_rlimit_nofile 20000;
+        events {{ worker_connections 19900; multi_accept on; }}
+        http {{
+          access_log off; tcp_nodelay on; server_tokens off; keepalive_requests 1000000000;
+          keepalive_timeout 300s; {}
+          upstream app {{
+            random two least_conn; {http}
+            keepalive 512; keepalive_requests 1000000000; keepalive_timeout 300s;
+          }}
+          server {{ {server} }}
+        }}
+        {more}",
+        temporary.concat(),
+    );
+    let file = directory.join("nginx.conf");
+    fs::write(&file, config).unwrap();
+    let mut command = Command::new("nginx");
+    command.arg("-e").arg(directory.join("early.log")).arg("-c").arg(file);
+    command
+}
+
+fn haproxy(settings: &ProxySettings<'_>) -> Command {
+    let ProxySettings { directory, targets, ports, workers, capabilities } = settings;
+    let mut extra_listeners = String::new();
+    if capabilities.h2c {
+        extra_listeners += &format!(" bind 127.0.0.1:{} proto h2 backlog 4096\n", ports.h2c);
+    }
+    if capabilities.tls {
+        let both = directory.join("both.pem");
+        extra_listeners +=
+            &format!(" bind 127.0.0.1:{} ssl crt {} alpn http/1.1 backlog 4096\n", ports.tls, both.display());
+    }
+    let tcp = |name: &str, port: u16, to: &[SocketAddr]| {
+        format!(
+            "listen {name}\n mode tcp\n option splice-request\n option splice-response\n \
+             bind 127.0.0.1:{port} backlog 4096\n{}",
+            haproxy_servers(to)
+        )
+    };
+    let apps = format!(
+        "listen app\n bind 127.0.0.1:{} backlog 4096\n{extra_listeners} option http-no-delay\n{}{}{}",
+        ports.http,
+        haproxy_servers(&targets.http),
+        tcp("echo", ports.echo, &targets.echo),
+        tcp("source", ports.source, &targets.source),
+    );
+    haproxy_with(directory, *workers, &apps)
+}
+
+pub(crate) fn haproxy_servers(targets: &[SocketAddr]) -> String {
+    targets.iter().enumerate().map(|(n, target)| format!(" server s{n} {target}\n")).collect()
+}
+
+/// HAProxy with the sections in `apps`.
+pub(crate) fn haproxy_with(directory: &Path, workers: usize, apps: &str) -> Command {
+    let config = format!(
+        "global\n nbthread {workers}\n maxconn 9700\n maxpipes 64\n ssl-default-bind-options ssl-min-ver TLSv1.3\n\
+         defaults\n mode http\n http-reuse always\n balance random(2)\n timeout connect 5s\n timeout client 300s\n \
+         timeout server 300s\n timeout http-keep-alive 300s\n timeout http-request 300s\n\
+         {apps}"
+    );
+    let file = directory.join("haproxy.cfg");
+    fs::write(&file, config).unwrap();
+    let mut command = Command::new("haproxy");
+    command.arg("-db").arg("-f").arg(file);
+    command
+}

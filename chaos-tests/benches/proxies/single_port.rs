@@ -1,0 +1,107 @@
+//! A proxy with one HTTP port and one worker, for experiments that need settings of their own.
+
+use std::{
+    fs,
+    net::{SocketAddr, TcpStream},
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+
+use crate::proxy::{FLOTILLA, RunningProxy, free_port, haproxy_servers, haproxy_with, nginx_with};
+
+/// Where a proxy keeps its files, listens and forwards to.
+#[derive(Clone, Copy)]
+pub(crate) struct SinglePortSetup<'a> {
+    pub(crate) directory: &'a Path,
+    port: u16,
+    targets: &'a [SocketAddr],
+}
+
+impl SinglePortSetup<'_> {
+    /// Starts a proxy on CPU 0, and waits until it listens.
+    pub(crate) fn serve(
+        targets: &[SocketAddr],
+        proxy: impl FnOnce(&SinglePortSetup<'_>) -> Command,
+    ) -> RunningProxy {
+        let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+        let command = proxy(&SinglePortSetup { directory: directory.path(), port, targets });
+        let mut running = RunningProxy::launch(&command, directory, Some("0"));
+        running.ports.http = port;
+        let start = Instant::now();
+        while TcpStream::connect(("127.0.0.1", port)).is_err() {
+            assert!(start.elapsed() < Duration::from_secs(20), "{command:?} does not listen");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        running
+    }
+
+    /// `more`: further lines of the app's spec.
+    pub(crate) fn flotilla(&self, more: &str) -> Command {
+        let SinglePortSetup { directory, port, targets } = *self;
+        let targets: Vec<_> = targets.iter().map(SocketAddr::to_string).collect();
+        let spec = format!(
+            "[[app]]\nname = \"web\"\ntargets = {targets:?}\nlisten = [\"http:127.0.0.1:{port}\"]\n{more}"
+        );
+        let file = directory.join("apps.toml");
+        fs::write(&file, spec).unwrap();
+        let mut command = Command::new(FLOTILLA);
+        command.args(["-q", "proxy", "--max-connections-per-source", "0", "--workers", "1", "-f"]).arg(file);
+        command
+    }
+
+    /// `listen`: options of the port. `location`: what is done with a request; the targets are called `app`.
+    pub(crate) fn nginx(&self, listen: &str, location: &str) -> Command {
+        let server = format!("listen 127.0.0.1:{} {listen}; location / {{ {location} }}", self.port);
+        nginx_with(self.directory, 1, self.targets, &server, "")
+    }
+
+    /// `protocol`: what both sides speak.
+    pub(crate) fn haproxy(&self, protocol: &str) -> Command {
+        let (port, servers) = (self.port, haproxy_servers(self.targets));
+        let app = format!(
+            "listen app\n bind 127.0.0.1:{port} proto {protocol}\n default-server proto {protocol}\n{servers}"
+        );
+        haproxy_with(self.directory, 1, &app)
+    }
+
+    /// `filter` stands before the router. `cluster`: further settings of the targets.
+    pub(crate) fn envoy(&self, filter: Option<Value>, mut cluster: Value) -> Command {
+        let SinglePortSetup { directory, port, targets } = *self;
+        let socket = |address: SocketAddr| json!({ "socket_address": { "address": address.ip(), "port_value": address.port() } });
+        let router = json!({ "name": "router", "typed_config": typed_config("filters.http.router.v3.Router", json!({})) });
+        let route = json!({ "match": { "prefix": "/" }, "route": { "cluster": "app", "timeout": "0s" } });
+        let http = typed_config(
+            "filters.network.http_connection_manager.v3.HttpConnectionManager",
+            json!({
+                "stat_prefix": "web",
+                "route_config": { "virtual_hosts": [{ "name": "all", "domains": ["*"], "routes": [route] }] },
+                "http_filters": filter.into_iter().chain([router]).collect::<Vec<_>>(),
+            }),
+        );
+        let listener = json!({
+            "name": "web",
+            "address": socket(SocketAddr::from(([127, 0, 0, 1], port))),
+            "filter_chains": [{ "filters": [{ "name": "http", "typed_config": http }] }],
+        });
+        let targets = targets.iter().map(|target| json!({ "endpoint": { "address": socket(*target) } }));
+        cluster["name"] = "app".into();
+        cluster["lb_policy"] = "LEAST_REQUEST".into();
+        cluster["load_assignment"] =
+            json!({ "cluster_name": "app", "endpoints": [{ "lb_endpoints": targets.collect::<Vec<_>>() }] });
+        let file = directory.join("envoy.json");
+        let config = json!({ "static_resources": { "listeners": [listener], "clusters": [cluster] } });
+        fs::write(&file, config.to_string()).unwrap();
+        let mut command = Command::new("envoy");
+        command.args(["--concurrency", "1", "--disable-hot-restart", "-l", "error", "-c"]).arg(file);
+        command
+    }
+}
+
+/// Marks settings as those of one of Envoy's extensions.
+pub(crate) fn typed_config(kind: &str, mut value: Value) -> Value {
+    value["@type"] = format!("type.googleapis.com/envoy.extensions.{kind}").into();
+    value
+}

@@ -1,0 +1,193 @@
+//! An authority with a DNS of its own, on addresses of a test fleet.
+
+use std::{
+    fs,
+    net::{IpAddr, Ipv4Addr},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use flotilla_chaos_tests::{
+    peers,
+    poll::eventually,
+    process::{SOON, TestFleet},
+};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use tokio::net::TcpStream;
+
+/// Where the authority asks for proofs, in place of 80 and 443: tests need not be root.
+pub(crate) const HTTP_PORT: u16 = 5002;
+pub(crate) const TLS_PORT: u16 = 5001;
+
+pub(crate) struct AcmeServer {
+    address: Ipv4Addr,
+    directory: PathBuf,
+    pebble: PathBuf,
+    processes: Vec<Child>,
+}
+
+impl AcmeServer {
+    /// Starts the DNS, in which every host is the node `node`, and the authority. `None`: they are not installed.
+    pub(crate) async fn start(fleet: &TestFleet, node: usize) -> Option<Self> {
+        Self::resolving_to(fleet, fleet.node(node).port(0).ip()).await
+    }
+
+    /// Starts them like [`Self::start`], with every host at this address.
+    pub(crate) async fn resolving_to(fleet: &TestFleet, to: IpAddr) -> Option<Self> {
+        peers::program("curl")?;
+        let (pebble, dns) = (peers::program("pebble")?, peers::program("pebble-challtestsrv")?);
+        let address = fleet.spare_address(9);
+        let directory = fleet.directory().join("authority");
+        fs::create_dir_all(&directory).unwrap();
+        write_server_certificate(address, &directory);
+        let config = serde_json::json!({ "pebble": {
+            "listenAddress": format!("{address}:14000"),
+            "managementListenAddress": format!("{address}:15000"),
+            "certificate": directory.join("cert.pem"),
+            "privateKey": directory.join("key.pem"),
+            "httpPort": HTTP_PORT,
+            "tlsPort": TLS_PORT,
+            "ocspResponderURL": "",
+            "externalAccountBindingRequired": false,
+        }});
+        fs::write(directory.join("config.json"), config.to_string()).unwrap();
+        let mut server = Self { address, directory, pebble, processes: Vec::new() };
+        let to = to.to_string();
+        let dns_address = format!("{address}:8053");
+        let management = format!("{address}:8055");
+        let off = ["-http01", "", "-https01", "", "-tlsalpn01", "", "-defaultIPv6", ""];
+        let mut command = Command::new(dns);
+        command.args(["-defaultIPv4", &to, "-dns01", &dns_address, "-management", &management]).args(off);
+        server.spawn(command);
+        server.wait_for_port(8055).await;
+        server.start_pebble().await;
+        Some(server)
+    }
+
+    pub(crate) fn address(&self) -> Ipv4Addr {
+        self.address
+    }
+
+    /// Where its files are, with the certificate of its server and the key.
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    fn spawn(&mut self, mut command: Command) {
+        let log = fs::File::options().create(true).append(true).open(self.directory.join("log")).unwrap();
+        let child =
+            command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        self.processes.push(child);
+    }
+
+    async fn wait_for_port(&self, port: u16) {
+        eventually(&format!("port {port} of the authority is open"), SOON, async || {
+            TcpStream::connect((self.address, port)).await.map(drop)
+        })
+        .await;
+    }
+
+    /// Ends the authority, which forgets everything; the DNS stays.
+    pub(crate) fn stop_pebble(&mut self) {
+        let mut pebble = self.processes.pop().unwrap();
+        pebble.kill().unwrap();
+        pebble.wait().unwrap();
+    }
+
+    /// Starts the authority anew for one customer, who knows `key` (RFC 8555 §7.3.4).
+    pub(crate) async fn require_external_account(&mut self, key_id: &str, key: &str) {
+        let file = self.directory.join("config.json");
+        let mut config: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        config["pebble"]["externalAccountBindingRequired"] = true.into();
+        config["pebble"]["externalAccountMACKeys"][key_id] = key.into();
+        fs::write(file, config.to_string()).unwrap();
+        self.stop_pebble();
+        self.start_pebble().await;
+    }
+
+    /// Starts the authority.
+    pub(crate) async fn start_pebble(&mut self) {
+        let mut command = Command::new(&self.pebble);
+        command.arg("-config").arg(self.directory.join("config.json"));
+        command.args(["-dnsserver", &format!("{}:8053", self.address)]);
+        // Between 0 and 15 s for each proof is its habit; a test that has fifty needs no more than this.
+        command.env("PEBBLE_VA_SLEEPTIME", "3");
+        self.spawn(command);
+        self.wait_for_port(14000).await;
+    }
+
+    /// `[acme]` for this authority. `more`: further lines.
+    pub(crate) fn settings(&self, extra: &str) -> String {
+        format!(
+            "[acme]\ndirectory = \"https://{}:14000/dir\"\nterms_agreed = true\nca = \"secret:pebble\"\n\
+             http_port = {HTTP_PORT}\ntls_port = {TLS_PORT}\n{extra}\n",
+            self.address
+        )
+    }
+
+    /// The fleet believes the server of the authority from then on.
+    pub(crate) async fn install_ca(&self, fleet: &TestFleet) {
+        let file = self.directory.join("ca.pem");
+        fleet.cli(["secret", "put", "pebble", "-f", file.to_str().unwrap()]).await.assert_exit(0);
+    }
+
+    /// The file of the root that its certificates lead to. It is another one after each start.
+    pub(crate) fn root(&self) -> PathBuf {
+        let file = self.directory.join("root.pem");
+        let run = Command::new("curl")
+            .args(["-sSf", "--cacert", self.directory.join("ca.pem").to_str().unwrap(), "-o"])
+            .arg(&file)
+            .arg(format!("https://{}:15000/roots/0", self.address))
+            .output()
+            .unwrap();
+        assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+        file
+    }
+
+    /// A program that sets and unsets records of the DNS, for `dns_command`.
+    pub(crate) fn dns_command(&self) -> PathBuf {
+        use std::os::unix::fs::PermissionsExt as _;
+        let file = self.directory.join("dns");
+        let at = format!("http://{}:8055", self.address);
+        let script = format!(
+            "#!/bin/sh\nset -e\ncase $1 in\nset) curl -sSf -d \"{{\\\"host\\\":\\\"$2.\\\",\\\"value\\\":\\\"$3\\\"}}\" {at}/set-txt;;\n\
+             unset) curl -sSf -d \"{{\\\"host\\\":\\\"$2.\\\"}}\" {at}/clear-txt;;\nesac\n"
+        );
+        fs::write(&file, script).unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
+        file
+    }
+}
+
+impl Drop for AcmeServer {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            let _killed = process.kill();
+            let _reaped = process.wait();
+        }
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
+            let lines: Vec<_> = log.lines().collect();
+            eprintln!(
+                "---- the authority's log ends with\n{}",
+                lines[lines.len().saturating_sub(40)..].join("\n")
+            );
+        }
+    }
+}
+
+/// A certificate for the server of the authority, and `ca.pem` to know it by.
+fn write_server_certificate(address: Ipv4Addr, directory: &Path) {
+    let mut params = CertificateParams::new(Vec::new()).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    // Else a certificate would bear the name of its issuer, and pass for one that has signed itself.
+    params.distinguished_name.push(DnType::CommonName, "authority of a test");
+    let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let leaf = CertificateParams::new([address.to_string()]).unwrap().signed_by(&key, &issuer).unwrap();
+    for (file, content) in
+        [("ca.pem", issuer.pem()), ("cert.pem", leaf.pem()), ("key.pem", key.serialize_pem())]
+    {
+        fs::write(directory.join(file), content).unwrap();
+    }
+}

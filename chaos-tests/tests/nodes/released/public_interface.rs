@@ -1,0 +1,169 @@
+//! Everything that programs and people outside can hold on to, a line each: commands and flags, fields of specs,
+//! settings of nodes, protobuf fields, error codes, metrics. A version may add lines, and loses none.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use flotilla_raft_store::FIELDS;
+use regex::Regex;
+
+use super::read_fixture;
+use crate::PROGRAM;
+
+fn regex(pattern: &str) -> Regex {
+    Regex::new(pattern).unwrap()
+}
+
+pub(super) fn project_root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+fn cli_stdout(arguments: &[&str]) -> String {
+    let output = Command::new(PROGRAM).args(arguments).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A command with its flags, arguments and the commands below it.
+fn collect_commands(path: &[&str], found: &mut BTreeSet<String>) {
+    let help = cli_stdout(&[path, &["--help"]].concat());
+    let name = if path.is_empty() { "flotilla".to_owned() } else { path.join(" ") };
+    for flag in regex(r"(?m)^\s+(?:-(\w), )?--([a-z0-9-]+)").captures_iter(&help) {
+        found.insert(format!("cli {name} --{}", &flag[2]));
+        found.extend(flag.get(1).map(|short| format!("cli {name} -{}", short.as_str())));
+    }
+    let usage = help.lines().find(|line| line.starts_with("Usage: flotilla")).unwrap_or_default();
+    for argument in regex(r"[\[<]([A-Z][A-Z_|:]*)[\]>]").captures_iter(usage) {
+        found.insert(format!("cli {name} {}", &argument[1]));
+    }
+    let subcommands =
+        help.split_once("\nCommands:\n").map(|(_, subcommands)| subcommands.split("\n\n").next().unwrap());
+    for command in regex(r"(?m)^  ([a-z][a-z-]*)").captures_iter(subcommands.unwrap_or_default()) {
+        if &command[1] != "help" {
+            found.insert(format!("cli {name} > {}", &command[1]));
+            collect_commands(&[path, &[command.get(1).unwrap().as_str()]].concat(), found);
+        }
+    }
+}
+
+fn spec_fields() -> BTreeSet<String> {
+    let mut table = String::new();
+    let mut found = BTreeSet::new();
+    let (header, field) = (regex(r"^\[+([a-z_.]+)\]+"), regex(r"^([a-z_0-9]+)\s*="));
+    for line in cli_stdout(&["app", "schema"]).lines() {
+        let line = line.trim_start_matches('#').trim();
+        if let Some(header) = header.captures(line) {
+            table = header[1].to_owned();
+        } else if let Some(field) = field.captures(line) {
+            found.insert(format!("spec {table}.{}", &field[1]));
+        }
+    }
+    found
+}
+
+/// All files below a folder with this ending.
+pub(super) fn find_files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        let is_ours = path
+            .file_name()
+            .is_some_and(|name| name != "target" && !name.as_encoded_bytes().starts_with(b"."));
+        match path.is_dir() {
+            true if is_ours => found.extend(find_files(&path, suffix)),
+            false if path.extension().is_some_and(|extension| extension == suffix) => found.push(path),
+            _ => {}
+        }
+    }
+    found
+}
+
+fn collect_settings(found: &mut BTreeSet<String>) {
+    let sources = find_files(&project_root().join("node/src"), "rs");
+    let is_config = |path: &&PathBuf| path.to_string_lossy().contains("/config");
+    let section = regex(r"(?s)pub struct (ConfigFile|\w+Section) \{(.*?)\n\}");
+    let setting = regex(r"(?m)^\s+pub (\w+):");
+    for path in sources.iter().filter(is_config) {
+        for section in section.captures_iter(&fs::read_to_string(path).unwrap()) {
+            let name = section[1].trim_end_matches("Section").to_lowercase();
+            let settings = setting.captures_iter(section.get(2).unwrap().as_str());
+            found.extend(settings.map(|setting| format!("node.toml {name}.{}", &setting[1])));
+        }
+    }
+}
+
+fn collect_proto_items(found: &mut BTreeSet<String>) {
+    let open = regex(r"^(message|service|enum|oneof) (\w+) \{\s*");
+    let field = regex(r"^(?:optional |repeated )?([\w.<>, ]+) (\w+) = (\d+)");
+    let value = regex(r"^(\w+) = (\d+);");
+    let call = regex(r"^rpc (\w+)\((?:stream )?(\w+)\) returns \((stream )?(\w+)\)");
+    for path in find_files(&project_root().join("node/api/proto/flotilla"), "proto") {
+        let mut scopes: Vec<Option<String>> = Vec::new();
+        for line in fs::read_to_string(path).unwrap().lines() {
+            let mut line = line.split("//").next().unwrap().trim();
+            if let Some(opened) = open.captures(line) {
+                scopes.push((&opened[1] != "oneof").then(|| opened[2].to_owned()));
+                line = &line[opened[0].len()..];
+            }
+            let scope = scopes.iter().flatten().cloned().collect::<Vec<_>>().join(".");
+            if let Some(field) = field.captures(line) {
+                found.insert(format!("proto {scope} {} {} {}", &field[3], field[1].trim(), &field[2]));
+            } else if let Some(value) = value.captures(line) {
+                found.insert(format!("proto {scope} {} {}", &value[2], &value[1]));
+            } else if let Some(call) = call.captures(line) {
+                let stream = call.get(3).map_or("", |stream| stream.as_str());
+                found.insert(format!("proto {scope} rpc {} {} {stream}{}", &call[1], &call[2], &call[4]));
+            }
+            if line.ends_with('}') {
+                scopes.pop();
+            }
+        }
+    }
+}
+
+fn current_interface() -> BTreeSet<String> {
+    let mut found = spec_fields();
+    collect_commands(&[], &mut found);
+    let codes = cli_stdout(&["explain"]);
+    found.extend(regex(r"\b[EW]\d{4}\b").find_iter(&codes).map(|code| format!("code {}", code.as_str())));
+    collect_settings(&mut found);
+    collect_proto_items(&mut found);
+    let metric = regex(r#""(flotilla_[a-z0-9_]+)""#);
+    for path in find_files(&project_root(), "rs") {
+        let source = fs::read_to_string(path).unwrap();
+        found.extend(metric.captures_iter(&source).map(|metric| format!("metric {}", &metric[1])));
+    }
+    found
+}
+
+#[test]
+fn no_released_interface_has_been_removed() {
+    let current = current_interface();
+    let released = read_fixture("0.1/surface.txt");
+    let removed: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
+    assert!(removed.is_empty(), "programs outside use these:\n{}", removed.join("\n"));
+}
+
+/// A member of an older version stops at a spec with such a field, if it is written before that member is upgraded.
+#[test]
+fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
+    let released = read_fixture("0.1/surface.txt");
+    let released: BTreeSet<&str> = released.lines().collect();
+    let is_marked = |field: &str| {
+        let path = field.trim_start_matches("spec app.");
+        FIELDS.iter().any(|(marked, _, _)| path == *marked || path.starts_with(&format!("{marked}.")))
+    };
+    let unmarked: Vec<String> = spec_fields()
+        .into_iter()
+        .filter(|field| field.starts_with("spec app."))
+        .filter(|field| !released.contains(field.as_str()) && !is_marked(field))
+        .collect();
+    assert!(
+        unmarked.is_empty(),
+        "add a line to FIELDS of raft-store/src/schema_version.rs for each:\n{}",
+        unmarked.join("\n")
+    );
+}

@@ -1,0 +1,257 @@
+//! Who counts as the user of a node's machine, and when access ends. All of it runs on one machine.
+
+use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, process::Stdio, time::Duration};
+
+use flotilla_api::{
+    Token,
+    v1::{EnrolRequest, cluster_client::ClusterClient},
+};
+use flotilla_chaos_tests::{
+    origin, peers,
+    poll::eventually,
+    process::{Cli, NodeSettings, SOON, TestFleet},
+};
+use rcgen::PublicKeyData as _;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::{Child, Command},
+    time::timeout,
+};
+
+use crate::PROGRAM;
+
+/// Returns the status and the body of a response.
+async fn curl(arguments: &[&str]) -> (String, String) {
+    let output =
+        Command::new("curl").args(["-sS", "-w", "\n%{http_code}"]).args(arguments).output().await.unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    let (body, status) = text.rsplit_once('\n').unwrap();
+    (status.to_owned(), body.to_owned())
+}
+
+fn tcp_app(name: &str, port: u16, target: SocketAddr) -> String {
+    format!(
+        "[[app]]\nname = \"{name}\"\nlisten = [{port}]\ntargets = [\"{target}\"]\nrollout.min_healthy = \"0s\"\n"
+    )
+}
+
+/// The command line with a home directory of its own.
+fn cli(fleet: &TestFleet, home: &str, address: SocketAddr) -> Cli {
+    let home = fleet.directory().join(home);
+    fs::create_dir_all(&home).unwrap();
+    Cli::new(PROGRAM, home, &address.to_string())
+}
+
+/// Returns the token of a user.
+async fn add_user(fleet: &TestFleet, name: &str, options: &[&str]) -> String {
+    let arguments = [&["cluster", "user", "add", name, "--uses", "2", "--role"], options].concat();
+    fleet.cli(arguments).await.assert_exit(0).stdout.trim().to_owned()
+}
+
+/// Opens a stream of server-sent events, and waits for the first one.
+async fn open_stream(url: &str, token: &str) -> Child {
+    let mut curl = Command::new("curl");
+    curl.args(["-sSN", "-H", "accept: text/event-stream", url]).stdout(Stdio::piped()).kill_on_drop(true);
+    if !token.is_empty() {
+        curl.args(["--oauth2-bearer", token]);
+    }
+    let mut child = curl.spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
+    while !lines.next_line().await.unwrap().expect("the stream has an event").starts_with("data:") {}
+    child
+}
+
+async fn assert_ends(stream: Child) {
+    timeout(SOON, stream.wait_with_output()).await.expect("the stream ends").unwrap();
+}
+
+#[tokio::test]
+async fn connections_from_apps_and_probes_never_get_the_privileges_of_the_local_user() {
+    let Some(program) = peers::program("curl") else { return };
+    let mut fleet = TestFleet::empty(PROGRAM);
+    let commands = fleet.directory().join("commands");
+    fs::create_dir(&commands).unwrap();
+    symlink(program, commands.join("curl")).unwrap();
+    fleet
+        .add(NodeSettings {
+            extra_config: format!("[probes]\ncommands = {commands:?}"),
+            ..NodeSettings::default()
+        })
+        .await;
+    // A neighbour that has no cluster yet.
+    fleet.add(NodeSettings::default()).await;
+    fleet.init(0).await;
+    let [node, neighbour] = fleet.nodes() else { panic!("there are two nodes") };
+    let (admin, probe_output) = (node.admin_address(), fleet.directory().join("seen-by-probe"));
+    let probe = format!(
+        "[[app.probe]]\nname = \"curl\"\ntype = \"command\"\ncommand = [\"curl\", \"-so\", {probe_output:?}, \"http://{admin}/v1/me\"]\n"
+    );
+    let apps = [
+        tcp_app("admin", 9001, admin) + &probe,
+        tcp_app("cluster", 9002, node.cluster_address()),
+        tcp_app("other-admin", 9003, neighbour.admin_address()),
+        tcp_app("other-cluster", 9004, neighbour.cluster_address()),
+    ];
+    fleet.cli_at(0, ["app", "apply", "-f", &fleet.file("apps.toml", &apps.concat())]).await.assert_exit(0);
+
+    for (address, role) in [
+        (admin, "admin"),
+        (node.port(9001), "none"),
+        (neighbour.admin_address(), "admin"),
+        (node.port(9003), "none"),
+    ] {
+        let (_, me) = curl(&[&format!("http://{address}/v1/me")]).await;
+        assert!(me.contains(&format!("\"role\":\"{role}\"")), "{address}: {me}");
+    }
+    eventually("the probe has no role", SOON, async || {
+        let me = fs::read_to_string(&probe_output).unwrap_or_default();
+        if me.contains("\"role\":\"none\"") { Ok(()) } else { Err(me) }
+    })
+    .await;
+    cli(&fleet, "empty", node.cluster_address()).run(["app", "list"]).await.assert_exit(0);
+    cli(&fleet, "empty", node.port(9002)).run(["app", "list"]).await.assert_exit(1).assert_contains("E0601");
+    cli(&fleet, "empty", node.port(9004))
+        .run(["cluster", "init"])
+        .await
+        .assert_exit(1)
+        .assert_contains("E0615");
+
+    // Tokens and certificates work through an app, whatever wrong tokens come the same way.
+    let token = add_user(&fleet, "ann", &["viewer"]).await;
+    let url = format!("http://{}/v1/apps", node.port(9001));
+    let wrong = format!("{url}?[1-15]");
+    let (status, _) = curl(&[
+        "--oauth2-bearer",
+        "wrong",
+        &wrong,
+        "--next",
+        "-w",
+        "\n%{http_code}",
+        "--oauth2-bearer",
+        &token,
+        &url,
+    ])
+    .await;
+    assert_eq!(status, "200");
+    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", node.port(9002))).unwrap();
+    let mut client = ClusterClient::new(endpoint.connect().await.unwrap());
+    let public_key = rcgen::KeyPair::generate().unwrap().subject_public_key_info();
+    let enrol = |secret| EnrolRequest { secret, public_key: public_key.clone() };
+    for _ in 0..25 {
+        client.enrol(enrol(vec![0; 16])).await.unwrap_err();
+    }
+    client.enrol(enrol(token.parse::<Token>().unwrap().secret())).await.unwrap();
+    cli(&fleet, ".", node.port(9002)).run(["app", "list"]).await.assert_exit(0);
+}
+
+#[tokio::test]
+async fn streams_are_closed_when_their_credentials_are_revoked() {
+    let Some(_) = peers::program("curl") else { return };
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings::default()).await;
+    fleet.cli(["cluster", "init", "--open"]).await.assert_exit(0);
+    let (node, admin) = (fleet.node(0), fleet.node(0).admin_address());
+    let (events, dashboard) =
+        (format!("http://{admin}/v1/events"), format!("http://{admin}/v1/watch?of=/v1/cluster"));
+    let anonymous = open_stream(&dashboard, "").await;
+    fleet.cli(["cluster", "secure"]).await.assert_exit(0);
+    assert_ends(anonymous).await;
+
+    let mut unaffected = open_stream(&events, &add_user(&fleet, "dan", &["viewer"]).await).await;
+    let mut streams = Vec::new();
+    let mut commands = Vec::new();
+    for name in ["ann", "bob"] {
+        let token = add_user(&fleet, name, &["operator"]).await;
+        let cli = cli(&fleet, name, node.cluster_address());
+        cli.run(["context", "add", "fra", "--token-file", &fleet.file("token", &token)]).await.assert_exit(0);
+        let (command, mut lines) = cli.spawn(&[if name == "ann" { "events" } else { "audit" }, "-f"]);
+        lines.next_line().await.unwrap().expect("the command prints what has happened");
+        commands.push((command, lines));
+        streams.push(open_stream(&dashboard, &token).await);
+    }
+    streams.push(open_stream(&events, &add_user(&fleet, "cat", &["viewer"]).await).await);
+    let tokens = fleet.cli(["cluster", "token", "list"]).await.assert_exit(0).stdout;
+    let id =
+        tokens.lines().find(|line| line.contains("user cat")).unwrap().split_whitespace().next().unwrap();
+    fleet.cli(["cluster", "token", "revoke", id]).await.assert_exit(0);
+    fleet.cli(["cluster", "user", "remove", "ann"]).await.assert_exit(0);
+    add_user(&fleet, "bob", &["admin"]).await;
+    for stream in streams {
+        assert_ends(stream).await;
+    }
+    for (command, _) in &mut commands {
+        assert_eq!(timeout(SOON, command.wait()).await.expect("the command ends").unwrap().code(), Some(1));
+    }
+    assert!(unaffected.try_wait().unwrap().is_none(), "the stream of another user has ended");
+    // The context of a removed user does not lock the user of the node out.
+    cli(&fleet, "ann", node.cluster_address()).run(["cluster", "user", "list"]).await.assert_exit(0);
+}
+
+#[tokio::test]
+async fn a_node_serves_tls_on_its_admin_port_and_does_not_leak_header_secrets() {
+    let Some(_) = peers::program("curl") else { return };
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet
+        .add(NodeSettings {
+            extra_admin_config: "certificate = \"fleet\"".to_owned(),
+            ..NodeSettings::default()
+        })
+        .await;
+    fleet.init(0).await;
+    let (admin, web) = (fleet.node(0).admin_address(), fleet.node(0).port(9000));
+    let issued = rcgen::generate_simple_self_signed([admin.ip().to_string()]).unwrap();
+    let ca = fleet.file("ca.pem", &issued.cert.pem());
+    let both = fleet.file("fleet.pem", &(issued.cert.pem() + &issued.signing_key.serialize_pem()));
+    fleet.cli(["cert", "import", "fleet", "--cert", &both]).await.assert_exit(0);
+
+    let (origin, outside) = (origin::Http::start("web"), tempfile::tempdir().unwrap());
+    let put = async |fleet: &TestFleet, content: &str| {
+        let file = outside.path().join("api");
+        fs::write(&file, content).unwrap();
+        fleet.cli(["secret", "put", "api", "-f", file.to_str().unwrap()]).await
+    };
+    let serves = async |value: &str| {
+        eventually("the target gets the secret, and the admin port has TLS", SOON, async || {
+            let (_, headers) = curl(&[&format!("http://{web}/fields")]).await;
+            let (status, _) = curl(&["--cacert", &ca, &format!("https://{admin}/v1/apps")]).await;
+            if headers.contains(value) && status == "200" {
+                Ok(())
+            } else {
+                Err(format!("{status} {headers}"))
+            }
+        })
+        .await;
+    };
+    put(&fleet, "marked-first\n").await.assert_exit(0);
+    let spec = format!(
+        "[[app]]\nname = \"web\"\nlisten = [\"http:9000\"]\ntargets = [\"{}\"]\nrollout.min_healthy = \"0s\"\n\
+         log = {{ output = \"stdout\", headers = [\"x-key\"] }}\n\
+         [[app.route]]\nname = \"all\"\nrequest_headers = {{ set = {{ x-key = \"secret:api\", x-plain = \"literal-value\" }} }}",
+        origin.address()
+    );
+    fleet.apply(&spec).await.assert_exit(0);
+    serves("marked-first").await;
+    put(&fleet, "marked\ntwice").await.assert_exit(2).assert_contains("as a header value");
+    put(&fleet, "marked-second").await.assert_exit(0);
+    serves("marked-second").await;
+    fleet.cli(["secret", "remove", "api"]).await.assert_exit(1).assert_contains("app web uses secret `api`");
+    fleet.node_mut(0).stop().await;
+    fleet.node_mut(0).start().await;
+    serves("marked-second").await;
+
+    // A node that is slow to complete the TLS handshake is waited for.
+    fleet.node(0).pause();
+    let resume = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        fleet.node(0).resume();
+    };
+    tokio::join!(fleet.cli(["debug", "dump", "-o", "dump.tar.gz"]), resume).0.assert_exit(0);
+    let dump = unpack(&fleet.directory().join("dump.tar.gz")).await;
+    assert!(dump.contains("x-plain") && !dump.contains("literal-value") && !dump.contains("marked-"));
+    assert_eq!(super::secrets::files_containing(fleet.directory(), "marked-"), "");
+}
+
+async fn unpack(archive: &Path) -> String {
+    let output = Command::new("tar").arg("-xzOf").arg(archive).output().await.unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}

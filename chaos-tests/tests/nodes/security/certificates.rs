@@ -1,0 +1,157 @@
+//! A certificate that is brought once is on every node, and its key on no disk.
+
+use std::{fs, path::Path, process::Command};
+
+use flotilla_chaos_tests::{
+    client::get,
+    origin, peers,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+use super::secrets::files_containing;
+use crate::PROGRAM;
+
+/// An authority, with a directory for what it issues.
+struct TestCa {
+    issuer: CertifiedIssuer<'static, KeyPair>,
+    directory: tempfile::TempDir,
+}
+
+impl TestCa {
+    fn new() -> Self {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        // Else a certificate would bear the name of its issuer, and pass for one that has signed itself.
+        params.distinguished_name.push(DnType::CommonName, "authority of a test");
+        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("ca.pem"), issuer.pem()).unwrap();
+        Self { issuer, directory }
+    }
+
+    /// Issues a certificate, and returns its serial number. `NAME.pem` and `NAME.key` have it.
+    fn issue(&self, name: &str, host: &str, serial: u64) -> String {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+        params.serial_number = Some(serial.into());
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        fs::write(self.path(&format!("{name}.pem")), certificate.pem()).unwrap();
+        fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).unwrap();
+        key.serialize_pem()
+    }
+
+    fn path(&self, file: &str) -> String {
+        self.directory.path().join(file).to_str().unwrap().to_owned()
+    }
+
+    async fn import(&self, fleet: &TestFleet, name: &str) -> flotilla_chaos_tests::process::Output {
+        let (cert, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
+        fleet.cli(["cert", "import", "shop", "--cert", &cert, "--key", &key]).await
+    }
+}
+
+/// Waits until each node answers for `host` with a certificate of the authority that has the serial number `serial`.
+async fn wait_for_certificate(fleet: &TestFleet, ca: &TestCa, host: &str, serial: &str) {
+    for address in fleet.port(9443) {
+        eventually(&format!("{address} serves {host} with certificate {serial}"), SOON, async || {
+            let output = Command::new("sh")
+                .arg("-c")
+                .arg(format!(
+                    "openssl s_client -connect {address} -servername {host} -verify_hostname {host} -verify_return_error \
+                     -CAfile {} </dev/null 2>/dev/null | openssl x509 -noout -serial",
+                    ca.path("ca.pem")
+                ))
+                .output()
+                .unwrap();
+            let output = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+            if output == format!("serial={serial}") { Ok(()) } else { Err(output) }
+        })
+        .await;
+    }
+}
+
+/// Lines of a key, as they would stand in a file.
+fn key_marker(key: &str) -> &str {
+    key.lines().nth(1).unwrap()
+}
+
+#[tokio::test]
+async fn a_certificate_serves_on_every_node_and_its_key_is_on_no_disk() {
+    let Some(_) = peers::program("openssl") else { return };
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let ca = TestCa::new();
+    let echo = origin::Http::start("in");
+    // One node has a file for the same host, and of the same name.
+    let files = fleet.node(0).data_dir().join("certificates");
+    fs::create_dir_all(&files).unwrap();
+    ca.issue("old", "shop.example", 1);
+    for extension in ["pem", "key"] {
+        fs::copy(ca.path(&format!("old.{extension}")), files.join(format!("shop.{extension}"))).unwrap();
+    }
+    let first = ca.issue("first", "shop.example", 2);
+    ca.import(&fleet, "first").await.assert_exit(0).assert_contains("every node has shop");
+    let spec = format!(
+        "[[app]]\nname = \"web\"\nlisten = [\"https:9443\"]\ntargets = [\"{}\"]\ncheck = \"none\"",
+        echo.address()
+    );
+    fleet.apply(&spec).await.assert_exit(0);
+    wait_for_certificate(&fleet, &ca, "shop.example", "02").await;
+    fleet
+        .cli(["cert", "list"])
+        .await
+        .assert_exit(0)
+        .assert_contains("shop.example")
+        .assert_contains("imported")
+        .assert_contains("web");
+    let (_, metrics) = get(fleet.node(1).admin_address(), "/metrics").await.unwrap();
+    assert!(metrics.contains("flotilla_tls_certificate_not_after_timestamp_seconds{certificate=\"shop\"}"));
+
+    // The next one comes without a rollout, and what is no pair changes nothing.
+    let second = ca.issue("second", "shop.example", 3);
+    ca.import(&fleet, "second").await.assert_exit(0);
+    wait_for_certificate(&fleet, &ca, "shop.example", "03").await;
+    fs::copy(ca.path("first.key"), ca.path("second.key")).unwrap();
+    ca.import(&fleet, "second")
+        .await
+        .assert_exit(2)
+        .assert_contains("the key is not the key of the certificate");
+    fleet
+        .cli(["cert", "remove", "shop"])
+        .await
+        .assert_exit(1)
+        .assert_contains("certificate shop is used by web");
+
+    // A new node serves with it, and one that starts again, without the others.
+    let new = fleet.add(NodeSettings::default()).await;
+    fleet.join(new, 0).await;
+    wait_for_certificate(&fleet, &ca, "shop.example", "03").await;
+    for node in [0, 1, 2] {
+        fleet.node_mut(node).kill();
+    }
+    fleet.node_mut(1).start().await;
+    wait_for_certificate(&fleet, &ca, "shop.example", "03").await;
+    for key in [&first, &second] {
+        assert_eq!(
+            files_containing(Path::new(fleet.directory()), key_marker(key)),
+            "",
+            "a key is in these files"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_insecure_cluster_rejects_certificates_and_explains_how_to_enable_mtls() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings::default()).await;
+    fleet.cli_at(0, ["cluster", "init", "--open"]).await.assert_exit(0);
+    fleet.wait_until_settled().await;
+    let ca = TestCa::new();
+    ca.issue("first", "shop.example", 2);
+    ca.import(&fleet, "first")
+        .await
+        .assert_exit(1)
+        .assert_contains("this cluster is open")
+        .assert_contains("cluster secure");
+}

@@ -1,0 +1,72 @@
+//! An open cluster is closed while it serves.
+
+use flotilla_api::v1::ListAppsRequest;
+use flotilla_chaos_tests::{
+    poll::eventually,
+    process::{SOON, TestFleet},
+};
+use tonic::Code;
+
+use crate::machines::{setup_machines, start_nodes, start_traffic, wait_for_members, with_concurrent_writes};
+
+/// What `cluster status` says, whether or not a leader is there at this moment.
+async fn wait_for_status(fleet: &TestFleet, text: &str) {
+    eventually(&format!("the status says `{text}`"), SOON, async || {
+        let status = fleet.cli(["cluster", "status"]).await;
+        if status.stdout.contains(text) { Ok(()) } else { Err(status) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn mtls_is_enabled_under_load_without_failed_requests() {
+    if !setup_machines() {
+        return;
+    }
+    let mut fleet = start_nodes(3).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra", "--open"]).await.assert_exit(0);
+    wait_for_members(&fleet, 3).await;
+    // A node that is away has no key to be known by, so closing does not begin.
+    fleet.node_mut(2).kill();
+    fleet.cli(["cluster", "secure"]).await.assert_exit(1).assert_contains("node n3 does not say its key");
+    fleet.node_mut(2).start().await;
+    wait_for_members(&fleet, 3).await;
+
+    let (_web, requests) = start_traffic(&fleet).await;
+    let mut anonymous = fleet.node(1).client().await.unwrap();
+
+    // Called off before the last step, and nobody has noticed.
+    let cancelled = async {
+        fleet.cli(["cluster", "secure", "--prepare"]).await.assert_exit(0);
+        wait_for_status(&fleet, "still open").await;
+        anonymous.list_apps(ListAppsRequest {}).await.unwrap();
+        fleet.cli(["cluster", "secure", "--undo"]).await.assert_exit(0);
+    };
+    with_concurrent_writes(&fleet, "undone", cancelled).await;
+    wait_for_status(&fleet, "this cluster is open").await;
+
+    let secured = async {
+        fleet.cli(["cluster", "secure"]).await.assert_exit(0).assert_contains("the cluster is closed")
+    };
+    with_concurrent_writes(&fleet, "secured", secured).await;
+    let refused = anonymous.list_apps(ListAppsRequest {}).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unauthenticated);
+    fleet
+        .cli(["cluster", "secure", "--undo"])
+        .await
+        .assert_exit(1)
+        .assert_contains("the cluster is closed, and stays so");
+    let report = requests.stop().await;
+    eprintln!("requests meanwhile: {report}");
+    report.assert_clean();
+
+    // And it is so after a start.
+    for node in 0..3 {
+        fleet.node_mut(node).kill();
+    }
+    for node in 0..3 {
+        fleet.node_mut(node).start().await;
+    }
+    wait_for_members(&fleet, 3).await;
+    assert_eq!(fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json()["trust"], "closed");
+}

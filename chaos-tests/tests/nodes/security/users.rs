@@ -1,0 +1,119 @@
+//! What users may do, and how they become known.
+
+use std::path::Path;
+
+use flotilla_chaos_tests::{poll::eventually, process::SOON};
+
+use crate::machines::{
+    as_user, as_user_with_env, assert_output, setup_machines, start_nodes, wait_for_members,
+};
+
+#[tokio::test]
+async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
+    if !setup_machines() {
+        return;
+    }
+    let fleet = start_nodes(2).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
+    wait_for_members(&fleet, 2).await;
+    let token = fleet
+        .cli(["cluster", "user", "add", "ann", "--role", "deployer", "--app", "shop-*"])
+        .await
+        .assert_exit(0);
+    let file = fleet.file("ann.token", &token.stdout);
+    assert_output(
+        as_user(&fleet, "ann", &format!("context add fra --token-file {file}")),
+        0,
+        "you are ann of cluster fra",
+    );
+    // The same token again: somebody has copied it.
+    assert_output(
+        as_user(&fleet, "eve", &format!("context add fra --token-file {file}")),
+        1,
+        "was used or was revoked",
+    );
+    assert_output(
+        as_user(&fleet, "eve", "app list"),
+        1,
+        "needs a certificate, which an admin of the cluster can give",
+    );
+    // One whose time is over.
+    let token =
+        fleet.cli(["cluster", "user", "add", "bob", "--role", "viewer", "--ttl", "1ms"]).await.assert_exit(0);
+    let expired = fleet.file("bob.token", &token.stdout);
+    assert_output(
+        as_user(&fleet, "bob", &format!("context add fra --token-file {expired}")),
+        1,
+        "has expired",
+    );
+
+    let spec = |name: &str| {
+        format!("[[app]]\nname = \"{name}\"\nlisten = [0]\ntargets = [\"127.0.0.1:9\"]\ncheck = \"none\"\n")
+    };
+    let own = fleet.file("own.toml", &spec("shop-web"));
+    let other = fleet.file("other.toml", &spec("bank"));
+    assert_output(as_user(&fleet, "ann", &format!("app apply --no-wait -f {own}")), 0, "shop-web");
+    assert_output(
+        as_user(&fleet, "ann", &format!("app apply --no-wait -f {other}")),
+        1,
+        "ann may change shop-*, and not bank",
+    );
+    assert_output(
+        as_user(&fleet, "ann", "node cordon n2"),
+        1,
+        "this needs the role operator, and the caller is deployer",
+    );
+    let audit = fleet.cli(["audit"]).await.assert_exit(0).stdout;
+    assert!(audit.contains("ann from 198.18.0.254: apply shop-web: done"), "{audit}");
+    assert!(audit.contains("admin from 198.18.0.254: make ann deployer: done"), "{audit}");
+    // What she was refused before it came to the log is told to the leader a moment later.
+    for refused in
+        ["change bank: ann may change shop-*, and not bank", "set node: this needs the role operator"]
+    {
+        eventually("the audit has what was refused", SOON, async || {
+            let audit = fleet.cli(["audit"]).await.assert_exit(0).stdout;
+            if audit.contains(&format!("ann from 198.18.0.254: {refused}")) { Ok(()) } else { Err(audit) }
+        })
+        .await;
+    }
+
+    fleet.cli(["cluster", "user", "remove", "ann"]).await.assert_exit(0);
+    assert_output(as_user(&fleet, "ann", "app list"), 1, "does not know the certificate of this call");
+
+    // A program that begins with nothing but its token each time.
+    let token = fleet
+        .cli(["cluster", "user", "add", "ci", "--role", "viewer", "--uses", "2"])
+        .await
+        .assert_exit(0)
+        .stdout;
+    let file = fleet.file("ci.token", &token);
+    let program =
+        |home: &str| as_user_with_env(&fleet, home, [("FLOTILLA_TOKEN_FILE", Path::new(&file))], "app list");
+    assert_output(program("ci-1"), 0, "shop-web");
+    assert_output(program("ci-1"), 0, "shop-web");
+    assert_output(program("ci-2"), 0, "shop-web");
+    assert_output(program("ci-3"), 1, "and with the token: the token has expired, was used or was revoked");
+}
+
+#[tokio::test]
+async fn a_context_is_exported_to_another_machine_and_removed_there() {
+    if !setup_machines() {
+        return;
+    }
+    let fleet = start_nodes(1).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
+    let file = fleet.file("fra.toml", &fleet.cli(["context", "export", "fra"]).await.assert_exit(0).stdout);
+    let laptop = |arguments: &str| as_user(&fleet, "laptop", arguments);
+    assert_output(laptop(&format!("context add work -f {file}")), 0, "kept as work");
+    assert_output(laptop("context use work"), 0, "");
+    let (_, listed) = laptop("context list");
+    assert!(listed.lines().any(|line| line.contains('*') && line.contains("work")), "{listed}");
+    assert_output(
+        as_user_with_env(&fleet, "laptop", [("FLOTILLA_CONTEXT", "work".as_ref())], "cluster status"),
+        0,
+        "fra",
+    );
+    assert_output(laptop("context remove work"), 0, "work is forgotten");
+    assert!(laptop("context use work").1.contains("there is no context `work`"));
+    assert_ne!(laptop("app list").0, Some(0));
+}

@@ -1,0 +1,125 @@
+//! What is large or lasts long gets from one member to another, and does not make either look dead.
+
+use std::process::Command;
+
+use flotilla_api::v1::{RemoveBalancerRequest, WatchEventsRequest};
+use flotilla_chaos_tests::{
+    client::whoami,
+    origin,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+    spec,
+};
+
+use crate::{
+    PROGRAM,
+    machines::{TEST_HOST, add_node, setup_machines, start_nodes, wait_for_members, wait_for_members_at},
+};
+
+/// Limits what reaches a machine, from whomever.
+fn throttle(node: usize, rate: &str) {
+    let args = format!("qdisc replace dev port{} root tbf rate {rate} burst 16k latency 30ms", node + 1);
+    assert!(Command::new("tc").args(args.split(' ')).status().unwrap().success());
+}
+
+async fn three_voters() -> TestFleet {
+    let fleet = start_nodes(3).await;
+    fleet.init(0).await;
+    eventually("all three vote", SOON, async || {
+        let output = fleet.cli(["cluster", "status", "-o", "json"]).await;
+        if output.code == Some(0) && output.json()["votersLive"] == 3 { Ok(()) } else { Err(output) }
+    })
+    .await;
+    fleet
+}
+
+async fn add_member(fleet: &mut TestFleet, machine: u8) {
+    let node = add_node(fleet, machine, NodeSettings { heartbeat_ms: 400, ..NodeSettings::default() }).await;
+    fleet.join(node, 0).await;
+}
+
+async fn term(fleet: &TestFleet) -> u64 {
+    fleet.cli(["cluster", "status", "-o", "json"]).await.json()["term"].as_u64().unwrap()
+}
+
+async fn wait_until_serving(fleet: &TestFleet, node: usize) {
+    eventually("the node serves the app", 2 * SOON, async || whoami(fleet.node(node).port(9000)).await).await;
+}
+
+/// An app of 900 kB.
+fn large_app(echo: &origin::Echo) -> String {
+    spec::app("web", "9000", &[echo.address()], &format!("description = \"{}\"", "x".repeat(900_000)))
+}
+
+#[tokio::test]
+async fn an_entry_that_takes_many_heartbeats_to_transfer_arrives_without_an_election() {
+    if !setup_machines() {
+        return;
+    }
+    let mut fleet = three_voters().await;
+    let (echo, before) = (origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap(), term(&fleet).await);
+    (1..4).for_each(|node| throttle(node, "2mbit"));
+    fleet.apply(&large_app(&echo)).await.assert_exit(0);
+    // A new node gets the change together with the first entry of the log.
+    add_member(&mut fleet, 4).await;
+    for node in 0..4 {
+        wait_until_serving(&fleet, node).await;
+    }
+    assert_eq!(term(&fleet).await, before);
+}
+
+#[tokio::test]
+async fn a_new_leader_behind_a_slow_link_receives_reports_on_thousands_of_targets() {
+    if !setup_machines() {
+        return;
+    }
+    let mut fleet = three_voters().await;
+    let targets: Vec<String> = (10_000..10_200).map(|port| format!("{TEST_HOST}:{port}")).collect();
+    let app = |number| spec::app(&format!("app-{number}"), "0", &targets, "check = \"none\"");
+    fleet.apply(&(0..30).map(app).collect::<String>()).await.assert_exit(0);
+    (1..3).for_each(|node| throttle(node, "600kbit"));
+    assert!(fleet.node_mut(0).stop().await.success());
+    // A rollout goes on only with reports that follow the first one.
+    let echo = origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap();
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.assert_exit(0);
+    wait_for_members_at(&fleet, 1, 2).await;
+    wait_until_serving(&fleet, 1).await;
+    wait_until_serving(&fleet, 2).await;
+}
+
+#[tokio::test]
+async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
+    if !setup_machines() {
+        return;
+    }
+    let mut fleet = start_nodes(1).await;
+    fleet.cli(["cluster", "init", "--open"]).await.assert_exit(0);
+    let echo = origin::Echo::start_at("echo", (TEST_HOST, 0).into()).unwrap();
+    fleet.apply(&large_app(&echo)).await.assert_exit(0);
+    // A snapshot replaces the log after 4,096 entries, and a change that is refused is one.
+    let mut client = fleet.node(0).client().await.unwrap();
+    for _ in 0..4_200 {
+        let request = RemoveBalancerRequest { name: "none".to_owned(), ..RemoveBalancerRequest::default() };
+        client.remove_balancer(request).await.unwrap_err();
+    }
+    throttle(1, "600kbit");
+    add_member(&mut fleet, 2).await;
+    wait_until_serving(&fleet, 1).await;
+    assert!(fleet.node(1).log().contains("snapshot received"));
+}
+
+#[tokio::test]
+async fn hundreds_of_watches_through_a_follower_block_neither_its_reports_nor_other_calls() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    let follower = (fleet.leader().await + 1) % 3;
+    let mut watches = Vec::new();
+    for _ in 0..200 {
+        let mut client = fleet.node(follower).client().await.unwrap();
+        let watch = client.watch_events(WatchEventsRequest { follow: true, ..WatchEventsRequest::default() });
+        watches.push(tokio::time::timeout(SOON, watch).await.expect("the watch begins").unwrap());
+    }
+    let echo = origin::Echo::start("echo");
+    let file = fleet.file("web.toml", &spec::app("web", "9000", &[echo.address()], ""));
+    fleet.cli_at(follower, ["app", "apply", "-f", &file]).await.assert_exit(0);
+    wait_for_members(&fleet, 3).await;
+}

@@ -1,0 +1,177 @@
+//! The modules of filters on their way to every node of a fleet, whoever dies meanwhile.
+
+use std::fs;
+
+use flotilla_api::v1::{PutModuleReply, PutModuleRequest};
+use flotilla_chaos_tests::{
+    client::get,
+    poll::eventually,
+    process::{Node, NodeSettings, SOON, TestFleet},
+    wasm::noop_filter,
+};
+use flotilla_spec::{MODULE_PART_BYTES_MAX, ModuleDigest};
+
+use crate::PROGRAM;
+
+/// A module that zstd cannot make smaller, of several parts.
+fn large_module(seed: u32) -> Vec<u8> {
+    let mut state = seed;
+    let next = || {
+        // Numbers that look random, by Marsaglia's xorshift.
+        state ^= state << 13;
+        state ^= state >> 17;
+        state ^= state << 5;
+        state.to_le_bytes()
+    };
+    noop_filter(&std::iter::repeat_with(next).take(100_000).flatten().collect::<Vec<u8>>())
+}
+
+/// An app that answers by itself, with a filter.
+fn app(name: &str, port: u16, wasm: &str) -> String {
+    format!(
+        "[[app]]\nname = \"{name}\"\nlisten = [\"http:{port}\"]\n\
+         route = [{{ name = \"all\", respond = {{ status = 200, body = \"{name}\" }} }}]\n\
+         filter = [{{ name = \"guard\", wasm = \"{wasm}\" }}]\nrollout = {{ min_healthy = \"100ms\" }}\n"
+    )
+}
+
+/// Waits until the app serves at the node and the node remembers this module beside its store.
+async fn wait_for_module(node: &Node, port: u16, app: &str, module: &[u8]) {
+    let name = ModuleDigest::of(module).to_string().replace(':', "-");
+    let file = node.data_dir().join("served.modules").join(name);
+    eventually(&format!("{} has the module of {app}", node.name()), SOON, async || {
+        let body = get(node.port(port), "/").await?.1;
+        match body == app && file.exists() {
+            true => Ok(()),
+            false => Err(format!("{body:?}, {}", file.display())),
+        }
+    })
+    .await;
+}
+
+/// Brings part of a module as any program can.
+async fn upload_part(
+    node: &Node,
+    module: ModuleDigest,
+    code: &[u8],
+    offset: usize,
+) -> Result<PutModuleReply, String> {
+    let end = code.len().min(offset + MODULE_PART_BYTES_MAX);
+    let request = PutModuleRequest {
+        module: module.to_string(),
+        size: code.len() as u64,
+        offset: offset as u64,
+        data: code[offset..end].to_vec(),
+    };
+    let mut client = node.client().await.map_err(|status| status.message().to_owned())?;
+    let response = client.put_module(request).await.map_err(|status| status.message().to_owned())?;
+    Ok(response.into_inner())
+}
+
+#[tokio::test]
+async fn a_module_is_distributed_with_its_app_and_persists_on_every_node() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let module = large_module(1);
+    let digest = ModuleDigest::of(&module);
+    fs::write(fleet.directory().join("guard.wasm"), &module).unwrap();
+    let web = fleet.file("web.toml", &app("web", 9011, "guard.wasm"));
+    fleet.cli(["app", "plan", "-f", &web]).await.assert_exit(0).assert_contains("1 app changes");
+    let uploaded = format!("brought module {digest}");
+    fleet.cli(["app", "apply", "-f", &web]).await.assert_exit(0).assert_contains(&uploaded);
+    for node in fleet.nodes() {
+        wait_for_module(node, 9011, "web", &module).await;
+    }
+
+    // It is there, for whoever names the file and whoever names the digest.
+    let mail = fleet.file("mail.toml", &app("mail", 9012, "guard.wasm"));
+    let applied = fleet.cli(["app", "apply", "-f", &mail]).await.assert_exit(0);
+    assert!(!applied.stderr.contains("brought"), "{applied}");
+    let printed = fleet
+        .cli(["app", "get", "web", "-o", "toml"])
+        .await
+        .assert_exit(0)
+        .assert_contains(&digest.to_string())
+        .stdout;
+    fleet.apply(&printed).await.assert_exit(0).assert_contains("unchanged");
+
+    let new = fleet.add(NodeSettings { zone: "z4".to_owned(), ..NodeSettings::default() }).await;
+    fleet.join(new, 0).await;
+    wait_for_module(fleet.node(new), 9011, "web", &module).await;
+
+    // A node that is alone, and comes back with nobody to ask.
+    let backup = fleet.directory().join("backup").display().to_string();
+    fleet.cli(["cluster", "backup", &backup]).await.assert_exit(0);
+    (0..4).for_each(|node| fleet.node_mut(node).kill());
+    fleet.node_mut(new).start().await;
+    wait_for_module(fleet.node(new), 9011, "web", &module).await;
+
+    let other = TestFleet::start(PROGRAM, 1).await;
+    other.cli(["cluster", "restore", &backup, "--yes"]).await.assert_exit(0);
+    wait_for_module(other.node(0), 9011, "web", &module).await;
+}
+
+#[tokio::test]
+async fn a_module_outlives_the_leader_that_received_it() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let (first, second) = (large_module(2), large_module(3));
+    let digest = ModuleDigest::of(&first);
+    let leader = fleet.leader().await;
+    let mut stored = 0;
+    while stored < first.len() {
+        let reply = upload_part(fleet.node(leader), digest, &first, stored).await.unwrap();
+        stored = usize::try_from(reply.stored).unwrap();
+        assert_eq!(reply.complete, stored == first.len());
+    }
+    let half = upload_part(fleet.node(leader), ModuleDigest::of(&second), &second, 0).await.unwrap();
+    assert_eq!((half.stored, half.complete), (MODULE_PART_BYTES_MAX as u64, false));
+    fleet.node_mut(leader).kill();
+
+    fleet.apply(&app("web", 9011, &digest.to_string())).await.assert_exit(0);
+    // The next leader has the beginning of the other one.
+    fs::write(fleet.directory().join("second.wasm"), &second).unwrap();
+    let mail = fleet.file("mail.toml", &app("mail", 9012, "second.wasm"));
+    fleet.cli(["app", "apply", "-f", &mail]).await.assert_exit(0).assert_contains("brought module");
+    fleet.node_mut(leader).start().await;
+    for node in fleet.nodes() {
+        wait_for_module(node, 9011, "web", &first).await;
+        wait_for_module(node, 9012, "mail", &second).await;
+    }
+}
+
+#[tokio::test]
+async fn an_invalid_or_missing_module_changes_nothing() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let module = noop_filter(b"one");
+    let digest = ModuleDigest::of(&module);
+    let by_digest = app("web", 9011, &digest.to_string());
+    fleet
+        .apply(&by_digest)
+        .await
+        .assert_exit(1)
+        .assert_contains("the fleet has not got")
+        .assert_contains("flotilla app apply -f");
+
+    let web = fleet.file("web.toml", &app("web", 9011, "guard.wasm"));
+    let file = fleet.directory().join("guard.wasm");
+    for (content, reason) in [
+        (None, "No such file"),
+        (Some(&module[..module.len() - 2]), "cut off or damaged"),
+        (Some(&b"<html>404</html>"[..]), "is no WebAssembly module"),
+    ] {
+        if let Some(content) = content {
+            fs::write(&file, content).unwrap();
+        }
+        for subcommand in ["validate", "plan", "apply"] {
+            fleet.cli(["app", subcommand, "-f", &web]).await.assert_exit(2).assert_contains(reason);
+        }
+    }
+
+    // What is damaged on its way is not kept, and can be brought again.
+    let damaged = noop_filter(b"two");
+    let refused = upload_part(fleet.node(0), digest, &damaged, 0).await.unwrap_err();
+    assert!(refused.contains("its digest differs"), "{refused}");
+    fleet.apply(&by_digest).await.assert_exit(1);
+    fs::write(&file, &module).unwrap();
+    fleet.cli(["app", "apply", "-f", &web]).await.assert_exit(0).assert_contains("brought module");
+    wait_for_module(fleet.node(0), 9011, "web", &module).await;
+}
